@@ -76,6 +76,10 @@ class Endpoint:
         wanted = self.waiting or self._hoping or self._probed
         return bool(wanted) or any(process.streams for process in self._up)
 
+    @property
+    def processes_up(self) -> int:
+        return len(self._up)
+
     def open(self, user: StreamUser) -> None:
         if not self.waiting:
             process = self._choose()
@@ -310,6 +314,11 @@ class EndpointSessions:
         """A session that takes a block of so many calls now. None: ask for streams."""
         endpoint = self._endpoints.get(address)
         return None if endpoint is None else endpoint.blocks(count)
+
+    def processes_at(self, address: str) -> int:
+        """With how many there is a session."""
+        endpoint = self._endpoints.get(address)
+        return 0 if endpoint is None else endpoint.processes_up
 
     def when_up(self, address: str, call: Callable[[], None]) -> None:
         """``call`` once, when there is a session with the endpoint, which may be in this turn of the loop."""

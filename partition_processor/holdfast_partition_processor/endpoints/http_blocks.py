@@ -316,3 +316,7 @@ class Anywhere:
         if deployment.http is None:
             return self._sessions.blocks_at(deployment.address, count)
         return self._http.blocks_at(deployment)
+
+    def processes_of(self, deployment: Deployment) -> int:
+        """Over HTTP each call is a request, which finds its own way."""
+        return self._sessions.processes_at(deployment.address) if deployment.http is None else 1

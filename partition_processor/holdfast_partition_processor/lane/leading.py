@@ -98,6 +98,9 @@ class Endpoints(Protocol):
     def blocks_at(self, deployment: Deployment, count: int) -> Blocks | None:
         """A process with room for a block of so many calls, if there is a session with one."""
 
+    def processes_of(self, deployment: Deployment) -> int:
+        """Among how many that chooses."""
+
 
 class Attempts(Protocol):
     """What the lane asks of the invoker."""
@@ -298,7 +301,12 @@ class Lane:
             self._start(calls, action.now_ms, action.index)
 
     def _start(self, calls: list[LaneCall], created_ms: int, index: int) -> None:
-        """All of one deployment."""
+        """All of one deployment. Each of its processes gets a share, or one would work on a burst while others idle."""
+        shares = min(len(calls), self._endpoints.processes_of(calls[0].plan.resolved.deployment))
+        for share in [calls[number::shares] for number in range(shares)] if shares > 1 else (calls,):
+            self._start_block(share, created_ms, index)
+
+    def _start_block(self, calls: list[LaneCall], created_ms: int, index: int) -> None:
         first = calls[0].plan
         at = self._endpoints.blocks_at(first.resolved.deployment, len(calls))
         if at is None or first.catalog is not self._catalog():

@@ -44,6 +44,9 @@ class BlockSessions:
             self._session = BlockSession(self._endpoint, self._process)
         return self._session.blocks if self._session.blocks.has_room(count) else None
 
+    def processes_of(self, deployment: Deployment) -> int:
+        return 1
+
 
 class BlockSession:
     """Both ends of one, until the endpoint's process ends. Implements `session.BlockUser` for the endpoint."""

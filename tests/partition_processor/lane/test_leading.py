@@ -7,6 +7,7 @@ import random
 import time
 from collections import Counter
 from pathlib import Path
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -98,6 +99,7 @@ class Endpoints:
         self.dice = dice
         self.wires = [Wire(dice)]
         self.takes_blocks = True
+        self.processes = 1
 
     @property
     def wire(self) -> Wire:
@@ -114,6 +116,9 @@ class Endpoints:
 
     def blocks_at(self, deployment: c.Deployment, count: int) -> BlocksAtEndpoint | None:
         return self.wire.blocks if self.takes_blocks and self.wire.blocks.has_room(count) else None
+
+    def processes_of(self, deployment: c.Deployment) -> int:
+        return self.processes
 
     def cut(self) -> None:
         old = self.wire
@@ -317,6 +322,17 @@ async def test_what_comes_while_the_log_is_busy_goes_together(world: World):
     await world.all_answered()
     began = next(command for command in world.log.commands() if type(command) is c.InvokeMany)
     assert len(began.inputs) == 6
+
+
+@pytest.mark.parametrize(("count", "sizes"), [(7, [3, 2, 2]), (2, [1, 1])])
+async def test_a_burst_is_shared_among_the_processes_of_the_app(world: World, monkeypatch, count, sizes):
+    world.endpoints.processes = 3
+    at = world.endpoints.wire.blocks
+    monkeypatch.setattr(at, "start", started := Mock(wraps=at.start))
+    world.call(*[b"s"] * count)
+    await world.all_answered()
+    assert [len(each.args[1]) for each in started.call_args_list] == sizes
+    assert len(world.endpoints.executed) == count
 
 
 async def test_what_calls_log_is_kept_with_them(world: World):
@@ -564,6 +580,7 @@ async def disturb(world: World) -> None:
 @pytest.mark.parametrize("seed", range(10))
 async def test_whatever_happens(seed: int, tmp_path: Path):
     world = World(tmp_path, seed)
+    world.endpoints.processes = 1 + seed % 3
     await until(lambda: world.processor.is_leading)
     dice, trace = world.dice, TraceContext(b"t" * 16, b"s" * 8, SAMPLED)
     for _ in range(25):

@@ -10,21 +10,22 @@ from holdfast_cluster.sql.pages import Filter
 Fetch = Callable[[str, tuple[str, ...], tuple[Filter, ...]], Iterator[Sequence[Row]]]
 
 _ID = "invoked_by_id"
-_OF_CALLER = {"invoked_by_target": "target", "invoked_by_service_name": "target_service_name"}
+OF_CALLER = {"invoked_by_target": "target", "invoked_by_service_name": "target_service_name"}
+"""No partition can filter by these columns."""
 
 
 def with_callers(
     fetch: Fetch, table: str, columns: tuple[str, ...], filters: tuple[Filter, ...]
 ) -> Iterator[Sequence[Row]]:
-    """As ``fetch``. What is filtered by such a column comes unfiltered."""
-    wanted = [name for name in columns if name in _OF_CALLER]
+    """As ``fetch``."""
+    wanted = [name for name in columns if name in OF_CALLER]
     if table not in INVOCATIONS or not wanted:
         yield from fetch(table, columns, filters)
         return
     asked = columns if _ID in columns else (*columns, _ID)
     by, places = asked.index(_ID), [columns.index(name) for name in wanted]
-    own = ("id", *(_OF_CALLER[name] for name in wanted))
-    for page in fetch(table, asked, tuple(item for item in filters if item.column not in _OF_CALLER)):
+    own = ("id", *(OF_CALLER[name] for name in wanted))
+    for page in fetch(table, asked, filters):
         missing = {row[by] for row in page if row[places[0]] is None and row[by] is not None}
         found: dict[object, Row] = {}
         if missing:

@@ -217,3 +217,16 @@ INVOCATIONS = frozenset({"sys_invocation", "sys_invocation_status"})
 COLUMNS: dict[str, tuple[Column, ...]] = {
     table: tuple(Column.of(word) for word in words.split()) for table, words in _WORDS.items()
 }
+
+_OF_OBJECT = ("scope", "service_name", "service_key")
+KEYS: dict[str, tuple[str, ...]] = {
+    **dict.fromkeys([*INVOCATIONS, "sys_invocation_state", "sys_inbox"], ("id",)),
+    "sys_attributes": ("id", "name"),
+    "sys_journal": ("id", "index"),
+    "sys_keyed_service_status": _OF_OBJECT,
+    "sys_promise": (*_OF_OBJECT, "key"),
+    "state": (*_OF_OBJECT, "key"),
+    "schedules": ("name",),
+    "limits": ("name",),
+}
+"""Columns that identify a row while its other columns change. In the remaining tables it takes all of them."""

@@ -9,7 +9,7 @@ written                                for SQLite
 ``SHOW TABLES``, ``DESCRIBE t``        a query of information_schema; ``SHOW COLUMNS FROM t`` too
 ``now() - INTERVAL '1 hour'``          ``strftime(…, 'now', '-1 hour')``; ``INTERVAL '1' hour`` too
 ``TIMESTAMP '2026-01-31'``             the text, which compares with times as it is
-``modified_at - created_at``             seconds between them; ``now() - created_at`` too. SQLite would take years
+``modified_at - created_at``           seconds between any two times. SQLite would subtract their years
 ``> INTERVAL '5 minutes'``              ``> 300``, to compare with that
 ``datetime(…)``                        ``strftime(…)``: the form in which times stand in tables
 18446744073709551615                   -1: numbers of 64 bits wrap, as partition keys do
@@ -74,9 +74,11 @@ def for_sqlite(statement: str) -> str:
         elif token.word == "where" and [each.word for each in said[place + 1 : place + 3]] == ["true", "and"]:
             said[place + 1].text = said[place + 2].text = ""
     _join_intervals(said)
-    _subtract_times(said)
+    differences = _differences(said)
+    _compare_intervals(said)
     _tell_times(said)
     _name_subqueries(said)
+    _subtract(said, differences)
     written: list[str] = []
     for token in tokens:
         if token.kind != "space":
@@ -91,7 +93,6 @@ _MOMENT = "strftime('%Y-%m-%dT%H:%M:%fZ', "
 
 def _tell_times(said: list[_Token]) -> None:
     for place, token in enumerate(said):
-        following = [each.word for each in said[place + 1 : place + 5]]
         is_literal = [each.kind for each in said[place + 1 : place + 2]] == ["text"]
         if token.word == "timestamp" and is_literal:
             token.text = ""
@@ -120,17 +121,73 @@ def _join_intervals(said: list[_Token]) -> None:
             number.text, unit.text = f"{number.text[:-1]} {unit.text}'", ""
 
 
-def _subtract_times(said: list[_Token]) -> None:
+def _differences(said: list[_Token]) -> list[tuple[int, int, int]]:
+    """Where one time is subtracted from another: the first token, the minus sign, the last token."""
+    found = []
     for place, token in enumerate(said):
-        if token.text == "-" and (later := _time_before(said, place)) and (earlier := _time_after(said, place)):
-            for begin, end in (later, earlier):
-                moment = "'now'" if said[begin].word in _NOW else "".join(each.text for each in said[begin:end])
-                for each in said[begin:end]:
-                    each.text = ""
-                said[begin].text = f"unixepoch({moment}, 'subsec')"
-            said[later[0]].text = f"round({said[later[0]].text}"
-            said[earlier[0]].text += ", 3)"
-        elif token.word == "interval" and place and said[place - 1].word in _COMPARES and place + 1 < len(said):
+        if token.text == "-" and 0 < place < len(said) - 1:
+            first, last = _operand_before(said, place), _operand_after(said, place)
+            if _is_time(said[first:place]) and _is_time(said[place + 1 : last + 1]):
+                found.append((first, place, last))
+    return found
+
+
+def _operand_before(said: list[_Token], place: int) -> int:
+    first = place - 1
+    if said[first].text == ")":
+        first = _other_bracket(said, first, -1)
+        return first - (first > 0 and said[first - 1].kind == "name" and said[first - 1].word not in _BEFORE_A_VALUE)
+    if first > 1 and said[first - 1].text == ".":
+        return first - 2
+    return first - (first > 0 and said[first - 1].word == "timestamp")
+
+
+def _operand_after(said: list[_Token], place: int) -> int:
+    words = [each.word for each in said[place + 1 : place + 4]]
+    if "(" in words[:2]:
+        return _other_bracket(said, place + 1 + words.index("("), 1)
+    if words[1:2] == ["."]:
+        return place + len(words)
+    return place + (2 if words[0] == "timestamp" and len(words) > 1 else 1)
+
+
+def _other_bracket(said: list[_Token], place: int, step: int) -> int:
+    """``place`` itself if there is none."""
+    depth = 0
+    for other in range(place, len(said) if step > 0 else -1, step):
+        depth += {"(": 1, ")": -1}.get(said[other].text, 0)
+        if depth == 0:
+            return other
+    return place
+
+
+def _is_time(operand: list[_Token]) -> bool:
+    words = [token.word for token in operand]
+    if words[-1] != ")":
+        return words[-1].strip('"`[]') in _TIMES or _DATE.match(words[-1]) is not None
+    if words[0] in _MAKE_TIMES:
+        return True
+    if words[0] != "(" and words[0] not in _CHOOSE:
+        return False
+    inner = operand[1 if words[0] == "(" else 2 : -1]
+    inner = inner[1:] if inner and inner[0].word == "select" else inner
+    if not inner:
+        return False
+    end = _operand_after([operand[0], *inner], 0)
+    following = [token.word for token in inner[end : end + 2]]
+    return _is_time(inner[:end]) and (following[:1] in ([], [","], ["from"]) or following[1:] == ["interval"])
+
+
+def _subtract(said: list[_Token], differences: list[tuple[int, int, int]]) -> None:
+    for first, minus, last in differences:
+        said[first].text = f"round(unixepoch({said[first].text}"
+        said[minus].text = ", 'subsec') - unixepoch("
+        said[last].text += ", 'subsec'), 3)"
+
+
+def _compare_intervals(said: list[_Token]) -> None:
+    for place, token in enumerate(said):
+        if token.word == "interval" and place and said[place - 1].word in _COMPARES and place + 1 < len(said):
             parts = _PARTS.findall(said[place + 1].text)
             units = [_UNIT_SECONDS.get(unit.lower().removesuffix("s")) for _, unit in parts]
             if parts and None not in units:
@@ -138,26 +195,14 @@ def _subtract_times(said: list[_Token]) -> None:
                 token.text, said[place + 1].text = f"{seconds:.15g}", ""
 
 
-def _time_before(said: list[_Token], place: int) -> tuple[int, int] | None:
-    """Where the time begins and ends that stands before ``place``."""
-    if [each.word for each in said[max(place - 3, 0) : place]] == ["now", "(", ")"]:
-        return place - 3, place
-    if place and said[place - 1].word in _TIMES:
-        return place - (3 if place > 2 and said[place - 2].text == "." else 1), place
-    return None
-
-
-def _time_after(said: list[_Token], place: int) -> tuple[int, int] | None:
-    words = [each.word for each in said[place + 1 : place + 4]]
-    if words == ["now", "(", ")"] or (words[1:2] == ["."] and words[-1] in _TIMES):
-        return place + 1, place + 4
-    return (place + 1, place + 2) if words and words[0] in _TIMES else None
-
-
-_NOW = ("now", "current_timestamp")
-_TIMES = {column.name for columns in COLUMNS.values() for column in columns if column.type is Type.TIME} | {_NOW[1]}
+_TIMES = {"current_timestamp"} | {each.name for table in COLUMNS.values() for each in table if each.type is Type.TIME}
+_MAKE_TIMES = ("now", "date", "datetime", "date_trunc", "to_timestamp")
+_CHOOSE = ("min", "max", "coalesce", "ifnull", "nullif")
+"""Functions that give one of their arguments."""
+_BEFORE_A_VALUE = ("select", "distinct", "where", "having", "on", "by", "and", "or", "not", "when", "then", "else")
+_DATE = re.compile(r"'\d{4}-\d\d-\d\d")
 _COMPARES = ("<", ">", "=", "between", "and")
-_UNIT_SECONDS = {"second": 1, "minute": 60, "hour": 3_600, "day": 86_400, "week": 604_800}
+_UNIT_SECONDS = {"millisecond": 0.001, "second": 1, "minute": 60, "hour": 3_600, "day": 86_400, "week": 604_800}
 _NUMBER = re.compile(r"'\s*\d+(?:\.\d+)?\s*'")
 _PARTS = re.compile(r"(\d+(?:\.\d+)?)\s*([a-zA-Z]+)")
 

@@ -13,6 +13,7 @@ happens in a worker thread.
 from __future__ import annotations
 
 import json
+import re
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -22,11 +23,13 @@ from typing import Any
 import apsw
 import msgspec
 
+from holdfast_cluster.sql.callers import OF_CALLER
 from holdfast_cluster.sql.columns import (
     ALIKE,
     ARROW,
     COLUMNS,
     INVOCATIONS,
+    KEYS,
     Column,
     QueryError,
     Result,
@@ -76,6 +79,8 @@ _MANY = 1_000_000.0
 _EMPTY_SET = "<NULL>"
 """What apsw says when ``IN (SELECT …)`` finds nothing and the set is to be handed over whole."""
 _ALLOWED = frozenset({apsw.SQLITE_SELECT, apsw.SQLITE_READ, apsw.SQLITE_RECURSIVE})
+_ROW_VALUES = re.compile(r"(?:[<>]=?|between)\s*\(", re.IGNORECASE)
+"""Of ``(a, b) > (1, 2)`` SQLite tells a table ``a >= 1`` and the OFFSET, as if that were all."""
 _FORBIDDEN_FUNCTIONS = frozenset({"load_extension", "fts3_tokenizer"})
 
 
@@ -84,6 +89,22 @@ apsw.hard_heap_limit(MEMORY_BYTES_MAX)
 
 class TooFew(Exception):
     """It is better to sort all invocations."""
+
+
+class _NoRowid(Exception):
+    """SQLite has to recognise rows of the table that this names: for ``OR`` over several look-ups, or a RIGHT JOIN."""
+
+
+class _Way(msgspec.Struct):
+    """How a statement is run: the quickest way first, and again without what turned out not to work for it."""
+
+    newest: Newest | None
+    skips: bool
+    """Tables may apply the OFFSET."""
+    whole_sets: bool = True
+    """Of ``IN``; else its values come one by one."""
+    with_rowids: set[str] = set()
+    """Tables that read the key of each row, too."""
 
 
 def run(
@@ -95,8 +116,10 @@ def run(
     deadline = time.monotonic() + seconds_max
     late = TooMuch(f"the query took more than {seconds_max:g} s; ask for less, for example by id or service")
 
-    def read(whole_sets: bool, newest: Newest | None) -> Result:
-        connection = _connect(statement, fetch, whole_sets, newest)
+    way = _Way(newest if "limit" in statement.lower() else None, skips=not _ROW_VALUES.search(statement))
+
+    def read() -> Result:
+        connection = _connect(statement, fetch, way)
         connection.set_progress_handler(lambda: time.monotonic() > deadline, STEPS_PER_LOOK)
         try:
             return _read(connection, statement, rows_max)
@@ -104,16 +127,17 @@ def run(
             connection.close(force=True)
 
     try:
-        whole_sets, newest = True, newest if "limit" in statement.lower() else None
         while True:
             try:
-                return read(whole_sets, newest)
+                return read()
             except TooFew:
-                newest = None
+                way.newest = None
+            except _NoRowid as error:
+                way.with_rowids.add(str(error))
             except apsw.SQLError as error:
-                if str(error) != _EMPTY_SET or not whole_sets:
+                if str(error) != _EMPTY_SET or not way.whole_sets:
                     raise
-                whole_sets = False
+                way.whole_sets = False
     except apsw.InterruptError:
         raise late from None
     except apsw.NoMemError:
@@ -177,7 +201,7 @@ _TYPES = {type.value: type for type in Type}
 # ---------------------------------------------------------------- connection
 
 
-def _connect(statement: str, fetch: Fetch, whole_sets: bool, newest: Newest | None) -> apsw.Connection:
+def _connect(statement: str, fetch: Fetch, way: _Way) -> apsw.Connection:
     connection = apsw.Connection(":memory:")
     connection.execute("PRAGMA case_sensitive_like = ON; PRAGMA temp_store = MEMORY")  # as elsewhere
     if any(word in statement.lower() for word in ("information_schema", "show", "describe")):
@@ -185,7 +209,7 @@ def _connect(statement: str, fetch: Fetch, whole_sets: bool, newest: Newest | No
     for table in COLUMNS:
         connection.create_module(
             table,
-            _Module(table, fetch, whole_sets, newest if table in INVOCATIONS else None),
+            _Module(table, fetch, way),
             use_bestindex_object=True,
             eponymous=True,
             eponymous_only=True,
@@ -232,11 +256,10 @@ def _describe_tables(connection: apsw.Connection) -> None:
 
 
 class _Module:
-    def __init__(self, name: str, fetch: Fetch, whole_sets: bool, newest: Newest | None) -> None:
+    def __init__(self, name: str, fetch: Fetch, way: _Way) -> None:
         self.name = name
         self.fetch = fetch
-        self.whole_sets = whole_sets
-        self.newest = newest
+        self.way = way
 
     def Connect(self, connection: apsw.Connection, module: str, database: str, table: str) -> tuple[str, _Table]:
         declared = ", ".join(f'"{column.name}" {column.type.value}' for column in COLUMNS[self.name])
@@ -257,9 +280,12 @@ class _Table:
     def __init__(self, module: _Module) -> None:
         self.name = module.name
         self.fetch = module.fetch
-        self.newest = module.newest
-        self.whole_sets = module.whole_sets  # of ``IN``; else its values come one by one
-        self.columns = (*COLUMNS[module.name], Column(ALIKE, Type.U64))
+        self.way = module.way
+        self.newest = self.way.newest if self.name in INVOCATIONS else None
+        self.columns = (*COLUMNS[self.name], Column(ALIKE, Type.U64))
+        self.key: tuple[str, ...] = ()
+        if self.name in self.way.with_rowids:
+            self.key = KEYS.get(self.name) or tuple(column.name for column in COLUMNS[self.name])
         self.plans: list[_Plan] = []
 
     def BestIndexObject(self, index: apsw.IndexInfo) -> bool:
@@ -273,17 +299,18 @@ class _Table:
                 continue
             operator = _OPERATORS.get(kind)
             place = index.get_aConstraint_iColumn(number)
-            if operator is None or place < 0 or not is_usable:
+            if operator is None or place < 0 or not is_usable or self.columns[place].name in OF_CALLER:
                 continue
             column = self.columns[place]
             comparisons.append((column.name, operator))
             index.set_aConstraintUsage_argvIndex(number, len(comparisons))
             if index.get_aConstraintUsage_in(number):
-                index.set_aConstraintUsage_in(number, self.whole_sets)
+                index.set_aConstraintUsage_in(number, self.way.whole_sets)
             elif column.type is Type.TIME:
                 index.set_aConstraintUsage_omit(number, True)  # we know more forms of a time than SQLite does
             rows = min(rows, _LOOKED_UP.get(column.name, _MANY / 2) if operator == "=" else _MANY / 2)
         used = tuple(self.columns[place].name for place in sorted(index.colUsed) if place < len(self.columns))
+        used += tuple(name for name in self.key if name not in used)
         ordered = [
             (self.columns[place].name if place >= 0 else "", index.get_aOrderBy_desc(number))
             for number in range(index.nOrderBy)
@@ -300,7 +327,7 @@ class _Table:
         index.orderByConsumed = by_time
         # SQLite only tells a limit when it has no conditions but those that it told as well.
         all_wanted = apsw.SQLITE_INDEX_CONSTRAINT_LIMIT in ends and len(comparisons) + len(ends) == index.nConstraint
-        skipped = ends.get(apsw.SQLITE_INDEX_CONSTRAINT_OFFSET) if by_time and all_wanted else None
+        skipped = ends.get(apsw.SQLITE_INDEX_CONSTRAINT_OFFSET) if by_time and all_wanted and self.way.skips else None
         if skipped is not None:
             index.set_aConstraintUsage_argvIndex(skipped, len(comparisons) + 1)
             index.set_aConstraintUsage_omit(skipped, True)
@@ -326,6 +353,7 @@ class _Cursor:
         self._rows: Iterator[Row] = iter(())
         self._row: Row | None = None
         self._places: dict[int, int] = {}
+        self._rowid: int | None = None
 
     def Filter(self, number: int, _: str | None, arguments: Sequence[Any]) -> None:
         table, plan = self._table, self._table.plans[number]
@@ -344,7 +372,19 @@ class _Cursor:
             self._rows = _by_time(table, plan, told, max(0, arguments[-1]) if plan.skips else 0)
         else:
             self._rows = chain.from_iterable(table.fetch(table.name, plan.columns, told))
+        if table.key:
+            self._rows = self._identified(self._rows, [placed[name] for name in table.key])
         self._row = next(self._rows, None)
+
+    def _identified(self, rows: Iterator[Row], key: list[int]) -> Iterator[Row]:
+        """The rowid is a 64-bit hash of the key. Where there is none, equal rows are told apart by their number."""
+        seen: Counter[int] = Counter()
+        for row in rows:
+            self._rowid = rowid = hash(repr([row[place] for place in key]))
+            if self._table.name not in KEYS:
+                self._rowid ^= seen[rowid]
+                seen[rowid] += 1
+            yield row
 
     def Eof(self) -> bool:
         return self._row is None
@@ -357,7 +397,9 @@ class _Cursor:
         return self._row[self._places[place]]
 
     def Rowid(self) -> int:
-        return 0
+        if self._rowid is None:
+            raise _NoRowid(self._table.name)
+        return self._rowid
 
     def Close(self) -> None:
         self._rows = iter(())

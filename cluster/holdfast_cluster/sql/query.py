@@ -227,6 +227,12 @@ class Queries:
         self._for_others.shutdown(wait=False, cancel_futures=True)
 
 
+def _is_bound(item: Filter) -> bool:
+    """Whether a range of creation times says all that it does."""
+    bounds = wanted((item,))
+    return bounds.after_ms is not None or bounds.before_ms is not None
+
+
 def _no_attempt(_: bytes) -> None:
     return None
 
@@ -281,7 +287,7 @@ class _Query:
         asked = Older(table, before_ms, 0, alike)
         if oldest:
             asked, after_ms = Older(table, -after_ms, FEW_OLDER, alike, oldest=True), -before_ms
-        if skipped < FAR or any(item not in alike and item.column != "created_at" for item in filters):
+        if skipped < FAR or any(item not in alike and not _is_bound(item) for item in filters):
             return 0, self._ids(asked, after_ms)
         try:
             begin, left = self._far(asked, skipped)

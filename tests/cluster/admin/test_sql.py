@@ -5,7 +5,10 @@ from __future__ import annotations
 import asyncio
 import http.client
 import json
+import random
+import sqlite3
 from collections import Counter
+from functools import partial
 from types import SimpleNamespace
 
 import nanoarrow as na
@@ -15,10 +18,11 @@ from nanoarrow.ipc import InputStream
 
 from holdfast_cluster.routing.admin_error import Unavailable
 from holdfast_cluster.routing.router import Router
-from holdfast_cluster.sql.columns import QueryError
+from holdfast_cluster.sql.callers import with_callers
+from holdfast_cluster.sql.columns import ALIKE, COLUMNS, QueryError
 from holdfast_cluster.sql.dialect import for_sqlite, truths
 from holdfast_cluster.sql.engine import TooFew, run
-from holdfast_cluster.sql.pages import Filter, Page, Scan
+from holdfast_cluster.sql.pages import COMPARISONS, Filter, Page, Scan
 from holdfast_cluster.sql.query import Queries
 from holdfast_cluster.sql.rows import time_text
 from tests.waiting import eventually
@@ -353,6 +357,112 @@ def test_the_newest_are_found_without_reading_all():
     there = Invocations(4_000, 2_000)
     there.ask("order by created_at desc limit 50")
     assert there.fetched <= 300
+
+
+class Twins:
+    """The same rows behind the engine and in plain SQLite."""
+
+    def __init__(self, **tables):
+        self.tables = tables
+        self.plain = sqlite3.connect(":memory:")
+        for table, found in tables.items():
+            names = [column.name for column in COLUMNS[table]]
+            self.plain.execute(f"create table {table} ({', '.join(map(json.dumps, names))})")
+            values = [[row.get(name) for name in names] for row in found]
+            self.plain.executemany(f"insert into {table} values ({', '.join('?' * len(names))})", values)
+
+    def passing(self, table, filters):
+        def passes(value, item):
+            if item.operator == "=":
+                return value in item.values
+            return value is not None and COMPARISONS[item.operator](value, item.values[0])
+
+        return [row for row in self.tables[table] if all(passes(row.get(item.column), item) for item in filters)]
+
+    def fetch(self, table, columns, filters):
+        yield [tuple(map({**row, ALIKE: 1}.get, columns)) for row in self.passing(table, filters)]
+
+    def newest(self, table, filters, skipped, oldest):
+        found = sorted(self.tables[table], key=lambda row: row["id"])
+        return 0, (row["id"] for row in sorted(found, key=lambda row: row["created_at"], reverse=not oldest))
+
+    def ask(self, statement):
+        return run(statement, partial(with_callers, self.fetch), 10, newest=self.newest).rows
+
+
+@pytest.fixture(scope="module")
+def twins():
+    invocations = [
+        {
+            "id": f"inv_{number:03}",
+            "created_at": time_text(1_000 * (1 + number // 3)),
+            "completed_at": time_text(1_000 * number + 2_500) if number % 4 else None,
+            "status": ("paused", "running", "completed")[number % 3],
+            "attempt": number % 5,
+            "invoked_by_target": "shop/buy" if number % 7 == 0 else None,
+        }
+        for number in range(60)
+    ]
+    state = [
+        {"service_name": f"s{service}", "service_key": f"k{key}", "key": name}
+        for service in range(3)
+        for key in range(3)
+        for name in "ab"
+    ]
+    logs = [{"id": f"inv_{number % 3:03}", "level": ("INFO", "ERROR")[number % 2]} for number in range(20)]
+    made = Twins(sys_invocation=invocations, state=state, sys_logs=logs)
+    yield made
+    made.plain.close()
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "select status from sys_invocation where id = 'inv_003' or status = 'paused' order by 1",
+        "select count(*) from sys_invocation where id = 'inv_004' or attempt = 2",
+        "select key from state where (service_name = 's1' and service_key = 'k1') or service_key = 'k0' order by 1",
+        "select level from sys_logs where id = 'inv_001' or level = 'ERROR' order by 1",
+        "select l.level, i.id from sys_logs l right join sys_invocation i using (id) order by 1, 2",
+        "select l.level, i.id from sys_invocation i full join sys_logs l on l.id = i.id and status < 'r' order by 1, 2",
+    ],
+)
+def test_rows_that_are_found_in_several_ways_come_once_each(twins, statement):
+    assert twins.ask(statement) == twins.plain.execute(statement).fetchall()
+
+
+def test_drawn_questions_have_the_answers_of_plain_sqlite(twins):
+    drawn, moment = random.Random(1), time_text(9_000)
+    conditions = [
+        *("id = 'inv_021'", "id in ('inv_002', 'inv_035')", "status = 'paused'", "attempt > 2", "attempt <> 1"),
+        *("invoked_by_target = 'shop/buy'", "completed_at is null", f"created_at >= '{moment}'"),
+        *(f"(created_at, id) > ('{moment}', 'inv_025')", f"(created_at, id) < ('{moment}', 'inv_025')"),
+    ]
+    for _ in range(500):
+        where = drawn.choice(("{}", "{} and {}", "{} or {}", "({} or {}) and {}")).format(*drawn.sample(conditions, 3))
+        order = f"created_at {drawn.choice(('asc', 'desc'))}, id limit 4 offset {drawn.choice((0, 1, 5))}"
+        statement = f"select id from sys_invocation where {where} order by {order}"
+        assert twins.ask(statement) == twins.plain.execute(statement).fetchall(), statement
+
+
+@pytest.mark.parametrize(
+    ("difference", "seconds"),
+    [
+        ("completed_at - created_at", 5.5),
+        ('"completed_at" - i."created_at"', 5.5),
+        ("max(completed_at) - min(i.created_at)", 5.5),
+        ("coalesce(completed_at, now()) - created_at", 5.5),
+        ("2 * (completed_at - created_at) - 1", 10),
+        ("(completed_at) - (select min(created_at) from sys_invocation)", 6.5),
+        ("completed_at - date_trunc('minute', created_at)", 7.5),
+        ("completed_at - timestamp '1970-01-01'", 7.5),
+        ("max(completed_at - created_at) - min(completed_at - created_at)", 0),
+        ("completed_at - created_at > interval '5400 milliseconds'", 1),
+        ("count(completed_at) - count(created_at)", 0),
+        ("length(completed_at) - attempt", 24),
+    ],
+)
+def test_any_two_times_are_subtracted_in_seconds(twins, difference, seconds):
+    assert twins.ask(f"select {difference} from sys_invocation i where id = 'inv_005'") == [(seconds,)]
 
 
 def test_what_restates_engine_has_besides():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 
 _RATE = re.compile(r"\d+\s*(?:/|per)\s*\d*\s*[a-zA-Z]+")
@@ -33,15 +34,13 @@ class Limit:
     def __init__(self, at_once: int | None = None, name: str = "", *, rate: str = "", burst: int = 0) -> None:
         """``rate`` is how many may begin in a time, as in ``"300/m"`` or ``"5/10s"``, and ``burst`` how many of them in
         one go. None, and no rate: operators say how many (``holdfast limits set``)."""
-        if not isinstance(at_once, int | None):  # pyright: ignore[reportUnnecessaryIsInstance]
+        if isinstance(at_once, float) and math.isfinite(at_once):  # half of the cores, say
+            at_once = math.ceil(at_once)
+        if not isinstance(at_once, int | float | None):  # pyright: ignore[reportUnnecessaryIsInstance]
             advice = f"; for a name alone write Limit(name={at_once!r})" if isinstance(at_once, str) else ""
             raise TypeError(f"at_once is a whole number, not {at_once!r}{advice}")
         if at_once is not None and at_once < 1:
             raise ValueError(f"at_once must be at least 1, not {at_once!r}")
-        if at_once is None and not rate and name.strip().isdecimal():  # of an environment variable, say
-            raise ValueError(
-                f"{name!r} would be the name of a limit, and says not how many: write {int(name)}, without quotes"
-            )
         if rate and not _RATE.fullmatch(str(rate).strip()):
             raise ValueError(f"{rate!r} is not a rate, as in '10/s', '300/m' or '5/10s'")
         if burst < 0 or (burst and not rate):

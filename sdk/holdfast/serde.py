@@ -16,6 +16,7 @@ import types
 import warnings
 from collections import deque
 from collections.abc import Callable, Iterator
+from decimal import Decimal
 from functools import lru_cache
 from importlib.util import find_spec
 from pathlib import PurePath
@@ -95,7 +96,7 @@ class JsonSerde(Generic[T]):
             except msgspec.ValidationError as error:
                 if _WHOLE_NEEDED.search(str(error)) is None:
                     raise
-                value = self._decode(_ENCODER.encode(_with_whole_numbers(msgspec.json.decode(data))))
+                value = self._decode(msgspec.json.encode(_WHOLE_NUMBERS.decode(data)))
             if self._defaults:
                 _fill_in(value, self._defaults)
         except msgspec.DecodeError as error:  # a ValidationError is one as well
@@ -297,14 +298,14 @@ def _as_plain(value: Any, kind: type) -> Any:
     return value  # pyright: ignore[reportUnknownVariableType]
 
 
-def _with_whole_numbers(plain: Any) -> Any:
-    """Spreadsheets and JavaScript may write a 12 as 12.0, which is the same number."""
-    if isinstance(plain, dict):
-        members: dict[str, Any] = plain  # pyright: ignore[reportUnknownVariableType]
-        return {name: _with_whole_numbers(member) for name, member in members.items()}
-    if isinstance(plain, list):
-        return [_with_whole_numbers(member) for member in plain]  # pyright: ignore[reportUnknownVariableType]
-    return int(plain) if isinstance(plain, float) and plain.is_integer() and abs(plain) < EXACT_END else plain
+def _whole_or_as_written(number: str) -> int | msgspec.Raw:
+    """Spreadsheets and JavaScript may write a 12 as 12.0, which is the same number. Others keep all their digits."""
+    value = float(number)
+    is_whole = value.is_integer() and abs(value) < EXACT_END and len(number) < 20 and Decimal(number) == int(value)
+    return int(value) if is_whole else msgspec.Raw(number.encode())
+
+
+_WHOLE_NUMBERS = msgspec.json.Decoder(float_hook=_whole_or_as_written)
 
 
 def is_scalar(value: Any) -> bool:

@@ -6,6 +6,7 @@ import asyncio
 import functools
 import time
 from collections.abc import Callable
+from dataclasses import dataclass
 from datetime import date, datetime
 from typing import Any
 from uuid import UUID
@@ -137,9 +138,18 @@ async def test_a_value_that_cannot_be_serialised_is_named(make_driver: MakeDrive
         await make_driver(box, p.things).call(handler["k"])
 
 
+@dataclass
+class Tariff:
+    name: str
+
+    def __post_init__(self) -> None:
+        self.name = {"Basic": "basic"}[self.name]
+
+
 @pytest.mark.parametrize(
     ("declared", "given", "words"),
     [
+        (Tariff, Tariff("Basic"), "but declares Tariff: KeyError: 'basic'"),
         (int, "five", "step 'count' returned 'five' (str), but declares int: Expected `int`, got `str`"),
         (int, None, "step 'count' returned None (NoneType), but declares int: Expected `int`, got `null`"),
         (datetime, date(2026, 1, 2), "returned datetime.date(2026, 1, 2) (date), but declares datetime"),

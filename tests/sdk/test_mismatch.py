@@ -177,9 +177,33 @@ def test_a_value_may_be_written_otherwise_than_by_an_earlier_release(now: bytes,
             (M.ONE_WAY_CALL, pb.OneWayCallCommandMessage(service_name="a", parameter=content)),
             (M.SET_STATE, pb.SetStateCommandMessage(key=b"a", value=value)),
             (M.COMPLETE_PROMISE, pb.CompletePromiseCommandMessage(key="a", completion_value=value)),
+            (M.SEND_SIGNAL, pb.SendSignalCommandMessage(idx=17, value=value)),
+            (M.COMPLETE_AWAKEABLE, pb.CompleteAwakeableCommandMessage(awakeable_id="a", value=value)),
         ]
 
     for (code, recorded), (_, command) in zip(commands(b"2.0"), commands(now), strict=True):
         assert same(code, recorded.SerializeToString(), code, command) is fits
         command.name = "other"
         assert not same(code, recorded.SerializeToString(), code, command)
+
+
+@pytest.mark.parametrize(
+    ("recorded", "now", "fits"),
+    [
+        ((500, ""), (500, "TerminalError"), True),
+        ((500, "gone"), (404, "gone"), True),
+        ((500, ""), (500, "gone"), False),
+        ((409, "gone"), (404, "gone"), False),
+    ],
+)
+def test_a_failure_may_be_written_otherwise_than_by_an_earlier_release(recorded, now, fits) -> None:
+    def commands(code: int, message: str) -> list[tuple[M, Any]]:
+        failure = pb.Failure(code=code, message=message)
+        return [
+            (M.COMPLETE_PROMISE, pb.CompletePromiseCommandMessage(key="a", completion_failure=failure)),
+            (M.SEND_SIGNAL, pb.SendSignalCommandMessage(name="a", failure=failure)),
+            (M.COMPLETE_AWAKEABLE, pb.CompleteAwakeableCommandMessage(awakeable_id="a", failure=failure)),
+        ]
+
+    for (code, before), (_, command) in zip(commands(*recorded), commands(*now), strict=True):
+        assert same(code, before.SerializeToString(), code, command) is fits

@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from decimal import Decimal
 from ipaddress import IPv4Address
 from pathlib import Path
 from typing import Annotated, Any, Generic, Literal, TypedDict, TypeVar
@@ -15,7 +16,7 @@ from uuid import UUID
 import msgspec
 import pydantic.dataclasses
 import pytest
-from pydantic import AnyUrl, BaseModel, ConfigDict, Field, SecretStr, field_serializer
+from pydantic import AnyUrl, BaseModel, ConfigDict, Field, PlainSerializer, SecretStr, field_serializer
 
 from holdfast import Context, DefinitionError, InvalidValue, Service
 from holdfast._values.wire import optional_decoder
@@ -223,6 +224,29 @@ def test_what_can_not_be_serialised_is_named(type_hint: Any, value: Any) -> None
 def test_a_whole_number_with_a_point_is_one(type_hint: Any, body: bytes, value: Any) -> None:
     """As spreadsheets and JavaScript write it."""
     assert serde_for(type_hint).deserialize(body) == value
+
+
+def test_numbers_beside_a_whole_one_with_a_point_keep_their_digits_and_their_order() -> None:
+    body = b'[2.0,{"z":1.234567890123456789012,"a":10.50,"m":1.00000000000000000001,"n":1e-400}]'
+    count, amounts = serde_for(tuple[int, dict[str, Decimal]]).deserialize(body)
+    assert count == 2
+    assert list(map(str, amounts.values())) == ["1.234567890123456789012", "10.50", "1.00000000000000000001", "1E-400"]
+
+
+class Ranked(BaseModel):
+    cells: set[tuple[int, int]]
+    tags: set[str]
+    marks: Annotated[set[str], PlainSerializer(lambda marks: sorted(marks, reverse=True))]
+
+    @field_serializer("tags")
+    def by_length(self, tags: set[str]) -> list[str]:
+        return sorted(tags, key=len)
+
+
+def test_sets_that_had_one_order_everywhere_keep_it() -> None:
+    """Journals of earlier releases have them as pydantic writes them."""
+    ranked = Ranked(cells={(1, 2), (3, 4), (10, 0), (2, 2)}, tags={"new", "new york"}, marks={"a", "b"})
+    assert serde_for(Ranked).serialize(ranked) == ranked.model_dump_json().encode()
 
 
 @pytest.mark.parametrize("body", [b"1.5", b"1e300", b"9007199254740993.0", b'{"x":1.5}'])

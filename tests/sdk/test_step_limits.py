@@ -161,11 +161,17 @@ def test_a_limit_lets_somebody_through() -> None:
         StepLimit(0)
 
 
-@pytest.mark.parametrize("limit", [lambda: StepLimit(name="5"), lambda: StepLimit("5")])  # type: ignore[arg-type]
-def test_a_number_that_is_a_text_is_not_taken_for_the_name_of_a_limit(limit: Callable[[], StepLimit]) -> None:
+def test_a_number_that_is_a_text_is_not_taken_for_the_name_of_a_limit_in_silence() -> None:
     """As environment variables have it. Nobody says how many such a limit lets through, so it would be all."""
-    with pytest.raises((TypeError, ValueError), match="'5'"):
-        limit()
+    with pytest.raises(TypeError, match="'5'"):
+        StepLimit("5")  # type: ignore[arg-type]
+    with pytest.warns(UserWarning, match="write 5, without quotes"):
+        Service("some", limit="5")
+
+
+def test_a_limit_may_be_named_by_a_number_and_be_a_quotient() -> None:
+    assert StepLimit(name="4711").name == "4711"
+    assert [StepLimit(cores / 2).at_once for cores in (8, 3)] == [4, 2]  # type: ignore[arg-type]
 
 
 def test_a_step_that_is_given_up_before_its_turn_leaves_its_limit() -> None:

@@ -263,7 +263,12 @@ async def test_a_client_is_for_one_event_loop_at_a_time(client: Client) -> None:
         await asyncio.to_thread(lambda: asyncio.run(client.call(greet, "Bob")))
 
 
-@pytest.mark.parametrize(("address", "words"), [("localhost", "is not of the form host:port"), (8081, "is a text")])
+def test_an_address_without_a_port_is_warned_of() -> None:
+    with pytest.warns(UserWarning, match="'localhost' has no port, so 443 is tried"):
+        Client("localhost")
+
+
+@pytest.mark.parametrize(("address", "words"), [("localhost:http", "port"), (8081, "is a text")])
 def test_what_is_no_address_is_refused_at_once(address: Any, words: str) -> None:
     with pytest.raises((ValueError, TypeError), match=words):
         Client(address)

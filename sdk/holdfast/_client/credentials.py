@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import warnings
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -68,10 +69,13 @@ def prepared_channel(
     if not isinstance(address, str):  # pyright: ignore[reportUnnecessaryIsInstance]
         raise TypeError(f"the address of a node is a text, as '127.0.0.1:8081', not {address!r}")
     try:
-        target, secure = text.grpc_target(address, HTTPS_PORT if credentials.ca or "s://" in address.lower() else None)
+        target, secure = text.grpc_target(address, HTTPS_PORT)
     except text.Unreadable as error:
         raise ValueError(f"address {address!r} {error}") from None
     ca = credentials.ca or (SYSTEM if secure else None)
+    if ca is None and target.endswith(f":{HTTPS_PORT}") and f":{HTTPS_PORT}" not in address:
+        words = f"address {address!r} has no port, so {HTTPS_PORT} is tried, without TLS; a node's gRPC port is 8081"
+        warnings.warn(words, stacklevel=1)
     roots = None if ca in (None, SYSTEM) else text.read(text.file_path(ca))
 
     def opened() -> grpc.aio.Channel:

@@ -7,6 +7,7 @@ from typing import Any
 
 from google.protobuf.message import DecodeError, Message
 
+from holdfast.errors import TERMINAL_CODE, TerminalError
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType as M
 
@@ -59,6 +60,11 @@ PATCHED = "patched "
 """How the names of the sleeps begin that record changes of the code, see `Journal.patched`."""
 _FREE = {M.SLEEP: ("wake_up_time",), M.ONE_WAY_CALL: ("invoke_time",), M.SET_ATTRIBUTES: ("attributes",)}
 """Fields that may differ: times, which are others now, and what is for people only."""
+_FAILURES: dict[type, str] = {
+    pb.SendSignalCommandMessage: "failure",
+    pb.CompleteAwakeableCommandMessage: "failure",
+    pb.CompletePromiseCommandMessage: "completion_failure",
+}
 _TRACING = ("traceparent", "tracestate", "baggage")
 """Headers that say nothing to handlers, and come and go with a program's telemetry."""
 _PLACE = pb.IssuedAt(place="x").SerializeToString()[:-2]
@@ -96,7 +102,7 @@ def same(recorded_code: int, recorded: bytes, code: int, message: Message | byte
             kept = [header for header in call.headers if header.key not in _TRACING]
             del call.headers[:]
             call.headers.extend(kept)
-    return before == now or _say_the_same(before, now)
+    return before == now or _say_the_same(before, now) or _fail_the_same(before, now)
 
 
 def _say_the_same(before: Message, now: Message) -> bool:
@@ -123,8 +129,24 @@ def _value_in(command: Message) -> tuple[Any, str]:
             return command.value, "content"
         case pb.CompletePromiseCommandMessage() if command.HasField("completion_value"):
             return command.completion_value, "content"
+        case pb.SendSignalCommandMessage() | pb.CompleteAwakeableCommandMessage() if command.HasField("value"):
+            return command.value, "content"
         case _:
             return None, ""
+
+
+def _fail_the_same(before: Any, now: Any) -> bool:
+    """Whether they differ only in what releases did not always record of a failure: a name where its message is empty,
+    and a code that was given as a text."""
+    field = _FAILURES.get(type(before))
+    if field is None or not (before.HasField(field) and now.HasField(field)):
+        return False
+    recorded, failure = getattr(before, field), getattr(now, field)
+    if not recorded.message and failure.message == TerminalError.__name__:
+        failure.message = ""
+    if recorded.code == TERMINAL_CODE:
+        failure.code = TERMINAL_CODE
+    return bool(before == now)
 
 
 def _both_delayed(before: Message, now: Message) -> bool:

@@ -6,7 +6,9 @@ Serialisers turn a set into a list as it comes, so a value and what they made of
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Iterable
 from decimal import Decimal
+from functools import lru_cache
 from typing import Any, cast
 from uuid import UUID
 
@@ -16,8 +18,11 @@ _NUMBERS = int | float | Decimal | UUID
 
 
 def in_order(value: Any, plain: Any) -> Any:
-    """``plain`` is what a serialiser made of ``value``: texts, numbers, lists and dicts. Numbers are left as they are:
-    they come in the same order everywhere, and journals hold them so."""
+    """``plain`` is what a serialiser made of ``value``: texts, numbers, lists and dicts. What has the same order
+    everywhere is left as it is, for journals hold it so: sets of numbers, and what the user's own serialiser wrote."""
+    own = _own_serialisers(cast("Any", type(value)))
+    if own is None:
+        return plain
     if isinstance(plain, list):
         return _list_in_order(value, plain)  # pyright: ignore[reportUnknownArgumentType]
     if not isinstance(plain, dict):
@@ -31,7 +36,10 @@ def in_order(value: Any, plain: Any) -> Any:
     if getattr(value, "__pydantic_root_model__", False):
         return in_order(value.root, members)
     names = _attributes_of(type(value))
-    return {name: in_order(getattr(value, names.get(name, name), None), made) for name, made in members.items()}
+    return {
+        name: made if (field := names.get(name, name)) in own else in_order(getattr(value, field, None), made)
+        for name, made in members.items()
+    }
 
 
 def _list_in_order(value: Any, plain: list[Any]) -> list[Any]:
@@ -45,7 +53,30 @@ def _list_in_order(value: Any, plain: list[Any]) -> list[Any]:
         return plain
     values = list(cast("list[Any]", value))
     made = [in_order(one, part) for one, part in zip(values, plain, strict=True)]
-    return sorted(made, key=_text) if is_set and not all(isinstance(one, _NUMBERS) for one in values) else made
+    return sorted(made, key=_text) if is_set and not all(map(_is_numbers, values)) else made
+
+
+def _is_numbers(member: Any) -> bool:
+    """Then its hash is the same in every process."""
+    if isinstance(member, tuple | frozenset):
+        return all(map(_is_numbers, cast("Iterable[Any]", member)))
+    fields = getattr(type(member), "__pydantic_fields__", None) or getattr(member, "__dataclass_fields__", None)
+    return all(_is_numbers(getattr(member, name, None)) for name in fields) if fields else isinstance(member, _NUMBERS)
+
+
+@lru_cache(maxsize=4_096)
+def _own_serialisers(kind: Any) -> frozenset[str] | None:
+    """Fields of a pydantic model that have one. None: there is one for all of it."""
+    decorators = getattr(kind, "__pydantic_decorators__", None)
+    if decorators is None:
+        return frozenset()
+    names = {name for each in decorators.field_serializers.values() for name in each.info.fields}
+    if decorators.model_serializers or "*" in names:
+        return None
+    for name, field in cast("dict[str, Any]", getattr(kind, "__pydantic_fields__", {})).items():
+        if any(type(each).__name__ in ("PlainSerializer", "WrapSerializer") for each in field.metadata):
+            names.add(name)
+    return frozenset(names)
 
 
 def _text(plain: Any) -> bytes:

@@ -152,6 +152,8 @@ def misfit(serde: Serde[Any], value: Any, content: bytes) -> str:
         serde.deserialize(content)
     except (ValueError, TypeError) as error:
         return str(error)
+    except Exception as error:  # noqa: BLE001 - a serde or a validator of the user's may raise anything
+        return named(error)
     return ""
 
 

@@ -16,8 +16,8 @@ from holdfast_cluster.cli.target import body_bytes
 def awakeables() -> None:
     """Complete awakeables that handlers wait for.
 
-    A handler makes one with ctx.awakeable(...) and hands out its id (sign_1...). It is completed once; what comes after
-    is ignored.
+    A handler creates one with ctx.awakeable(...) and hands out its id (sign_1...). It is completed once; later
+    completions are ignored.
 
     \b
     Examples:
@@ -26,7 +26,7 @@ def awakeables() -> None:
     """
 
 
-@awakeables.command(short_help="Complete one with a value.")
+@awakeables.command(short_help="Resolve an awakeable with a value.")
 @click.argument("awakeable_id", metavar="ID")
 @click.argument("body", required=False)
 @click.option("--raw", is_flag=True, help="Send BODY as it is, it need not be JSON.")
@@ -51,7 +51,7 @@ def resolve(awakeable_id: str, body: str | None, raw: bool, address: str, as_jso
     _done("resolved", awakeable_id, as_json)
 
 
-@awakeables.command(short_help="Fail one: its handler gets an error.")
+@awakeables.command(short_help="Reject an awakeable: its handler gets an error.")
 @click.argument("awakeable_id", metavar="ID")
 @click.argument("message")
 @previewed

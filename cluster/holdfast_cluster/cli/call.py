@@ -26,10 +26,10 @@ if TYPE_CHECKING:
 @click.command()
 @click.argument("target")
 @click.argument("body", required=False)
-@click.option("--stream", "streams", is_flag=True, help="Print what it emits, one item a line, before the result.")
+@click.option("--stream", "streams", is_flag=True, help="Print emitted items, one per line, before the result.")
 @idempotent
 @previewed
-@timeout_option("Give up waiting after this time, like 90s; the invocation goes on.")
+@timeout_option("Stop waiting after this time, like 90s; the invocation continues.")
 @connected
 def call(
     target: str,
@@ -125,7 +125,7 @@ def _show(part: Any, as_json: bool) -> None:
 @click.argument("target")
 @click.argument("body", required=False)
 @click.option(
-    "--delay", type=WhenType(), default="0s", help="Start it so much later, like 2h 30m, or at 2030-01-31T08:00Z."
+    "--delay", type=WhenType(), default="0s", help="Start after a delay, like 2h 30m, or at 2030-01-31T08:00Z."
 )
 @idempotent
 @previewed
@@ -142,8 +142,8 @@ def send(
 ) -> None:
     """Start an invocation without waiting for its result.
 
-    Returns as soon as it is durable. `holdfast invocations attach ID` waits for the result. TARGET and BODY are those
-    of `holdfast call`.
+    Returns as soon as it is durable. `holdfast invocations attach ID` waits for the result. TARGET and BODY are as for
+    `holdfast call`.
 
     \b
     Examples:

@@ -32,7 +32,7 @@ waiting = timeout_option("How long to wait until it is done; 0: do not wait. It 
 
 @click.group()
 def cluster() -> None:
-    """Look at the cluster and change it.
+    """Inspect and change the cluster.
 
     \b
     Examples:
@@ -47,12 +47,12 @@ cluster.add_command(trim)
 cluster.add_command(verify)
 
 
-@cluster.command(short_help="Say whether all is well, and what is wrong.")
+@cluster.command(short_help="Show the cluster's health and problems.")
 @connected
 def status(address: str, as_json: bool) -> None:
-    """Say whether the cluster is well, what is wrong, and what is done about it.
+    """Show whether the cluster is healthy, what is wrong, and what it is doing to recover.
 
-    Any node can be asked. Exit code 1 when something does not work.
+    Works on any node. Exit code 1 when something does not work.
 
     \b
     Example:
@@ -78,22 +78,22 @@ def status(address: str, as_json: bool) -> None:
 @cluster.command(short_help="Write the configuration of the first nodes.")
 @click.argument("nodes", metavar="NAME=HOST[:PORT]...", nargs=-1, required=True)
 @click.option("--directory", "-d", metavar="DIRECTORY", default=".", help="Where the files go.  [default: here]")
-@click.option("--name", metavar="TEXT", help="Name of the cluster; one that no other has, unless it is given.")
-@click.option("--partitions", type=int, default=8, show_default=True, help="Fixed from then on.")
-@click.option("--replication", type=int, default=3, show_default=True, help="On how many nodes each partition is kept.")
+@click.option("--name", metavar="TEXT", help="Name of the cluster; by default a unique one is generated.")
+@click.option("--partitions", type=int, default=8, show_default=True, help="Can't be changed later.")
+@click.option("--replication", type=int, default=3, show_default=True, help="Replicas per partition.")
 @click.option("--secrets", metavar="DIRECTORY", help="Where the nodes will find certificates and tokens.  [default: "
               "/etc/holdfast; on 127.0.0.1 they need none]")  # fmt: skip
-@click.option("--insecure", is_flag=True, help="Without certificates and tokens, on a network that is all yours.")
+@click.option("--insecure", is_flag=True, help="No certificates or tokens; only for a network that you control.")
 @previewed
 def init(
     nodes: tuple[str, ...], directory: str, name: str | None, partitions: int, replication: int,
     secrets: str | None, insecure: bool,
 ) -> None:  # fmt: skip
-    """Found a cluster: write a configuration file for each of its first nodes.
+    """Bootstrap a cluster: write a configuration file for each initial node.
 
-    HOST is where the others reach the node, PORT is for them only (5122). Start each node with its file; the cluster
-    works once all of them have been there. Nodes that come later need no such file, see cluster.join. Nodes on the
-    same HOST serve clients on the three ports below PORT, and keep their data in NAME-data.
+    HOST is where other nodes reach the node; PORT is for node-to-node traffic only (5122). Start each node with its
+    file; the cluster works once all of them have started. Nodes added later need no such file, see cluster.join. Nodes
+    on the same HOST serve clients on the three ports below PORT, and keep their data in NAME-data.
 
     \b
     Examples:
@@ -116,16 +116,16 @@ def init(
         click.echo(f"  holdfast server --config {path}")
 
 
-@cluster.command(short_help="Have a node give up all that it keeps.")
+@cluster.command(short_help="Move all replicas off a node.")
 @click.argument("node")
 @previewed
 @connected
 @waiting
 def drain(node: str, address: str, as_json: bool, timeout_s: float | None) -> None:
-    """Have a node give up all that it keeps, so that it can be stopped for good.
+    """Move all replicas off a node, so that it can be stopped permanently.
 
-    Its partitions move to other nodes one step at a time, while calls go on. Afterwards stop it and remove it; or let
-    it take part again with `holdfast cluster add`.
+    Its partitions move to other nodes one step at a time, while calls continue. Afterwards stop and remove it, or
+    return it to service with `holdfast cluster add`.
 
     \b
     Examples:
@@ -146,15 +146,15 @@ def drain(node: str, address: str, as_json: bool, timeout_s: float | None) -> No
         follow(there, still_kept(node), done=done, timeout_s=timeout_s, as_json=as_json)
 
 
-@cluster.command(short_help="Let a new node join, or one take part again.")
+@cluster.command(short_help="Let a node join or rejoin.")
 @click.argument("node")
 @previewed
 @connected
 def add(node: str, address: str, as_json: bool) -> None:
-    """Let a node take part: a new one, or one that was drained or removed.
+    """Admit a node: a new one, or one that was drained or removed.
 
-    Where nodes authenticate with certificates, no node joins without this, before or after it is started with
-    cluster.join. On an open network a new node needs no command.
+    If nodes authenticate with certificates, a node can't join without this; run it before or after starting the node
+    with cluster.join. On an open network a new node needs no command.
 
     \b
     Example:
@@ -172,14 +172,14 @@ def add(node: str, address: str, as_json: bool) -> None:
     )
 
 
-@cluster.command(short_help="Take out a node that was drained or is lost.")
+@cluster.command(short_help="Remove a drained or lost node.")
 @click.argument("node")
-@click.option("--force", is_flag=True, help="It is lost for good with all that it keeps.")
+@click.option("--force", is_flag=True, help="The node and its replicas are permanently lost.")
 @confirmed
 @previewed
 @connected
 def remove(node: str, force: bool, yes: bool, address: str, as_json: bool) -> None:
-    """Take a node out of the cluster that was drained and stopped, or that is lost.
+    """Remove a node that was drained and stopped, or that is lost.
 
     \b
     Examples:
@@ -213,10 +213,10 @@ def _change_state(address: str, node: str, state: int, as_json: bool, done: str,
 @connected
 @waiting
 def transfer(partition: int, node: str | None, address: str, as_json: bool, timeout_s: float | None) -> None:
-    """Have NODE lead a partition, one of those that keep it.
+    """Make NODE the leader of a partition. NODE must hold a replica of it.
 
-    It stays there, whatever that does to the balance, until NODE drains or is lost. Without NODE it is up to the
-    cluster again who leads.
+    Leadership stays there, regardless of balance, until NODE drains or is lost. Without NODE the cluster chooses the
+    leader again.
 
     \b
     Examples:
@@ -248,9 +248,9 @@ def transfer(partition: int, node: str | None, address: str, as_json: bool, time
 @connected
 @waiting
 def move(partition: int, source: str, target: str, address: str, as_json: bool, timeout_s: float | None) -> None:
-    """Have a partition kept by the node TO instead of FROM.
+    """Move a partition's replica from node FROM to node TO.
 
-    TO is filled first; FROM gives its replica up only when TO has everything.
+    FROM drops its replica only after TO has caught up.
 
     \b
     Example:
@@ -275,16 +275,16 @@ def move(partition: int, source: str, target: str, address: str, as_json: bool, 
 
 
 @cluster.command()
-@click.option("--replication", type=click.IntRange(1), help="On how many nodes each partition is kept.")
+@click.option("--replication", type=click.IntRange(1), help="Replicas per partition.")
 @previewed
 @connected
 @waiting
 def configure(replication: int | None, address: str, as_json: bool, timeout_s: float | None) -> None:
-    """Show the settings of the whole cluster, or change them.
+    """Show or change cluster-wide settings.
 
-    With more copies than before, nodes that lack a partition are filled first; with fewer, some give theirs up. That
-    goes step by step, while calls go on. Set cluster.replication in the nodes' configuration, too: it counts again if
-    all of them ever forget what they know of each other.
+    Raising replication copies partitions to nodes that lack them; lowering it drops replicas. This happens step by
+    step, while calls continue. Also set cluster.replication in the nodes' configuration: it applies again if all nodes
+    ever lose the cluster metadata.
 
     \b
     Examples:
@@ -313,7 +313,7 @@ def configure(replication: int | None, address: str, as_json: bool, timeout_s: f
 
 
 @cluster.command(short_help="Run a cluster on this machine.")
-@click.option("--nodes", type=click.IntRange(1, 9), default=3, show_default=True, help="How many.")
+@click.option("--nodes", type=click.IntRange(1, 9), default=3, show_default=True, help="Number of nodes.")
 @click.option(
     "--data-dir", metavar="DIRECTORY", default=DATA_DIR, show_default=True, help="Data and logs of all nodes."
 )
@@ -323,10 +323,10 @@ def configure(replication: int | None, address: str, as_json: bool, timeout_s: f
 )  # fmt: skip
 @click.option("--set", "settings", multiple=True, metavar="SECTION.NAME=VALUE", help="Any setting; repeatable.")
 def up(nodes: int, data_dir: str, port_base: int, settings: tuple[str, ...]) -> None:
-    """Run a cluster on this machine, each node a process of its own, and show its state until Ctrl-C.
+    """Run a cluster on this machine, one process per node, and show its state until Ctrl-C.
 
-    For development. A node that ends, or that you kill to see what happens, is started again after a few seconds. The
-    data stays: the same command again goes on with it.
+    For development. A node that exits, or that you kill to see what happens, is restarted after a few seconds. The data
+    is kept: run the same command again to continue with it.
 
     \b
     Examples:

@@ -27,14 +27,14 @@ Done = Sequence[tuple[int, Any]]
 
 some = click.option(
     "--partition", "partitions", type=click.IntRange(0), multiple=True, metavar="N",
-    help="Only this one, not all; repeatable.",
+    help="Only this partition; repeatable.",
 )  # fmt: skip
 
 
 def selected(function: F) -> F:
     """Which replicas: ``partitions`` and ``name``."""
     return some(
-        click.option("--node", "name", metavar="NAME", help="Only on this node, not on all that keep it.")(function)
+        click.option("--node", "name", metavar="NAME", help="Only on this node, not on all replicas.")(function)
     )
 
 
@@ -43,10 +43,10 @@ def selected(function: F) -> F:
 @previewed
 @connected
 def snapshot(partitions: tuple[int, ...], name: str | None, address: str, as_json: bool) -> None:
-    """Have the nodes write the state of partitions to their disks now.
+    """Write the state of partitions to the nodes' disks now.
 
-    They do so by themselves twice a second while there is something new. After this a restart replays next to nothing,
-    and the log can be trimmed up to here. Exit code 1 when a node that keeps the partition could not.
+    Nodes do this automatically twice a second while there are changes. Afterwards a restart replays almost nothing, and
+    the log can be trimmed up to this point. Exit code 1 when it fails on a replica.
 
     \b
     Examples:
@@ -74,11 +74,11 @@ def snapshot(partitions: tuple[int, ...], name: str | None, address: str, as_jso
 @previewed
 @connected
 def trim(partitions: tuple[int, ...], name: str | None, address: str, as_json: bool) -> None:
-    """Remove from the logs of partitions what durable snapshots hold.
+    """Remove log entries that durable snapshots cover.
 
-    Nodes do so by themselves, but leave the last 64 MiB for others that are a little late. This leaves only what the
-    newest snapshot or a node that is there lacks; one that is away is sent a snapshot when it is back. The disk has the
-    room back when all partitions have let go of a segment of 64 MiB. Exit code 1 when a node could not.
+    Nodes do this automatically, but keep the last 64 MiB for lagging replicas. This command keeps only what the newest
+    snapshot or a live node lacks; a node that is down gets a snapshot when it returns. Disk space is freed when no
+    partition needs a 64 MiB segment any more. Exit code 1 when it fails on a node.
 
     \b
     Examples:
@@ -104,11 +104,11 @@ def trim(partitions: tuple[int, ...], name: str | None, address: str, as_json: b
 @some
 @connected
 def verify(partitions: tuple[int, ...], address: str, as_json: bool) -> None:
-    """Compare the copies of partitions while they work.
+    """Compare the replicas of partitions while they are serving.
 
-    All nodes that keep a partition look at its tables after the same entry of the log, and compare a hash of all rows.
-    Exit code 1 when two differ, or when a node could not look. One that differs from the others is mended by an empty
-    data directory: stop it, move the directory away, start it, and the others fill it.
+    Each replica hashes all rows of its tables at the same log entry. Exit code 1 when two hashes differ, or when a node
+    could not compute one. To repair a node that differs from the others, stop it, move its data directory away and
+    start it: it is rebuilt from the others.
 
     \b
     Examples:

@@ -18,8 +18,8 @@ from holdfast_cluster.config.loading import ConfigError, describe, load
 def config(section: str | None, as_json: bool) -> None:
     """List all settings of a node, or those of one SECTION: default, range and meaning.
 
-    A setting is looked for in this order: --set section.name=value, the environment variable HOLDFAST_SECTION_NAME,
-    the file given with --config, the default.
+    A setting is looked up in this order: --set section.name=value, the environment variable HOLDFAST_SECTION_NAME, the
+    file given with --config, the default.
 
     \b
     Examples:

@@ -25,8 +25,8 @@ if TYPE_CHECKING:
 def deployments() -> None:
     """Register, list, describe, move and remove deployments.
 
-    A deployment is an endpoint (a process that runs handlers, see holdfast.serve) and the services that it was found to
-    run. New invocations go to the latest revision of a service, those under way stay with their deployment.
+    A deployment is an endpoint (a process that runs handlers, see holdfast.serve) and the services discovered there.
+    New invocations go to the latest revision of a service; in-flight ones stay on their deployment.
 
     \b
     Examples:
@@ -38,10 +38,10 @@ def deployments() -> None:
 
 @deployments.command(short_help="Send new invocations to an endpoint.")
 @click.argument("endpoint")
-@click.option("--force", is_flag=True, help="Make a new revision even if nothing has changed, and take a changed type.")
+@click.option("--force", is_flag=True, help="Create a new revision even if nothing changed, and accept a changed type.")
 @click.option("--breaking", is_flag=True, help="Accept that a service changes its type.")
-@click.option("--dry-run", is_flag=True, help="Only show what would be.")
-@click.option("--metadata", "-m", multiple=True, metavar="NAME=VALUE", help="A note kept with it; repeatable.")
+@click.option("--dry-run", is_flag=True, help="Only show what would change.")
+@click.option("--metadata", "-m", multiple=True, metavar="NAME=VALUE", help="A note stored with it; repeatable.")
 @click.option(
     "--header",
     "-H",
@@ -49,8 +49,8 @@ def deployments() -> None:
     metavar="NAME=VALUE",
     help="Sent with each request over HTTP; @FILE holds a VALUE.",
 )
-@click.option("--http1", is_flag=True, help="Speak HTTP/1.1 with it instead of HTTP/2.")
-@click.option("--assume-role", default="", metavar="ARN", help="Role in which a Lambda function is invoked.")
+@click.option("--http1", is_flag=True, help="Use HTTP/1.1 instead of HTTP/2.")
+@click.option("--assume-role", default="", metavar="ARN", help="Role to assume when invoking a Lambda function.")
 @connected
 def register(
     endpoint: str,
@@ -64,13 +64,12 @@ def register(
     address: str,
     as_json: bool,
 ) -> None:
-    """Ask the endpoint at ENDPOINT what it runs, and send new invocations there.
+    """Discover the services at ENDPOINT, and send new invocations there.
 
-    ENDPOINT is host:port of an app made with Holdfast's own SDK, the URI (http://... or https://...) of one made with
-    an SDK of Restate, or the ARN of such a function at AWS Lambda, with its version. The node dials it, so it must be
-    an address that the node can reach. Of an address that is known already it is said what has changed there; the
-    deployment keeps its id, and what is under way goes on with the new code. Apps can register themselves when they
-    start, see holdfast.serve.
+    ENDPOINT is host:port of an app built with Holdfast's own SDK, the URI (http://... or https://...) of one built with
+    a Restate SDK, or the versioned ARN of such a function on AWS Lambda. The node dials it, so it must be reachable
+    from the node. For an address that is already registered, the command reports what changed; the deployment keeps its
+    id, and in-flight invocations continue on the new code. Apps can register themselves at startup, see holdfast.serve.
 
     \b
     Examples:
@@ -103,12 +102,12 @@ def register(
 
 
 @deployments.command("list")
-@click.option("--count", is_flag=True, help="Also count the invocations that each has to finish.")
-@click.option("--drained", is_flag=True, help="Only those that nothing needs any more: they can be removed.")
+@click.option("--count", is_flag=True, help="Also count each one's unfinished invocations.")
+@click.option("--drained", is_flag=True, help="Only those no longer in use, which can be removed.")
 @connected
 def list_deployments(count: bool, drained: bool, address: str, as_json: bool) -> None:
-    """List deployments, the oldest first, and whether they answer. A service that is not the latest of its name stands
-    in brackets.
+    """List deployments, oldest first, and whether they respond. A service is shown in brackets if it is not the latest
+    revision.
 
     \b
     Examples:
@@ -182,17 +181,17 @@ def describe(deployment_id: str, address: str, as_json: bool) -> None:
     )
 
 
-@deployments.command(short_help="Have one answer at another address.")
+@deployments.command(short_help="Move a deployment to another address.")
 @click.argument("deployment_id", metavar="ID")
 @click.argument("endpoint")
-@click.option("--force", is_flag=True, help="Also when handlers are missing there, or have another type.")
-@click.option("--dry-run", is_flag=True, help="Only ask the endpoint and say whether it would do.")
+@click.option("--force", is_flag=True, help="Even if handlers are missing there, or have another type.")
+@click.option("--dry-run", is_flag=True, help="Only check whether the endpoint is compatible.")
 @connected
 def move(deployment_id: str, endpoint: str, force: bool, dry_run: bool, address: str, as_json: bool) -> None:
-    """Have the deployment ID answer at ENDPOINT (host:port) from now on, with the invocations that it has.
+    """Move the deployment ID, with its invocations, to ENDPOINT (host:port).
 
-    For an endpoint that was moved, or a repaired one that is to finish what the broken one began. It keeps its id and
-    its revisions; it must offer all that it did before.
+    For an endpoint that has moved, or a fixed one that should finish the invocations of a broken one. The deployment
+    keeps its id and revisions; the endpoint must offer everything that it did before.
 
     \b
     Example:
@@ -211,15 +210,15 @@ def move(deployment_id: str, endpoint: str, force: bool, dry_run: bool, address:
         click.echo(f"note: {advice(note)}", err=True)
 
 
-@deployments.command(short_help="Remove one, or all that nothing needs.")
+@deployments.command(short_help="Remove a deployment, or all drained ones.")
 @click.argument("deployment_id", metavar="[ID]", required=False)
-@click.option("--drained", is_flag=True, help="All that nothing needs any more.")
-@click.option("--force", is_flag=True, help="Also while it is in use; invocations pinned to it can't continue then.")
+@click.option("--drained", is_flag=True, help="All that are no longer in use.")
+@click.option("--force", is_flag=True, help="Even if it is in use; invocations pinned to it can't continue.")
 @confirmed
 @previewed
 @connected
 def remove(deployment_id: str | None, drained: bool, force: bool, yes: bool, address: str, as_json: bool) -> None:
-    """Remove the deployment ID, or with --drained all that nothing needs: no invocation goes there any more.
+    """Remove the deployment ID, or with --drained all unused ones. No more invocations are sent there.
 
     Refused while it is the latest of a service or invocations are pinned to it, unless --force is given.
 

@@ -30,11 +30,11 @@ def dev(
     """Run a node and your app together, for development.
 
     APP is a file that calls serve([...]) when it is run, or FILE:ATTRIBUTE or MODULE:ATTRIBUTE, where the attribute
-    holds a service or a list of services. Or it is made with Restate's SDK for Node.js: a TypeScript or JavaScript file
-    that serves, or a package.json whose script "dev" or "start" does, on the port that PORT says (9080).
+    holds a service or a list of services. For Restate's Node.js SDK, APP is a TypeScript or JavaScript file, or a
+    package.json with a "dev" or "start" script, that serves on the port in PORT (9080).
 
-    The app runs in a process of its own, is registered by itself, and is started again when one of its files changes or
-    when it crashes. Invocations outlive all of that, and the end of this command too: start it again and they go on.
+    The app runs in its own process, is registered automatically, and is restarted when one of its files changes or it
+    crashes. Invocations survive all of that, and stopping this command too: start it again and they continue.
 
     \b
     Examples:

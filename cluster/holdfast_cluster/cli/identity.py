@@ -12,11 +12,11 @@ from holdfast_cluster.cli.preview import would
 @click.argument("path", metavar="FILE")
 @previewed
 def identity(path: str) -> None:
-    """Show the public half of the key in FILE, which is made unless it exists.
+    """Show the public key of the key pair in FILE, which is created if it does not exist.
 
-    Nodes sign what they ask of endpoints over HTTP with the key that `security.identity_key` names. Endpoints are given
-    the public half (identityKeys in TypeScript, identity_keys in Python) and refuse everybody else. To change the key,
-    give them the new one beside the old one first, then replace the file on all nodes: they read it again.
+    Nodes sign requests to HTTP endpoints with the key in `security.identity_key`. Endpoints are given the public key
+    (identityKeys in TypeScript, identity_keys in Python) and refuse all other callers. To rotate the key, first give
+    them the new one alongside the old one, then replace the file on all nodes: they reload it.
 
     \b
     Examples:

@@ -30,7 +30,7 @@ INFO_CHARACTERS_MAX = 120
 
 @click.group()
 def invocations() -> None:
-    """List, look into, explain, replay, signal, cancel, pause, resume, restart, kill and purge invocations.
+    """List, inspect, explain, replay, signal, cancel, pause, resume, restart, kill and purge invocations.
 
     \b
     Examples:
@@ -43,7 +43,7 @@ def invocations() -> None:
 
 @invocations.command("list")
 @filtered
-@click.option("--limit", type=click.IntRange(1, 100_000), default=50, show_default=True, help="The newest so many.")
+@click.option("--limit", type=click.IntRange(1, 100_000), default=50, show_default=True, help="Only the newest ones.")
 @connected
 def list_invocations(limit: int, address: str, as_json: bool, **filters: object) -> None:
     """List invocations, the newest first.
@@ -80,7 +80,7 @@ def list_invocations(limit: int, address: str, as_json: bool, **filters: object)
 
 @invocations.command()
 @click.argument("invocation_id", metavar="ID")
-@click.option("--logs", is_flag=True, help="With what its handler and steps have logged.")
+@click.option("--logs", is_flag=True, help="Include the logs of its handler and steps.")
 @connected
 def describe(invocation_id: str, logs: bool, address: str, as_json: bool) -> None:
     """Show one invocation and its journal as a timeline.
@@ -100,11 +100,11 @@ def describe(invocation_id: str, logs: bool, address: str, as_json: bool) -> Non
         show_logs(detail)
 
 
-@invocations.command(short_help="Say what one waits for, and what would free it.")
+@invocations.command(short_help="Explain what an invocation waits for.")
 @click.argument("invocation_id", metavar="ID")
 @connected
 def why(invocation_id: str, address: str, as_json: bool) -> None:
-    """Say what an invocation waits for, since when, and what would free it.
+    """Show what an invocation waits for, since when, and what would unblock it.
 
     When that is another invocation, it is explained as well.
 
@@ -122,17 +122,17 @@ def why(invocation_id: str, address: str, as_json: bool) -> None:
         show_explanation(explanation)
 
 
-@invocations.command(short_help="Run a handler again, here, on the journal it left.")
+@invocations.command(short_help="Replay an invocation's journal locally.")
 @click.argument("invocation_id", metavar="ID")
 @click.argument("app", metavar="APP")
 @click.option("--pdb", "debug", is_flag=True, help="Under the debugger, which stops at the handler's first line.")
 @connected
 def replay(invocation_id: str, app: str, debug: bool, address: str, as_json: bool) -> None:
-    """Run a handler again on the journal that it left, here and without touching anything.
+    """Replay a handler against an invocation's journal, locally and without side effects.
 
-    Shows what the handler did, where in its code, and what came of it; up to where the journal ends, or to where the
-    code does something else now: then the exit code is 1. APP is a file that serves when it is run, or
-    FILE:ATTRIBUTE or MODULE:ATTRIBUTE, as for `holdfast dev`.
+    Shows each operation of the handler, its place in the code and its result, up to the end of the journal or to where
+    the code now diverges from it: then the exit code is 1. APP is a file that serves when it is run, or FILE:ATTRIBUTE
+    or MODULE:ATTRIBUTE, as for `holdfast dev`.
 
     \b
     Examples:
@@ -144,17 +144,19 @@ def replay(invocation_id: str, app: str, debug: bool, address: str, as_json: boo
     raise SystemExit(replay_in_app(detail, app, "json" if as_json else "pdb" if debug else "text"))
 
 
-@invocations.command(short_help="Find those under way that new code no longer fits.")
+@invocations.command(short_help="Find in-flight ones that new code would break.")
 @click.argument("app", metavar="APP")
 @filtered
-@click.option("--limit", type=click.IntRange(1, 100_000), default=1_000, show_default=True, help="The newest so many.")
+@click.option(
+    "--limit", type=click.IntRange(1, 100_000), default=1_000, show_default=True, help="Only the newest ones."
+)
 @connected
 def check(app: str, limit: int, address: str, as_json: bool, **filters: object) -> None:
-    """Find out which invocations under way the code of APP no longer fits, before it is to finish them.
+    """Find in-flight invocations that are incompatible with the code of APP, before it takes them over.
 
-    Replays their journals with it, here and without touching anything. Do this before `deployments register --force`,
-    `deployments move` and `invocations resume --on`: all others stay with the code that they began with. The exit code
-    is 1 when some do not fit. APP is as for `replay`.
+    Replays their journals against it, locally and without side effects. Do this before `deployments register --force`,
+    `deployments move` and `invocations resume --on`; otherwise invocations stay on the code that they started with. The
+    exit code is 1 when some are incompatible. APP is as for `replay`.
 
     \b
     Examples:
@@ -172,7 +174,7 @@ def check(app: str, limit: int, address: str, as_json: bool, **filters: object) 
 
 @invocations.command()
 @click.argument("invocation_id", metavar="ID")
-@timeout_option("Give up waiting after this time, like 90s; the invocation goes on.")
+@timeout_option("Stop waiting after this time, like 90s; the invocation continues.")
 @connected
 def attach(invocation_id: str, timeout_s: float | None, address: str, as_json: bool) -> None:
     """Wait for the result of an invocation and print it.
@@ -230,17 +232,17 @@ def signal(
         click.echo(f"sent {name} to {invocation_id}")
 
 
-@invocations.command(short_help="Ask them to end; their handlers may clean up.")
+@invocations.command(short_help="Cancel invocations; handlers may clean up.")
 @click.argument("ids", metavar="[ID]...", nargs=-1)
 @filtered
 @confirmed
 @previewed
 @connected
 def cancel(ids: tuple[str, ...], yes: bool, address: str, as_json: bool, **filters: object) -> None:
-    """Ask invocations to end: their handlers get a Cancelled error and may clean up.
+    """Cancel invocations: their handlers get a Cancelled error and may clean up.
 
-    Those that have not started end at once. Name them by ID or select them with filters; a selection is counted and
-    asked about first, unless --yes is given.
+    Those that have not started end at once. Give IDs or filters; with filters, the command shows the count and asks for
+    confirmation, unless --yes is given.
 
     \b
     Examples:
@@ -257,9 +259,9 @@ def cancel(ids: tuple[str, ...], yes: bool, address: str, as_json: bool, **filte
 @previewed
 @connected
 def kill(ids: tuple[str, ...], yes: bool, address: str, as_json: bool, **filters: object) -> None:
-    """End invocations at once, with all calls that they made. Their handlers are not asked and can't clean up.
+    """End invocations at once, with all calls that they made. Their handlers are not notified and can't clean up.
 
-    Prefer `cancel`. Name them by ID or select them with filters; a selection is counted and asked about first, unless
+    Prefer `cancel`. Give IDs or filters; with filters, the command shows the count and asks for confirmation, unless
     --yes is given.
 
     \b
@@ -270,7 +272,7 @@ def kill(ids: tuple[str, ...], yes: bool, address: str, as_json: bool, **filters
     steering.run(steering.KILL, ids, Selection.of(filters), yes, address, as_json)
 
 
-@invocations.command(short_help="Forget completed ones before their time.")
+@invocations.command(short_help="Delete completed invocations early.")
 @click.argument("ids", metavar="[ID]...", nargs=-1)
 @click.option("--journal-only", is_flag=True, help="Keep the result, which still answers calls.")
 @filtered
@@ -278,10 +280,10 @@ def kill(ids: tuple[str, ...], yes: bool, address: str, as_json: bool, **filters
 @previewed
 @connected
 def purge(ids: tuple[str, ...], journal_only: bool, yes: bool, address: str, as_json: bool, **filters: object) -> None:
-    """Forget completed invocations before their retention is over: result, journal, and a workflow's state.
+    """Delete completed invocations before their retention ends: result, journal, and a workflow's state.
 
-    A call with the same idempotency key or workflow key starts anew afterwards. Name them by ID or select them with
-    filters; a selection is counted and asked about first, unless --yes is given.
+    A later call with the same idempotency key or workflow key starts a new run. Give IDs or filters; with filters, the
+    command shows the count and asks for confirmation, unless --yes is given.
 
     \b
     Examples:
@@ -302,9 +304,9 @@ def purge(ids: tuple[str, ...], journal_only: bool, yes: bool, address: str, as_
 def pause(ids: tuple[str, ...], yes: bool, address: str, as_json: bool, **filters: object) -> None:
     """Pause invocations until they are resumed.
 
-    A handler that runs is not cut off: it is paused as soon as it has to wait. Until then it may also complete. What it
-    waits for goes on arriving. Name them by ID or select them with filters; a selection is counted and asked about
-    first, unless --yes is given.
+    A running handler is not interrupted: it is paused as soon as it has to wait, and may complete before that. Results
+    that it waits for still arrive. Give IDs or filters; with filters, the command shows the count and asks for
+    confirmation, unless --yes is given.
 
     \b
     Examples:
@@ -314,7 +316,7 @@ def pause(ids: tuple[str, ...], yes: bool, address: str, as_json: bool, **filter
     steering.run(steering.PAUSE, ids, Selection.of(filters), yes, address, as_json)
 
 
-@invocations.command(short_help="Begin another attempt now.")
+@invocations.command(short_help="Start another attempt now.")
 @click.argument("ids", metavar="[ID]...", nargs=-1)
 @click.option(
     "--on", "where", default="keep", show_default=True, metavar="DEPLOYMENT",
@@ -325,11 +327,11 @@ def pause(ids: tuple[str, ...], yes: bool, address: str, as_json: bool, **filter
 @previewed
 @connected
 def resume(ids: tuple[str, ...], where: str, yes: bool, address: str, as_json: bool, **filters: object) -> None:
-    """Begin another attempt now of invocations that are paused, back off or are suspended.
+    """Start another attempt now for invocations that are paused, backing off or suspended.
 
-    With --on latest a repaired version of the code takes them over: it has to make the same steps as are in their
-    journals already. Failures are counted from zero again. Name them by ID or select them with filters, which choose
-    paused ones unless --status says otherwise; a selection is counted and asked about first, unless --yes is given.
+    With --on latest a fixed version of the code takes them over: it must perform the steps that are already in their
+    journals. The failure count is reset. Give IDs or filters, which select paused invocations unless --status is given;
+    with filters, the command shows the count and asks for confirmation, unless --yes is given.
 
     \b
     Examples:
@@ -348,7 +350,7 @@ def resume(ids: tuple[str, ...], where: str, yes: bool, address: str, as_json: b
 )  # fmt: skip
 @click.option(
     "--on", "where", metavar="DEPLOYMENT", default="",
-    help="Where it runs: an id, latest, or keep (where they are). Without it latest, with --keep-through keep.",
+    help="Where it runs: an id, latest, or keep (where they are). Default: latest; with --keep-through, keep.",
 )  # fmt: skip
 @filtered
 @confirmed
@@ -359,9 +361,9 @@ def restart(
 ) -> None:
     """Run completed invocations again with the same input, as new ones; prints the new ID.
 
-    Their journals must still be there. State is not taken back: what the first run wrote stays. Name them by ID or
-    select them with filters, which choose failed ones unless --status says otherwise; a selection is counted and asked
-    about first, unless --yes is given.
+    Their journals must still be retained. State is not rolled back: what the first run wrote stays. Give IDs or
+    filters, which select failed invocations unless --status is given; with filters, the command shows the count and
+    asks for confirmation, unless --yes is given.
 
     \b
     Examples:

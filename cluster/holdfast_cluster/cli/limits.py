@@ -18,10 +18,10 @@ RULES = "SELECT * FROM limit_rules ORDER BY pattern"
 
 @click.group()
 def limits() -> None:
-    """Limit how many run at once, and how often they begin.
+    """Manage concurrency and rate limits.
 
-    Limits stand in code (`@service.handler(limit=20, rate="300/m")`); what is set here goes before that, at once and
-    without a deployment.
+    Limits are declared in code (`@service.handler(limit=20, rate="300/m")`); limits set here override them, immediately
+    and without a deployment.
 
     \b
     Examples:
@@ -31,11 +31,11 @@ def limits() -> None:
     """
 
 
-@limits.command("list", short_help="List limits: who runs, who waits, and the rules.")
-@click.option("--limit", type=click.IntRange(1), default=100, show_default=True, help="How many at most.")
+@limits.command("list", short_help="List limits, their usage, and the rules.")
+@click.option("--limit", type=click.IntRange(1), default=100, show_default=True, help="Maximum number to list.")
 @connected
 def list_limits(limit: int, address: str, as_json: bool) -> None:
-    """List the limits that somebody runs under or waits for, where most wait first, and what was set here.
+    """List limits with running or waiting calls, longest queue first, and the rules set by operators.
 
     \b
     Example:
@@ -60,20 +60,20 @@ def list_limits(limit: int, address: str, as_json: bool) -> None:
         print_table(["rule", "at once>", "rate", "description"], lines, empty="")
 
 
-@limits.command("set", short_help="Change how many may run.")
+@limits.command("set", short_help="Set a concurrency or rate limit.")
 @click.argument("pattern")
-@click.option("--at-once", type=click.IntRange(0), metavar="N", help="How many may run at once; 0 lets nothing begin.")
-@click.option("--rate", default="", metavar="RATE", help="How many may begin in a time: 10/s, 300/m, 5/10s.")
-@click.option("--burst", type=click.IntRange(0), default=0, metavar="N", help="So many of the rate in one go.")
-@click.option("--description", default="", metavar="TEXT", help="Why, for others.")
+@click.option("--at-once", type=click.IntRange(0), metavar="N", help="How many may run at once; 0 lets nothing start.")
+@click.option("--rate", default="", metavar="RATE", help="How many may start per period: 10/s, 300/m, 5/10s.")
+@click.option("--burst", type=click.IntRange(0), default=0, metavar="N", help="Largest burst within the rate.")
+@click.option("--description", default="", metavar="TEXT", help="The reason, for other operators.")
 @previewed
 @connected
 def set_limit(
     pattern: str, at_once: int | None, rate: str, burst: int, description: str, address: str, as_json: bool
 ) -> None:
-    """Set the limit PATTERN, for all nodes and at once; what is not given is not limited.
+    """Set the limit PATTERN on all nodes, immediately; an omitted option means unlimited.
 
-    PATTERN is the name of a service, a handler or another limit; a * at the end of a part stands for anything.
+    PATTERN is the name of a service, a handler or another limit; a * matches the rest of a name part.
 
     \b
     Examples:
@@ -97,12 +97,12 @@ def set_limit(
         click.echo(f"no handler {pattern} is registered: it counts where a limit has that name", err=True)
 
 
-@limits.command(short_help="Let the code decide again.")
+@limits.command(short_help="Remove an override.")
 @click.argument("pattern")
 @previewed
 @connected
 def reset(pattern: str, address: str, as_json: bool) -> None:
-    """Forget what was set for PATTERN: what the code says is in force again.
+    """Remove the override for PATTERN: the limit in the code applies again.
 
     \b
     Example:

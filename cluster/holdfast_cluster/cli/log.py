@@ -54,7 +54,7 @@ def numbered(function: F) -> F:
 @click.argument("records", nargs=-1)
 @numbered
 @click.option("--producer", metavar="ID", help="Append as this producer; needs --sequence.")
-@click.option("--sequence", type=click.IntRange(0), metavar="N", help="Of the first record, counted from 0.")
+@click.option("--sequence", type=click.IntRange(0), metavar="N", help="Sequence number of the first record, from 0.")
 @previewed
 @connected
 def append(
@@ -62,8 +62,8 @@ def append(
 ) -> None:
     """Append RECORDS, or each line of stdin when there are none. Returns when they are durable.
 
-    Records that had to be sent again, because the leader changed for instance, are in the log once. With --producer and
-    --sequence that holds for the whole command too: the same command again appends nothing.
+    Records that had to be resent, for example after a leader change, are in the log once. With --producer and
+    --sequence the whole command is idempotent: running it again appends nothing.
 
     \b
     Examples:
@@ -156,14 +156,14 @@ def _batches(chunks: Iterable[list[bytes]]) -> Iterator[list[bytes]]:
         yield batch
 
 
-@log.command(short_help="Print the records that are there.")
+@log.command(short_help="Print the existing records.")
 @numbered
-@click.option("--from", "from_offset", type=click.IntRange(0), metavar="N", help="First offset; else the oldest.")
-@click.option("--limit", type=click.IntRange(1), default=1_000, show_default=True, help="Records at most.")
+@click.option("--from", "from_offset", type=click.IntRange(0), metavar="N", help="First offset; default: the oldest.")
+@click.option("--limit", type=click.IntRange(1), default=1_000, show_default=True, help="Maximum number of records.")
 @click.option("--offsets", is_flag=True, help="Show each record's offset before it.")
 @connected
 def read(number: int, from_offset: int | None, limit: int, offsets: bool, address: str, as_json: bool) -> None:
-    """Print the records that are there, one per line, from the oldest or an offset on.
+    """Print the existing records, one per line, starting at the oldest or at an offset.
 
     \b
     Examples:
@@ -197,10 +197,10 @@ def read(number: int, from_offset: int | None, limit: int, offsets: bool, addres
         click.echo(f"there is more, up to offset {tail - 1}; --limit ends it here", err=True)
 
 
-@log.command(short_help="Print records, and each new one.")
+@log.command(short_help="Print records and follow new ones.")
 @numbered
-@click.option("--from", "from_offset", type=click.IntRange(0), metavar="N", help="First offset; else new ones.")
-@click.option("--count", type=click.IntRange(1), metavar="N", help="End after so many records.")
+@click.option("--from", "from_offset", type=click.IntRange(0), metavar="N", help="First offset; default: the tail.")
+@click.option("--count", type=click.IntRange(1), metavar="N", help="Stop after this many records.")
 @click.option("--offsets", is_flag=True, help="Show each record's offset before it.")
 @connected
 def tail(number: int, from_offset: int | None, count: int | None, offsets: bool, address: str, as_json: bool) -> None:
@@ -238,11 +238,11 @@ def _print_record(offset: int, record: bytes, with_offset: bool) -> None:
 
 @log.command("find-tail")
 @numbered
-@click.option("--local", is_flag=True, help="What the asked node knows, which may be behind.")
-@click.option("--producer", metavar="ID", help="Also show which sequence this producer has to use next.")
+@click.option("--local", is_flag=True, help="Use the contacted node's view, which may be stale.")
+@click.option("--producer", metavar="ID", help="Also show this producer's next sequence number.")
 @connected
 def find_tail(number: int, local: bool, producer: str | None, address: str, as_json: bool) -> None:
-    """Show where a log begins and ends, and which node leads it.
+    """Show a log's first and tail offsets, and its leader.
 
     \b
     Examples:
@@ -282,14 +282,14 @@ def _find_tail(
     return answer
 
 
-@log.command(short_help="Forget records for good.")
+@log.command(short_help="Delete records permanently.")
 @click.argument("before", type=click.IntRange(0))
 @numbered
 @confirmed
 @previewed
 @connected
 def trim(before: int, number: int, yes: bool, address: str, as_json: bool) -> None:
-    """Forget the records before offset BEFORE, for good (after a question, unless --yes).
+    """Permanently delete the records before offset BEFORE. Asks for confirmation unless --yes is given.
 
     \b
     Examples:

@@ -24,24 +24,24 @@ COMMANDS: dict[str, str] = {
     "call": "Call a handler and wait for its result.",
     "send": "Start an invocation without waiting for its result.",
     "invocations": "List, inspect, pause, resume, restart and end invocations.",
-    "schedules": "Run handlers on a schedule: a cron line or an interval.",
-    "limits": "Limit how many run at once, and how often they begin.",
+    "schedules": "Run handlers on a schedule: a cron expression or an interval.",
+    "limits": "Manage concurrency and rate limits.",
     "services": "List, describe and configure services.",
     "deployments": "Register, list, describe, move and remove deployments.",
     "state": "Read and edit the state of virtual objects and workflows.",
-    "sql": "Ask the cluster in SQL.",
+    "sql": "Query the cluster with SQL.",
     "awakeables": "Complete awakeables that handlers wait for.",
-    "kafka": "Begin an invocation for each record of Kafka's topics.",
-    "outbox": "Begin an invocation for each row of an app's own database.",
+    "kafka": "Start an invocation for each Kafka record.",
+    "outbox": "Start an invocation for each outbox row in an app's database.",
     "log": "Append to and read public logs.",
     "status": "Show the node and its partitions.",
     "cluster": "Inspect and change the cluster; run one on this machine.",
     "nodes": "List the nodes of the cluster.",
-    "partitions": "List the partitions, who leads and who keeps them.",
+    "partitions": "List the partitions, their leaders and replicas.",
     "top": "Watch nodes and partitions, the busiest first.",
     "config": "List the settings of a node.",
-    "token": "Make a token for a client or an operator.",
-    "identity": "Make the key that signs requests to endpoints over HTTP.",
+    "token": "Create a token for a client or an operator.",
+    "identity": "Create the key that signs requests to HTTP endpoints.",
     "simulate": "Run nodes in a simulated world of faults.",
 }
 
@@ -52,7 +52,7 @@ WITH_A_LOG = ("server", "simulate", "kafka", "outbox")
 """What they did not expect belongs there with its traceback. Others speak to somebody who has typed something."""
 
 EPILOG = """\b
-Exit codes: 0 done, 1 what was asked failed, 2 wrong usage, 3 not found,
+Exit codes: 0 done, 1 the operation failed, 2 wrong usage, 3 not found,
 4 the node can't be reached or is not ready.
 
 \b
@@ -123,7 +123,7 @@ class LazyCommands(click.Group):
 def cli() -> None:
     """Durable execution for ordinary Python functions.
 
-    Commands that ask a node take --address (or HOLDFAST_ADDRESS; default 127.0.0.1:8081, the node's gRPC port) and
+    Commands that contact a node take --address (or HOLDFAST_ADDRESS; default 127.0.0.1:8081, the node's gRPC port) and
     --json, which prints one JSON document on stdout.
     """
 

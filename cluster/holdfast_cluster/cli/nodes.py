@@ -32,7 +32,7 @@ def nodes(address: str, as_json: bool) -> None:
 @click.command()
 @connected
 def partitions(address: str, as_json: bool) -> None:
-    """List the partitions of the cluster, who leads and who keeps them.
+    """List the partitions of the cluster, with their leaders and replicas.
 
     \b
     Examples:

@@ -29,7 +29,7 @@ def addressed(function: F) -> F:
 
 def _trust(function: F) -> F:
     for name, variable, help in (
-        ("ca", CA, "Use TLS; a PEM file with the authorities of the node's certificate, or 'system'"),
+        ("ca", CA, "Use TLS; a PEM file with the CA of the node's certificate, or 'system'"),
         ("token-file", TOKEN_FILE, "A file with a token; HOLDFAST_TOKEN is the token itself"),
     ):
         function = click.option(
@@ -56,7 +56,7 @@ def _remember(context: click.Context, option: click.Parameter, value: str | None
 
 
 def confirmed(function: F) -> F:
-    return click.option("--yes", "-y", is_flag=True, help="Do it without asking.")(function)
+    return click.option("--yes", "-y", is_flag=True, help="Don't ask for confirmation.")(function)
 
 
 def previewed(function: F) -> F:
@@ -81,7 +81,7 @@ def idempotent(function: F) -> F:
         "--header", "-H", "headers", multiple=True, metavar="NAME=VALUE", help="A header for the handler; repeatable."
     )(function)
     return click.option(
-        "--idempotency-key", metavar="TEXT", help="The same key again gives the same result, not another run."
+        "--idempotency-key", metavar="TEXT", help="Repeating a key returns the same result, without another run."
     )(function)
 
 
@@ -103,7 +103,7 @@ def node_settings(function: F) -> F:
         click.option(
             "--log-level",
             type=click.Choice(("debug", "info", "warning", "error"), case_sensitive=False),
-            help="Least severe shown.",
+            help="Minimum level to log.",
         ),
         click.option("--set", "settings", multiple=True, metavar="SECTION.NAME=VALUE", help="Any setting; repeatable."),
     ]

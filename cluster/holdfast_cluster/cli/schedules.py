@@ -26,9 +26,9 @@ MISSED = ("once", "all", "none")
 
 @click.group()
 def schedules() -> None:
-    """Run handlers on a schedule: a cron line or an interval.
+    """Run handlers on a schedule: a cron expression or an interval.
 
-    A schedule in the code of a service (`service.schedule(...)`) comes and goes with its deployment; those made here
+    A schedule declared in code (`service.schedule(...)`) is created and removed with its deployment; those created here
     stay until they are deleted.
 
     \b
@@ -39,28 +39,28 @@ def schedules() -> None:
     """
 
 
-@schedules.command(short_help="Make a schedule.")
+@schedules.command(short_help="Create a schedule.")
 @click.argument("name")
 @click.argument("target")
 @click.argument("input", required=False, metavar="[INPUT]")
 @click.option("--cron", metavar="LINE", help='Minute, hour, day, month, day of the week: "0 7 * * 1-5"; or @daily.')
-@click.option("--every", metavar="DURATION", help="Instead of a cron line: 30s, 5 min, 1d.")
-@click.option("--time-zone", metavar="NAME", help="Of the cron line, such as Europe/Berlin.  [default: UTC]")
+@click.option("--every", metavar="DURATION", help="Instead of --cron: 30s, 5 min, 1d.")
+@click.option("--time-zone", metavar="NAME", help="For --cron, such as Europe/Berlin.  [default: UTC]")
 @click.option(
     "--overlap",
     type=click.Choice(OVERLAPS, case_sensitive=False),
-    help="When the last run still goes on.  [default: skip]",
+    help="If the previous run is still active.  [default: skip]",
 )
 @click.option(
     "--missed",
     type=click.Choice(MISSED, case_sensitive=False),
-    help="Which runs an outage is made up for by.  [default: once]",
+    help="Which runs to catch up after an outage.  [default: once]",
 )
-@click.option("--missed-age", metavar="DURATION", help="Don't make up for runs that are late by more.")
-@click.option("--jitter", metavar="DURATION", help="Begin up to so much later, always by the same time.")
+@click.option("--missed-age", metavar="DURATION", help="Don't catch up runs that are later than this.")
+@click.option("--jitter", metavar="DURATION", help="Delay runs by a fixed offset of up to this.")
 @click.option("--start", metavar="TIME", help="Not before: 2026-12-24, or 2026-12-24T18:00.")
 @click.option("--end", metavar="TIME", help="Not after.")
-@click.option("--replace", is_flag=True, help="Also when there is a schedule with that name.")
+@click.option("--replace", is_flag=True, help="Replace an existing schedule with that name.")
 @previewed
 @connected
 def create(
@@ -68,8 +68,8 @@ def create(
 ) -> None:
     """Run TARGET on a schedule, with INPUT (JSON; "-" reads it from stdin, "@path" from a file).
 
-    TARGET is SERVICE/HANDLER or SERVICE/KEY/HANDLER. In a key, {due} stands for the time that a run is for; a workflow
-    has it as its key unless told otherwise. With --dry-run it is only said when it would run.
+    TARGET is SERVICE/HANDLER or SERVICE/KEY/HANDLER. In a key, {due} stands for the run's due time, which is also the
+    default key of a workflow. --dry-run only shows when it would run.
 
     \b
     Examples:
@@ -100,7 +100,7 @@ def create(
 
 @schedules.command("list", short_help="List schedules, and when they run next.")
 @click.option("--service", default="", metavar="NAME", help="Only those that call this service.")
-@click.option("--limit", type=click.IntRange(1), default=1_000, show_default=True, help="How many at most.")
+@click.option("--limit", type=click.IntRange(1), default=1_000, show_default=True, help="Maximum number to list.")
 @connected
 def list_schedules(service: str, limit: int, address: str, as_json: bool) -> None:
     """List schedules, by name: when they run next, and how the last run went.
@@ -133,11 +133,11 @@ def list_schedules(service: str, limit: int, address: str, as_json: bool) -> Non
     )
 
 
-@schedules.command(short_help="Show a schedule and how it went.")
+@schedules.command(short_help="Show a schedule and its run status.")
 @click.argument("name")
 @connected
 def describe(name: str, address: str, as_json: bool) -> None:
-    """Show all there is to know about a schedule.
+    """Show all details of a schedule.
 
     \b
     Example:
@@ -178,12 +178,12 @@ def describe(name: str, address: str, as_json: bool) -> None:
     _print_next(state, 5)
 
 
-@schedules.command("next", short_help="Say when a schedule is due.")
+@schedules.command("next", short_help="Show a schedule's next due times.")
 @click.argument("name")
 @click.option("--count", type=click.IntRange(1, 100), default=10, show_default=True, help="How many times.")
 @connected
 def next_times(name: str, count: int, address: str, as_json: bool) -> None:
-    """Say when a schedule is due next, in its time zone.
+    """Show when a schedule is due next, in its time zone.
 
     \b
     Example:
@@ -201,12 +201,12 @@ def next_times(name: str, count: int, address: str, as_json: bool) -> None:
         click.echo("it is paused" if state.paused else "it is over", err=True)
 
 
-@schedules.command(short_help="Let schedules rest.")
+@schedules.command(short_help="Pause schedules.")
 @click.argument("names", metavar="NAME...", nargs=-1, required=True)
 @previewed
 @connected
 def pause(names: tuple[str, ...], address: str, as_json: bool) -> None:
-    """Let schedules rest until they are resumed. What is due meanwhile is not made up for.
+    """Pause schedules until they are resumed. Runs that are due meanwhile are not caught up.
 
     \b
     Example:
@@ -229,14 +229,14 @@ def resume(names: tuple[str, ...], address: str, as_json: bool) -> None:
     _each(names, "ResumeSchedule", "resumed", address, as_json)
 
 
-@schedules.command(short_help="Delete schedules that were made here.")
+@schedules.command(short_help="Delete schedules not declared in code.")
 @click.argument("names", metavar="NAME...", nargs=-1, required=True)
 @previewed
 @confirmed
 @connected
 def delete(names: tuple[str, ...], yes: bool, address: str, as_json: bool) -> None:
-    """Delete schedules, after a question unless --yes. Runs that have begun go on. Those in the code of a service go
-    with it.
+    """Delete schedules. Asks for confirmation unless --yes is given. Runs that have started continue. Schedules
+    declared in code are removed with their service.
 
     \b
     Example:
@@ -250,12 +250,12 @@ def delete(names: tuple[str, ...], yes: bool, address: str, as_json: bool) -> No
     _each(names, "DeleteSchedule", "deleted", address, as_json)
 
 
-@schedules.command("run-now", short_help="Begin a run now.")
+@schedules.command("run-now", short_help="Start a run now.")
 @click.argument("name")
 @previewed
 @connected
 def run_now(name: str, address: str, as_json: bool) -> None:
-    """Begin a run now, also of a paused schedule. What happens while another run goes on says the schedule.
+    """Start a run now, even if the schedule is paused. The schedule's overlap policy applies.
 
     \b
     Example:
@@ -271,15 +271,15 @@ def run_now(name: str, address: str, as_json: bool) -> None:
     _run(admin_pb2.RunScheduleRequest(name=name), address, as_json)
 
 
-@schedules.command(short_help="Make up for runs of the past.")
+@schedules.command(short_help="Run a schedule for a past period.")
 @click.argument("name")
 @click.option("--from", "begin", metavar="TIME", required=True, help="2026-12-01, or 2026-12-01T07:00.")
 @click.option("--until", "end", metavar="TIME", help="Inclusive.  [default: now]")
 @previewed
 @connected
 def backfill(name: str, begin: str, end: str | None, address: str, as_json: bool) -> None:
-    """Begin a run for each time that a schedule was due in a period: one after the other, unless it lets its runs go on
-    side by side. What ran already and is still remembered does not run again.
+    """Start a run for each time that a schedule was due in a period: sequentially, unless it allows overlapping runs.
+    Runs that already happened and are still retained are not repeated.
 
     \b
     Example:

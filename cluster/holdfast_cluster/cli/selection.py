@@ -41,7 +41,7 @@ def filtered(function: F) -> F:
             help="Repeatable.",
         ),
         click.option(
-            "--attribute", "attributes", metavar="NAME=VALUE", multiple=True, help="Only those with it. Repeatable."
+            "--attribute", "attributes", metavar="NAME=VALUE", multiple=True, help="By attribute; repeatable."
         ),
         click.option("--deployment", metavar="ID", help="Only those pinned to this deployment."),
         click.option("--since", type=DurationType(), help="Only those started within this time, like 10m."),
@@ -50,7 +50,7 @@ def filtered(function: F) -> F:
             "--where",
             "condition",
             metavar="SQL",
-            help="Only those of which this is true, in the columns of sys_invocation.",
+            help="Only those matching this SQL condition on sys_invocation.",
         ),
     ]
     for option in reversed(options):

@@ -20,10 +20,10 @@ def server(
     settings: tuple[str, ...],
     data_dir: str | None,
 ) -> None:
-    """Run a node until it is told to stop (SIGTERM, Ctrl-C).
+    """Run a node until it is stopped (SIGTERM, Ctrl-C).
 
     Settings come from flags, then from environment variables like HOLDFAST_NODE_DATA_DIR, then from the TOML file;
-    `holdfast config` lists them. Exit codes: 0 stopped when asked, 1 could not go on, 2 did not start.
+    `holdfast config` lists them. Exit codes: 0 stopped on request, 1 failed while running, 2 did not start.
 
     \b
     Examples:

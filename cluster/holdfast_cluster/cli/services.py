@@ -24,7 +24,7 @@ DOCUMENTATION_CHARACTERS_MAX = 80
 
 @click.group()
 def services() -> None:
-    """List, describe and configure services, and say how to call them.
+    """List, describe and configure services, and show how to call them.
 
     \b
     Examples:
@@ -65,7 +65,7 @@ def list_services(address: str, as_json: bool) -> None:
 @click.argument("name", metavar="SERVICE")
 @connected
 def describe(name: str, address: str, as_json: bool) -> None:
-    """Show a service with its handlers, what they take and give, and its settings.
+    """Show a service with its handlers, their input and output types, and its settings.
 
     \b
     Example:
@@ -102,8 +102,8 @@ def describe(name: str, address: str, as_json: bool) -> None:
 @click.argument("names", metavar="[SERVICE]...", nargs=-1)
 @connected
 def openapi_document(names: tuple[str, ...], address: str, as_json: bool) -> None:
-    """Print an OpenAPI document of services, or of all, as the HTTP ingress offers them: clients in other languages are
-    generated from it.
+    """Print an OpenAPI document of the given services, or of all, as the HTTP ingress exposes them. Use it to generate
+    clients in other languages.
 
     \b
     Example:
@@ -120,18 +120,17 @@ def openapi_document(names: tuple[str, ...], address: str, as_json: bool) -> Non
     print_json(openapi.document(found))
 
 
-@services.command(short_help="Overrule the settings in the code.")
+@services.command(short_help="Override the settings in the code.")
 @click.argument("target", metavar="SERVICE[/HANDLER]")
 @click.argument("settings", metavar="[NAME=VALUE]...", nargs=-1)
 @previewed
 @connected
 def configure(target: str, settings: tuple[str, ...], address: str, as_json: bool) -> None:
-    """Set what goes before the settings in the code, for a service or one of its handlers; without any, show them.
+    """Override the settings in the code, for a service or one of its handlers; with no settings given, show them.
 
-    The names are those of the node's section [services], and lazy_state and private (true or false), and eager_state
-    (NAME,NAME...). retry_max_attempts may be "unlimited". NAME= lets the code decide again. A new setting counts from
-    the next attempt of an invocation; retentions from the next invocation, within the limits of the node's
-    configuration.
+    The names are those of the node's section [services], plus lazy_state and private (true or false), and eager_state
+    (NAME,NAME...). retry_max_attempts may be "unlimited". NAME= removes the override. A new setting applies from an
+    invocation's next attempt; retentions from the next invocation, within the limits of the node's configuration.
 
     \b
     Examples:

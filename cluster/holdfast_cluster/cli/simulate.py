@@ -21,17 +21,15 @@ LINES_SHOWN = 30
 
 
 @click.command()
-@click.option("--seed", type=click.IntRange(0), help="Which run; without it a fresh one, which is printed.")
-@click.option("--steps", type=click.IntRange(1), default=200, show_default=True, help="Of 50 ms, until all is healed.")
-@click.option(
-    "--runs", type=click.IntRange(1), default=1, show_default=True, help="So many seeds, one after the other."
-)
-@click.option("--seconds", type=click.FloatRange(0), help="As many seeds as begin within this time.")
+@click.option("--seed", type=click.IntRange(0), help="Seed of the run; default: a new one, which is printed.")
+@click.option("--steps", type=click.IntRange(1), default=200, show_default=True, help="Fault phase, in 50 ms steps.")
+@click.option("--runs", type=click.IntRange(1), default=1, show_default=True, help="Run this many seeds in sequence.")
+@click.option("--seconds", type=click.FloatRange(0), help="Keep starting new seeds for this long.")
 @click.option("--plan", "plan_file", type=click.Path(dir_okay=False, path_type=Path), help="Run a plan from this file.")
 @click.option(
     "--save-plan", type=click.Path(dir_okay=False, path_type=Path), help="Write the (last) plan to this file."
 )
-@click.option("--shrink", is_flag=True, help="Of a plan that fails make a small one that fails the same way.")
+@click.option("--shrink", is_flag=True, help="Shrink a failing plan to a small one that fails the same way.")
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON document.")
 def simulate(
     seed: int | None,
@@ -45,9 +43,9 @@ def simulate(
 ) -> None:
     """Run nodes in a simulated world of crashes, broken disks and bad networks.
 
-    The code is that of real nodes; time, disk, network, handlers and clients are simulated. A seed says all that
-    happens: the same seed and steps give the same output, hash included. First comes a storm of faults, then all is
-    healed and everything must come to its end. Exit code 1 when a promise was broken.
+    The nodes run their real code; time, disk, network, handlers and clients are simulated. Runs are deterministic: the
+    same seed and steps give the same output, hash included. Faults are injected first, then all are healed and all work
+    must complete. Exit code 1 when an invariant was violated.
 
     \b
     Examples:

@@ -27,10 +27,10 @@ def source_options(function: F) -> F:
         type=click.Choice(("debug", "info", "warning", "error"), case_sensitive=False),
         default="info",
         show_default=True,
-        help="Least severe shown.",
+        help="Minimum level to log.",
     )(function)
     function = click.option(
-        "--metrics", metavar="HOST:PORT", help="Where Prometheus finds lag and counts, like 127.0.0.1:9071."
+        "--metrics", metavar="HOST:PORT", help="Address for Prometheus metrics (lag, counts), like 127.0.0.1:9071."
     )(function)
     return addressed(function)
 
@@ -72,10 +72,10 @@ def missing(extra: str) -> NoReturn:
 @click.option("--config", "-c", "config_file", metavar="FILE", help="A TOML file with clusters and subscriptions.")
 @source_options
 def kafka(config_file: str | None, address: str, metrics: str | None, log_level: str) -> None:
-    """Read topics of Kafka, and begin one invocation for each record, exactly once.
+    """Read Kafka topics and start one invocation for each record, exactly once.
 
-    Runs beside the nodes until it is stopped (SIGTERM, Ctrl-C). Several such processes share the partitions of a topic.
-    What is read stands in the file, or is told to the cluster's admin port, see docs/kafka.md.
+    Runs alongside the nodes until it is stopped (SIGTERM, Ctrl-C). Several such processes share the partitions of a
+    topic. Subscriptions come from the file, or are created on the cluster's admin port, see docs/kafka.md.
 
     \b
     Examples:
@@ -106,14 +106,14 @@ def kafka(config_file: str | None, address: str, metrics: str | None, log_level:
 @click.option(
     "--sql",
     type=click.Choice(("postgresql", "sqlite"), case_sensitive=False),
-    help="Print what makes its tables, for your migrations.",
+    help="Print the SQL for its tables, for your migrations.",
 )
 @source_options
 def outbox(database: str | None, sql: str | None, address: str, metrics: str | None, log_level: str) -> None:
-    """Begin an invocation for each row that your app has written into its own database, exactly once.
+    """Start an invocation for each outbox row that your app writes to its own database, exactly once.
 
-    DATABASE is the URL of a PostgreSQL database, or a file of SQLite [env DATABASE_URL]. Runs beside the nodes until it
-    is stopped (SIGTERM, Ctrl-C). Of several such processes one works, and another takes over when it is gone. See
+    DATABASE is a PostgreSQL URL or a SQLite file [env DATABASE_URL]. Runs alongside the nodes until it is stopped
+    (SIGTERM, Ctrl-C). With several such processes, one is active and another takes over when it is gone. See
     docs/databases.md.
 
     \b

@@ -20,14 +20,14 @@ BYTE_ORDER_MARK = "\ufeff"
 """Else Excel takes the file for one in the code page of the machine."""
 
 
-@click.command(short_help="Ask the cluster in SQL.")
+@click.command(short_help="Query the cluster with SQL.")
 @click.argument("statement")
-@click.option("--csv", "as_csv", is_flag=True, help="For spreadsheets: texts stay texts, no formula is run.")
+@click.option("--csv", "as_csv", is_flag=True, help="For spreadsheets: text stays text, no formula is run.")
 @connected
 def sql(statement: str, as_csv: bool, address: str, as_json: bool) -> None:
     """Run one SELECT over the live cluster.
 
-    There are invocations, journals, state, promises, services, deployments, nodes and more; "SHOW TABLES" lists them.
+    Tables hold invocations, journals, state, promises, services, deployments, nodes and more; "SHOW TABLES" lists them.
 
     \b
     Examples:

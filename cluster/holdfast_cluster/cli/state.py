@@ -33,14 +33,14 @@ def _checked(context: click.Context, option: click.Parameter, scope: str) -> str
     return scope
 
 
-scoped = click.option("--scope", default="", metavar="NAME", callback=_checked, help="The scope that KEY stands in.")
+scoped = click.option("--scope", default="", metavar="NAME", callback=_checked, help="The scope of KEY.")
 
 
 @click.group()
 def state() -> None:
     """Read and edit the state of virtual objects and workflows.
 
-    An edit is applied at once, also while a handler runs: that one goes on with the state that it began with.
+    An edit is applied at once, even while a handler runs: that handler continues with the state that it started with.
 
     \b
     Examples:
@@ -131,7 +131,7 @@ def set_state(
 @previewed
 @connected
 def clear(service: str, key: str, names: tuple[str, ...], scope: str, yes: bool, address: str, as_json: bool) -> None:
-    """Clear the state NAMES of one key, or, without NAMES, all of its state (after a question, unless --yes).
+    """Clear the state NAMES of one key, or, without NAMES, all of its state (asks for confirmation, unless --yes).
 
     \b
     Examples:

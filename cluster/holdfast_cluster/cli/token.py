@@ -18,19 +18,19 @@ from holdfast_cluster.security.tokens import ROLES
     "--role", type=click.Choice(tuple(ROLES), case_sensitive=False), required=True, help="What its holder may do."
 )
 @click.option("--file", "path", metavar="FILE", help="Add its entry to this file (security.tokens of the nodes).")
-@click.option("--expires", "expires_s", type=DurationType(), help="How long it counts, like 90d.  [default: for good]")
+@click.option("--expires", "expires_s", type=DurationType(), help="How long it is valid, like 90d.  [default: forever]")
 @previewed
 def token(name: str, role: str, path: str | None, expires_s: float | None) -> None:
-    """Make a token for NAME, and print it. It can't be shown again.
+    """Create a token for NAME, and print it. It can't be shown again.
 
-    Nodes keep only a hash, in the TOML file that `security.tokens` names and that they read again when it changes.
-    Without --file the entry is printed too, to be added by hand. To take a token back, remove its entry.
+    Nodes keep only a hash, in the TOML file that `security.tokens` names, and reload that file when it changes. Without
+    --file the entry is printed too, to be added by hand. To revoke a token, remove its entry.
 
     \b
     Roles:
-      read-only  look at everything, metrics as well
+      read-only  read everything, including metrics
       ingress    call services, use public logs
-      operator   both, and steer invocations and deployments
+      operator   both, and manage invocations and deployments
       admin      everything
 
     \b

@@ -33,12 +33,12 @@ if TYPE_CHECKING:
 
 @click.command()
 @connected
-@click.option("--every", type=DurationType(), default="1s", show_default=True, help="Time between two looks.")
-@click.option("--count", type=click.IntRange(min=1), help="Stop after so many looks.")
+@click.option("--every", type=DurationType(), default="1s", show_default=True, help="Refresh interval.")
+@click.option("--count", type=click.IntRange(min=1), help="Stop after this many refreshes.")
 def top(address: str, as_json: bool, every: float, count: int | None) -> None:
     """Watch nodes and partitions, the busiest first, until Ctrl-C.
 
-    With --json, each look prints the state as one line of JSON.
+    With --json, each refresh prints the state as one line of JSON.
 
     \b
     Examples:

@@ -1,4 +1,4 @@
-"""What payloads go through before they leave the process: encryption, compression.
+"""Codecs transform payloads before they leave the process: encryption, compression.
 
 ::
 
@@ -11,12 +11,12 @@
 
     serve([orders], codec=Compressed())
 
-Nodes store and pass on what ``encode`` made: results of steps, state, promises, arguments and results of calls. Names,
-keys, headers and the words of errors stay readable. What was encoded is marked, so a program with a codec reads what
-others sent without one; and a client without one is answered in plain text, by the handler that it called.
+Nodes store and forward the output of ``encode``: step results, state, promises, arguments and results of calls. Names,
+keys, headers and error messages stay readable. Encoded payloads are marked, so a program with a codec can read what
+others sent without one; and a client without one gets a plaintext response from the handler that it called.
 
-Both are called on the event loop, for each payload: they must not wait for anything. A codec may give something else
-for the same data each time, as good ciphers do. Old keys must be kept for as long as journals and state that need them.
+Both methods are called on the event loop, for each payload: they must not block. A codec may encode the same data
+differently each time, as good ciphers do. Keep old keys for as long as journals and state need them.
 """
 
 from __future__ import annotations
@@ -32,18 +32,18 @@ CODED_HEADER = "x-holdfast-coded"
 
 
 class Codec(Protocol):
-    """Encrypts or compresses: ``decode`` gives back what ``encode`` was given. Neither may wait for anything."""
+    """Encrypts or compresses: ``decode`` is the inverse of ``encode``. Neither may block."""
 
     def encode(self, data: bytes, /) -> bytes: ...
     def decode(self, data: bytes, /) -> bytes: ...
 
 
 class CodecFailed(Exception):
-    """The user's codec raised an error: the cause."""
+    """The user's codec raised an error, which is the cause of this one."""
 
 
 def encode(codec: Codec, data: bytes) -> bytes:
-    """Nothing stays nothing. Raises CodecFailed."""
+    """Empty data stays empty. Raises CodecFailed."""
     if not data:
         return data
     try:

@@ -1,4 +1,4 @@
-"""Undoing what was done, when the whole can't be done: sagas.
+"""Sagas: undoing completed steps when the whole can't complete.
 
 ::
 
@@ -8,20 +8,20 @@
         steps.undo(cancel_hotel, trip.id)
         await ctx.run(book_hotel, trip.id)  # no rooms left: TerminalError
 
-Leaves the block an error that is final (a `TerminalError`, a cancellation, a timeout of ``asyncio.timeout``), what was
-registered runs, the last one first, each as a durable step; then the error goes on its way. Any other error is followed
-by another attempt, which goes on where this one failed, so nothing is undone.
+When a final error (a `TerminalError`, a cancellation, an ``asyncio.timeout``) leaves the block, the registered
+compensations run in reverse order, each as a durable step; then the error propagates. Any other error leads to a retry,
+which continues where this attempt failed, so nothing is undone.
 
-Register before the step, not after it: a step that failed may have done its work all the same. So what undoes it must
-bear that there is nothing to undo, and, as every step, that it runs again.
+Register before the step, not after it: a failed step may still have done its work. So a compensation must tolerate
+having nothing to undo and, like every step, running again.
 
-Steps that the block has begun and that still run, beside the one that failed, say, are left to end before anything is
-undone: else a room might be booked after its booking was cancelled. They are not tried again. Who does not want to
-wait for one that hangs cancels the invocation, or cancels it once more.
+Steps that the block started and that are still running, for example alongside the failed one, finish before anything is
+undone: otherwise a room might be booked after its booking was cancelled. They are not retried. To stop waiting for one
+that hangs, cancel the invocation, or cancel it again.
 
-Calls are not waited for, as they may take months. Of several at once, let each come to its end before the block fails:
-``asyncio.gather(..., return_exceptions=True)``. (A virtual object undoes after it has done anyway: it takes one call of
-a key after the other.)
+Calls are not waited for, as they may take months. With concurrent calls, let each finish before the block fails:
+``asyncio.gather(..., return_exceptions=True)``. (A virtual object always handles the compensation after the call: it
+runs the calls of a key in order.)
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ P = ParamSpec("P")
 
 
 class Saga:
-    """What `saga` gives. In a ``def`` handler it is a plain ``with`` block."""
+    """Returned by `saga`. In a ``def`` handler it is a plain ``with`` block."""
 
     def __init__(self, ctx: Context) -> None:
         self._ctx = ctx
@@ -61,8 +61,8 @@ class Saga:
     @overload
     def undo(self, action: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> None: ...
     def undo(self, action: Any, /, *args: Any, **kwargs: Any) -> None:
-        """Run ``action`` with these arguments if the block fails: as ``ctx.run`` does with a function, ``ctx.call``
-        with a handler."""
+        """Run ``action`` with these arguments if the block fails: a function as with ``ctx.run``, a handler as with
+        ``ctx.call``."""
         begin: Callable[..., Future[Any]] = self._ctx.call if isinstance(action, Handler) else self._ctx.run
         name = describe(action.definition.function if isinstance(action, Handler) else action)
         self._registered.append((name, partial(begin, action, *args, **kwargs)))

@@ -1,12 +1,12 @@
-"""What a handler can do: the contexts, as interfaces. To read this page is to learn Holdfast.
+"""What a handler can do: the contexts, as interfaces. Start here to learn Holdfast.
 
 A handler is an ordinary function. What it does through its context is *durable*: it is recorded, and when the handler
-must start again (its process died, it was redeployed, it waited for a month), recorded results are handed out again
-and nothing is done twice. For that to work a handler must do the same things in the same order each time; so whatever
-touches the world outside, a database, an HTTP service, the clock, goes into a durable step, ``await ctx.run(...)``.
+must start again (its process died, it was redeployed, it waited for a month), recorded results are replayed and nothing
+is done twice. For that a handler must do the same things in the same order each time; so anything that touches the
+outside world (a database, an HTTP service, the clock) goes into a durable step, ``await ctx.run(...)``.
 
-Everything here returns a `Future` at once and has already begun when it returns: await it in an ``async def`` handler;
-in a plain ``def`` handler call ``.result()``, which blocks. Futures combine by asyncio's own means::
+Every operation here starts at once and returns a `Future`: await it in an ``async def`` handler; in a plain ``def``
+handler call ``.result()``, which blocks. Combine futures with the usual asyncio tools::
 
     a, b = await asyncio.gather(ctx.run(f), ctx.call(g, 1))
     async with asyncio.timeout(30):
@@ -36,7 +36,7 @@ T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
 
 Attribute: TypeAlias = str | int | float | bool
-"""What people know an invocation by, see `Context.set_attributes`."""
+"""The value of a search attribute, see `Context.set_attributes`."""
 
 
 if TYPE_CHECKING:
@@ -50,7 +50,7 @@ else:
 
 
 class Future(_Awaitable[T_co]):
-    """The result, sooner or later, of something durable.
+    """The eventual result of a durable operation.
 
     In an ``async def`` handler: ``await`` it, or hand it to ``asyncio.gather``, ``asyncio.wait``, ``asyncio.wait_for``,
     a TaskGroup. It may be awaited more than once. In a ``def`` handler: ``.result()``.
@@ -61,16 +61,16 @@ class Future(_Awaitable[T_co]):
 
     @abstractmethod
     def result(self) -> T_co:
-        """In a ``def`` handler, wait for the result. In an ``async def`` handler, the result if it is there, as with
-        asyncio's futures. Raises the error if it is one."""
+        """In a ``def`` handler, wait for the result. In an ``async def`` handler, return it if it is ready, as
+        asyncio's futures do. Raises the error if the operation failed."""
 
     @abstractmethod
     def done(self) -> bool:
-        """Whether the result is there."""
+        """Whether the result is ready."""
 
     @abstractmethod
     def cancel(self, msg: Any = None) -> bool:
-        """No longer wait for the result. What was begun goes on; to end a call, cancel its invocation id."""
+        """Stop waiting for the result. The operation continues; to end a call, cancel its invocation id."""
 
 
 class CallFuture(Future[T_co]):
@@ -82,7 +82,7 @@ class CallFuture(Future[T_co]):
 
 
 class Sent(ABC):
-    """A one-way call: it has an invocation id, but nobody waits for the result here."""
+    """A one-way call: it has an invocation id, but its result is not awaited here."""
 
     @property
     @abstractmethod
@@ -111,7 +111,7 @@ class Promise(ABC, Generic[T]):
 
     @abstractmethod
     def peek(self) -> Future[T | None]:
-        """The value if there is one by now, or None."""
+        """The value if it is already resolved, or None."""
 
     @abstractmethod
     def resolve(self, value: T) -> Future[None]:
@@ -119,24 +119,24 @@ class Promise(ABC, Generic[T]):
 
     @abstractmethod
     def reject(self, message: str, *, code: int = 500) -> Future[None]:
-        """Those who wait get a TerminalError. Raises TerminalError (409) when the promise was completed before."""
+        """Waiters get a TerminalError. Raises TerminalError (409) when the promise was completed before."""
 
 
 class StepOptions(TypedDict, total=False):
-    """What goes with a step besides its function's arguments."""
+    """Options of a step."""
 
     name: str | None
-    """What people see in the journal. Default: the function's name."""
+    """The name shown in the journal. Default: the function's name."""
     retry: RetryPolicy | None
-    """When it is exhausted, the step fails with a TerminalError that holds the last error's words. Without one, or one
-    without limits, the invocation's own policy says how often."""
+    """When it is exhausted, the step fails with a TerminalError that holds the last error's message. Without one, or
+    with one that sets no limits, the invocation's policy limits the retries."""
     timeout: Duration | None
-    """For each execution. One that takes longer has failed with a TimeoutError, and the step is tried again like after
-    any other error. An ``async def`` is cancelled; a ``def`` goes on in its thread, and nobody hears of its result."""
+    """Per execution. One that takes longer fails with a TimeoutError, and the step is retried as after any other error.
+    An ``async def`` is cancelled; a ``def`` keeps running in its thread, and its result is dropped."""
     limit: Limit | str | None
-    """How many steps may do the same at once: in the whole cluster when it has a name, else in this process."""
+    """Concurrency limit for the step: cluster-wide when it has a name, otherwise per process."""
     type: Any
-    """Of the result, for functions without a type hint, or a `Serde`."""
+    """The result type, for functions without a type hint, or a `Serde`."""
 
 
 class Step(Protocol):
@@ -153,14 +153,14 @@ class Step(Protocol):
 
 
 class CalledWith(TypedDict, total=False):
-    """What may go with a call besides its arguments, see `Context.options`."""
+    """Options of a call, see `Context.options`."""
 
     idempotency_key: str
     headers: Mapping[str, str]
 
 
 class SentWith(CalledWith, total=False):
-    """What may go with a send besides its arguments, see `Context.options`."""
+    """Options of a send, see `Context.options`."""
 
     delay: When
 
@@ -190,7 +190,7 @@ class Context(ABC):
     @property
     @abstractmethod
     def attempt(self) -> int:
-        """How often this invocation was started or resumed, from 1. It changes on replay: don't decide by it."""
+        """How often this invocation was started or resumed, from 1. It changes on replay: don't branch on it."""
 
     @property
     @abstractmethod
@@ -200,7 +200,7 @@ class Context(ABC):
     @property
     @abstractmethod
     def body(self) -> bytes:
-        """The request's body as it came."""
+        """The raw request body."""
 
     @property
     @abstractmethod
@@ -209,13 +209,13 @@ class Context(ABC):
 
     @abstractmethod
     def set_attributes(self, **attributes: Attribute | None) -> None:
-        """Say what people know this invocation by, so that they find it::
+        """Set search attributes, by which this invocation can be found::
 
             ctx.set_attributes(customer=order.customer, amount=order.cents)
 
-        `Client.find`, ``holdfast invocations list --attribute customer=c-7``, SQL and the web UI look for it. What was
-        set before stays unless it is named again; None takes it away. Up to 32 texts (1 KiB), numbers and truths. They
-        are stored as they are, also with a codec."""
+        Search with `Client.find`, ``holdfast invocations list --attribute customer=c-7``, SQL or the web UI. Earlier
+        attributes stay unless they are set again; None removes one. Up to 32 strings (1 KiB), numbers and booleans.
+        They are stored unencoded, even with a codec."""
 
     # ---------------------------------------------------------------- values that stay the same on replay
 
@@ -230,21 +230,21 @@ class Context(ABC):
 
     @abstractmethod
     def now(self) -> datetime:
-        """The time (UTC), recorded when it is first asked for. It stands still until the handler has waited."""
+        """The time (UTC), recorded when it is first read. It does not advance until the handler has waited."""
 
     # ---------------------------------------------------------------- code that changes
 
     @abstractmethod
     def patched(self, change: str) -> bool:
-        """Whether to do it the new way: False for an invocation that has been here with code from before the change::
+        """Whether to take the new code path: False for an invocation that passed this point before the change::
 
             if ctx.patched("charge after packing"):
-                ...  # what is right now
+                ...  # the new code
             else:
-                ...  # what was here before, for invocations that have begun with it
+                ...  # the old code, for invocations that started with it
 
-        The answer for ``change`` is the same for all of an invocation. When none is left from before the change, keep
-        what is right and remove the question."""
+        The answer for ``change`` is the same throughout an invocation. When no invocations from before the change are
+        left, keep the new path and remove the check."""
 
     # ---------------------------------------------------------------- durable steps
 
@@ -256,11 +256,11 @@ class Context(ABC):
     def run(self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Future[R]: ...
     @abstractmethod
     def run(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
-        """Run a function once and record its result: a *durable step*, the place for all that touches the world.
+        """Run a function once and record its result: a *durable step*, the place for all side effects.
 
-        An ``async def`` function runs on the process's event loop, a ``def`` function in a thread. It may run again
-        when the process dies before its result is stored; afterwards never. When it raises, the invocation is tried
-        again with back-off (see `step` for a policy of its own); a TerminalError is recorded and raised here.
+        An ``async def`` function runs on the process's event loop, a ``def`` function in a thread. It may run again if
+        the process dies before its result is stored, but never after that. When it raises, the invocation is retried
+        with backoff (see `step` for a per-step policy); a TerminalError is recorded and raised here.
         """
 
     @abstractmethod
@@ -271,15 +271,15 @@ class Context(ABC):
         """
 
     def emit(self, item: Any, /, *, serde: Serde[Any] | None = None) -> Future[None]:
-        """Hand ``item`` to all who read this invocation's stream, now or later, while the handler goes on::
+        """Send ``item`` to all current and future readers of this invocation's stream, while the handler continues::
 
             await ctx.emit({"progress": 0.5})
 
-        It is kept beside the journal, and on replay nothing is emitted twice. In a step: `holdfast.emit`."""
+        It is stored alongside the journal, and is not emitted again on replay. In a step, use `holdfast.emit`."""
         raise NotImplementedError
 
     def checkpoint(self, /, *args: Any, **kwargs: Any) -> Future[Any]:
-        """Begin this handler anew with these arguments, as the same invocation, and forget what it did so far::
+        """Restart this handler with these arguments, as the same invocation with an empty journal (continue-as-new)::
 
             @agents.handler
             async def live(ctx: Context, memory: Memory) -> None:
@@ -287,15 +287,15 @@ class Context(ABC):
                     memory = await ctx.run(think, memory, await ctx.signal("messages", str))
                 await ctx.checkpoint(memory)  # the next line that runs is the first one above
 
-        A handler that lives long has a long journal, which each attempt replays: this is the cure. It goes on with the
-        latest version of its code. Callers, state and stream stay, and signals that were not taken come again. Wait for
-        what is under way before, as nothing comes back from it."""
+        Use it to keep the journal of a long-lived handler short, since each attempt replays it. The handler continues
+        on the latest version of its code. Callers, state and stream are kept, and unconsumed signals are delivered
+        again. Await pending operations first: their results are not delivered afterwards."""
         raise NotImplementedError
 
     @abstractmethod
     def sleep(self, duration: When, /) -> Future[None]:
-        """Wait for seconds, for ``"3d"``, or until a datetime with a time zone; costs nothing meanwhile. A time that is
-        over is no time. (``asyncio.sleep`` in a handler is the same, for seconds.)"""
+        """Wait for seconds, for ``"3d"``, or until a timezone-aware datetime; costs nothing meanwhile. A time in the
+        past means no wait. (``asyncio.sleep`` in a handler is the same, for seconds.)"""
 
     # ---------------------------------------------------------------- other handlers
 
@@ -333,8 +333,8 @@ class Context(ABC):
 
             ctx.options(delay=60, idempotency_key="k").send(remind, "Ada")
 
-        ``delay`` is for ``send`` only. Where the handler has no parameter of that name, an option may as well stand
-        with the arguments: ``ctx.send(remind, "Ada", delay=60)``.
+        ``delay`` is for ``send`` only. If the handler has no parameter of that name, an option can also be passed with
+        the arguments: ``ctx.send(remind, "Ada", delay=60)``.
         """
 
     @overload
@@ -343,8 +343,8 @@ class Context(ABC):
     def attach(self, invocation: Handler[..., R], /, *, idempotency_key: str | None = None) -> Future[R]: ...
     @abstractmethod
     def attach(self, invocation: Any, type: Any = None, *, idempotency_key: str | None = None) -> Future[Any]:
-        """Wait for the result of an invocation that somebody else began: one with this id, the run of a workflow, or
-        what was called with an idempotency key::
+        """Wait for the result of an invocation started elsewhere, identified by its id, a workflow run, or a handler
+        and an idempotency key::
 
             await ctx.attach(invocation_id, int)
             await ctx.attach(publish["episode-7"])
@@ -362,13 +362,13 @@ class Context(ABC):
 
     @abstractmethod
     def cancel(self, invocation_id: str) -> None:
-        """Ask another invocation to end; `Cancelled` is raised in it."""
+        """Cancel another invocation; `Cancelled` is raised in it."""
 
     # ---------------------------------------------------------------- the world outside, later
 
     @abstractmethod
     def awakeable(self, type: type[T]) -> Awakeable[T]:
-        """A result that somebody else delivers, by its ``id``::
+        """A result that is delivered from outside, by its ``id``::
 
         approval = ctx.awakeable(bool)
         await ctx.run(mail_link, approval.id)
@@ -387,8 +387,8 @@ class Context(ABC):
 
     @abstractmethod
     def signal(self, name: str, type: type[T]) -> Future[T]:
-        """The next value that a client or another handler sends to this invocation under ``name``. Those that come
-        before they are asked for are kept, in their order::
+        """The next value that a client or another handler sends to this invocation under ``name``. Values that arrive
+        before they are requested are buffered, in order::
 
         while (item := await ctx.signal("items", str)) != "the end": ...
         """
@@ -403,7 +403,7 @@ class Context(ABC):
 
 
 class SharedContext(Context):
-    """The context of a virtual object's shared handler: it may read the state, beside everything else that runs."""
+    """The context of a virtual object's shared handler: it may read the state, concurrently with other handlers."""
 
     @property
     @abstractmethod
@@ -428,12 +428,13 @@ class ObjectContext(SharedContext):
 
     @abstractmethod
     def set(self, name: str, value: Any, *, serde: Serde[Any] | None = None, ttl: Duration | None = None) -> None:
-        """Store a value under ``name``, for this key. It stays when the handler fails later: undo it if need be. With
-        ``ttl`` it is gone after that time, unless it is stored again: ``ctx.set("token", token, ttl="1h")``."""
+        """Store a value under ``name``, for this key. It is not rolled back if the handler fails later: undo it if
+        needed. With ``ttl`` it expires after that time, unless it is stored again:
+        ``ctx.set("token", token, ttl="1h")``."""
 
     @abstractmethod
     def clear(self, name: str | None = None) -> None:
-        """Forget the value under ``name``; without a name, everything of this key."""
+        """Delete the value under ``name``; without a name, all state of this key."""
 
 
 class WorkflowContext(ObjectContext):
@@ -445,7 +446,7 @@ class WorkflowContext(ObjectContext):
 
 
 class WorkflowSharedContext(SharedContext):
-    """The context of a workflow's other handlers, which look at the run, and talk to it by promises."""
+    """The context of a workflow's other handlers, which inspect the run and communicate with it through promises."""
 
     @abstractmethod
     def promise(self, name: str, type: type[T]) -> Promise[T]:

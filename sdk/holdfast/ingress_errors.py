@@ -1,11 +1,11 @@
-"""What a client of the ingress can meet. The failure of an invocation is none of it: that is a `TerminalError`.
+"""Errors of ingress clients. A failed invocation raises none of these, but a `TerminalError`.
 
 ====================  =====================================================================================
 IngressError          the node refused the request; nothing was started. ``code`` is an HTTP status: 400 not
                       understood, 404 no such service, handler or invocation, 413 too large, 422 idempotency
                       key used with another body, 470 no result yet
-Unavailable           503: no node answers, or it can't do it now, and trying again did not help in time
-CallTimeout           504: no result within the timeout; the invocation, if it was started, goes on
+Unavailable           503: no node responds, or it is not ready, and retries did not succeed in time
+CallTimeout           504: no result within the timeout; the invocation, if it was started, continues
 ====================  =====================================================================================
 """
 
@@ -26,15 +26,15 @@ class IngressError(Exception):
 
 
 class Unavailable(IngressError):
-    """Unless the message says that nothing was started, what was asked may still happen. With an idempotency key it is
-    safe to ask again."""
+    """Unless the message says that nothing was started, the request may still take effect. With an idempotency key it
+    is safe to retry."""
 
     def __init__(self, message: str, code: int = 503, invocation_id: str | None = None) -> None:
         super().__init__(message, code, invocation_id)
 
 
 class CallTimeout(IngressError, TimeoutError):
-    """`TimeoutError` as well, so that code which handles those handles this."""
+    """Also a `TimeoutError`, so existing timeout handling catches it."""
 
     def __init__(self, message: str, code: int = 504, invocation_id: str | None = None) -> None:
         super().__init__(message, code, invocation_id)

@@ -1,5 +1,4 @@
-"""What goes around handlers and steps without being written into each: metrics, logging, authentication, tenants,
-transactions.
+"""Interceptors wrap handlers and steps with shared logic: metrics, logging, authentication, tenants, transactions.
 
 ::
 
@@ -13,15 +12,15 @@ transactions.
 
     serve([orders], interceptors=[Timed()])
 
-They are given to `serve`, to a service or to a handler. The first one is the outermost, and those of a handler are
-within those of its service. What an interceptor returns or raises counts as if the handler or the step had.
+Pass them to `serve`, a service or a handler. The first one is the outermost, and a handler's run inside its service's.
+What an interceptor returns or raises is treated as coming from the handler or step.
 
 **Around a handler** an interceptor is part of the handler: it runs again with each attempt, and what it does through
-the context is recorded. So the way it takes, and what it does to the handler, must be the same each time. What nobody
-but the process sees (logging, measuring, setting a `ContextVar`) may be as it likes.
+the context is recorded. So its control flow, and its effect on the handler, must be deterministic. Effects local to the
+process (logging, measuring, setting a `ContextVar`) need not be.
 
-**Around a step** it is part of the step: it runs when the step does, never in a replay, once for each try. There it may
-do what steps may do.
+**Around a step** it is part of the step: it runs once for each execution of the step, never on replay. There it may do
+whatever steps may do.
 """
 
 from __future__ import annotations
@@ -37,10 +36,10 @@ if TYPE_CHECKING:
 
 
 class Proceed(Protocol):
-    """What is within an interceptor: the next one, or the handler or step itself."""
+    """What an interceptor wraps: the next interceptor, or the handler or step itself."""
 
     def __call__(self) -> Awaitable[Any]:
-        """Await it: that runs it, gives its result, and raises its error."""
+        """Await it to run it; returns its result or raises its error."""
         ...
 
 
@@ -53,7 +52,7 @@ class HandlerCall:
     key: str
     """Empty for a `Service`."""
     id: str
-    """Of the invocation: the same in all its attempts."""
+    """The invocation id: the same in all attempts."""
     attempt: int
     headers: Mapping[str, str]
     args: Sequence[Any]
@@ -63,7 +62,7 @@ class HandlerCall:
 
     @property
     def replaying(self) -> bool:
-        """Whether an earlier attempt has been here before: what happens now has been logged and counted then."""
+        """Whether an earlier attempt already passed this point, and so has logged and counted what happens now."""
         return self._invocation.replaying
 
 
@@ -72,23 +71,22 @@ class StepCall:
     """An execution of a step."""
 
     call: HandlerCall
-    """Of the handler that the step belongs to."""
+    """The attempt of the handler that the step belongs to."""
     name: str
     args: Sequence[Any]
     kwargs: Mapping[str, Any]
 
 
 class Interceptor:
-    """Override one of the methods, or both. One object serves all invocations, at the same time."""
+    """Override either method, or both. One instance serves all invocations, concurrently."""
 
     async def handler(self, ctx: Context, call: HandlerCall, proceed: Proceed) -> Any:
-        """Around a handler. It may await ``proceed()`` and what ``ctx`` gives.
+        """Wraps a handler. It may await ``proceed()`` and operations of ``ctx``.
 
-        An attempt that leaves memory to go on later ends within ``proceed()``: ``finally`` runs, ``except Exception``
-        does not."""
+        An attempt that suspends ends inside ``proceed()``: ``finally`` runs, ``except Exception`` does not."""
         return await proceed()
 
     async def step(self, step: StepCall, proceed: Proceed) -> Any:
-        """Around a step, on the process's event loop; a plain ``def`` step runs in its thread all the same. Parameters
-        of your own may be resources, as those of steps: ``db: Pool = needs(database)``."""
+        """Wraps a step, on the process's event loop; a plain ``def`` step still runs in its thread. Extra parameters
+        may be resources, as in steps: ``db: Pool = needs(database)``."""
         return await proceed()

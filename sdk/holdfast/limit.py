@@ -1,4 +1,4 @@
-"""How many may do the same at once, and how many may begin in a time."""
+"""Concurrency and rate limits."""
 
 from __future__ import annotations
 
@@ -9,31 +9,31 @@ _RATE = re.compile(r"\d+\s*(?:/|per)\s*\d*\s*[a-zA-Z]+")
 
 
 class Limit:
-    """For what bears only so much at a time, such as somebody else's service.
+    """A concurrency or rate limit, for example to protect a third-party service.
 
-    With a name it holds for the whole cluster, for all that name it::
+    With a name it is cluster-wide, and shared by all that name it::
 
         openai = Limit(20, "openai", rate="300/m")
 
         @agent.handler(limit=openai)
         async def research(ctx: Context, topic: str) -> str: ...
 
-    The name may hold what a call brings: ``Limit(2, "tenant:{input.tenant}")`` gives each tenant a limit of its own. So
-    do ``{key}`` and ``{headers.x-tenant}``. A handler's limit without a name is that of the handler itself.
+    The name may include values from the call: ``Limit(2, "tenant:{input.tenant}")`` gives each tenant its own limit.
+    ``{key}`` and ``{headers.x-tenant}`` work too. An unnamed limit on a handler applies to that handler alone.
 
-    It is for steps as well::
+    It also works for steps::
 
         await ctx.step(limit=openai)(ask, question)
 
-    A step's limit without a name holds in one process only: at most ``at_once`` of the steps that name it run there,
-    and three processes that serve the app make three times as many. It costs no way to a node.
+    An unnamed limit on a step is per process: at most ``at_once`` of the steps that use it run there, so three app
+    processes allow three times as many. It needs no round trip to a node.
     """
 
     __slots__ = ("__weakref__", "at_once", "burst", "name", "rate")
 
     def __init__(self, at_once: int | None = None, name: str = "", *, rate: str = "", burst: int = 0) -> None:
-        """``rate`` is how many may begin in a time, as in ``"300/m"`` or ``"5/10s"``, and ``burst`` how many of them in
-        one go. None, and no rate: operators say how many (``holdfast limits set``)."""
+        """``rate`` is how many may start per period, as in ``"300/m"`` or ``"5/10s"``, and ``burst`` how many of them
+        in one go. With ``at_once`` None and no rate, operators set the number (``holdfast limits set``)."""
         if isinstance(at_once, float) and math.isfinite(at_once):  # half of the cores, say
             at_once = math.ceil(at_once)
         if not isinstance(at_once, int | float | None):  # pyright: ignore[reportUnnecessaryIsInstance]
@@ -62,4 +62,4 @@ def for_nodes(limit: Limit) -> dict[str, str | int]:
 
 
 StepLimit = Limit
-"""What `Limit` was called when it was for steps only."""
+"""The former name of `Limit`, from when it was for steps only."""

@@ -3,11 +3,11 @@
 ::
 
     async with LogClient("127.0.0.1:8081") as log:
-        offset = await log.append(b"paid 7 EUR")  # durable on a quorum, once, whatever had to be sent again
+        offset = await log.append(b"paid 7 EUR")  # durable on a quorum, once, even if it was resent
         async for record in log.tail(from_offset=offset):
             print(record.offset, record.value)
 
-`SyncLogClient` is the same for programs without asyncio. `holdfast.log_errors` has what they raise.
+`SyncLogClient` is the same for programs without asyncio. Their errors are in `holdfast.log_errors`.
 """
 
 from holdfast._log.client import Bounds, LogClient, Record, SyncLogClient

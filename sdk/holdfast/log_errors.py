@@ -1,7 +1,7 @@
-"""What a client of a public log can meet.
+"""Errors of public log clients.
 
 ====================  =====================================================================================
-LogError              the base of all; a node refused the request, and trying again would not help
+LogError              the base of all; a node refused the request, and a retry would not help
 LogUnavailable        no node could do it in time. An append may be in the log or not: a client with a
                       producer id of its own can ask (`LogClient.next_sequence`)
 UnknownLog            there is no log of that number
@@ -16,7 +16,7 @@ from __future__ import annotations
 
 
 class LogError(Exception):
-    """The message is for people; nothing was changed unless it says so."""
+    """The message is human-readable; nothing was changed unless it says so."""
 
 
 class LogUnavailable(LogError):

@@ -1,4 +1,4 @@
-"""Log records that know their invocation, and are silent while recorded steps are replayed.
+"""Log records tagged with their invocation, and suppressed during replay.
 
 ``serve`` sets this up. Where a program has its own logging, put an `InvocationFilter` on its handlers (on the handlers,
 not on a logger: a logger's filters do not see what its children log)::
@@ -23,9 +23,9 @@ FORMAT = "%(asctime)s %(levelname)-7s %(name)s %(invocation)s%(message)s"
 
 
 class InvocationFilter(logging.Filter):
-    """Gives each record the fields ``invocation_id``, ``service``, ``handler``, ``key``, ``attempt`` and ``trace_id``
-    (empty outside of handlers) and ``invocation``, all in one for people; and drops what a handler logs while it is
-    replayed. What it lets through is kept with the invocation as well, from the node's `invoker.log_level` on: see
+    """Adds to each record the fields ``invocation_id``, ``service``, ``handler``, ``key``, ``attempt`` and ``trace_id``
+    (empty outside of handlers) and ``invocation``, a readable summary; and drops what a handler logs during replay.
+    Records that pass are also stored with the invocation, at the node's `invoker.log_level` and above: see
     ``holdfast invocations describe --logs``."""
 
     def filter(self, record: logging.LogRecord) -> bool:
@@ -46,7 +46,7 @@ class InvocationFilter(logging.Filter):
 
 
 def replaying() -> bool:
-    """Whether a handler that was here before repeats itself. For loggers that are not Python's own, which ask once for
+    """Whether the current handler is being replayed. For loggers other than Python's own, which should call it once for
     each record::
 
         loguru.logger.add(sys.stderr, filter=lambda record: not replaying())

@@ -6,8 +6,8 @@
         db.execute("INSERT INTO orders ...")
         outbox.send(db, place, order)
 
-The row that `send` writes is read by ``holdfast outbox``, a process beside the nodes, which starts the invocation
-exactly once. The table can be written to in plain SQL as well, from any language; `schema` makes it.
+``holdfast outbox``, a process that runs alongside the nodes, reads the row that `send` writes and starts the invocation
+exactly once. The table can also be written in plain SQL, from any language; `schema` creates it.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ INSERT INTO holdfast_outbox_reader
 
 
 def schema(database: str) -> str:
-    """The SQL that makes the tables where there are none; ``database`` is "postgresql" or "sqlite"."""
+    """The SQL that creates the tables if they don't exist; ``database`` is "postgresql" or "sqlite"."""
     if database not in _SCHEMAS:
         raise ValueError(f"there is an outbox for {' and '.join(_SCHEMAS)}, not for {database!r}")
     return _SCHEMAS[database]
@@ -74,8 +74,8 @@ def schema(database: str) -> str:
 def send(connection: Any, handler: Handler[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> Any:
     """Write the row that starts ``handler`` with these arguments when the connection's transaction is committed.
 
-    ``connection``: one of sqlite3, psycopg, SQLAlchemy (sessions, too), Django, or of their asynchronous kin: then the
-    call is awaited. Raises InvalidValue for an argument that can't be serialised."""
+    ``connection``: from sqlite3, psycopg, SQLAlchemy (sessions, too) or Django, or their async counterparts, in which
+    case await the call. Raises InvalidValue for an argument that can't be serialised."""
     checked_handler(handler)
     body = handler.encode_input(*args, **kwargs)
     return _insert(connection, handler.service, handler.name, handler.key, body, headers_for({}, handler.content_type))
@@ -90,8 +90,8 @@ def send_by_name(
     key: str | None = None,
     headers: Mapping[str, str] | None = None,
 ) -> Any:
-    """As `send`, to a handler whose object this program does not have. ``body`` goes as JSON, bytes as they are, None
-    as no body."""
+    """Like `send`, to a handler that this program can't import. ``body`` is sent as JSON, bytes unchanged, None as no
+    body."""
     encoded, content_type = encode_body(body)
     return _insert(connection, service, handler, key, encoded, headers_for(headers or {}, content_type))
 

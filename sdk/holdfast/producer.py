@@ -1,4 +1,4 @@
-"""Invocations from a numbered sequence, such as the lines of a file or a topic's partition: each record begins one.
+"""Invocations from a numbered sequence, such as the lines of a file or a topic's partition: each record starts one.
 
 ::
 
@@ -6,8 +6,8 @@
         for offset, line in enumerate(lines):
             await producer.send(place, line, offset=offset)
 
-The cluster remembers by the producer's name which offsets it has, and drops what comes again. So a program that was
-interrupted may begin anew, at the first record or at any that it is sure of.
+The cluster tracks offsets by producer name and drops duplicates. So an interrupted program may restart at the first
+record, or at any that it knows to be durable.
 """
 
 from __future__ import annotations
@@ -29,17 +29,17 @@ RECORD_OPTION_NAMES = frozenset(("offset", "headers"))
 
 
 class RecordOptions(TypedDict, total=False):
-    """What goes with a record besides its arguments."""
+    """Options of a record."""
 
     offset: Required[int]
-    """Its number in the sequence: 0 or more, and above that of the record before. There may be gaps."""
+    """Its number in the sequence: 0 or more, and greater than the previous record's. There may be gaps."""
     headers: Mapping[str, str]
-    """For the handler, which finds them in ``ctx.headers``."""
+    """Passed to the handler as ``ctx.headers``."""
 
 
 class Producer:
-    """Sends the records of one sequence; `Client.ingest` makes it, for one ``async with`` block. Leaving the block
-    waits until all records are durable, unless an error ends it. There must be one producer of a name at a time."""
+    """Sends the records of one sequence; `Client.ingest` creates it, for one ``async with`` block. Leaving the block
+    waits until all records are durable, unless an error ends it. Only one producer may use a name at a time."""
 
     def __init__(self, stream: RecordStream, headers: Mapping[str, str]) -> None:
         self._stream = stream
@@ -60,7 +60,7 @@ class Producer:
 
     @property
     def durable(self) -> int:
-        """All records that were sent up to this offset have their invocations, whatever happens; -1: none yet."""
+        """The offset up to which all sent records have durable invocations; -1: none yet."""
         return self._stream.durable
 
     def options(self, **options: Unpack[RecordOptions]) -> Record:
@@ -75,11 +75,11 @@ class Producer:
     @overload
     async def send(self, handler: Handler[[], Any], /, **options: Unpack[RecordOptions]) -> None: ...
     async def send(self, handler: Handler[Any, Any], /, *args: Any, **kwargs: Any) -> None:
-        """Hand over one record. Waits only when thousands are not durable yet.
+        """Send one record. Waits only when thousands are not durable yet.
 
-        Raises IngressError for a record that was refused, this or one before: the message names its offset, all before
-        it are durable, and nothing behind it was taken. Unavailable, CallTimeout; ValueError for an offset that does
-        not ascend; InvalidValue for an argument that can't be serialised."""
+        Raises IngressError when this or an earlier record was refused: the message names its offset, all records before
+        it are durable, and none after it was accepted. Unavailable, CallTimeout; ValueError for an offset that does not
+        increase; InvalidValue for an argument that can't be serialised."""
         checked_handler(handler)
         options: Any = split_options(handler, kwargs, RECORD_OPTION_NAMES)
         if "offset" not in options:
@@ -89,13 +89,13 @@ class Producer:
     async def send_by_name(
         self, service: str, handler: str, body: Any = None, *, key: str | None = None, **options: Unpack[RecordOptions]
     ) -> None:
-        """As `send`, to a handler whose object this program does not have. ``body`` goes as JSON, bytes as they are,
-        None as no body."""
+        """Like `send`, to a handler that this program can't import. ``body`` is sent as JSON, bytes unchanged, None as
+        no body."""
         await self.options(**options).add(pb.Target(service=service, handler=handler, key=key), *encode_body(body))
 
 
 class Record:
-    """One place in the sequence, see `Producer.options`."""
+    """One position in the sequence, see `Producer.options`."""
 
     def __init__(self, stream: RecordStream, options: RecordOptions) -> None:
         self._stream = stream

@@ -1,9 +1,9 @@
-"""Runs a handler against the journal that a real invocation has left: offline, and without touching anything.
+"""Replays a handler against the journal of a real invocation: offline, and without side effects.
 
-``holdfast invocations replay ID app.py`` fetches a journal and does this with it. Steps are not run, other handlers are
-not called: what they gave is in the journal. Where that ends, the replay ends, and says what the handler would do next.
+``holdfast invocations replay ID app.py`` fetches a journal and replays it. Steps are not run and other handlers are not
+called: their results are in the journal. At its end the replay stops, and reports what the handler would do next.
 
-The handler meets the same as in production: the same `Attempt` runs it, on frames from a file instead of a session.
+The handler sees the same as in production: the same `Attempt` runs it, on frames from a file instead of a session.
 """
 
 from __future__ import annotations
@@ -49,16 +49,16 @@ _READ = completion_of(MessageType.GET_LAZY_STATE)
 
 
 class NotReplayable(Exception):
-    """The recording and the services do not go together, or the recording is not whole. The message says why."""
+    """The recording does not match the services, or is incomplete. The message says why."""
 
 
 class HandlerGone(NotReplayable):
-    """The service is there, but not this handler of it: what it began could not go on."""
+    """The service exists, but this handler does not: its invocations could not continue."""
 
 
 @dataclass
 class Line:
-    """A command that the handler issued, where in its code, and what came of it."""
+    """A command that the handler issued, its place in the code, and its result."""
 
     command: str
     where: str
@@ -67,8 +67,8 @@ class Line:
 
 @dataclass
 class Replayed:
-    """``end``: the handler ended or waits as recorded, goes on where the journal ends, did something else than is
-    recorded, or raised an error that another attempt would follow."""
+    """``end``: the handler ended or waits as recorded, continues past the end of the journal, diverged from it, or
+    raised an error that would be retried."""
 
     target: str
     id: str
@@ -89,8 +89,8 @@ def replay(
     interceptors: Iterable[Interceptor] = (),
     wrap: Wrap | None = None,
 ) -> Replayed:
-    """Must not be called where an event loop runs. ``codec`` and ``interceptors`` are those of `serve`. ``wrap`` may
-    put something around the handler's function, such as a debugger. Raises NotReplayable."""
+    """Must not be called from a running event loop. ``codec`` and ``interceptors`` are as for `serve`. ``wrap`` may
+    wrap the handler's function, for example in a debugger. Raises NotReplayable."""
     definition = _handler_of(services, interceptors, recording.invocation)
     if wrap is not None:
         definition = copy.copy(definition)

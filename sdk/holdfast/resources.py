@@ -1,4 +1,4 @@
-"""What steps need beside their arguments: a pool of database connections, an HTTP client, a model in memory.
+"""What steps need besides their arguments: a pool of database connections, an HTTP client, a model in memory.
 
 ::
 
@@ -13,8 +13,8 @@
     await ctx.run(charge, order)
 
 A resource is opened when the first step needs it, shared by all steps of the process, and closed when the process
-stops. If it can't be opened, the step has failed and is tried again. Tests pass another one as an argument, or give the
-engine what to open instead.
+stops. If it can't be opened, the step fails and is retried. Tests pass a substitute as an argument, or give the engine
+another provider.
 """
 
 from __future__ import annotations
@@ -47,9 +47,9 @@ def needs(provider: Callable[[], Awaitable[T]], /) -> T: ...
 @overload
 def needs(provider: Callable[[], T], /) -> T: ...
 def needs(provider: Provider, /) -> Any:
-    """The default of a step's parameter that is a resource. ``provider`` makes it, on the process's event loop: it
-    gives the resource itself, something to await for it, or an asynchronous context manager, which is left when the
-    process stops."""
+    """Use as a parameter's default to inject a resource into a step. ``provider`` creates it, on the process's event
+    loop: it returns the resource, an awaitable of it, or an async context manager, which is exited when the process
+    stops."""
     if not callable(provider):
         raise TypeError(f"needs takes a function that makes the resource, not {provider!r}")
     return Needed(provider)

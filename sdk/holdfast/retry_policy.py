@@ -1,4 +1,4 @@
-"""How often and how fast something is tried again."""
+"""Retry policies: how often and how soon to retry."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from datetime import date, datetime, timedelta
 from holdfast_proto.quantity import parse_duration
 
 Duration = float | timedelta | str
-"""Seconds, a timedelta, or a text such as ``"90s"``, ``"5 min"``, ``"1h 30m"`` or ``"3d"``."""
+"""Seconds, a timedelta, or a string such as ``"90s"``, ``"5 min"``, ``"1h 30m"`` or ``"3d"``."""
 When = Duration | datetime
-"""So much later, or at that point in time: a datetime that says in which time zone it is."""
+"""A delay, or a point in time as a timezone-aware datetime."""
 
 
 SECONDS_END = 1e12
@@ -65,15 +65,14 @@ def _seconds(duration: Duration, what: str) -> float:
 
 @dataclass(frozen=True, slots=True)
 class RetryPolicy:
-    """Exponential back-off: the first retry after ``initial_interval``, each next one ``factor`` times later, never
-    more than ``max_interval`` apart.
+    """Exponential backoff: the first retry after ``initial_interval``, each later interval ``factor`` times longer, up
+    to ``max_interval``.
 
     It ends after ``max_attempts`` executions (the first one counts) or when ``max_duration`` has passed, whichever
-    comes first; None is "no such limit". What happens then depends on what is retried: a step fails with a
-    TerminalError, an invocation is paused or killed as ``on_max_attempts`` of its handler says.
+    comes first; None means no limit. Then a step fails with a TerminalError, and an invocation is paused or killed,
+    according to its handler's ``on_max_attempts``.
 
-    For a handler, None leaves ``max_attempts`` to the node, which says 70 unless it is configured otherwise; with
-    ``math.inf`` it is tried again without end.
+    For a handler, None leaves ``max_attempts`` to the node, whose default is 70; ``math.inf`` retries forever.
     """
 
     initial_interval: Duration = 0.5
@@ -103,11 +102,11 @@ class RetryPolicy:
 
     @property
     def ends(self) -> bool:
-        """Whether it says when to give up, or that nobody shall."""
+        """Whether it sets when to give up, or explicitly never gives up."""
         return self.max_attempts is not None or self.max_duration is not None
 
     def exhausted(self, failures: int, elapsed_ms: int) -> bool:
-        """Whether this many failures, over ``elapsed_ms``, are enough."""
+        """Whether this many failures, over ``elapsed_ms``, exhaust the policy."""
         if self.max_attempts is not None and failures >= self.max_attempts:
             return True
         return self.max_duration is not None and elapsed_ms >= to_ms(self.max_duration)

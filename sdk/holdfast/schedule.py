@@ -1,4 +1,4 @@
-"""Schedules in code: handlers that run by themselves, on a cron line or every so often.
+"""Schedules in code: handlers that run on a cron expression or at an interval.
 
 ::
 
@@ -8,8 +8,8 @@
     reports.schedule(daily, "0 7 * * 1-5", time_zone="Europe/Berlin", input="eu")
     reports.schedule(refresh, every="5 min")
 
-They come with the deployment of the service, change with it and go with it. A run is an invocation like any other, with
-two headers more: ``holdfast-due`` is the time it is for, as in ``2026-12-20T06:00:00Z``, also when it begins later.
+They are created, changed and removed with the service's deployment. A run is an ordinary invocation with two extra
+headers: ``holdfast-due`` is its due time, as in ``2026-12-20T06:00:00Z``, even if it starts later.
 """
 
 from __future__ import annotations
@@ -33,32 +33,32 @@ _MISSED = {"once": ep.Schedule.ONCE, "all": ep.Schedule.ALL, "none": ep.Schedule
 
 
 class ScheduleOptions(TypedDict, total=False):
-    """What a schedule takes besides its handler and when it is due."""
+    """Options of a schedule, besides its handler and when it is due."""
 
     name: str
-    """By which operators know it, after the service's: ``reports/daily``. Default: the handler's. Who changes it has
-    another schedule."""
+    """The name that operators see, after the service's: ``reports/daily``. Default: the handler's. Changing it makes it
+    a different schedule."""
     input: Any
-    """The handler's argument; for several a dict by their names."""
+    """The handler's argument; for several, a dict by name."""
     time_zone: str
-    """Of the cron line, such as ``Europe/Berlin``. Default: UTC."""
+    """For the cron expression, such as ``Europe/Berlin``. Default: UTC."""
     overlap: Literal["skip", "queue", "cancel", "parallel"]
-    """When the run before still goes on: no new one, a new one after it, the same but cancel it, or both at a time.
-    Default: skip."""
+    """If the previous run is still active: skip the new one, queue it, cancel the previous one and start after it, or
+    run both at once. Default: skip."""
     missed: Literal["once", "all", "none"]
-    """What is made up for when no node could see to it in time: the latest run, all, or none. Default: once."""
+    """Which runs to catch up when no node could start them in time: the latest, all, or none. Default: once."""
     missed_age: Duration
-    """Runs that are late by more are not made up for. Default: any are."""
+    """Runs that are later than this are not caught up. Default: no limit."""
     jitter: Duration
-    """Begin up to so much later, so that not all schedules run at once. A schedule is always late by the same time."""
+    """Delay runs by up to this much, so that not all schedules run at once. Each schedule's delay is constant."""
     start: datetime
-    """Nothing is due before. Intervals count from here; without it from 1970, so that they keep their phase."""
+    """No runs are due before this. Intervals count from here; by default from 1970, so that they keep their phase."""
     end: datetime
-    """Nothing is due after."""
+    """No runs are due after this."""
 
 
 class ScheduleDefinition:
-    """All there is to know about a schedule in code."""
+    """The full definition of a schedule in code."""
 
     def __init__(
         self,

@@ -44,7 +44,7 @@ _COLLECTIONS = (list, tuple, set, frozenset)
 
 @runtime_checkable
 class Serde(Protocol[T]):
-    """How values of one type travel. ``content_type`` is what callers over HTTP see and must send."""
+    """How values of one type are serialised. ``content_type`` is what callers over HTTP see and must send."""
 
     @property
     def content_type(self) -> str: ...

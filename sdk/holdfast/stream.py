@@ -5,11 +5,11 @@
         print(token, end="")
     answer = await handle.result()
 
-Reading begins with the first item, however late, and goes on over lost connections and nodes. It ends when the
-invocation does, and raises its TerminalError when it has failed.
+Reading starts at the first item, however late, and survives lost connections and nodes. It ends when the invocation
+does, and raises its TerminalError if it failed.
 
-Steps that emit may have to be run again, and say something else then. Readers get a `Rewind` in that case, among the
-items: it says how many of them still hold. If you keep them in a list, write ``del items[item.keep:]``.
+A step that emits may run again, and emit different items. Readers then get a `Rewind` among the items, which says how
+many of them are still valid. If you keep them in a list, write ``del items[item.keep:]``.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class Rewind:
-    """A step is run again, and what it had emitted does not hold: of all items so far only the first ``keep`` do."""
+    """A step runs again, and its earlier items are retracted: only the first ``keep`` items so far are still valid."""
 
     keep: int
 
 
 class ItemStream(AsyncIterator[T | Rewind], Generic[T]):
-    """See the module."""
+    """The items that an invocation emits, see `holdfast.stream`."""
 
     def __init__(self, connection: Connection, request: pb.StreamRequest, serde: Serde[T]) -> None:
         self._connection = connection
@@ -46,8 +46,8 @@ class ItemStream(AsyncIterator[T | Rewind], Generic[T]):
         self._ready: deque[tuple[int, T | Rewind]] = deque()
         self._ended = False
         self.offset = request.offset
-        """Where to go on behind the last item that was given: hand it to ``stream(..., offset=...)``, also in another
-        program, to read the rest."""
+        """The position after the last item returned: pass it to ``stream(..., offset=...)``, even in another program,
+        to read the rest."""
 
     @property
     def is_ready(self) -> bool:
@@ -65,12 +65,12 @@ class ItemStream(AsyncIterator[T | Rewind], Generic[T]):
         return item
 
     def take(self) -> T | Rewind:
-        """The next item, of those that are here."""
+        """The next buffered item."""
         self.offset, item = self._ready.popleft()
         return item
 
     async def more(self) -> bool:
-        """Wait until items are here. False: the invocation has ended, and all were given."""
+        """Wait until items are available. False: the invocation has ended, and all were returned."""
         while not self._ready and not self._ended:
             try:
                 batch = await anext(self._batches)
@@ -91,6 +91,6 @@ class ItemStream(AsyncIterator[T | Rewind], Generic[T]):
         return False
 
     async def aclose(self) -> None:
-        """Stop reading. A loop that is left early does so when this object goes."""
+        """Stop reading. After a loop exits early, this happens when the object is garbage-collected."""
         self._ended = True
         await self._batches.aclose()

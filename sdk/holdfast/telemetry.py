@@ -1,8 +1,7 @@
 """For programs that trace with OpenTelemetry.
 
-Nothing has to be done for invocations, steps and what is called in steps: they have their spans, see
-`docs/tracing.md`. Spans that a *handler* makes around its operations would be made again in each replay; wrap the
-processor that exports them::
+Invocations, steps and calls made in steps get their spans automatically, see `docs/tracing.md`. Spans that a *handler*
+creates around its operations would be duplicated on each replay; wrap the processor that exports them::
 
     provider = TracerProvider()
     provider.add_span_processor(SilentOnReplay(BatchSpanProcessor(exporter)))
@@ -20,8 +19,8 @@ from holdfast._handler.invocation import current
 
 
 class SilentOnReplay(SpanProcessor):
-    """Passes on to ``processor`` all spans but those that were begun by a handler while it was replayed. What is below
-    one of those hangs from what is above it."""
+    """Forwards to ``processor`` all spans except those that a handler started during replay. Children of a dropped span
+    are attached to its parent."""
 
     def __init__(self, processor: SpanProcessor) -> None:
         self._processor = processor

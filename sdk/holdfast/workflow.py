@@ -1,4 +1,4 @@
-"""Workflows: a main handler that runs once for each key, and handlers that talk to it while it runs."""
+"""Workflows: a main handler that runs once for each key, and handlers that interact with it while it runs."""
 
 from __future__ import annotations
 
@@ -88,5 +88,5 @@ class Workflow(ServiceBase):
         output_serde: Serde[Any] | None = None,
         **options: Unpack[HandlerOptions],
     ) -> Any:
-        """Make a function a handler that runs beside the main one: it reads state, and resolves promises."""
+        """Make a function a handler that runs alongside the main one: it reads state, and resolves promises."""
         return self._decorate(HandlerType.SHARED, function, name, (input_serde, output_serde), options)

@@ -21,12 +21,12 @@ SYSTEM = "system"
 
 @dataclass(frozen=True, slots=True)
 class Credentials:
-    """Clients that are given none take them from the environment: HOLDFAST_CA, and HOLDFAST_TOKEN or
+    """Clients that are given none read them from the environment: HOLDFAST_CA, and HOLDFAST_TOKEN or
     HOLDFAST_TOKEN_FILE."""
 
     ca: str | None = None
-    """PEM file with the authorities that sign the nodes' certificates, or "system" for those that this machine trusts.
-    None: no TLS."""
+    """PEM file with the CAs that sign the nodes' certificates, or "system" for the system's trust store. None: no
+    TLS."""
     token: str | None = field(default=None, repr=False)
     """From `holdfast token`."""
 

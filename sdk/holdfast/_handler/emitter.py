@@ -195,7 +195,7 @@ def written(item: Any, serde: Serde[Any] | None) -> bytes:
 
 
 def emit(item: Any, /, *, serde: Serde[Any] | None = None) -> Awaitable[None]:
-    """For durable steps that take long: hand ``item`` to all who read the invocation's stream, while the step runs::
+    """From a long-running step: send ``item`` to all readers of the invocation's stream, while the step runs::
 
         async def answer(question: str) -> str:
             text = ""
@@ -204,8 +204,8 @@ def emit(item: Any, /, *, serde: Serde[Any] | None = None) -> Awaitable[None]:
                 text += token
             return text
 
-    A plain ``def`` step calls it without ``await``. When the step is run again, what it emitted before is taken back:
-    readers are told how much of what they have still holds. A handler emits by `Context.emit`."""
+    A plain ``def`` step calls it without ``await``. When the step runs again, its earlier items are retracted: readers
+    learn how many of their items are still valid. A handler uses `Context.emit`."""
     invocation, is_handler, step = CURRENT.get()
     if invocation is None or is_handler:
         invocation, is_handler = current()

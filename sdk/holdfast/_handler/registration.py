@@ -71,11 +71,11 @@ class ServiceBase:
         every: Duration | None = None,
         **options: Unpack[ScheduleOptions],
     ) -> None:
-        """Let one of the service's handlers run by itself: on a cron line (``"0 7 * * 1-5"``, ``"@daily"``), or
-        ``every`` so often (``"5 min"``). `ScheduleOptions` says what else can be said.
+        """Run one of the service's handlers on a schedule: a cron expression (``"0 7 * * 1-5"``, ``"@daily"``), or an
+        interval (``every="5 min"``). See `ScheduleOptions` for the other options.
 
-        Where clocks change, none is lost or doubled: what is due in the hour that is left out runs right after it, and
-        in the hour that comes twice once. A workflow runs with the due time as its key. Raises DefinitionError."""
+        Clock changes neither lose nor duplicate runs: a run due in the skipped hour starts right after it, and one in
+        the repeated hour runs once. A workflow runs with the due time as its key. Raises DefinitionError."""
         definition = ScheduleDefinition(self.name, handler, cron, every, options)
         if definition.name in self._schedules:
             raise DefinitionError(f"{self.name} has a schedule {definition.name!r} already: give one of them a name")

@@ -216,8 +216,8 @@ _here = local()
 
 
 def step_cancelled() -> bool:
-    """For plain ``def`` steps that take long: whether nobody waits for this one any more, since it has timed out, or
-    its invocation was cancelled or goes on elsewhere. A thread can't be stopped from outside::
+    """For long-running plain ``def`` steps: whether the result is no longer needed, because the step timed out, or its
+    invocation was cancelled or continues elsewhere. A thread can't be stopped from outside::
 
         def export(rows: list[Row]) -> None:
             for row in rows:
@@ -225,7 +225,7 @@ def step_cancelled() -> bool:
                     return
                 ...
 
-    An ``async def`` step is cancelled as asyncio's tasks are."""
+    An ``async def`` step is cancelled like any asyncio task."""
     step: Step | None = getattr(_here, "step", None)
     return step is not None and (_here.job.unwanted or step.future.done())
 

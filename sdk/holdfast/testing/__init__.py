@@ -1,4 +1,4 @@
-"""Tests of durable code, with the real engine in the test's own process: no ports, no files, and time at your command.
+"""Test durable code with the real engine in the test's own process: no ports, no files, and a virtual clock.
 
 ::
 
@@ -12,16 +12,16 @@
             await engine.call(decide["ada"], True)
             assert await run.result() == "enjoy"
 
-The log, the state machine, the timers and the SDK are those of production. What is more than there:
+The log, the state machine, the timers and the SDK are the production code. In addition:
 
-* **Every await is a replay.** A handler leaves memory whenever it waits, and starts again from its journal. Code that
-  does something else the second time fails here, and not on the day of a deployment. ``replay="never"`` turns it off.
+* **Every await is a replay.** A handler is suspended whenever it waits, and restarts from its journal.
+  Non-deterministic code fails here, and not on the day of a deployment. ``replay="never"`` turns it off.
 * **Time stands still** until the test moves it with `Engine.advance`. While the test waits for a result and nothing is
-  left to do, time goes on by itself, from timer to timer: retries and sleeps take no time.
-* **Crashes**: `Engine.crash` ends the app or the node at once. ``crash_rate=0.2`` lets the app die after every fifth
-  step that ran, before its result is recorded: what such a step did to the world is done again, as in production.
+  left to do, time skips from timer to timer: retries and sleeps take no time.
+* **Crashes**: `Engine.crash` kills the app or the node. ``crash_rate=0.2`` crashes the app after one step in five,
+  before its result is recorded: that step's side effects happen again, as in production.
 
-`holdfast.testing.pytest_plugin` has a fixture that makes engines.
+`holdfast.testing.pytest_plugin` has a fixture that creates engines.
 """
 
 from holdfast.testing._driver import EngineFailed, HandlerFailed

@@ -52,11 +52,11 @@ ADVICE = "Does it wait for something that the test has to do? Then send the call
 
 
 class EngineFailed(Exception):
-    """The engine itself met an error; the cause says which."""
+    """The engine itself failed; the cause has the error."""
 
 
 class HandlerFailed(AssertionError):
-    """A handler came to no end: it can't be replayed, or it used up its attempts. The cause is its last error."""
+    """A handler did not complete: it can't be replayed, or it used up its attempts. The cause is its last error."""
 
 
 class EngineDriver:

@@ -26,27 +26,26 @@ class EngineOptions(TypedDict, total=False):
     replay: Literal["always", "never"]
     """Whether a handler starts again from its journal after each await. Default: always."""
     crash_rate: float
-    """Which share of the steps the app does not survive: it dies when they have run, before their result is recorded.
-    Default: 0."""
+    """The share of steps after which the app crashes, before their result is recorded. Default: 0."""
     seed: int
-    """Of the dice behind ``crash_rate``. Default: 0."""
+    """Random seed for ``crash_rate``. Default: 0."""
     resources: Mapping[Provider, Provider]
     """What to call instead of the functions given to `needs`: ``{database: fake_database}``."""
     interceptors: Iterable[Interceptor]
-    """Those of `serve`."""
+    """As for `serve`."""
     codec: Codec | None
-    """That of `serve` and `Client`."""
+    """As for `serve` and `Client`."""
     start: datetime
-    """Where the engine's clock stands at first. Default: the real time."""
+    """The initial time of the engine's clock. Default: the real time."""
     timeout: Duration | None
     """As in `Client`: real time."""
 
 
 class Engine(Client):
-    """A node and an app in this process, and their client: with all that a `Client` can do."""
+    """A node and an app in this process, and their client: it can do everything that a `Client` can."""
 
     def __init__(self, services: Iterable[ServiceBase], **options: Unpack[EngineOptions]) -> None:
-        """Make it where an event loop runs. Raises DefinitionError for services that can't be served."""
+        """Create it inside a running event loop. Raises DefinitionError for services that can't be served."""
         replay, crash_rate = options.get("replay", "always"), options.get("crash_rate", 0.0)
         if replay not in ("always", "never"):
             raise ValueError(f'replay must be "always" or "never", not {replay!r}')
@@ -75,23 +74,23 @@ class Engine(Client):
         return datetime.fromtimestamp(self._driver.clock.now_ms() / 1000, UTC)
 
     async def advance(self, duration: Duration) -> None:
-        """Let time go on, by seconds, a timedelta, or a text like ``"3d"`` or ``"1h 30m"``, and all happen that is due
-        by then."""
+        """Advance time by seconds, a timedelta, or a string like ``"3d"`` or ``"1h 30m"``, and run everything that is
+        due by then."""
         await self._driver.advance(to_ms(duration))
 
     async def settle(self) -> None:
-        """Until nothing is left to do but wait: for time, or for the test."""
+        """Run until all remaining work waits for time or for the test."""
         await self._driver.settle()
 
     async def deploy(self, services: Iterable[ServiceBase], *, take_over: bool = False) -> None:
-        """Serve other code from now on. What was begun before goes on with the code that it began with; with
-        ``take_over`` it goes on with the new one too, which then has to fit what is recorded: see `Context.patched`.
-        Raises DefinitionError."""
+        """Serve new code from now on. In-flight invocations continue on the code that they started with; with
+        ``take_over`` they move to the new code, which must then match their journals: see `Context.patched`. Raises
+        DefinitionError."""
         self._driver.deploy(services, take_over)
         await self._unwind()
 
     async def crash(self, part: Literal["app", "node"] = "app") -> None:
-        """End the app or the node as kill -9 does, and start it again. Steps that the app was running are cancelled and
+        """Kill the app or the node as kill -9 does, and restart it. Steps that the app was running are cancelled and
         run again; what was recorded stays."""
         if part == "app":
             self._driver.app.crash()

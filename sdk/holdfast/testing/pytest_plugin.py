@@ -1,4 +1,4 @@
-"""The fixture ``holdfast_engine``: engines that end with their test. For every plugin that runs ``async def`` tests.
+"""The fixture ``holdfast_engine``: engines that end with their test. Works with any plugin for ``async def`` tests.
 
 ::
 
@@ -8,7 +8,7 @@
         engine = holdfast_engine([greeter])
         assert await engine.call(greet, "Ada") == "Hello Ada"
 
-It is named in a conftest.py and not found by itself: pytest would import the engine in each run, of every project.
+List it in a conftest.py: if it loaded automatically, pytest would import the engine in every run of every project.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ from holdfast.testing._engine import Engine, EngineOptions
 
 
 class EngineFactory(Protocol):
-    """What the fixture is."""
+    """The type of the fixture."""
 
     def __call__(self, services: Iterable[ServiceBase], **options: Unpack[EngineOptions]) -> Engine: ...
 
 
 @pytest.fixture
 def holdfast_engine() -> Iterator[EngineFactory]:
-    """Makes an `Engine` with these services and options; any number of them."""
+    """Creates any number of `Engine` instances, with the given services and options."""
     engines: list[Engine] = []
 
     def make(services: Iterable[ServiceBase], **options: Unpack[EngineOptions]) -> Engine:

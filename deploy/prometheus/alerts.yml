@@ -7,7 +7,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} does not answer"
+          summary: "{{ $labels.instance }} does not respond"
           runbook: docs/runbook.md#a-node-is-lost
 
       - alert: HoldfastPartitionWithoutLeader
@@ -54,7 +54,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "The tables of partition {{ $labels.partition }} on {{ $labels.instance }} don't get to the disk"
+          summary: "The tables of partition {{ $labels.partition }} on {{ $labels.instance }} are not being checkpointed"
           runbook: docs/runbook.md#a-disk-is-full-or-slow
 
       - alert: HoldfastReplicaBehind
@@ -70,7 +70,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "Partition {{ $labels.partition }} is kept on fewer nodes than it should be"
+          summary: "Partition {{ $labels.partition }} is under-replicated"
           runbook: docs/runbook.md#a-node-is-lost
 
       - alert: HoldfastLeadersChange
@@ -85,7 +85,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "The app at {{ $labels.address }} does not answer; its invocations wait"
+          summary: "The app at {{ $labels.address }} does not respond; its invocations wait"
           runbook: docs/runbook.md#an-app-does-not-answer
 
       - alert: HoldfastInvocationsPaused
@@ -93,7 +93,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} invocations of {{ $labels.service }}/{{ $labels.handler }} are paused until somebody resumes them"
+          summary: "{{ $value }} invocations of {{ $labels.service }}/{{ $labels.handler }} are paused until an operator resumes them"
           runbook: docs/runbook.md#invocations-are-paused-or-fail
 
       - alert: HoldfastInvocationsFailing
@@ -101,7 +101,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} invocations of {{ $labels.service }}/{{ $labels.handler }} fail again and again"
+          summary: "{{ $value }} invocations of {{ $labels.service }}/{{ $labels.handler }} keep failing"
           runbook: docs/runbook.md#invocations-are-paused-or-fail
 
       - alert: HoldfastHandlerFails
@@ -117,5 +117,5 @@ groups:
         expr: holdfast_certificate_expires_timestamp_seconds - time() < 7 * 86400
         labels: {severity: warning}
         annotations:
-          summary: "The certificate of {{ $labels.instance }} for {{ $labels.for }} ends in {{ $value | humanizeDuration }}"
+          summary: "The certificate of {{ $labels.instance }} for {{ $labels.for }} expires in {{ $value | humanizeDuration }}"
           runbook: docs/runbook.md#certificates-and-tokens

@@ -46,7 +46,7 @@ class NodeConfig(Section, frozen=True):
         Meta(
             pattern=r"^[a-zA-Z0-9][a-zA-Z0-9._-]{0,62}$",
             title="a name: up to 63 letters, digits, '.', '_' or '-'",
-            description="Name of this node in its cluster. Its data directory belongs to this name for good.",
+            description="Name of this node in its cluster. Its data directory is permanently tied to this name.",
         ),
     ] = "node-1"
     cluster: Annotated[
@@ -69,13 +69,13 @@ class NodeConfig(Section, frozen=True):
         Meta(description="What this node does: everything, or public logs only, with gRPC and admin port."),
     ] = "all"
     stop_grace_ms: Annotated[
-        int, Meta(ge=0, le=HOUR, description="How long requests may finish when the node is asked to stop.")
+        int, Meta(ge=0, le=HOUR, description="How long requests get to finish when the node stops.")
     ] = 5 * SECOND
 
 
 class ListenConfig(Section, frozen=True):
     host: Annotated[
-        str, Meta(min_length=1, extra=HOST, description="Address to listen on. One that others reach needs [security].")
+        str, Meta(min_length=1, extra=HOST, description="Address to listen on. An external one needs [security].")
     ] = "127.0.0.1"
     port_base: Annotated[
         Port | None,
@@ -89,11 +89,11 @@ class ListenConfig(Section, frozen=True):
         Port | None, Meta(description="Admin HTTP: health, metrics, version; 9070 unless port_base is set.")
     ] = None
     fabric_port: Annotated[
-        Port | None, Meta(description="For the other nodes of the cluster only; 5122 unless port_base is set.")
+        Port | None, Meta(description="For node-to-node traffic only; 5122 unless port_base is set.")
     ] = None
     fabric_transport: Annotated[
         Literal["tcp", "grpc"],
-        Meta(description="How nodes talk to each other, the same on all: in frames on plain TCP, or by gRPC."),
+        Meta(description="Node-to-node transport, the same on all nodes: frames on plain TCP, or gRPC."),
     ] = "tcp"
 
     @property
@@ -126,11 +126,11 @@ class IngressConfig(Section, frozen=True):
         Meta(
             ge=100,
             le=YEAR,
-            description="How long a call waits for its result. The answer then names the invocation, to attach to.",
+            description="How long a call waits for its result. The response then names the invocation to attach to.",
         ),
     ] = 15 * MINUTE
     requests_outstanding_max: Annotated[
-        int, Meta(ge=1, le=10_000_000, description="Requests that wait on this node; more are answered with 429.")
+        int, Meta(ge=1, le=10_000_000, description="Outstanding requests on this node; more get a 429.")
     ] = 100_000
     body_max_bytes: Annotated[
         int,
@@ -143,20 +143,20 @@ class IngressConfig(Section, frozen=True):
         HTTP.header_count_max
     )
     connections_max: Annotated[
-        int, Meta(ge=1, le=1_000_000, description="HTTP connections at once; more are answered with 503.")
+        int, Meta(ge=1, le=1_000_000, description="Concurrent HTTP connections; more get a 503.")
     ] = HTTP.connections_max
     head_timeout_ms: Annotated[
         int, Meta(ge=100, le=HOUR, description="From the first byte of a request to the end of its headers (408).")
     ] = round(HTTP.head_seconds_max * SECOND)
     body_timeout_ms: Annotated[
-        int, Meta(ge=100, le=HOUR, description="For the body, beyond what 16 KiB/s allow for its size (408).")
+        int, Meta(ge=100, le=HOUR, description="Time for the body, on top of its size at 16 KiB/s (408).")
     ] = round(HTTP.body_seconds_max * SECOND)
     idle_timeout_ms: Annotated[
         int, Meta(ge=100, le=DAY, description="A connection without requests is closed after this.")
     ] = round(HTTP.idle_seconds_max * SECOND)
     stream_requests_max: Annotated[
         int,
-        Meta(ge=1, le=1_000_000, description="Requests at once in one InvokeStream or Ingest; then it is not read on."),
+        Meta(ge=1, le=1_000_000, description="Concurrent requests in one InvokeStream or Ingest; then reading pauses."),
     ] = 4_096
 
 
@@ -165,15 +165,15 @@ class ClusterConfig(Section, frozen=True):
         str,
         Meta(
             extra=MEMBERS,
-            description="The nodes that found the cluster, name=host:fabric port,... the same on all; empty: this one "
-            "alone. Counts when a partition or log is new.",
+            description="The cluster's initial nodes, name=host:fabric port,... the same on all; empty: a single "
+            "node. Applies when a partition or log is created.",
         ),
     ] = ""
     join: Annotated[
         str,
         Meta(
             extra=MEMBERS,
-            description="Instead of nodes, for one that comes later: some members of the cluster that it is to join, "
+            description="Instead of nodes, for a node added later: some members of the cluster to join, "
             "name=host:fabric port,...",
         ),
     ] = ""
@@ -181,8 +181,8 @@ class ClusterConfig(Section, frozen=True):
         str,
         Meta(
             extra=ADDRESS,
-            description="Where other nodes reach this one, host:fabric port; its entry in nodes, or where it listens, "
-            "unless it is set.",
+            description="Where other nodes reach this one, host:fabric port. Default: its entry in nodes, or "
+            "its listen address.",
         ),
     ] = ""
     replication: Annotated[
@@ -190,8 +190,8 @@ class ClusterConfig(Section, frozen=True):
         Meta(
             ge=1,
             le=REPLICATION_MAX,
-            description="On how many nodes each partition is kept; on all, when there are fewer. Counts when the "
-            "cluster is founded; later `holdfast cluster configure` changes it.",
+            description="Replicas per partition; one on every node, if there are fewer nodes. Applies when the "
+            "cluster is created; later `holdfast cluster configure` changes it.",
         ),
     ] = 3
     replace_after_ms: Annotated[
@@ -207,8 +207,7 @@ class ClusterConfig(Section, frozen=True):
         Meta(
             pattern=r"^[a-zA-Z0-9._-]{0,62}$",
             title="a name: up to 62 letters, digits, '.', '_' or '-'",
-            description="What can fail together with other nodes: a rack, a data centre. Replicas are spread over "
-            "zones.",
+            description="The node's failure domain: a rack, a data centre. Replicas are spread over zones.",
         ),
     ] = ""
 
@@ -237,14 +236,14 @@ class TablesConfig(Section, frozen=True):
     ] = 500
     pending_max_bytes: Annotated[
         int,
-        Meta(ge=MIB, le=1024 * MIB, description="Changes per partition that wait for the disk; then work is refused."),
+        Meta(ge=MIB, le=1024 * MIB, description="Unwritten changes per partition; beyond this, work is refused."),
     ] = 64 * MIB
     timers_in_memory: Annotated[
         int,
         Meta(
             ge=64,
             le=10_000_000,
-            description="Timers per partition that are kept in memory, the next ones; the rest is read from disk.",
+            description="Timers per partition kept in memory, the earliest ones; the rest are read from disk.",
         ),
     ] = 8_192
 
@@ -262,15 +261,15 @@ class InvokerConfig(Section, frozen=True):
     ] = 512 * MIB
     log_level: Annotated[
         Literal["off", "debug", "info", "warning", "error"],
-        Meta(description="What handlers in Python log is kept with their invocation, from this level on."),
+        Meta(description="Logs of Python handlers at this level or above are kept with the invocation."),
     ] = "info"
     memory_max_bytes: Annotated[
         int,
         Meta(
             ge=64 * MIB,
             le=2**40,
-            description="Memory for messages from endpoints over HTTP that are larger than attempt_memory_max; what "
-            "needs more waits.",
+            description="Memory for messages from endpoints over HTTP that are larger than attempt_memory_max; when "
+            "it is used up, they wait.",
         ),
     ] = 256 * MIB
     attempt_memory_max_bytes: Annotated[
@@ -278,7 +277,7 @@ class InvokerConfig(Section, frozen=True):
         Meta(
             ge=64 * 1024,
             le=1024 * MIB,
-            description="What a handler over HTTP may have said that is not in the log yet; then it is slowed down.",
+            description="Output of a handler over HTTP that is not in the log yet; beyond this it is throttled.",
         ),
     ] = 512 * 1024
     protocol_max: Annotated[
@@ -286,15 +285,15 @@ class InvokerConfig(Section, frozen=True):
         Meta(
             ge=5,
             le=7,
-            description="Version of Restate's service protocol that new invocations speak with endpoints over HTTP, if "
-            "those do; each goes on with the one that it began with.",
+            description="Version of Restate's service protocol that new invocations use with HTTP endpoints that "
+            "support it; each keeps the version that it started with.",
         ),
     ] = 7
     blocks: Annotated[
         bool,
         Meta(
-            description="Short calls of services that come together go through log, app and tables together. Off: each "
-            "goes alone, which costs several times as much."
+            description="Batch short service calls that arrive together through log, app and tables. Off: each "
+            "is processed alone, which costs several times as much."
         ),
     ] = True
 
@@ -319,14 +318,14 @@ class ServicesConfig(Section, frozen=True):
         int, Meta(ge=0, le=YEAR, description="How long a workflow's result, state and promises are kept.")
     ] = SERVICES.workflow_completion_retention_ms
     journal_retention_max_ms: Annotated[
-        int, Meta(ge=0, le=DECADE, description="Longest journal_retention that code and operators get.")
+        int, Meta(ge=0, le=DECADE, description="Cap on the journal_retention set by code or operators.")
     ] = SERVICES.journal_retention_max_ms
     idempotency_retention_max_ms: Annotated[
-        int, Meta(ge=0, le=DECADE, description="Longest idempotency_retention that code and operators get.")
+        int, Meta(ge=0, le=DECADE, description="Cap on the idempotency_retention set by code or operators.")
     ] = SERVICES.idempotency_retention_max_ms
     workflow_completion_retention_max_ms: Annotated[
         int,
-        Meta(ge=0, le=DECADE, description="Longest workflow_completion_retention that code and operators get."),
+        Meta(ge=0, le=DECADE, description="Cap on the workflow_completion_retention set by code or operators."),
     ] = SERVICES.workflow_completion_retention_max_ms
     retry_initial_interval_ms: Annotated[
         int, Meta(ge=1, le=DAY, description="Wait before the first retry of a failed attempt.")
@@ -334,7 +333,7 @@ class ServicesConfig(Section, frozen=True):
     retry_max_interval_ms: Annotated[int, Meta(ge=1, le=YEAR, description="Longest wait between retries.")] = (
         SERVICES.retry_max_interval_ms
     )
-    retry_factor: Annotated[float, Meta(ge=1, le=1_000, description="By how much each wait is longer.")] = (
+    retry_factor: Annotated[float, Meta(ge=1, le=1_000, description="Multiplier for each next wait.")] = (
         SERVICES.retry_factor
     )
     retry_max_attempts: Annotated[
@@ -360,22 +359,20 @@ class SecurityConfig(Section, frozen=True):
         str,
         Meta(
             extra=PATH,
-            description="The same for the other nodes, in both directions. Its DNS names must have node.name.",
+            description="The same for node-to-node traffic, both ways. Its DNS names must include node.name.",
         ),
     ] = ""
     node_key: Annotated[str, Meta(extra=PATH, description="PEM file with its private key.")] = ""
     node_ca: Annotated[
         str,
-        Meta(
-            extra=PATH, description="PEM file with the authorities that sign the certificates of this cluster's nodes."
-        ),
+        Meta(extra=PATH, description="PEM file with the CAs that sign the certificates of this cluster's nodes."),
     ] = ""
     endpoint_ca: Annotated[
         str,
         Meta(
             extra=PATH,
-            description="PEM file with the authorities of endpoints that are registered as grpcs:// or https://; "
-            "empty: those that the machine trusts. Endpoints are shown node_certificate.",
+            description="PEM file with the CAs of endpoints that are registered as grpcs:// or https://; "
+            "empty: the system's trust store. The node presents node_certificate to endpoints.",
         ),
     ] = ""
     identity_key: Annotated[
@@ -383,7 +380,7 @@ class SecurityConfig(Section, frozen=True):
         Meta(
             extra=PATH,
             description="PEM file with the Ed25519 key that signs requests to endpoints over HTTP; "
-            "`holdfast identity` makes one.",
+            "`holdfast identity` creates one.",
         ),
     ] = ""
     tokens: Annotated[
@@ -401,10 +398,10 @@ class SecurityConfig(Section, frozen=True):
 
 class LoggingConfig(Section, frozen=True):
     level: Annotated[
-        Literal["debug", "info", "warning", "error"], Meta(description="Least severe messages that are written.")
+        Literal["debug", "info", "warning", "error"], Meta(description="Minimum level of messages that are written.")
     ] = "info"
     format: Annotated[
-        Literal["text", "json"], Meta(description="text: lines for people; json: one JSON object per line.")
+        Literal["text", "json"], Meta(description="text: human-readable lines; json: one JSON object per line.")
     ] = "text"
 
 

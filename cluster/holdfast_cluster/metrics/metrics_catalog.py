@@ -45,7 +45,7 @@ C, G, H = Kind.COUNTER, Kind.GAUGE, Kind.HISTOGRAM
 # Along the journey of an invocation.
 REQUEST_DURATION = _add(
     "ingress_request_duration_seconds", H,
-    "From a request to its answer, over HTTP and gRPC; beyond 200 handlers the rest is 'other'.", "service", "handler",
+    "From request to response, over HTTP and gRPC; beyond 200 handlers the rest is 'other'.", "service", "handler",
 )  # fmt: skip
 REQUESTS_OUTSTANDING = _add(
     "ingress_requests_outstanding", G, "Requests that wait for a result or for their acceptance."
@@ -53,9 +53,9 @@ REQUESTS_OUTSTANDING = _add(
 REQUESTS_LEADERLESS = _add(
     "router_requests_leaderless", G, "Requests and operators' commands that wait until a partition has a leader again."
 )
-COMMANDS_ACCEPTED = _add("partition_commands_accepted_total", C, "Commands that the leader took.", "partition")
+COMMANDS_ACCEPTED = _add("partition_commands_accepted_total", C, "Commands that the leader accepted.", "partition")
 COMMANDS_APPENDED = _add(
-    "partition_commands_appended_total", C, "Of those, how many were given to the log, in batches.", "partition"
+    "partition_commands_appended_total", C, "Of those, how many were appended to the log, in batches.", "partition"
 )
 COMMIT_DURATION = _add(
     "partition_commit_duration_seconds",
@@ -73,11 +73,11 @@ INVOCATIONS_COMPLETED = _add(
 )  # fmt: skip
 
 # The invoker.
-ATTEMPTS_IN_FLIGHT = _add("invoker_attempts_in_flight", G, "Attempts at an endpoint, or on their way to it.")
+ATTEMPTS_IN_FLIGHT = _add("invoker_attempts_in_flight", G, "Attempts running at an endpoint, or being sent to it.")
 ATTEMPTS_WAITING = _add("invoker_attempts_waiting", G, "Attempts beyond invoker.concurrent_attempts_max.")
 ATTEMPTS_FAILED = _add(
     "invoker_attempts_failed_total", C,
-    "Attempts without result, which are retried by policy: handler, connection, endpoint, protocol, silence, "
+    "Failed attempts, which are retried by policy. Reasons: handler, connection, endpoint, protocol, silence, "
     "unknown_handler.", "reason",
 )  # fmt: skip
 HANDLER_ATTEMPTS = _add(
@@ -87,21 +87,21 @@ HANDLER_ATTEMPTS = _add(
 )  # fmt: skip
 INVOCATIONS_STALLED = _add(
     "invocations_stalled", G, "Stalled invocations, on partitions that this node leads: paused, backing_off, "
-    "failing (5 times in a row and more) or cut_off (their endpoint can't be reached).", "service", "handler", "state",
+    "failing (5 or more times in a row) or cut_off (their endpoint can't be reached).", "service", "handler", "state",
 )  # fmt: skip
 LIMITS_WAITING = _add(
-    "limits_waiting", G, "Invocations that wait for room under a limit, on partitions that this node leads; limits "
-    "that are not of a service are 'other'.", "service",
+    "limits_waiting", G, "Invocations that wait for a slot under a limit, on partitions that this node leads; limits "
+    "that belong to no service are 'other'.", "service",
 )  # fmt: skip
-LIMIT_WAIT = _add("limit_wait_duration_seconds", H, "How long invocations waited for room under limits.", "service")
-ENDPOINT_UP = _add("endpoint_up", G, "1: this node reaches the endpoint, 0: it does not; of those in use.", "address")
+LIMIT_WAIT = _add("limit_wait_duration_seconds", H, "How long invocations waited for a limit's slot.", "service")
+ENDPOINT_UP = _add("endpoint_up", G, "For endpoints in use. 1: reachable from this node, 0: unreachable.", "address")
 ENDPOINT_SESSIONS = _add("invoker_endpoint_sessions", G, "Sessions with endpoint processes that are up.")
 DEPLOYMENTS = _add("deployments", G, "Registered deployments.")
 
 # Traces, if the environment names a collector.
-SPANS_EXPORTED = _add("trace_spans_exported_total", C, "Spans that the collector took.")
+SPANS_EXPORTED = _add("trace_spans_exported_total", C, "Spans that the collector accepted.")
 SPANS_DROPPED = _add(
-    "trace_spans_dropped_total", C, "Spans that it did not: it was away for too long, or did not want them."
+    "trace_spans_dropped_total", C, "Spans dropped: the collector was down for too long, or rejected them."
 )
 
 # Partitions and their tables.
@@ -118,7 +118,7 @@ RAFT_TERM = _add("raft_term", G, "Term that this node is in; it grows with each 
 RAFT_LEADER = _add("raft_is_leader", G, "1: this node is the elected leader.", "partition")
 RAFT_COMMIT_LAG = _add("raft_commit_lag_entries", G, "Entries in this node's log that are not committed.", "partition")
 RAFT_MEMBERS_BEHIND = _add(
-    "raft_members_behind", G, "Members that are silent, or lack more of the log than a voter may; the leader knows.",
+    "raft_members_behind", G, "Members that are silent, or lag more than a voter may; reported by the leader.",
     "partition",
 )  # fmt: skip
 RAFT_LEADER_CHANGES = _add("raft_leader_changes_total", C, "New leaders since the node's start.", "partition")
@@ -134,27 +134,27 @@ JOURNAL_SEGMENTS = _add("journal_segments", G, "Segment files with content.")
 JOURNAL_FULL = _add("journal_full", G, "1: the disk has no room for another segment, new work is refused.")
 
 # Listeners and node.
-HTTP_ANSWERS = _add("http_answers_total", C, "HTTP answers: ingress or admin, by status.", "listener", "code")
+HTTP_ANSWERS = _add("http_answers_total", C, "HTTP responses: ingress or admin, by status.", "listener", "code")
 HTTP_CONNECTIONS = _add("http_connections", G, "Open HTTP connections.", "listener")
 HTTP_REFUSED = _add("http_connections_refused_total", C, "HTTP connections over the limit.", "listener")
 REQUESTS_REFUSED = _add(
-    "requests_refused_total", C, "Requests without the right token: unknown, expired or forbidden.", "reason"
+    "requests_refused_total", C, "Requests without a valid token: unknown, expired or forbidden.", "reason"
 )
 READY = _add("node_ready", G, "1: the node can serve every partition.")
 CERTIFICATE_EXPIRES = _add(
     "certificate_expires_timestamp_seconds",
     G,
-    "When the certificate for clients or for nodes ends, in Unix time.",
+    "When the certificate for clients or for nodes expires, in Unix time.",
     "for",
 )
 CLUSTER_NODES = _add(
-    "cluster_nodes", G, "Nodes as this one knows of them: active, draining or silent. The same on all.", "state"
+    "cluster_nodes", G, "Nodes known to this one: active, draining or silent. The same on all nodes.", "state"
 )
 NODES_CONNECTED = _add("nodes_connected", G, "Other nodes of the cluster that this one is connected with.")
 NODES_DAMAGED = _add(
-    "nodes_connections_damaged_total", C, "Connections with other nodes that ended since a message came damaged."
+    "nodes_connections_damaged_total", C, "Connections with other nodes closed because of a corrupt message."
 )
-BUILD = _add("build_info", G, "Always 1; the labels say what runs.", "version", "node", "cluster")
+BUILD = _add("build_info", G, "Always 1; the labels identify the build.", "version", "node", "cluster")
 
 METRICS = tuple(_all)
 
@@ -165,14 +165,14 @@ SOURCE_RECORDS = _add(
 )
 SOURCE_LAG = _add(
     "source_lag_records", G,
-    "`holdfast kafka`, `holdfast outbox`: records that wait there, or are not known to be durable here.", "source",
+    "`holdfast kafka`, `holdfast outbox`: records waiting at the source, or not yet confirmed durable.", "source",
     "partition",
 )  # fmt: skip
 SOURCE_REFUSED = _add(
-    "source_refused_total", C, "`holdfast kafka`, `holdfast outbox`: records that their handler can't take.", "source"
+    "source_refused_total", C, "`holdfast kafka`, `holdfast outbox`: records their handler can't accept.", "source"
 )
 SOURCE_WAITS = _add(
-    "source_waits", G, "`holdfast kafka`, `holdfast outbox`: 1: something keeps it from going on; its log says what.",
+    "source_waits", G, "`holdfast kafka`, `holdfast outbox`: 1: the source is blocked; its log says why.",
     "source",
 )  # fmt: skip
 SOURCE_METRICS = tuple(_all)

@@ -36,7 +36,7 @@ class _InvocationStatusEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Invo
     PENDING: _InvocationStatus.ValueType  # 2
     """waits in the inbox of its virtual object"""
     READY: _InvocationStatus.ValueType  # 3
-    """waits for a place at the endpoint"""
+    """waits for a slot at the endpoint"""
     RUNNING: _InvocationStatus.ValueType  # 4
     BACKING_OFF: _InvocationStatus.ValueType  # 5
     """waits for its next attempt"""
@@ -53,7 +53,7 @@ SCHEDULED: InvocationStatus.ValueType  # 1
 PENDING: InvocationStatus.ValueType  # 2
 """waits in the inbox of its virtual object"""
 READY: InvocationStatus.ValueType  # 3
-"""waits for a place at the endpoint"""
+"""waits for a slot at the endpoint"""
 RUNNING: InvocationStatus.ValueType  # 4
 BACKING_OFF: InvocationStatus.ValueType  # 5
 """waits for its next attempt"""
@@ -72,7 +72,7 @@ class GetStreamRequest(_message.Message):
     id: _builtins.str
     """of the invocation"""
     offset: _builtins.int
-    """of the first item that is wanted"""
+    """of the first item to return"""
     def __init__(
         self,
         *,
@@ -95,7 +95,7 @@ class StreamPage(_message.Message):
     NEXT_FIELD_NUMBER: _builtins.int
     ENDED_FIELD_NUMBER: _builtins.int
     next: _builtins.int
-    """the offset to go on with"""
+    """the offset to continue from"""
     ended: _builtins.bool
     """nothing more will come"""
     @_builtins.property
@@ -146,7 +146,7 @@ class RegisterDeploymentRequest(_message.Message):
     METADATA_FIELD_NUMBER: _builtins.int
     HTTP_FIELD_NUMBER: _builtins.int
     address: _builtins.str
-    """"host:port", "http://..." or "https://..." of an SDK of Restate, or the ARN of a Lambda function"""
+    """"host:port", "http://..." or "https://..." of a Restate SDK, or the ARN of a Lambda function"""
     force: _builtins.bool
     """discover again although the address is known; keeps the deployment id"""
     breaking: _builtins.bool
@@ -156,7 +156,7 @@ class RegisterDeploymentRequest(_message.Message):
     def metadata(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
     def http(self) -> Global___HttpEndpoint:
-        """how to reach what is spoken to over HTTP"""
+        """how to reach an HTTP endpoint"""
 
     def __init__(
         self,
@@ -207,12 +207,12 @@ class HttpEndpoint(_message.Message):
     http_1: _builtins.bool
     """HTTP/1.1 instead of HTTP/2"""
     assume_role: _builtins.str
-    """ARN of the role in which a Lambda function is invoked"""
+    """ARN of the role to assume when invoking a Lambda function"""
     bidirectional: _builtins.bool
-    """found out: its handlers hear of results while they run"""
+    """discovered: its handlers receive results while they run"""
     @_builtins.property
     def headers(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """sent with each request; answers have the names only"""
+        """sent with each request; responses show the names only"""
 
     def __init__(
         self,
@@ -260,7 +260,7 @@ class RegisterDeploymentResponse(_message.Message):
     def deployment(self) -> Global___Deployment: ...
     @_builtins.property
     def notes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """what an operator should know, in words"""
+        """human-readable notes for the operator"""
 
     @_builtins.property
     def offered(self) -> _containers.RepeatedCompositeFieldContainer[Global___Service]: ...
@@ -324,9 +324,9 @@ class Deployment(_message.Message):
     min_protocol_version: _builtins.int
     max_protocol_version: _builtins.int
     pinned_invocations: _builtins.int
-    """that are not completed and can go on nowhere else"""
+    """not completed, and unable to continue elsewhere"""
     drained: _builtins.bool
-    """none are, and it is the latest of no service: nothing needs it"""
+    """none are pinned, and it is the latest of no service: unused"""
     @_builtins.property
     def services(self) -> _containers.RepeatedCompositeFieldContainer[Global___ServiceRevision]: ...
     @_builtins.property
@@ -367,7 +367,7 @@ Global___Deployment: _TypeAlias = Deployment  # noqa: Y015
 
 @_typing.final
 class EndpointState(_message.Message):
-    """Whether an endpoint answers."""
+    """Whether an endpoint responds."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -378,13 +378,13 @@ class EndpointState(_message.Message):
     class _StateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[EndpointState._State.ValueType], _builtins.type):
         DESCRIPTOR: _descriptor.EnumDescriptor
         UNKNOWN: EndpointState._State.ValueType  # 0
-        """nobody has tried yet"""
+        """not contacted yet"""
         UP: EndpointState._State.ValueType  # 1
         DOWN: EndpointState._State.ValueType  # 2
 
     class State(_State, metaclass=_StateEnumTypeWrapper): ...
     UNKNOWN: EndpointState.State.ValueType  # 0
-    """nobody has tried yet"""
+    """not contacted yet"""
     UP: EndpointState.State.ValueType  # 1
     DOWN: EndpointState.State.ValueType  # 2
 
@@ -394,7 +394,7 @@ class EndpointState(_message.Message):
     state: Global___EndpointState.State.ValueType
     since_ms: _builtins.int
     failure: _builtins.str
-    """why it is down, in words"""
+    """why it is down, human-readable"""
     def __init__(
         self,
         *,
@@ -441,7 +441,7 @@ class ListDeploymentsRequest(_message.Message):
 
     COUNT_INVOCATIONS_FIELD_NUMBER: _builtins.int
     count_invocations: _builtins.bool
-    """looks at all invocations; without it the numbers below are not filled in"""
+    """scans all invocations; without it the numbers below are not filled in"""
     def __init__(
         self,
         *,
@@ -545,13 +545,13 @@ class MoveDeploymentRequest(_message.Message):
     id: _builtins.str
     address: _builtins.str
     force: _builtins.bool
-    """also when handlers are missing there or changed their type"""
+    """even if handlers are missing there or changed their type"""
     dry_run: _builtins.bool
     http_1: _builtins.bool
     assume_role: _builtins.str
     @_builtins.property
     def headers(self) -> Global___Headers:
-        """from now on sent with each request, in place of the earlier ones; absent: those stay"""
+        """replace the headers sent with each request; absent: unchanged"""
 
     def __init__(
         self,
@@ -645,7 +645,7 @@ class Service(_message.Message):
 
     @_builtins.property
     def troubles(self) -> _containers.RepeatedCompositeFieldContainer[Global___Trouble]:
-        """in lists: what needs somebody"""
+        """in lists: what needs attention"""
 
     def __init__(
         self,
@@ -680,7 +680,7 @@ class HandlerSettings(_message.Message):
 
     @_builtins.property
     def in_force(self) -> _endpoint_pb2.Options:
-        """every option that counts for it, whoever set it, within the limits of the node"""
+        """all effective options, from any source, within the limits of the node"""
 
     def __init__(
         self,
@@ -866,18 +866,18 @@ class Invocation(_message.Message):
     random_seed: _builtins.int
     """of the handler's random numbers"""
     awakeables: _builtins.int
-    """that it made before its last checkpoint"""
+    """created before its last checkpoint"""
     checkpoints: _builtins.int
-    """how often it began anew with an empty journal"""
+    """how often it restarted with an empty journal"""
     @_builtins.property
     def failure(self) -> _protocol_pb2.Failure: ...
     @_builtins.property
     def waiting_for(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """in words: "sleep until ...", "call to ...", "signal 17" """
+        """human-readable: "sleep until ...", "call to ...", "signal 17" """
 
     @_builtins.property
     def attributes(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """what its handler, or its caller, says that people know it by"""
+        """search attributes, set by its handler or its caller"""
 
     def __init__(
         self,
@@ -965,12 +965,12 @@ class ListInvocationsRequest(_message.Message):
     page_size: _builtins.int
     """default 100, at most 1,000"""
     page_token: _builtins.str
-    """opaque, from the answer before"""
+    """opaque, from the previous response"""
     @_builtins.property
     def statuses(self) -> _containers.RepeatedScalarFieldContainer[Global___InvocationStatus.ValueType]: ...
     @_builtins.property
     def attributes(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """which have to be so; numbers as they are written, true, false"""
+        """all must match; numbers as they are written, true, false"""
 
     @_builtins.property
     def ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -1006,7 +1006,7 @@ class ListInvocationsResponse(_message.Message):
     INVOCATIONS_FIELD_NUMBER: _builtins.int
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     next_page_token: _builtins.str
-    """empty: that was all"""
+    """empty: this is the last page"""
     @_builtins.property
     def invocations(self) -> _containers.RepeatedCompositeFieldContainer[Global___Invocation]: ...
     def __init__(
@@ -1034,13 +1034,13 @@ class GetInvocationRequest(_message.Message):
     LOGS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     journal_from: _builtins.int
-    """first journal entry wanted"""
+    """first journal entry to return"""
     page_size: _builtins.int
-    """journal entries, default and most 1,000"""
+    """journal entries, default and maximum 1,000"""
     whole: _builtins.bool
-    """with the bodies of large entries, an answer for each if need be"""
+    """include the bodies of large entries, one per response if necessary"""
     logs: _builtins.bool
-    """with what its handler and steps have logged"""
+    """include the logs of its handler and steps"""
     def __init__(
         self,
         *,
@@ -1082,7 +1082,7 @@ class JournalEntry(_message.Message):
     completed: _builtins.bool
     """for a command that is completed by a notification"""
     detail: _builtins.str
-    """in words: key, target, wake-up time, result, shortened to 200 characters"""
+    """human-readable: key, target, wake-up time, result, shortened to 200 characters"""
     raw: _builtins.bytes
     """the message body as stored; empty when it is too large to be shown"""
     appended_at_ms: _builtins.int
@@ -1126,9 +1126,9 @@ class InvocationDetail(_message.Message):
     output: _builtins.bytes
     """the value of a completed invocation; empty when it is too large to be shown"""
     next_journal_from: _builtins.int
-    """0: that was all"""
+    """0: this is the last page"""
     stacktrace: _builtins.str
-    """with it, too: of the latest failure, as its handler raised it; its end, when it is long"""
+    """first page only: of the latest failure, as its handler raised it; its end, when it is long"""
     logs_cut: _builtins.bool
     """there were earlier ones"""
     @_builtins.property
@@ -1141,11 +1141,11 @@ class InvocationDetail(_message.Message):
 
     @_builtins.property
     def awaiting(self) -> _containers.RepeatedCompositeFieldContainer[Global___Awaited]:
-        """with it, too"""
+        """first page only"""
 
     @_builtins.property
     def logs(self) -> _containers.RepeatedCompositeFieldContainer[Global___LogLine]:
-        """with it, too, when asked for; the last ones, if there were many"""
+        """first page only, on request; the last ones, if there were many"""
 
     def __init__(
         self,
@@ -1204,8 +1204,8 @@ Global___LogLine: _TypeAlias = LogLine  # noqa: Y015
 
 @_typing.final
 class Awaited(_message.Message):
-    """What stands in no journal while it is awaited: an awakeable or a signal, of one that is suspended or whose handler
-    says that it waits.
+    """An awaited awakeable or signal, which no journal shows yet, of an invocation that is suspended or whose handler
+    reports that it waits.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -1246,9 +1246,9 @@ class InvocationEvent(_message.Message):
     at_ms: _builtins.int
     attempt: _builtins.int
     journal_size: _builtins.int
-    """it was between these entries and the next"""
+    """the number of journal entries at that time"""
     then: Global___InvocationStatus.ValueType
-    """what the invocation was after it"""
+    """the invocation's status afterwards"""
     @_builtins.property
     def failure(self) -> _protocol_pb2.Failure:
         """absent: an operator did it"""
@@ -1272,7 +1272,7 @@ Global___InvocationEvent: _TypeAlias = InvocationEvent  # noqa: Y015
 
 @_typing.final
 class Cause(_message.Message):
-    """What keeps an invocation from getting on."""
+    """What blocks an invocation."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1284,7 +1284,7 @@ class Cause(_message.Message):
     """"it sleeps until 2026-01-01 08:00:00.000 UTC" """
     since_ms: _builtins.int
     remedy: _builtins.str
-    """what would free it; empty: what frees the invocation that this leads to"""
+    """what would unblock it; empty: see the invocation in leads_to"""
     leads_to: _builtins.str
     """an invocation that this one waits for, perhaps explained as well"""
     def __init__(
@@ -1394,14 +1394,14 @@ class InvocationResponse(_message.Message):
         DONE: InvocationResponse._Outcome.ValueType  # 1
         """ended or removed at once"""
         APPENDED: InvocationResponse._Outcome.ValueType  # 2
-        """the invocation was told and ends by itself"""
+        """the invocation was notified and ends by itself"""
 
     class Outcome(_Outcome, metaclass=_OutcomeEnumTypeWrapper): ...
     OUTCOME_UNSPECIFIED: InvocationResponse.Outcome.ValueType  # 0
     DONE: InvocationResponse.Outcome.ValueType  # 1
     """ended or removed at once"""
     APPENDED: InvocationResponse.Outcome.ValueType  # 2
-    """the invocation was told and ends by itself"""
+    """the invocation was notified and ends by itself"""
 
     OUTCOME_FIELD_NUMBER: _builtins.int
     outcome: Global___InvocationResponse.Outcome.ValueType
@@ -1513,7 +1513,7 @@ class ResumeInvocationRequest(_message.Message):
     DEPLOYMENT_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     deployment: _builtins.str
-    """where it goes on: "keep" (default), "latest" or the id of a deployment"""
+    """where it continues: "keep" (default), "latest" or the id of a deployment"""
     def __init__(
         self,
         *,
@@ -1537,7 +1537,7 @@ class RestartInvocationRequest(_message.Message):
     DEPLOYMENT_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     keep_through: _builtins.int
-    """the new journal begins with that of the old one up to this entry; 0: with the input only"""
+    """copy the old journal up to this entry; 0: the input only"""
     deployment: _builtins.str
     """"latest" (default when only the input is kept), "keep" (otherwise) or the id of a deployment"""
     def __init__(
@@ -1690,7 +1690,7 @@ class EditStateRequest(_message.Message):
     replace: _builtins.bool
     """clear everything that is not in `set`"""
     version: _builtins.str
-    """of the state that was read; refused when it is another by now. Empty: whatever there is"""
+    """of the state that was read; refused if it has changed since. Empty: unconditional"""
     @_builtins.property
     def set(self) -> _containers.RepeatedCompositeFieldContainer[Global___StateEntry]: ...
     @_builtins.property
@@ -1755,9 +1755,9 @@ class PutScheduleRequest(_message.Message):
     REPLACE_FIELD_NUMBER: _builtins.int
     DRY_RUN_FIELD_NUMBER: _builtins.int
     replace: _builtins.bool
-    """also when there is one with that name"""
+    """replace an existing one with that name"""
     dry_run: _builtins.bool
-    """only say when it would run"""
+    """only report when it would run"""
     @_builtins.property
     def schedule(self) -> _endpoint_pb2.Schedule: ...
     def __init__(
@@ -1832,7 +1832,7 @@ class GetScheduleRequest(_message.Message):
     NEXT_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     next: _builtins.int
-    """how many of its next due times are wanted"""
+    """how many of its next due times to return"""
     def __init__(
         self,
         *,
@@ -1884,7 +1884,7 @@ class ScheduleState(_message.Message):
     MISSED_UNTIL_MS_FIELD_NUMBER: _builtins.int
     PROBLEM_FIELD_NUMBER: _builtins.int
     in_code: _builtins.bool
-    """it stands in the code of its service"""
+    """declared in the code of its service"""
     paused: _builtins.bool
     created_at_ms: _builtins.int
     modified_at_ms: _builtins.int
@@ -1892,15 +1892,15 @@ class ScheduleState(_message.Message):
     """runs"""
     failed: _builtins.int
     skipped: _builtins.int
-    """because the one before still went on"""
+    """because the previous run was still active"""
     last_due_ms: _builtins.int
     last_invocation_id: _builtins.str
     last_failure: _builtins.str
     """of the latest run that ended; empty: it succeeded"""
     running_invocation_id: _builtins.str
-    """the run that others would meet"""
+    """the run that new ones would overlap with"""
     missed_from_ms: _builtins.int
-    """the latest due times that were not made up for: first"""
+    """the latest due times that were not caught up: first"""
     missed_until_ms: _builtins.int
     """and last"""
     problem: _builtins.str
@@ -1909,7 +1909,7 @@ class ScheduleState(_message.Message):
     def schedule(self) -> _endpoint_pb2.Schedule: ...
     @_builtins.property
     def next_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """the next due times; none: it is over"""
+        """the next due times; none: it has ended"""
 
     @_builtins.property
     def waiting_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
@@ -1987,13 +1987,13 @@ class RunScheduleResponse(_message.Message):
         OUTCOME_UNSPECIFIED: RunScheduleResponse._Outcome.ValueType  # 0
         STARTED: RunScheduleResponse._Outcome.ValueType  # 1
         WAITS: RunScheduleResponse._Outcome.ValueType  # 2
-        """for the run that goes on"""
+        """for the active run"""
 
     class Outcome(_Outcome, metaclass=_OutcomeEnumTypeWrapper): ...
     OUTCOME_UNSPECIFIED: RunScheduleResponse.Outcome.ValueType  # 0
     STARTED: RunScheduleResponse.Outcome.ValueType  # 1
     WAITS: RunScheduleResponse.Outcome.ValueType  # 2
-    """for the run that goes on"""
+    """for the active run"""
 
     OUTCOME_FIELD_NUMBER: _builtins.int
     INVOCATION_ID_FIELD_NUMBER: _builtins.int
@@ -2003,7 +2003,7 @@ class RunScheduleResponse(_message.Message):
     """of the run, or of the one that it waits for"""
     @_builtins.property
     def due_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """for which runs begin, one after the other unless the schedule says otherwise"""
+        """for which runs start, sequentially unless the schedule allows overlap"""
 
     def __init__(
         self,
@@ -2035,9 +2035,9 @@ class LimitRule(_message.Message):
     pattern: _builtins.str
     """greeter, greeter/greet, tenant:42, tenant:*, @scope/*"""
     at_once: _builtins.int
-    """0: nothing begins; absent: any number"""
+    """0: nothing starts; absent: unlimited"""
     rate: _builtins.str
-    """"300/m"; empty: as many as come"""
+    """"300/m"; empty: unlimited"""
     burst: _builtins.int
     """of the rate, in one go; 0: all"""
     description: _builtins.str
@@ -2077,11 +2077,11 @@ class SetLimitRequest(_message.Message):
     EXPECTED_VERSION_FIELD_NUMBER: _builtins.int
     DRY_RUN_FIELD_NUMBER: _builtins.int
     remove: _builtins.bool
-    """the code decides again"""
+    """the limit in the code applies again"""
     expected_version: _builtins.int
-    """refused when the rule has another one; 0: when there is one"""
+    """refused when the rule has another version; 0: refused when a rule exists"""
     dry_run: _builtins.bool
-    """only say whether it can be done"""
+    """only validate"""
     @_builtins.property
     def rule(self) -> Global___LimitRule: ...
     def __init__(
@@ -2156,7 +2156,7 @@ class QueryResponse(_message.Message):
     def columns(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def missing(self) -> _containers.RepeatedCompositeFieldContainer[Global___MissingPartition]:
-        """rows of these are not there, because their leader did not answer"""
+        """their rows are missing, because their leader did not respond"""
 
     def __init__(
         self,
@@ -2312,11 +2312,11 @@ class ListTroublesResponse(_message.Message):
     SILENT_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def troubles(self) -> _containers.RepeatedCompositeFieldContainer[Global___Trouble]:
-        """the worst first; none: nobody is needed"""
+        """the worst first; none: nothing needs attention"""
 
     @_builtins.property
     def silent(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """nodes that did not answer, so that there may be more"""
+        """nodes that did not respond, so there may be more troubles"""
 
     def __init__(
         self,
@@ -2334,7 +2334,7 @@ Global___ListTroublesResponse: _TypeAlias = ListTroublesResponse  # noqa: Y015
 
 @_typing.final
 class Trouble(_message.Message):
-    """What does not get on by itself, or not soon."""
+    """Something that will not resolve by itself, or not soon."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2346,24 +2346,24 @@ class Trouble(_message.Message):
         DESCRIPTOR: _descriptor.EnumDescriptor
         KIND_UNSPECIFIED: Trouble._Kind.ValueType  # 0
         UNREACHABLE: Trouble._Kind.ValueType  # 1
-        """an endpoint does not answer"""
+        """an endpoint does not respond"""
         PAUSED: Trouble._Kind.ValueType  # 2
-        """invocations rest until somebody resumes, cancels or kills them"""
+        """invocations are paused until they are resumed, cancelled or killed"""
         FAILING: Trouble._Kind.ValueType  # 3
         """every attempt of the handler fails"""
         BACKING_OFF: Trouble._Kind.ValueType  # 4
-        """invocations have failed several times in a row, and are tried again by themselves"""
+        """invocations have failed several times in a row, and are retried automatically"""
 
     class Kind(_Kind, metaclass=_KindEnumTypeWrapper): ...
     KIND_UNSPECIFIED: Trouble.Kind.ValueType  # 0
     UNREACHABLE: Trouble.Kind.ValueType  # 1
-    """an endpoint does not answer"""
+    """an endpoint does not respond"""
     PAUSED: Trouble.Kind.ValueType  # 2
-    """invocations rest until somebody resumes, cancels or kills them"""
+    """invocations are paused until they are resumed, cancelled or killed"""
     FAILING: Trouble.Kind.ValueType  # 3
     """every attempt of the handler fails"""
     BACKING_OFF: Trouble.Kind.ValueType  # 4
-    """invocations have failed several times in a row, and are tried again by themselves"""
+    """invocations have failed several times in a row, and are retried automatically"""
 
     KIND_FIELD_NUMBER: _builtins.int
     SERVICE_FIELD_NUMBER: _builtins.int
@@ -2380,15 +2380,15 @@ class Trouble(_message.Message):
     """and handler: empty for an endpoint"""
     handler: _builtins.str
     address: _builtins.str
-    """of the endpoint that does not answer"""
+    """of the endpoint that does not respond"""
     deployment_id: _builtins.str
     invocations: _builtins.int
     """that wait because of it"""
     since_ms: _builtins.int
     reason: _builtins.str
-    """the latest failure, in words"""
+    """the latest failure, human-readable"""
     invocation_id: _builtins.str
-    """the one that has waited for longest"""
+    """the one that has waited longest"""
     @_builtins.property
     def nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """that noticed it"""
@@ -2442,7 +2442,7 @@ class ClusterStatus(_message.Message):
     FINDINGS_FIELD_NUMBER: _builtins.int
     cluster: _builtins.str
     controller: _builtins.str
-    """who plans for all; empty: nobody at present"""
+    """the node that plans for the cluster; empty: none at present"""
     replication: _builtins.int
     @_builtins.property
     def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___ClusterNode]: ...
@@ -2450,7 +2450,7 @@ class ClusterStatus(_message.Message):
     def partitions(self) -> _containers.RepeatedCompositeFieldContainer[Global___Partition]: ...
     @_builtins.property
     def findings(self) -> _containers.RepeatedCompositeFieldContainer[Global___Finding]:
-        """none: all is well"""
+        """none: the cluster is healthy"""
 
     def __init__(
         self,
@@ -2481,17 +2481,17 @@ class Finding(_message.Message):
     class _SeverityEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[Finding._Severity.ValueType], _builtins.type):
         DESCRIPTOR: _descriptor.EnumDescriptor
         NOTE: Finding._Severity.ValueType  # 0
-        """work goes on as planned"""
+        """work continues as planned"""
         WARNING: Finding._Severity.ValueType  # 1
-        """less may fail now than should be able to"""
+        """fault tolerance is reduced"""
         ERROR: Finding._Severity.ValueType  # 2
         """something does not work"""
 
     class Severity(_Severity, metaclass=_SeverityEnumTypeWrapper): ...
     NOTE: Finding.Severity.ValueType  # 0
-    """work goes on as planned"""
+    """work continues as planned"""
     WARNING: Finding.Severity.ValueType  # 1
-    """less may fail now than should be able to"""
+    """fault tolerance is reduced"""
     ERROR: Finding.Severity.ValueType  # 2
     """something does not work"""
 
@@ -2611,12 +2611,12 @@ class Partition(_message.Message):
     GOING_ON_FIELD_NUMBER: _builtins.int
     partition: _builtins.int
     leader: _builtins.str
-    """empty: none is known, and what follows neither"""
+    """empty: no leader is known, nor are the fields below"""
     term: _builtins.int
     last_index: _builtins.int
     running_invocations: _builtins.int
     going_on: _builtins.str
-    """what is done to keep it as wished"""
+    """what is being done to reach the desired placement"""
     @_builtins.property
     def replicas(self) -> _containers.RepeatedCompositeFieldContainer[Global___Replica]: ...
     def __init__(
@@ -2651,7 +2651,7 @@ class Replica(_message.Message):
     voter: _builtins.bool
     alive: _builtins.bool
     lag: _builtins.int
-    """entries that it lacks"""
+    """entries that it is behind"""
     filled: _builtins.float
     """the share of the log or snapshot that it has"""
     def __init__(
@@ -2702,7 +2702,7 @@ class ConfigureClusterRequest(_message.Message):
 
     REPLICATION_FIELD_NUMBER: _builtins.int
     replication: _builtins.int
-    """on how many nodes each partition is kept"""
+    """replicas per partition"""
     def __init__(
         self,
         *,
@@ -2748,9 +2748,9 @@ class PlacePartitionRequest(_message.Message):
     BALANCE_FIELD_NUMBER: _builtins.int
     partition: _builtins.int
     leader: _builtins.str
-    """who should lead, whatever that does to the balance; empty: as it is"""
+    """the desired leader, regardless of balance; empty: unchanged"""
     source: _builtins.str
-    """this node gives its replica to `target`"""
+    """this node's replica moves to `target`"""
     target: _builtins.str
     balance: _builtins.bool
     """let the cluster choose the leader again"""
@@ -2779,7 +2779,7 @@ class SnapshotPartitionRequest(_message.Message):
     NODE_FIELD_NUMBER: _builtins.int
     partition: _builtins.int
     node: _builtins.str
-    """empty: all that keep it"""
+    """empty: all replicas"""
     def __init__(
         self,
         *,
@@ -2824,9 +2824,9 @@ class ReplicaSnapshot(_message.Message):
     SIZE_BYTES_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     failure: _builtins.str
-    """in words; then nothing else is known"""
+    """human-readable; if set, the other fields are unknown"""
     index: _builtins.int
-    """the last entry of the log that it holds"""
+    """the last log entry that it covers"""
     size_bytes: _builtins.int
     """of the tables' file"""
     def __init__(
@@ -2853,7 +2853,7 @@ class VerifyPartitionRequest(_message.Message):
     INDEX_FIELD_NUMBER: _builtins.int
     partition: _builtins.int
     index: _builtins.int
-    """what the leader asks the others for; clients leave it out"""
+    """set by the leader when it asks other replicas; clients omit it"""
     def __init__(
         self,
         *,
@@ -2875,7 +2875,7 @@ class VerifyPartitionResponse(_message.Message):
     SAME_FIELD_NUMBER: _builtins.int
     REPLICAS_FIELD_NUMBER: _builtins.int
     same: _builtins.bool
-    """all that answered have the same rows, and more than one did if more than one keeps it"""
+    """all that responded have the same rows, and at least two did if there are several replicas"""
     @_builtins.property
     def replicas(self) -> _containers.RepeatedCompositeFieldContainer[Global___ReplicaDigest]: ...
     def __init__(
@@ -2903,9 +2903,9 @@ class ReplicaDigest(_message.Message):
     DIGEST_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     failure: _builtins.str
-    """in words; then nothing else is known"""
+    """human-readable; if set, the other fields are unknown"""
     index: _builtins.int
-    """the entry of the log after which the tables were looked at"""
+    """the log entry after which the tables were hashed"""
     rows: _builtins.int
     digest: _builtins.str
     """of all rows"""
@@ -2935,7 +2935,7 @@ class TrimPartitionRequest(_message.Message):
     UP_TO_INDEX_FIELD_NUMBER: _builtins.int
     partition: _builtins.int
     node: _builtins.str
-    """empty: all that keep it"""
+    """empty: all replicas"""
     up_to_index: _builtins.int
     """not beyond this entry"""
     def __init__(
@@ -2989,18 +2989,18 @@ class ReplicaTrim(_message.Message):
     HELD_BACK_BY_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     failure: _builtins.str
-    """in words; then nothing else is known"""
+    """human-readable; if set, the other fields are unknown"""
     from_index: _builtins.int
-    """where the log began"""
+    """the log's first index before the trim"""
     first_index: _builtins.int
-    """where it begins now"""
+    """its first index now"""
     freed_bytes: _builtins.int
-    """of entries; the disk has them back when whole segments are free of live ones"""
+    """of entries; disk space is freed when whole segments have no live entries"""
     snapshot_index: _builtins.int
-    """the last entry that the newest durable snapshot holds"""
+    """the last entry that the newest durable snapshot covers"""
     last_index: _builtins.int
     held_back_by: _builtins.str
-    """in words, why the log still has entries; empty: it has none"""
+    """why the log still has entries, human-readable; empty: it has none"""
     def __init__(
         self,
         *,
@@ -3177,7 +3177,7 @@ class ChangeKafkaPlanRequest(_message.Message):
     remove_cluster: _builtins.str
     remove_subscription: _builtins.str
     create: _builtins.bool
-    """refused when there is one"""
+    """refused if it already exists"""
     force: _builtins.bool
     """remove a cluster although subscriptions name it"""
     @_builtins.property

@@ -280,7 +280,7 @@ class AdminServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def MoveDeployment(self, request, context):
-        """The same deployment answers at another address: for an endpoint that moved, with invocations pinned to it.
+        """Moves a deployment to another address: for an endpoint that moved, with invocations pinned to it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -299,7 +299,7 @@ class AdminServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ConfigureService(self, request, context):
-        """Settings of operators go before what the code says, at the next attempt of each invocation.
+        """Operators' settings override the code, from the next attempt of each invocation.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -318,14 +318,14 @@ class AdminServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def GetStream(self, request, context):
-        """What an invocation has emitted, from any item on, as far as it fits into one answer.
+        """The items that an invocation has emitted, from any offset, as many as fit into one response.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ExplainInvocation(self, request, context):
-        """Says in words what an invocation waits for, and what those wait for that it waits for.
+        """Explains what an invocation waits for, and what the invocations that it waits for are waiting for.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -350,21 +350,21 @@ class AdminServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def PurgeJournalOfInvocation(self, request, context):
-        """Forgets how a completed invocation came to its result, and keeps the result.
+        """Deletes the journal of a completed invocation, and keeps the result.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def PauseInvocation(self, request, context):
-        """An attempt that is under way is asked to leave at its next wait (APPENDED); what rests is paused at once (DONE).
+        """A running attempt is asked to stop at its next wait (APPENDED); an idle invocation is paused at once (DONE).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ResumeInvocation(self, request, context):
-        """Begins the next attempt of what is paused, backs off or is suspended.
+        """Starts the next attempt of an invocation that is paused, backing off or suspended.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -378,7 +378,7 @@ class AdminServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def SteerInvocations(self, request, context):
-        """Does one of the above to many invocations. One for which it can't be done does not stop the others.
+        """Applies one of the above to many invocations. A failure for one does not stop the others.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -398,7 +398,7 @@ class AdminServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def PutSchedule(self, request, context):
-        """Makes a schedule, or changes one; those that stand in code are changed there.
+        """Creates or changes a schedule; those declared in code are changed there.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -423,7 +423,7 @@ class AdminServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def PauseSchedule(self, request, context):
-        """What is due while it is paused does not run, and is not made up for.
+        """Runs that are due while it is paused are skipped, and not caught up.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -443,7 +443,7 @@ class AdminServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def GetKafkaPlan(self, request, context):
-        """What `holdfast kafka` reads, with all secrets that are written there.
+        """The configuration that `holdfast kafka` reads, including all secrets in it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -456,7 +456,7 @@ class AdminServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def SetLimit(self, request, context):
-        """Says how many may run under a limit, or under all whose names fit a pattern. It goes before what the code says.
+        """Sets how many may run under a limit, or under all whose names match a pattern. Overrides the code.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -476,64 +476,64 @@ class AdminServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ListTroubles(self, request, context):
-        """What needs somebody, in the whole cluster, whichever node is asked.
+        """What needs an operator's attention in the whole cluster, whichever node is asked.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetClusterStatus(self, request, context):
-        """All nodes and partitions, and in words what is wrong and what is done about it.
+        """All nodes and partitions, with a description of what is wrong and what is being done about it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetPartition(self, request, context):
-        """As its leader knows it.
+        """As seen by its leader.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SetNodeState(self, request, context):
-        """Draining: a node gives up all that it keeps. Removed: it has left for good; refused while it keeps anything, unless
-        forced. Active: it takes part again.
+        """Draining: all replicas move off the node. Removed: it has left permanently; refused while it holds replicas, unless
+        forced. Active: it is back in service.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ConfigureCluster(self, request, context):
-        """Settings of the whole cluster; what is not given stays. Partitions follow step by step.
+        """Cluster-wide settings; omitted ones are unchanged. Partitions follow step by step.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def PlacePartition(self, request, context):
-        """Who should keep and lead a partition; its leader sees to it step by step.
+        """Sets which nodes should hold and lead a partition; its leader applies that step by step.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SnapshotPartition(self, request, context):
-        """The nodes that keep a partition write its tables to their disks now: from there they go on after a restart.
+        """The replicas of a partition write its tables to disk now: they resume from there after a restart.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def TrimPartition(self, request, context):
-        """They remove from its log what their newest durable snapshot holds, never more.
+        """The replicas remove from its log what their newest durable snapshot covers, never more.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def VerifyPartition(self, request, context):
-        """Compares the tables of all nodes that keep a partition, at the same entry of its log, while it works.
+        """Compares the tables of all replicas of a partition, at the same log entry, while it is serving.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -39,71 +39,71 @@ class AdminStub:
     RemoveDeployment: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RemoveDeploymentRequest, _admin_pb2.RemoveDeploymentResponse]
     """Refused while invocations are pinned to it or it is the latest of a service, unless forced."""
     MoveDeployment: _grpc.UnaryUnaryMultiCallable[_admin_pb2.MoveDeploymentRequest, _admin_pb2.RegisterDeploymentResponse]
-    """The same deployment answers at another address: for an endpoint that moved, with invocations pinned to it."""
+    """Moves a deployment to another address: for an endpoint that moved, with invocations pinned to it."""
     ListServices: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListServicesRequest, _admin_pb2.ListServicesResponse]
     GetService: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetServiceRequest, _admin_pb2.Service]
     ConfigureService: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ConfigureServiceRequest, _admin_pb2.Service]
-    """Settings of operators go before what the code says, at the next attempt of each invocation."""
+    """Operators' settings override the code, from the next attempt of each invocation."""
     ListInvocations: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListInvocationsRequest, _admin_pb2.ListInvocationsResponse]
     GetInvocation: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetInvocationRequest, _admin_pb2.InvocationDetail]
     GetStream: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetStreamRequest, _admin_pb2.StreamPage]
-    """What an invocation has emitted, from any item on, as far as it fits into one answer."""
+    """The items that an invocation has emitted, from any offset, as many as fit into one response."""
     ExplainInvocation: _grpc.UnaryUnaryMultiCallable[_admin_pb2.InvocationRequest, _admin_pb2.Explanation]
-    """Says in words what an invocation waits for, and what those wait for that it waits for."""
+    """Explains what an invocation waits for, and what the invocations that it waits for are waiting for."""
     CancelInvocation: _grpc.UnaryUnaryMultiCallable[_admin_pb2.InvocationRequest, _admin_pb2.InvocationResponse]
     KillInvocation: _grpc.UnaryUnaryMultiCallable[_admin_pb2.InvocationRequest, _admin_pb2.InvocationResponse]
     PurgeInvocation: _grpc.UnaryUnaryMultiCallable[_admin_pb2.InvocationRequest, _admin_pb2.InvocationResponse]
     PurgeJournalOfInvocation: _grpc.UnaryUnaryMultiCallable[_admin_pb2.InvocationRequest, _admin_pb2.InvocationResponse]
-    """Forgets how a completed invocation came to its result, and keeps the result."""
+    """Deletes the journal of a completed invocation, and keeps the result."""
     PauseInvocation: _grpc.UnaryUnaryMultiCallable[_admin_pb2.InvocationRequest, _admin_pb2.InvocationResponse]
-    """An attempt that is under way is asked to leave at its next wait (APPENDED); what rests is paused at once (DONE)."""
+    """A running attempt is asked to stop at its next wait (APPENDED); an idle invocation is paused at once (DONE)."""
     ResumeInvocation: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ResumeInvocationRequest, _admin_pb2.InvocationResponse]
-    """Begins the next attempt of what is paused, backs off or is suspended."""
+    """Starts the next attempt of an invocation that is paused, backing off or suspended."""
     RestartInvocation: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RestartInvocationRequest, _admin_pb2.RestartInvocationResponse]
     """Runs a completed invocation again, as a new one."""
     SteerInvocations: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SteerInvocationsRequest, _admin_pb2.SteerInvocationsResponse]
-    """Does one of the above to many invocations. One for which it can't be done does not stop the others."""
+    """Applies one of the above to many invocations. A failure for one does not stop the others."""
     ListState: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListStateRequest, _admin_pb2.ListStateResponse]
     EditState: _grpc.UnaryUnaryMultiCallable[_admin_pb2.EditStateRequest, _admin_pb2.EditStateResponse]
     """Replaces, sets or clears state of one object key."""
     PutSchedule: _grpc.UnaryUnaryMultiCallable[_admin_pb2.PutScheduleRequest, _admin_pb2.ScheduleState]
-    """Makes a schedule, or changes one; those that stand in code are changed there."""
+    """Creates or changes a schedule; those declared in code are changed there."""
     ListSchedules: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListSchedulesRequest, _admin_pb2.ListSchedulesResponse]
     GetSchedule: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetScheduleRequest, _admin_pb2.ScheduleState]
     DeleteSchedule: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ScheduleRequest, _admin_pb2.DeleteScheduleResponse]
     PauseSchedule: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ScheduleRequest, _admin_pb2.ScheduleState]
-    """What is due while it is paused does not run, and is not made up for."""
+    """Runs that are due while it is paused are skipped, and not caught up."""
     ResumeSchedule: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ScheduleRequest, _admin_pb2.ScheduleState]
     RunSchedule: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RunScheduleRequest, _admin_pb2.RunScheduleResponse]
     """One run now, or one for each due time of a period."""
     GetKafkaPlan: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetKafkaPlanRequest, _admin_pb2.KafkaPlan]
-    """What `holdfast kafka` reads, with all secrets that are written there."""
+    """The configuration that `holdfast kafka` reads, including all secrets in it."""
     ChangeKafkaPlan: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ChangeKafkaPlanRequest, _admin_pb2.KafkaPlan]
     SetLimit: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SetLimitRequest, _admin_pb2.SetLimitResponse]
-    """Says how many may run under a limit, or under all whose names fit a pattern. It goes before what the code says."""
+    """Sets how many may run under a limit, or under all whose names match a pattern. Overrides the code."""
     Query: _grpc.UnaryUnaryMultiCallable[_admin_pb2.QueryRequest, _admin_pb2.QueryResponse]
     """Runs one SELECT over the tables of all partitions; docs/sql.md lists them."""
     GetStatus: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetStatusRequest, _admin_pb2.StatusResponse]
     ListTroubles: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListTroublesRequest, _admin_pb2.ListTroublesResponse]
-    """What needs somebody, in the whole cluster, whichever node is asked."""
+    """What needs an operator's attention in the whole cluster, whichever node is asked."""
     GetClusterStatus: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetClusterStatusRequest, _admin_pb2.ClusterStatus]
-    """All nodes and partitions, and in words what is wrong and what is done about it."""
+    """All nodes and partitions, with a description of what is wrong and what is being done about it."""
     GetPartition: _grpc.UnaryUnaryMultiCallable[_admin_pb2.PartitionRequest, _admin_pb2.Partition]
-    """As its leader knows it."""
+    """As seen by its leader."""
     SetNodeState: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SetNodeStateRequest, _admin_pb2.ClusterNode]
-    """Draining: a node gives up all that it keeps. Removed: it has left for good; refused while it keeps anything, unless
-    forced. Active: it takes part again.
+    """Draining: all replicas move off the node. Removed: it has left permanently; refused while it holds replicas, unless
+    forced. Active: it is back in service.
     """
     ConfigureCluster: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ConfigureClusterRequest, _admin_pb2.ClusterSettings]
-    """Settings of the whole cluster; what is not given stays. Partitions follow step by step."""
+    """Cluster-wide settings; omitted ones are unchanged. Partitions follow step by step."""
     PlacePartition: _grpc.UnaryUnaryMultiCallable[_admin_pb2.PlacePartitionRequest, _admin_pb2.Partition]
-    """Who should keep and lead a partition; its leader sees to it step by step."""
+    """Sets which nodes should hold and lead a partition; its leader applies that step by step."""
     SnapshotPartition: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SnapshotPartitionRequest, _admin_pb2.SnapshotPartitionResponse]
-    """The nodes that keep a partition write its tables to their disks now: from there they go on after a restart."""
+    """The replicas of a partition write its tables to disk now: they resume from there after a restart."""
     TrimPartition: _grpc.UnaryUnaryMultiCallable[_admin_pb2.TrimPartitionRequest, _admin_pb2.TrimPartitionResponse]
-    """They remove from its log what their newest durable snapshot holds, never more."""
+    """The replicas remove from its log what their newest durable snapshot covers, never more."""
     VerifyPartition: _grpc.UnaryUnaryMultiCallable[_admin_pb2.VerifyPartitionRequest, _admin_pb2.VerifyPartitionResponse]
-    """Compares the tables of all nodes that keep a partition, at the same entry of its log, while it works."""
+    """Compares the tables of all replicas of a partition, at the same log entry, while it is serving."""
 
 @_typing.type_check_only
 class AdminAsyncStub(AdminStub):
@@ -114,71 +114,71 @@ class AdminAsyncStub(AdminStub):
     RemoveDeployment: _aio.UnaryUnaryMultiCallable[_admin_pb2.RemoveDeploymentRequest, _admin_pb2.RemoveDeploymentResponse]  # type: ignore[assignment]
     """Refused while invocations are pinned to it or it is the latest of a service, unless forced."""
     MoveDeployment: _aio.UnaryUnaryMultiCallable[_admin_pb2.MoveDeploymentRequest, _admin_pb2.RegisterDeploymentResponse]  # type: ignore[assignment]
-    """The same deployment answers at another address: for an endpoint that moved, with invocations pinned to it."""
+    """Moves a deployment to another address: for an endpoint that moved, with invocations pinned to it."""
     ListServices: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListServicesRequest, _admin_pb2.ListServicesResponse]  # type: ignore[assignment]
     GetService: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetServiceRequest, _admin_pb2.Service]  # type: ignore[assignment]
     ConfigureService: _aio.UnaryUnaryMultiCallable[_admin_pb2.ConfigureServiceRequest, _admin_pb2.Service]  # type: ignore[assignment]
-    """Settings of operators go before what the code says, at the next attempt of each invocation."""
+    """Operators' settings override the code, from the next attempt of each invocation."""
     ListInvocations: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListInvocationsRequest, _admin_pb2.ListInvocationsResponse]  # type: ignore[assignment]
     GetInvocation: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetInvocationRequest, _admin_pb2.InvocationDetail]  # type: ignore[assignment]
     GetStream: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetStreamRequest, _admin_pb2.StreamPage]  # type: ignore[assignment]
-    """What an invocation has emitted, from any item on, as far as it fits into one answer."""
+    """The items that an invocation has emitted, from any offset, as many as fit into one response."""
     ExplainInvocation: _aio.UnaryUnaryMultiCallable[_admin_pb2.InvocationRequest, _admin_pb2.Explanation]  # type: ignore[assignment]
-    """Says in words what an invocation waits for, and what those wait for that it waits for."""
+    """Explains what an invocation waits for, and what the invocations that it waits for are waiting for."""
     CancelInvocation: _aio.UnaryUnaryMultiCallable[_admin_pb2.InvocationRequest, _admin_pb2.InvocationResponse]  # type: ignore[assignment]
     KillInvocation: _aio.UnaryUnaryMultiCallable[_admin_pb2.InvocationRequest, _admin_pb2.InvocationResponse]  # type: ignore[assignment]
     PurgeInvocation: _aio.UnaryUnaryMultiCallable[_admin_pb2.InvocationRequest, _admin_pb2.InvocationResponse]  # type: ignore[assignment]
     PurgeJournalOfInvocation: _aio.UnaryUnaryMultiCallable[_admin_pb2.InvocationRequest, _admin_pb2.InvocationResponse]  # type: ignore[assignment]
-    """Forgets how a completed invocation came to its result, and keeps the result."""
+    """Deletes the journal of a completed invocation, and keeps the result."""
     PauseInvocation: _aio.UnaryUnaryMultiCallable[_admin_pb2.InvocationRequest, _admin_pb2.InvocationResponse]  # type: ignore[assignment]
-    """An attempt that is under way is asked to leave at its next wait (APPENDED); what rests is paused at once (DONE)."""
+    """A running attempt is asked to stop at its next wait (APPENDED); an idle invocation is paused at once (DONE)."""
     ResumeInvocation: _aio.UnaryUnaryMultiCallable[_admin_pb2.ResumeInvocationRequest, _admin_pb2.InvocationResponse]  # type: ignore[assignment]
-    """Begins the next attempt of what is paused, backs off or is suspended."""
+    """Starts the next attempt of an invocation that is paused, backing off or suspended."""
     RestartInvocation: _aio.UnaryUnaryMultiCallable[_admin_pb2.RestartInvocationRequest, _admin_pb2.RestartInvocationResponse]  # type: ignore[assignment]
     """Runs a completed invocation again, as a new one."""
     SteerInvocations: _aio.UnaryUnaryMultiCallable[_admin_pb2.SteerInvocationsRequest, _admin_pb2.SteerInvocationsResponse]  # type: ignore[assignment]
-    """Does one of the above to many invocations. One for which it can't be done does not stop the others."""
+    """Applies one of the above to many invocations. A failure for one does not stop the others."""
     ListState: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListStateRequest, _admin_pb2.ListStateResponse]  # type: ignore[assignment]
     EditState: _aio.UnaryUnaryMultiCallable[_admin_pb2.EditStateRequest, _admin_pb2.EditStateResponse]  # type: ignore[assignment]
     """Replaces, sets or clears state of one object key."""
     PutSchedule: _aio.UnaryUnaryMultiCallable[_admin_pb2.PutScheduleRequest, _admin_pb2.ScheduleState]  # type: ignore[assignment]
-    """Makes a schedule, or changes one; those that stand in code are changed there."""
+    """Creates or changes a schedule; those declared in code are changed there."""
     ListSchedules: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListSchedulesRequest, _admin_pb2.ListSchedulesResponse]  # type: ignore[assignment]
     GetSchedule: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetScheduleRequest, _admin_pb2.ScheduleState]  # type: ignore[assignment]
     DeleteSchedule: _aio.UnaryUnaryMultiCallable[_admin_pb2.ScheduleRequest, _admin_pb2.DeleteScheduleResponse]  # type: ignore[assignment]
     PauseSchedule: _aio.UnaryUnaryMultiCallable[_admin_pb2.ScheduleRequest, _admin_pb2.ScheduleState]  # type: ignore[assignment]
-    """What is due while it is paused does not run, and is not made up for."""
+    """Runs that are due while it is paused are skipped, and not caught up."""
     ResumeSchedule: _aio.UnaryUnaryMultiCallable[_admin_pb2.ScheduleRequest, _admin_pb2.ScheduleState]  # type: ignore[assignment]
     RunSchedule: _aio.UnaryUnaryMultiCallable[_admin_pb2.RunScheduleRequest, _admin_pb2.RunScheduleResponse]  # type: ignore[assignment]
     """One run now, or one for each due time of a period."""
     GetKafkaPlan: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetKafkaPlanRequest, _admin_pb2.KafkaPlan]  # type: ignore[assignment]
-    """What `holdfast kafka` reads, with all secrets that are written there."""
+    """The configuration that `holdfast kafka` reads, including all secrets in it."""
     ChangeKafkaPlan: _aio.UnaryUnaryMultiCallable[_admin_pb2.ChangeKafkaPlanRequest, _admin_pb2.KafkaPlan]  # type: ignore[assignment]
     SetLimit: _aio.UnaryUnaryMultiCallable[_admin_pb2.SetLimitRequest, _admin_pb2.SetLimitResponse]  # type: ignore[assignment]
-    """Says how many may run under a limit, or under all whose names fit a pattern. It goes before what the code says."""
+    """Sets how many may run under a limit, or under all whose names match a pattern. Overrides the code."""
     Query: _aio.UnaryUnaryMultiCallable[_admin_pb2.QueryRequest, _admin_pb2.QueryResponse]  # type: ignore[assignment]
     """Runs one SELECT over the tables of all partitions; docs/sql.md lists them."""
     GetStatus: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetStatusRequest, _admin_pb2.StatusResponse]  # type: ignore[assignment]
     ListTroubles: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListTroublesRequest, _admin_pb2.ListTroublesResponse]  # type: ignore[assignment]
-    """What needs somebody, in the whole cluster, whichever node is asked."""
+    """What needs an operator's attention in the whole cluster, whichever node is asked."""
     GetClusterStatus: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetClusterStatusRequest, _admin_pb2.ClusterStatus]  # type: ignore[assignment]
-    """All nodes and partitions, and in words what is wrong and what is done about it."""
+    """All nodes and partitions, with a description of what is wrong and what is being done about it."""
     GetPartition: _aio.UnaryUnaryMultiCallable[_admin_pb2.PartitionRequest, _admin_pb2.Partition]  # type: ignore[assignment]
-    """As its leader knows it."""
+    """As seen by its leader."""
     SetNodeState: _aio.UnaryUnaryMultiCallable[_admin_pb2.SetNodeStateRequest, _admin_pb2.ClusterNode]  # type: ignore[assignment]
-    """Draining: a node gives up all that it keeps. Removed: it has left for good; refused while it keeps anything, unless
-    forced. Active: it takes part again.
+    """Draining: all replicas move off the node. Removed: it has left permanently; refused while it holds replicas, unless
+    forced. Active: it is back in service.
     """
     ConfigureCluster: _aio.UnaryUnaryMultiCallable[_admin_pb2.ConfigureClusterRequest, _admin_pb2.ClusterSettings]  # type: ignore[assignment]
-    """Settings of the whole cluster; what is not given stays. Partitions follow step by step."""
+    """Cluster-wide settings; omitted ones are unchanged. Partitions follow step by step."""
     PlacePartition: _aio.UnaryUnaryMultiCallable[_admin_pb2.PlacePartitionRequest, _admin_pb2.Partition]  # type: ignore[assignment]
-    """Who should keep and lead a partition; its leader sees to it step by step."""
+    """Sets which nodes should hold and lead a partition; its leader applies that step by step."""
     SnapshotPartition: _aio.UnaryUnaryMultiCallable[_admin_pb2.SnapshotPartitionRequest, _admin_pb2.SnapshotPartitionResponse]  # type: ignore[assignment]
-    """The nodes that keep a partition write its tables to their disks now: from there they go on after a restart."""
+    """The replicas of a partition write its tables to disk now: they resume from there after a restart."""
     TrimPartition: _aio.UnaryUnaryMultiCallable[_admin_pb2.TrimPartitionRequest, _admin_pb2.TrimPartitionResponse]  # type: ignore[assignment]
-    """They remove from its log what their newest durable snapshot holds, never more."""
+    """The replicas remove from its log what their newest durable snapshot covers, never more."""
     VerifyPartition: _aio.UnaryUnaryMultiCallable[_admin_pb2.VerifyPartitionRequest, _admin_pb2.VerifyPartitionResponse]  # type: ignore[assignment]
-    """Compares the tables of all nodes that keep a partition, at the same entry of its log, while it works."""
+    """Compares the tables of all replicas of a partition, at the same log entry, while it is serving."""
 
 class AdminServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -216,7 +216,7 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.MoveDeploymentRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.RegisterDeploymentResponse, _abc.Awaitable[_admin_pb2.RegisterDeploymentResponse]]:
-        """The same deployment answers at another address: for an endpoint that moved, with invocations pinned to it."""
+        """Moves a deployment to another address: for an endpoint that moved, with invocations pinned to it."""
 
     @_abc_1.abstractmethod
     def ListServices(
@@ -238,7 +238,7 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.ConfigureServiceRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.Service, _abc.Awaitable[_admin_pb2.Service]]:
-        """Settings of operators go before what the code says, at the next attempt of each invocation."""
+        """Operators' settings override the code, from the next attempt of each invocation."""
 
     @_abc_1.abstractmethod
     def ListInvocations(
@@ -260,7 +260,7 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.GetStreamRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.StreamPage, _abc.Awaitable[_admin_pb2.StreamPage]]:
-        """What an invocation has emitted, from any item on, as far as it fits into one answer."""
+        """The items that an invocation has emitted, from any offset, as many as fit into one response."""
 
     @_abc_1.abstractmethod
     def ExplainInvocation(
@@ -268,7 +268,7 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.InvocationRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.Explanation, _abc.Awaitable[_admin_pb2.Explanation]]:
-        """Says in words what an invocation waits for, and what those wait for that it waits for."""
+        """Explains what an invocation waits for, and what the invocations that it waits for are waiting for."""
 
     @_abc_1.abstractmethod
     def CancelInvocation(
@@ -297,7 +297,7 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.InvocationRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.InvocationResponse, _abc.Awaitable[_admin_pb2.InvocationResponse]]:
-        """Forgets how a completed invocation came to its result, and keeps the result."""
+        """Deletes the journal of a completed invocation, and keeps the result."""
 
     @_abc_1.abstractmethod
     def PauseInvocation(
@@ -305,7 +305,7 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.InvocationRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.InvocationResponse, _abc.Awaitable[_admin_pb2.InvocationResponse]]:
-        """An attempt that is under way is asked to leave at its next wait (APPENDED); what rests is paused at once (DONE)."""
+        """A running attempt is asked to stop at its next wait (APPENDED); an idle invocation is paused at once (DONE)."""
 
     @_abc_1.abstractmethod
     def ResumeInvocation(
@@ -313,7 +313,7 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.ResumeInvocationRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.InvocationResponse, _abc.Awaitable[_admin_pb2.InvocationResponse]]:
-        """Begins the next attempt of what is paused, backs off or is suspended."""
+        """Starts the next attempt of an invocation that is paused, backing off or suspended."""
 
     @_abc_1.abstractmethod
     def RestartInvocation(
@@ -329,7 +329,7 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.SteerInvocationsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.SteerInvocationsResponse, _abc.Awaitable[_admin_pb2.SteerInvocationsResponse]]:
-        """Does one of the above to many invocations. One for which it can't be done does not stop the others."""
+        """Applies one of the above to many invocations. A failure for one does not stop the others."""
 
     @_abc_1.abstractmethod
     def ListState(
@@ -352,7 +352,7 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.PutScheduleRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.ScheduleState, _abc.Awaitable[_admin_pb2.ScheduleState]]:
-        """Makes a schedule, or changes one; those that stand in code are changed there."""
+        """Creates or changes a schedule; those declared in code are changed there."""
 
     @_abc_1.abstractmethod
     def ListSchedules(
@@ -381,7 +381,7 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.ScheduleRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.ScheduleState, _abc.Awaitable[_admin_pb2.ScheduleState]]:
-        """What is due while it is paused does not run, and is not made up for."""
+        """Runs that are due while it is paused are skipped, and not caught up."""
 
     @_abc_1.abstractmethod
     def ResumeSchedule(
@@ -404,7 +404,7 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.GetKafkaPlanRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.KafkaPlan, _abc.Awaitable[_admin_pb2.KafkaPlan]]:
-        """What `holdfast kafka` reads, with all secrets that are written there."""
+        """The configuration that `holdfast kafka` reads, including all secrets in it."""
 
     @_abc_1.abstractmethod
     def ChangeKafkaPlan(
@@ -419,7 +419,7 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.SetLimitRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.SetLimitResponse, _abc.Awaitable[_admin_pb2.SetLimitResponse]]:
-        """Says how many may run under a limit, or under all whose names fit a pattern. It goes before what the code says."""
+        """Sets how many may run under a limit, or under all whose names match a pattern. Overrides the code."""
 
     @_abc_1.abstractmethod
     def Query(
@@ -442,7 +442,7 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.ListTroublesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.ListTroublesResponse, _abc.Awaitable[_admin_pb2.ListTroublesResponse]]:
-        """What needs somebody, in the whole cluster, whichever node is asked."""
+        """What needs an operator's attention in the whole cluster, whichever node is asked."""
 
     @_abc_1.abstractmethod
     def GetClusterStatus(
@@ -450,7 +450,7 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.GetClusterStatusRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.ClusterStatus, _abc.Awaitable[_admin_pb2.ClusterStatus]]:
-        """All nodes and partitions, and in words what is wrong and what is done about it."""
+        """All nodes and partitions, with a description of what is wrong and what is being done about it."""
 
     @_abc_1.abstractmethod
     def GetPartition(
@@ -458,7 +458,7 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.PartitionRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.Partition, _abc.Awaitable[_admin_pb2.Partition]]:
-        """As its leader knows it."""
+        """As seen by its leader."""
 
     @_abc_1.abstractmethod
     def SetNodeState(
@@ -466,8 +466,8 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.SetNodeStateRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.ClusterNode, _abc.Awaitable[_admin_pb2.ClusterNode]]:
-        """Draining: a node gives up all that it keeps. Removed: it has left for good; refused while it keeps anything, unless
-        forced. Active: it takes part again.
+        """Draining: all replicas move off the node. Removed: it has left permanently; refused while it holds replicas, unless
+        forced. Active: it is back in service.
         """
 
     @_abc_1.abstractmethod
@@ -476,7 +476,7 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.ConfigureClusterRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.ClusterSettings, _abc.Awaitable[_admin_pb2.ClusterSettings]]:
-        """Settings of the whole cluster; what is not given stays. Partitions follow step by step."""
+        """Cluster-wide settings; omitted ones are unchanged. Partitions follow step by step."""
 
     @_abc_1.abstractmethod
     def PlacePartition(
@@ -484,7 +484,7 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.PlacePartitionRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.Partition, _abc.Awaitable[_admin_pb2.Partition]]:
-        """Who should keep and lead a partition; its leader sees to it step by step."""
+        """Sets which nodes should hold and lead a partition; its leader applies that step by step."""
 
     @_abc_1.abstractmethod
     def SnapshotPartition(
@@ -492,7 +492,7 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.SnapshotPartitionRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.SnapshotPartitionResponse, _abc.Awaitable[_admin_pb2.SnapshotPartitionResponse]]:
-        """The nodes that keep a partition write its tables to their disks now: from there they go on after a restart."""
+        """The replicas of a partition write its tables to disk now: they resume from there after a restart."""
 
     @_abc_1.abstractmethod
     def TrimPartition(
@@ -500,7 +500,7 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.TrimPartitionRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.TrimPartitionResponse, _abc.Awaitable[_admin_pb2.TrimPartitionResponse]]:
-        """They remove from its log what their newest durable snapshot holds, never more."""
+        """The replicas remove from its log what their newest durable snapshot covers, never more."""
 
     @_abc_1.abstractmethod
     def VerifyPartition(
@@ -508,6 +508,6 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.VerifyPartitionRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.VerifyPartitionResponse, _abc.Awaitable[_admin_pb2.VerifyPartitionResponse]]:
-        """Compares the tables of all nodes that keep a partition, at the same entry of its log, while it works."""
+        """Compares the tables of all replicas of a partition, at the same log entry, while it is serving."""
 
 def add_AdminServicer_to_server(servicer: AdminServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -102,7 +102,7 @@ class IngressServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def InvokeStream(self, request_iterator, context):
-        """The same, many at once: answers come in the order of completion and carry the correlation id of their request.
+        """The same, many at once: responses come in order of completion and carry the correlation id of their request.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -116,29 +116,29 @@ class IngressServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Ingest(self, request_iterator, context):
-        """Start an invocation for each record of a numbered sequence, such as a topic's partition, exactly once: what was
-        durable already is dropped. A record that is refused ends the stream, when all before it are durable.
+        """Start an invocation for each record of a numbered sequence, such as a topic's partition, exactly once: records that
+        are already durable are dropped. A refused record ends the stream, once all before it are durable.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Attach(self, request, context):
-        """Wait for the result of an invocation that exists.
+        """Wait for the result of an existing invocation.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetOutput(self, request, context):
-        """The result if it is there.
+        """The result, without waiting.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Stream(self, request, context):
-        """What an invocation emits, from any item on, while it runs and afterwards. The last message has its result.
+        """The items that an invocation emits, from any offset, while it runs and afterwards. The last message has its result.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -164,7 +164,7 @@ class IngressServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Cancel(self, request, context):
-        """Ask an invocation to end. With tokens, for operators only.
+        """Cancel an invocation. With tokens, for operators only.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -70,17 +70,17 @@ class LogServicer(object):
     """Missing associated documentation comment in .proto file."""
 
     def Append(self, request, context):
-        """Append records; all of them or none, next to each other.
+        """Append records atomically and contiguously.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def AppendStream(self, request_iterator, context):
-        """The same, many requests at once: answers come in the order of the requests, several in one message. The first
-        request that is refused ends the stream with its error, after the answers to those before it; LogError.first_sequence
-        names it, and of those behind it nothing was appended. The node stops reading while too much is unanswered.
-        The first request may be without records: it is answered with the producer's next sequence (count 0), when
+        """The same, many requests at once: responses come in request order, several in one message. The first
+        refused request ends the stream with its error, after the responses to those before it; LogError.first_sequence
+        names it, and no later request was appended. The node stops reading while too much is unacknowledged.
+        The first request may have no records: it is answered with the producer's next sequence (count 0), once
         everything that its earlier streams sent is either in the log or never will be.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -88,29 +88,29 @@ class LogServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Read(self, request, context):
-        """Records from an offset on, as many as fit the limits; none if there is nothing behind it yet.
+        """Records starting at an offset, as many as fit the limits; none at the tail.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Tail(self, request, context):
-        """Records from an offset on, and then each new one, until the client has had enough. Never ends by itself but with an
-        error. A client that does not read on holds up nobody else.
+        """Records starting at an offset, then each new one, until the client cancels. The node ends the stream only with an
+        error. A client that stops reading blocks no other client.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def FindTail(self, request, context):
-        """Where a log begins and ends, and where a producer stands.
+        """A log's first and tail offsets, and a producer's next sequence.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Trim(self, request, context):
-        """Forget the records before an offset, for good. A second time changes nothing.
+        """Permanently delete the records before an offset. Idempotent.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -63,9 +63,10 @@ def test_long_names_make_no_page_wider_than_the_window(shop: RealNode, page: Any
 
 
 def test_an_invocation_tells_its_story(shop: RealNode, page: Any) -> None:
-    order = send(shop, "checkout/place", {"customer": "Mei", "city": "Kobe", "items": ["mug"]})
+    order = send(shop, "checkout/place", {"customer": "Mei", "city": "Kobe", "items": ["mug of tea"]})
     open_page(page, shop, f"invocations/{order}")
     see(page, "Mei paid 7, arrives in 12 h")
+    page.locator(".lane", has_text="/mug of tea/reserve").wait_for()
     assert page.locator(".lane").count() == 6
     step = page.locator(".lane", has_text="charge")
     assert re.fullmatch(r"ui/shop\.py:\d+", step.locator(".line").inner_text())
@@ -74,7 +75,7 @@ def test_an_invocation_tells_its_story(shop: RealNode, page: Any) -> None:
     page.locator(".lane", has_text="courier/book").click()
     page.locator(".lane", has_text="offers").wait_for()  # what it called unfolds below it
     see(page, "What it called")
-    see(page, "packs mug")
+    see(page, "packs mug of tea")
     page.get_by_role("link", name="customer=Mei").click()
     page.wait_for_url("**/ui/invocations?target=customer%3DMei")
     page.locator(".rows tbody tr", has_text="checkout/place").wait_for()

@@ -1,5 +1,5 @@
-// The waterfall. Each line is one command of the journal: from when it was issued to when its result was there. Calls
-// unfold into the lines of what they called. Long waits are drawn shorter than they were, and say so.
+// The waterfall: a line for each command of the journal, from its start to its result. Calls unfold into the lines of
+// what they called. Long waits are drawn shorter, and say so.
 import { h } from "./dom.js";
 import { duration, number, pretty } from "./format.js";
 import { choice, icon, quiet, state, stateOf, toInvocation } from "./parts.js";
@@ -48,9 +48,10 @@ export function lanesOf(row, { journal, events, awaiting }, known, inner, now, d
 					.replace("Eager ", "")
 					.toLowerCase()
 			];
-		const result = done.get(entry.completion_id),
-			[called, ...argument] = kind.includes("Call") ? entry.detail.split(" ") : [];
+		const result = done.get(entry.completion_id);
 		const callee = kind === "Call" ? ids.get(entry.completion_id - 1) : kind === "OneWayCall" ? ids.get(entry.completion_id) : null;
+		const of = known?.get(callee),
+			called = kind.includes("Call") ? (of?.target ?? entry.detail.split(" ")[0]) : null;
 		const lane = {
 			key: `${row.id} ${entry.index}`,
 			index: entry.index,
@@ -63,9 +64,9 @@ export function lanesOf(row, { journal, events, awaiting }, known, inner, now, d
 			name: called ?? (entry.name || (kind === "Run" ? "step" : /State$|Promise/.test(kind) ? entry.detail.split(/ = | is /)[0] : "")),
 			start: at(entry),
 			end: result ? at(result) : AT_ONCE.test(kind) || (entry.completed && entry.completion_id) ? at(entry) : null,
-			argument: argument?.length ? argument.join(" ") : kind === "Sleep" || /State|Output/.test(kind) ? entry.detail : "",
+			argument: called ? entry.detail.slice(called.length + 1) : kind === "Sleep" || /State|Output/.test(kind) ? entry.detail : "",
 			result: result?.detail,
-			of: known?.get(callee)
+			of
 		};
 		lanes.push(lane);
 		const unfolded = callee && inner?.get(callee);

@@ -10,8 +10,12 @@ from holdfast_cluster.cli.connection import connect
 from holdfast_cluster.cli.options import connected
 from holdfast_cluster.cli.output import print_json, print_table
 
+_list = click.argument("verb", type=click.Choice(["list"]), required=False, expose_value=False)
+"""All other nouns are listed with it."""
+
 
 @click.command()
+@_list
 @connected
 def nodes(address: str, as_json: bool) -> None:
     """List the nodes of the cluster.
@@ -30,6 +34,7 @@ def nodes(address: str, as_json: bool) -> None:
 
 
 @click.command()
+@_list
 @connected
 def partitions(address: str, as_json: bool) -> None:
     """List the partitions of the cluster, with their leaders and replicas.

@@ -76,7 +76,7 @@ def pid_of(data_dir: Path) -> int:
 
 def test_a_local_cluster_shows_its_state_survives_a_kill_and_stops_in_order(local: Local) -> None:
     local.until(lambda: "all is well" in local.log.read_text())
-    rows = local.json("nodes", node=1)
+    rows = local.json("nodes", "list", node=1)
     assert [(row["name"], row["state"], row["alive"], row["keeps"]) for row in rows] == [
         (f"node-{number}", "active", True, 4) for number in (1, 2, 3)
     ]

@@ -30,7 +30,7 @@ from holdfast_proto.framing import MessageType as M
 from holdfast_proto.identifiers import encode_invocation_id, seed_of
 from holdfast_proto.session import Limits, Stream
 from holdfast_proto.session import Session as NodeSession
-from tests.sdk.in_blocks import SessionInBlocks
+from tests.sdk.handler.in_blocks import SessionInBlocks
 
 ENDS = (M.END, M.SUSPENSION, M.ERROR, M.RESET)
 HEADERS = [pb.Header(key="h", value="v")]

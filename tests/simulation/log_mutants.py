@@ -6,7 +6,7 @@ from tests.simulation.mutant import Core, Mutant, Tests, Transcripts, World, mut
 
 LOG = "holdfast_log"
 
-LOST_DISKS = Tests("tests/log/test_cluster_lost_disks.py")
+LOST_DISKS = Tests("tests/log/rejoin/test_lost_disks.py")
 
 LOG_MUTANTS = (
     # ------------------------------------------------------------ consensus
@@ -196,7 +196,7 @@ LOG_MUTANTS = (
         f"{LOG}.raft.membership",
         "for half in (self.voters.incoming, self.voters.outgoing)",
         "for half in (self.voters.incoming,)",
-        Tests("tests/log/test_cluster_pairs.py"),
+        Tests("tests/log/rejoin/test_pairs.py"),
     ),
     mutant(
         "two-though-there-are-three",
@@ -204,7 +204,7 @@ LOG_MUTANTS = (
         f"{LOG}.raft.membership",
         "for half in (self.voters.incoming, self.voters.outgoing)",
         "for half in (self.voters.outgoing or self.voters.incoming,)",
-        Tests("tests/log/test_cluster_pairs.py"),
+        Tests("tests/log/rejoin/test_pairs.py"),
     ),
     mutant(
         "one-of-two-counts-among-three",
@@ -212,7 +212,7 @@ LOG_MUTANTS = (
         f"{LOG}.raft.quorum",
         "return voters if len(voters) == 2 and remember else remember",
         "return voters",
-        Tests("tests/log/test_cluster_pairs.py"),
+        Tests("tests/log/rejoin/test_pairs.py"),
     ),
     mutant(
         "lost-disk-counts",
@@ -285,7 +285,7 @@ LOG_MUTANTS = (
         f"{LOG}.journal.journal",
         "if len(self._segments) > 1 and self._head_is_durable and",
         "if len(self._segments) > 1 and",
-        Tests("tests/log/test_journal.py"),
+        Tests("tests/log/journal/test_journal.py"),
     ),
     mutant(
         "head-repeats-nothing",
@@ -301,7 +301,7 @@ LOG_MUTANTS = (
         f"{LOG}.journal.partition_index",
         "        self.peers, self.flagged = {}, False\n",
         "",
-        Tests("tests/log/test_journal.py"),
+        Tests("tests/log/journal/test_journal.py"),
     ),
     mutant(
         "damage-taken-for-torn",
@@ -318,6 +318,6 @@ LOG_MUTANTS = (
         f"{LOG}.journal.recovery",
         "        if not self._is_torn(data, position, end, follows):\n",
         "        if True:\n",
-        Tests("tests/log/test_recovery.py"),
+        Tests("tests/log/journal/test_recovery.py"),
     ),
 )

@@ -93,7 +93,7 @@ def find_by_world(finder: World) -> str | None:
 
 def find_by_core(finder: Core) -> str | None:
     """Random lives of the consensus core alone."""
-    from tests.log.raft_simulation import run
+    from tests.log.raft.simulation import run
 
     for seed in range(finder.seed, finder.seed + finder.seeds):
         try:
@@ -105,8 +105,8 @@ def find_by_core(finder: Core) -> str | None:
 
 def find_by_transcripts() -> str | None:
     """Directed scenarios, step by step."""
-    from tests.log.raft_script import play
-    from tests.log.test_raft_transcripts import TRANSCRIPTS
+    from tests.log.raft.script import play
+    from tests.log.raft.test_transcripts import TRANSCRIPTS
 
     for path in TRANSCRIPTS:
         text = path.read_text()

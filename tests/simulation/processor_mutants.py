@@ -7,12 +7,12 @@ from tests.simulation.mutant import Mutant, Tests, Transcripts, World, mutant
 LOG = "holdfast_log"
 PROCESSOR = "holdfast_partition_processor"
 
-STATE_MACHINE = Tests("tests/partition_processor/core/test_transcripts.py")
-RANDOM_LOGS = Tests("tests/partition_processor/core/test_random_logs.py")
-LEADERSHIP = Tests("tests/partition_processor/shell/test_processor.py")
-SNAPSHOTS = Tests("tests/partition_processor/shell/test_store_snapshots.py")
-STREAMS = Tests("tests/sdk_testing/test_streams.py")
-CHECKPOINTS = Tests("tests/sdk_testing/test_checkpoints.py")
+STATE_MACHINE = Tests("tests/partition_processor/machine/test_transcripts.py")
+RANDOM_LOGS = Tests("tests/partition_processor/machine/test_random_logs.py")
+LEADERSHIP = Tests("tests/partition_processor/leader/test_processor.py")
+SNAPSHOTS = Tests("tests/partition_processor/tables/test_store_snapshots.py")
+STREAMS = Tests("tests/sdk/testing/test_streams.py")
+CHECKPOINTS = Tests("tests/sdk/testing/test_checkpoints.py")
 PUBLIC_LOG = Tests("tests/log/public")
 
 PROCESSOR_MUTANTS = (

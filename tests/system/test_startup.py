@@ -45,7 +45,7 @@ SETTINGS = [
     ("no such file", ["--config", "nowhere.toml"], {}, ["nowhere.toml", "No such file"]),
     ("misspelt option", ["--datadir", "x"], {}, ["--data-dir"]),
 ]
-"""One for each way in; `tests/cluster/node/test_config.py` has all that can be wrong."""
+"""One for each way in; `tests/cluster/config/test_config.py` has all that can be wrong."""
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ import json
 import pytest
 
 from holdfast import Client, IngressError, SyncClient
-from tests.cluster.admin.test_sql import rows
+from tests.cluster.sql.test_sql import rows
 
 
 @pytest.fixture

@@ -32,7 +32,7 @@ from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import HEADER_BYTES, MessageType
 from holdfast_proto.session import Limits, Session, StreamUser
 from tests.partition_processor.lane.app import App, Handler, Place, encoded
-from tests.partition_processor.shell.fakes import FakeLog
+from tests.partition_processor.leader.fakes import FakeLog
 from tests.waiting import until
 
 DAY = 86_400_000

@@ -1,0 +1,423 @@
+"""Frames over plain TCP: whatever strangers send, and however it arrives."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import resource
+import struct
+from collections.abc import AsyncIterator, Callable
+from typing import Any
+
+import pytest
+
+from holdfast_log import Entry, EntryKind
+from holdfast_log.network.message_codec import encode_batch
+from holdfast_log.network.messages import Parcel
+from holdfast_log.network.transport import TransportOptions
+from holdfast_log.network.transport_network import NetworkTransport
+from holdfast_log.network.transport_tcp import HELLO_BYTES_MAX, UNREAD_BYTES_MAX, Frames, TcpTransport
+from holdfast_log.raft.message import Append
+from holdfast_proto import fabric_pb2
+from tests.log.network.test_transport import (
+    HELLO,
+    IMPATIENT,
+    OPTIONS,
+    Listening,
+    Net,
+    beat,
+    connected,
+    entries,
+    message_size,
+)
+from tests.waiting import until
+
+
+@pytest.fixture
+async def net() -> AsyncIterator[Net]:
+    made = Net("tcp")
+    yield made
+    await made.close()
+
+
+def frame(batch: fabric_pb2.Batch) -> bytes:
+    content = batch.SerializeToString()
+    return struct.pack("<I", len(content)) + content
+
+
+async def stranger(net: Net, *pieces: bytes) -> list[fabric_pb2.Batch]:
+    """Dial node m, say this, and return what it says until it ends the connection."""
+    host, _, port = net._addresses["m"].rpartition(":")
+    reader, writer = await asyncio.open_connection(host, int(port))
+    for piece in pieces:
+        writer.write(piece)
+    told = []
+    try:
+        async with asyncio.timeout(5):
+            while True:
+                (length,) = struct.unpack("<I", await reader.readexactly(4))
+                told.append(fabric_pb2.Batch.FromString(await reader.readexactly(length)))
+    except (asyncio.IncompleteReadError, ConnectionError):
+        return told
+    finally:
+        writer.close()
+
+
+@pytest.mark.parametrize(
+    ("change", "words"),
+    [
+        ({"cluster": "other"}, "is of cluster 'other', this node (m) is of 'c'"),
+        ({"protocol": 9}, "speaks protocol 9, this node (m) speaks 1"),
+        ({"node": "z"}, "node 'm' dials 'z', not the other way round"),
+        ({"incarnation": b""}, "does not say which node it is"),
+    ],
+)
+async def test_whoever_dials_and_must_not_is_told_why(net: Net, change: dict[str, Any], words: str) -> None:
+    _, at_m = await net.node("m")
+    hello = fabric_pb2.Hello()
+    hello.CopyFrom(HELLO)
+    for name, value in change.items():
+        setattr(hello, name, value)
+    (told,) = await stranger(net, frame(fabric_pb2.Batch(hello=hello)), frame(fabric_pb2.Batch()))
+    assert words in told.refusal
+    assert at_m.calls == []
+
+
+@pytest.mark.parametrize(
+    "said",
+    [
+        b"GET / HTTP/1.1\r\nhost: m\r\n\r\n",
+        struct.pack("<I", HELLO_BYTES_MAX + 1),
+        struct.pack("<I", 3) + b"\xff\xff\xff",
+        struct.pack("<I", 0),
+        frame(fabric_pb2.Batch(refusal="no, you")),
+    ],
+)
+async def test_garbage_ends_its_connection_and_nothing_else(net: Net, said: bytes) -> None:
+    _, at_m = await net.node("m")
+    await stranger(net, said)
+    assert at_m.calls == []
+    a, at_a = await net.node("a")
+    await until(connected((at_a, 1), (at_m, 1)))
+    a.send("m", [beat("a", "m", 1)])
+    await until(lambda: len(at_m.parcels) == 1)
+
+
+async def test_a_connection_without_a_hello_is_closed(net: Net) -> None:
+    _, at_m = await net.node("m", options=IMPATIENT)
+    (told,) = await stranger(net, b"\x10")
+    assert told.refusal == "no hello came"
+    assert at_m.calls == []
+
+
+async def test_garbage_behind_the_hello_ends_the_connection(net: Net) -> None:
+    _, at_m = await net.node("m")
+    unknown = fabric_pb2.Batch(messages=[fabric_pb2.GroupMessage(group=3)])
+    told = await stranger(net, frame(fabric_pb2.Batch(hello=HELLO)), frame(unknown))
+    assert "a kind that this release does not know" in told[-1].refusal
+    await until(lambda: at_m.calls == ["connected a", "disconnected a"])
+
+
+async def test_much_may_follow_a_hello_at_once(net: Net) -> None:
+    """A leader has a backlog for the node that dials it, whose loop is busy and reads both in one piece."""
+    a, at_a = await net.node("a")
+
+    async def leader(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        hello = fabric_pb2.Hello(protocol=1, cluster="c", node="b", incarnation=b"disk")
+        backlog = encode_batch([entries("b", "a", 1 << 20)])
+        writer.write(frame(fabric_pb2.Batch(hello=hello)) + frame(backlog))
+        await asyncio.sleep(60)
+
+    server = await asyncio.start_server(leader, "127.0.0.1", 0)
+    a.connect("b", f"127.0.0.1:{server.sockets[0].getsockname()[1]}")
+    await until(lambda: len(at_a.parcels) == 1)
+    assert at_a.calls == ["connected b"]
+    server.close()
+
+
+async def test_a_node_that_dials_again_replaces_its_old_connection(net: Net) -> None:
+    _, at_m = await net.node("m")
+    host, _, port = net._addresses["m"].rpartition(":")
+    for number in (1, 2):
+        _, writer = await asyncio.open_connection(host, int(port))
+        writer.write(frame(fabric_pb2.Batch(hello=HELLO)))
+        await until(connected((at_m, number)))
+    assert at_m.calls == ["connected a", "disconnected a", "connected a"]
+    writer.write(frame(fabric_pb2.Batch(messages=[fabric_pb2.GroupMessage(heartbeat=fabric_pb2.Heartbeat())])))
+    await until(lambda: len(at_m.parcels) == 1)
+
+
+async def test_a_message_may_take_longer_than_a_peer_may_be_silent(net: Net) -> None:
+    """A large body over a slow network: it would never get through if the connection were given up meanwhile."""
+    _, at_m = await net.node("m", options=TransportOptions(silence_seconds_max=0.4))
+    host, _, port = net._addresses["m"].rpartition(":")
+    _, writer = await asyncio.open_connection(host, int(port))
+    writer.write(frame(fabric_pb2.Batch(hello=HELLO)))
+    await until(connected((at_m, 1)))
+    large = frame(encode_batch([entries("a", "m", 100_000)]))
+    for start in range(0, len(large), 4_000):
+        writer.write(large[start : start + 4_000])
+        await asyncio.sleep(0.05)
+    await until(lambda: len(at_m.calls) == 2 or len(at_m.parcels) == 1)
+    assert at_m.calls == ["connected a"]
+    writer.close()
+
+
+async def test_who_is_silent_is_given_up_sooner_where_clients_wait_than_where_groups_would_elect(net: Net) -> None:
+    m, at_m = await net.node("m", options=TransportOptions(silence_seconds_max=600, links_silence_seconds_max=0.1))
+    assert isinstance(m, TcpTransport)
+    links, at_links = m.for_links(), Listening()
+    links.begin(at_links, b"disk")
+    host, _, port = net._addresses["m"].rpartition(":")
+    writers = []
+    for beside in (False, True):
+        _, writer = await asyncio.open_connection(host, int(port))
+        hello = fabric_pb2.Hello()
+        hello.CopyFrom(HELLO)
+        hello.links = beside
+        writer.write(frame(fabric_pb2.Batch(hello=hello)))
+        writers.append(writer)
+    await until(lambda: at_links.calls == ["connected a", "disconnected a"])
+    assert at_m.calls == ["connected a"]
+    for writer in writers:
+        writer.close()
+    await links.close()
+
+
+async def test_what_groups_say_leaves_at_once_and_what_links_say_in_one_turn_together(net: Net) -> None:
+    m, at_m = await net.node("m")
+    a, at_a = await net.node("a")
+    assert isinstance(m, TcpTransport)
+    assert isinstance(a, TcpTransport)
+    links, at_links = [m.for_links(), a.for_links()], [Listening(), Listening()]
+    links[1].connect("m", m.address)
+    for transport, events in zip(links, at_links, strict=True):
+        transport.begin(events, b"disk")
+    await until(connected((at_m, 1), (at_a, 1), *((events, 1) for events in at_links)))
+    for transport in (a, links[1]):
+        transport.send("m", [beat("a", "m", 1)])
+        transport.send("m", [beat("a", "m", 2)])
+    assert not a._connections["m"].queue
+    await until(lambda: len(at_m.parcels) == len(at_links[0].parcels) == 2)
+    assert (at_m.batches, at_links[0].batches) == ([1, 1], [2])
+    for transport in links:
+        await transport.close()
+
+
+async def test_a_peer_that_does_not_read_costs_no_more_than_the_queue(net: Net) -> None:
+    options = TransportOptions(queue_bytes_max=4 << 20, queue_messages_max=500, batch_bytes_max=1 << 20)
+    a, at_a = await net.node("a", options=options)
+
+    async def deaf(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        hello = fabric_pb2.Hello(protocol=1, cluster="c", node="b", incarnation=b"disk")
+        writer.write(frame(fabric_pb2.Batch(hello=hello)))
+        await asyncio.sleep(60)
+
+    server = await asyncio.start_server(deaf, "127.0.0.1", 0, limit=1024)
+    a.connect("b", f"127.0.0.1:{server.sockets[0].getsockname()[1]}")
+    await until(connected((at_a, 1)))
+    for _ in range(50):
+        a.send("b", [entries("a", "b", 1 << 20, group=6)])
+        await asyncio.sleep(0)
+    await until(lambda: 6 in at_a.dropped)
+    assert isinstance(a, TcpTransport)
+    assert a._connections["b"].queue.bytes <= 4 << 20
+    server.close()
+
+
+async def test_what_a_stranger_says_after_he_was_refused_is_not_even_read(net: Net) -> None:
+    """A message of a few MiB can take a hundred times as much when it is parsed."""
+    await net.node("m")
+    host, _, port = net._addresses["m"].rpartition(":")
+    reader, writer = await asyncio.open_connection(host, int(port))
+    hello = fabric_pb2.Hello(protocol=1, cluster="other", node="a", incarnation=b"disk")
+    writer.write(frame(fabric_pb2.Batch(hello=hello)))
+    (length,) = struct.unpack("<I", await reader.readexactly(4))
+    assert "is of cluster 'other'" in fabric_pb2.Batch.FromString(await reader.readexactly(length)).refusal
+    before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+    many = b"\x12\x00" * (10 << 20)  # messages without content
+    writer.write(struct.pack("<I", len(many)) + many)
+    await writer.drain()
+    writer.close()
+    await asyncio.sleep(0.2)
+    assert resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before < 200 << 10, "in KiB"
+
+
+class Pipe:
+    """A transport that remembers whether it is read."""
+
+    def __init__(self) -> None:
+        self.reading = True
+
+    def pause_reading(self) -> None:
+        self.reading = False
+
+    def resume_reading(self) -> None:
+        self.reading = True
+
+    def abort(self) -> None: ...
+
+
+@pytest.mark.parametrize("seed", range(30))
+async def test_frames_are_the_same_however_they_are_cut(seed: int) -> None:
+    source = random.Random(seed)
+    frames = Frames(TransportOptions())
+    frames.connection_made(Pipe())  # type: ignore[arg-type]
+    frames.frame_bytes_max = 1 << 20
+    sent = [fabric_pb2.Batch(hello=fabric_pb2.Hello(node="x" * source.choice((1, 10, 5_000)))) for _ in range(20)]
+    stream = b"".join(map(frame, sent))
+    found: list[fabric_pb2.Batch | None] = []
+    while stream or len(found) < len(sent):
+        size = source.choice((1, 3, 4, 5, 100, 6_000))
+        frames.data_received(stream[:size])
+        stream = stream[size:]
+        while frames._frames:
+            found.append(await frames.read())
+    assert found == sent
+
+
+async def test_a_node_that_is_slow_to_take_in_is_not_sent_more_than_it_can_hold() -> None:
+    frames, pipe = Frames(TransportOptions()), Pipe()
+    frames.connection_made(pipe)  # type: ignore[arg-type]
+    frames.frame_bytes_max = 1 << 30
+    piece = frame(fabric_pb2.Batch(hello=fabric_pb2.Hello(node="x" * (1 << 20))))
+    count = 0
+    while pipe.reading:
+        frames.data_received(piece)
+        count += 1
+    assert UNREAD_BYTES_MAX <= count << 20 <= UNREAD_BYTES_MAX + (2 << 20)
+    await frames.read()
+    await frames.read()
+    assert pipe.reading
+
+
+async def test_a_large_entry_arrives_in_good_time(net: Net) -> None:
+    """Its pieces are put together once, not again with each that comes."""
+    a, at_a = await net.node("a", options=TransportOptions())
+    _, at_b = await net.node("b", options=TransportOptions())
+    await until(connected((at_a, 1), (at_b, 1)))
+    for _ in range(4):
+        a.send("b", [entries("a", "b", 30 << 20)])
+        await asyncio.sleep(0)
+    await until(lambda: len(at_b.parcels) >= 2)
+    assert message_size(at_b.parcels[0]) == 30 << 20
+
+
+async def test_the_end_of_a_node_closes_what_it_had_taken() -> None:
+    transport, events = TcpTransport("c", "m", options=TransportOptions(hello_seconds_max=30)), Listening()
+    port = await transport.listen("127.0.0.1", 0)
+    transport.begin(events, b"disk")
+    reader, writer = await asyncio.open_connection("127.0.0.1", port)
+    await asyncio.sleep(0.05)
+    await transport.close()
+    with pytest.raises((asyncio.IncompleteReadError, ConnectionError)):
+        await reader.readexactly(1)
+    writer.close()
+
+
+# ---------------------------------------------------------------- damage
+
+
+async def behind_a_bad_cable(
+    net: Net, damage: Callable[[bytes], bytes]
+) -> tuple[NetworkTransport, Listening, Listening]:
+    """Node a dials m through something that changes what passes."""
+    _, at_m = await net.node("m")
+    host, _, port = net._addresses["m"].rpartition(":")
+
+    async def carry(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        other_reader, other_writer = await asyncio.open_connection(host, int(port))
+
+        async def pump(source: asyncio.StreamReader, sink: asyncio.StreamWriter, change: bool) -> None:
+            while data := await source.read(1 << 16):
+                sink.write(damage(data) if change else data)
+            sink.close()
+
+        await asyncio.gather(pump(reader, other_writer, True), pump(other_reader, writer, False))
+
+    cable = await asyncio.start_server(carry, "127.0.0.1", 0)
+    a = net._kind("c", "a", options=OPTIONS, chance=random.Random(1))
+    net._made["a"] = a
+    at_a = Listening()
+    await a.listen("127.0.0.1")
+    a.begin(at_a, b"disk of a")
+    a.connect("m", f"127.0.0.1:{cable.sockets[0].getsockname()[1]}")
+    await until(connected((at_a, 1), (at_m, 1)))
+    return a, at_a, at_m
+
+
+def once(old: bytes, new: bytes) -> Callable[[bytes], bytes]:
+    left = [old]
+
+    def damage(data: bytes) -> bytes:
+        if left and old in data:
+            left.clear()
+            return data.replace(old, new, 1)
+        return data
+
+    return damage
+
+
+@pytest.mark.parametrize("kind", ["tcp", "grpc"])
+async def test_a_message_that_was_changed_on_its_way_is_not_believed(kind: str) -> None:
+    net = Net(kind)
+    a, at_a, at_m = await behind_a_bad_cable(net, once(b"pay 100", b"pay 900"))
+    paid = Parcel(0, Append("a", "m", 1, 0, 0, (Entry(1, 1, EntryKind.NORMAL, b"pay 100"),), 0))
+    a.send("m", [paid])
+    await until(connected((at_a, 2), (at_m, 2)))
+    assert at_m.parcels == []
+    assert net._made["m"].damaged == 1
+    a.send("m", [paid])
+    await until(lambda: at_m.parcels == [paid])
+    await net.close()
+
+
+async def test_a_hello_that_was_changed_on_its_way_is_found_out_by_the_first_message(net: Net) -> None:
+    """Else a node would seem to have another disk than before, and lose its vote."""
+    a, at_a, at_m = await behind_a_bad_cable(net, once(b"disk of a", b"disk of b"))
+    assert at_m.hellos[0].incarnation == b"disk of b"
+    a.send("m", [beat("a", "m", 1)])
+    await until(connected((at_a, 2), (at_m, 2)))
+    assert (at_m.parcels, at_m.hellos[1].incarnation) == ([], b"disk of a")
+
+
+# What the release before checksums says, byte for byte.
+RELEASED_HELLO = b'3\0\0\0\n1\x08\x01\x12\x01c\x1a\x01a"\x100123456789abcdef*\x0b127.0.0.1:12\x088 bytes!'
+RELEASED_APPEND = (
+    b'\x1c\0\0\0\x12\x1a\x08\x03\x10\x07:\x14\x08\x04\x10\x06\x18\x04"\x06\x08\x07\x10\x01\x18\x01*\x04paid'
+)
+
+
+async def test_a_node_of_the_release_before_checksums_dials_one_of_this(net: Net) -> None:
+    m, at_m = await net.node("m")
+    host, _, port = net._addresses["m"].rpartition(":")
+    reader, writer = await asyncio.open_connection(host, int(port))
+    writer.write(RELEASED_HELLO + RELEASED_APPEND)
+    await until(lambda: len(at_m.parcels) == 1)
+    (append,) = at_m.parcels
+    assert append == Parcel(3, Append("a", "m", 7, 4, 6, (Entry(7, 5, EntryKind.NORMAL, b"paid"),), 4))
+    m.send("a", [beat("m", "a", 5)])
+    (length,) = struct.unpack("<I", await reader.readexactly(4))
+    assert fabric_pb2.Batch.FromString(await reader.readexactly(length)).hello.node == "m"
+    plain = frame(encode_batch([beat("m", "a", 5)]))
+    assert await reader.readexactly(len(plain)) == plain
+    writer.close()
+
+
+async def test_a_node_of_this_release_dials_one_of_the_release_before_checksums(net: Net) -> None:
+    a, at_a = await net.node("A")
+    heard = bytearray()
+
+    async def released(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        (length,) = struct.unpack("<I", await reader.readexactly(4))
+        await reader.readexactly(length)
+        writer.write(RELEASED_HELLO + RELEASED_APPEND)
+        while data := await reader.read(1 << 16):
+            heard.extend(data)
+
+    server = await asyncio.start_server(released, "127.0.0.1", 0)
+    a.connect("a", f"127.0.0.1:{server.sockets[0].getsockname()[1]}")
+    await until(lambda: len(at_a.parcels) == 1)
+    a.send("a", [beat("A", "a", 5)])
+    await until(lambda: bytes(heard) == frame(encode_batch([beat("A", "a", 5)])))
+    server.close()

@@ -1,0 +1,60 @@
+"""A partition processor whose log the test commits."""
+
+from __future__ import annotations
+
+from holdfast_log.types import Entry
+from holdfast_partition_processor.leader.leadership import Host, LeaderDuties
+from holdfast_partition_processor.leader.processor import PartitionProcessor, ProcessorOptions
+from holdfast_partition_processor.model.command import Deployment
+from holdfast_partition_processor.tables.checkpoints import Store
+from holdfast_partition_processor.tables.memory_store import MemoryStore
+from tests.partition_processor.leader.fakes import (
+    FakeInvoker,
+    FakeLog,
+    turns,
+)
+
+
+class Fixture:
+    """A processor with a log whose commits the test makes, and invokers of which the last is the present leader's."""
+
+    def __init__(
+        self, store: Store | None = None, options: ProcessorOptions | None = None, entries: list[Entry] | None = None
+    ) -> None:
+        self.log = FakeLog(entries=entries)
+        self.store = store or MemoryStore()
+        self.now_ms = 1_000
+        self.invokers: list[FakeInvoker] = []
+        self.deployments: list[list[Deployment]] = []
+        self.fatal: list[BaseException] = []
+        self.processor = PartitionProcessor(
+            self.log,
+            self.store,
+            partitions=1,
+            clock_ms=lambda: self.now_ms,
+            duties=self.duties,
+            on_deployments=lambda rows: self.deployments.append(rows.deployments),
+            on_fatal=self.fatal.append,
+            options=options,
+        )
+        self.processor.start()
+
+    def duties(self, processor: PartitionProcessor) -> LeaderDuties:
+        def invoker(host: Host) -> FakeInvoker:
+            self.invokers.append(FakeInvoker(host))
+            return self.invokers[-1]
+
+        return LeaderDuties(processor, invoker=invoker, courier=lambda *_: None)
+
+    async def commit(self) -> None:
+        await turns()
+        self.log.commit()
+
+    def started(self) -> list[bytes]:
+        return [action.invocation.id for action in self.invokers[-1].started]
+
+
+def leading(store: Store | None = None, options: ProcessorOptions | None = None) -> Fixture:
+    f = Fixture(store, options)
+    f.log.run()
+    return f

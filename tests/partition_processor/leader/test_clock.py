@@ -1,0 +1,102 @@
+"""A duration lasts as long as it says, whatever wall clocks show or jump to."""
+
+from __future__ import annotations
+
+import pytest
+
+from holdfast_partition_processor.leader.clock import PartitionClock, SteadyClock
+from holdfast_partition_processor.model.command import HandlerType, Ingest, Invoke, Target
+from tests.partition_processor.leader.fixture import leading
+
+HOUR = 3_600_000
+
+
+class Machine:
+    def __init__(self, wall_ms=10 * HOUR):
+        self.wall_ms, self.elapsed_ms = wall_ms, 0.0
+        self.clock_ms = SteadyClock(lambda: self.wall_ms, lambda: self.elapsed_ms)
+
+    def wait(self, ms):
+        self.wall_ms += ms
+        self.elapsed_ms += ms
+
+
+def test_a_wall_clock_that_is_an_hour_ahead_for_a_moment_changes_nothing():
+    machine = Machine()
+    began = machine.clock_ms()
+    machine.wall_ms += HOUR
+    assert machine.clock_ms() == began
+    machine.wait(10_000)
+    assert machine.clock_ms() - began in range(10_000, 10_101)
+    machine.wall_ms -= HOUR
+    machine.wait(10_000)
+    assert machine.clock_ms() - began in range(20_000, 20_101)
+
+
+def test_a_wall_clock_that_was_corrected_is_followed_little_by_little():
+    for correction in (-60_000, 60_000):
+        machine = Machine()
+        machine.wall_ms += correction
+        before = machine.clock_ms()
+        for _ in range(200):
+            machine.wait(HOUR // 30)
+            now = machine.clock_ms()
+            assert abs(now - before - HOUR // 30) <= HOUR // 30 // 100 + 1, "a length is wrong by a hundredth at most"
+            before = now
+        assert machine.clock_ms() == machine.wall_ms
+
+
+def test_whoever_leads_next_goes_on_with_the_time_of_the_one_before():
+    """Also when its own clock is an hour behind, or ahead."""
+    for wrong in (-HOUR, HOUR):
+        old, new = Machine(), Machine(10 * HOUR + wrong)
+        clock_ms = PartitionClock(new.clock_ms)
+        for _ in range(8):
+            clock_ms.heard(old.clock_ms())
+            old.wait(1_000)
+            new.wait(1_000)
+        clock_ms.lead(alone=False)
+        assert abs(clock_ms() - old.clock_ms()) <= 1
+
+
+@pytest.mark.parametrize("alone", [True, False])
+@pytest.mark.parametrize("speed", [1.1, 3, 1_000])
+@pytest.mark.parametrize(("passed", "expected"), [(HOUR, HOUR), (-HOUR, 0)])
+def test_after_a_restart_the_wall_clock_says_how_long_it_took_unless_it_went_back(alone, speed, passed, expected):
+    """The log is read again, faster than it was written: what stands in it says how late it was then, not how late it
+    is."""
+    machine = Machine(10 * HOUR + passed)
+    clock_ms = PartitionClock(machine.clock_ms)
+    for number in range(-3_000, 0):
+        clock_ms.heard(10 * HOUR + 10 * number)
+        machine.wait(10 / speed)
+    clock_ms.lead(alone)
+    took = 30_000 / speed
+    assert abs(clock_ms() - 10 * HOUR - expected - (took if passed > 0 else 0)) <= 100
+
+
+def test_after_a_restart_of_all_nodes_the_last_entries_come_late_and_say_nothing_of_the_hour_in_between():
+    """What they say is known from the tables at once, the rest only when a leader is elected."""
+    machine = Machine(11 * HOUR)
+    clock_ms = PartitionClock(machine.clock_ms)
+    clock_ms.heard(10 * HOUR)
+    machine.wait(6_000)
+    for number in range(1_200):  # the tables were 12 s behind
+        clock_ms.heard(10 * HOUR + 10 * number)
+    machine.wait(6_000)
+    clock_ms.heard(10 * HOUR + 12_000)
+    clock_ms.lead(alone=False)
+    assert clock_ms() == 11 * HOUR + 12_000
+
+
+async def test_a_delay_is_counted_from_the_moment_in_which_the_leader_hears_of_it():
+    f = leading()
+    target = Target("greeter", "greet", None, HandlerType.SERVICE)
+    late = f.now_ms - HOUR  # what time it is where the request came in
+    call = Invoke(bytes(24), target, b"", execute_at_ms=late + 5_000, delay_ms=5_000)
+    f.processor.submit(call)
+    f.processor.submit(Ingest(1, 1, call))
+    await f.commit()
+    first, second = f.log.commands()
+    assert first == second.message
+    assert (first.execute_at_ms, first.delay_ms) == (f.now_ms + 5_000, 0)

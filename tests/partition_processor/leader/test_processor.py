@@ -1,0 +1,384 @@
+"""What a partition promises to those who submit, wait and lead."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+
+import pytest
+
+from holdfast_log.types import Entry, EntryKind, LogFull, NotLeader, Overloaded, PayloadTooLarge
+from holdfast_partition_processor.leader.leadership import LeaderDuties
+from holdfast_partition_processor.leader.processor import ProcessorOptions
+from holdfast_partition_processor.leader.proposals import BATCH_COMMANDS_MAX, ProposalLimits
+from holdfast_partition_processor.model.action import InvocationCompleted, Outcome, Reply
+from holdfast_partition_processor.model.command import (
+    Command,
+    Deployment,
+    Effects,
+    EndMany,
+    Ingest,
+    Kill,
+    LeaveLimit,
+    OutboxShipped,
+    RegisterDeployment,
+    StoredFrame,
+    TakeLimit,
+    TimerFired,
+    encode_batch,
+    encode_command,
+    join_batch,
+)
+from holdfast_partition_processor.model.flow import Use
+from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.framing import MessageType
+from tests.partition_processor.leader.fakes import FakeWaiter, invocation_id, invoke, output, turns
+from tests.partition_processor.leader.fixture import Fixture, leading
+from tests.waiting import until
+
+
+def test_joined_commands_are_the_bytes_of_their_batch() -> None:
+    commands: list[Command] = [
+        invoke(1, request=7),
+        TimerFired(5, b"t"),
+        Kill(b"x" * 24),
+        RegisterDeployment(DEPLOYMENT),
+    ]
+    assert join_batch(17, [encode_command(c)[0] for c in commands]) == encode_batch(17, commands)
+    assert [encode_command(c)[1] for c in commands] == commands
+
+
+DEPLOYMENT = Deployment("dp_1", "127.0.0.1:9080", 1, "sdk", 6, 6, ())
+
+
+# ---------------------------------------------------------------- proposing
+
+
+async def test_commands_of_one_turn_are_one_entry_in_their_order() -> None:
+    f = leading()
+    commands = [invoke(number) for number in range(5)]
+    for command in commands:
+        f.processor.submit(command)
+    assert not f.log.proposed
+    await f.commit()
+    assert [list(batch.commands) for batch in f.log.batches()] == [commands]
+    assert f.processor.applied_index == 2
+
+
+async def test_what_comes_while_the_log_is_busy_gathers_and_goes_as_one_entry() -> None:
+    f = leading()
+    f.log.writable = False
+    for number in range(3):
+        f.processor.submit(invoke(number))
+        await turns()
+    assert not f.log.proposed
+    f.log.writable = True
+    f.processor.on_writable()
+    await f.commit()
+    assert [len(batch.commands) for batch in f.log.batches()] == [3]
+
+
+async def test_who_leaves_the_queue_of_a_limit_comes_back_to_it_in_the_same_entry() -> None:
+    """Or nothing happens: between two entries a leader may be lost."""
+    f = leading()
+    leave, again = (
+        LeaveLimit(invocation_id(1), invocation_id(2)),
+        TakeLimit(invocation_id(1), invocation_id(2), Use("x"), 0),
+    )
+    for number in range(BATCH_COMMANDS_MAX - 1):
+        f.processor.submit(invoke(number))
+    assert not f.processor.submit_pair(leave, again)
+    await f.commit()
+    assert f.processor.submit_pair(leave, again)
+    await f.commit()
+    assert [batch.commands[-2:] for batch in f.log.batches()][1:] == [(leave, again)]
+
+
+async def test_more_than_may_wait_is_refused_with_the_limit_but_not_what_finishes_accepted_work() -> None:
+    f = leading(options=ProcessorOptions(proposals=ProposalLimits(commands_max=2)))
+    f.log.writable = False
+    f.processor.submit(invoke(1))
+    f.processor.submit(invoke(2))
+    with pytest.raises(Overloaded, match=r"2 commands wait.*commands_max"):
+        f.processor.submit(invoke(3))
+    f.processor.submit(OutboxShipped(1, 1))
+    f.log.writable = True
+    f.processor.on_writable()
+    await f.commit()
+    assert len(f.log.commands()) == 3
+
+
+async def test_what_the_lane_says_is_never_refused() -> None:
+    """It would be tried again beside what the same calls send when they have left, and might come after that."""
+    f = leading(options=ProcessorOptions(proposals=ProposalLimits(attempts_bytes_max=1000)))
+    f.log.writable = False
+    said = EndMany(invocation_id(1), (1,), "dp_1", (bytes(2000),))
+    f.processor.submit(said)
+    with pytest.raises(Overloaded, match="attempts_bytes_max"):
+        f.processor.submit(Effects(invocation_id(1), 1, ()))
+    f.processor.submit(said)
+    f.log.writable = True
+    f.processor.on_writable()
+    await f.commit()
+    assert f.log.commands() == [said, said]
+
+
+async def test_what_attempts_send_is_taken_whole_or_not_at_all() -> None:
+    f = leading(options=ProcessorOptions(proposals=ProposalLimits(attempts_bytes_max=1000)))
+    f.processor.submit(invoke(1))
+    await f.commit()
+    host, attempt = f.invokers[-1].host, f.invokers[-1].started[0].invocation
+    f.log.writable = False
+    frames = tuple(StoredFrame(MessageType.SET_STATE, bytes((n,)) * 9_000_000) for n in range(4))
+    host.submit(Effects(attempt.id, attempt.attempt, frames, "dp_1", 7))
+    with pytest.raises(Overloaded, match=r"1000 bytes wait.*attempts_bytes_max"):
+        host.submit(Effects(bytes(24), 1, frames))
+    f.log.writable = True
+    f.processor.on_writable()
+    for _ in frames:
+        await f.commit()
+    stored = f.log.commands()[1:]
+    assert [len(c.frames) for c in stored if isinstance(c, Effects)] == [1, 1, 1, 1]
+    assert [c.frames[0] for c in stored if isinstance(c, Effects)] == list(frames)
+    assert all((c.deployment, c.incarnation) == ("dp_1", 7) for c in stored if isinstance(c, Effects))
+
+
+async def test_bytes_that_wait_are_limited_too() -> None:
+    f = leading(options=ProcessorOptions(proposals=ProposalLimits(bytes_max=1000)))
+    f.log.writable = False
+    f.processor.submit(invoke(1))
+    f.processor.submit(Ingest(1, 1, Kill(bytes(800))))
+    with pytest.raises(Overloaded, match=r"1000 bytes wait.*bytes_max"):
+        f.processor.submit(Ingest(1, 2, Kill(bytes(200))))
+
+
+async def test_a_command_that_can_not_be_encoded_hurts_only_who_submits_it() -> None:
+    f = leading()
+    f.processor.submit(invoke(1))
+    with pytest.raises(OverflowError):
+        f.processor.submit(TimerFired(1 << 70, b""))
+    with pytest.raises(PayloadTooLarge, match="PAYLOAD_BYTES_MAX"):
+        f.processor.submit(TimerFired(1, bytes(41 * 1024 * 1024)))
+    f.processor.submit(invoke(2))
+    await f.commit()
+    assert f.started() == [invocation_id(1), invocation_id(2)]
+
+
+async def test_big_commands_are_spread_over_several_entries() -> None:
+    f = leading()
+    for number in range(3):
+        f.processor.submit(Ingest(1, number, Kill(number.to_bytes(3_000_000, "big"))))
+    await f.commit()
+    assert [len(batch.commands) for batch in f.log.batches()] == [1, 1, 1]
+
+
+async def test_the_leaders_clock_never_goes_back() -> None:
+    f = leading()
+    for now_ms in (5_000, 3_000, 6_000):
+        f.now_ms = now_ms
+        f.processor.submit(invoke(now_ms))
+        await f.commit()
+    assert [batch.now_ms for batch in f.log.batches()] == [5_000, 5_000, 6_000]
+
+
+async def test_a_full_log_refuses_new_work_keeps_the_rest_and_recovers_by_itself() -> None:
+    f = leading()
+    waiter = FakeWaiter()
+    f.log.refuse = LogFull("the disk of the journal is full")
+    f.processor.submit(invoke(1, request=f.processor.next_request(waiter)))
+    f.processor.wait_for(invocation_id(1), waiter)
+    f.processor.submit(TimerFired(5, b"t"))
+    await turns()
+    assert [type(error) for error in waiter.errors] == [LogFull]
+    with pytest.raises(LogFull, match="disk of the journal is full"):
+        f.processor.submit(invoke(2))
+    f.log.refuse = None
+    await until(lambda: bool(f.log.proposed))
+    f.processor.submit(invoke(3))
+    await f.commit()
+    assert f.log.commands() == [TimerFired(5, b"t"), invoke(3)]
+
+
+# ---------------------------------------------------------------- leading
+
+
+async def test_nothing_is_taken_or_carried_out_before_the_own_terms_first_entry_is_applied() -> None:
+    f = Fixture()
+    with pytest.raises(NotLeader):
+        f.processor.submit(invoke(1))
+    f.log.append_foreign(1, encode_batch(1, [invoke(1)]))
+    f.log.elect()
+    with pytest.raises(NotLeader):
+        f.processor.submit(invoke(2))
+    with pytest.raises(NotLeader):
+        f.processor.wait_for(invocation_id(1), FakeWaiter())
+    assert not f.invokers
+    f.log.commit()
+    assert f.processor.is_leading
+    assert f.started() == [invocation_id(1)]
+
+
+async def test_first_entries_of_earlier_terms_make_no_leader() -> None:
+    f = Fixture()
+    f.log.append_foreign(1, b"", EntryKind.EMPTY)
+    assert not f.processor.is_leading
+    f.log.elect()
+    late = Entry(1, 2, EntryKind.EMPTY, b"")
+    own = f.log.proposed[0]
+    f.log.proposed = [late, Entry(own.term, 3, EntryKind.EMPTY, b"")]
+    f.processor.on_committed([late])
+    assert not f.processor.is_leading
+    f.processor.on_committed(f.log.proposed[1:])
+    assert f.processor.is_leading
+
+
+async def test_a_later_attempt_that_begins_before_the_turn_of_the_one_that_was_found_is_the_only_one() -> None:
+    f = Fixture()
+    f.log.append_foreign(1, encode_batch(1, [invoke(number) for number in range(600)]))
+    f.log.elect()
+    run = pb.RunCommandMessage(result_completion_id=1).SerializeToString()
+    done = pb.ProposeRunCompletionMessage(result_completion_id=1, value=b"1").SerializeToString()
+    frames = (
+        StoredFrame(MessageType.RUN, run),
+        StoredFrame(MessageType.PROPOSE_RUN_COMPLETION, done),
+        StoredFrame(MessageType.SUSPENSION, pb.SuspensionMessage(waiting_completions=[1]).SerializeToString()),
+    )
+    f.log.propose(encode_batch(1, [Effects(invocation_id(599), 1, frames)]))
+    f.log.commit()
+    await turns(5)
+    last = [
+        action.invocation.attempt for action in f.invokers[-1].started if action.invocation.id == invocation_id(599)
+    ]
+    assert last == [2]
+    assert len(f.started()) == 600
+
+
+async def test_entries_before_and_after_the_election_start_each_attempt_once() -> None:
+    """All in one delivery: what was there is read from the tables, what follows comes as actions."""
+    f = Fixture()
+    f.log.entries.append(Entry(1, 1, EntryKind.NORMAL, encode_batch(1, [invoke(1), invoke(2), Kill(invocation_id(2))])))
+    f.log.term = 1
+    f.log.elect()
+    f.log.propose(encode_batch(1, [invoke(3)]))
+    f.log.commit()
+    assert f.started() == [invocation_id(1), invocation_id(3)]
+
+
+async def test_a_new_leader_starts_what_runs_but_not_what_ended_before_its_turn_came() -> None:
+    f = Fixture()
+    f.log.append_foreign(1, encode_batch(1, [invoke(number) for number in range(600)]))
+    f.log.elect()
+    f.log.propose(encode_batch(1, [Kill(invocation_id(599))]))
+    f.log.commit()
+    await turns(5)
+    assert sorted(f.started()) == [invocation_id(number) for number in range(599)]
+    assert f.invokers[-1].aborted == [invocation_id(599)]
+
+
+async def test_a_new_leader_looks_once_at_each_of_those_that_it_starts() -> None:
+    """There may be a million in line: to walk along it for each few that are started would take minutes."""
+
+    class Line(dict[bytes, None]):
+        looked_at = 0
+
+        def __iter__(self) -> Iterator[bytes]:
+            for each in super().__iter__():
+                self.looked_at += 1
+                yield each
+
+    f = Fixture()
+    f.log.append_foreign(1, encode_batch(1, [invoke(number) for number in range(2_000)]))
+    f.log.elect()
+    f.log.commit()
+    duties = f.processor._duties
+    assert isinstance(duties, LeaderDuties)
+    duties._to_start = line = Line(duties._to_start)
+    await until(lambda: not line)
+    assert len(f.started()) == 2_000
+    assert 0 < line.looked_at < 2_000
+
+
+async def test_an_invoker_of_an_earlier_term_can_submit_nothing() -> None:
+    f = leading()
+    f.processor.submit(invoke(1))
+    await f.commit()
+    old = f.invokers[-1]
+    f.log.depose("other")
+    f.log.run()
+    with pytest.raises(NotLeader):
+        old.host.submit(output(old.started[0]))
+    await turns()
+    assert old.closed
+    new = f.invokers[-1]
+    assert new is not old
+    new.host.submit(output(new.started[0]))
+    await f.commit()
+    assert f.processor.result(invocation_id(1)) == InvocationCompleted(invocation_id(1), b"Hello Ada", None)
+
+
+async def test_who_waits_is_told_of_the_reply_and_the_result() -> None:
+    f = leading()
+    waiter = FakeWaiter()
+    request = f.processor.next_request(waiter)
+    f.processor.wait_for(invocation_id(1), waiter)
+    f.processor.submit(invoke(1, request=request))
+    await f.commit()
+    assert waiter.replies == [Reply(request, Outcome.ACCEPTED)]
+    assert f.processor.result(invocation_id(1)) is None
+    f.invokers[-1].host.submit(output(f.invokers[-1].started[0], b"42"))
+    await f.commit()
+    assert waiter.results == [InvocationCompleted(invocation_id(1), b"42", None)]
+    assert not waiter.errors
+
+
+async def test_who_waits_is_told_once_when_leadership_goes() -> None:
+    f = leading()
+    waiter, gone = FakeWaiter(), FakeWaiter()
+    f.processor.wait_for(invocation_id(1), gone)
+    f.processor.wait_for(invocation_id(1), waiter)
+    f.processor.forget(invocation_id(1), gone)
+    failed: list[bool] = []
+    f.processor.submit(
+        invoke(1, request=f.processor.next_request(waiter)), durable=None, failed=lambda: failed.append(True)
+    )
+    await turns()
+    f.log.depose("node-2")
+    assert [str(error) for error in waiter.errors] == ["this node does not lead partition 0; its leader is node-2"]
+    f.log.depose("node-2")
+    assert len(waiter.errors) == 1
+    assert failed == [True]
+    assert not gone.errors
+    with pytest.raises(NotLeader, match="node-2"):
+        f.processor.submit(invoke(2))
+
+
+async def test_a_waiter_that_fails_is_reported_and_the_others_are_told() -> None:
+    f = leading()
+    reported: list[object] = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: reported.append(context["exception"]))
+    bad, good = FakeWaiter(fails=True), FakeWaiter()
+    for waiter in (bad, good):
+        f.processor.submit(invoke(1, request=f.processor.next_request(waiter)))
+        f.processor.wait_for(invocation_id(1), waiter)
+    f.processor.submit(Kill(invocation_id(1)))
+    await f.commit()
+    assert [reply.outcome for reply in good.replies] == [Outcome.ACCEPTED]
+    assert len(good.results) == 1
+    assert [type(error) for error in reported] == [RuntimeError, RuntimeError]
+
+
+async def test_deployments_are_told_at_the_start_and_at_changes_on_followers_too() -> None:
+    f = Fixture()
+    assert f.deployments == [[]]
+    f.log.append_foreign(1, encode_batch(1, [RegisterDeployment(DEPLOYMENT)]))
+    assert f.deployments == [[], [DEPLOYMENT]]
+
+
+async def test_receipts_come_after_the_command_is_applied() -> None:
+    f = leading()
+    seen: list[int] = []
+    f.processor.submit(invoke(1), durable=lambda: seen.append(f.processor.applied_index), failed=None)
+    await turns()
+    assert not seen
+    await f.commit()
+    assert seen == [2]

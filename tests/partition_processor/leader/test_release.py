@@ -1,0 +1,110 @@
+"""While a cluster is upgraded node by node: what older nodes can't read stays out of logs and tables."""
+
+import pytest
+
+from holdfast_partition_processor.model import release
+from holdfast_partition_processor.model.command import (
+    FORMAT_VERSION,
+    Cancel,
+    Effects,
+    HandlerType,
+    Ingest,
+    Kill,
+    ResolvedCall,
+    StoredFrame,
+    Target,
+    decode_batch,
+    encode_batch,
+)
+from holdfast_partition_processor.model.release import NotEverywhere
+from holdfast_partition_processor.tables.store import LmdbStore
+from holdfast_partition_processor.tables.store_file import inspect_copy
+from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.framing import MessageType
+from tests.partition_processor.leader.fakes import invocation_id
+from tests.partition_processor.leader.fixture import Fixture, leading
+
+TARGET = Target("Shop", "pay", None, HandlerType.SERVICE)
+NEW = Cancel(invocation_id(1))
+OLD = Kill(invocation_id(1))
+
+
+@pytest.fixture(autouse=True)
+def cancel_is_new(monkeypatch):
+    monkeypatch.setattr(release, "NEW_COMMANDS", frozenset({Cancel}))
+
+
+def formats(f: Fixture) -> list[int]:
+    return [batch.version for batch in f.log.batches()]
+
+
+async def test_what_a_node_could_not_read_is_refused_and_the_rest_is_not():
+    f = leading()
+    f.processor._behind = lambda needed: ["node-2"] if needed > 1 else []
+    with pytest.raises(NotEverywhere, match="node-2 runs an earlier release"):
+        f.processor.submit(NEW)
+    f.processor.submit(OLD)
+    await f.commit()
+    assert formats(f) == [1]
+
+
+async def test_once_all_can_read_it_the_tables_remember_that():
+    f = leading()
+    f.processor.submit(OLD)
+    await f.commit()
+    f.processor.submit(NEW)
+    await f.commit()
+    f.processor._behind = lambda _: ["node-2"]  # it is away now
+    f.log.depose()
+    f.log.run()
+    f.processor.submit(NEW)
+    await f.commit()
+    assert formats(f) == [1, 2, 2]
+
+
+async def test_what_another_partition_sends_is_taken_without_asking():
+    f = leading()
+    f.processor._behind = lambda _: ["node-2"]
+    f.processor.submit(Ingest(3, 1, NEW))
+    await f.commit()
+    assert formats(f) == [2]
+
+
+async def test_earlier_releases_refuse_the_tables(tmp_path):
+    store = LmdbStore.open(tmp_path, partition=0)
+    f = Fixture(store)
+    f.log.run()
+    f.processor.submit(NEW)
+    await f.commit()
+    await f.processor.save()
+    assert store._file._read_number(store._file.reader, b"format") == 2
+    index = f.processor.applied_index
+    await store.close()
+    assert inspect_copy(tmp_path / "data.mdb", 0) == index, "this one takes it over"
+
+
+def test_a_batch_says_which_format_it_has():
+    assert decode_batch(encode_batch(1, [OLD], FORMAT_VERSION)).version == FORMAT_VERSION
+
+
+def test_state_for_a_time_is_new_and_other_state_is_not():
+    def stored(**fields: int) -> Effects:
+        message = pb.SetStateCommandMessage(key=b"k", value=pb.Value(content=b"\xb8\x3e"), **fields)
+        return Effects(invocation_id(1), 1, (StoredFrame(MessageType.SET_STATE, message.SerializeToString()),))
+
+    assert release.needs(stored(kept_ms=5)) == 2
+    assert release.needs(stored()) == 1
+
+
+async def test_until_then_calls_go_on_without_their_traces():
+    f = leading()
+    f.processor._behind = lambda _: ["node-2"]
+    run = StoredFrame(MessageType.RUN, b"")
+    call = StoredFrame(MessageType.CALL, b"", ResolvedCall(TARGET, 1, trace=b"t"))
+    f.processor.submit(Effects(invocation_id(1), 1, (run, call)))
+    await f.commit()
+    assert f.log.commands() == [
+        Effects(invocation_id(1), 1, (run, StoredFrame(MessageType.CALL, b"", ResolvedCall(TARGET, 1))))
+    ]
+    with pytest.raises(NotEverywhere):
+        f.processor.submit(Effects(invocation_id(1), 1, (run, StoredFrame(MessageType.SET_ATTRIBUTES, b""))))

@@ -1,0 +1,160 @@
+"""What a leader knows of invocations that don't get on, and that they go on as soon as their endpoint is back."""
+
+from __future__ import annotations
+
+from holdfast_partition_processor.catalog.catalog import Catalog
+from holdfast_partition_processor.leader.comebacks import EndpointComebacks
+from holdfast_partition_processor.leader.leadership import LeaderDuties
+from holdfast_partition_processor.leader.stalled import FAILED_LONG, StalledInvocations
+from holdfast_partition_processor.model.command import (
+    AttemptFailed,
+    Deployment,
+    Failure,
+    Handler,
+    HandlerType,
+    Pause,
+    PayloadRule,
+    Retry,
+    Service,
+    ServiceType,
+    TimerFired,
+    encode_batch,
+)
+from holdfast_partition_processor.model.tables import sortable_id
+from tests.partition_processor.leader.fakes import FakeInvoker, invocation_id, invoke, output, turns
+from tests.partition_processor.leader.fixture import Fixture
+
+HANDLER = ("greeter", "greet")
+ADDRESS = "shop:9080"
+
+
+class Watched(Fixture):
+    """With an endpoint that is down until `sessions.up` is called."""
+
+    def duties(self, processor):
+        handler = Handler("greet", HandlerType.SERVICE, PayloadRule(), PayloadRule())
+        services = (Service("greeter", ServiceType.SERVICE, (handler,)),)
+        deployment = Deployment("dp_1", ADDRESS, 0, "", 1, 7, services)
+        self.sessions = getattr(self, "sessions", None) or Sessions()
+        catalog = Catalog.of([deployment])
+
+        def stalled(processor):
+            comebacks = EndpointComebacks(processor, lambda: catalog, self.sessions)
+            self.stalled = StalledInvocations(processor.storage, comebacks)
+            return self.stalled
+
+        return LeaderDuties(processor, invoker=FakeInvoker, courier=lambda *_: None, stalled=stalled)
+
+    def counts(self):
+        stalls = self.stalled.handlers.get(HANDLER)
+        return None if stalls is None else (len(stalls.paused), len(stalls.failing), len(stalls.failing_long))
+
+    def fired(self):
+        return [command for command in self.log.commands() if isinstance(command, TimerFired)]
+
+
+class Sessions:
+    def __init__(self):
+        self.hoping = []
+
+    def when_up(self, deployment, call):
+        assert deployment.address == ADDRESS
+        self.hoping.append(call)
+
+    def up(self):
+        hoping, self.hoping = self.hoping, []
+        for call in hoping:
+            call()
+
+
+def failed(number, attempt, then, *, reached=True):
+    return AttemptFailed(invocation_id(number), attempt, Failure(500, "no"), then, reached=reached)
+
+
+async def submit(f, *commands):
+    for command in commands:
+        f.processor.submit(command)
+    await f.commit()
+
+
+async def test_what_fails_and_what_is_paused_is_counted_until_it_gets_on():
+    f = Watched()
+    f.log.run()
+    await submit(f, invoke(1), invoke(2))
+    assert f.counts() is None
+    await submit(f, failed(1, 1, Pause()), failed(2, 1, Retry(9_000)))
+    assert f.counts() == (1, 1, 0)
+    began = f.stalled.handlers[HANDLER].failing[invocation_id(2)]
+    for attempt in range(2, FAILED_LONG + 1):
+        f.now_ms += 10_000
+        due = f.processor.invocation(invocation_id(2)).next_retry_ms
+        await submit(f, TimerFired(due, b"\x02" + invocation_id(2) + (attempt - 1).to_bytes(4, "big")))
+        assert f.counts()[1] == 1, "it fails also while it is being tried again"
+        await submit(f, failed(2, attempt, Retry(f.now_ms + 9_000)))
+    assert f.counts() == (1, 0, 1)
+    assert f.stalled.handlers[HANDLER].failing_long[invocation_id(2)] == began
+    due = f.processor.invocation(invocation_id(2)).next_retry_ms
+    await submit(f, TimerFired(due, b"\x02" + invocation_id(2) + FAILED_LONG.to_bytes(4, "big")))
+    attempt = f.processor.invocation(invocation_id(2)).attempt
+    done = output(type("Started", (), {"invocation": f.processor.invocation(invocation_id(2))}))
+    assert done.attempt == attempt
+    await submit(f, done)
+    assert f.counts() == (1, 0, 0)
+
+
+async def test_one_that_is_to_rest_for_long_counts_after_its_first_failure():
+    f = Watched()
+    f.log.run()
+    await submit(f, invoke(1))
+    await submit(f, failed(1, 1, Retry(f.now_ms + 3_600_000)))
+    assert f.counts() == (0, 0, 1)
+    f.now_ms = f.processor.invocation(invocation_id(1)).next_retry_ms
+    await submit(f, TimerFired(f.now_ms, b"\x02" + invocation_id(1) + (1).to_bytes(4, "big")))
+    await submit(f, failed(1, 2, Retry(f.now_ms + 9_000)))
+    assert f.counts() == (0, 0, 1), "it does not get on because it rests for less"
+
+
+async def test_a_new_leader_finds_those_that_others_left():
+    f = Watched()
+    commands = [*(invoke(number) for number in range(600)), failed(599, 1, Pause()), failed(3, 1, Retry(9_000))]
+    f.log.append_foreign(1, encode_batch(1, commands))
+    f.log.elect()
+    f.log.commit()
+    assert f.processor.stalled(b"", 10) is None, "it has not looked at all yet"
+    while f.stalled._reading is not None:
+        await turns(50)
+    assert f.counts() == (1, 1, 0)
+    first, last = sorted(sortable_id(invocation_id(number)) for number in (3, 599))
+    assert f.processor.stalled(b"", 10) == [first, last]
+    assert f.processor.stalled(b"", 1) == [first]
+    assert f.processor.stalled(last, 10) == [last]
+
+
+async def test_who_could_not_reach_its_endpoint_goes_on_when_that_is_back_and_nobody_else_does():
+    f = Watched()
+    f.log.run()
+    await submit(f, invoke(1), invoke(2))
+    await submit(f, failed(1, 1, Retry(60_000), reached=False), failed(2, 1, Retry(60_000)))
+    assert f.processor.invocation(invocation_id(1)).next_retry_ms == 60_000
+    f.sessions.up()
+    await f.commit()
+    assert [command.timer[1:25] for command in f.fired()] == [invocation_id(1)]
+    assert f.processor.invocation(invocation_id(1)).attempt == 2
+    assert f.processor.invocation(invocation_id(2)).attempt == 1
+
+
+async def test_what_ends_its_endpoint_each_time_waits_as_long_as_its_own_failures_ask_for():
+    f = Watched()
+    f.log.run()
+    await submit(f, invoke(1))
+    await submit(f, failed(1, 1, Retry(2_000)))
+    await submit(f, TimerFired(2_000, b"\x02" + invocation_id(1) + (1).to_bytes(4, "big")))
+    await submit(f, failed(1, 2, Retry(60_000), reached=False))
+    f.sessions.up()
+    await f.commit()
+    assert len(f.fired()) == 1, "not yet: half a second, as after its first failure"
+    f.now_ms += 600
+    f.stalled.comebacks.add(f.processor.invocation(invocation_id(1)))
+    f.sessions.up()
+    await f.commit()
+    assert len(f.fired()) == 2

@@ -1,0 +1,404 @@
+"""Runs a transcript: lines of commands in, actions and changed rows out.
+
+::
+
+    # comment
+    now 1000                             the leader's clock, also `now +500`
+    invoke a greeter/greet "Ada"         one line is one entry of the log
+    and effects a#1 output "Hi" | end    ... with `and` one more command in the same entry
+        completed a: 'Hi'                what came of it, indented
+        + journal a 1: ...
+
+Invocations have names; those that a call makes are named after their caller, ``a.1``. ``b@1`` is in partition 1.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import shlex
+from collections.abc import Callable, Iterable
+
+import msgspec
+
+from holdfast_partition_processor.catalog.catalog import Catalog
+from holdfast_partition_processor.leader.calendar import Calendar
+from holdfast_partition_processor.machine.restart import lost_calls
+from holdfast_partition_processor.machine.state_machine import StateMachine
+from holdfast_partition_processor.model import command as c
+from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.action import (
+    InvocationTimed,
+    LimitServed,
+    LimitWaited,
+    ManyApplied,
+    StallChanged,
+)
+from holdfast_partition_processor.model.flow import PRIORITY_USUAL, Flow, Limit, LimitRule, Use
+from holdfast_partition_processor.model.ids import invocation_id_of, limit_id, schedule_id
+from holdfast_partition_processor.model.tables import TimerKind
+from holdfast_partition_processor.tables.memory_store import MemoryStorage
+from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.framing import HEADER, HEADER_BYTES, MessageType
+from holdfast_proto.identifiers import decode_invocation_id, encode_awakeable_id, encode_invocation_id
+from tests.partition_processor.machine.frames import frame_of, options_of, target_of
+from tests.partition_processor.machine.show import Rows, Shower, read_all
+
+INDENT = "    "
+
+
+def _pairs(words: list[str]) -> list[tuple[str, str]]:
+    return list(zip(words[::2], words[1::2], strict=True))
+
+
+def rewrite(script: str) -> str:
+    """The script with what comes of it now."""
+    world = World()
+    lines: list[str] = []
+    entry: list[str] = []
+    for line in [*(line for line in script.splitlines() if not line.startswith(INDENT)), ""]:
+        if entry and not line.startswith("and "):
+            lines += [INDENT + text for text in world.run(entry)]
+            entry = []
+        lines.append(line)
+        if line and not line.startswith("#"):
+            entry.append(line.removeprefix("and "))
+    return "\n".join(lines[:-1]) + "\n"
+
+
+class World:
+    def __init__(self) -> None:
+        self._now_ms = 1_000
+        self._index = 0
+        self._ids: dict[str, bytes] = {}
+        self._names: dict[bytes, str] = {}
+        self._shower = Shower(lambda raw: self._names.get(raw, raw.hex()))
+        self._place(0, 1)
+
+    def _place(self, partition: int, partitions: int) -> None:
+        self._partitions = partitions
+        self._storage = MemoryStorage()
+        self._machine = StateMachine(self._storage, partition, partitions)
+
+    def run(self, lines: list[str]) -> Iterable[str]:
+        words = shlex.split(lines[0])
+        if words[0] == "now":
+            self._now_ms = self._now_ms + int(words[1]) if words[1].startswith("+") else int(words[1])
+            return []
+        if words[0] == "partition":
+            self._place(int(words[1]), int(words[3]))
+            return []
+        commands = [command for line in lines for command in self._commands(shlex.split(line))]
+        return self._apply(commands)
+
+    def _apply(self, commands: list[c.Command]) -> Iterable[str]:
+        before = read_all(self._storage)
+        self._index += 1
+        batch = c.decode_batch(c.encode_batch(self._now_ms, commands))
+        actions = self._machine.apply(self._index, batch)
+        after = read_all(self._storage)
+        self._name_callees(after)
+        self._name_runs(after)
+        told = (
+            action
+            for action in actions
+            if not isinstance(action, StallChanged | InvocationTimed | LimitServed | LimitWaited | ManyApplied)
+        )  # for people, changes nothing
+        shown = [self._shower.action(action) for action in told] + list(self._shower.changes(before, after))
+        return shown or ["(nothing)"]
+
+    def _name_callees(self, rows: Rows) -> None:
+        for (table, group, _), row in rows.items():
+            if table == t.JOURNAL.name and HEADER.unpack_from(row.raw)[0] == MessageType.CALL_INVOCATION_ID_COMPLETION:
+                told = pb.Notification.FromString(row.raw[HEADER_BYTES:])
+                callee = decode_invocation_id(told.invocation_id)
+                if callee not in self._names:
+                    self._name(f"{self._names[t.from_sortable_id(group)]}.{told.completion_id}", callee)
+
+    def _name_runs(self, rows: Rows) -> None:
+        """Those that a schedule began: ``nightly.1``."""
+        for (table, _, _), row in rows.items():
+            if table == t.SCHEDULES.name and row.last_id and row.last_id not in self._names:
+                self._name(f"{row.spec.name}.{row.started}", row.last_id)
+
+    def _name(self, name: str, invocation_id: bytes) -> None:
+        self._ids[name] = invocation_id
+        self._names.setdefault(invocation_id, name)
+
+    def _passed_id(self, name: str) -> str:
+        """As handlers pass it: ``a`` an invocation id, ``a/17`` an awakeable id; anything else is left as it is."""
+        who, _, signal = name.partition("/")
+        if who not in self._ids:
+            return name
+        return encode_awakeable_id(self._ids[who], int(signal)) if signal else encode_invocation_id(self._ids[who])
+
+    def _commands(self, words: list[str]) -> list[c.Command]:
+        verb, *rest = words
+        if verb == "fire":
+            return [c.TimerFired(due, timer) for due, timer in self._due_timers()]
+        return [_VERBS[verb](self, rest)]
+
+    def _due_timers(self) -> list[tuple[int, bytes]]:
+        keys = [sub for sub, _ in self._storage.scan(t.TIMERS, b"")]
+        timers = [(int.from_bytes(key[:8], "big"), key[8:]) for key in keys]
+        return [(due, timer) for due, timer in timers if due <= self._now_ms]
+
+    def invoke(self, words: list[str]) -> c.Invoke:
+        (name, path, body), options = options_of(words)
+        target = target_of(path)
+        partition = int(name.partition("@")[2] or 0)
+        routed = (partition << 64) // self._partitions + 1
+        fresh = routed.to_bytes(8, "big") + hashlib.sha256(name.encode()).digest()[:16]
+        found = invocation_id_of(target, options.get("key"), fresh)
+        self._name(name, found)
+        return c.Invoke(
+            found,
+            target,
+            pb.InputCommandMessage(value=pb.Value(content=body.encode())).SerializeToString(),
+            by_id=options.get("token", "").encode(),
+            sink=self._sink(options["sink"], MessageType.CALL_COMPLETION) if "sink" in options else None,
+            idempotency_key=options.get("key"),
+            execute_at_ms=int(options.get("at", 0)),
+            completion_retention_ms=int(options.get("completion", 0)),
+            journal_retention_ms=int(options.get("journal", 0)),
+            request=int(options.get("request", 0)),
+            flow=self._flow(options) if "limits" in options else None,
+        )
+
+    def together(self, words: list[str]) -> c.InvokeMany:
+        """``together greeter/greet a Ada b Bob``"""
+        singles = [self.invoke([name, words[0], body]) for name, body in _pairs(words[1:])]
+        ids, inputs = b"".join(each.id for each in singles), tuple(each.input for each in singles)
+        return c.InvokeMany((c.CallHead(singles[0].target),), (0,) * len(singles), ids, inputs)
+
+    def steps(self, words: list[str]) -> c.StepMany:
+        """``steps 1 a outcome b outcome``"""
+        number, pairs = int(words[0]), _pairs(words[1:])
+        run = pb.RunCommandMessage(result_completion_id=number, name="step").SerializeToString()
+        ids, outcomes = b"".join(self._ids[name] for name, _ in pairs), tuple(body.encode() for _, body in pairs)
+        return c.StepMany(ids, (0,) * len(pairs), "dp_1", (number,) * len(pairs), (run,) * len(pairs), outcomes)
+
+    def results(self, words: list[str]) -> c.EndMany:
+        """``results a value b value``"""
+        pairs = _pairs(words)
+        ids = b"".join(self._ids[name] for name, _ in pairs)
+        return c.EndMany(ids, (0,) * len(pairs), "dp_1", tuple(value.encode() for _, value in pairs))
+
+    def did(self, words: list[str]) -> c.DoMany:
+        """As ``effects``, by one that goes together with others."""
+        single = self.effects(words)
+        return c.DoMany(single.id, (0,), "dp_1", (single.frames,))
+
+    def _flow(self, options: dict[str, str]) -> Flow:
+        """``limits=acme/api:1,acme:2``: so many at once under each."""
+        uses = tuple(self._use(text) for text in options["limits"].split(","))
+        expires_ms = int(options.get("expires", 0))
+        return Flow(uses, int(options.get("priority", PRIORITY_USUAL)), options.get("fair", ""), expires_ms)
+
+    def _use(self, text: str) -> Use:
+        name, _, at_once = text.partition(":")
+        self._name(name, limit_id(name))
+        return Use(name, Limit(int(at_once)))
+
+    def take_limit(self, words: list[str]) -> c.TakeLimit:
+        """``take-limit a acme:1``: invocation a, which is in the last partition, wants to run under it."""
+        who, text = words
+        use = self._use(text)
+        self._name(who, b"\xff" * 8 + hashlib.sha256(who.encode()).digest()[:16])
+        return c.TakeLimit(limit_id(use.name), self._ids[who], use, PRIORITY_USUAL)
+
+    def _sink(self, text: str, code: MessageType) -> c.ResponseSink:
+        who, number = text.split(":")
+        return c.ResponseSink(self._ids[who], int(number), code)
+
+    def effects(self, words: list[str]) -> c.Effects:
+        who, *rest = words
+        name, attempt = who.split("#")
+        deployment = rest.pop(0).removeprefix("dp=") if rest[0].startswith("dp=") else ""
+        frames: list[list[str]] = [[]]
+        for word in rest:
+            if word == "|":
+                frames.append([])
+            else:
+                frames[-1].append(word)
+        stored = tuple(frame_of(frame, self._passed_id) for frame in frames)
+        return c.Effects(self._ids[name], int(attempt), stored, deployment)
+
+    def failed(self, words: list[str]) -> c.AttemptFailed:
+        (who, code, message, *then), options = options_of(words)
+        name, attempt = who.split("#")
+        decided: c.Retry | c.Pause | c.GiveUp = c.Pause() if then == ["pause"] else c.GiveUp()
+        if "retry" in options:
+            decided = c.Retry(int(options["retry"]))
+        failure = c.Failure(int(code), message)
+        reached = "unreached" not in options
+        return c.AttemptFailed(self._ids[name], int(attempt), failure, decided, options.get("dp", ""), reached=reached)
+
+    def timer(self, words: list[str]) -> c.TimerFired:
+        due, kind, name, *extra = words
+        timer = t.timer(TimerKind[kind], self._ids[name], int(extra[0]) if extra else 0)
+        return c.TimerFired(int(due), timer)
+
+    def signal(self, words: list[str]) -> c.NotifySignal:
+        (name, which, value), options = options_of(words)
+        notification = pb.Notification(value=pb.Value(content=value.encode()))
+        if which.isdigit():
+            notification.signal_id = int(which)
+        else:
+            notification.signal_name = which
+        return c.NotifySignal(
+            self._ids[name],
+            notification.SerializeToString(),
+            int(options.get("request", 0)),
+            options.get("sent", "").encode(),
+        )
+
+    def edit(self, words: list[str]) -> c.EditState:
+        (service, key, *rest), options = options_of(words)
+        request = int(options.pop("request", 0))
+        setting = tuple((name.encode(), value.encode()) for name, value in options.items())
+        clearing = tuple(name.encode() for name in rest if name != "replace")
+        return c.EditState(service, key, setting, clearing, "replace" in rest, request)
+
+    def ingest(self, words: list[str]) -> c.Ingest:
+        source, sequence, verb, *rest = words
+        message = _VERBS[verb](self, rest)
+        assert isinstance(message, c.Message)
+        return c.Ingest(int(source), int(sequence), message)
+
+    def response(self, words: list[str]) -> c.InvocationResponse:
+        who, value = words
+        sink = self._sink(who, MessageType.CALL_COMPLETION)
+        body = pb.Notification(completion_id=sink.completion_id, value=pb.Value(content=value.encode()))
+        return c.InvocationResponse(sink, body.SerializeToString())
+
+    def attach(self, words: list[str]) -> c.Attach:
+        (name, *rest), options = options_of(words)
+        sink = self._sink(options["sink"], MessageType.ATTACH_INVOCATION_COMPLETION)
+        return c.Attach(self._ids[name], sink, "wait" in rest)
+
+    def register(self, words: list[str]) -> c.RegisterDeployment:
+        (deployment, address, *names), options = options_of(words)
+        services = tuple(c.Service(name, c.ServiceType.SERVICE, ()) for name in names)
+        row = c.Deployment(deployment, address, self._now_ms, "sdk", 6, 6, services)
+        return c.RegisterDeployment(row, int(options.get("request", 0)), is_move="move" in options)
+
+    def schedule(self, words: list[str]) -> c.PutSchedule:
+        (name, path, *body), options = options_of(words)
+        self._name(name, schedule_id(name))
+        spec = c.ScheduleSpec(
+            name,
+            target_of(path),
+            pb.InputCommandMessage(value=pb.Value(content="".join(body).encode())).SerializeToString(),
+            every_ms=int(options["every"]),
+            overlap=c.Overlap[options.get("overlap", "skip").upper()],
+            missed=c.Missed[options.get("missed", "once").upper()],
+        )
+        service, request = options.get("service", ""), int(options.get("request", 0))
+        return c.PutSchedule(schedule_id(name), spec, service, must_be_new="new" in options, request=request)
+
+    def unschedule(self, words: list[str]) -> c.DropSchedule:
+        (name,), options = options_of(words)
+        return c.DropSchedule(self._ids[name], options.get("service", ""), int(options.get("request", 0)))
+
+    def woke(self, words: list[str]) -> c.ScheduleWoke:
+        """What the leader finds in the calendar when the schedule's timer goes off; ``version``: it looked before that
+        change."""
+        (name,), options = options_of(words)
+        row = self._storage.get(t.SCHEDULES, b"", self._ids[name])
+        assert row is not None
+        calendar = Calendar(self._storage, lambda: self._now_ms, lambda: Catalog.of(()))
+        found = calendar.look(int(options.get("at", row.wake_ms)), row.id)
+        assert found is not None
+        return msgspec.structs.replace(found, version=int(options.get("version", row.version)))
+
+    def run_schedule(self, words: list[str]) -> c.RunSchedule:
+        (name, *due), options = options_of(words)
+        return c.RunSchedule(self._ids[name], tuple(map(int, due)), request=int(options.get("request", 0)))
+
+    def restart(self, words: list[str]) -> c.RestartInvocation:
+        (name, new, *_), options = options_of(words)
+        new_id = self._ids[name][:8] + hashlib.sha256(new.encode()).digest()[:16]
+        self._name(new, new_id)
+        keep, request = int(options.get("keep", 0)), int(options.get("request", 0))
+        row = self._storage.get(t.INVOCATIONS, b"", t.sortable_id(self._ids[name]))
+        calls = [
+            (call.result_completion_id, c.ResolvedCall(target_of(_path(call))))
+            for call in ([] if row is None else lost_calls(self._storage, row, keep))
+        ]
+        return c.RestartInvocation(self._ids[name], new_id, keep, options.get("dp", ""), request, tuple(calls))
+
+    def id_of(self, name: str) -> bytes:
+        return self._ids[name]
+
+    def identified(self, words: list[str]) -> tuple[bytes, int]:
+        """The invocation and the request number of an operator's command."""
+        (name,), options = options_of(words)
+        return self._ids[name], int(options.get("request", 0))
+
+
+def _path(call: pb.CallCommandMessage) -> str:
+    return "/".join(part for part in (call.service_name, call.key, call.handler_name) if part)
+
+
+def _resume(world: World, words: list[str]) -> c.ResumeInvocation:
+    (name,), options = options_of(words)
+    return c.ResumeInvocation(world.id_of(name), options.get("dp", ""), int(options.get("request", 0)))
+
+
+def _configure(world: World, words: list[str]) -> c.ConfigureService:
+    """Values are numbers: ``configure counter/add retry_max_attempts=3``."""
+    (name,), options = options_of(words)
+    request = int(options.pop("request", 0))
+    changed = {name: int(value) for name, value in options.items()}
+    return c.ConfigureService(name, msgspec.structs.replace(c.HandlerOptions(), **changed), request)
+
+
+def _remove(world: World, words: list[str]) -> c.RemoveDeployment:
+    (name,), options = options_of(words)
+    return c.RemoveDeployment(name, int(options.get("request", 0)))
+
+
+def _keep(world: World, words: list[str]) -> c.KeepDocument:
+    """``keep name content``; without content it goes."""
+    (name, *content), options = options_of(words)
+    return c.KeepDocument(name, content[0].encode() if content else None, int(options.get("request", 0)))
+
+
+_VERBS: dict[str, Callable[[World, list[str]], c.Command]] = {
+    "invoke": World.invoke,
+    "together": World.together,
+    "steps": World.steps,
+    "results": World.results,
+    "did": World.did,
+    "effects": World.effects,
+    "failed": World.failed,
+    "timer": World.timer,
+    "signal": World.signal,
+    "cancel": lambda world, words: c.Cancel(*world.identified(words)),
+    "kill": lambda world, words: c.Kill(*world.identified(words)),
+    "purge": lambda world, words: c.Purge(*world.identified(words)),
+    "purge-journal": lambda world, words: c.Purge(*world.identified(words), journal_only=True),
+    "edit": World.edit,
+    "ingest": World.ingest,
+    "response": World.response,
+    "attach": World.attach,
+    "register": World.register,
+    "remove": _remove,
+    "configure": _configure,
+    "keep": _keep,
+    "pause": lambda world, words: c.PauseInvocation(*world.identified(words)),
+    "resume": _resume,
+    "restart": World.restart,
+    "schedule": World.schedule,
+    "unschedule": World.unschedule,
+    "woke": World.woke,
+    "run": World.run_schedule,
+    "rest": lambda world, words: c.PauseSchedule(world.id_of(words[0]), True),
+    "go-on": lambda world, words: c.PauseSchedule(world.id_of(words[0]), False),
+    "set-limit": lambda _, words: c.SetLimitRule(words[0], LimitRule(Limit(int(words[1]))), 1),
+    "take-limit": World.take_limit,
+    "limit-taken": lambda world, words: c.LimitTaken(world.id_of(words[0]), limit_id(words[1])),
+    "leave-limit": lambda world, words: c.LeaveLimit(limit_id(words[0]), *map(world.id_of, words[1:])),
+    "change-limit": lambda _, words: c.ChangeLimit(limit_id(words[0]), int(words[2]), Limit(int(words[1]))),
+    "shipped": lambda world, words: c.OutboxShipped(int(words[0]), int(words[1])),
+}

@@ -1,0 +1,280 @@
+"""The tables of a partition copied while they are in use, and replaced as a whole by such a copy."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from holdfast_partition_processor.model.tables import LOCKS, META, STATE, Lock
+from holdfast_partition_processor.tables.checkpoints import CheckpointOptions, Checkpoints
+from holdfast_partition_processor.tables.memory_store import MemoryStore, digest
+from holdfast_partition_processor.tables.store import (
+    LmdbStore,
+    StoreCorrupted,
+    StoreError,
+    StoreFull,
+    StoreOptions,
+    WrongStore,
+)
+from tests.partition_processor.leader.fakes import FakeLog, invoke, turns
+from tests.partition_processor.leader.fixture import Fixture, leading
+
+SMALL_MAP = StoreOptions(map_bytes_initial=256 * 1024)
+
+
+class Pair:
+    """The tables of one replica, which is ahead, and of another."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.source = LmdbStore.open(directory / "source", partition=3, options=SMALL_MAP)
+        self.target = LmdbStore.open(directory / "target", partition=3, options=SMALL_MAP)
+
+    async def copy(self, name: str = "copy") -> tuple[str, int]:
+        path = str(self.directory / name)
+        done: asyncio.Future[int] = asyncio.get_running_loop().create_future()
+
+        def copied(index: int | None, error: BaseException | None) -> None:
+            if error is not None:
+                done.set_exception(error)
+            else:
+                done.set_result(index or 0)
+
+        self.source.take_snapshot(path, 1 << 60, copied)
+        return path, await done
+
+
+@pytest.fixture
+async def pair(tmp_path: Path) -> AsyncIterator[Pair]:
+    made = Pair(tmp_path)
+    yield made
+    await made.source.close()
+    await made.target.close()
+
+
+async def fill(store: LmdbStore, index: int, rows: int = 500, mark: bytes = b"") -> None:
+    for number in range(rows):
+        store.put(STATE, b"object", b"%d" % number, mark + b"%d of entry %d" % (number, index))
+    store.put(META, b"", b"index", index)
+    await store.flush(index)
+
+
+def names(directory: Path) -> list[str]:
+    return [path.name for path in directory.iterdir()]
+
+
+def cut(path: str) -> None:
+    Path(path).write_bytes(Path(path).read_bytes()[:3000])
+
+
+async def test_a_copy_makes_another_replica_the_same(pair: Pair) -> None:
+    await fill(pair.source, 70)
+    await fill(pair.target, 5, mark=b"old")
+    path, index = await pair.copy()
+    assert index == 70
+    await pair.target.install_snapshot(path, 70)
+    assert pair.target.durable_index == 70
+    assert digest(pair.target) == digest(pair.source)
+    assert "copy" not in names(pair.directory), "it was moved, not copied again"
+
+
+async def test_nothing_is_remembered_of_tables_that_were_replaced(pair: Pair) -> None:
+    await fill(pair.source, 70)
+    pair.target.put(LOCKS, b"", b"counter", Lock(b"invocation"))
+    await pair.target.flush(5)
+    path, index = await pair.copy()
+    await pair.target.install_snapshot(path, index)
+    assert pair.target.get(LOCKS, b"", b"counter") is None
+
+
+async def test_what_was_installed_is_there_after_a_restart_and_takes_more(pair: Pair) -> None:
+    await fill(pair.source, 70)
+    path, _ = await pair.copy()
+    await pair.target.install_snapshot(path, 70)
+    pair.target.put(STATE, b"object", b"7", b"later")
+    await pair.target.flush(71)
+    await pair.target.close()
+    pair.target = LmdbStore.open(pair.directory / "target", partition=3)
+    assert pair.target.durable_index == 71
+    assert pair.target.get(STATE, b"object", b"7") == b"later"
+    assert pair.target.get(STATE, b"object", b"8") == b"8 of entry 70"
+
+
+async def test_replicas_with_the_same_rows_have_the_same_digest_however_they_were_written(pair: Pair) -> None:
+    long = b"k" * 300
+    for store, steps in ((pair.source, 1), (pair.target, 50)):
+        for number in range(100):
+            store.put(STATE, b"group", b"%d" % number, b"row %d" % number)
+            store.put(STATE, long, long + b"%d" % number, b"row")
+            store.delete(STATE, b"group", b"%d" % (number - 50))
+            if number % steps == 0:
+                await store.flush(number + 1)
+        await store.flush(100)
+    same = await pair.source.digest()
+    assert same == await pair.target.digest()
+    assert (same.index, same.rows) == (100, 150)
+    pair.target.put(STATE, long, long + b"7", b"raw")
+    await pair.target.flush(101)
+    assert (await pair.target.digest()).digest != same.digest
+
+
+async def test_a_digest_is_that_of_one_entry_while_others_are_applied(pair: Pair) -> None:
+    options = CheckpointOptions(seconds=0.001)
+    digests = []
+    for store in (pair.source, pair.target):
+        checkpoints = Checkpoints(store, FakeLog(), options, lambda failure: None)
+        looking = asyncio.create_task(checkpoints.digest(40))
+        for index in range(1, 80):
+            store.put(STATE, b"group", b"%d" % (index % 7), b"after %d" % index)
+            if index == checkpoints.exact_index:
+                checkpoints.reached()
+            checkpoints.applied(index)
+            await asyncio.sleep(0.002 if store is pair.source else 0)
+        digests.append(await looking)
+        assert await checkpoints.digest(40) is None, "it is past that"
+        checkpoints.stop()
+    assert digests[0] == digests[1]
+    assert digests[0] is not None
+    assert digests[0].index == 40
+
+
+async def test_a_copy_on_another_file_system_is_taken_over_too(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    await fill(pair.source, 70)
+    path, _ = await pair.copy()
+    replace = os.replace
+
+    def across(old: Path, new: Path) -> None:
+        if str(old) == path:
+            raise OSError(errno.EXDEV, "Invalid cross-device link")
+        replace(old, new)
+
+    monkeypatch.setattr(os, "replace", across)
+    await pair.target.install_snapshot(path, 70)
+    assert digest(pair.target) == digest(pair.source)
+    assert "copy" not in names(pair.directory)
+
+
+async def test_what_was_only_in_memory_is_replaced_too(pair: Pair) -> None:
+    await fill(pair.source, 70)
+    pair.target.put(STATE, b"object", b"only here", b"old")
+    path, _ = await pair.copy()
+    await pair.target.install_snapshot(path, 70)
+    assert pair.target.get(STATE, b"object", b"only here") is None
+    assert not pair.target.is_dirty
+
+
+async def test_a_copy_is_consistent_while_checkpoints_go_on_and_the_file_grows(pair: Pair) -> None:
+    """The map doubles several times meanwhile; it can't move under a copy that reads through it."""
+    await fill(pair.source, 1, rows=2000)
+    for number in range(2, 30):
+        copying = asyncio.ensure_future(pair.copy(f"copy {number}"))
+        await fill(pair.source, number, rows=2000, mark=bytes(50 * number))
+        path, index = await copying
+        assert number - 1 <= index <= number
+        await pair.target.install_snapshot(path, index)
+        assert pair.target.get(META, b"", b"index") == index
+        for row in (0, 1999):
+            found = pair.target.get(STATE, b"object", b"%d" % row)
+            assert found is not None
+            assert found.endswith(b"%d of entry %d" % (row, index))
+
+
+async def test_a_snapshot_waits_for_a_checkpoint_that_is_being_written(pair: Pair) -> None:
+    await fill(pair.source, 70)
+    path, _ = await pair.copy()
+    pair.target.put(STATE, b"object", b"1", b"old")
+    pair.target.checkpoint(5)
+    await pair.target.install_snapshot(path, 70)
+    assert digest(pair.target) == digest(pair.source)
+
+
+@pytest.mark.parametrize("damage", ["another partition", "another index", "no file", "cut"])
+async def test_a_wrong_copy_is_refused_and_everything_stays(pair: Pair, damage: str) -> None:
+    await fill(pair.source, 70)
+    await fill(pair.target, 5, mark=b"old")
+    before = digest(pair.target)
+    path, index = await pair.copy()
+    error: type[Exception] = WrongStore
+    if damage == "another partition":
+        other = LmdbStore.open(pair.directory / "other", partition=4)
+        await other.close()
+        path = str(pair.directory / "other" / "data.mdb")
+    elif damage == "another index":
+        index = 71
+    elif damage == "no file":
+        path, error = str(pair.directory / "nothing"), FileNotFoundError
+    else:
+        cut(path)
+        error = StoreCorrupted
+    with pytest.raises(error):
+        await pair.target.install_snapshot(path, index)
+    assert (digest(pair.target), pair.target.durable_index) == (before, 5)
+    pair.target.put(STATE, b"object", b"1", b"goes on")
+    await pair.target.flush(6)
+
+
+async def test_no_room_for_a_copy_is_an_error_of_that_copy(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    await fill(pair.source, 70)
+    with pytest.raises((StoreFull, OSError)):
+        await pair.copy("no/such/directory")
+    await fill(pair.source, 71)
+    assert (await pair.copy())[1] == 71
+
+
+# ------------------------------------------------------------ the processor
+
+
+class Files:
+    def __init__(self) -> None:
+        self.content: dict[str, bytes] = {}
+
+    def write(self, path: str, data: bytes) -> None:
+        self.content[path] = data
+
+    def read(self, path: str) -> bytes:
+        return self.content[path]
+
+
+async def copied(source: Fixture, path: str) -> int:
+    done: asyncio.Future[int | None] = asyncio.get_running_loop().create_future()
+    source.processor.take_snapshot(path, lambda index, error: done.set_result(index))
+    return await done or 0
+
+
+async def installed(target: Fixture, path: str, index: int) -> BaseException | None:
+    done: asyncio.Future[BaseException | None] = asyncio.get_running_loop().create_future()
+    target.processor.install_snapshot(path, index, done.set_result)
+    return await done
+
+
+async def test_a_processor_goes_on_behind_an_installed_snapshot() -> None:
+    files = Files()
+    source = leading(MemoryStore(files))
+    source.processor.submit(invoke(1))
+    await source.commit()
+    index = await copied(source, "snapshot")
+    assert index == source.processor.applied_index
+    target = Fixture(MemoryStore(files))
+    assert await installed(target, "snapshot", index) is None
+    assert target.processor.applied_index == index
+    assert digest(target.store) == digest(source.store)
+    source.processor.submit(invoke(2))
+    await source.commit()
+    target.processor.on_committed(source.log.entries[index:])
+    await turns()
+    assert digest(target.store) == digest(source.store)
+
+
+async def test_a_snapshot_that_can_not_be_read_is_reported_and_changes_nothing() -> None:
+    files = Files()
+    target = Fixture(MemoryStore(files))
+    source = leading(MemoryStore(files))
+    index = await copied(source, "snapshot")
+    error = await installed(target, "snapshot", index + 1)
+    assert isinstance(error, StoreError)
+    assert target.processor.applied_index == 0

@@ -159,11 +159,7 @@ function signIn() {
 		},
 		h("h1", "Sign in"),
 		h("p.quiet", said("This node asks for a token. `holdfast token NAME --role operator` makes one; with the role read-only one sees all and changes nothing.")),
-		h(
-			"label.field",
-			h("span", "Token"),
-			h("input", { type: "password", name: "token", autocomplete: "current-password", required: true, placeholder: "hf_…" })
-		),
+		h("label.field", h("span", "Token"), h("input", { type: "password", name: "token", autocomplete: "current-password", required: true, placeholder: "hf_…" })),
 		h("output.bad", { role: "alert" }),
 		h("button.primary", { type: "submit" }, "Sign in")
 	);
@@ -240,11 +236,7 @@ async function jump() {
 					text: [icon("objects"), `${service}/${key}`]
 				});
 		}
-		found = [
-			...pages,
-			...things.values(),
-			...rows.map(row => ({ to: `invocations/${row.id}`, text: [state(stateOf(row), ""), target(row), h("code", row.id.slice(-8))] }))
-		];
+		found = [...pages, ...things.values(), ...rows.map(row => ({ to: `invocations/${row.id}`, text: [state(stateOf(row), ""), target(row), h("code", row.id.slice(-8))] }))];
 		at = 0;
 		draw();
 	};

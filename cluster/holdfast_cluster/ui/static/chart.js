@@ -23,9 +23,7 @@ export function chart({ name, points, series, show, log, tone = "" }) {
 	};
 	const shapes = series.flatMap(({ values, area, dashed, bars }) =>
 		bars
-			? [
-					h("path.bars", { d: values.map((value, n) => (value ? `M${(2 + (x(n) * (W - 4)) / W).toFixed(1)} ${H}V${y(value).toFixed(1)}` : "")).join("") })
-				]
+			? [h("path.bars", { d: values.map((value, n) => (value ? `M${(2 + (x(n) * (W - 4)) / W).toFixed(1)} ${H}V${y(value).toFixed(1)}` : "")).join("") })]
 			: [area && h("path.area", { d: `M0 ${H}${path(values).replace(/^M/, "L")}L${W} ${H}Z` }), h("path", { class: dashed ? "line dashed" : "line", d: path(values) })]
 	);
 	const now = series.map(line => line.values.at(-1)).filter(value => value != null);

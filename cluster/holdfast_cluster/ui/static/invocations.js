@@ -103,7 +103,11 @@ export default function invocations({ draw, load, go }) {
 		const known = starts,
 			rows = await newest(PAGE, n);
 		into.set(n, rows);
-		if (sorted() === "-age" && rows[PAGE - 1]) [known[n], known[n + 1]] = [[rows[0], ">="], [rows[PAGE - 1], ">"]];
+		if (sorted() === "-age" && rows[PAGE - 1])
+			[known[n], known[n + 1]] = [
+				[rows[0], ">="],
+				[rows[PAGE - 1], ">"]
+			];
 	}
 
 	function set(name, value) {
@@ -176,10 +180,7 @@ export default function invocations({ draw, load, go }) {
 			const sum = rows => rows.reduce((all, row) => all + (states.length && !states.includes(stateOf(row)) ? 0 : row.n), 0);
 			for (const row of counted.rows) counts[stateOf(row)] = (counts[stateOf(row)] ?? 0) + row.n;
 			[fresh, pages] = [sum(counted.fresh), fetched];
-			all = Math.max(
-				sum(counted.rows) - fresh,
-				...[...fetched].map(([n, rows]) => n * PAGE + rows.length)
-			);
+			all = Math.max(sum(counted.rows) - fresh, ...[...fetched].map(([n, rows]) => n * PAGE + rows.length));
 			total = Math.min(all, REACH / rowHeight());
 			if (renew && sorted() === "-age") anchor = fetched.get(0)?.[0]?.created_at ?? new Date().toISOString();
 			return { counts };
@@ -207,11 +208,7 @@ export default function invocations({ draw, load, go }) {
 						{ label: "Begun", value: asked.get("since") ?? "", onchange: event => set("since", event.target.value) },
 						TIMES.map(([value, name]) => h("option", { value }, name))
 					),
-					h(
-						"label.live",
-						h("input", { type: "checkbox", checked: live, onchange: event => ((live = event.target.checked), draw()) }),
-						"Live"
-					)
+					h("label.live", h("input", { type: "checkbox", checked: live, onchange: event => ((live = event.target.checked), draw()) }), "Live")
 				),
 				filters(
 					choice(
@@ -280,10 +277,7 @@ export default function invocations({ draw, load, go }) {
 				class: `${n === at ? "at" : ""} ${chosen.has(row.id) ? "chosen" : ""}`,
 				onclick: event => !event.target.closest("a, input, label") && !getSelection().toString() && go(`invocations/${row.id}`)
 			},
-			h(
-				"td.pick",
-				h("input", { type: "checkbox", label: `Select ${row.target}`, checked: chosen.has(row.id), onchange: () => toggle(row) })
-			),
+			h("td.pick", h("input", { type: "checkbox", label: `Select ${row.target}`, checked: chosen.has(row.id), onchange: () => toggle(row) })),
 			h("td.c-state", state(name)),
 			h("td", link(`invocations/${row.id}`, {}, target(row)), " ", tags(row)),
 			h("td.c-id", h("code", { title: row.id }, row.id.slice(-8))),

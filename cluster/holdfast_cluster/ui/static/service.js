@@ -102,11 +102,7 @@ export default function service({ parts: [name, wanted], draw }) {
 			keyed && h("label.field", h("span", "key", h("small", " required")), h("input", { required: true, value: key, oninput: event => ((key = event.target.value), draw()) })),
 			schema &&
 				(raw
-					? h(
-							"label.field",
-							h("span", "JSON"),
-							h("textarea", { rows: 8, spellcheck: "false", value: text, oninput: event => ((text = event.target.value), draw()) })
-						)
+					? h("label.field", h("span", "JSON"), h("textarea", { rows: 8, spellcheck: "false", value: text, oninput: event => ((text = event.target.value), draw()) }))
 					: field("", schema, schema, value, to => ((value = to), draw()), true)),
 			!schema && h("p.quiet", "It takes nothing."),
 			h(

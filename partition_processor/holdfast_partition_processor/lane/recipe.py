@@ -17,8 +17,10 @@ from __future__ import annotations
 
 import copy
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
+from itertools import repeat
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 from msgspec.structs import replace
@@ -53,6 +55,8 @@ _INDEX, _TIME = 5 << 50, 6 << 50
 """Marks. That of an event is _TIME and its number."""
 _INDICES = [number.to_bytes(4, "big") for number in range(ENTRIES_MAX + 4)]
 _TIMER_TAIL = 4
+_OWN = ("id", "target", "by_id", "sinks", "flow")
+"""Fields of its row that a held call has itself."""
 _DONE = frozenset(
     {a.StartAttempt, a.EffectsStored, a.ForwardNotifications, a.InvocationCompleted, a.InvocationTimed, a.SetTimer}
 )
@@ -91,7 +95,7 @@ class Recipe:
         entries = [rows.get(("journal", sub, _INDICES[place])) for place in range(len(example.journal))]
         if None in entries:
             raise NotPlain("its journal is not kept")
-        self._came_with = [entry.appended_ms - _TIME for entry in entries if entry is not None]
+        self.came_with = [entry.appended_ms - _TIME for entry in entries if entry is not None]
         """For each entry of the journal the event."""
         self._invocation: Invocation = rows["invocations", b"", sub]
         self.has_ended = self._invocation.status is Status.COMPLETED
@@ -103,6 +107,7 @@ class Recipe:
         values = {name: getattr(self._invocation, name) for name in self._invocation.__struct_fields__}
         self._times = {name: value for name, value in values.items() if type(value) is int and value >= _INDEX}
         """Fields with a mark. Nearly all others are the same for all."""
+        self._same = {name: repeat(value) for name, value in values.items()}
         self.ends_plainly = not example.sinks and example.target.type is not EXCLUSIVE
         """The end of such a call concerns nobody else, but for who waits for its limits."""
         self.completed = sorted((sub, row) for (name, _, sub), row in rows.items() if name == "completed_commands")
@@ -189,17 +194,28 @@ class Recipe:
     def journal(self, call: HeldCall) -> Iterator[tuple[bytes, int]]:
         """Each entry, and when it came."""
         times = call.times
-        return zip(call.journal, [times[number] for number in self._came_with], strict=True)
+        return zip(call.journal, [times[number] for number in self.came_with], strict=True)
 
     def invocation(self, call: HeldCall, journal_bytes: int) -> Invocation:
         marked = self._times.items()
         times = {name: call.index if mark < _TIME else call.times[mark - _TIME] for name, mark in marked}
-        logged = Logged(0, len(call.logs), sum(map(len, call.logs))) if call.logs else None
+        logged = _logged(call) if call.logs else None
         row = self._invocation
         return replace(
             row, id=call.id, target=call.target, by_id=call.by_id, sinks=call.sinks if row.sinks else (),
             journal_bytes=journal_bytes, logged=logged, flow=call.flow, **times,
         )  # fmt: skip
+
+    def invocations(self, calls: Sequence[HeldCall], times: Sequence[Sequence[int]]) -> Iterator[tuple[Any, ...]]:
+        """The fields of `invocation` of each, column by column. ``times``: for each event, those of all calls."""
+        columns: dict[str, Iterable[Any]] = {name: map(attrgetter(name), calls) for name in _OWN}
+        columns["journal_bytes"] = [sum(map(len, call.journal)) for call in calls]
+        columns["logged"] = [_logged(call) if call.logs else None for call in calls]
+        if not self._invocation.sinks:
+            del columns["sinks"]
+        for name, mark in self._times.items():
+            columns[name] = map(attrgetter("index"), calls) if mark < _TIME else times[mark - _TIME]
+        return zip(*[columns.get(name, same) for name, same in self._same.items()], strict=False)
 
     def due(self, call: HeldCall) -> list[bytes]:
         """Keys of its timers."""
@@ -207,6 +223,10 @@ class Recipe:
         return [
             (ended_ms + after_ms).to_bytes(8, "big") + kind + call.id + extra for after_ms, kind, extra in self.timers
         ]
+
+
+def _logged(call: HeldCall) -> Logged:
+    return Logged(0, len(call.logs), sum(map(len, call.logs)))
 
 
 def _begin(turn: Turn, call: HeldCall) -> None:

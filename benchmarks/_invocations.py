@@ -34,6 +34,8 @@ WORKLOADS = {
     "steps3": Workload("bench", "steps3", b'"Ada"'),
     "call": Workload("bench", "call", b'"Ada"'),
 }
+SENT = {"send": Workload("bench", "greet/send", b'"Ada"')}
+"""Over HTTP: the answer says only that it is durable, and the handler runs meanwhile."""
 LIMITED = {
     "limited": Workload("bench", "limited", b'"Ada"'),
     "named": Workload("bench", "named", b'{"tenant": "%d"}', bodies=1_000),
@@ -119,7 +121,7 @@ async def measure(
     running: Running, name: str, transport: str, in_flight: int, *, warm_up: float, seconds: float
 ) -> Row:
     samples = Samples()
-    loads = generators(running, transport, (WORKLOADS | LIMITED)[name], in_flight, samples)
+    loads = generators(running, transport, (WORKLOADS | SENT | LIMITED)[name], in_flight, samples)
     loop = asyncio.get_running_loop()
     for load in loads:
         await load.start()

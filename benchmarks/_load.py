@@ -66,7 +66,7 @@ class _HttpConnection(asyncio.Protocol):
             return
         self._received = b""
         self._samples.add(time.perf_counter() - self._sent_at)
-        if not data.startswith(b"HTTP/1.1 200"):
+        if not data.startswith(b"HTTP/1.1 20"):
             self._samples.fail(data[:400].decode(errors="replace"))
         self._send()
 

@@ -25,7 +25,7 @@ from rich.table import Table
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from benchmarks._invocations import WORKLOADS, Row, Running, holdfast, measure
+from benchmarks._invocations import SENT, WORKLOADS, Row, Running, holdfast, measure
 from benchmarks._load import LoadFailed
 from benchmarks._restate import DIRECTORY, INSTALL, Restate, holdfast_with, sdk_app
 from examples.demo import processes
@@ -82,7 +82,7 @@ def main() -> int:
     parser.add_argument("--seconds", type=float, default=2.0, help="measured time per row (2)")
     parser.add_argument("--warm-up", type=float, default=1.0, help="time before it, not measured (1)")
     parser.add_argument("--in-flight", type=int, nargs="+", default=[1, 16, 64, 256], metavar="N")
-    parser.add_argument("--workloads", nargs="+", choices=list(WORKLOADS), default=list(WORKLOADS))
+    parser.add_argument("--workloads", nargs="+", choices=[*WORKLOADS, *SENT], default=list(WORKLOADS))
     options = parser.parse_args()
     console = Console(stderr=options.json, highlight=False, width=None if sys.stdout.isatty() else 150)
     rows: dict[str, Sequence[Row]] = {}

@@ -25,7 +25,7 @@ from msgspec.structs import replace
 from holdfast_cluster.ingress.fresh_ids import UNIQUE, FreshIds
 from holdfast_cluster.ingress.gathering import Gathering
 from holdfast_cluster.ingress.ingress_latency import IngressLatency
-from holdfast_cluster.ingress.ingress_trace import IngressTracing, RequestSpan
+from holdfast_cluster.ingress.ingress_trace import IngressTracing
 from holdfast_cluster.ingress.payloads import (
     ATTRIBUTES_HEADER,
     AnswerType,
@@ -34,37 +34,30 @@ from holdfast_cluster.ingress.payloads import (
     check_input,
     secrets_asked_for,
 )
+from holdfast_cluster.ingress.requests import CallRequest, IngressRequest, InvokeRequest, SendRequest, SignalRequest
 from holdfast_cluster.routing import ingress_error
 from holdfast_cluster.routing.ingress_error import RETRY_SECONDS, IngressError, Unregistered, bad_request
 from holdfast_cluster.routing.local_leader import refusal
 from holdfast_cluster.routing.question import (
-    Accepted,
-    Answer,
     Attach,
     Call,
     Question,
     ReadStream,
-    Refused,
-    Replied,
-    Result,
     Send,
     Submit,
     Want,
 )
-from holdfast_cluster.routing.request import Request
 from holdfast_cluster.routing.router import Router
 from holdfast_log.runtime.latency import LatencyCounts
 from holdfast_log.types import LogError, LogFull, NotLeader
 from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError, ResolvedHandler, UnknownService
 from holdfast_partition_processor.catalog.flow_rules import CALL_HEADERS, Brought, headers_of
 from holdfast_partition_processor.endpoints.http_uri import is_http
-from holdfast_partition_processor.lane.lane_call import Answers, LaneCall, Plan, completed_each
+from holdfast_partition_processor.lane.lane_call import LaneCall, Plan
 from holdfast_partition_processor.lane.leading import Lane
 from holdfast_partition_processor.leader.outbox import Courier
-from holdfast_partition_processor.model.action import InvocationCompleted, Outcome
 from holdfast_partition_processor.model.command import (
     Cancel,
-    Failure,
     HandlerType,
     Invoke,
     NotifySignal,
@@ -99,8 +92,7 @@ BODY_HELD_BYTES_MAX = 256 * 1024
 forgotten here, so that memory is not full of bodies whose handlers take their time."""
 
 
-R = TypeVar("R", bound="CallRequest")
-CLIENT_GONE = Failure(499, "the client went away before it was answered")
+R = TypeVar("R", bound=InvokeRequest)
 
 _CALL_HEADERS = CALL_HEADERS.encode()
 _INPUT_OF_SIZE = [
@@ -276,17 +268,8 @@ class Ingress:
         """Start the invocation; ``request`` hears of its result. ``headers``: `InputHeaders`. Raises IngressError."""
         if self._tracing is not None and (b"traceparent" in headers or self._tracing.sampler.samples()):
             request.span, headers = self._tracing.begin(headers, callee.call.target)
-        if (
-            callee.plan is not None
-            and self.gathering is not None
-            and idempotency_key is None
-            and len(headers) + len(body) <= VALUE_BYTES_MAX
-            and _CALL_HEADERS not in headers
-        ):
-            check_input(callee.resolved.handler.input, callee.name, content_type, body)
-            self._check_size(len(body), len(headers) + len(body), "the headers")
-            if not self.join(callee, headers, [(request, body)]):
-                return
+        if idempotency_key is None and self._joins(request, callee, headers, content_type, body):
+            return
         request.answer_type = callee.answer_type
         request.latency = callee.latency
         command = self._invoke(request, callee, headers, content_type, body, idempotency_key, 0)
@@ -299,6 +282,16 @@ class Ingress:
             leader.call(request, command)
         else:
             self._ask(request, Call(command))
+
+    def _joins(
+        self, request: InvokeRequest, callee: Callee, headers: bytes, content_type: str | None, body: bytes
+    ) -> bool:
+        """Whether the lane has taken it. Raises IngressError."""
+        if callee.plan is None or len(headers) + len(body) > VALUE_BYTES_MAX or _CALL_HEADERS in headers:
+            return False
+        check_input(callee.resolved.handler.input, callee.name, content_type, body)
+        self._check_size(len(body), len(headers) + len(body), "the headers")
+        return not self.join(callee, headers, [(request, body)])
 
     def may_join(self, callee: Callee, headers: bytes, body: bytes) -> bool:
         """Whether all calls like this one, with a body as long, may be given to `join`, if `call` takes it, and if the
@@ -334,7 +327,7 @@ class Ingress:
                 continue
             request.answer_type, request.latency, request.started = answer_type, latency, started
             outstanding[request] = None
-            calls.append(LaneCall(b"", its_plan, headers, body, request))
+            calls.append(LaneCall(b"", its_plan, headers, body, request, request.asks is Send))
         if plan.under is None:
             gathering.add(calls, plan.partition)
         else:
@@ -351,6 +344,8 @@ class Ingress:
         request.latency = callee.latency
         if self._tracing is not None:
             request.span, headers = self._tracing.begin(headers, callee.call.target)
+        if idempotency_key is None and not delay_ms and self._joins(request, callee, headers, content_type, body):
+            return
         at = self.clock_ms() + delay_ms if delay_ms else 0
         command = self._invoke(request, callee, headers, content_type, body, idempotency_key, at)
         self._ask(request, Send(replace(command, delay_ms=delay_ms) if delay_ms else command))
@@ -589,181 +584,6 @@ class Ingress:
             late.append(request)
         for request in late:
             request.refuse(ingress_error.timed_out(seconds, request.id))
-
-
-# ---------------------------------------------------------------- those who wait
-
-
-class IngressRequest(Request):
-    """A client who waits: for the result of an invocation, or for its acceptance.
-
-    ::
-
-        WAITING ──▶ settled once, by whichever comes first: answered, expired, abandoned
-
-    A leader that vanishes is none of these: the question is asked again, see `Router`. The ingresses bring the answer
-    to their client by subclassing: `on_result`, `on_accepted`, `on_refused`.
-    """
-
-    latency: LatencyCounts | None = None
-    """Of the handler that it calls, if it does."""
-    started = 0.0
-    perhaps_taken = False
-    """By a leader that is gone. Then no other one can say that nothing was started."""
-    settled = False
-    span: RequestSpan | None = None
-    """If it is traced."""
-
-    def __init__(self, ingress: Ingress) -> None:
-        self.ingress = ingress
-
-    # ------------------------------------------------------------ for subclasses
-
-    def on_answer(self, answer: Answer) -> None:
-        """Anything but a refusal."""
-        raise NotImplementedError
-
-    def on_refused(self, error: IngressError) -> None:
-        raise NotImplementedError
-
-    # ------------------------------------------------------------ Request
-
-    def answered(self, answer: Answer) -> None:
-        if self.settled:
-            return
-        if isinstance(answer, Refused):
-            if self.perhaps_taken and answer.invocation_id is None and answer.retry_after_seconds is not None:
-                self.ingress.ask_again(self, LogError(answer.message), taken=False)
-                return
-            self._settle(answer)
-            error = IngressError(
-                answer.code, answer.message, retry_after_seconds=answer.retry_after_seconds,
-                invocation_id=answer.invocation_id,
-            )  # fmt: skip
-            self.on_refused(error)
-        else:
-            self.on_answer(answer)
-            self._settle(answer.failure if isinstance(answer, Result) else None)
-
-    def handed_over(self) -> None:
-        if self.ingress.router.alone:
-            del self.question  # nobody else will be asked, and its body may be large
-
-    def moved(self, error: LogError, taken: bool) -> None:
-        if not self.settled:
-            self.ingress.ask_again(self, error, taken)
-
-    def may_ask_again(self) -> bool:
-        return self.ingress.may_ask_again(self)
-
-    def stranded(self, asked: bool) -> None:
-        self.ingress.stranded(self, asked)
-
-    # ------------------------------------------------------------ ends
-
-    def refuse(self, error: IngressError) -> None:
-        self.let_go()
-        if self._settle(error):
-            self.on_refused(error)
-
-    def abandon(self) -> None:
-        """The client is gone; the invocation goes on."""
-        self.let_go()
-        self._settle(CLIENT_GONE)
-
-    def _settle(self, failure: Failure | IngressError | Refused | None) -> bool:
-        """False: it was settled before."""
-        if self.settled:
-            return False
-        self.settled = True
-        self.ingress.finished(self)
-        if self.span is not None:
-            self.span.end(self.id, None if failure is None else failure.message)
-        return True
-
-
-NO_TYPE = AnswerType()
-
-
-class CallRequest(IngressRequest):
-    """Waits for a result. ``stored``: an earlier call led to it, and it is there until ``expires_ms``, if that is not
-    0."""
-
-    answer_type = NO_TYPE
-    stored = False
-    expires_ms = 0
-
-    def on_result(self, value: bytes | None, failure: Failure | None) -> None:
-        raise NotImplementedError
-
-    def completed(self, result: InvocationCompleted) -> None:
-        if self.state is not None:  # it did not begin the invocation itself: then there is more to say
-            super().completed(result)
-        elif not self.settled:
-            self.place = None
-            self.on_result(result.value, result.failure)
-            self._settle(result.failure)
-
-    @staticmethod
-    def all_completed(answers: Answers) -> None:
-        completed_each(answers)
-
-    def stand_alone(self, command: Invoke) -> bool:
-        """See `Client` of the lane."""
-        if self.settled:
-            return False
-        self.question = Call(command)
-        self.place, self.number = self.ingress.router.local(self.partition), 0
-        return True
-
-    def begin_alone(self, command: Invoke) -> None:
-        if not self.settled:
-            self.question = Call(command)
-            self.ingress.router.ask(self)
-
-    def answered(self, answer: Answer) -> None:
-        if isinstance(answer, Accepted) and not self.settled:
-            self.ingress.accepted(self)
-        else:
-            super().answered(answer)
-
-    def on_answer(self, answer: Answer) -> None:
-        assert isinstance(answer, Result), answer
-        self.stored, self.expires_ms = answer.stored, answer.expires_ms
-        if answer.ran is not None:
-            self.answer_type = self.ingress.answer_type_of(*answer.ran)
-            self.latency = self.ingress.latency.of(*answer.ran[1:])
-        self.on_result(answer.value, answer.failure)
-
-
-class SendRequest(IngressRequest):
-    """Waits until the invocation is durable."""
-
-    def on_accepted(self, previously: bool, execute_at_ms: int) -> None:
-        raise NotImplementedError
-
-    def on_answer(self, answer: Answer) -> None:
-        assert isinstance(answer, Accepted), answer
-        self.on_accepted(answer.previously, answer.execute_at_ms)
-
-
-class SignalRequest(IngressRequest):
-    """Waits until a signal is durable, such as the completion of an awakeable. ``must_arrive``: it is refused when the
-    invocation has ended; else nobody is told, as whoever completes an awakeable may do so twice."""
-
-    must_arrive = False
-
-    def on_accepted(self) -> None:
-        raise NotImplementedError
-
-    def on_answer(self, answer: Answer) -> None:
-        assert isinstance(answer, Replied), answer
-        if answer.outcome is Outcome.NOT_FOUND:
-            self.on_refused(ingress_error.not_found(self.id))
-        elif answer.outcome is Outcome.ALREADY_COMPLETED and self.must_arrive:
-            self.on_refused(ingress_error.has_ended(self.id))
-        else:
-            self.on_accepted()
 
 
 # ---------------------------------------------------------------- helpers

@@ -34,16 +34,7 @@ from holdfast_cluster.http.http_message import (
 )
 from holdfast_cluster.http.http_server import Handler
 from holdfast_cluster.ingress import ingress_routes as routes
-from holdfast_cluster.ingress.ingress import (
-    CALLEES_MAX,
-    Callee,
-    CallRequest,
-    Ingress,
-    IngressRequest,
-    SendRequest,
-    SignalRequest,
-    parse_invocation_id,
-)
+from holdfast_cluster.ingress.ingress import CALLEES_MAX, Callee, Ingress, parse_invocation_id
 from holdfast_cluster.ingress.payloads import (
     InputHeaders,
     are_plain,
@@ -53,6 +44,7 @@ from holdfast_cluster.ingress.payloads import (
     is_plain,
     sent_value,
 )
+from holdfast_cluster.ingress.requests import CallRequest, IngressRequest, SendRequest, SignalRequest
 from holdfast_cluster.ingress.stream_reading import ENDED, EventStream
 from holdfast_cluster.routing.ingress_error import RETRY_SECONDS, IngressError, Unregistered, bad_request
 from holdfast_cluster.routing.question import Accepted, Answer, Want
@@ -95,12 +87,12 @@ class Plan(NamedTuple):
 
 
 class SameCall:
-    """Takes requests for a call of which only the body is new, see `Head.remember`. Those that come within one turn of
-    the event loop begin together."""
+    """Takes requests for a call or a send of which only the body is new, see `Head.remember`. Those that come within
+    one turn of the event loop begin together."""
 
     def __init__(
         self, ingress: Ingress, callee: Callee, headers: bytes, content_type: str | None, first: Request,
-        handler: Handler,
+        handler: Handler, kind: type[HttpCall | HttpSend],
     ) -> None:  # fmt: skip
         """``first`` was such a request, and ``handler`` takes them if this does not."""
         self._ingress = ingress
@@ -110,13 +102,14 @@ class SameCall:
         self._content_type = content_type
         self._first = replace(first, body=b"")  # which may be large
         self._handler = handler
+        self._kind = kind
         self._gathering = ingress.gathering if ingress.may_join(callee, headers, first.body) else None
-        self._asked: list[tuple[HttpCall, bytes]] = []
+        self._asked: list[tuple[HttpCall | HttpSend, bytes]] = []
 
     def __call__(self, body: bytes, responder: Responder) -> bool:
         if body and not (0x20 <= body[0] < 0x7F and body[1:2] != b"\0"):
             return False  # as in `is_plain`
-        call = HttpCall(self._ingress, responder)
+        call = self._kind(self._ingress, responder)
         if self._gathering is None:
             return self._begins_alone(call, body)
         if not self._asked:
@@ -143,7 +136,7 @@ class SameCall:
                 call.responder.on_disconnect = call.abandon
         self._begin_each(alone)
 
-    def _begin_each(self, asked: Sequence[tuple[HttpCall, bytes]]) -> None:
+    def _begin_each(self, asked: Sequence[tuple[HttpCall | HttpSend, bytes]]) -> None:
         first = self._first
         for call, body in asked:
             try:
@@ -153,11 +146,14 @@ class SameCall:
                 logger.exception("a call of %s failed", self._callee.name)
                 call.refuse(IngressError(500, INTERNAL_ERROR))
 
-    def _begins_alone(self, call: HttpCall, body: bytes) -> bool:
+    def _begins_alone(self, call: HttpCall | HttpSend, body: bytes) -> bool:
         if self._catalog is not self._ingress.catalog:
             return False
         try:
-            self._ingress.call(call, self._callee, self._headers, self._content_type, body, None)
+            if isinstance(call, HttpSend):
+                self._ingress.send(call, self._callee, self._headers, self._content_type, body, None, None)
+            else:
+                self._ingress.call(call, self._callee, self._headers, self._content_type, body, None)
         except IngressError:
             return False  # and is told so the ordinary way
         call.responder.on_disconnect = call.abandon
@@ -264,18 +260,18 @@ class IngressHttp:
         if plan.scope:
             key = None if key is None else scope.within(plan.scope, key)
             forwarded += encode_header(SCOPE_HEADER, plan.scope) + encode_header(LIMIT_KEY_HEADER, limit_key)
+        call: HttpCall | HttpSend
         if plan.send:
-            sent = HttpSend(self._ingress, responder, self._ingress.clock_ms() if plan.delay_ms == 0 else 0)
-            self._ingress.send(sent, plan.callee, forwarded, content_type, body, key, plan.delay_ms)
-            responder.on_disconnect = sent.abandon
+            call = HttpSend(self._ingress, responder, self._ingress.clock_ms() if plan.delay_ms == 0 else 0)
+            self._ingress.send(call, plan.callee, forwarded, content_type, body, key, plan.delay_ms)
         else:
             call = HttpCall(self._ingress, responder)
             self._ingress.call(call, plan.callee, forwarded, content_type, body, key)
-            responder.on_disconnect = call.abandon
-            is_plain_call = key is None and headers is request.headers and type(responder) is not ToBrowser
-            if request.head is not None and is_plain_call and are_plain(headers):
-                same = SameCall(self._ingress, plan.callee, forwarded, content_type, request, self)
-                request.head.remember(same, len(body))
+        responder.on_disconnect = call.abandon
+        is_plain_call = key is None and headers is request.headers and type(responder) is not ToBrowser
+        if request.head is not None and is_plain_call and plan.delay_ms is None and are_plain(headers):
+            same = SameCall(self._ingress, plan.callee, forwarded, content_type, request, self, type(call))
+            request.head.remember(same, len(body))
 
     def _find(self, look: routes.Look, coordinates: routes.Coordinates, responder: Responder) -> None:
         """Raises IngressError."""
@@ -416,7 +412,7 @@ WAITING: dict[routes.Look, type[HttpCall | HttpStatus | HttpLookUp]] = {
 
 
 class HttpSend(SendRequest):
-    def __init__(self, ingress: Ingress, responder: Responder, now_ms: int) -> None:
+    def __init__(self, ingress: Ingress, responder: Responder, now_ms: int = 0) -> None:
         """``now_ms``: 0 unless it has a delay of no length, which starts it now."""
         super().__init__(ingress)
         self.responder = responder
@@ -425,11 +421,10 @@ class HttpSend(SendRequest):
     def on_accepted(self, previously: bool, execute_at_ms: int) -> None:
         if not previously:
             execute_at_ms = execute_at_ms or self.now_ms
-        text = encode_invocation_id(self.id)
-        answer = {"invocationId": text, "status": "PreviouslyAccepted" if previously else "Accepted"}
-        if execute_at_ms:
-            answer["executionTime"] = _rfc3339(execute_at_ms)
-        _respond_json(self.responder, 202, answer, b"x-restate-id: %b\r\n" % text.encode())
+        text, status = invocation_id_bytes(self.id), b"PreviouslyAccepted" if previously else b"Accepted"
+        when = b', "executionTime": "%b"' % _rfc3339(execute_at_ms).encode() if execute_at_ms else b""
+        answer = b'{"invocationId": "%b", "status": "%b"%b}' % (text, status, when)
+        self.responder.respond(202, b"x-restate-id: %b\r\n%b" % (text, ACCEPTED), answer)
 
     def on_refused(self, error: IngressError) -> None:
         refuse(self.responder, error)

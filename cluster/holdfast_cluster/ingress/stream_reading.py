@@ -16,7 +16,8 @@ from base64 import b64encode
 from collections.abc import AsyncIterator
 
 from holdfast_cluster.http.http_message import CORS, Responder, error_body
-from holdfast_cluster.ingress.ingress import Ingress, IngressRequest
+from holdfast_cluster.ingress.ingress import Ingress
+from holdfast_cluster.ingress.requests import IngressRequest
 from holdfast_cluster.routing.ingress_error import IngressError, TimedOut
 from holdfast_cluster.routing.question import Answer, Result, StreamRead
 from holdfast_partition_processor.model.stream import Part

@@ -203,6 +203,10 @@ class LocalLeader(Place):
         self.processor.confirm(confirmed)
 
     def _attach(self, request: Request, want: Want) -> None:
+        if want is Want.RESULT and (target := self.processor.lane.running(request.id)) is not None:
+            request.state = ("", target.service, target.handler)  # to ask for its row would send it out of the lane
+            self._wait(request)
+            return
         row = self.processor.invocation(request.id)
         if row is None:
             self._refuse(request, ingress_error.not_found(request.id))
@@ -217,10 +221,13 @@ class LocalLeader(Place):
         elif want is Want.RESULT_NOW:
             self._refuse(request, ingress_error.not_ready(request.id))
         else:
-            try:
-                self.processor.wait_for(request.id, request)
-            except NotLeader as error:
-                request.lost(error)
+            self._wait(request)
+
+    def _wait(self, request: Request) -> None:
+        try:
+            self.processor.wait_for(request.id, request)
+        except NotLeader as error:
+            request.lost(error)
 
     def grew(self, request: Request) -> None:
         """Hand over what there is of the stream, or wait for more of it."""

@@ -24,5 +24,6 @@ What must stay true:
 * **Nothing is said twice of what a row is.** `recipe` records it from the ordinary functions; what it can't record goes
   their way.
 * **What a call did here stands in the log before what it does when it has left**, and none of it is done again.
-* **Each client has one place where it waits**: the lane until its call ends or leaves, then the processor.
+* **Each client has one place where it waits**: the lane until its call ends or leaves, then the processor. Who only
+  attaches to a call waits at the processor from the start.
 """

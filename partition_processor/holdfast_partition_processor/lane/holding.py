@@ -105,6 +105,10 @@ class Holding(Alone):
     def holds(self, invocation_id: bytes) -> bool:
         return t.sortable_id(invocation_id) in self._store.held
 
+    def running(self, invocation_id: bytes) -> c.Target | None:
+        call = self._store.held.get(t.sortable_id(invocation_id))
+        return None if call is None or call.recipe.has_ended else call.target
+
     def _hold(self, turn: Turn, command: c.Invoke) -> bool:
         """A call by another invocation, or from somebody's numbered sequence."""
         target = command.target

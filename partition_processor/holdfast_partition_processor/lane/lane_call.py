@@ -152,6 +152,8 @@ class LaneCall(msgspec.Struct, eq=False):
     """The Input command without its value."""
     value: bytes
     client: Client
+    is_sent: bool = False
+    """Its client waits only until it is durable, and is told so by `Client.replied`. From then on it has none."""
     now: Now = Now.HANDLER
     created_ms: int = 0
     numbers: int = 0

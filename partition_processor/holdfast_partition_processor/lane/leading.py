@@ -36,6 +36,7 @@ from holdfast_partition_processor.lane.lane_call import (
     Plan,
     Trace,
     is_for_blocks,
+    report,
     taken_apart,
     traced,
 )
@@ -48,6 +49,8 @@ from holdfast_partition_processor.model.action import (
     CallHeld,
     ForwardNotifications,
     ManyApplied,
+    Outcome,
+    Reply,
     StartAttempt,
 )
 from holdfast_partition_processor.model.command import (
@@ -85,12 +88,13 @@ COMMAND_BYTES_MAX = 1024 * 1024
 """What apps say beyond this goes into the log in several commands."""
 STATE_BYTES_MAX = blocks.VALUE_BYTES_MAX
 """Of a key that has more the calls leave."""
-_id, _client, _headers = map(attrgetter, ("id", "client", "headers"))
+_id, _client, _headers, _is_sent = map(attrgetter, ("id", "client", "headers", "is_sent"))
 _type, _key = map(attrgetter, ("plan.head.target.type", "plan.head.target.key"))
 _habit, _target, _deployment = map(attrgetter, ("plan.habit", "plan.head.target", "plan.resolved.deployment"))
 _habit_and_block = attrgetter("plan.habit", "block")
 _RUN = int(MessageType.RUN)
 _NUMBERED = CALLS | {_RUN, int(MessageType.PROPOSE_RUN_COMPLETION)}
+_ACCEPTED = Reply(0, Outcome.ACCEPTED)
 _TRACEPARENT = TRACEPARENT.encode()
 
 
@@ -297,6 +301,8 @@ class Lane:
                 self._close_line(call)
             else:
                 calls.append(call)
+        for call in filter(_is_sent, calls):
+            _accept(call)
         if calls:
             self._start(calls, action.now_ms, action.index)
 
@@ -629,8 +635,10 @@ class Lane:
             self._blocks.pop(block, None)
 
     def _wait_alone(self, call: LaneCall) -> None:
-        """Its client stands at the processor, as others do."""
-        if call.client.stand_alone(call.begins()):
+        """Its client stands at the processor, as others do. The call is durable, unless the lane is closed."""
+        if call.is_sent and not self._closed:
+            _accept(call)
+        elif call.client.stand_alone(call.begins()):
             try:
                 self._partition.wait_for(call.id, call.client)
             except NotLeader as error:
@@ -649,6 +657,15 @@ class Lane:
         self._send_away(late[:SENT_AWAY_AT_ONCE])
         again = self._loop.call_soon if len(late) >= SENT_AWAY_AT_ONCE else partial(self._loop.call_later, STAY_SECONDS)
         self._ticker = again(self._tick)
+
+
+def _accept(call: LaneCall) -> None:
+    """It was sent, and is durable."""
+    client, call.client, call.is_sent = call.client, NOBODY, False
+    try:
+        client.replied(_ACCEPTED)
+    except Exception as error:  # noqa: BLE001 - reported; the others must still begin
+        report(error)
 
 
 def _check_free(calls: Sequence[LaneCall]) -> None:

@@ -46,6 +46,10 @@ class Alone:
         """Whether that one is in the lane."""
         return False
 
+    def running(self, invocation_id: bytes) -> c.Target | None:
+        """Of one that is in the lane and has not ended. To ask this does not make it leave."""
+        return None
+
 
 def ids_of(command: c.Many) -> list[bytes]:
     """Empty when its columns are not equally long: then it means nothing."""

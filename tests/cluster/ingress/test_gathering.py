@@ -21,15 +21,18 @@ from holdfast_cluster.node.node import Node
 from holdfast_cluster.routing.question import Asked, Call
 from holdfast_cluster.routing.remote_node import ForwardedRequest
 from holdfast_cluster.security.tokens import digest, make_token
+from holdfast_partition_processor.lane import leading
 from holdfast_partition_processor.lane.leading import Lane
 from holdfast_partition_processor.model import tables as t
 from holdfast_proto import ingress_pb2 as pb
 from holdfast_proto import ingress_pb2_grpc
 from tests.cluster.ingress.raw_http import connect
+from tests.waiting import until
 
 if TYPE_CHECKING:
     from holdfast_proto.ingress_pb2_grpc import IngressAsyncStub
 
+JSON = "application/json"
 bench = Service("bench")
 model = Service("model", limit=4)
 tenants = Service("tenants", limit=Limit(2, "tenant:{input}"))
@@ -112,6 +115,43 @@ async def test_a_call_that_asks_for_more_goes_alone(
             rows = [row for p in node.processors.values() for _, row in p.storage.scan(t.INVOCATIONS, b"")]
             assert [row.journal_length for row in rows] == [4, 4]
             await limits_are_free(node)
+    finally:
+        await node.stop()
+
+
+async def test_sends_go_together_and_stay_while_their_result_is_awaited(
+    tmp_path: Path, begun: list[Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(leading, "STAY_SECONDS", 60.0)
+    slow, entered, go_on = Service("slow"), [], asyncio.Event()
+
+    async def wait() -> None:
+        await go_on.wait()
+
+    @slow.handler
+    async def work(ctx: Context, name: str) -> str:
+        entered.append(name)
+        await ctx.run(wait)
+        return name
+
+    node = await Node.start(load(None, {}, {"node.data_dir": str(tmp_path), "listen.port_base": 0}))
+    try:
+        async with Endpoint([bench, slow]).running("127.0.0.1:0") as port, connect(node.http.port) as client:
+            await node.deployment_admin.register(f"127.0.0.1:{port}")
+            await by_http(node, {})  # there is a session
+            begun.clear()
+            ids = []
+            for path, name in (*[("send", name) for name in NAMES], *[("send?delay=1h", "late")] * 3):
+                sent = await client.ask("POST", f"/slow/work/{path}", b'"%b"' % name.encode(), content_type=JSON)
+                assert (sent.status, json.loads(sent.body)["status"]) == (202, "Accepted")
+                ids.append(json.loads(sent.body)["invocationId"])
+            assert len(begun) == len(NAMES)
+            attached = asyncio.create_task(client.ask("GET", f"/restate/invocation/{ids[len(NAMES) - 1]}/attach"))
+            await until(lambda: any(each._waiters.invocations for each in node.processors.values()))
+            assert any(each.lane.holds(begun[-1].id) for each in node.processors.values())
+            go_on.set()
+            assert json.loads((await attached).body) == NAMES[-1]
+            assert entered.count(NAMES[-1]) == 1
     finally:
         await node.stop()
 

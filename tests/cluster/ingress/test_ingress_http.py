@@ -14,8 +14,9 @@ from holdfast_cluster.http import http_server
 from holdfast_cluster.http.http_message import HttpLimits
 from holdfast_cluster.http.http_server import HttpServer
 from holdfast_cluster.ingress import ingress as ingress_module
-from holdfast_cluster.ingress.ingress import SEND_AGAIN_SECONDS_MAX, Ingress, IngressOptions, IngressRequest
+from holdfast_cluster.ingress.ingress import SEND_AGAIN_SECONDS_MAX, Ingress, IngressOptions
 from holdfast_cluster.ingress.ingress_http import IngressHttp
+from holdfast_cluster.ingress.requests import IngressRequest
 from holdfast_log.types import LogError, LogFull, NotLeader, Overloaded, PayloadTooLarge
 from holdfast_partition_processor.model.action import InvocationCompleted, Outcome
 from holdfast_partition_processor.model.command import Failure, NotifySignal

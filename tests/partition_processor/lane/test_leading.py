@@ -335,6 +335,31 @@ async def test_a_burst_is_shared_among_the_processes_of_the_app(world: World, mo
     assert len(world.endpoints.executed) == count
 
 
+def sent(world: World, program: bytes, plan: Plan = PLAN) -> Mock:
+    world.last += 1
+    client = Mock(id=world.dice.randbytes(8) + world.last.to_bytes(16, "big"))
+    world.lane.begin([LaneCall(client.id, plan, b"", program, client, is_sent=True)])
+    return client
+
+
+async def test_a_send_is_accepted_once_when_it_is_durable(world: World):
+    world.log.writable = False
+    client = sent(world, b"sls")
+    await asyncio.sleep(0.01)
+    assert not client.mock_calls
+    world.log.writable = True
+    world.processor.on_writable()
+    await until(lambda: world.processor.counts.succeeded == 1)
+    assert [call[0] for call in client.mock_calls] == ["replied"]
+
+
+async def test_a_send_that_is_not_durable_asks_the_next_leader(world: World):
+    world.log.writable = False
+    client = sent(world, b"")
+    world.processor.on_follower(2, None)
+    assert [call[0] for call in client.mock_calls] == ["stand_alone", "lost"]
+
+
 async def test_what_calls_log_is_kept_with_them(world: World):
     """Once, and without an attempt."""
     callers = world.call(b"", b"ss", b"s")
@@ -488,6 +513,15 @@ async def test_calls_of_a_busy_key_stay(world: World):
     assert [caller.answers[0].value.split(b"|")[0] for caller in callers] == [b"%d" % n for n in range(1, 22)]
     assert {type(command) for command in world.log.commands()} == {c.InvokeMany, c.StepMany, c.EndMany}
     assert not world.endpoints.wire.node.streams
+
+
+async def test_a_send_to_a_busy_key_is_accepted_at_once(world: World):
+    world.call(b"w", plans=COUNTERS[:1])
+    client = sent(world, b"w", COUNTERS[0])
+    await until(lambda: world.processor.counts.succeeded == 2)
+    assert len(world.log.commands()[0].inputs) == 2
+    assert client.replied.call_count == 1
+    assert world.processor.result(client.id).value == b"2"
 
 
 async def test_who_waits_for_one_that_leaves_does_so_in_the_inbox(world: World):

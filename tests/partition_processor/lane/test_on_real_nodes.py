@@ -53,12 +53,12 @@ class Clients:
         self.port = port
         self.free: list[RawClient] = []
 
-    async def ask(self, target: str, body: bytes, **headers: str) -> tuple[int, bytes]:
+    async def ask(self, target: str, body: bytes, method: str = "POST", **headers: str) -> tuple[int, bytes]:
         if self.free:
             client = self.free.pop()
         else:
             client = RawClient(*await asyncio.open_connection("127.0.0.1", self.port, limit=1 << 26))
-        client.request("POST", target, body, **headers)
+        client.request(method, target, body, **headers)
         async with asyncio.timeout(ANSWER_SECONDS_MAX):
             head = (await client.reader.readuntil(b"\r\n\r\n")).decode().lower()
             size = int(head.partition("content-length:")[2].partition("\r\n")[0] or 0)
@@ -166,6 +166,9 @@ class World:
             elif kind == "send":
                 status, answer = await clients.ask("/plays/play/send", body, **JSON)
                 assert status == 202, answer
+                if dice.random() < 0.5 and self.settings["services.journal_retention"] == "1d":
+                    attach = f"/restate/invocation/{json.loads(answer)['invocationId']}/attach"
+                    check(program, await dice.choice(self.clients).ask(attach, b"", method="GET"), expected)
             elif kind == "same key":
                 key = dice.randbytes(8).hex()
                 several = dice.choices(self.clients, k=3)

@@ -287,22 +287,16 @@ class Ingress:
         self, request: InvokeRequest, callee: Callee, headers: bytes, content_type: str | None, body: bytes
     ) -> bool:
         """Whether the lane has taken it. Raises IngressError."""
-        if callee.plan is None or len(headers) + len(body) > VALUE_BYTES_MAX or _CALL_HEADERS in headers:
+        if not _suits_lane(request.asks, callee, headers, body):
             return False
         check_input(callee.resolved.handler.input, callee.name, content_type, body)
         self._check_size(len(body), len(headers) + len(body), "the headers")
         return not self.join(callee, headers, [(request, body)])
 
-    def may_join(self, callee: Callee, headers: bytes, body: bytes) -> bool:
-        """Whether all calls like this one, with a body as long, may be given to `join`, if `call` takes it, and if the
-        sampler lets them pass."""
-        plan = callee.plan
-        return (
-            plan is not None
-            and len(headers) + len(body) <= VALUE_BYTES_MAX
-            and (self.sampler is None or b"traceparent" not in headers)
-            and _CALL_HEADERS not in headers
-        )
+    def may_join(self, kind: type[InvokeRequest], callee: Callee, headers: bytes, body: bytes) -> bool:
+        """Whether all requests like this one, with a body as long, may be given to `join`, if `call` or `send` takes
+        it, and if the sampler lets them pass."""
+        return _suits_lane(kind.asks, callee, headers, body) and (self.sampler is None or b"traceparent" not in headers)
 
     def join(self, callee: Callee, headers: bytes, asked: Sequence[tuple[R, bytes]]) -> Sequence[tuple[R, bytes]]:
         """Let calls with these bodies go together with others of this turn. Returns those that have to go alone."""
@@ -587,6 +581,14 @@ class Ingress:
 
 
 # ---------------------------------------------------------------- helpers
+
+
+def _suits_lane(asks: type[Call | Send], callee: Callee, headers: bytes, body: bytes) -> bool:
+    """Sends to an object's queue keep the order in which they arrive, so they all go the ordinary way: the lane reaches
+    the log a moment later, and one that it can't take would overtake those before it."""
+    if callee.plan is None or (asks is Send and callee.call.target.type is HandlerType.EXCLUSIVE):
+        return False
+    return len(headers) + len(body) <= VALUE_BYTES_MAX and _CALL_HEADERS not in headers
 
 
 def _no_leader(partition: int) -> LogError:

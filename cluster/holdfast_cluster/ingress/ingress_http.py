@@ -103,7 +103,7 @@ class SameCall:
         self._first = replace(first, body=b"")  # which may be large
         self._handler = handler
         self._kind = kind
-        self._gathering = ingress.gathering if ingress.may_join(callee, headers, first.body) else None
+        self._gathering = ingress.gathering if ingress.may_join(kind, callee, headers, first.body) else None
         self._asked: list[tuple[HttpCall | HttpSend, bytes]] = []
 
     def __call__(self, body: bytes, responder: Responder) -> bool:

@@ -41,11 +41,11 @@ class Lines:
         return bool(self._lines)
 
     def free(self, calls: Iterable[LaneCall]) -> list[LaneCall]:
-        """Those that may begin. The others wait for them, or for those before. A send is to be durable at once."""
+        """Those that may begin. The others wait for them, or for those before."""
         found: list[LaneCall] = []
         for call in calls:
             line = None
-            if call.plan.head.target.type is HandlerType.EXCLUSIVE and not call.is_sent:
+            if call.plan.head.target.type is HandlerType.EXCLUSIVE:
                 line = self._lines.get(_key(call))
                 if line is None:
                     self._lines[_key(call)] = Line(call)

@@ -156,6 +156,27 @@ async def test_sends_go_together_and_stay_while_their_result_is_awaited(
         await node.stop()
 
 
+async def test_sends_to_an_object_run_in_the_order_in_which_they_arrive(tmp_path: Path) -> None:
+    queue, ran = VirtualObject("queue"), []
+
+    @queue.handler
+    async def take(ctx: ObjectContext, number: int) -> None:
+        await ctx.run(lambda: ran.append(number))
+
+    node = await Node.start(load(None, {}, {"node.data_dir": str(tmp_path), "listen.port_base": 0}))
+    try:
+        async with Endpoint([bench, queue]).running("127.0.0.1:0") as port, connect(node.http.port) as client:
+            await node.deployment_admin.register(f"127.0.0.1:{port}")
+            await by_http(node, {})  # there is a session
+            for number in range(10):
+                key = {"idempotency_key": str(number)} if number % 2 else {}
+                client.request("POST", "/queue/k/take/send", b"%d" % number, content_type=JSON, **key)
+            await until(lambda: len(ran) == 10)
+            assert ran == list(range(10))
+    finally:
+        await node.stop()
+
+
 async def test_calls_that_other_nodes_send_to_the_leader_go_together_there(tmp_path: Path, begun: list[Any]) -> None:
     first = free_ports(3 * PORTS_PER_NODE)
     bases = {name: first + number * PORTS_PER_NODE for number, name in enumerate("abc")}

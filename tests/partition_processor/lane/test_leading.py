@@ -335,10 +335,10 @@ async def test_a_burst_is_shared_among_the_processes_of_the_app(world: World, mo
     assert len(world.endpoints.executed) == count
 
 
-def sent(world: World, program: bytes, plan: Plan = PLAN) -> Mock:
+def sent(world: World, program: bytes) -> Mock:
     world.last += 1
     client = Mock(id=world.dice.randbytes(8) + world.last.to_bytes(16, "big"))
-    world.lane.begin([LaneCall(client.id, plan, b"", program, client, is_sent=True)])
+    world.lane.begin([LaneCall(client.id, PLAN, b"", program, client, is_sent=True)])
     return client
 
 
@@ -513,15 +513,6 @@ async def test_calls_of_a_busy_key_stay(world: World):
     assert [caller.answers[0].value.split(b"|")[0] for caller in callers] == [b"%d" % n for n in range(1, 22)]
     assert {type(command) for command in world.log.commands()} == {c.InvokeMany, c.StepMany, c.EndMany}
     assert not world.endpoints.wire.node.streams
-
-
-async def test_a_send_to_a_busy_key_is_accepted_at_once(world: World):
-    world.call(b"w", plans=COUNTERS[:1])
-    client = sent(world, b"w", COUNTERS[0])
-    await until(lambda: world.processor.counts.succeeded == 2)
-    assert len(world.log.commands()[0].inputs) == 2
-    assert client.replied.call_count == 1
-    assert world.processor.result(client.id).value == b"2"
 
 
 async def test_who_waits_for_one_that_leaves_does_so_in_the_inbox(world: World):

@@ -21,7 +21,7 @@ from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError, 
 from holdfast_partition_processor.catalog.flow_rules import UNREAD, Brought, FlowPlan, headers_of
 from holdfast_partition_processor.lane.lane_call import Client, Habit, LaneCall, Plan, is_for_blocks, taken_apart
 from holdfast_partition_processor.lane.leading import TOGETHER_MAX, Lane
-from holdfast_partition_processor.model.command import CallHead, Deployment, Invoke, ResolvedCall
+from holdfast_partition_processor.model.command import CallHead, Deployment, HandlerType, Invoke, ResolvedCall
 from holdfast_partition_processor.model.flow import Flow
 from holdfast_partition_processor.model.ids import limit_id, partition_key_of, partition_of
 from holdfast_proto.blocks import VALUE_BYTES_MAX
@@ -162,6 +162,15 @@ class Gathering:
         self._taken.add(command.id)
         return True
 
+    def make_way(self, command: Invoke) -> None:
+        """Before ``command`` goes the ordinary way, which is the shorter one: at an object it must not overtake."""
+        if command.target.type is HandlerType.EXCLUSIVE:
+            if self._is_due:
+                self._go()
+            lane = self._lanes.get(self._router.partition_of(command.id))
+            if lane is not None:
+                lane.make_way(command.target)
+
     def _plan_of(self, command: Invoke) -> Plan | None:
         catalog, target = self._catalog(), command.target
         if catalog is not self._sent_here_of or len(self._sent_here) >= HEADS_MAX:
@@ -222,7 +231,9 @@ class Gathering:
             except LogError:
                 pass  # the ordinary way says what is wrong, or does without the lane
         for call in calls:
-            call.client.begin_alone(call.begins())
+            command = call.begins()
+            self.make_way(command)
+            call.client.begin_alone(command)
 
     def _next(self, deployment: Deployment, count: int) -> int | None:
         """The partitions that this node leads take turns."""

@@ -158,7 +158,7 @@ class Ingress:
     def gather(self, lanes: Mapping[int, Lane]) -> None:
         """From now on short calls that come together go together."""
         self.gathering = Gathering(self.router, lanes, self._catalog, self.clock_ms)
-        self.router.gathers = self.gathering.take
+        self.router.gathers, self.router.make_way = self.gathering.take, self.gathering.make_way
 
     @property
     def ready(self) -> bool:
@@ -518,6 +518,7 @@ class Ingress:
             callee, headers, content_type, body, idempotency_key, execute_at_ms, self._fresh_ids()
         )  # fmt: skip
         self._begin(request, command.id)
+        self.router.make_way(command)
         return command
 
     def _command(
@@ -584,8 +585,7 @@ class Ingress:
 
 
 def _suits_lane(asks: type[Call | Send], callee: Callee, headers: bytes, body: bytes) -> bool:
-    """Sends to an object's queue keep the order in which they arrive, so they all go the ordinary way: the lane reaches
-    the log a moment later, and one that it can't take would overtake those before it."""
+    """A send to an object is to be durable at once, and in the lane it would wait in memory while the key is busy."""
     if callee.plan is None or (asks is Send and callee.call.target.type is HandlerType.EXCLUSIVE):
         return False
     return len(headers) + len(body) <= VALUE_BYTES_MAX and _CALL_HEADERS not in headers

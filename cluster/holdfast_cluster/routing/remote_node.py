@@ -33,6 +33,7 @@ from holdfast_cluster.routing.question import (
     Presence,
     Refused,
     Result,
+    Send,
     decode,
     encode,
 )
@@ -168,6 +169,8 @@ class RemoteNode(Place):
             and type(leader) is LocalLeader
             and self._router.gathers(request, question.command, message.partition)
         ):
+            if type(question) is Call or type(question) is Send:
+                self._router.make_way(question.command)
             leader.ask(request)
 
     def led_here(self, request: ForwardedRequest) -> LocalLeader | None:

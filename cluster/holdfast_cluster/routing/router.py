@@ -66,6 +66,8 @@ class Router(Place):
         """Of what this node leads, when it is asked for by way of `ask`."""
         self.gathers: Callable[[Client, Invoke, int], bool] = lambda *_: False
         """Lets a call that another node sends to this partition go together with others. False: it goes alone."""
+        self.make_way: Callable[[Invoke], None] = lambda _: None
+        """Called before one goes alone, so that it does not overtake those that go together."""
         self.on_looked: Callable[[], None] = lambda: None
         """Who leads what may have changed."""
         self.alone = alone

@@ -188,7 +188,7 @@ class Lane:
         self._rests: list[tuple[LaneCall, Frames]] = []
         self._steps: list[tuple[LaneCall, Frames, bytes, bytes]] = []  # Run command and outcome
         self._ends: list[tuple[LaneCall, Frames, bytes]] = []  # and results
-        self._closed = False
+        self._closed = self._is_saying = False
         self._ticker: asyncio.Handle = self._loop.call_later(STAY_SECONDS, self._tick)
 
     def has_room(self, deployment: Deployment, count: int) -> bool:
@@ -212,6 +212,14 @@ class Lane:
         if EXCLUSIVE in map(_type, calls):
             calls = self._lines.free(calls)
         self._begins += [(call, (), call.headers, call.value) for call in calls]
+
+    def make_way(self, target: Target) -> None:
+        """A call of this object is about to go the ordinary way: those that came before it go into the log now."""
+        first = self._lines.first_at(target)
+        if first is not None:
+            self._close_line(first)
+        if self._begins and not self._is_saying:
+            self._say()
 
     def _begin(self, begins: Sequence[tuple[LaneCall, Frames, bytes, bytes]]) -> None:
         """All of one deployment. Raises NotLeader."""
@@ -574,6 +582,7 @@ class Lane:
     def _say(self) -> None:
         """The log takes it in any case: there is no more of it than these calls may say at a time. So what a call says
         when it has left can't overtake it."""
+        self._is_saying = True
         try:
             while self._rests:  # first: who has told of a step or its end says nothing more
                 count = _portion(self._rests)
@@ -598,6 +607,8 @@ class Lane:
                 self._begin(begins)
         except NotLeader:
             pass  # `close` follows
+        finally:
+            self._is_saying = False
 
     # ------------------------------------------------------------ out of the lane
 

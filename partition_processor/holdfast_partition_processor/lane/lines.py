@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import Iterable
 
 from holdfast_partition_processor.lane.lane_call import LaneCall
-from holdfast_partition_processor.model.command import HandlerType
+from holdfast_partition_processor.model.command import HandlerType, Target
 
 LINE_SECONDS = 0.5
 Key = tuple[str, str | None]
@@ -73,6 +73,10 @@ class Lines:
             return ()
         del self._lines[_key(first)]
         return line.waiting
+
+    def first_at(self, target: Target) -> LaneCall | None:
+        line = self._lines.get((target.service, target.key))
+        return None if line is None else line.first
 
     def _of(self, first: LaneCall) -> Line | None:
         line = self._lines.get(_key(first)) if self._lines else None

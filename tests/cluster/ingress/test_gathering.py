@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import gc
 import json
+from collections import defaultdict
 from pathlib import Path
+from random import Random
 from typing import TYPE_CHECKING, Any
 
 import grpc.aio
@@ -26,7 +28,7 @@ from holdfast_partition_processor.lane.leading import Lane
 from holdfast_partition_processor.model import tables as t
 from holdfast_proto import ingress_pb2 as pb
 from holdfast_proto import ingress_pb2_grpc
-from tests.cluster.ingress.raw_http import connect
+from tests.cluster.ingress.raw_http import RawClient, connect
 from tests.waiting import until
 
 if TYPE_CHECKING:
@@ -156,25 +158,47 @@ async def test_sends_go_together_and_stay_while_their_result_is_awaited(
         await node.stop()
 
 
-async def test_sends_to_an_object_run_in_the_order_in_which_they_arrive(tmp_path: Path) -> None:
-    queue, ran = VirtualObject("queue"), []
+@pytest.mark.parametrize("nodes", [1, 3])
+async def test_requests_to_an_object_run_in_the_order_in_which_they_arrive(tmp_path: Path, nodes: int) -> None:
+    """Some take the lane. Others can't: they are sent, have a key, are large, or find it full."""
+    queue, ran, dice = VirtualObject("queue"), defaultdict(list), Random(1)
 
     @queue.handler
     async def take(ctx: ObjectContext, number: int) -> None:
-        await ctx.run(lambda: ran.append(number))
+        await ctx.run(ran[ctx.key].append, number)
 
-    node = await Node.start(load(None, {}, {"node.data_dir": str(tmp_path), "listen.port_base": 0}))
+    async def pipelined(client: RawClient, key: str, kinds: tuple[str, ...]) -> None:
+        for number, kind in enumerate(dice.choices(kinds, k=30)):
+            path = f"/queue/{key}/take{'/send' if kind == 'send' else ''}"
+            headers = {"idempotency_key": str(number)} if kind == "key" else {}
+            body = b"%d" % number + b" " * 70_000 * (kind == "large")
+            client.request("POST", path, body, content_type=JSON, **headers)
+            if dice.random() < 0.1:
+                await asyncio.sleep(0)
+        await until(lambda: len(ran[key]) == 30, 60)
+
+    first = free_ports(PORTS_PER_NODE * nodes)
+    common = {"node.partitions": 3, "invoker.concurrent_attempts_max": 20}
+    if nodes > 1:
+        places = ",".join(f"n{n}=127.0.0.1:{first + PORTS_PER_NODE * n + 3}" for n in range(nodes))
+        common |= {"cluster.nodes": places}
+    own = [
+        {"node.name": f"n{n}", "node.data_dir": str(tmp_path / str(n)), "listen.port_base": first + PORTS_PER_NODE * n}
+        for n in range(nodes)
+    ]
+    cluster = await asyncio.gather(*[Node.start(load(None, {}, common | each)) for each in own])
     try:
-        async with Endpoint([bench, queue]).running("127.0.0.1:0") as port, connect(node.http.port) as client:
-            await node.deployment_admin.register(f"127.0.0.1:{port}")
-            await by_http(node, {})  # there is a session
-            for number in range(10):
-                key = {"idempotency_key": str(number)} if number % 2 else {}
-                client.request("POST", "/queue/k/take/send", b"%d" % number, content_type=JSON, **key)
-            await until(lambda: len(ran) == 10)
-            assert ran == list(range(10))
+        await until(lambda: all(node.router.ready for node in cluster), 60)
+        async with Endpoint([queue]).running("127.0.0.1:0") as port:
+            leader = next(node for node in cluster if node.router.local(0))
+            await leader.deployment_admin.register(f"127.0.0.1:{port}")
+            await until(lambda: all("queue" in node.catalog.services for node in cluster))
+            for number, kinds in enumerate([("call",), ("call", "key"), ("call",) * 5 + ("send", "large")] * 3):
+                async with connect(dice.choice(cluster).http.port) as one, connect(cluster[0].http.port) as two:
+                    await asyncio.gather(pipelined(one, f"a{number}", kinds), pipelined(two, f"b{number}", kinds))
+        assert {key: found for key, found in ran.items() if found != list(range(30))} == {}
     finally:
-        await node.stop()
+        await asyncio.gather(*[node.stop() for node in cluster])
 
 
 async def test_calls_that_other_nodes_send_to_the_leader_go_together_there(tmp_path: Path, begun: list[Any]) -> None:

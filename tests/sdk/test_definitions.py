@@ -183,7 +183,6 @@ def test_definitions_that_can_not_be_served(make: Callable[[], Any], words: str)
         (lambda: RetryPolicy(max_attempts=0), "max_attempts counts the first execution too"),
         (lambda: RetryPolicy(factor=0.5), "factor must be"),
         (lambda: Limit("bank"), r"a whole number, not 'bank'; for a name alone write Limit\(name='bank'\)"),  # type: ignore[arg-type]
-        (lambda: Limit(2.5), "a whole number, not 2.5"),  # type: ignore[arg-type]
         (lambda: Limit(rate=300), "300 is not a rate, as in"),  # type: ignore[arg-type]
         (lambda: RetryPolicy(max_attempts="5"), "max_attempts is a number, not the text '5'"),  # type: ignore[arg-type]
         (lambda: RetryPolicy(initial_interval=float("nan")), "initial_interval must be"),

@@ -15,6 +15,8 @@ TYPED = Path(__file__).parent / "typed"
 MARK = "# wrong"
 SECONDS_MAX = 300
 
+pytestmark = [pytest.mark.slow(40), pytest.mark.timeout(SECONDS_MAX + 30)]
+
 
 @pytest.fixture
 def program(tmp_path: Path) -> Path:

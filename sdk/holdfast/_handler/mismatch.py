@@ -138,7 +138,7 @@ def _value_in(command: Message) -> tuple[Any, str]:
 def _fail_the_same(before: Any, now: Any) -> bool:
     """Whether they differ only in what releases did not always record of a failure: a name where its message is empty,
     and a code that was given as a text."""
-    field = _FAILURES.get(type(before))
+    field = _FAILURES.get(before.__class__)
     if field is None or not (before.HasField(field) and now.HasField(field)):
         return False
     recorded, failure = getattr(before, field), getattr(now, field)

@@ -60,7 +60,7 @@ def _is_numbers(member: Any) -> bool:
     """Then its hash is the same in every process."""
     if isinstance(member, tuple | frozenset):
         return all(map(_is_numbers, cast("Iterable[Any]", member)))
-    fields = getattr(type(member), "__pydantic_fields__", None) or getattr(member, "__dataclass_fields__", None)
+    fields = getattr(member.__class__, "__pydantic_fields__", None) or getattr(member, "__dataclass_fields__", None)
     return all(_is_numbers(getattr(member, name, None)) for name in fields) if fields else isinstance(member, _NUMBERS)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import shutil
 import time
 from collections.abc import Callable
@@ -100,7 +101,11 @@ async def test_all_partitions_and_public_logs_can_be_wished_elsewhere_at_once(tm
     await cluster.until(lambda node: "n1" in node.view.nodes)
     names = tuple(f"holdfast-{number}.holdfast.production" for number in range(3))
     wishes = {group: Wish(names, names[0]) for group in range(1_024 + 4_096)}
-    await node.set_wishes(wishes, seen=node.view.version)
+    for _ in range(10):
+        with contextlib.suppress(StaleView):  # a node that has just started makes changes of its own
+            await node.set_wishes(wishes, seen=node.view.version)
+            break
+        await asyncio.sleep(0.1)
     await cluster.until(lambda node: node.view.wishes == wishes)
     await cluster.stop("n1")
 

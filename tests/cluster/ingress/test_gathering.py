@@ -158,7 +158,7 @@ async def test_sends_go_together_and_stay_while_their_result_is_awaited(
         await node.stop()
 
 
-@pytest.mark.parametrize("nodes", [1, 3])
+@pytest.mark.parametrize("nodes", [1, pytest.param(3, marks=pytest.mark.slow)])
 async def test_requests_to_an_object_run_in_the_order_in_which_they_arrive(tmp_path: Path, nodes: int) -> None:
     """Some take the lane. Others can't: they are sent, have a key, are large, or find it full."""
     queue, ran, dice = VirtualObject("queue"), defaultdict(list), Random(1)

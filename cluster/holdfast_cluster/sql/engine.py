@@ -38,8 +38,8 @@ from holdfast_cluster.sql.columns import (
     Type,
     Value,
 )
-from holdfast_cluster.sql.dialect import for_sqlite, truths
-from holdfast_cluster.sql.pages import COMPARISONS, ID_COLUMNS, Filter, as_moment
+from holdfast_cluster.sql.dialect import asks_about_scope, for_sqlite, truths
+from holdfast_cluster.sql.pages import ID_COLUMNS, Filter, as_moment
 
 STATEMENT_BYTES_MAX = 100_000
 ROWS_MAX = 100_000
@@ -101,6 +101,8 @@ class _Way(msgspec.Struct):
     newest: Newest | None
     skips: bool
     """Tables may apply the OFFSET."""
+    about_scope: bool
+    """A condition names the scope. Without one, a key that is looked up is taken to be in no scope."""
     whole_sets: bool = True
     """Of ``IN``; else its values come one by one."""
     with_rowids: set[str] = set()
@@ -116,7 +118,11 @@ def run(
     deadline = time.monotonic() + seconds_max
     late = TooMuch(f"the query took more than {seconds_max:g} s; ask for less, for example by id or service")
 
-    way = _Way(newest if "limit" in statement.lower() else None, skips=not _ROW_VALUES.search(statement))
+    way = _Way(
+        newest if "limit" in statement.lower() else None,
+        skips=not _ROW_VALUES.search(statement),
+        about_scope=asks_about_scope(statement),
+    )
 
     def read() -> Result:
         connection = _connect(statement, fetch, way)
@@ -184,7 +190,18 @@ def _read(connection: apsw.Connection, statement: str, rows_max: int) -> Result:
             raise TooMuch(f"the answer has more than {ANSWER_BYTES_MAX >> 20} MiB, the limit; add a LIMIT")
     if not columns:
         raise QueryError("the statement is empty")
+    if "union" in statement.lower():  # SQLite names the types of one part only
+        computed = tuple(
+            computed[place] or not all(_fits(row[place], column.type) for row in rows)
+            for place, column in enumerate(columns)
+        )
     return Result(columns, computed, rows)
+
+
+def _fits(value: Value, of: Type) -> bool:
+    if of is Type.BOOL:
+        return value in (None, 0, 1)
+    return value is None or type(value) is _COMPARABLE.get(of, (int,))[0]
 
 
 def _unique(about: Iterable[tuple[str, str | None]]) -> Iterator[tuple[str, str | None]]:
@@ -274,6 +291,7 @@ class _Plan(msgspec.Struct, frozen=True):
     oldest: bool = False  # first
     all_wanted: bool = False  # SQLite compares nothing else
     skips: bool = False  # the last argument is how many of the first rows to leave out
+    unscoped: bool = False  # scope IS NULL
 
 
 class _Table:
@@ -283,6 +301,7 @@ class _Table:
         self.way = module.way
         self.newest = self.way.newest if self.name in INVOCATIONS else None
         self.columns = (*COLUMNS[self.name], Column(ALIKE, Type.U64))
+        self.types = {column.name: column.type for column in self.columns}
         self.key: tuple[str, ...] = ()
         if self.name in self.way.with_rowids:
             self.key = KEYS.get(self.name) or tuple(column.name for column in COLUMNS[self.name])
@@ -292,6 +311,7 @@ class _Table:
         comparisons: list[tuple[str, str]] = []
         rows = _MANY
         ends: dict[int, int] = {}
+        unscoped = False
         for number in range(index.nConstraint):
             kind, is_usable = index.get_aConstraint_op(number), index.get_aConstraint_usable(number)
             if kind in _ENDS and is_usable:
@@ -299,9 +319,12 @@ class _Table:
                 continue
             operator = _OPERATORS.get(kind)
             place = index.get_aConstraint_iColumn(number)
-            if operator is None or place < 0 or not is_usable or self.columns[place].name in OF_CALLER:
+            if place < 0 or not is_usable:
                 continue
             column = self.columns[place]
+            unscoped |= column.name == "scope" and kind == apsw.SQLITE_INDEX_CONSTRAINT_ISNULL
+            if operator is None or column.name in OF_CALLER or index.get_aConstraint_collation(number) != "BINARY":
+                continue
             comparisons.append((column.name, operator))
             index.set_aConstraintUsage_argvIndex(number, len(comparisons))
             if index.get_aConstraintUsage_in(number):
@@ -333,7 +356,7 @@ class _Table:
             index.set_aConstraintUsage_omit(skipped, True)
         index.idxNum = len(self.plans)
         index.estimatedCost, index.estimatedRows = rows, int(rows)
-        self.plans.append(_Plan(used, tuple(comparisons), by_time, oldest, all_wanted, skipped is not None))
+        self.plans.append(_Plan(used, tuple(comparisons), by_time, oldest, all_wanted, skipped is not None, unscoped))
         return True
 
     def Open(self) -> _Cursor:
@@ -362,11 +385,15 @@ class _Cursor:
             place: placed[column.name] for place, column in enumerate(table.columns) if column.name in placed
         }
         filters = [
-            Filter(column, operator, tuple(value) if isinstance(value, set | frozenset) else (value,))
+            Filter(column, operator, tuple((value if isinstance(value, set | frozenset) else {value}) - {None}))
             for (column, operator), value in zip(plan.comparisons, arguments, strict=False)
         ]
-        told = tuple(filter(_can_be_told, filters))
-        if plan.by_time:
+        told = tuple(item for item in filters if _can_be_told(item, table.types[item.column]))
+        if table.way.about_scope and not plan.unscoped and not any(map(_is_one_scope, told)):
+            told = tuple(item for item in told if item.column != "service_key")  # it may be in any scope
+        if not all(item.values for item in filters):
+            self._rows = iter(())  # no comparison with NULL is true
+        elif plan.by_time:
             if plan.all_wanted and len(told) < len(filters):
                 raise TooFew  # SQLite may not want what it compares itself
             self._rows = _by_time(table, plan, told, max(0, arguments[-1]) if plan.skips else 0)
@@ -424,22 +451,41 @@ def _by_time(table: _Table, plan: _Plan, filters: tuple[Filter, ...], skipped: i
     return islice(found(), skipped - left_out, None)
 
 
-def _can_be_told(item: Filter) -> bool:
+def _can_be_told(item: Filter, of: Type) -> bool:
     """Whether values of the column can be compared with these as they are; if not, SQLite alone does it; also when
-    there are very many, which would have to travel to each partition."""
-    if item.operator in COMPARISONS:
-        return True
-    return None not in item.values and (len(item.values) <= TOLD_MAX or item.column in ID_COLUMNS)
+    there are very many, which would have to travel to each partition. Raises QueryError."""
+    if of is Type.TIME and any(type(value) is bytes for value in item.values):
+        raise QueryError(f"{item.column} is a time and can't be compared with a blob")
+    kinds = _COMPARABLE.get(of, (int, float))
+    is_few = len(item.values) <= TOLD_MAX or item.column in ID_COLUMNS
+    return is_few and all(type(value) in kinds for value in item.values)
+
+
+_COMPARABLE: dict[Type, tuple[type, ...]] = {
+    **dict.fromkeys((Type.TEXT, Type.TEXTS, Type.U32S), (str,)),
+    Type.BYTES: (bytes,),
+    Type.TIME: (str, int, float),
+}
+"""First what the column holds. All other columns hold integers."""
+
+
+def _is_one_scope(item: Filter) -> bool:
+    return item.column == "scope" and item.operator == "=" and len(item.values) == 1
 
 
 # ---------------------------------------------------------------- functions
+
+
+def _text(value: Any) -> str:
+    """A blob is read as text, as SQLite's own functions do."""
+    return value.decode(errors="replace") if type(value) is bytes else str(value)
 
 
 def _matches(pattern: Any, value: Any) -> bool | None:
     """ILIKE: with the case of letters ignored."""
     if pattern is None or value is None:
         return None
-    return bool(apsw.strlike(str(pattern), str(value)) == 0)
+    return bool(apsw.strlike(_text(pattern), _text(value)) == 0)
 
 
 _KEPT = {"year": 4, "month": 7, "day": 10, "hour": 13, "minute": 16, "second": 19}
@@ -467,14 +513,14 @@ def _part(unit: Any, value: Any) -> int | None:
 
 
 def _starts_with(text: Any, beginning: Any) -> bool | None:
-    return None if text is None or beginning is None else str(text).startswith(str(beginning))
+    return None if text is None or beginning is None else _text(text).startswith(_text(beginning))
 
 
 def _split(text: Any, mark: Any, number: Any) -> str | None:
     """``split_part('a/b', '/', 2)`` is b; beyond the last part there is nothing."""
     if text is None or mark is None or number is None:
         return None
-    parts = str(text).split(str(mark)) if mark else [str(text)]
+    parts = _text(text).split(_text(mark)) if mark else [_text(text)]
     return parts[number - 1] if 0 < number <= len(parts) else ""
 
 

@@ -16,7 +16,7 @@ from typing import Any
 import msgspec
 
 from holdfast_cluster.sql.columns import ALIKE, COLUMNS, INVOCATIONS, Row, Type, Value
-from holdfast_cluster.sql.rows import ROWS, Counted, Many, Part, Place, Wanted, time_text
+from holdfast_cluster.sql.rows import ROWS, Counted, Many, Part, Place, Wanted
 from holdfast_partition_processor.model.scope import within
 from holdfast_proto.identifiers import MalformedIdentifier, decode_invocation_id
 
@@ -213,7 +213,7 @@ def as_moment(value: Value) -> Value:
     """A time as people write it, in the form in which times are stored: so it can be compared with them. Numbers are
     milliseconds since 1970."""
     if isinstance(value, int | float):
-        return time_text(int(value))
+        return _moment_text(value)
     if not isinstance(value, str):
         return value
     try:
@@ -222,10 +222,17 @@ def as_moment(value: Value) -> Value:
         return value
     if moment.tzinfo is None:
         moment = moment.replace(tzinfo=UTC)
-    return time_text((moment - _EPOCH) // _MILLISECOND)
+    return _moment_text((moment - _EPOCH) // _MILLISECOND)
+
+
+def _moment_text(milliseconds: float) -> str:
+    """Unlike in a row, 0 is a time here. One outside the years 1 to 9999 becomes the nearest within them."""
+    moment = _EPOCH + int(min(max(milliseconds, _FIRST_MS), _LAST_MS)) * _MILLISECOND
+    return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
 _EPOCH, _MILLISECOND = datetime(1970, 1, 1, tzinfo=UTC), timedelta(milliseconds=1)
+_FIRST_MS, _LAST_MS = -62_135_596_800_000, 253_402_300_799_999
 
 
 def _milliseconds(value: Value) -> int | None:

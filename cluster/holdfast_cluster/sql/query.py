@@ -29,7 +29,7 @@ from holdfast_cluster.admin.admin_nodes import AdminNode
 from holdfast_cluster.admin.words import release
 from holdfast_cluster.routing.admin_error import AdminError, InvalidRequest, LeaderGone, NoRoom, Unavailable
 from holdfast_cluster.sql.callers import with_callers
-from holdfast_cluster.sql.columns import ALIKE, COLUMNS, QueryError, Result, Row, TooMuch, Value
+from holdfast_cluster.sql.columns import ALIKE, COLUMNS, INVOCATIONS, QueryError, Result, Row, TooMuch, Value
 from holdfast_cluster.sql.older import Aged, Older, read_older
 from holdfast_cluster.sql.pages import ID_COLUMNS, Filter, Page, Scan, read_page, wanted
 from holdfast_cluster.sql.rows import ROWS, Part, id_text, signed, time_text
@@ -40,6 +40,7 @@ from holdfast_partition_processor.endpoints.http_uri import as_uri
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.leader.recent import NOT_KNOWN, Began
 from holdfast_partition_processor.model.ids import partition_key_of, partition_of, partition_of_id
+from holdfast_partition_processor.model.scope import split as split_scope
 from holdfast_partition_processor.tables.view import read_aside
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.framing import PROTOCOL_VERSION_MAX
@@ -385,7 +386,9 @@ class _Query:
                 number: msgspec.structs.replace(scan, filters=(*others, Filter(named.column, "=", tuple(ids))))
                 for number, ids in sorted(own.items())
             }
-        if found.service is not None and found.key is not None:
+        # Invocations of the same key in different scopes are in different partitions.
+        in_any_scope = scan.table in INVOCATIONS and not split_scope(found.key or "")[0]
+        if found.service is not None and found.key is not None and not in_any_scope:
             return {partition_of(partition_key_of(found.service, found.key), count): scan}
         return dict.fromkeys(range(count), scan)
 

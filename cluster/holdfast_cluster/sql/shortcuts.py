@@ -14,6 +14,7 @@ Only plain statements about one table are changed; of anything else SQLite gets 
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from itertools import pairwise
 
@@ -23,7 +24,8 @@ _CLAUSES = ("select", "from", "where", "group", "having", "order", "limit")
 _AGGREGATES = frozenset(
     {
         "count", "sum", "min", "max", "avg", "total", "group_concat", "string_agg", "first_value", "array_agg",
-        "json_group_array", "json_group_object",
+        "json_group_array", "json_group_object", "jsonb_group_array", "jsonb_group_object", "median", "percentile",
+        "percentile_cont", "percentile_disc",
     }
 )  # fmt: skip
 _UNHARMED = frozenset({"min", "max"})
@@ -34,8 +36,12 @@ _NEVER_EMPTY = "UNION ALL SELECT ''"
 _OF_TARGET = frozenset(
     {"target", "target_service_name", "target_handler_name", "or", "and", "like", "escape", "=", "(", ")"}
 )
-_MAY_BE_NULL = frozenset({"not", "is", "isnull", "notnull", "case", "coalesce", "ifnull"})
-_CONDITION_ENDS = frozenset({"and", "or", ")", "group", "order", "limit"})
+_LABEL = re.compile(r"'[^$\[\\\"'][^\\\"]*'")
+"""The name of an attribute as it is: no path, and nothing that SQLite reads as an escape."""
+_BRACKETS_MAX = 500
+"""What is within brackets is read once for each pair around it."""
+_QUOTES = "\"'`[]"
+_NOT_PLAIN = frozenset({"union", "intersect", "except", "over", "distinct", "filter", "random", "randomblob"})
 
 
 def shortened(words: Sequence[str]) -> str | None:
@@ -43,7 +49,9 @@ def shortened(words: Sequence[str]) -> str | None:
     lower = [_said(word) for word in words]
     if lower[-1:] == [";"]:
         words, lower = words[:-1], lower[:-1]
-    if lower[:1] != ["select"] or lower.count("select") != 1 or {"union", "over", "distinct", "filter"} & set(lower):
+    if lower[:1] != ["select"] or lower.count("select") != 1 or _NOT_PLAIN & set(lower):
+        return None
+    if lower.count("(") > _BRACKETS_MAX:
         return None
     clauses = _clauses(words, lower)
     source = clauses.get("from", [])
@@ -58,19 +66,43 @@ def shortened(words: Sequence[str]) -> str | None:
     return _counted(words, lower, clauses) or _looked_up_late(table, clauses) or as_it_is
 
 
+def _terms(lower: Sequence[str]) -> set[tuple[int, int]]:
+    """Begin and end of the parts of WHERE that only AND, OR and brackets combine. Anywhere else it would make a
+    difference that a replacement is false where the original is NULL, or binds otherwise."""
+    found: set[tuple[int, int]] = set()
+    starts = [lower.index("where") + 1] if "where" in lower else []
+    while starts:
+        begin = starts.pop()
+        depth, in_between, closed = 0, 0, 0
+        for place, word in enumerate([*lower[begin:], ")"], begin):
+            is_last = depth == 0 and (word == ")" or word in _CLAUSES)
+            if depth == 0 and (word == "between" or (word == "and" and in_between)):
+                in_between += 1 if word == "between" else -1
+            elif is_last or (depth == 0 and word in ("and", "or")):
+                found.add((begin, place))
+                if begin < closed == place and lower[begin] == "(":
+                    starts.append(begin + 1)
+                if is_last:
+                    break
+                begin = place + 1
+            depth += {"(": 1, "case": 1, ")": -1, "end": -1}.get(word, 0)
+            if word == ")" and depth == 0 and closed <= begin:
+                closed = place + 1
+    return found
+
+
 def _by_attributes(words: Sequence[str], lower: Sequence[str]) -> list[str] | None:
     """The same tokens, some of them with more in it. None: there is nothing to look up."""
-    if "where" not in lower or _MAY_BE_NULL & set(lower):
-        return None  # there it would make a difference that the one is false where the other is NULL
     said = list(words)
-    for place in range(lower.index("where"), len(lower) - 6):
-        column, *arrow, name, equals, value = lower[place : place + 7]
-        if column != "attributes" or arrow != ["-", ">", ">"] or equals != "=" or name[0] != "'":
+    for begin, end in _terms(lower):
+        place = begin + 2 if lower[begin + 1 : begin + 2] == ["."] else begin
+        if end - place != 7:
             continue
-        if value[0] != "'" and (not value.isdigit() or value in ("0", "1")):
+        column, *arrow, name, equals, value = lower[place:end]
+        if column != "attributes" or arrow != ["-", ">", ">"] or equals != "=" or not _LABEL.fullmatch(name):
+            continue
+        if value[0] != "'" and (not value.isdecimal() or value.lstrip("0") in ("", "1")):
             continue  # 1 is also what SQLite makes of true
-        if not _CONDITION_ENDS.issuperset(lower[place + 7 : place + 8]):
-            continue  # the value is only the beginning of an expression
         text = words[place + 6].strip() if value[0] == "'" else f"'{int(value)}'"
         found = f"SELECT id FROM sys_attributes WHERE name = {words[place + 4].strip()} AND value = {text}"
         ids = f"id IN ({found} {_NEVER_EMPTY})"
@@ -84,24 +116,15 @@ def _by_attributes(words: Sequence[str], lower: Sequence[str]) -> list[str] | No
 
 def _by_targets(table: str, words: Sequence[str], lower: Sequence[str]) -> list[str] | None:
     """The same tokens, one of them with more in it. None: no part of the condition is about targets alone."""
-    depth, begin = 0, 0
-    for place in range(lower.index("where") + 1 if "where" in lower else len(lower), len(lower)):
-        if lower[place] == "(":
-            depth, begin = depth + 1, begin if depth else place
-        elif lower[place] == ")":
-            depth -= 1
-            term = lower[begin : place + 1]
-            if (
-                depth
-                or lower[begin - 1] not in ("where", "and")
-                or lower[place + 1 : place + 2] not in ([], ["and"], ["order"], ["group"])
-            ):
-                continue
-            if {"like", "or"} <= set(term) and all(word in _OF_TARGET or word[0] == "'" for word in term):
-                said = list(words)
-                said[begin] = f"target IN (SELECT target FROM {table} WHERE ("
-                said[place] = f""") GROUP BY 1 HAVING sum("{ALIKE}") {_NEVER_EMPTY}) """
-                return said
+    for begin, end in sorted(_terms(lower)):
+        term = lower[begin:end]
+        if not {"like", "or"} <= set(term) or not all(word in _OF_TARGET or word[0] == "'" for word in term):
+            continue
+        if term[0] == "(" and term[-1] == ")" and "or" not in (lower[begin - 1], *lower[end : end + 1]):
+            said = list(words)
+            said[begin] = f"target IN (SELECT target FROM {table} WHERE ("
+            said[end - 1] = f""") GROUP BY 1 HAVING sum("{ALIKE}") {_NEVER_EMPTY}) """
+            return said
     return None
 
 
@@ -142,12 +165,22 @@ def _counted(words: Sequence[str], lower: Sequence[str], clauses: dict[str, list
         if place < end:
             behind = lower[place + 4 : place + 6]
             named = behind[0] == "as" or (len(behind) == 2 and behind[1] in ("from", ","))
-            if lower[place - 1] not in ("select", ",") or not (named or behind[0] in ("from", ",")):
+            is_first = lower[place - 1] in ("select", ",") and lower[:place].count("(") == lower[:place].count(")")
+            if not is_first or not (named or behind[0] in ("from", ",")):
                 return None  # part of an expression, which may have no name but its text
         if place < end and behind[0] in ("from", ","):
             alias = f' AS "{"".join(words[place : place + 4]).strip()}"'
         said[place : place + 4] = [f'coalesce(sum("{ALIKE}"), 0){alias} ']
     return "".join(said)
+
+
+def _aliases(selected: Sequence[str]) -> set[str]:
+    """What result columns may be called, with AS or without."""
+    return {
+        word.strip(_QUOTES)
+        for before, word, behind in zip(selected, selected[1:], [*selected[2:], ","], strict=False)
+        if behind == "," and before not in (",", ".", "all") and word != ")"
+    }
 
 
 def _looked_up_late(table: str, clauses: dict[str, list[str]]) -> str | None:
@@ -162,8 +195,8 @@ def _looked_up_late(table: str, clauses: dict[str, list[str]]) -> str | None:
         word in _ORDERS | known or word == alias.lower() for word in ordered_by
     ):
         return None
-    if {word for before, word in pairwise(selected) if before == "as"} & set(ordered_by):
-        return None  # it is sorted by something else of that name
+    if _aliases(selected) & {_said(word).strip(_QUOTES) for word in (*order, *clauses.get("where", ()))}:
+        return None  # the inner query would not know that name, or take it for a column
     where = "WHERE " + "".join(clauses["where"]) if "where" in clauses else ""
     source, ordered, limit = "".join(clauses["from"]), "".join(order), "".join(clauses["limit"])
     ids = f"SELECT * FROM (SELECT {alias}.id FROM {source} {where} ORDER {ordered} LIMIT {limit}) {_NEVER_EMPTY}"

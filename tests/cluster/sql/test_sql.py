@@ -22,7 +22,7 @@ from holdfast_cluster.sql.callers import with_callers
 from holdfast_cluster.sql.columns import ALIKE, COLUMNS, QueryError
 from holdfast_cluster.sql.dialect import for_sqlite, truths
 from holdfast_cluster.sql.engine import TooFew, run
-from holdfast_cluster.sql.pages import COMPARISONS, Filter, Page, Scan
+from holdfast_cluster.sql.pages import Filter, Page, Scan, _test
 from holdfast_cluster.sql.query import Queries
 from holdfast_cluster.sql.rows import time_text
 from tests.waiting import eventually
@@ -191,6 +191,12 @@ def test_a_set_in_which_nothing_is_gives_no_rows(real, statement):
     assert rows(real, statement) == []
 
 
+def test_values_keep_their_own_types_in_the_answer(real):
+    assert rows(real, """select '{"a": "b"}' ->> 'a' as a""") == [{"a": "b"}]
+    united = "select public from sys_service where name = 'counter' union all select 5"
+    assert rows(real, united) == [{"public": 1}, {"public": 5}]
+
+
 def test_a_page_of_another_origin_is_refused(real):
     status, _ = post(real, "/query", {"query": "select 1"}, origin="https://evil.example")
     assert status == 403
@@ -228,6 +234,8 @@ def test_what_sqlite_says_otherwise(written, said):
 def test_result_columns_that_are_true_or_false():
     statement = "with a as (select x = 1 from b) select a.*, dp.id IS NOT NULL as there, n > 1, f(a = 1) g from a"
     assert truths(statement) == {"there", "n > 1"}
+    assert truths("select distinct case when a = 1 then 'x' end c, a ->> 'b' as d, a << 1, a ->> 'b' > 1 e") == {"e"}
+    assert truths("select b, a = b, a = t.b") == {"a = b", "a = t.b"}
 
 
 # ---------------------------------------------------------------- shortcuts
@@ -367,20 +375,21 @@ class Twins:
         self.plain = sqlite3.connect(":memory:")
         for table, found in tables.items():
             names = [column.name for column in COLUMNS[table]]
-            self.plain.execute(f"create table {table} ({', '.join(map(json.dumps, names))})")
+            declared = ", ".join(f'"{column.name}" {column.type.value}' for column in COLUMNS[table])
+            self.plain.execute(f"create table {table} ({declared})")
             values = [[row.get(name) for name in names] for row in found]
             self.plain.executemany(f"insert into {table} values ({', '.join('?' * len(names))})", values)
 
     def passing(self, table, filters):
-        def passes(value, item):
-            if item.operator == "=":
-                return value in item.values
-            return value is not None and COMPARISONS[item.operator](value, item.values[0])
-
-        return [row for row in self.tables[table] if all(passes(row.get(item.column), item) for item in filters)]
+        tests = [(item.column, _test(table, item)) for item in filters]
+        return [row for row in self.tables[table] if all(test(row.get(column)) for column, test in tests)]
 
     def fetch(self, table, columns, filters):
-        yield [tuple(map({**row, ALIKE: 1}.get, columns)) for row in self.passing(table, filters)]
+        found = [tuple(map(row.get, columns)) for row in self.passing(table, filters)]
+        if ALIKE in columns:
+            at = columns.index(ALIKE)
+            found = [(*row[:at], count, *row[at + 1 :]) for row, count in Counter(found).items()]
+        yield found
 
     def newest(self, table, filters, skipped, oldest):
         found = sorted(self.tables[table], key=lambda row: row["id"])
@@ -400,6 +409,9 @@ def twins():
             "status": ("paused", "running", "completed")[number % 3],
             "attempt": number % 5,
             "invoked_by_target": "shop/buy" if number % 7 == 0 else None,
+            "target_service_key": str(number % 4),
+            "completion_retention": 3_600_000,
+            "attributes": json.dumps({"n": number % 3 + 5}) if number % 2 else None,
         }
         for number in range(60)
     ]
@@ -410,7 +422,12 @@ def twins():
         for name in "ab"
     ]
     logs = [{"id": f"inv_{number % 3:03}", "level": ("INFO", "ERROR")[number % 2]} for number in range(20)]
-    made = Twins(sys_invocation=invocations, state=state, sys_logs=logs)
+    attributes = [
+        {"id": row["id"], "name": "n", "value": str(json.loads(row["attributes"])["n"])}
+        for row in invocations
+        if row["attributes"]
+    ]
+    made = Twins(sys_invocation=invocations, state=state, sys_logs=logs, sys_attributes=attributes)
     yield made
     made.plain.close()
 
@@ -428,6 +445,116 @@ def twins():
 )
 def test_rows_that_are_found_in_several_ways_come_once_each(twins, statement):
     assert twins.ask(statement) == twins.plain.execute(statement).fetchall()
+
+
+@pytest.mark.parametrize(
+    "condition",
+    [
+        "status = 'PAUSED' collate nocase",
+        "status collate nocase in ('PAUSED', 'x')",
+        "target_service_key = 2",
+        "target_service_key in (1, '2')",
+        "attempt = '3'",
+        "attempt > '3'",
+        "attempt < x'00'",
+        "created_at = null",
+        "created_at = (select completed_at from sys_invocation where id = 'inv_000')",
+        "created_at > '1970-01-01'",
+        "created_at > '0500-01-01'",
+        "attempt > -9223372036854775808 and attempt = 1",
+        "attributes ->> '$.n' = 7",
+        "1 + attributes ->> 'n' = 7",
+        "(attributes ->> 'n' = 7) = 0",
+        "attempt between 0 and attributes ->> 'n' = 7",
+        "case when attempt and attributes ->> 'n' = 7 and 1 then 0 else 1 end",
+        "(attempt = 1 or (attributes ->> 'n' = 7)) and status is not null",
+    ],
+)
+def test_a_condition_selects_what_it_does_in_plain_sqlite(twins, condition):
+    for statement in (
+        f"select id from sys_invocation where {condition} order by id",
+        f"select id from sys_invocation where {condition} order by created_at desc, id limit 3 offset 1",
+    ):
+        assert twins.ask(statement) == twins.plain.execute(statement).fetchall()
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "select id, attempt status from sys_invocation order by status, id limit 5",
+        'select id, attempt as "status" from sys_invocation order by status, id limit 5',
+        "select id, attempt + 1 as n from sys_invocation where n > 4 order by id limit 5",
+        "select max(1, count(*), 2) from sys_invocation",
+    ],
+)
+def test_a_shortcut_leaves_names_and_expressions_as_they_are(twins, statement):
+    assert twins.ask(statement) == twins.plain.execute(statement).fetchall()
+
+
+def test_what_is_quick_stays_so_among_other_conditions():
+    said = for_sqlite("select id from sys_invocation i where scope is null and (a or i.attributes ->> 'n' = 7)")
+    assert "sys_attributes" in said
+    assert "sum(" not in for_sqlite("select count(*) from state where random() > 0")  # it is drawn for each row
+
+
+@pytest.mark.parametrize("moment", ["'1970-01-01 00:00:09'", "timestamp '1970-01-01T02:00:09+02:00'", "9000"])
+@pytest.mark.parametrize(
+    "condition",
+    [
+        "created_at > {} or status like 'p%'",
+        "not {} < i.created_at",
+        "created_at <> {}",
+        "created_at is not {}",
+        "created_at in ('2999', {})",
+        "created_at not between {0} and {0}",
+        "coalesce(completed_at, created_at) >= {}",
+        "id in (select id from (select id, max(created_at) as last from sys_invocation group by 1) where last = {})",
+    ],
+)
+def test_any_form_of_a_time_compares_wherever_it_stands(twins, condition, moment):
+    statement = f"select id from sys_invocation i where {condition} order by id"
+    expected = twins.plain.execute(statement.format(f"'{time_text(9_000)}'")).fetchall()
+    assert twins.ask(statement.format(moment)) == expected
+
+
+@pytest.mark.parametrize(
+    "expression",
+    [
+        "now() - 3600",
+        "created_at + 60",
+        "unixepoch() - created_at",
+        "avg(created_at)",
+        "2 * completed_at - created_at",
+        "completed_at - created_at / 60",
+        "created_at - now() - interval '1 hour'",
+        "created_at - lag(created_at) over ()",
+        "now() - interval '1 hour' * 2",
+        "now() - interval '01:30:00'",
+        "now() - interval '5 min'",
+        "created_at > interval '1 hour'",
+    ],
+)
+def test_what_would_be_calculated_with_the_year_of_a_time_is_refused(twins, expression):
+    with pytest.raises(QueryError, match="INTERVAL"):
+        twins.ask(f"select {expression} from sys_invocation")
+
+
+def test_a_key_is_found_in_all_scopes_that_are_asked_for(real, key):
+    scopes = [f"s{number}" for number in range(8)]
+    for scope in scopes:
+        connection = http.client.HTTPConnection("127.0.0.1", real.http, timeout=20)
+        path = f"/restate/scope/{scope}/call/counter/{key}/add"
+        connection.request("POST", path, "1", {"content-type": "application/json"})
+        assert connection.getresponse().status == 200
+        connection.close()
+    of_key = f"state where service_name = 'counter' and service_key = '{key}'"
+    for source, expected in (
+        (f"sys_invocation where target_service_name = 'counter' and target_service_key = '{key}'", scopes),
+        (f"{of_key} and scope is not null", scopes),
+        (f"{of_key} and scope in ('s1', 's2')", ["s1", "s2"]),
+        (f"{of_key} and scope is null", []),
+    ):
+        assert [row["scope"] for row in rows(real, f"select scope from {source} order by 1")] == expected, source
 
 
 def test_drawn_questions_have_the_answers_of_plain_sqlite(twins):
@@ -459,6 +586,14 @@ def test_drawn_questions_have_the_answers_of_plain_sqlite(twins):
         ("completed_at - created_at > interval '5400 milliseconds'", 1),
         ("count(completed_at) - count(created_at)", 0),
         ("length(completed_at) - attempt", 24),
+        ("(select b - a from (select i.created_at a, i.completed_at as b from state))", 5.5),
+        ("1 + completed_at - created_at - 2", 4.5),
+        ("now() - (now() - interval '1 week')", 604_800),
+        ("now() - interval '-500 milliseconds' - now()", 0.5),
+        ("completion_retention between interval '59 minutes' and interval '61' minute", 1),
+        ("(completed_at - created_at) > 5 and coalesce(next_retry_at, 0) = 0", 1),
+        ("(now() - interval '1 hour' - now()) < 5", 1),
+        ("date(created_at) = '1970-01-01'", 1),
     ],
 )
 def test_any_two_times_are_subtracted_in_seconds(twins, difference, seconds):
@@ -476,5 +611,8 @@ def test_what_restates_engine_has_besides():
     assert answer("select date_part('year', '2026-01-31'), date_part('minute', '2026-01-31 08:15:30')") == [(2026, 15)]
     assert answer("select starts_with('S/echo', 'S/'), split_part('S/echo', '/', 2), split_part('S', '/', 2)") == [
         (1, "echo", "")
+    ]
+    assert answer("select starts_with(x'6162', 'a'), x'6162' ilike 'A%', split_part(x'612f62', '/', 2)") == [
+        (1, 1, "b")
     ]
     assert answer("DESCRIBE state;")[0] == answer("show columns from state")[0] == ("partition_key", "UInt64", "YES")

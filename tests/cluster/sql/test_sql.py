@@ -8,6 +8,7 @@ import json
 import random
 import sqlite3
 from collections import Counter
+from contextlib import suppress
 from functools import partial
 from types import SimpleNamespace
 
@@ -229,6 +230,19 @@ def test_questions_and_pages_travel_between_nodes():
 )
 def test_what_sqlite_says_otherwise(written, said):
     assert for_sqlite(written) == said
+
+
+def test_any_words_are_answered_or_refused():
+    text = """select from where sys_invocation created_at completed_at journal_retention now ( ) ( ) , - + * . < > =
+    and or not in is between interval timestamp as max count sum '1 '2026-01-31' '1' 'x' hour 1 1e999 limit ; ||"""
+    words = text.split()
+    drawn = random.Random(1)
+    for _ in range(3_000):
+        statement = drawn.choice(("", "select ", "select id from sys_invocation where "))
+        statement += " ".join(drawn.choices(words, k=drawn.randrange(7)))
+        with suppress(QueryError):
+            assert isinstance(for_sqlite(statement), str), statement
+        assert isinstance(truths(statement), set), statement
 
 
 def test_result_columns_that_are_true_or_false():

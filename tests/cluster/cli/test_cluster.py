@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -18,7 +19,7 @@ from examples.demo.processes import free_ports
 
 SCRIPT = str(Path(sys.executable).with_name("holdfast"))
 WAIT_SECONDS_MAX = 90.0
-pytestmark = pytest.mark.slow(25)
+pytestmark = [pytest.mark.slow(40), pytest.mark.timeout(300)]
 
 
 class Local:
@@ -107,9 +108,9 @@ def test_a_local_cluster_shows_its_state_survives_a_kill_and_stops_in_order(loca
     name = next(name for name in ("node-3", "node-2") if name != local.json("cluster", "status")["controller"])
     killed = pid_of(local.data / name)
     os.kill(killed, signal.SIGKILL)
-    [warning] = local.until(local.warnings)
-    assert f"{name} has been silent for" in warning
-    assert "its 4 partitions go on with 2 of 3 replicas" in warning
+    # By its log: on a busy machine a command may take longer to start than the node is away.
+    warning = local.until(lambda: re.search(f"warning: {name} has been silent for .*", local.log.read_text()))
+    assert "its 4 partitions go on with 2 of 3 replicas" in warning[0]
     local.until(lambda: not local.warnings())
     assert f"{name} was ended by SIGKILL; it is started again" in local.log.read_text()
     assert pid_of(local.data / name) != killed

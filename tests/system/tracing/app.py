@@ -23,6 +23,7 @@ def charge(cents: int) -> int:
 
 
 def wait_for(file: str) -> None:
+    Path(f"{file}.awaited").touch()
     while not Path(file).exists():
         time.sleep(0.02)
 

@@ -165,6 +165,7 @@ def test_a_node_that_is_killed_goes_on_with_the_same_trace(site: Site, collector
     trace_id = "3" * 32
     assert ask(site, "shop/patient/send", "gate", traceparent=f"00-{trace_id}-{CLIENT}-01")[0] == 202
     complete(collector, trace_id, 3)  # the ingress, and the step that has run
+    eventually((site.directory / "gate.awaited").exists, "the next step begins, so that one is durable")
     site.node.kill()
     site.start_node()
     (site.directory / "gate").touch()

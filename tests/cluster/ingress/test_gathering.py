@@ -131,7 +131,7 @@ async def test_sends_go_together_and_stay_while_their_result_is_awaited(
         await go_on.wait()
 
     @slow.handler
-    async def work(ctx: Context, name: str) -> str:
+    async def job(ctx: Context, name: str) -> str:
         entered.append(name)
         await ctx.run(wait)
         return name
@@ -144,7 +144,7 @@ async def test_sends_go_together_and_stay_while_their_result_is_awaited(
             begun.clear()
             ids = []
             for path, name in (*[("send", name) for name in NAMES], *[("send?delay=1h", "late")] * 3):
-                sent = await client.ask("POST", f"/slow/work/{path}", b'"%b"' % name.encode(), content_type=JSON)
+                sent = await client.ask("POST", f"/slow/job/{path}", b'"%b"' % name.encode(), content_type=JSON)
                 assert (sent.status, json.loads(sent.body)["status"]) == (202, "Accepted")
                 ids.append(json.loads(sent.body)["invocationId"])
             assert len(begun) == len(NAMES)

@@ -342,9 +342,10 @@ def sent(world: World, program: bytes) -> Mock:
     return client
 
 
-async def test_a_send_is_accepted_once_when_it_is_durable(world: World):
+@pytest.mark.parametrize("program", [b"", b"sls"])
+async def test_a_send_is_accepted_once_when_it_is_durable(world: World, program: bytes):
     world.log.writable = False
-    client = sent(world, b"sls")
+    client = sent(world, program)
     await asyncio.sleep(0.01)
     assert not client.mock_calls
     world.log.writable = True

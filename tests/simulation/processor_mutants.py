@@ -198,8 +198,8 @@ PROCESSOR_MUTANTS = (
         "lane-answers-early",
         "calls in the lane are answered before their end is committed",
         f"{PROCESSOR}.lane.leading",
-        "        for call in calls:\n            call.now = Now.END\n",
-        "        for call, value in zip(calls, values, strict=True):\n            call.now = Now.END\n"
+        "        for call in calls:\n            call.now = _END\n",
+        "        for call, value in zip(calls, values, strict=True):\n            call.now = _END\n"
         "            call.client.all_completed([(call.client, value)])\n",
         World(nodes=(1,), lane=True),
     ),

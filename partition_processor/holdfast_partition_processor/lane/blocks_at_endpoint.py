@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from itertools import compress, repeat
+from operator import attrgetter
 from typing import Any, Protocol
 
 from google.protobuf.message import DecodeError
@@ -18,6 +20,7 @@ from holdfast_proto.framing import MalformedFrame, MessageType, encode_frame, sp
 from holdfast_proto.session import STREAM_ID_MAX, Session, Stream, StreamUser
 
 _LOG = int(MessageType.LOG)
+_id, _value = attrgetter("id"), attrgetter("value")
 HEADS_MAX = 4 * blocks.BLOCK_CALLS_MAX
 """That an app has to remember. Many have headers that no other call has, so the numbers are used again."""
 
@@ -136,7 +139,7 @@ class BlocksAtEndpoint:
         block.first, block.created_ms = self.session.reserve(len(calls)), created_ms
         self._blocks[block.first] = block
         self.calls += len(calls)
-        ids, inputs = b"".join([call.id for call in calls]), [call.value for call in calls]
+        ids, inputs = b"".join(map(_id, calls)), list(map(_value, calls))
         keys = [split(call.plan.head.target.key or "")[1] for call in calls] if states else []
         traces = None
         if block.owner.traces:
@@ -177,41 +180,25 @@ class BlocksAtEndpoint:
         results = blocks.decode_results(body)
         first = results.first
         block = self._blocks.get(first)
-        done = _done(results)
+        done = _done(results) if results.busy or results.logged else {}
         if results.busy and block is not None:
             for place, call in zip(results.busy, self._calls(block, results.busy), strict=True):
                 if call is not None:
                     done[place] = block.owner.resolved(call, done[place]) or done[place]
         if results.ended:
-            ended = self._calls(block, results.ended)
-            values, did = results.values, [done.get(place, ()) for place in results.ended]
-            if None in ended:
-                for place, call, value, before in zip(results.ended, ended, values, did, strict=True):
-                    if call is None:
-                        self._pass_on(first + place, end_frames(value, before))
-                values = [value for call, value in zip(ended, values, strict=True) if call is not None]
-                did = [before for call, before in zip(ended, did, strict=True) if call is not None]
-            if values and block is not None:
-                block.owner.ended(block, [call for call in ended if call is not None], values, did)
+            here = self._here(block, first, results.ended, done, _end_frames, results.values)
+            if block is not None and here:
+                calls, did, values = here
+                block.owner.ended(block, calls, values, did)
         if results.stepped:
-            stepped = self._calls(block, results.stepped)
-            did = [done.get(place, ()) for place in results.stepped]
-            steps = list(zip(results.runs, results.outcomes, did, strict=True))
-            for place, call, (run, outcome, before) in zip(results.stepped, stepped, steps, strict=True):
-                if call is None:
-                    self._pass_on(first + place, step_frames(_number(run), run, outcome, before))
-            steps = [step for call, step in zip(stepped, steps, strict=True) if call is not None]
-            if steps and block is not None:
-                runs, outcomes, did = map(list, zip(*steps, strict=True))
-                block.owner.stepped(block, [call for call in stepped if call is not None], runs, outcomes, did)
+            here = self._here(block, first, results.stepped, done, _step_frames, results.runs, results.outcomes)
+            if block is not None and here:
+                calls, did, runs, outcomes = here
+                block.owner.stepped(block, calls, runs, outcomes, did)
         if results.waiting:
-            waiting = self._calls(block, results.waiting)
-            for place, call in zip(results.waiting, waiting, strict=True):
-                if call is None:
-                    self._pass_on(first + place, done[place])
-            if block is not None:
-                did = [done[place] for place, call in zip(results.waiting, waiting, strict=True) if call is not None]
-                block.owner.waiting([call for call in waiting if call is not None], did)
+            here = self._here(block, first, results.waiting, done, tuple)
+            if block is not None and here:
+                block.owner.waiting(*here)
         if results.left and block is not None:
             for call in self._calls(block, results.left):
                 if call is not None:
@@ -222,16 +209,31 @@ class BlocksAtEndpoint:
         for block in under_way.values():
             block.owner.lost(block)
 
+    def _here(
+        self, block: Block | None, first: int, places: list[int], done: dict[int, Frames],
+        as_frames: Callable[..., Frames], *columns: list[bytes],
+    ) -> list[list[Any]]:  # fmt: skip
+        """The calls at these places, what they did, and the other columns; nothing if all have left. What is said of
+        one that has left goes to its stream. Raises MalformedFrame."""
+        calls = self._calls(block, places)
+        found: list[list[Any]] = [calls, list(map(done.get, places, repeat(()))), *columns]
+        if all(calls):
+            return found
+        for place, (call, *said) in zip(places, zip(*found, strict=True), strict=True):
+            if call is None:
+                self._pass_on(first + place, as_frames(*said))
+        return [list(compress(column, calls)) for column in found] if any(calls) else []
+
     def _calls(self, block: Block | None, places: list[int]) -> list[LaneCall | None]:
         """None for one that has left on our side meanwhile: a stream stands for it. Raises MalformedFrame."""
-        if len(set(places)) != len(places) or min(places) < 0 or max(places) >= blocks.BLOCK_CALLS_MAX:
+        last = max(places)
+        if len(set(places)) != len(places) or min(places) < 0 or last >= blocks.BLOCK_CALLS_MAX:
             raise MalformedFrame("a block's results name a place twice, or one that it does not have")
         if block is None:
             return [None] * len(places)
-        if max(places) >= len(block.calls):
-            raise MalformedFrame(f"place {max(places)} of a block of {len(block.calls)} calls")
-        calls = block.calls
-        return [calls[place] for place in places]
+        if last >= len(block.calls):
+            raise MalformedFrame(f"place {last} of a block of {len(block.calls)} calls")
+        return list(map(block.calls.__getitem__, places))
 
     def _pass_on(self, number: int, frames: Sequence[StoredFrame]) -> None:
         """What it says for the block was meant for the stream that stands for the call by now, if that is not over."""
@@ -248,11 +250,21 @@ def _done(results: blocks.Results) -> dict[int, Frames]:
     for place, lines in zip(results.logged, results.lines, strict=True):
         done[place] = (StoredFrame(_LOG, lines[:LOGGED_BYTES_MAX]),)
     for place, commands in zip(results.busy, results.commands, strict=True):
-        frames = [StoredFrame(code, body) for code, _, body in split_frames(commands)]
-        if not blocks.COMMANDS.issuperset([frame.type for frame in frames]):
-            raise MalformedFrame("a call of a block did something that takes a stream")
-        done[place] = (*done.get(place, ()), *frames)
+        frames = list(done.get(place, ()))
+        for code, _, body in split_frames(commands):
+            if code not in blocks.COMMANDS:
+                raise MalformedFrame("a call of a block did something that takes a stream")
+            frames.append(StoredFrame(code, body))
+        done[place] = tuple(frames)
     return done
+
+
+def _end_frames(did: Frames, value: bytes) -> Frames:
+    return end_frames(value, did)
+
+
+def _step_frames(did: Frames, run: bytes, outcome: bytes) -> Frames:
+    return step_frames(_number(run), run, outcome, did)
 
 
 def _number(run: bytes) -> int:

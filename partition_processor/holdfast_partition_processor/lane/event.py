@@ -7,10 +7,10 @@ of its object, happens at once, by the same functions as always.
 from __future__ import annotations
 
 from functools import lru_cache
-from typing import Any, TypeAlias, cast
+from typing import Any, TypeAlias
 
 import msgspec
-from google.protobuf.message import DecodeError, Message
+from google.protobuf.message import DecodeError
 
 from holdfast_partition_processor.lane.held_call import HeldCall
 from holdfast_partition_processor.machine import limits, virtual_object
@@ -68,8 +68,8 @@ class Told(msgspec.Struct, frozen=True, gc=False):
         """To ``call``, but for its `recipe`."""
         raw = HEADER.pack(self.code, 0, len(self.body)) + self.body
         turn.actions.append(ForwardNotifications(call.id, 1, raw, len(call.journal)))
-        call.journal = (*call.journal, raw)
-        call.times = (*call.times, turn.now_ms)
+        call.journal += (raw,)
+        call.times += (turn.now_ms,)
 
 
 class Event(msgspec.Struct, frozen=True, gc=False):
@@ -77,7 +77,7 @@ class Event(msgspec.Struct, frozen=True, gc=False):
 
     deployment: str
     did: tuple[StoredFrame, ...] = ()
-    messages: tuple[Message, ...] = ()
+    messages: tuple[Any, ...] = ()
     """What ``did`` says."""
     number: int = 0
     """Of a step,"""
@@ -90,8 +90,19 @@ class Event(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def like(self) -> Like:
-        """See `like`."""
-        return like(self.deployment, self.did, self.messages, self.number, ends=self.value is not None)
+        """Where this is the same the rows differ only in ids, times, values and sizes."""
+        codes: tuple[int, ...] = ()
+        for frame, message in zip(self.did, self.messages, strict=True) if self.did else ():
+            code = frame.type
+            if code in CALLS:
+                codes += code, *numbers_of(message)
+            elif code in _STEPS:
+                codes += code, message.result_completion_id
+            else:
+                codes += (code,)
+        if self.number:
+            codes += _RUN_COMPLETION, self.number  # not _RUN: that would be a step that has no outcome yet
+        return self.deployment, self.value is not None, codes
 
     def apply(self, turn: Turn, invocation_id: bytes, incarnation: int) -> None:
         """The ordinary way, for an example."""
@@ -104,65 +115,29 @@ class Event(msgspec.Struct, frozen=True, gc=False):
 
     def happen(self, turn: Turn, call: HeldCall) -> None:
         """To ``call``, but for its `recipe`."""
-        happen(turn, call, self.did, self.messages, self.number, self.run, self.outcome, self.value)
-
-
-def like(
-    deployment: str, did: tuple[StoredFrame, ...], messages: tuple[Message, ...], number: int, *, ends: bool
-) -> Like:
-    """Where this is the same the rows differ only in ids, times, values and sizes."""
-    codes: list[int] = []
-    for frame, message in zip(did, messages, strict=True):
-        code = frame.type
-        codes.append(code)
-        if code in CALLS:
-            codes += numbers_of(cast(CallMessage, message))
-        elif code in _STEPS:
-            codes.append(cast(pb.RunCommandMessage, message).result_completion_id)
-    if number:
-        codes += _RUN_COMPLETION, number  # not _RUN: that would be a step that has no outcome yet
-    return deployment, ends, tuple(codes)
-
-
-def happen(
-    turn: Turn, call: HeldCall, did: tuple[StoredFrame, ...], messages: tuple[Message, ...], number: int, run: bytes,
-    outcome: bytes, value: bytes | None,
-) -> None:  # fmt: skip
-    """What an `Event` with these fields does, without one for each call."""
-    journal = call.journal
-    if did:
-        doing = _Doing(call)
-        for frame, message in zip(did, messages, strict=True):
-            if frame.type == _PROPOSAL:
-                apply_proposal(turn, doing, cast(pb.ProposeRunCompletionMessage, message))
-            else:
-                apply_command(turn, doing, frame, message)
-        journal = (*journal, *doing.entries)
-        if doing.told and value is None:
-            turn.actions.append(ForwardNotifications(call.id, 1, b"".join(doing.told), len(call.journal)))
-    if value is not None:
-        call.journal = journal
-        end_plainly(call, value, (*call.times, turn.now_ms))
-        for sink in call.sinks:
-            turn.respond(sink, value, None)
-        if call.flow is not None:
-            limits.leave_all(turn, call.flow)
-        if call.target.type is EXCLUSIVE:
-            pass_on(turn, object_of(call.target), call.id)
-        return
-    if number:
-        result = _completion_head(number, len(outcome)) + outcome
-        call.journal = (*journal, HEADER.pack(_RUN, 0, len(run)) + run, result)
-    else:
-        call.journal = journal
-    call.times = (*call.times, turn.now_ms)
-
-
-def end_plainly(call: HeldCall, value: bytes, times: tuple[int, ...]) -> None:
-    """When that concerns nobody else."""
-    call.value = value
-    call.journal = (*call.journal, _output_head(len(value)) + value)
-    call.times = times
+        value = self.value
+        if self.did:
+            doing = _Doing(call)
+            for frame, message in zip(self.did, self.messages, strict=True):
+                if frame.type == _PROPOSAL:
+                    apply_proposal(turn, doing, message)
+                else:
+                    apply_command(turn, doing, frame, message)
+            if doing.told and value is None:
+                turn.actions.append(ForwardNotifications(call.id, 1, b"".join(doing.told), len(call.journal)))
+            call.journal += doing.entries
+        call.times += (turn.now_ms,)
+        if self.number:
+            call.journal += run_entry(self.run), completion_head(self.number, len(self.outcome)) + self.outcome
+        elif value is not None:
+            call.value = value
+            call.journal += (output_head(len(value)) + value,)
+            for sink in call.sinks:
+                turn.respond(sink, value, None)
+            if call.flow is not None:
+                limits.leave_all(turn, call.flow)
+            if call.target.type is EXCLUSIVE:
+                pass_on(turn, object_of(call.target), call.id)
 
 
 def takes_object(turn: Turn, target: Target, invocation_id: bytes) -> bool:
@@ -180,15 +155,19 @@ def input_head(size: int) -> bytes:
     return HEADER.pack(_INPUT, 0, size)
 
 
+def run_entry(body: bytes) -> bytes:
+    return HEADER.pack(_RUN, 0, len(body)) + body
+
+
 @lru_cache(maxsize=4_096)
-def _completion_head(number: int, size: int) -> bytes:
-    """And of a step's outcome."""
+def completion_head(number: int, size: int) -> bytes:
+    """What stands before so many bytes of a step's outcome."""
     body = run_completion(number, bytes(size))
     return HEADER.pack(_RUN_COMPLETION, 0, len(body)) + body[: -size or None]
 
 
 @lru_cache(maxsize=4_096)
-def _output_head(size: int) -> bytes:
+def output_head(size: int) -> bytes:
     """And of the result of the call."""
     prefix = value_prefix(size)
     return HEADER.pack(_OUTPUT, 0, len(prefix) + size) + prefix
@@ -198,7 +177,7 @@ def object_of(target: Target) -> bytes:
     return t.object_group(target.service, target.key or "")
 
 
-def read(did: tuple[StoredFrame, ...], handler: HandlerType) -> tuple[Message, ...] | None:
+def read(did: tuple[StoredFrame, ...], handler: HandlerType) -> tuple[Any, ...] | None:
     """What these say. None: something that the lane does not know, or that can't be applied."""
     messages = []
     size = 0
@@ -207,7 +186,7 @@ def read(did: tuple[StoredFrame, ...], handler: HandlerType) -> tuple[Message, .
         if frame.type not in COMMANDS or size > COMMANDS_BYTES_MAX:
             return None
         try:
-            message = cast(Message, validate(frame.type, frame.body, handler))
+            message = validate(frame.type, frame.body, handler)
         except InvalidFrame:
             return None
         if frame.type in CALLS and (frame.resolved is None or frame.resolved.target.type is HandlerType.WORKFLOW_RUN):
@@ -237,16 +216,16 @@ class _Doing(Live):
 
     __slots__ = ("entries", "told")
 
-    def __init__(self, call: HeldCall) -> None:
-        self.row = cast(Any, call)
+    def __init__(self, call: Any) -> None:
+        self.row = call
         self.id = call.id
         self.length = len(call.journal)
-        self.entries: list[bytes] = []
+        self.entries: tuple[bytes, ...] = ()
         self.told: list[bytes] = []
         self._object = None
 
     def append_command(self, turn: Turn, code: int, body: bytes) -> None:
-        self.entries.append(HEADER.pack(code, 0, len(body)) + body)
+        self.entries += (HEADER.pack(code, 0, len(body)) + body,)
         self.length += 1
 
     def notify(self, turn: Turn, key: bytes, code: int, body: bytes) -> None:

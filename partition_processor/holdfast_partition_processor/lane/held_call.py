@@ -28,6 +28,8 @@ class HeldCall(msgspec.Struct, gc=False):
     """When things happened to it; it began with the first."""
     journal: tuple[bytes, ...]
     """As it is stored."""
+    flow: Flow | None = None
+    """Under whose limits it has room."""
     by_id: bytes = b""
     """Who called it, if that was an invocation,"""
     sinks: tuple[ResponseSink, ...] = ()
@@ -36,8 +38,6 @@ class HeldCall(msgspec.Struct, gc=False):
     """Its result, when it has ended."""
     logs: tuple[bytes, ...] = ()
     """What it has logged, each as in a row of LOGS."""
-    flow: Flow | None = None
-    """Under whose limits it has room."""
     saved: int = 0
     """How much of `times` the tables on the disk have."""
     shown: frozenset[str] = frozenset()

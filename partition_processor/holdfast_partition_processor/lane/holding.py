@@ -9,23 +9,22 @@ which calls are held differs from replica to replica, and what happens to others
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from itertools import repeat
+from collections import defaultdict
+from collections.abc import Iterator
+from itertools import chain, compress, repeat
 from operator import attrgetter
-from typing import Protocol
+from typing import Any, Protocol
 
 from google.protobuf.message import Message
 from msgspec.structs import replace
 
+from holdfast_partition_processor.lane import together
 from holdfast_partition_processor.lane.event import (
     EXCLUSIVE,
     Event,
     Told,
-    end_plainly,
-    happen,
     input_entry,
     input_head,
-    like,
     number_of_run,
     read,
     takes_object,
@@ -33,7 +32,7 @@ from holdfast_partition_processor.lane.event import (
 from holdfast_partition_processor.lane.held_call import HELD_BYTES, HeldCall
 from holdfast_partition_processor.lane.recipe import EVENTS_MAX, Recipe
 from holdfast_partition_processor.lane.recorder import Key
-from holdfast_partition_processor.machine import limits
+from holdfast_partition_processor.machine import limits, virtual_object
 from holdfast_partition_processor.machine.logged import LOGGED_BYTES_MAX
 from holdfast_partition_processor.machine.many import Alone, ids_of, invoke, single
 from holdfast_partition_processor.machine.turn import Turn, is_well_formed
@@ -45,7 +44,7 @@ from holdfast_partition_processor.model.flow import Flow, Use
 from holdfast_proto.framing import MessageType
 from holdfast_proto.identifiers import INVOCATION_ID_BYTES
 
-_index, _recipe = attrgetter("index"), attrgetter("recipe")
+_index, _code, _body = attrgetter("index"), attrgetter("type"), attrgetter("body")
 _flow, _target, _type = attrgetter("flow"), attrgetter("target"), attrgetter("target.type")
 KINDS_MAX = 1_000
 """Remembered kinds of calls; all are forgotten when there are more."""
@@ -61,7 +60,7 @@ _LOG = int(MessageType.LOG)
 
 class HoldingStore(t.Storage, t.ManyRows, Protocol):
     held: dict[bytes, HeldCall]
-    """By sortable id."""
+    """By id."""
 
     @property
     def last_invocation(self) -> bytes:
@@ -83,8 +82,6 @@ class Holding(Alone):
         self._heads: dict[c.CallHead, Recipe | None] = {}  # that lead to some of them
         self._deployments: set[str] = set()
         """Where calls have gone on."""
-        self._same: object = None  # what `_next` follows, within one command: most of its calls went the same way
-        self._next: Recipe | None = None
 
     def expand(self, turn: Turn, command: c.Many) -> Iterator[c.Command | None]:
         ids = ids_of(command)
@@ -103,10 +100,10 @@ class Holding(Alone):
         return self._tell(turn, message) if isinstance(message, c.InvocationResponse) else self._hold(turn, message)
 
     def holds(self, invocation_id: bytes) -> bool:
-        return t.sortable_id(invocation_id) in self._store.held
+        return invocation_id in self._store.held
 
     def running(self, invocation_id: bytes) -> c.Target | None:
-        call = self._store.held.get(t.sortable_id(invocation_id))
+        call = self._store.held.get(invocation_id)
         return None if call is None or call.recipe.has_ended else call.target
 
     def _hold(self, turn: Turn, command: c.Invoke) -> bool:
@@ -125,24 +122,21 @@ class Holding(Alone):
         ):
             return False
         recipe = self._recipe_of(command)
-        is_new = t.sortable_id(command.by_id) in self._store.held  # calls of one that is held have ids of their own
-        if (
-            recipe is None
-            or (not is_new and self._is_there(t.sortable_id(command.id)))
-            or not takes_object(turn, target, command.id)
-        ):
+        is_new = command.by_id in self._store.held  # calls of one that is held have ids of their own
+        if recipe is None or (not is_new and self._is_there(command.id)) or not takes_object(turn, target, command.id):
             return False
         sinks = () if command.sink is None else (command.sink,)
         entries = (input_entry(command.input),)
-        call = HeldCall(command.id, target, recipe, turn.index, (turn.now_ms,), entries, command.by_id, sinks)
-        self._add(call)
+        call = HeldCall(command.id, target, recipe, turn.index, (turn.now_ms,), entries, None, command.by_id, sinks)
+        self._store.held[command.id] = call
+        self._store.hold(HELD_BYTES + len(command.input), t.sortable_id(command.id))
         turn.actions.append(CallHeld(command, turn.index, turn.now_ms))
         return True
 
     def _tell(self, turn: Turn, response: c.InvocationResponse) -> bool:
         """A held call has the result of another one."""
         sink = response.sink
-        call = self._store.held.get(t.sortable_id(sink.caller))
+        call = self._store.held.get(sink.caller)
         if call is None or call.recipe.has_ended or sink.incarnation != call.index or not is_well_formed(sink):
             return False
         event = Told(sink.completion_id, sink.notification, response.notification)
@@ -154,146 +148,126 @@ class Holding(Alone):
         self._store.hold(len(response.notification) + ENTRY_BYTES)
         return True
 
-    def _is_there(self, sub: bytes) -> bool:
-        store = self._store
-        return sub <= store.last_invocation and (sub in store.held or store.get(t.INVOCATIONS, b"", sub) is not None)
-
-    def _add(self, call: HeldCall) -> None:
-        sub = t.sortable_id(call.id)
-        self._store.held[sub] = call
-        self._store.hold(HELD_BYTES + len(call.journal[0]), sub)
+    def _is_there(self, invocation_id: bytes) -> bool:
+        store, sub = self._store, t.sortable_id(invocation_id)
+        if sub > store.last_invocation:
+            return False
+        return invocation_id in store.held or store.get(t.INVOCATIONS, b"", sub) is not None
 
     def _begin(
         self, turn: Turn, command: c.InvokeMany, ids: list[bytes], apart: set[bytes]
     ) -> Iterator[c.Command | None]:
         store, heads, index, times = self._store, command.heads, turn.index, (turn.now_ms,)
-        recipes, flows = self._recipes_of(heads), list(map(_flow, heads))
-        are_free = EXCLUSIVE not in set(map(_type, heads))
-        held, last, size = store.held, store.last_invocation, 0
-        if ids and are_free and None not in recipes:
-            subs = [each[8:] + each[:8] for each in ids]
-            new, of = sorted(set(subs)), command.head_of
-            if (
-                len(new) == len(ids)
-                and new[0] > last  # as nearly always: nobody can have anything of them
-                and (not any(flows) or self._have_room(turn, flows, of))
-            ):
-                targets = list(map(_target, heads))
-                journals = [(input_head(len(value)) + value,) for value in command.inputs]
-                calls = map(HeldCall, ids, map(targets.__getitem__, of), map(recipes.__getitem__, of), repeat(index),
-                            repeat(times), journals, repeat(b""), repeat(()), repeat(b""), repeat(()),
-                            map(flows.__getitem__, of))  # fmt: skip
-                held.update(zip(subs, calls, strict=True))
-                store.hold(len(ids) * HELD_BYTES + sum(map(len, command.inputs)), new[-1])
-                return
-        asks = [head.flow is not None or head.target.type is EXCLUSIVE for head in heads]
+        recipes = self._recipes_of(heads)
+        if ids and all(recipes) and self._all_begin(turn, command, ids, recipes):
+            return
         for place, (invocation_id, number, value) in enumerate(zip(ids, command.head_of, command.inputs, strict=False)):
-            recipe, head, sub = recipes[number], heads[number], invocation_id[8:] + invocation_id[:8]
-            if recipe is None or asks[number] or sub <= last:
-                store.hold(size, last)  # who looks at the tables finds those before
-                size = 0
-                if recipe is None or self._is_there(sub) or not _has_room(turn, head, invocation_id):
-                    apart.add(invocation_id)
-                    yield single(command, place, invocation_id)
-                    last = store.last_invocation
-                    continue
-            journal = (input_head(len(value)) + value,)
-            held[sub] = HeldCall(invocation_id, head.target, recipe, index, times, journal, b"", (), b"", (), head.flow)
-            size += HELD_BYTES + len(value)
-            if sub > last:
-                last = sub
-        store.hold(size, last)
+            recipe, head = recipes[number], heads[number]
+            if recipe is None or self._is_there(invocation_id) or not _has_room(turn, head, invocation_id):
+                apart.add(invocation_id)
+                yield single(command, place, invocation_id)
+                continue
+            journal = (input_entry(value),)
+            store.held[invocation_id] = HeldCall(invocation_id, head.target, recipe, index, times, journal, head.flow)
+            store.hold(HELD_BYTES + len(value), t.sortable_id(invocation_id))
+
+    def _all_begin(self, turn: Turn, command: c.InvokeMany, ids: list[bytes], recipes: list[Any]) -> bool:
+        """As nearly always, in one go. False: nothing was done, as one of them is there already, or has to wait."""
+        store, heads, of = self._store, command.heads, command.head_of
+        subs = [each[8:] + each[:8] for each in ids]
+        if len(set(ids)) < len(ids) or (min(subs) <= store.last_invocation and any(map(self._is_there, ids))):
+            return False
+        targets, flows = list(map(list(map(_target, heads)).__getitem__, of)), list(map(_flow, heads))
+        if EXCLUSIVE in map(_type, heads):
+            holders = [target.type is EXCLUSIVE for target in targets]
+            objects = together.objects_of(compress(targets, holders))
+            if any(flows) or not virtual_object.take_together(store, objects, list(compress(ids, holders))):
+                return False
+        elif any(flows) and not self._have_room(turn, flows, of):
+            return False
+        journals = [(input_head(len(value)) + value,) for value in command.inputs]
+        calls = map(HeldCall, ids, targets, map(recipes.__getitem__, of), repeat(turn.index), repeat((turn.now_ms,)),
+                    journals, map(flows.__getitem__, of))  # fmt: skip
+        store.held.update(zip(ids, calls, strict=True))
+        store.hold(len(ids) * HELD_BYTES + sum(map(len, command.inputs)), max(subs))
+        return True
 
     def _go_on(
         self, turn: Turn, command: c.StepMany | c.EndMany | c.DoMany, ids: list[bytes], apart: set[bytes],
         timers: list[SetTimers],
     ) -> Iterator[c.Command | None]:  # fmt: skip
-        held, incarnations, now_ms = self._store.held, command.incarnations, turn.now_ms
+        held, incarnations = self._store.held, command.incarnations
         if command.deployment not in self._deployments:
             self._deployments.add(command.deployment)
             self._make_room()
-        timed: dict[Recipe, list[bytes]] = {}
-        self._same = None
-        rest: Iterable[tuple[int, bytes]] = enumerate(ids)
-        if isinstance(command, c.EndMany) and not command.did and self._all_end(turn, command, ids, timed):
-            rest = ()
-        for place, invocation_id in rest:
-            call = held.get(invocation_id[8:] + invocation_id[:8])
-            if call is None or call.index != incarnations[place] or not self._happens(turn, call, command, place):
-                apart.add(invocation_id)
-                stored = len(turn.actions)
-                yield single(command, place, invocation_id)
-                del turn.actions[stored]  # EffectsStored: no attempt has sent this, so none has more credit now
-                continue
-            if call.recipe.timers:
-                timed.setdefault(call.recipe, []).append(invocation_id)
-            if turn.queue:
-                yield None
-        for recipe, some in timed.items():
-            timers += [SetTimers(now_ms + after_ms, kind, some, extra) for after_ms, kind, extra in recipe.timers]
-        size = len(ids) * ENTRY_BYTES + sum([len(frame.body) for did in command.did for frame in did])
+        ended = self._all_go_on(turn, command, ids)
+        if ended is None:
+            timed: defaultdict[Recipe, list[bytes]] = defaultdict(list)
+            for place, invocation_id in enumerate(ids):
+                call = held.get(invocation_id)
+                if call is None or call.index != incarnations[place] or not self._happens(turn, call, command, place):
+                    apart.add(invocation_id)
+                    stored = len(turn.actions)
+                    yield single(command, place, invocation_id)
+                    del turn.actions[stored]  # EffectsStored: no attempt has sent this, so none has more credit now
+                    continue
+                if call.recipe.timers:
+                    timed[call.recipe].append(invocation_id)
+                if turn.queue:
+                    yield None
+            ended = list(timed.items())
+        for recipe, some in ended:
+            timers += [SetTimers(turn.now_ms + after_ms, kind, some, extra) for after_ms, kind, extra in recipe.timers]
+        size = len(ids) * ENTRY_BYTES + sum(map(len, map(_body, chain.from_iterable(command.did))))
         if not isinstance(command, c.DoMany):
             size += sum(map(len, command.values if isinstance(command, c.EndMany) else command.outcomes))
         self._store.hold(size)
 
-    def _all_end(self, turn: Turn, command: c.EndMany, ids: list[bytes], timed: dict[Recipe, list[bytes]]) -> bool:
-        """As nearly always, in one go. False: nothing was done, as something of it concerns others, or is not held."""
-        held = self._store.held
-        calls = [call for each in ids if (call := held.get(each[8:] + each[:8])) is not None]
-        if not len(set(ids)) == len(ids) == len(calls) or tuple(map(_index, calls)) != command.incarnations:
-            return False
-        ends: dict[Recipe, Recipe] = {}
-        for recipe in set(map(_recipe, calls)):
-            end = recipe.after(Event(command.deployment, value=b""))
-            if end is None or end.absent or not recipe.ends_plainly:
-                return False
-            ends[recipe] = end
-        flows = [call.flow for call in calls if call.flow is not None]
-        if flows and not limits.leave_together(turn, self._store, flows):
-            return False
-        before: tuple[int, ...] = ()
-        times = before  # one object for all that began together
-        for call, value in zip(calls, command.values, strict=True):
-            if call.times is not before:
-                before = call.times
-                times = (*before, turn.now_ms)
-            end_plainly(call, value, times)
-            call.recipe = ends[call.recipe]
-        for end in ends.values():
-            timed[end] = [each for each, call in zip(ids, calls, strict=True) if call.recipe is end]
-        return True
+    def _all_go_on(
+        self, turn: Turn, command: c.StepMany | c.EndMany | c.DoMany, ids: list[bytes]
+    ) -> list[tuple[Recipe, list[bytes]]] | None:
+        """In one go, see `together`. Returns those that have ended; None: nothing was done."""
+        calls: list[Any] = list(map(self._store.held.get, ids))
+        if not (ids and all(calls) and tuple(map(_index, calls)) == command.incarnations and len(set(ids)) == len(ids)):
+            return None
+        if isinstance(command, c.StepMany):
+            return [] if together.step(turn, command, calls, self._after) else None
+        if isinstance(command, c.EndMany):
+            return together.end(turn, self._store, command, calls, self._after) or None
+        return None
 
     def _happens(self, turn: Turn, call: HeldCall, command: c.StepMany | c.EndMany | c.DoMany, place: int) -> bool:
         """False: not in the lane, and nothing did."""
         did, logs = command.did[place] if command.did else (), call.logs
-        messages: tuple[Message, ...] = ()
+        messages: tuple[Message, ...] | None = ()
         if did:
-            if _LOG in [frame.type for frame in did]:
+            if _LOG in map(_code, did):
                 logs = (*logs, *(frame.body for frame in did if frame.type == _LOG))
                 did = tuple([frame for frame in did if frame.type != _LOG])
                 if len(logs) > EVENTS_MAX or sum(map(len, logs)) > LOGGED_BYTES_MAX:
                     return False
-            found = read(did, call.target.type)
-            if found is None:
-                return False
-            messages = found
-        number, run, outcome, value = 0, b"", b"", None
-        if isinstance(command, c.EndMany):
-            value = command.values[place]
-        elif isinstance(command, c.StepMany):
-            number, run, outcome = command.numbers[place], command.runs[place], command.outcomes[place]
+            messages = read(did, call.target.type)
+        if messages is None:
+            return False
+        if type(command) is c.EndMany:
+            event = Event(command.deployment, did, messages, 0, b"", b"", command.values[place])
+        elif type(command) is c.StepMany:
+            number, run = command.numbers[place], command.runs[place]
             if not number or number_of_run(run) != number:
                 return False
-        same = call.recipe, like(command.deployment, did, messages, number, ends=value is not None) if did else number
-        if same != self._same:
-            event = Event(command.deployment, did, messages, number, run, outcome, value)
-            self._same, self._next = same, call.recipe.after(event)
-        recipe = self._next
-        if recipe is None or (recipe.absent and any(map(self._exists, recipe.absent))):
+            event = Event(command.deployment, did, messages, number, run, command.outcomes[place])
+        else:
+            event = Event(command.deployment, did, messages)
+        recipe = self._after(call.recipe, event)
+        if recipe is None:
             return False
-        happen(turn, call, did, messages, number, run, outcome, value)
+        event.happen(turn, call)
         call.recipe, call.logs = recipe, logs
         return True
+
+    def _after(self, recipe: Recipe, event: Event) -> Recipe | None:
+        found = recipe.after(event)
+        return None if found is None or (found.absent and any(map(self._exists, found.absent))) else found
 
     def _have_room(self, turn: Turn, flows: list[Flow | None], of: tuple[int, ...]) -> bool:
         """All calls at once, each under one of ``flows``; it is taken then."""
@@ -304,7 +278,7 @@ class Holding(Alone):
         """Of each. Where a limit has the name of a tenant there are as many heads as calls, and most came before."""
         known = self._heads
         found = list(map(known.get, heads))
-        if None in found:
+        if not all(found):
             found = [self._recipe_of(head) for head in heads]
             if len(known) + len(heads) > HEADS_MAX:
                 known.clear()

@@ -14,9 +14,10 @@ stream. So to send a call away, whatever the reason, is to ask for its row (`_se
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Callable, Iterable, MutableMapping, Sequence
 from functools import partial
-from itertools import compress
+from itertools import compress, groupby
 from operator import attrgetter
 from typing import Any, Protocol
 
@@ -41,6 +42,7 @@ from holdfast_partition_processor.lane.lane_call import (
     traced,
 )
 from holdfast_partition_processor.lane.lines import LINE_SECONDS, Lines
+from holdfast_partition_processor.lane.unsaid import Portion, Unsaid
 from holdfast_partition_processor.machine.entries import CALLS
 from holdfast_partition_processor.machine.frames import validate
 from holdfast_partition_processor.machine.many import Frames
@@ -58,7 +60,6 @@ from holdfast_partition_processor.model.command import (
     CallHead,
     Command,
     Deployment,
-    DoMany,
     EndMany,
     Invoke,
     InvokeMany,
@@ -84,16 +85,16 @@ SENT_AWAY_AT_ONCE = 32
 TOGETHER_MAX = 256
 """More are several blocks, so that node and app work at the same time."""
 NOT_LEADING = 503
-COMMAND_BYTES_MAX = 1024 * 1024
-"""What apps say beyond this goes into the log in several commands."""
 STATE_BYTES_MAX = blocks.VALUE_BYTES_MAX
 """Of a key that has more the calls leave."""
 _id, _client, _headers, _is_sent = map(attrgetter, ("id", "client", "headers", "is_sent"))
 _type, _key = map(attrgetter, ("plan.head.target.type", "plan.head.target.key"))
-_habit, _target, _deployment = map(attrgetter, ("plan.habit", "plan.head.target", "plan.resolved.deployment"))
-_habit_and_block = attrgetter("plan.habit", "block")
+_habit, _deployment_id = attrgetter("plan.habit"), attrgetter("plan.resolved.deployment.id")
+_now, _place, _block, _code = map(attrgetter, ("now", "place", "block", "type"))
+_NO_KEYS = frozenset({None})
 _RUN = int(MessageType.RUN)
 _NUMBERED = CALLS | {_RUN, int(MessageType.PROPOSE_RUN_COMPLETION)}
+_HANDLER, _STEP, _END = Now.HANDLER, Now.STEP, Now.END  # an enum's members are slow to reach
 _ACCEPTED = Reply(0, Outcome.ACCEPTED)
 _TRACEPARENT = TRACEPARENT.encode()
 
@@ -183,11 +184,8 @@ class Lane:
         self._news: dict[LaneCall, bytes] = {}  # notifications that are still to be told
         self._resolved: dict[tuple[str, str], tuple[ResolvedHandler, Habit] | None] = {}  # of those
         self._resolved_of: Catalog | None = None
-        # To go into the log, each with what the call has done before:
-        self._begins: list[tuple[LaneCall, Frames, bytes, bytes]] = []  # and the two parts of its input
-        self._rests: list[tuple[LaneCall, Frames]] = []
-        self._steps: list[tuple[LaneCall, Frames, bytes, bytes]] = []  # Run command and outcome
-        self._ends: list[tuple[LaneCall, Frames, bytes]] = []  # and results
+        self._begins = Unsaid(TOGETHER_MAX)
+        self._rests, self._steps, self._ends = (Unsaid(blocks.BLOCK_CALLS_MAX) for _ in range(3))
         self._closed = self._is_saying = False
         self._ticker: asyncio.Handle = self._loop.call_later(STAY_SECONDS, self._tick)
 
@@ -205,13 +203,18 @@ class Lane:
         return {call.id for call in self._calls.values() if call.plan.resolved.deployment.id == deployment_id}
 
     def begin(self, calls: Sequence[LaneCall]) -> None:
-        """Raises NotLeader: then none was taken."""
+        """All of one deployment. Raises NotLeader: then none was taken."""
         self._say_soon()
-        self._calls.update([(call.id, call) for call in calls])
+        self._calls.update(zip(map(_id, calls), calls, strict=True))
         self._attempts.in_blocks(len(calls))
         if EXCLUSIVE in map(_type, calls):
             calls = self._lines.free(calls)
-        self._begins += [(call, (), call.headers, call.value) for call in calls]
+        if calls:
+            self._add_begins(calls)
+
+    def _add_begins(self, calls: Sequence[LaneCall]) -> None:
+        inputs = [call.headers + value_prefix(len(call.value)) + call.value for call in calls]
+        self._begins.add(calls, (), inputs)
 
     def make_way(self, target: Target) -> None:
         """A call of this object is about to go the ordinary way: those that came before it go into the log now."""
@@ -221,15 +224,11 @@ class Lane:
         if self._begins and not self._is_saying:
             self._say()
 
-    def _begin(self, begins: Sequence[tuple[LaneCall, Frames, bytes, bytes]]) -> None:
-        """All of one deployment. Raises NotLeader."""
-        calls = [call for call, *_ in begins]
-        plans: dict[Plan, int] = {}
-        head_of = tuple([plans.setdefault(call.plan, len(plans)) for call in calls])
-        heads, ids = tuple([plan.head for plan in plans]), b"".join(map(_id, calls))
-        inputs = tuple([headers + value_prefix(len(value)) + value for _, _, headers, value in begins])
+    def _begin(self, portion: Portion) -> None:
+        """Raises NotLeader."""
+        calls = portion.calls
         try:
-            self._partition.submit(InvokeMany(heads, head_of, ids, inputs), failed=lambda: self._refused(calls))
+            self._partition.submit(portion.invoke_many(), failed=lambda: self._refused(calls))
         except NotLeader:
             raise
         except LogError:
@@ -254,16 +253,15 @@ class Lane:
         for call in ended:
             if call.block is None or call.block.began_at < oldest:
                 self._close_line(call)
-        self._begin_late([call for call in map(self._lines.next, ended) if call is not None])
+        self._begin_late(self._lines.following(ended))
 
     def _begin_late(self, calls: Iterable[LaneCall]) -> None:
-        begins: list[tuple[LaneCall, Frames, bytes, bytes]] = [(call, (), call.headers, call.value) for call in calls]
-        if begins:
+        for _, alike in groupby(calls, _deployment_id):
             try:
                 self._say_soon()
-                self._begins += begins
             except NotLeader:
-                pass  # `close` follows
+                return  # `close` follows
+            self._add_begins(list(alike))
 
     def close(self) -> None:
         """This node does not lead any more. The clients ask the next leader, and their calls begin again there."""
@@ -295,20 +293,15 @@ class Lane:
                 self._answer(action, command)
 
     def _began(self, action: ManyApplied) -> None:
-        calls: list[LaneCall] = []
-        for invocation_id in action.ids:
-            call = self._calls.get(invocation_id)
-            if call is None:
-                continue  # it has left already
-            if invocation_id in action.apart:
-                del self._calls[invocation_id]
+        for invocation_id in filter(action.apart.__contains__, action.ids) if action.apart else ():
+            call = self._calls.pop(invocation_id, None)
+            if call is not None:
                 self._attempts.in_blocks(-1)
                 if call.plan.head.flow is not None:
                     call.plan.habit.left(self._loop.time())  # there was no room
                 self._wait_alone(call)
                 self._close_line(call)
-            else:
-                calls.append(call)
+        calls = list(filter(None, map(self._calls.get, action.ids)))  # the others have left
         for call in filter(_is_sent, calls):
             _accept(call)
         if calls:
@@ -329,7 +322,7 @@ class Lane:
         if self.traces:
             calls = self._begin_traces(calls, created_ms, at)
         states: list[dict[bytes, bytes]] = []
-        if set(map(_key, calls)) != {None}:
+        if set(map(_key, calls)) != _NO_KEYS:
             calls, states = self._with_state(calls)
         if not calls:
             return
@@ -437,7 +430,7 @@ class Lane:
         call = self._calls.get(action.id)
         if call is None or call.block is None:
             return False
-        if call.now is not Now.END:
+        if call.now is not _END:
             if not self._news:
                 self._loop.call_soon(self._tell_news)
             self._news[call] = self._news.get(call, b"") + action.frames
@@ -457,16 +450,15 @@ class Lane:
     def _go_on(self, action: ManyApplied, command: StepMany) -> None:
         if self._news:
             self._tell_news()  # in the order of the journal
-        places: dict[Block, list[int]] = {}
-        for number, invocation_id, outcome in zip(command.numbers, action.ids, command.outcomes, strict=True):
-            call = self._calls.get(invocation_id)
+        places: defaultdict[Block, list[int]] = defaultdict(list)
+        for place, call in enumerate(map(self._calls.get, action.ids)):
             if call is not None and call.block is not None:
-                call.now = Now.HANDLER
-                places.setdefault(call.block, []).append(call.place)
-            elif invocation_id not in action.apart:  # it left after this was applied, so nobody told its attempt
-                body = blocks.run_completion(number, outcome)
-                frame = encode_frame(MessageType.RUN_COMPLETION, body)
-                self._attempts.forward(ForwardNotifications(invocation_id, 1, frame, 2 * number))
+                call.now = _HANDLER
+                places[call.block].append(call.place)
+            elif action.ids[place] not in action.apart:  # it left after this was applied, so nobody told its attempt
+                number = command.numbers[place]
+                frame = encode_frame(MessageType.RUN_COMPLETION, blocks.run_completion(number, command.outcomes[place]))
+                self._attempts.forward(ForwardNotifications(action.ids[place], 1, frame, 2 * number))
         for block, free in places.items():
             block.at.go_on(block, free)
 
@@ -476,16 +468,16 @@ class Lane:
             kept = [place for place, each in enumerate(ids) if each not in action.apart]
             ids, values = [ids[place] for place in kept], tuple([values[place] for place in kept])
         calls = list(map(self._calls.pop, ids))
-        answers = list(zip(map(_client, calls), values, strict=True))
-        kinds: set[type[Client]] = {type(client) for client, _ in answers}
+        clients = list(map(_client, calls))
+        answers = list(zip(clients, values, strict=True))
+        kinds: set[type[Client]] = set(map(type, clients))
         for kind in kinds:
             kind.all_completed([each for each in answers if type(each[0]) is kind] if len(kinds) > 1 else answers)
         counts.succeeded += len(calls)
         if counts.on_ended is not None:
-            targets = dict(zip(map(_habit, calls), map(_target, calls), strict=True))
-            for (habit, block), times in each_once(list(map(_habit_and_block, calls))):
-                assert block is not None, "it was at the app"
-                target = targets[habit]
+            for (_, block), target, times in _alike(
+                calls, list(zip(map(_habit, calls), map(_block, calls), strict=True))
+            ):
                 counts.on_ended(target.service, target.handler, action.now_ms - block.created_ms, False, times)
 
     # ------------------------------------------------------------ what the app says (`BlockOwner`)
@@ -494,44 +486,44 @@ class Lane:
         _check_free(calls)
         seconds = self._loop.time() - block.began_at
         self._counts.duration.observe(seconds, len(calls))
-        habits = list(map(_habit, calls))
-        targets = dict(zip(habits, map(_target, calls), strict=True))  # there is a plan for each key, or limit
-        for habit, times in each_once(habits):
+        for habit, target, times in _alike(calls, list(map(_habit, calls))):
             habit.stayed(times)
-            handler = self._counts.of(targets[habit])
+            handler = self._counts.of(target)
             handler.succeeded += times
             handler.failed_in_a_row = 0
         for call, trace in traced(calls) if self.traces else ():
             trace.returned(call.plan.resolved)
         for call in calls:
-            call.now = Now.END
-        block.at.over(block, [call.place for call in calls])
+            call.now = _END
+        block.at.over(block, list(map(_place, calls)))
         if not block.under_way:
             del self._blocks[block]
         self._attempts.in_blocks(-len(calls))
         self._say_soon()
-        self._ends += zip(calls, did, values, strict=True)
+        self._ends.add(calls, did, values)
 
     def stepped(
         self, block: Block, calls: list[LaneCall], runs: list[bytes], outcomes: list[bytes], did: list[Frames]
     ) -> None:
         _check_free(calls)
-        for call, run in zip(calls, runs, strict=True):
-            number = number_of_run(run)
+        for call, number in zip(calls, map(number_of_run, runs), strict=True):
             if not 0 < number - call.numbers <= blocks.COMMANDS_BYTES_MAX:
                 raise MalformedFrame("a step whose Run command does not have a new number")
-            call.now, call.numbers = Now.STEP, number
+            call.now, call.numbers = _STEP, number
+        for call, run in zip(calls, runs, strict=True) if self.traces else ():
             if call.trace is not None:
                 call.trace.stores((StoredFrame(_RUN, run),))
         self._say_soon()
-        self._steps += zip(calls, did, runs, outcomes, strict=True)
+        self._steps.add(calls, did, runs, outcomes)
 
     def waiting(self, calls: list[LaneCall], did: list[Frames]) -> None:
         _check_free(calls)
         self._say_soon()
-        self._rests += zip(calls, did, strict=True)
+        self._rests.add(calls, did)
 
     def resolved(self, call: LaneCall, did: Frames) -> Frames | None:
+        if call.trace is None and _NUMBERED.isdisjoint(map(_code, did)):
+            return did
         found: list[StoredFrame] = []
         numbers, open_steps = call.numbers, call.open_steps
         for frame in did:
@@ -585,26 +577,17 @@ class Lane:
         self._is_saying = True
         try:
             while self._rests:  # first: who has told of a step or its end says nothing more
-                count = _portion(self._rests)
-                self._partition.submit(_do_many(self._rests[:count]))
-                del self._rests[:count]
+                self._partition.submit(self._rests.popleft().do_many())
             while self._steps:
-                count = _portion(self._steps)
-                self._partition.submit(_step_many(self._steps[:count]))
-                del self._steps[:count]
+                self._partition.submit(self._steps.popleft().step_many())
             while self._ends:
-                count = _portion(self._ends)
-                ended = [call for call, _, _ in self._ends[:count]] if self._lines or self.traces else ()
-                traces = [trace for _, trace in traced(ended)]
-                self._partition.submit(_end_many(self._ends[:count]), partial(_tell, traces) if traces else None)
-                del self._ends[:count]
+                ended = self._ends.popleft()
+                traces = [trace for _, trace in traced(ended.calls)] if self.traces else []
+                self._partition.submit(ended.end_many(), partial(_tell, traces) if traces else None)
                 if self._lines:
-                    self._follow(ended)
+                    self._follow(ended.calls)
             while self._begins:
-                count = _portion(self._begins[:TOGETHER_MAX])
-                begins = self._begins[:count]
-                del self._begins[:count]
-                self._begin(begins)
+                self._begin(self._begins.popleft())
         except NotLeader:
             pass  # `close` follows
         finally:
@@ -681,53 +664,16 @@ def _accept(call: LaneCall) -> None:
 
 def _check_free(calls: Sequence[LaneCall]) -> None:
     """Raises MalformedFrame."""
-    for call in calls:
-        if call.now is not Now.HANDLER:
-            raise MalformedFrame("a call of a block went on before its step was durable")
+    if list(map(_now, calls)).count(_HANDLER) < len(calls):
+        raise MalformedFrame("a call of a block went on before its step was durable")
 
 
-def _portion(said: Sequence[tuple[LaneCall, Frames, *tuple[bytes, ...]]]) -> int:
-    """How many of them one command takes: those of one deployment, up to some size."""
-    calls, all_did, *columns = zip(*said, strict=True)
-    deployment = calls[0].plan.resolved.deployment
-    if (
-        not any(all_did)
-        and sum([sum(map(len, column)) for column in columns]) <= COMMAND_BYTES_MAX
-        and len(set(map(id, map(_deployment, calls)))) == 1
-    ):
-        return len(said)  # as nearly always
-    size = 0
-    for count, (call, did, *values) in enumerate(said):
-        size += sum(map(len, values)) + sum([len(frame.body) for frame in did])
-        if count and (size > COMMAND_BYTES_MAX or call.plan.resolved.deployment is not deployment):
-            return count
-    return len(said)
-
-
-def _do_many(said: Sequence[tuple[LaneCall, Frames]]) -> DoMany:
-    calls, did = zip(*said, strict=True)
-    return DoMany(*_whose(calls), did)
-
-
-def _step_many(said: Sequence[tuple[LaneCall, Frames, bytes, bytes]]) -> StepMany:
-    calls, did, runs, outcomes = zip(*said, strict=True)
-    numbers = tuple([call.numbers for call in calls])
-    ids, incarnations, deployment = _whose(calls)
-    if calls[0].plan.resolved.deployment.http is not None:
-        deployment = ""  # a call that leaves is pinned by its attempt, together with the version of the protocol
-    return StepMany(ids, incarnations, deployment, numbers, runs, outcomes, did if any(did) else ())
-
-
-def _end_many(said: Sequence[tuple[LaneCall, Frames, bytes]]) -> EndMany:
-    calls, did, values = zip(*said, strict=True)
-    return EndMany(*_whose(calls), values, did if any(did) else ())
+def _alike(calls: Sequence[LaneCall], kinds: list[Any]) -> list[tuple[Any, Target, int]]:
+    """Each of their kinds once, with the target of one such call, and how many there are. There is a plan for each key
+    or limit, so it is by the `Habit` that calls of one handler are known."""
+    return [(kind, calls[kinds.index(kind)].plan.head.target, times) for kind, times in each_once(kinds)]
 
 
 def _tell(traces: list[Trace]) -> None:
     for trace in traces:
         trace.tell()
-
-
-def _whose(calls: Sequence[LaneCall]) -> tuple[bytes, tuple[int, ...], str]:
-    """Ids, incarnations and deployment."""
-    return b"".join(map(_id, calls)), tuple([call.incarnation for call in calls]), calls[0].plan.resolved.deployment.id

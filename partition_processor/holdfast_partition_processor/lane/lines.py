@@ -13,76 +13,61 @@ most, or has ended and took longer than `LINE_SECONDS`, all behind it go into th
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from operator import attrgetter
 
+from holdfast_partition_processor.lane.event import EXCLUSIVE
 from holdfast_partition_processor.lane.lane_call import LaneCall
-from holdfast_partition_processor.model.command import HandlerType, Target
+from holdfast_partition_processor.model.command import Target
 
 LINE_SECONDS = 0.5
 Key = tuple[str, str | None]
-
-
-class Line:
-    """Of one key."""
-
-    __slots__ = ("first", "waiting")
-
-    def __init__(self, first: LaneCall) -> None:
-        self.first = first
-        """Is in the log, or on its way."""
-        self.waiting: deque[LaneCall] = deque()
+_key = attrgetter("plan.head.target.service", "plan.head.target.key")
 
 
 class Lines:
     def __init__(self) -> None:
-        self._lines: dict[Key, Line] = {}
+        self._first: dict[Key, LaneCall] = {}
+        """Who is in the log, or on the way."""
+        self._waiting: dict[Key, deque[LaneCall]] = {}
+        """None is empty."""
 
     def __bool__(self) -> bool:
-        return bool(self._lines)
+        return bool(self._first)
 
-    def free(self, calls: Iterable[LaneCall]) -> list[LaneCall]:
+    def free(self, calls: Sequence[LaneCall]) -> list[LaneCall]:
         """Those that may begin. The others wait for them, or for those before."""
-        found: list[LaneCall] = []
-        for call in calls:
-            line = None
-            if call.plan.head.target.type is HandlerType.EXCLUSIVE:
-                line = self._lines.get(_key(call))
-                if line is None:
-                    self._lines[_key(call)] = Line(call)
-            if line is None:
+        found, enter = [], self._first.setdefault
+        for call, key in zip(calls, map(_key, calls), strict=True):
+            if call.plan.head.target.type is not EXCLUSIVE or enter(key, call) is call:
                 found.append(call)
             else:
-                line.waiting.append(call)
+                self._waiting.setdefault(key, deque()).append(call)
         return found
 
-    def next(self, ended: LaneCall) -> LaneCall | None:
-        """Who may begin when that one has ended."""
-        line = self._of(ended)
-        if line is None:
-            return None
-        if not line.waiting:
-            del self._lines[_key(ended)]
-            return None
-        line.first = line.waiting.popleft()
-        return line.first
+    def following(self, ended: Sequence[LaneCall]) -> list[LaneCall]:
+        """Who may begin when these have ended."""
+        found, first, waiting = [], self._first, self._waiting
+        for call, key in zip(ended, map(_key, ended), strict=True):
+            if first.get(key) is not call:
+                continue
+            line = waiting.get(key)
+            if line is None:
+                del first[key]
+                continue
+            found.append(line.popleft())
+            first[key] = found[-1]
+            if not line:
+                del waiting[key]
+        return found
 
     def close(self, first: LaneCall) -> Iterable[LaneCall]:
         """Nobody waits here for that one any more; gives those who did."""
-        line = self._of(first)
-        if line is None:
+        key = _key(first)
+        if self._first.get(key) is not first:
             return ()
-        del self._lines[_key(first)]
-        return line.waiting
+        del self._first[key]
+        return self._waiting.pop(key, ())
 
     def first_at(self, target: Target) -> LaneCall | None:
-        line = self._lines.get((target.service, target.key))
-        return None if line is None else line.first
-
-    def _of(self, first: LaneCall) -> Line | None:
-        line = self._lines.get(_key(first)) if self._lines else None
-        return line if line is not None and line.first is first else None
-
-
-def _key(call: LaneCall) -> Key:
-    target = call.plan.head.target
-    return target.service, target.key
+        return self._first.get((target.service, target.key))

@@ -18,6 +18,7 @@ from __future__ import annotations
 import copy
 import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from enum import Enum
 from functools import partial
 from itertools import repeat
 from operator import attrgetter
@@ -25,7 +26,7 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from holdfast_partition_processor.lane.event import EXCLUSIVE, Event, Like, Told, input_entry, takes_object
+from holdfast_partition_processor.lane.event import Event, Like, Told, input_entry, takes_object
 from holdfast_partition_processor.lane.held_call import HeldCall
 from holdfast_partition_processor.lane.recorder import Key, NotPlain, Recorder
 from holdfast_partition_processor.machine import limits
@@ -107,9 +108,7 @@ class Recipe:
         values = {name: getattr(self._invocation, name) for name in self._invocation.__struct_fields__}
         self._times = {name: value for name, value in values.items() if type(value) is int and value >= _INDEX}
         """Fields with a mark. Nearly all others are the same for all."""
-        self._same = {name: repeat(value) for name, value in values.items()}
-        self.ends_plainly = not example.sinks and example.target.type is not EXCLUSIVE
-        """The end of such a call concerns nobody else, but for who waits for its limits."""
+        self._same = {name: repeat(value.value if isinstance(value, Enum) else value) for name, value in values.items()}
         self.completed = sorted((sub, row) for (name, _, sub), row in rows.items() if name == "completed_commands")
         made = {(table.name, group, sub): row for table, group, sub, row in self.rows(example) if row is not None}
         if made != rows or held.others != ordinary.others:
@@ -132,8 +131,8 @@ class Recipe:
         by_id = _CALLER if command.by_id else b""
         invoke = replace(command, id=_EXAMPLE, target=target, input=b"i", by_id=by_id, sink=sink)
         example = HeldCall(
-            _EXAMPLE, target, _NONE, _INDEX, (_TIME,), (input_entry(b"i"),), by_id, () if sink is None else (sink,),
-            flow=command.flow,
+            _EXAMPLE, target, _NONE, _INDEX, (_TIME,), (input_entry(b"i"),), command.flow, by_id,
+            () if sink is None else (sink,),
         )  # fmt: skip
         return _recorded(example, _TIME, Recorder(_EXAMPLE), lambda turn: apply_invoke(turn, invoke), _begin, [])
 
@@ -145,11 +144,13 @@ class Recipe:
     def after(self, event: Event | Told) -> Recipe | None:
         """Where ``event`` leads to. None: out of the lane."""
         like = event.like
-        if like not in self._after:
+        try:
+            return self._after[like]
+        except KeyError:
             if len(self._after) >= WAYS_MAX:
                 return None
-            self._after[like] = self._record(event)
-        return self._after[like]
+        found = self._after[like] = self._record(event)
+        return found
 
     def _record(self, event: Event | Told) -> Recipe | None:
         example = copy.copy(self._example)

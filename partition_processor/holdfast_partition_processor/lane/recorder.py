@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, TypeVar
 
-from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.tables import Table
 
 V = TypeVar("V")
@@ -20,14 +19,14 @@ class NotPlain(Exception):
 
 
 def call_of(name: str, group: bytes, sub: bytes) -> bytes:
-    """The sortable id of the invocation that a row belongs to; or something that is none."""
+    """The id of the invocation that a row belongs to; or something that is none."""
     if group:
-        return group
+        return group[16:] + group[:16]  # `from_sortable_id`
     if name == "timers":
-        return sub[17:33] + sub[9:17]
+        return sub[9:33]
     if name == "running":
-        return sub[8:] + sub[:8]
-    return sub
+        return sub
+    return sub[16:] + sub[:16]
 
 
 class Recorder:
@@ -39,11 +38,11 @@ class Recorder:
         """Of its virtual object, say."""
         self.absent: list[Key] = []
         """Rows of others that were looked for in vain."""
-        self._id = t.sortable_id(invocation_id)
+        self._id = invocation_id
 
     def copy(self, *, own: bool = True) -> Recorder:
         """``own``: with the rows of the call itself."""
-        made = Recorder(t.from_sortable_id(self._id))
+        made = Recorder(self._id)
         made.own, made.others = dict(self.own) if own else {}, dict(self.others)
         return made
 

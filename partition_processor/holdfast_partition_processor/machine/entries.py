@@ -7,7 +7,7 @@ step, all else comes later as a notification: the result of a call, of a sleep, 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any, TypeAlias, cast
+from typing import Any, TypeAlias
 
 from google.protobuf.message import Message
 
@@ -55,13 +55,12 @@ PROMISE_COMPLETED = Failure(409, "the promise was already completed")
 _PENDING = Promise()
 
 
-def apply_command(turn: Turn, live: Live, frame: StoredFrame, message: Message) -> None:
+def apply_command(turn: Turn, live: Live, frame: StoredFrame, message: Any) -> None:
     """``message`` is what ``frame`` says, valid. Raises InvalidFrame, and then nothing of it is stored."""
     if frame.type in CALLS:
-        called = cast(CallMessage, message)
-        resolved = _check_call(turn, live, called, frame.resolved)
+        resolved = _check_call(turn, live, message, frame.resolved)
         live.append_command(turn, frame.type, frame.body)
-        _call(turn, live, called, resolved)
+        _call(turn, live, message, resolved)
         return
     live.append_command(turn, frame.type, frame.body)
     effect = _EFFECTS.get(frame.type)
@@ -221,7 +220,7 @@ def _call(turn: Turn, live: Live, message: CallMessage, resolved: ResolvedCall) 
 
 def call(turn: Turn, live: Live, callee: bytes, message: CallMessage, resolved: ResolvedCall) -> None:
     """``callee`` is the id by which the caller knows it."""
-    value, headers = message.parameter, list(message.headers)
+    value, headers = message.parameter, message.headers[:]
     if resolved.trace:  # whatever its SDK says of it: the node has the whole trace
         headers = [header for header in headers if header.key not in (TRACEPARENT, TRACESTATE)]
     said = pb.InputCommandMessage(headers=headers).SerializeToString() if headers else b""
@@ -294,13 +293,17 @@ def _complete_awakeable(turn: Turn, live: Live, message: pb.CompleteAwakeableCom
 
 Effect: TypeAlias = Callable[[Turn, Live, Any], None]
 
+STATE_WRITES: Mapping[int, Effect] = {
+    M.SET_STATE: _set_state,
+    M.CLEAR_STATE: _clear_state,
+    M.CLEAR_ALL_STATE: _clear_all_state,
+}
+"""Of their invocation they need only `Live.object`."""
 _EFFECTS: Mapping[int, Effect] = {
     M.OUTPUT: _output,
     M.GET_LAZY_STATE: _get_state,
     M.GET_EAGER_STATE: _have_state,
-    M.SET_STATE: _set_state,
-    M.CLEAR_STATE: _clear_state,
-    M.CLEAR_ALL_STATE: _clear_all_state,
+    **STATE_WRITES,
     M.GET_LAZY_STATE_KEYS: _get_state_keys,
     M.GET_PROMISE: _get_promise,
     M.PEEK_PROMISE: _peek_promise,

@@ -10,7 +10,7 @@ the rest       every handler
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple, TypeAlias
 
 from google.protobuf.message import DecodeError, Message
@@ -58,6 +58,19 @@ def validate(code: int, body: bytes, handler: HandlerType) -> Message | Waiting:
     return message
 
 
+def validate_all(code: int, bodies: Iterable[bytes], handler: HandlerType) -> list[Message] | None:
+    """The same for commands of one type. None: one of them is invalid."""
+    rule = RULES[code]
+    try:
+        messages = list(map(rule.message.FromString, bodies))
+        if rule.check is not None:
+            for message in messages:
+                rule.check(rule.name, message)
+    except (DecodeError, InvalidFrame):
+        return None
+    return messages if handler in rule.handlers else None
+
+
 # ------------------------------------------------------------ what must hold of a message; all raise InvalidFrame
 
 
@@ -67,7 +80,8 @@ def _has_result(name: str, message: Any) -> None:
 
 
 def _names_state(name: str, message: Any) -> None:
-    check_length(name, "the state key", len(message.key), STATE_KEY_BYTES_MAX)
+    if len(message.key) > STATE_KEY_BYTES_MAX:
+        check_length(name, "the state key", len(message.key), STATE_KEY_BYTES_MAX)
 
 
 def _names_promise(name: str, message: Any) -> None:
@@ -86,7 +100,8 @@ def _names_callee(name: str, message: CallMessage) -> None:
         raise InvalidFrame(f"{name}: service and handler must be named")
     if message.HasField("idempotency_key") and not message.idempotency_key:
         raise InvalidFrame(f"{name}: the idempotency key is empty")
-    _check_scope(name, message.scope, message.limit_key)
+    if message.scope or message.limit_key:
+        _check_scope(name, message.scope, message.limit_key)
 
 
 def _names_step(name: str, message: ep.StepLimit) -> None:

@@ -65,7 +65,7 @@ class Overlay:
         self.calls: Collection[HeldCall] = ()
         """Of a frozen one: those calls. What they say of their rows counts more than what stands here."""
         self.ended: Collection[bytes] = ()
-        """Sortable ids of those that are held no longer when it is written."""
+        """Ids of those that are held no longer when it is written."""
 
     def put(self, table: Table[Any], group: bytes, sub: bytes, row: Any) -> None:
         """Each invocation comes here a dozen times: so there are no calls in it for the rows that all have."""
@@ -236,6 +236,7 @@ _SIZE: dict[type, Callable[[Any], int]] = {
     Attach: lambda _: 200,
     Deployment: lambda row: 10_000 * (1 + len(row.services)),
     LimitState: lambda _: 0,
+    Lock: lambda _: 0,
 }
 
 _STEADY = frozenset({Invocation, LimitState, Lock, Turns, int})

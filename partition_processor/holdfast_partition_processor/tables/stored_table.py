@@ -9,8 +9,7 @@ from __future__ import annotations
 import time
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from itertools import chain, islice
-from operator import itemgetter
+from itertools import islice
 from typing import Any, Protocol
 
 import google_crc32c
@@ -303,29 +302,33 @@ class StoredTable:
         event loop wants it."""
         gone: list[bytes] = []
         prefix = rf.group_prefix(b"")
-        self._counts.writes(writer.id(), (prefix + sub for sub in groups.get(b"", ())))
+        self.note_written(writer, (prefix + sub for sub in groups.get(b"", ())))
         with writer.cursor(self._db) as cursor:
             for group in dropped:
-                prefix = rf.group_prefix(group)
-                found = cursor.set_range(prefix)
-                while found and cursor.key().startswith(prefix):
+                begin = rf.group_prefix(group)
+                found = cursor.set_range(begin)
+                while found and cursor.key().startswith(begin):
                     found = cursor.delete()  # and stands on the next one
-            self._put_and_delete(writer, cursor, self._encoded(groups, gone), gone)
+        self.put_encoded(writer, self._encoded(groups, gone))
+        self.delete_encoded(writer, gone)
 
-    def write_encoded(self, writer: Any, rows: list[tuple[bytes, bytes]], gone: list[bytes]) -> None:
-        """Keys and values as they are to lie there, and keys that are to go."""
-        self._counts.writes(writer.id(), chain(map(itemgetter(0), rows), gone))
+    def put_encoded(self, writer: Any, rows: Iterable[tuple[bytes, bytes]]) -> None:
+        """Keys and values as they are to lie there. See `note_written`."""
         with writer.cursor(self._db) as cursor:
-            self._put_and_delete(writer, cursor, rows, gone)
+            cursor.putmulti(rows)
 
-    def _put_and_delete(self, writer: Any, cursor: Any, rows: Iterable[tuple[bytes, bytes]], gone: list[bytes]) -> None:
-        """``gone`` may grow while ``rows`` are read."""
-        cursor.putmulti(rows)
+    def delete_encoded(self, writer: Any, gone: list[bytes]) -> None:
+        """As above."""
         if len(gone) > writer.stat(self._db)["entries"]:
             # Rows that come and go within one checkpoint were never written: to look for each would take longer.
-            gone = list(set(gone).intersection(cursor.iternext(values=False))) if cursor.first() else []
+            with writer.cursor(self._db) as cursor:
+                gone = list(set(gone).intersection(cursor.iternext(values=False))) if cursor.first() else []
         for key in gone:
             writer.delete(key, db=self._db)
+
+    def note_written(self, writer: Any, keys: Iterable[bytes]) -> None:
+        """Of a table with one group, before the commit: what was `counted` there is so no longer."""
+        self._counts.writes(writer.id(), keys)
 
     def hash_rows(self, reader: Any, update: Callable[[bytes], object]) -> int:
         """All rows as this release writes them: an earlier one may have left out fields that are new. Returns how many.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import random
 import statistics
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -36,6 +37,9 @@ WORKLOADS = {
 }
 SENT = {"send": Workload("bench", "greet/send", b'"Ada"')}
 """Over HTTP: the answer says only that it is durable, and the handler runs meanwhile."""
+Mix = tuple[Workload, ...]
+MIXED: dict[str, Mix] = {"varied": (*[WORKLOADS["greet"]] * 8, WORKLOADS["steps3"], WORKLOADS["counter"])}
+"""Each call is drawn from these, with any of its keys, or with a name of 1 to 200 letters."""
 LIMITED = {
     "limited": Workload("bench", "limited", b'"Ada"'),
     "named": Workload("bench", "named", b'{"tenant": "%d"}', bodies=1_000),
@@ -77,32 +81,41 @@ def holdfast(directory: Path, nodes: int) -> Iterator[Running]:
         yield Running(cluster.ports, [node.pid for node in cluster.nodes], app.pid)
 
 
-def bodies_of(workload: Workload) -> list[bytes]:
-    return [workload.body % number for number in range(workload.bodies)] or [workload.body]
+def calls_of(workload: Workload | Mix) -> list[tuple[Workload, str | None, bytes]]:
+    """Each with its key and body."""
+    if isinstance(workload, Workload):
+        keys: list[str | None] = [f"key-{number}" for number in range(workload.keys)]
+        bodies = [workload.body % number for number in range(workload.bodies)] or [workload.body]
+        return [(workload, key, body) for key in keys or [None] for body in bodies]
+    rng = random.Random(1)
+    return [
+        (kind, f"key-{rng.randrange(kind.keys)}", kind.body)
+        if kind.keys
+        else (kind, None, b'"%b"' % (b"a" * rng.randint(1, 200)))
+        for kind in rng.choices(workload, k=10_000)
+    ]
 
 
-def http_requests(workload: Workload) -> Iterator[bytes]:
-    paths = [f"/{workload.service}/{workload.handler}"]
-    if workload.keys:
-        paths = [f"/{workload.service}/key-{n}/{workload.handler}" for n in range(workload.keys)]
-    head = "POST {} HTTP/1.1\r\nhost: bench\r\ncontent-type: application/json\r\ncontent-length: {}\r\n\r\n"
-    prepared = [head.format(path, len(body)).encode() + body for path in paths for body in bodies_of(workload)]
+def http_requests(workload: Workload | Mix) -> Iterator[bytes]:
+    head = "POST /{} HTTP/1.1\r\nhost: bench\r\ncontent-type: application/json\r\ncontent-length: {}\r\n\r\n"
+    prepared = [
+        head.format("/".join(filter(None, (kind.service, key, kind.handler))), len(body)).encode() + body
+        for kind, key, body in calls_of(workload)
+    ]
     return itertools.cycle(prepared)
 
 
-def grpc_requests(workload: Workload) -> Iterator[bytes]:
+def grpc_requests(workload: Workload | Mix) -> Iterator[bytes]:
     """Encoded InvokeRequests without their correlation id, which the generator adds."""
-    keys: list[str | None] = [f"key-{n}" for n in range(workload.keys)]
     prepared = []
-    for key in keys or [None]:
-        target = ingress_pb2.Target(service=workload.service, handler=workload.handler, key=key)
-        for body in bodies_of(workload):
-            prepared.append(ingress_pb2.InvokeRequest(target=target, body=body).SerializeToString())
+    for kind, key, body in calls_of(workload):
+        target = ingress_pb2.Target(service=kind.service, handler=kind.handler, key=key)
+        prepared.append(ingress_pb2.InvokeRequest(target=target, body=body).SerializeToString())
     return itertools.cycle(prepared)
 
 
 def generators(
-    running: Running, transport: str, workload: Workload, in_flight: int, samples: Samples
+    running: Running, transport: str, workload: Workload | Mix, in_flight: int, samples: Samples
 ) -> list[HttpLoad | GrpcLoad]:
     """One for each node, the calls in flight shared out among them."""
     shares = [len(range(number, in_flight, len(running.ports))) for number in range(len(running.ports))]
@@ -121,7 +134,7 @@ async def measure(
     running: Running, name: str, transport: str, in_flight: int, *, warm_up: float, seconds: float
 ) -> Row:
     samples = Samples()
-    loads = generators(running, transport, (WORKLOADS | SENT | LIMITED)[name], in_flight, samples)
+    loads = generators(running, transport, (WORKLOADS | SENT | LIMITED | MIXED)[name], in_flight, samples)
     loop = asyncio.get_running_loop()
     for load in loads:
         await load.start()

@@ -40,6 +40,7 @@ HTTP2_PREFACE = b"PRI * HTTP/2"
 CONTINUE = b"HTTP/1.1 100 Continue\r\n\r\n"
 CLOSE = b"connection: close\r\n"
 KEEP_ALIVE = b"connection: keep-alive\r\n"
+_WHOLE = b"%b%b%bcontent-length: %d\r\n\r\n%b"
 _SPECIAL_HEADERS = frozenset({b"transfer-encoding", b"upgrade", b"expect", b"trailer"})
 
 
@@ -51,6 +52,9 @@ class Phase(Enum):
     IDLE = "idle"
     HEAD = "the headers"
     BODY = "the body"
+
+
+_IDLE = Phase.IDLE  # an enum's members are slow to reach
 
 
 class Refused(Exception):
@@ -82,10 +86,11 @@ class OrderedResponder(Responder):
         self.on_disconnect = None
         server = connection.server
         server.answers[status] += 1
-        head = b"%b%b%bcontent-length: %d\r\n\r\n" % (server.starts[status], headers, self.connection_header, len(body))
-        if connection.alone is self and len(body) <= JOINED_BODY_BYTES_MAX:
-            connection.answer_alone(head + body)
+        start, size = server.starts[status], len(body)
+        if connection.alone is self and size <= JOINED_BODY_BYTES_MAX:
+            connection.answer_alone(_WHOLE % (start, headers, self.connection_header, size, body))
             return
+        head = _WHOLE % (start, headers, self.connection_header, size, b"")
         if self.head_only or not body:
             self.response = [head]
         elif len(body) <= JOINED_BODY_BYTES_MAX:
@@ -206,7 +211,7 @@ class HttpConnection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         end, server = 0, self.server
-        if self._phase is Phase.IDLE and not (self._parsed or self._deaf or server.closing):
+        if self._phase is _IDLE and not (self._parsed or self._deaf or server.closing):
             end = data.find(b"\r\n\r\n", 0, HEAD_REMEMBERED_BYTES_MAX) + 4
             known = server.heads.get(data[:end])
             if known is not None and len(data) == end + known.length:

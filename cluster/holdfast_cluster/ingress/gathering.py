@@ -11,6 +11,8 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from itertools import groupby
+from operator import attrgetter
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -18,7 +20,7 @@ from msgspec.structs import replace
 from holdfast_cluster.ingress.fresh_ids import FreshIds
 from holdfast_log.types import LogError
 from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError, ResolvedHandler
-from holdfast_partition_processor.catalog.flow_rules import UNREAD, Brought, FlowPlan, headers_of
+from holdfast_partition_processor.catalog.flow_rules import UNREAD, Brought, headers_of
 from holdfast_partition_processor.lane.lane_call import Client, Habit, LaneCall, Plan, is_for_blocks, taken_apart
 from holdfast_partition_processor.lane.leading import TOGETHER_MAX, Lane
 from holdfast_partition_processor.model.command import CallHead, Deployment, HandlerType, Invoke, ResolvedCall
@@ -34,6 +36,7 @@ HEADS_MAX = 10_000
 SAME_PARTITION_SECONDS = 0.25
 """Calls of several turns go on together there: changed with each turn, there were four times as many smaller batches,
 and a call took a tenth more CPU."""
+_place = attrgetter("plan.resolved.deployment.id", "plan.partition")
 
 
 class Gathering:
@@ -47,7 +50,7 @@ class Gathering:
         self._catalog = catalog
         self._fresh_ids = FreshIds(clock_ms)
         self._loop = asyncio.get_running_loop()
-        self._calls: dict[tuple[str, int | None], list[LaneCall]] = {}
+        self._calls: defaultdict[tuple[str, int | None], list[LaneCall]] = defaultdict(list)
         """By deployment, and by partition if they have one."""
         self._more: list[Callable[[], None]] = []
         self._taken: set[bytes] = set()
@@ -92,19 +95,11 @@ class Gathering:
                 plans[flow] = replace(plan, head=replace(plan.head, flow=flow), partition=partition, under=None)
             return plans[flow]
 
-    def limited(self, plan: Plan, headers: bytes, bodies: list[bytes]) -> list[Plan | None]:
-        """``plan`` for each of the calls that bring these, see `under`."""
+    def limited(self, plan: Plan, headers: bytes, body: bytes) -> Plan | None:
+        """``plan`` for a call that brings these, see `under`."""
         known, rules = plan.under, plan.resolved.flow
         if known is None or rules is None:
-            return [plan] * len(bodies)
-        try:
-            return list(map(known.__getitem__, map(rules.read, bodies)))
-        except (*UNREAD, KeyError):
-            return [self._limited(plan, known, rules, headers, body) for body in bodies]
-
-    def _limited(
-        self, plan: Plan, known: dict[object, Plan | None], rules: FlowPlan, headers: bytes, body: bytes
-    ) -> Plan | None:
+            return plan
         try:
             said = rules.read(body)
             return known[said]
@@ -120,22 +115,11 @@ class Gathering:
         brings = Brought(plan.head.target.key, body, headers_of(headers))
         return self.under(plan, self._catalog().flow(plan.resolved.flow, brings, has_headers=False))
 
-    def suits(self, plan: Plan) -> bool:
-        return plan.catalog is self._catalog() and plan.habit.away_until <= self._loop.time()
-
-    def add(self, calls: list[LaneCall], partition: int | None) -> None:
-        """Of one deployment, and of ``partition`` if they have any. Those without an id get it later."""
-        self._calls.setdefault((calls[0].plan.resolved.deployment.id, partition), []).extend(calls)
+    def add(self, calls: list[LaneCall]) -> None:
+        """Those without an id get it later."""
+        for place, some in groupby(calls, _place):
+            self._calls[place] += some
         self._go_soon()
-
-    def add_each(self, calls: list[LaneCall]) -> None:
-        """Of one handler, each with a plan of its own."""
-        if calls:
-            found: defaultdict[int | None, list[LaneCall]] = defaultdict(list)
-            for call in calls:
-                found[call.plan.partition].append(call)
-            for partition, some in found.items():
-                self.add(some, partition)
 
     def ask_for_more(self, more: Callable[[], None]) -> None:
         """``more`` is called when the turn is over, and adds what it has."""
@@ -150,7 +134,12 @@ class Gathering:
     def take(self, client: Client, command: Invoke, partition: int) -> bool:
         """A call that another node sends to a partition which is led here. False: it has to go alone."""
         plan, lane = self._plan_of(command), self._lanes.get(partition)
-        if plan is None or lane is None or len(command.input) > VALUE_BYTES_MAX or not self.suits(plan):
+        if (
+            plan is None
+            or lane is None
+            or len(command.input) > VALUE_BYTES_MAX
+            or not plan.suits(self._catalog(), self._loop.time())
+        ):
             return False
         entry = taken_apart(command.input)
         if entry is None or lane.has(command.id) or command.id in self._taken:
@@ -158,7 +147,8 @@ class Gathering:
         call = LaneCall(command.id, plan, *entry, client)
         if call.begins() != command:
             return False  # it is more than a plain call
-        self.add([call], partition)
+        self._calls[plan.resolved.deployment.id, partition].append(call)
+        self._go_soon()
         self._taken.add(command.id)
         return True
 
@@ -195,7 +185,7 @@ class Gathering:
                 more()
         finally:
             self._is_due = False
-        gathered, self._calls = self._calls, {}
+        gathered, self._calls = self._calls, defaultdict(list)
         self._taken.clear()
         for (_, partition), calls in gathered.items():
             sizes = [len(call.headers) + len(call.value) for call in calls]

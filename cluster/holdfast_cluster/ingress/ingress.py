@@ -16,7 +16,7 @@ import asyncio
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from hashlib import sha256
-from itertools import repeat
+from operator import attrgetter
 from typing import TypeVar
 
 import msgspec
@@ -94,6 +94,7 @@ forgotten here, so that memory is not full of bodies whose handlers take their t
 
 R = TypeVar("R", bound=InvokeRequest)
 
+_client = attrgetter("client")
 _CALL_HEADERS = CALL_HEADERS.encode()
 _INPUT_OF_SIZE = [
     pb.InputCommandMessage(value=pb.Value(content=bytes(size))).SerializeToString()[: -size or None]
@@ -121,6 +122,19 @@ class Callee(msgspec.Struct, frozen=True):
     asked_for: tuple[bytes, ...] = ()  # see `input_headers.SECRETS`
     as_restate: bool = False  # it takes empty keys, and no content type without a body
     plan: Plan | None = None  # for its calls in the lane, if that is for them
+
+
+class Joining:
+    """What a call that wants to take the lane has beside its body."""
+
+    __slots__ = ("callee", "headers")
+
+    def __init__(self, callee: Callee, headers: bytes) -> None:
+        self.callee = callee
+        self.headers = headers
+
+
+J = TypeVar("J", bound=Joining)
 
 
 class Ingress:
@@ -291,41 +305,35 @@ class Ingress:
             return False
         check_input(callee.resolved.handler.input, callee.name, content_type, body)
         self._check_size(len(body), len(headers) + len(body), "the headers")
-        return not self.join(callee, headers, [(request, body)])
+        return not self.join([(Joining(callee, headers), request, body)])
 
     def may_join(self, kind: type[InvokeRequest], callee: Callee, headers: bytes, body: bytes) -> bool:
         """Whether all requests like this one, with a body as long, may be given to `join`, if `call` or `send` takes
         it, and if the sampler lets them pass."""
         return _suits_lane(kind.asks, callee, headers, body) and (self.sampler is None or b"traceparent" not in headers)
 
-    def join(self, callee: Callee, headers: bytes, asked: Sequence[tuple[R, bytes]]) -> Sequence[tuple[R, bytes]]:
-        """Let calls with these bodies go together with others of this turn. Returns those that have to go alone."""
-        gathering, outstanding, plan = self.gathering, self._outstanding, callee.plan
-        if (
-            plan is None
-            or gathering is None
-            or self.closing
-            or len(outstanding) + len(asked) > self.options.requests_outstanding_max
-            or not gathering.suits(plan)
-        ):
+    def join(self, asked: Sequence[tuple[J, R, bytes]]) -> Sequence[tuple[J, R, bytes]]:
+        """Let calls with these bodies go together with others of this turn. Returns those that have to go alone.
+        If this raises, it has taken none."""
+        gathering, outstanding = self.gathering, self._outstanding
+        if gathering is None or self.closing or len(outstanding) + len(asked) > self.options.requests_outstanding_max:
             return asked
-        answer_type, latency, started = callee.answer_type, callee.latency, time.monotonic()
+        catalog, now, started = self._catalog(), self._loop.time(), time.monotonic()
         calls: list[LaneCall] = []
-        alone: list[tuple[R, bytes]] = []
-        plans: Iterable[Plan | None] = repeat(plan)
-        if plan.under is not None:
-            plans = gathering.limited(plan, headers, [body for _, body in asked])
-        for (request, body), its_plan in zip(asked, plans, strict=False):
-            if its_plan is None:
-                alone.append((request, body))
+        alone: list[tuple[J, R, bytes]] = []
+        before = common = None
+        for head, request, body in asked:
+            if head is not before:
+                before, callee, headers = head, head.callee, head.headers
+                common = callee.plan if callee.plan is not None and callee.plan.suits(catalog, now) else None
+            plan = common if common is None or common.under is None else gathering.limited(common, headers, body)
+            if plan is None:
+                alone.append((head, request, body))
                 continue
-            request.answer_type, request.latency, request.started = answer_type, latency, started
-            outstanding[request] = None
-            calls.append(LaneCall(b"", its_plan, headers, body, request, request.asks is Send))
-        if plan.under is None:
-            gathering.add(calls, plan.partition)
-        else:
-            gathering.add_each(calls)
+            request.answer_type, request.latency, request.started = callee.answer_type, callee.latency, started
+            calls.append(LaneCall(b"", plan, headers, body, request, request.asks is Send))
+        outstanding.update(dict.fromkeys(map(_client, calls)))
+        gathering.add(calls)
         return alone
 
     def send(

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import json
 import logging
-from collections.abc import Sequence
 from datetime import UTC, datetime
 from email.utils import formatdate
 from typing import NamedTuple, assert_never
@@ -34,7 +33,7 @@ from holdfast_cluster.http.http_message import (
 )
 from holdfast_cluster.http.http_server import Handler
 from holdfast_cluster.ingress import ingress_routes as routes
-from holdfast_cluster.ingress.ingress import CALLEES_MAX, Callee, Ingress, parse_invocation_id
+from holdfast_cluster.ingress.ingress import CALLEES_MAX, Callee, Ingress, Joining, parse_invocation_id
 from holdfast_cluster.ingress.payloads import (
     InputHeaders,
     are_plain,
@@ -86,78 +85,89 @@ class Plan(NamedTuple):
     limit_key: str
 
 
-class SameCall:
-    """Takes requests for a call or a send of which only the body is new, see `Head.remember`. Those that come within
-    one turn of the event loop begin together."""
+class SameCall(Joining):
+    """Takes requests for a call or a send of which only the body is new, see `Head.remember`."""
 
     def __init__(
-        self, ingress: Ingress, callee: Callee, headers: bytes, content_type: str | None, first: Request,
-        handler: Handler, kind: type[HttpCall | HttpSend],
+        self, ingress: Ingress, turn: CallsOfTurn, callee: Callee, headers: bytes, content_type: str | None,
+        first: Request, handler: Handler, kind: type[HttpCall | HttpSend],
     ) -> None:  # fmt: skip
         """``first`` was such a request, and ``handler`` takes them if this does not."""
+        super().__init__(callee, headers)
         self._ingress = ingress
         self._catalog = ingress.catalog
-        self._callee = callee
-        self._headers = headers
         self._content_type = content_type
         self._first = replace(first, body=b"")  # which may be large
         self._handler = handler
         self._kind = kind
-        self._gathering = ingress.gathering if ingress.may_join(kind, callee, headers, first.body) else None
-        self._asked: list[tuple[HttpCall | HttpSend, bytes]] = []
+        self._turn = turn if ingress.may_join(kind, callee, headers, first.body) else None
 
-    def __call__(self, body: bytes, responder: Responder) -> bool:
+    def take(self, body: bytes, responder: Responder) -> bool:
+        """Implements `Again`."""
         if body and not (0x20 <= body[0] < 0x7F and body[1:2] != b"\0"):
             return False  # as in `is_plain`
-        call = self._kind(self._ingress, responder)
-        if self._gathering is None:
+        call, turn = self._kind(self._ingress, responder), self._turn
+        if turn is None:
             return self._begins_alone(call, body)
-        if not self._asked:
-            self._gathering.ask_for_more(self._begin)
-        self._asked.append((call, body))
+        if not turn.asked:
+            turn.begin_soon()
+        turn.asked.append((self, call, body))
         return True
 
-    def _begin(self) -> None:
-        asked, self._asked = self._asked, []
-        sampler = self._ingress.sampler
-        if sampler is not None:
-            passed = 0
-            while (passed := passed + sampler.passed(len(asked) - passed)) < len(asked):
-                self._begin_each([asked.pop(passed)])
-        try:
-            alone = self._ingress.join(self._callee, self._headers, asked) if asked else ()
-        except Exception:  # as in `_begin_each`; those with other heads wait behind these
-            logger.exception("calls of %s failed", self._callee.name)
-            for call, _ in asked:
-                call.refuse(IngressError(500, INTERNAL_ERROR))
-            return
-        if len(alone) < len(asked):
-            for call, _ in asked:
-                call.responder.on_disconnect = call.abandon
-        self._begin_each(alone)
-
-    def _begin_each(self, asked: Sequence[tuple[HttpCall | HttpSend, bytes]]) -> None:
+    def begin_alone(self, call: HttpCall | HttpSend, body: bytes) -> None:
+        """One that was taken."""
         first = self._first
-        for call, body in asked:
-            try:
-                if not self._begins_alone(call, body):
-                    self._handler(replace(first, headers=first.headers.copy(), body=body), call.responder)
-            except Exception:  # a bug met by one must not keep the others from an answer
-                logger.exception("a call of %s failed", self._callee.name)
-                call.refuse(IngressError(500, INTERNAL_ERROR))
+        try:
+            if not self._begins_alone(call, body):
+                self._handler(replace(first, headers=first.headers.copy(), body=body), call.responder)
+        except Exception:  # a bug met by one must not keep the others from an answer
+            logger.exception("a call of %s failed", self.callee.name)
+            call.refuse(IngressError(500, INTERNAL_ERROR))
 
     def _begins_alone(self, call: HttpCall | HttpSend, body: bytes) -> bool:
         if self._catalog is not self._ingress.catalog:
             return False
         try:
             if isinstance(call, HttpSend):
-                self._ingress.send(call, self._callee, self._headers, self._content_type, body, None, None)
+                self._ingress.send(call, self.callee, self.headers, self._content_type, body, None, None)
             else:
-                self._ingress.call(call, self._callee, self._headers, self._content_type, body, None)
+                self._ingress.call(call, self.callee, self.headers, self._content_type, body, None)
         except IngressError:
             return False  # and is told so the ordinary way
         call.responder.on_disconnect = call.abandon
         return True
+
+
+class CallsOfTurn:
+    """What each `SameCall` takes within one turn of the event loop begins together."""
+
+    def __init__(self, ingress: Ingress) -> None:
+        self.asked: list[tuple[SameCall, HttpCall | HttpSend, bytes]] = []
+        self._ingress = ingress
+
+    def begin_soon(self) -> None:
+        assert self._ingress.gathering is not None, "else no call may join"
+        self._ingress.gathering.ask_for_more(self._begin)
+
+    def _begin(self) -> None:
+        asked, self.asked = self.asked, []
+        sampler = self._ingress.sampler
+        if sampler is not None:
+            passed = 0
+            while (passed := passed + sampler.passed(len(asked) - passed)) < len(asked):
+                same, call, body = asked.pop(passed)
+                same.begin_alone(call, body)
+        try:
+            alone = self._ingress.join(asked)
+        except Exception:  # a bug met by one must not keep the others from their results
+            names = ", ".join(sorted({same.callee.name for same, _, _ in asked}))
+            logger.exception("calls of %s failed to begin together; each tries alone", names)
+            alone = asked
+        for _, call, _ in asked:
+            call.responder.on_disconnect = call.abandon
+        for same, call, body in alone:
+            call.responder.on_disconnect = None
+            same.begin_alone(call, body)
 
 
 class IngressHttp:
@@ -166,6 +176,7 @@ class IngressHttp:
     def __init__(self, ingress: Ingress) -> None:
         self._ingress = ingress
         self._headers = InputHeaders()
+        self._turn = CallsOfTurn(ingress)
         self._plans: dict[bytes, Plan] = {}
         self._plans_of: Catalog | None = None
 
@@ -270,8 +281,8 @@ class IngressHttp:
         responder.on_disconnect = call.abandon
         is_plain_call = key is None and headers is request.headers and type(responder) is not ToBrowser
         if request.head is not None and is_plain_call and plan.delay_ms is None and are_plain(headers):
-            same = SameCall(self._ingress, plan.callee, forwarded, content_type, request, self, type(call))
-            request.head.remember(same, len(body))
+            same = SameCall(self._ingress, self._turn, plan.callee, forwarded, content_type, request, self, type(call))
+            request.head.remember(same.take, len(body))
 
     def _find(self, look: routes.Look, coordinates: routes.Coordinates, responder: Responder) -> None:
         """Raises IngressError."""

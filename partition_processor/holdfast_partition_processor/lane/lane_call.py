@@ -66,6 +66,9 @@ class Plan(msgspec.Struct, frozen=True, eq=False):
     """Where each call has limits of its own: the plan for those that come under the same, by their `Flow`, and by what
     their input says of it (`FlowPlan.read`). None there: they go alone."""
 
+    def suits(self, catalog: Catalog, now: float) -> bool:
+        return self.catalog is catalog and self.habit.away_until <= now
+
 
 def takes_many(deployment: Deployment) -> bool:
     """Requests at once, if it is at an endpoint over HTTP."""

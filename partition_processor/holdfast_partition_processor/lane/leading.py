@@ -31,7 +31,6 @@ from holdfast_partition_processor.lane.held_call import HeldCall
 from holdfast_partition_processor.lane.lane_call import (
     NOBODY,
     Client,
-    Habit,
     LaneCall,
     Now,
     Plan,
@@ -182,8 +181,8 @@ class Lane:
         self._lines = Lines()
         self._called: list[LaneCall] = []  # by other invocations, and not at an app yet
         self._news: dict[LaneCall, bytes] = {}  # notifications that are still to be told
-        self._resolved: dict[tuple[str, str], tuple[ResolvedHandler, Habit] | None] = {}  # of those
-        self._resolved_of: Catalog | None = None
+        self._plans: dict[tuple[str, str], Plan | None] = {}  # of the last of those, by handler
+        self._plans_of: Catalog | None = None
         self._begins = Unsaid(TOGETHER_MAX)
         self._rests, self._steps, self._ends = (Unsaid(blocks.BLOCK_CALLS_MAX) for _ in range(3))
         self._closed = self._is_saying = False
@@ -373,35 +372,36 @@ class Lane:
     def wants(self, command: Invoke) -> bool:
         """Whether such a call would stay here."""
         catalog, target = self._catalog(), command.target
-        if catalog is not self._resolved_of:
-            self._resolved.clear()
-            self._resolved_of = catalog
+        if catalog is not self._plans_of:
+            self._plans.clear()
+            self._plans_of = catalog
         name = target.service, target.handler
-        if name not in self._resolved:
+        if name not in self._plans:
             resolved = catalog.found(*name)
             suits = resolved is not None and resolved.flow is None and is_for_blocks(resolved)
-            self._resolved[name] = (resolved, Habit()) if suits and resolved is not None else None
-        found = self._resolved[name]
+            self._plans[name] = Plan(CallHead(target), resolved, catalog) if suits and resolved is not None else None
+        plan = self._plans[name]
         return (
-            found is not None
-            and found[1].away_until <= self._loop.time()
+            plan is not None
+            and plan.habit.away_until <= self._loop.time()
             and len(command.input) <= blocks.VALUE_BYTES_MAX
-            and self._endpoints.blocks_at(found[0].deployment, 1) is not None
+            and self._endpoints.blocks_at(plan.resolved.deployment, 1) is not None
             and not self._partition.behind(FORMAT_VERSION)  # last: from now on the partition needs all nodes upgraded
         )
 
     def called(self, action: CallHeld) -> None:
         """It has begun, and is still held."""
         command = action.command
-        found = self._resolved.get((command.target.service, command.target.handler))
-        entry = taken_apart(command.input)
-        if found is None or entry is None:
+        name = command.target.service, command.target.handler
+        plan, entry = self._plans.get(name), taken_apart(command.input)
+        if plan is None or entry is None:
             row = self._partition.invocation(command.id)
             assert row is not None, "it has begun"
             self._attempts.start(StartAttempt(row))
             return
         head = CallHead(command.target, command.completion_retention_ms, command.journal_retention_ms)
-        plan = Plan(head, found[0], self._catalog(), found[1])
+        if head != plan.head:
+            plan = self._plans[name] = replace(plan, head=head)
         call = LaneCall(command.id, plan, *entry, NOBODY, incarnation=action.index, created_ms=action.now_ms)
         self._calls[call.id] = call
         self._attempts.in_blocks(1)

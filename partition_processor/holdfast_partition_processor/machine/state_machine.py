@@ -91,10 +91,11 @@ class StateMachine:
         queue, take = turn.queue, self._lane.take
         while queue:
             sent = queue.popleft()
-            if not isinstance(sent, c.Invoke | c.InvocationResponse) or not take(turn, sent):
+            if not isinstance(sent, _FOR_LANE) or not take(turn, sent):
                 _APPLY[type(sent)](turn, sent)
 
 
+_FOR_LANE = c.Invoke, c.InvocationResponse
 _APPLY: dict[type, Callable[[Turn, Any], None]] = {
     c.Effects: apply_effects,
     c.Invoke: apply_invoke,

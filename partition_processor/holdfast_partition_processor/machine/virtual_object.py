@@ -42,7 +42,8 @@ def take(turn: Turn, group: bytes, invocation_id: bytes) -> bool:
 def take_together(rows: t.ManyRows, groups: Sequence[bytes], ids: Sequence[bytes]) -> bool:
     """As `take`, each for its invocation. False: one is not free, and nothing was done."""
     locks = dict(zip(groups, map(Lock, ids), strict=True))
-    if len(locks) < len(groups) or any(rows.get_each(t.LOCKS, groups)):
+    found = rows.get_each(t.LOCKS, groups)
+    if len(locks) < len(groups) or any(found):
         return False
     rows.put_each(t.LOCKS, locks)
     return True
@@ -50,7 +51,8 @@ def take_together(rows: t.ManyRows, groups: Sequence[bytes], ids: Sequence[bytes
 
 def are_waited_for(rows: t.ManyRows, groups: Sequence[bytes]) -> bool:
     """Any of these, which are held."""
-    return any(map(_waiting, rows.get_each(t.LOCKS, groups)))
+    locks = rows.get_each(t.LOCKS, groups)
+    return any(map(_waiting, locks))
 
 
 def leave_together(rows: t.ManyRows, groups: Sequence[bytes]) -> None:

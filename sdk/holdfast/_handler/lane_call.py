@@ -245,7 +245,7 @@ class LaneCall(HandlerContext):
         did, awaited = self.did, self.awaits
         assert did is not None
         while did.news:
-            notification, future = did.news.popleft(), None
+            notification, future = did.news.pop(0), None
             if notification is None:
                 future, serde, content = self.answer
                 future.settle(serde.deserialize(content))
@@ -522,7 +522,7 @@ class LaneCall(HandlerContext):
         invocation.random_seed = seed_of(raw_id)
         invocation.body = start.inputs[place]
         if head.headers:
-            invocation.raw_headers = pb.InputCommandMessage.FromString(head.headers).headers
+            invocation.raw_headers = _headers_in(head.headers)
         if start.traces and place in start.traces:
             invocation.trace_id = start.traces[place][0].split("-")[1]
         return invocation
@@ -647,6 +647,11 @@ _Gathering: Any = asyncio.tasks._GatheringFuture  # type: ignore[attr-defined]
 @lru_cache(maxsize=4_096)
 def _run_command(number: int, name: str) -> bytes:
     return pb.RunCommandMessage(result_completion_id=number, name=name).SerializeToString()
+
+
+@lru_cache(maxsize=64)
+def _headers_in(command: bytes) -> Sequence[pb.Header]:
+    return tuple(pb.InputCommandMessage.FromString(command).headers)
 
 
 def close_unawaited(departure: Suspended) -> None:

@@ -8,7 +8,6 @@ their commands here by the same code, so the same is recorded. Whatever the lane
 from __future__ import annotations
 
 from asyncio import InvalidStateError, gather
-from collections import deque
 from collections.abc import Callable
 from contextvars import Context
 from itertools import count
@@ -68,7 +67,7 @@ class LaneJournal:
         self.told: list[tuple[int, bytes, int]] = []
         """What the node has, or is about to have: types and bodies. Of a step's completion there is the bare result,
         and the step's number."""
-        self.news: deque[pb.Notification | None] = deque()
+        self.news: list[pb.Notification | None] = []
         """For the handler, in their order. None: its step is durable."""
         self.urgent = False
         """Whether somebody else waits for what the node does not know yet."""

@@ -27,6 +27,8 @@ class Workload:
     keys: int = 0
     bodies: int = 0
     """So many different ones, by number."""
+    idempotent: bool = False
+    """Each has an idempotency key of its own; over HTTP."""
 
 
 WORKLOADS = {
@@ -35,8 +37,11 @@ WORKLOADS = {
     "steps3": Workload("bench", "steps3", b'"Ada"'),
     "call": Workload("bench", "call", b'"Ada"'),
 }
-SENT = {"send": Workload("bench", "greet/send", b'"Ada"')}
-"""Over HTTP: the answer says only that it is durable, and the handler runs meanwhile."""
+OVER_HTTP = {
+    "send": Workload("bench", "greet/send", b'"Ada"'),
+    "idempotent": Workload("bench", "greet", b'"Ada"', idempotent=True),
+}
+"""Over HTTP. The answer to a send says only that it is durable, and the handler runs meanwhile."""
 Mix = tuple[Workload, ...]
 MIXED: dict[str, Mix] = {"varied": (*[WORKLOADS["greet"]] * 8, WORKLOADS["steps3"], WORKLOADS["counter"])}
 """Each call is drawn from these, with any of its keys, or with a name of 1 to 200 letters."""
@@ -102,6 +107,10 @@ def http_requests(workload: Workload | Mix) -> Iterator[bytes]:
         head.format("/".join(filter(None, (kind.service, key, kind.handler))), len(body)).encode() + body
         for kind, key, body in calls_of(workload)
     ]
+    if isinstance(workload, Workload) and workload.idempotent:
+        line, _, rest = prepared[0].partition(b"\r\n")
+        first = random.getrandbits(100)
+        return (b"%b\r\nidempotency-key: %x\r\n%b" % (line, number, rest) for number in itertools.count(first))
     return itertools.cycle(prepared)
 
 
@@ -134,7 +143,7 @@ async def measure(
     running: Running, name: str, transport: str, in_flight: int, *, warm_up: float, seconds: float
 ) -> Row:
     samples = Samples()
-    loads = generators(running, transport, (WORKLOADS | SENT | LIMITED | MIXED)[name], in_flight, samples)
+    loads = generators(running, transport, (WORKLOADS | OVER_HTTP | LIMITED | MIXED)[name], in_flight, samples)
     loop = asyncio.get_running_loop()
     for load in loads:
         await load.start()

@@ -30,7 +30,7 @@ from rich.table import Table
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from benchmarks._invocations import MIXED, SENT, WORKLOADS, Row, Running, holdfast, measure
+from benchmarks._invocations import MIXED, OVER_HTTP, WORKLOADS, Row, Running, holdfast, measure
 from benchmarks._load import LoadFailed
 from benchmarks._restate import DIRECTORY, INSTALL, Restate, holdfast_with, sdk_app
 from examples.demo import processes
@@ -121,7 +121,7 @@ def main() -> int:
     parser.add_argument("--seconds", type=float, default=2.0, help="measured time per round and system (2)")
     parser.add_argument("--warm-up", type=float, default=1.0, help="time before it, not measured (1)")
     parser.add_argument("--in-flight", type=int, nargs="+", default=[1, 64, 256], metavar="N")
-    parser.add_argument("--workloads", nargs="+", choices=[*WORKLOADS, *SENT, *MIXED], default=list(WORKLOADS))
+    parser.add_argument("--workloads", nargs="+", choices=[*WORKLOADS, *OVER_HTTP, *MIXED], default=list(WORKLOADS))
     options = parser.parse_args()
     console = Console(stderr=options.json, highlight=False, width=None if sys.stdout.isatty() else 150)
     directory = processes.ROOT / ".bench" / f"peers-{os.getpid()}"

@@ -34,6 +34,7 @@ class HeldCall(msgspec.Struct, gc=False):
     """Who called it, if that was an invocation,"""
     sinks: tuple[ResponseSink, ...] = ()
     """and where its result goes."""
+    idempotency_key: str | None = None
     value: bytes = b""
     """Its result, when it has ended."""
     logs: tuple[bytes, ...] = ()

@@ -10,7 +10,7 @@ which calls are held differs from replica to replica, and what happens to others
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from itertools import chain, compress, repeat
 from operator import attrgetter
 from typing import Any, Protocol
@@ -38,7 +38,7 @@ from holdfast_partition_processor.machine.many import Alone, ids_of, invoke, sin
 from holdfast_partition_processor.machine.turn import Turn, is_well_formed
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.action import CallHeld, ManyApplied, SetTimers
+from holdfast_partition_processor.model.action import CallHeld, ManyApplied, Outcome, SetTimers
 from holdfast_partition_processor.model.counts import each_once
 from holdfast_partition_processor.model.flow import Flow, Use
 from holdfast_proto.framing import MessageType
@@ -65,6 +65,10 @@ class HoldingStore(t.Storage, t.ManyRows, Protocol):
     @property
     def last_invocation(self) -> bytes:
         """No invocation has a higher sortable id."""
+        ...
+
+    def may_have_any(self, subs: Sequence[bytes]) -> bool:
+        """False: there is no row of an invocation with one of these sortable ids."""
         ...
 
     def hold(self, size: int, last: bytes = b"") -> None:
@@ -107,14 +111,13 @@ class Holding(Alone):
         return None if call is None or call.recipe.has_ended else call.target
 
     def _hold(self, turn: Turn, command: c.Invoke) -> bool:
-        """A call by another invocation, or from somebody's numbered sequence."""
+        """A call that comes alone: from another invocation, from a numbered sequence, or from a client who wants a
+        reply."""
         target = command.target
         if (
             command.by not in _CALLERS
             or target.type not in TYPES
-            or command.idempotency_key is not None
             or command.execute_at_ms
-            or command.request
             or len(command.id) != INVOCATION_ID_BYTES
             or command.flow is not None
             or command.attributes
@@ -122,15 +125,19 @@ class Holding(Alone):
         ):
             return False
         recipe = self._recipe_of(command)
-        is_new = command.by_id in self._store.held  # calls of one that is held have ids of their own
+        key = command.idempotency_key
+        is_new = key is None and command.by_id in self._store.held  # such calls of a held one have ids of their own
         if recipe is None or (not is_new and self._is_there(command.id)) or not takes_object(turn, target, command.id):
             return False
         sinks = () if command.sink is None else (command.sink,)
         entries = (input_entry(command.input),)
-        call = HeldCall(command.id, target, recipe, turn.index, (turn.now_ms,), entries, None, command.by_id, sinks)
+        call = HeldCall(
+            command.id, target, recipe, turn.index, (turn.now_ms,), entries, None, command.by_id, sinks, key
+        )
         self._store.held[command.id] = call
         self._store.hold(HELD_BYTES + len(command.input), t.sortable_id(command.id))
         turn.actions.append(CallHeld(command, turn.index, turn.now_ms))
+        turn.reply(command.request, Outcome.ACCEPTED)
         return True
 
     def _tell(self, turn: Turn, response: c.InvocationResponse) -> bool:
@@ -175,7 +182,7 @@ class Holding(Alone):
         """As nearly always, in one go. False: nothing was done, as one of them is there already, or has to wait."""
         store, heads, of = self._store, command.heads, command.head_of
         subs = [each[8:] + each[:8] for each in ids]
-        if len(set(ids)) < len(ids) or (min(subs) <= store.last_invocation and any(map(self._is_there, ids))):
+        if len(set(ids)) < len(ids) or not store.held.keys().isdisjoint(ids) or store.may_have_any(subs):
             return False
         targets, flows = list(map(list(map(_target, heads)).__getitem__, of)), list(map(_flow, heads))
         if EXCLUSIVE in map(_type, heads):
@@ -290,7 +297,7 @@ class Holding(Alone):
     def _recipe_of(self, begun: c.CallHead | c.Invoke) -> Recipe | None:
         """Of calls that begin like this: a client's, or one by another invocation. None: the lane is not for them."""
         target, flow = begun.target, begun.flow
-        came = (begun.by, begun.sink is not None) if isinstance(begun, c.Invoke) else None
+        came = (begun.by, begun.sink is None, begun.idempotency_key is None) if isinstance(begun, c.Invoke) else None
         kept = begun.completion_retention_ms, begun.journal_retention_ms
         under = None if flow is None else _under(flow)
         like = target.service, target.handler, target.type, *kept, under, came

@@ -179,7 +179,7 @@ class Lane:
         self._calls: dict[bytes, LaneCall] = {}  # by id, from `begin` until it is answered or leaves
         self._blocks: dict[Block, None] = {}  # in the order of their beginning
         self._lines = Lines()
-        self._called: list[LaneCall] = []  # by other invocations, and not at an app yet
+        self._called: list[LaneCall] = []  # that came alone, and are not at an app yet
         self._news: dict[LaneCall, bytes] = {}  # notifications that are still to be told
         self._plans: dict[tuple[str, str], Plan | None] = {}  # of the last of those, by handler
         self._plans_of: Catalog | None = None
@@ -367,7 +367,7 @@ class Lane:
         self._send_away(large)
         return small, states
 
-    # ------------------------------------------------------------ calls that others call
+    # ------------------------------------------------------------ calls that come alone
 
     def wants(self, command: Invoke) -> bool:
         """Whether such a call would stay here."""
@@ -385,6 +385,7 @@ class Lane:
             plan is not None
             and plan.habit.away_until <= self._loop.time()
             and len(command.input) <= blocks.VALUE_BYTES_MAX
+            and (command.idempotency_key is None or plan.resolved.deployment.http is None)  # which is told the key
             and self._endpoints.blocks_at(plan.resolved.deployment, 1) is not None
             and not self._partition.behind(FORMAT_VERSION)  # last: from now on the partition needs all nodes upgraded
         )

@@ -56,7 +56,7 @@ _INDEX, _TIME = 5 << 50, 6 << 50
 """Marks. That of an event is _TIME and its number."""
 _INDICES = [number.to_bytes(4, "big") for number in range(ENTRIES_MAX + 4)]
 _TIMER_TAIL = 4
-_OWN = ("id", "target", "by_id", "sinks", "flow")
+_OWN = ("id", "target", "by_id", "sinks", "flow", "idempotency_key")
 """Fields of its row that a held call has itself."""
 _DONE = frozenset(
     {a.StartAttempt, a.EffectsStored, a.ForwardNotifications, a.InvocationCompleted, a.InvocationTimed, a.SetTimer}
@@ -129,10 +129,13 @@ class Recipe:
         target = command.target if command.target.key is None else replace(command.target, key="k")
         sink = None if command.sink is None else ResponseSink(_CALLER, 1, command.sink.notification, 1)
         by_id = _CALLER if command.by_id else b""
-        invoke = replace(command, id=_EXAMPLE, target=target, input=b"i", by_id=by_id, sink=sink)
+        key = None if command.idempotency_key is None else "key"
+        invoke = replace(
+            command, id=_EXAMPLE, target=target, input=b"i", by_id=by_id, sink=sink, idempotency_key=key, request=0
+        )
         example = HeldCall(
             _EXAMPLE, target, _NONE, _INDEX, (_TIME,), (input_entry(b"i"),), command.flow, by_id,
-            () if sink is None else (sink,),
+            () if sink is None else (sink,), key,
         )  # fmt: skip
         return _recorded(example, _TIME, Recorder(_EXAMPLE), lambda turn: apply_invoke(turn, invoke), _begin, [])
 
@@ -204,7 +207,7 @@ class Recipe:
         row = self._invocation
         return replace(
             row, id=call.id, target=call.target, by_id=call.by_id, sinks=call.sinks if row.sinks else (),
-            journal_bytes=journal_bytes, logged=logged, flow=call.flow, **times,
+            journal_bytes=journal_bytes, logged=logged, flow=call.flow, idempotency_key=call.idempotency_key, **times,
         )  # fmt: skip
 
     def invocations(self, calls: Sequence[HeldCall], times: Sequence[Sequence[int]]) -> Iterator[tuple[Any, ...]]:

@@ -29,7 +29,7 @@ class Alone:
 
     def __init__(self) -> None:
         self.wants: Callable[[c.Invoke], bool] | None = None
-        """Set by the leader: whether it would run such a call, which another one calls, in the lane."""
+        """Set by the leader: whether it would run such a call, which comes alone, in the lane."""
 
     def expand(self, turn: Turn, command: c.Many) -> Iterable[c.Command | None]:
         """What is to be applied, one after the other, each with all that it sends to this same partition. None: only
@@ -39,7 +39,7 @@ class Alone:
         return singles(command)
 
     def take(self, turn: Turn, message: c.Invoke | c.InvocationResponse) -> bool:
-        """Whether a message to this partition is dealt with."""
+        """Whether a message to this partition is dealt with, or a call that wants a reply."""
         return False
 
     def holds(self, invocation_id: bytes) -> bool:

@@ -76,6 +76,8 @@ class StateMachine:
                 self._storage.put(t.META, b"", t.FORMAT, batch.version)
             self._format = batch.version
         for command in batch.commands:
+            if type(command) is c.Invoke and command.request and lane.take(turn, command):
+                continue  # a send, or a call with an idempotency key: others come to the lane together, or not at all
             for single in lane.expand(turn, command) if isinstance(command, c.Many) else (command,):
                 if single is not None:
                     _APPLY[type(single)](turn, single)

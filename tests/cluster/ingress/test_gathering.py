@@ -158,6 +158,32 @@ async def test_sends_go_together_and_stay_while_their_result_is_awaited(
         await node.stop()
 
 
+@pytest.mark.parametrize(
+    ("path", "headers"), [("door/front/knock/send", {}), ("door/front/knock", {"idempotency_key": "k"})]
+)
+async def test_what_begins_alone_runs_in_a_block(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, path: str, headers: dict[str, str]
+) -> None:
+    values, ended = [], Lane.ended
+    monkeypatch.setattr(Lane, "ended", lambda *said: (values.extend(said[3]), ended(*said))[1])
+    monkeypatch.setattr(leading, "STAY_SECONDS", 60.0)
+    node = await Node.start(load(None, {}, {"node.data_dir": str(tmp_path), "listen.port_base": 0}))
+    try:
+        async with Endpoint([bench, door]).running("127.0.0.1:0") as port, connect(node.http.port) as client:
+            await node.deployment_admin.register(f"127.0.0.1:{port}")
+            await by_http(node, {})  # there is a session
+            values.clear()
+            first = await client.ask("POST", f"/{path}", b'"Ada"', content_type=JSON, **headers)
+            await until(lambda: values)
+            if headers:
+                again = await client.ask("POST", f"/{path}", b'"Ada"', content_type=JSON, **headers)
+                other = await client.ask("POST", f"/{path}", b'"Bob"', content_type=JSON, **headers)
+                assert [first.body, again.body, other.status] == [*values * 2, 422]
+            assert values == [b'"front is open, Ada"']
+    finally:
+        await node.stop()
+
+
 @pytest.mark.parametrize("nodes", [1, pytest.param(3, marks=pytest.mark.slow)])
 async def test_requests_to_an_object_run_in_the_order_in_which_they_arrive(tmp_path: Path, nodes: int) -> None:
     """Some take the lane. Others can't: they are sent, have a key, are large, or find it full."""

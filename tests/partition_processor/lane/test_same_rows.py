@@ -11,8 +11,9 @@ import random
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
-from holdfast_partition_processor.lane import recipe
+from holdfast_partition_processor.lane import recipe, together
 from holdfast_partition_processor.lane.held_call import HeldCall
 from holdfast_partition_processor.lane.recipe import Recipe
 from holdfast_partition_processor.machine.many import singles
@@ -143,7 +144,9 @@ class World:
     def began(self, actions: list[a.Action]) -> None:
         """What others have called goes on as well."""
         for action in actions:
-            if type(action) is a.StartAttempt and action.invocation.id not in self.steps:
+            if type(action) is a.StartAttempt and action.invocation.incarnation != self.entry_of.get(
+                action.invocation.id
+            ):
                 row = action.invocation
                 self.steps[row.id], self.entry_of[row.id], self.type_of[row.id] = 0, row.incarnation, row.target.type
 
@@ -166,7 +169,20 @@ class World:
         )
         return c.Ingest(b"p" * 16, self.records, invoke)
 
+    def asked(self, index: int) -> c.Invoke:
+        """A client wants a reply: to a send, or to a call with an idempotency key, which may have come before."""
+        number, key = self.rng.randrange(len(HEADS)), self.rng.choice((None, "", "a", "ü" * 100))
+        head = HEADS[number]
+        each = self.fresh_id() if key is None else random.Random(f"{number} {key}").randbytes(24)
+        by_id = b"" if key is None else self.rng.choice((b"one" * 5, b"two" * 5))
+        kept = self.rng.choice((0, 30, DAY)), head.journal_retention_ms
+        return c.Invoke(
+            each, head.target, self.value(), c.InvokedBy.INGRESS, by_id, None, key, 0, *kept, index, flow=head.flow
+        )
+
     def command(self, index: int) -> c.Command:
+        if self.rng.random() < 0.15:
+            return self.asked(index)
         kind = self.rng.random()
         if kind < 0.05:
             return self.record(index)
@@ -304,6 +320,9 @@ async def test_whatever_is_drawn(seed: int, tmp_path: Path):
         told, told_by_lane = results(actions, told), results(of_lane, told_by_lane)
         assert told == told_by_lane
         assert timers_of(actions) == timers_of(of_lane)
+        assert [each for each in actions if type(each) is a.Reply] == [
+            each for each in of_lane if type(each) is a.Reply
+        ]
         timers = [
             a.SetTimer(int.from_bytes(key[:8], "big"), key[8:]) for key, _ in expected.scan(t.TIMERS, b"", limit=20)
         ]
@@ -348,6 +367,96 @@ async def test_calls_are_held_until_somebody_asks(tmp_path: Path, head: c.CallHe
     assert [sub for sub, _ in store.scan(t.RUNNING, b"")] == []
     await store.flush(3)
     assert not store.held
+    await store.close()
+
+
+def state(code: MessageType, **fields) -> c.StoredFrame:
+    kind = {
+        MessageType.GET_EAGER_STATE: pb.GetEagerStateCommandMessage,
+        MessageType.SET_STATE: pb.SetStateCommandMessage,
+        MessageType.CLEAR_STATE: pb.ClearStateCommandMessage,
+        MessageType.CLEAR_ALL_STATE: pb.ClearAllStateCommandMessage,
+    }[code]
+    return c.StoredFrame(int(code), kind(**fields).SerializeToString())
+
+
+READ = state(MessageType.GET_EAGER_STATE, key=b"a", value=pb.Value(content=b"1"))
+WRITE = state(MessageType.SET_STATE, key=b"a", value=pb.Value(content=b"2"))
+OF_OBJECTS = {
+    "the same": ((READ, WRITE), True),
+    "nothing": ((), True),
+    "another value": ((READ, state(MessageType.SET_STATE, key=b"b", value=pb.Value(content=b"345"))), True),
+    "for a time": ((READ, state(MessageType.SET_STATE, key=b"b", value=pb.Value(content=b"3"), kept_ms=5)), True),
+    "cleared": ((WRITE, state(MessageType.CLEAR_STATE, key=b"a")), True),
+    "all cleared": ((WRITE, state(MessageType.CLEAR_ALL_STATE), WRITE), True),
+    "a large read": (
+        (state(MessageType.GET_EAGER_STATE, key=b"a", value=pb.Value(content=bytes(20_000))), WRITE),
+        False,
+    ),
+    "a long name": ((READ, state(MessageType.SET_STATE, key=b"a" * 100_000)), False),
+    "rubbish": ((READ, c.StoredFrame(int(MessageType.SET_STATE), b"\xff")), False),
+    "a line of the log": ((c.StoredFrame(int(MessageType.LOG), b"line"), WRITE), False),
+}
+
+
+@pytest.mark.parametrize("last", [*OF_OBJECTS, "a reader that writes", "somebody waits"])
+async def test_objects_end_in_one_go_unless_one_is_unusual(tmp_path: Path, last: str, monkeypatch: pytest.MonkeyPatch):
+    went, end = [], together.end
+    monkeypatch.setattr(together, "end", lambda *given: went.append(end(*given)) or went[-1])
+    did, is_usual = OF_OBJECTS.get(last, ((READ, WRITE), False))
+    world = World(random.Random(1))
+    ids = [world.fresh_id() for _ in range(4)]
+    heads = HEADS[6], HEADS[7], HEADS[0], HEADS[12 if last == "a reader that writes" else 8]
+    log: list[c.Command] = [c.InvokeMany(heads, (0, 1, 2, 3), b"".join(ids), (b"1", b"2", b"3", b"4"))]
+    if last == "somebody waits":
+        log.append(c.Invoke(world.fresh_id(), heads[3].target, b"5"))
+    log.append(
+        c.EndMany(b"".join(ids), (1,) * 4, "dp_1", (b"a", b"", b"c", b"d"), ((READ, WRITE), (READ, WRITE), (), did))
+    )
+    store, expected = LmdbStore.open(tmp_path, partition=0), MemoryStorage()
+    timers = []
+    for machine in (StateMachine(store, 0, 1, store.lane), StateMachine(expected, 0, 1)):
+        done = [machine.apply(index, c.Batch(2, 1_000 + index, (each,))) for index, each in enumerate(log, 1)]
+        timers.append(timers_of(done[-1]))
+    assert [bool(each) for each in went] == [is_usual]
+    assert timers[0] == timers[1]
+    await store.flush(len(log))
+    assert digest(store) == digest(expected)
+    await store.close()
+
+
+@pytest.mark.parametrize("written", [False, True])
+async def test_an_id_that_comes_again_is_noticed_among_ids_that_are_hashes(tmp_path: Path, written: bool):
+    world = World(random.Random(1))
+    old, other = world.fresh_id(), world.fresh_id()
+    keyed = c.Invoke(b"\xff" * 24, HEADS[0].target, b"", idempotency_key="k", completion_retention_ms=DAY)
+    again = c.InvokeMany((HEADS[0],), (0, 0), old + other, (b"again", b"new"))
+    fresh = c.InvokeMany((HEADS[0],), (0,), world.fresh_id(), (b"new",))
+    store, expected = LmdbStore.open(tmp_path, partition=0), MemoryStorage()
+    for machine in (StateMachine(expected, 0, 1), StateMachine(store, 0, 1, store.lane)):
+        machine.apply(1, c.Batch(2, 1_000, (keyed, c.Invoke(old, HEADS[0].target, b"first"))))
+        if written:
+            await store.flush(1)
+        machine.apply(2, c.Batch(2, 1_001, (again, fresh)))
+    assert set(store.held) == {other, fresh.ids}
+    assert digest(store) == digest(expected)
+    await store.close()
+
+
+async def test_a_call_with_an_idempotency_key_is_held_until_the_key_comes_again(tmp_path: Path):
+    store = LmdbStore.open(tmp_path, partition=0)
+    machine = StateMachine(store, 0, 1, store.lane)
+    first = c.Invoke(b"i" * 24, HEADS[0].target, b"", c.InvokedBy.INGRESS, b"one", None, "k", 0, DAY, DAY, request=1)
+    assert machine.apply(1, c.Batch(2, 1_000, (first,))) == [
+        a.CallHeld(first, 1, 1_000),
+        a.Reply(1, a.Outcome.ACCEPTED),
+    ]
+    machine.apply(2, c.Batch(2, 1_001, (c.EndMany(first.id, (1,), "dp_1", (b"paid",)),)))
+    assert list(store.held) == [first.id]
+    assert machine.apply(3, c.Batch(2, 1_002, (replace(first, by_id=b"two", request=2),))) == [
+        a.Reply(2, a.Outcome.PREVIOUSLY_ACCEPTED),
+        a.InvocationCompleted(first.id, b"paid", None),
+    ]
     await store.close()
 
 

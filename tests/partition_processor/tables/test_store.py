@@ -31,6 +31,7 @@ from holdfast_partition_processor.model.tables import (
     Storage,
     sortable_id,
 )
+from holdfast_partition_processor.tables import recent_state
 from holdfast_partition_processor.tables.memory_store import MemoryStorage, digest
 from holdfast_partition_processor.tables.store import (
     LmdbStore,
@@ -123,6 +124,33 @@ async def test_behaves_as_the_twin_under_random_changes_checkpoints_and_reopens(
     await store.flush(2000)
     assert digest(store) == digest(twin)
     await store.close()
+
+
+@pytest.mark.parametrize("seed", range(4))
+async def test_state_that_is_at_hand_is_never_stale(
+    seed: int, store: LmdbStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Objects grow beyond what is kept of one, and of all, and shrink again."""
+    monkeypatch.setattr(recent_state, "BYTES_MAX", 12_000)
+    rng, twin = random.Random(seed), MemoryStorage()
+    for step in range(1, 3_000):
+        group, kind = b"%d" % rng.randrange(5), rng.random()
+        sub = b"%d" % rng.randrange(3 if step % 1_000 < 700 else 25)
+        value = rng.randbytes(rng.choice((0, 5, 5, 5, 5, 3_000)))
+        for storage in (store, twin):
+            if kind < 0.6:
+                storage.put(STATE, group, sub, value)
+            elif kind < 0.95:
+                storage.delete(STATE, group, sub)
+            else:
+                storage.delete_group(STATE, group)
+        if rng.random() < 0.1:
+            store.checkpoint(step)
+            await asyncio.sleep(0)
+        group = b"%d" % rng.randrange(5)
+        assert list(store.scan(STATE, group)) == list(twin.scan(STATE, group))
+    kept = store._state
+    assert 0 < kept._bytes == sum(recent_state._size(*each) for each in kept._objects.items()) <= 12_000
 
 
 async def test_a_crash_leaves_exactly_the_state_of_the_durable_index(tmp_path: Path) -> None:

@@ -39,6 +39,7 @@ WORKLOADS = {
 }
 OVER_HTTP = {
     "send": Workload("bench", "greet/send", b'"Ada"'),
+    "large": Workload("bench", "greet", b'"%b"' % (b"a" * 1_000_000)),
     "idempotent": Workload("bench", "greet", b'"Ada"', idempotent=True),
 }
 """Over HTTP. The answer to a send says only that it is durable, and the handler runs meanwhile."""

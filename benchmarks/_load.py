@@ -49,6 +49,7 @@ class _HttpConnection(asyncio.Protocol):
         self._requests = requests
         self._samples = samples
         self._received = b""
+        self._missing = 0  # of the body, which is not kept
         self._sent_at = 0.0
         self._transport: asyncio.Transport | None = None
         self.idle = asyncio.Event()
@@ -58,11 +59,16 @@ class _HttpConnection(asyncio.Protocol):
         self._send()
 
     def data_received(self, data: bytes) -> None:
-        if self._received:
-            data = self._received + data
-        size = _response_size(data)
-        if size == 0 or len(data) < size:
-            self._received = data
+        if self._missing:
+            self._missing -= len(data)
+            data = self._received
+        else:
+            data = self._received = self._received + data
+            size = _response_size(data)
+            if size == 0:
+                return
+            self._missing = size - len(data)
+        if self._missing:
             return
         self._received = b""
         self._samples.add(time.perf_counter() - self._sent_at)

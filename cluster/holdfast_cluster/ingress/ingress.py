@@ -14,10 +14,10 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from hashlib import sha256
+from itertools import islice
 from operator import attrgetter
-from typing import TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -92,8 +92,6 @@ BODY_HELD_BYTES_MAX = 256 * 1024
 forgotten here, so that memory is not full of bodies whose handlers take their time."""
 
 
-R = TypeVar("R", bound=InvokeRequest)
-
 _client = attrgetter("client")
 _CALL_HEADERS = CALL_HEADERS.encode()
 _INPUT_OF_SIZE = [
@@ -132,9 +130,6 @@ class Joining:
     def __init__(self, callee: Callee, headers: bytes) -> None:
         self.callee = callee
         self.headers = headers
-
-
-J = TypeVar("J", bound=Joining)
 
 
 class Ingress:
@@ -305,36 +300,35 @@ class Ingress:
             return False
         check_input(callee.resolved.handler.input, callee.name, content_type, body)
         self._check_size(len(body), len(headers) + len(body), "the headers")
-        return not self.join([(Joining(callee, headers), request, body)])
+        return self.join([(Joining(callee, headers), request, body)]) == 1
 
     def may_join(self, kind: type[InvokeRequest], callee: Callee, headers: bytes, body: bytes) -> bool:
         """Whether all requests like this one, with a body as long, may be given to `join`, if `call` or `send` takes
         it, and if the sampler lets them pass."""
         return _suits_lane(kind.asks, callee, headers, body) and (self.sampler is None or b"traceparent" not in headers)
 
-    def join(self, asked: Sequence[tuple[J, R, bytes]]) -> Sequence[tuple[J, R, bytes]]:
-        """Let calls with these bodies go together with others of this turn. Returns those that have to go alone.
-        If this raises, it has taken none."""
+    def join(self, asked: Iterable[tuple[Joining, InvokeRequest, bytes]]) -> int:
+        """Let calls with these bodies go together with others of this turn, up to the first that has to go alone.
+        Returns how many. If this raises, it has taken none."""
         gathering, outstanding = self.gathering, self._outstanding
-        if gathering is None or self.closing or len(outstanding) + len(asked) > self.options.requests_outstanding_max:
-            return asked
+        if gathering is None or self.closing:
+            return 0
         catalog, now, started = self._catalog(), self._loop.time(), time.monotonic()
         calls: list[LaneCall] = []
-        alone: list[tuple[J, R, bytes]] = []
         before = common = None
-        for head, request, body in asked:
+        for head, request, body in islice(asked, max(0, self.options.requests_outstanding_max - len(outstanding))):
             if head is not before:
                 before, callee, headers = head, head.callee, head.headers
                 common = callee.plan if callee.plan is not None and callee.plan.suits(catalog, now) else None
             plan = common if common is None or common.under is None else gathering.limited(common, headers, body)
             if plan is None:
-                alone.append((head, request, body))
-                continue
+                break
             request.answer_type, request.latency, request.started = callee.answer_type, callee.latency, started
             calls.append(LaneCall(b"", plan, headers, body, request, request.asks is Send))
-        outstanding.update(dict.fromkeys(map(_client, calls)))
-        gathering.add(calls)
-        return alone
+        if calls:
+            outstanding.update(dict.fromkeys(map(_client, calls)))
+            gathering.add(calls)
+        return len(calls)
 
     def send(
         self, request: SendRequest, callee: Callee, headers: bytes, content_type: str | None, body: bytes,

@@ -150,24 +150,28 @@ class CallsOfTurn:
         self._ingress.gathering.ask_for_more(self._begin)
 
     def _begin(self) -> None:
+        """In their order, which counts at an object."""
         asked, self.asked = self.asked, []
-        sampler = self._ingress.sampler
-        if sampler is not None:
-            passed = 0
-            while (passed := passed + sampler.passed(len(asked) - passed)) < len(asked):
-                same, call, body = asked.pop(passed)
-                same.begin_alone(call, body)
+        sampler, start, count = self._ingress.sampler, 0, len(asked)
+        while start < count:
+            sampled = count if sampler is None else start + sampler.passed(count - start)
+            while start <= sampled and start < count:
+                start += self._join(asked, range(start, sampled))
+                if start < count:
+                    same, call, body = asked[start]
+                    same.begin_alone(call, body)
+                    start += 1
+
+    def _join(self, asked: list[tuple[SameCall, HttpCall | HttpSend, bytes]], places: range) -> int:
+        """See `Ingress.join`."""
         try:
-            alone = self._ingress.join(asked)
+            taken = self._ingress.join(map(asked.__getitem__, places))
         except Exception:  # a bug met by one must not keep the others from their results
-            names = ", ".join(sorted({same.callee.name for same, _, _ in asked}))
-            logger.exception("calls of %s failed to begin together; each tries alone", names)
-            alone = asked
-        for _, call, _ in asked:
+            logger.exception("calls of %s failed to begin together", asked[places.start][0].callee.name)
+            return 0
+        for _, call, _ in asked[places.start : places.start + taken]:
             call.responder.on_disconnect = call.abandon
-        for same, call, body in alone:
-            call.responder.on_disconnect = None
-            same.begin_alone(call, body)
+        return taken
 
 
 class IngressHttp:

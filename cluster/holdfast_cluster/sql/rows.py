@@ -782,7 +782,8 @@ ROWS: dict[str, Rows] = {
         _locks,
         {
             "partition_key": lambda _, row: _key_of(row[0], row[1]),
-            "lock_name": lambda _, row: f"{row[0]}/{row[1]}",
+            "scope": _OBJECT["scope"],
+            "lock_name": lambda _, row: f"{row[0]}/{split_scope(row[1])[1]}",
             "acquired_at": _held_since,
             "acquired_by": lambda _, row: encode_invocation_id(row[2].holder),
         },

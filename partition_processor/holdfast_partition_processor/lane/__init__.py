@@ -9,9 +9,10 @@ impossible to tell, but by speed.
     on every replica                                       on the leader
     holding     applies the commands that stand for many   leading             from the clients to their answers
     held_call   what is remembered of each call            lane_call           what the leader knows of one
-    event       what happens to it, and to others by it    blocks_at_endpoint  how apps hear of them
-    recipe      which rows it has, when somebody asks
-    recorder    how the ordinary functions show that       lines               who waits for the same object
+    event       what happens to it, and to others by it    unsaid              what waits for the log's next batch
+    together    the usual events, column by column         blocks_at_endpoint  how apps hear of them
+    recipe      which rows it has, when somebody asks      lines               who waits for the same object
+    recorder    how the ordinary functions show that
 
 To get to know it: `leading` first, which is the way of a call; then `holding`. The app's side is
 `holdfast._handler.lane`, what both say to each other `holdfast_proto.blocks`.
@@ -25,5 +26,5 @@ What must stay true:
   their way.
 * **What a call did here stands in the log before what it does when it has left**, and none of it is done again.
 * **Each client has one place where it waits**: the lane until its call ends or leaves, then the processor. Who only
-  attaches to a call waits at the processor from the start.
+  attaches to a call, or has begun it by a command of its own, waits at the processor from the start.
 """

@@ -41,6 +41,7 @@ from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import CallHeld, ManyApplied, Outcome, SetTimers
 from holdfast_partition_processor.model.counts import each_once
 from holdfast_partition_processor.model.flow import Flow, Use
+from holdfast_proto.blocks import VALUE_BYTES_MAX
 from holdfast_proto.framing import MessageType
 from holdfast_proto.identifiers import INVOCATION_ID_BYTES
 
@@ -121,6 +122,7 @@ class Holding(Alone):
             or len(command.id) != INVOCATION_ID_BYTES
             or command.flow is not None
             or command.attributes
+            or len(command.input) > VALUE_BYTES_MAX
             or (self.wants is not None and not self.wants(command))
         ):
             return False

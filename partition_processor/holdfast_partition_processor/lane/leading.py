@@ -384,7 +384,6 @@ class Lane:
         return (
             plan is not None
             and plan.habit.away_until <= self._loop.time()
-            and len(command.input) <= blocks.VALUE_BYTES_MAX
             and (command.idempotency_key is None or plan.resolved.deployment.http is None)  # which is told the key
             and self._endpoints.blocks_at(plan.resolved.deployment, 1) is not None
             and not self._partition.behind(FORMAT_VERSION)  # last: from now on the partition needs all nodes upgraded
@@ -404,8 +403,9 @@ class Lane:
         if head != plan.head:
             plan = self._plans[name] = replace(plan, head=head)
         call = LaneCall(command.id, plan, *entry, NOBODY, incarnation=action.index, created_ms=action.now_ms)
+        if call.id not in self._calls:  # else one with this id began and was purged within the same commit
+            self._attempts.in_blocks(1)
         self._calls[call.id] = call
-        self._attempts.in_blocks(1)
         if not self._called:
             self._loop.call_soon(self._start_called)
         self._called.append(call)
@@ -603,8 +603,8 @@ class Lane:
     def let_out(self, held: HeldCall, row: Invocation) -> None:
         """The call is an invocation like all others from here on."""
         call = self._calls.get(held.id)
-        if call is None or held.recipe.has_ended:
-            return  # it is not ours, or is answered in a moment
+        if call is None or held.recipe.has_ended or call.incarnation not in (0, held.index):
+            return  # it is not ours, or is answered in a moment, or ours had that id before
         del self._calls[held.id]
         self._wait_alone(call)
         self._close_line(call)

@@ -6,6 +6,7 @@ import asyncio
 import gc
 import json
 from collections import defaultdict
+from contextlib import AsyncExitStack
 from pathlib import Path
 from random import Random
 from typing import TYPE_CHECKING, Any
@@ -18,13 +19,14 @@ from examples.demo.processes import PORTS_PER_NODE, free_ports
 from holdfast import Context, Endpoint, Limit, ObjectContext, Service, VirtualObject
 from holdfast_cluster.config.loading import load
 from holdfast_cluster.http.http_message import Request
-from holdfast_cluster.ingress.ingress_http import IngressHttp
+from holdfast_cluster.ingress.ingress_http import CallsOfTurn, IngressHttp
 from holdfast_cluster.node.node import Node
 from holdfast_cluster.routing.question import Asked, Call
 from holdfast_cluster.routing.remote_node import ForwardedRequest
 from holdfast_cluster.security.tokens import digest, make_token
 from holdfast_partition_processor.lane import leading
 from holdfast_partition_processor.lane.leading import Lane
+from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_proto import ingress_pb2 as pb
 from holdfast_proto import ingress_pb2_grpc
@@ -180,6 +182,76 @@ async def test_what_begins_alone_runs_in_a_block(
                 other = await client.ask("POST", f"/{path}", b'"Bob"', content_type=JSON, **headers)
                 assert [first.body, again.body, other.status] == [*values * 2, 422]
             assert values == [b'"front is open, Ada"']
+    finally:
+        await node.stop()
+
+
+async def test_all_are_answered_when_a_key_is_purged_and_used_again_in_the_same_commit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(leading, "STAY_SECONDS", 60.0)
+    node = await Node.start(
+        load(None, {}, {"node.data_dir": str(tmp_path), "listen.port_base": 0, "node.partitions": 1})
+    )
+    try:
+        async with Endpoint([bench, door]).running("127.0.0.1:0") as port, connect(node.http.port) as client:
+            await node.deployment_admin.register(f"127.0.0.1:{port}")
+            await by_http(node, {})  # there is a session
+            submit, first = node.processors[0].submit, []
+
+            def and_more(command: c.Command, *receipt: Any) -> None:
+                submit(command, *receipt)
+                if type(command) is c.Invoke and command.idempotency_key == "a":
+                    first.append(command)
+                if type(command) is c.EndMany and first and first[0].id in command.ids:
+                    begin = first.pop()
+                    again = [replace(begin, by_id=b"%d" % number, request=900 + number) for number in range(3)]
+                    for more in (c.Purge(begin.id), again[0], c.Kill(begin.id), c.Purge(begin.id), *again[1:]):
+                        submit(more)
+
+            monkeypatch.setattr(node.processors[0], "submit", and_more)
+            for key in "abc":
+                client.request("POST", f"/door/{key}/knock", b'"Ada"', content_type=JSON, idempotency_key=key)
+            async with asyncio.timeout(20):
+                answers = [json.loads((await client.answer()).body) for _ in range(3)]
+            assert answers == [f"{key} is open, Ada" for key in "abc"]
+            await until(lambda: not node.invokers[0].in_flight and not node.lanes[0]._calls)
+    finally:
+        await node.stop()
+
+
+async def test_a_call_that_goes_alone_keeps_its_place_among_those_of_its_turn(tmp_path: Path) -> None:
+    till, ran = VirtualObject("till"), []
+
+    @till.handler(limit=Limit(5, "of:{input}"))
+    async def alone(ctx: ObjectContext, number: int) -> None:
+        await ctx.run(ran.append, number)
+
+    @till.handler
+    async def together(ctx: ObjectContext, number: int) -> None:
+        await ctx.run(ran.append, number)
+
+    node = await Node.start(load(None, {}, {"node.data_dir": str(tmp_path), "listen.port_base": 0}))
+    try:
+        async with Endpoint([till]).running("127.0.0.1:0") as port, AsyncExitStack() as stack:
+            await node.deployment_admin.register(f"127.0.0.1:{port}")
+            clients = [await stack.enter_async_context(connect(node.http.port)) for _ in range(4)]
+            for handler in ("alone", "together") * 4:  # until their heads are known
+                await clients[0].ask("POST", f"/till/k/{handler}", b"0", content_type=JSON)
+            ran.clear()
+            arrived, take = [], CallsOfTurn._begin
+            with pytest.MonkeyPatch.context() as watched:
+                watched.setattr(
+                    CallsOfTurn,
+                    "_begin",
+                    lambda turn: (arrived.extend(int(each[2]) for each in turn.asked), take(turn)),
+                )
+                for number, client in enumerate(clients):
+                    client.request(
+                        "POST", f"/till/k/{('alone', 'together')[number % 2]}", b"%d" % number, content_type=JSON
+                    )
+                await asyncio.gather(*[client.answer() for client in clients])
+            assert ran == arrived
     finally:
         await node.stop()
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import http.client
 import json
 import random
@@ -569,6 +570,15 @@ def test_a_key_is_found_in_all_scopes_that_are_asked_for(real, key):
         (f"{of_key} and scope is null", []),
     ):
         assert [row["scope"] for row in rows(real, f"select scope from {source} order by 1")] == expected, source
+
+
+def test_a_lock_names_its_scope(real, key):
+    with contextlib.closing(http.client.HTTPConnection("127.0.0.1", real.http, timeout=20)) as connection:
+        connection.request(
+            "POST", f"/restate/scope/acme/send/desk/{key}/wait", '"a"', {"content-type": "application/json"}
+        )
+        assert connection.getresponse().status == 202
+    assert rows(real, f"select scope from sys_locks where lock_name = 'desk/{key}'") == [{"scope": "acme"}]
 
 
 def test_drawn_questions_have_the_answers_of_plain_sqlite(twins):

@@ -460,6 +460,14 @@ async def test_a_call_with_an_idempotency_key_is_held_until_the_key_comes_again(
     await store.close()
 
 
+async def test_a_large_call_is_not_kept_in_the_memory_of_those_who_follow(tmp_path: Path):
+    store = LmdbStore.open(tmp_path, partition=0)
+    sent = c.Invoke(b"i" * 24, HEADS[0].target, bytes(100_000), journal_retention_ms=DAY, request=1)
+    StateMachine(store, 0, 1, store.lane).apply(1, c.Batch(2, 1_000, (sent,)))
+    assert not store.held
+    await store.close()
+
+
 async def test_records_are_held_and_each_begins_once(tmp_path: Path):
     store, expected = LmdbStore.open(tmp_path, partition=0), MemoryStorage()
     ids = [World(random.Random(seed)).fresh_id() for seed in range(3)]

@@ -40,6 +40,7 @@ from holdfast_cluster.sql.columns import (
 )
 from holdfast_cluster.sql.dialect import asks_about_scope, for_sqlite, truths
 from holdfast_cluster.sql.pages import ID_COLUMNS, Filter, as_moment
+from holdfast_cluster.sql.sets import without_empty_sets
 
 STATEMENT_BYTES_MAX = 100_000
 ROWS_MAX = 100_000
@@ -76,8 +77,6 @@ _ENDS = (apsw.SQLITE_INDEX_CONSTRAINT_LIMIT, apsw.SQLITE_INDEX_CONSTRAINT_OFFSET
 _LOOKED_UP = {"id": 1.0, "canonical_id": 1.0, "service_key": 10.0, "value": 10.0, "service_name": 1_000.0}
 """How many rows a comparison with it leaves, roughly."""
 _MANY = 1_000_000.0
-_EMPTY_SET = "<NULL>"
-"""What apsw says when ``IN (SELECT …)`` finds nothing and the set is to be handed over whole."""
 _ALLOWED = frozenset({apsw.SQLITE_SELECT, apsw.SQLITE_READ, apsw.SQLITE_RECURSIVE})
 _ROW_VALUES = re.compile(r"(?:[<>]=?|between)\s*\(", re.IGNORECASE)
 """Of ``(a, b) > (1, 2)`` SQLite tells a table ``a >= 1`` and the OFFSET, as if that were all."""
@@ -103,8 +102,8 @@ class _Way(msgspec.Struct):
     """Tables may apply the OFFSET."""
     about_scope: bool
     """A condition names the scope. Without one, a key that is looked up is taken to be in no scope."""
-    whole_sets: bool = True
-    """Of ``IN``; else its values come one by one."""
+    whole_sets: bool
+    """Of ``IN``; else its values come one by one, see `sets`."""
     with_rowids: set[str] = set()
     """Tables that read the key of each row, too."""
 
@@ -118,17 +117,20 @@ def run(
     deadline = time.monotonic() + seconds_max
     late = TooMuch(f"the query took more than {seconds_max:g} s; ask for less, for example by id or service")
 
+    said = for_sqlite(statement)
+    with_sets = without_empty_sets(said)
     way = _Way(
         newest if "limit" in statement.lower() else None,
         skips=not _ROW_VALUES.search(statement),
         about_scope=asks_about_scope(statement),
+        whole_sets=with_sets is not None,
     )
 
     def read() -> Result:
         connection = _connect(statement, fetch, way)
         connection.set_progress_handler(lambda: time.monotonic() > deadline, STEPS_PER_LOOK)
         try:
-            return _read(connection, statement, rows_max)
+            return _read(connection, statement, with_sets or said, rows_max)
         finally:
             connection.close(force=True)
 
@@ -140,10 +142,6 @@ def run(
                 way.newest = None
             except _NoRowid as error:
                 way.with_rowids.add(str(error))
-            except apsw.SQLError as error:
-                if str(error) != _EMPTY_SET or not way.whole_sets:
-                    raise
-                way.whole_sets = False
     except apsw.InterruptError:
         raise late from None
     except apsw.NoMemError:
@@ -161,7 +159,8 @@ def _in_words(error: Exception) -> str:
     return message
 
 
-def _read(connection: apsw.Connection, statement: str, rows_max: int) -> Result:
+def _read(connection: apsw.Connection, statement: str, said: str, rows_max: int) -> Result:
+    """``said`` is the statement as SQLite gets it."""
     cursor = connection.cursor()
     columns: tuple[Column, ...] = ()
     computed: tuple[bool, ...] = ()
@@ -181,7 +180,7 @@ def _read(connection: apsw.Connection, statement: str, rows_max: int) -> Result:
     cursor.exec_trace = described
     rows: list[Row] = []
     size = 0
-    for row in cursor.execute(for_sqlite(statement)):
+    for row in cursor.execute(said):
         rows.append(row)
         size += sum([len(value) for value in row if type(value) is str or type(value) is bytes])
         if len(rows) > rows_max:

@@ -31,8 +31,6 @@ _AGGREGATES = frozenset(
 _UNHARMED = frozenset({"min", "max"})
 """Aggregates that give the same however often a row comes."""
 _ORDERS = frozenset({"by", "asc", "desc", "nulls", "first", "last", ",", "."})
-_NEVER_EMPTY = "UNION ALL SELECT ''"
-"""An empty set would not be handed over whole, see `engine`, and all of it would run again."""
 _OF_TARGET = frozenset(
     {"target", "target_service_name", "target_handler_name", "or", "and", "like", "escape", "=", "(", ")"}
 )
@@ -105,7 +103,7 @@ def _by_attributes(words: Sequence[str], lower: Sequence[str]) -> list[str] | No
             continue  # 1 is also what SQLite makes of true
         text = words[place + 6].strip() if value[0] == "'" else f"'{int(value)}'"
         found = f"SELECT id FROM sys_attributes WHERE name = {words[place + 4].strip()} AND value = {text}"
-        ids = f"id IN ({found} {_NEVER_EMPTY})"
+        ids = f"id IN ({found})"
         if lower[place - 1] == ".":
             said[place - 2] = f"({lower[place - 2]}.{ids} AND {words[place - 2]}"
         else:
@@ -123,7 +121,7 @@ def _by_targets(table: str, words: Sequence[str], lower: Sequence[str]) -> list[
         if term[0] == "(" and term[-1] == ")" and "or" not in (lower[begin - 1], *lower[end : end + 1]):
             said = list(words)
             said[begin] = f"target IN (SELECT target FROM {table} WHERE ("
-            said[end - 1] = f""") GROUP BY 1 HAVING sum("{ALIKE}") {_NEVER_EMPTY}) """
+            said[end - 1] = f""") GROUP BY 1 HAVING sum("{ALIKE}")) """
             return said
     return None
 
@@ -199,5 +197,5 @@ def _looked_up_late(table: str, clauses: dict[str, list[str]]) -> str | None:
         return None  # the inner query would not know that name, or take it for a column
     where = "WHERE " + "".join(clauses["where"]) if "where" in clauses else ""
     source, ordered, limit = "".join(clauses["from"]), "".join(order), "".join(clauses["limit"])
-    ids = f"SELECT * FROM (SELECT {alias}.id FROM {source} {where} ORDER {ordered} LIMIT {limit}) {_NEVER_EMPTY}"
+    ids = f"SELECT * FROM (SELECT {alias}.id FROM {source} {where} ORDER {ordered} LIMIT {limit})"
     return f"SELECT {''.join(select)} FROM {source} WHERE {alias}.id IN ({ids}) ORDER {ordered}"

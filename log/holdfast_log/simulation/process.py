@@ -10,6 +10,8 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import inspect
+import sys
+from asyncio.tasks import _enter_task, _leave_task
 from collections import deque
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Executor, Future
@@ -184,6 +186,11 @@ class Process:
             self._waiting.append(work)
             return
         outside = asyncio._get_running_loop()
+        task = None
+        if sys.version_info >= (3, 14) and outside is not None:
+            task = asyncio.current_task(outside)  # a thread has only one from that release on, whatever its loop
+            if task is not None:
+                _leave_task(outside, task)
         asyncio._set_running_loop(self.loop)
         try:
             work()
@@ -195,6 +202,8 @@ class Process:
             self._report(error)
         finally:
             asyncio._set_running_loop(outside)
+            if task is not None:
+                _enter_task(outside, task)
 
     def end(self) -> None:
         """Nothing of it runs from here on."""

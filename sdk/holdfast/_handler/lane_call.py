@@ -89,6 +89,11 @@ class LaneLoop:
     def get_debug(self) -> bool:
         return False
 
+    def call_soon(self, callback: object, *args: object, context: Context | None = None) -> None:
+        """From Python 3.14 on `asyncio.gather` tidies up who awaits what, of which nothing is kept here."""
+        if getattr(getattr(callback, "func", None), "__name__", "") != "_discard_awaited_by":
+            self.needs_more()
+
     def call_exception_handler(self, context: dict[str, Any]) -> None:
         """Of an `asyncio.gather` that failed, and that nobody awaited."""
         logger.error("%s", context.get("message"), exc_info=context.get("exception"))
@@ -107,6 +112,10 @@ class LaneTask:
 
     def __init__(self, loop: LaneLoop) -> None:
         self.lane_loop = loop
+
+    def get_name(self) -> str:
+        """As that of an attempt's. Each log record asks, from Python 3.12 on."""
+        return "handler"
 
     def __getattr__(self, name: str) -> NoReturn:
         self.lane_loop.needs_more()

@@ -5,7 +5,7 @@ Queue. Callbacks run in the order in which they were scheduled, timers are durab
 happens is the same on replay. Whatever would do IO raises NotDurable, with advice.
 
 The loop does not run by itself: `run` runs what is ready, inside a callback of the process's loop, and returns when the
-handler rests. (Not inside a task: tasks of two loops must not nest.)
+handler rests.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import asyncio
 import asyncio.futures
 import sys
 import time
+from asyncio.tasks import _enter_task, _leave_task  # pyright: ignore[reportPrivateUsage]
 from collections import deque
 from collections.abc import Callable, Coroutine, Generator
 from contextvars import Context, copy_context
@@ -357,13 +358,20 @@ def ignore_async_generator(generator: object) -> None:
 
 def enter(loop: object) -> Any:
     """Make ``loop``, a handler's, the running loop of this thread. Give the result to `leave`."""
-    hooks = sys.get_asyncgen_hooks()
+    hooks, task = sys.get_asyncgen_hooks(), None
+    if sys.version_info >= (3, 14) and (outer := asyncio._get_running_loop()) is not None:
+        task = asyncio.current_task(outer)  # a thread has only one from that release on, whatever its loop
+        if task is not None:
+            _leave_task(outer, task)
     asyncio._set_running_loop(loop)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
     sys.set_asyncgen_hooks(firstiter=ignore_async_generator, finalizer=ignore_async_generator)
-    return hooks
+    return hooks, task
 
 
-def leave(outer: asyncio.AbstractEventLoop, hooks: Any) -> None:
+def leave(outer: asyncio.AbstractEventLoop, entered: Any) -> None:
     """Make the process's loop the running one again. (To ask which it is costs a system call in Python 3.11.)"""
+    hooks, task = entered
     asyncio._set_running_loop(outer)
     sys.set_asyncgen_hooks(*hooks)
+    if task is not None:
+        _enter_task(outer, task)

@@ -187,6 +187,10 @@ def test_invocations_are_selected_by_a_condition(real, key, paused):
     [
         "select id from sys_invocation where retry_count > 9000 order by created_at desc limit 5",
         "select id from sys_invocation where id in (select id from sys_invocation where retry_count > 9000)",
+        "select id from sys_invocation where target in (select name from sys_service where revision > 9000)",
+        "with none as (select id from sys_invocation where 0) select id from sys_invocation where id in none",
+        "select id from sys_invocation where id in (select value from json_each('[]'))",
+        "select i.id from sys_invocation i where i.id in (select id from sys_attributes where name = 'none' limit 3)",
     ],
 )
 def test_a_set_in_which_nothing_is_gives_no_rows(real, statement):

@@ -18,7 +18,7 @@ async def translate(ctx: Context, page: dict[str, str]) -> str:
     return await ctx.run(ask_model, page["customer"], page["text"])
 
 
-def ask_model(customer: str, text: str) -> str:
+async def ask_model(customer: str, text: str) -> str:
     done.append(f"{customer}: {text}")
     return text.upper()
 

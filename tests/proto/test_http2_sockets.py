@@ -85,11 +85,13 @@ async def test_what_one_turn_says_is_one_write(client):
 
 
 async def test_a_silent_peer_is_given_up():
-    server = await asyncio.start_server(lambda reader, writer: reader.read(), "127.0.0.1", 0)
+    kept = []  # a writer that is dropped closes its connection
+    server = await asyncio.start_server(lambda reader, writer: kept.append(writer), "127.0.0.1", 0)
     port = server.sockets[0].getsockname()[1]
     client = await connect("127.0.0.1", port, keepalive_s=0.05, keepalive_timeout_s=0.05)
     with pytest.raises(Exception, match=r"silent for 0\.1 s"):
         await asyncio.wait_for(ask(client, b"x"), 5)
+    kept[0].close()
     server.close()
 
 

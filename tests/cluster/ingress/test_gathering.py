@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import json
+import sys
 from collections import defaultdict
 from contextlib import AsyncExitStack
 from pathlib import Path
@@ -431,7 +432,8 @@ async def test_calls_go_together_whose_bodies_name_their_limits(tmp_path: Path, 
 async def test_limits_are_named_by_any_input(tmp_path: Path, begun: list[Any], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("holdfast_cluster.ingress.gathering.HEADS_MAX", 10)
     deep = b'{"tenant": "Ada", "box": ' + b"[" * 5_000 + b"]" * 5_000 + b"}"
-    names = {b'{"tenant": "Ada"}': "Ada", b'{"tenant": 7}': "7", b'{"tenant": [7]}': "[7]", b"no JSON": "", deep: ""}
+    names = {b'{"tenant": "Ada"}': "Ada", b'{"tenant": 7}': "7", b'{"tenant": [7]}': "[7]", b"no JSON": ""}
+    names[deep] = "" if sys.version_info < (3, 13) else "Ada"  # later ones can read deeper
     names |= {b'{"tenant": "%d"}' % number: str(number) for number in range(20)}
     node = await Node.start(load(None, {}, {"node.data_dir": str(tmp_path), "listen.port_base": 0}))
     try:

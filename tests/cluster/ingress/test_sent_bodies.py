@@ -68,5 +68,5 @@ async def test_what_can_not_be_read_is_refused_by_its_name(real, body, headers, 
 
 
 async def test_a_target_nested_too_deeply_is_a_bad_request(real):
-    answer = await ask(real.http, "POST", "/restate/attach", b'{"target":' + b"[" * 200_000, content_type=JSON)
+    answer = await ask(real.http, "POST", "/restate/attach", b'{"target":' + b"[" * 2_000_000, content_type=JSON)
     assert (answer.status, "nested too deeply" in answer.json["message"]) == (400, True)

@@ -187,7 +187,7 @@ with SyncClient(sys.argv[1]) as client, SyncLogClient(sys.argv[1]) as log:
 
 def test_clients_in_forked_processes_take_credentials(guarded: Guarded) -> None:
     environment = {**os.environ, "HOLDFAST_CA": guarded.ca, "HOLDFAST_TOKEN": guarded.by_role["ingress"]}
-    command = [sys.executable, "-c", FORKING, guarded.node.address]
+    command = [sys.executable, "-W", "ignore:This process", "-c", FORKING, guarded.node.address]
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60, check=False)
     assert (done.returncode, done.stderr) == (0, "")
     parent, child, inherited, again = done.stdout.splitlines()

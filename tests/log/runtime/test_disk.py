@@ -100,6 +100,7 @@ def test_what_is_written_synced_survives_a_crash(size: int) -> None:
     assert disk.content("/d/x") == b"he" + b"a" * size + b"b" * size
 
 
+@pytest.mark.skipif(not hasattr(os, "RWF_DSYNC"), reason="this build of Python always writes, then syncs")
 @pytest.mark.parametrize("size", [100, 1 << 20])
 @pytest.mark.parametrize("knows_flags", [True, False])
 def test_a_real_disk_syncs_with_the_write_or_after_it(

@@ -53,7 +53,7 @@ def inherits(client):
 
 
 def outcome(main: str, address: str) -> list[str]:
-    command = [sys.executable, "-c", PROGRAM + main, address]
+    command = [sys.executable, "-W", "ignore:This process", "-c", PROGRAM + main, address]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert (done.returncode, done.stderr) == (0, "")
     return done.stdout.splitlines()

@@ -93,7 +93,7 @@ async def test_terminal_errors_in_a_task_group_are_terminal(make_driver: MakeDri
     ("body", "words"),
     [
         (b'{"id": "1", "cents": "x"}', r"input of things/saga is not valid: `order`: .*\$\.cents"),
-        (b'{"id": "1", "x": ' + b"[" * 100_000, "`order`: the JSON is nested too deeply"),
+        pytest.param(b'{"id": "1", "x": ' + b"[" * 2_000_000, "`order`: the JSON is nested too deeply", id="deep"),
         (b"", "`order`"),
         (b"{", "`order`: "),
     ],

@@ -110,6 +110,12 @@ export default function invocations({ draw, load, go }) {
 			];
 	}
 
+	/** Pages know of rows that a later count lacks. */
+	function measure(count) {
+		all = Math.max(count, ...[...pages].map(([n, rows]) => n * PAGE + rows.length));
+		total = Math.min(all, REACH / rowHeight());
+	}
+
 	function set(name, value) {
 		const asked = filter();
 		value ? asked.set(name, value) : asked.delete(name);
@@ -123,6 +129,7 @@ export default function invocations({ draw, load, go }) {
 	const scrolled = () => {
 		const table = document.querySelector(".rows");
 		if (!table) return;
+		measure(all);
 		draw();
 		const [from, to] = visible(table);
 		const missing = [Math.floor(from / PAGE), Math.floor(Math.max(0, to - 1) / PAGE)].filter(n => !pages.has(n));
@@ -180,8 +187,7 @@ export default function invocations({ draw, load, go }) {
 			const sum = rows => rows.reduce((all, row) => all + (states.length && !states.includes(stateOf(row)) ? 0 : row.n), 0);
 			for (const row of counted.rows) counts[stateOf(row)] = (counts[stateOf(row)] ?? 0) + row.n;
 			[fresh, pages] = [sum(counted.fresh), fetched];
-			all = Math.max(sum(counted.rows) - fresh, ...[...fetched].map(([n, rows]) => n * PAGE + rows.length));
-			total = Math.min(all, REACH / rowHeight());
+			measure(sum(counted.rows) - fresh);
 			if (renew && sorted() === "-age") anchor = fetched.get(0)?.[0]?.created_at ?? new Date().toISOString();
 			return { counts };
 		},

@@ -66,7 +66,7 @@ def test_the_sdk_itself_is_clean_under_pyright() -> None:
         pytest.skip("pyright runs on node.js, which is not installed here (it would have to be downloaded)")
     root = Path(__file__).parents[2]
     done = subprocess.run(
-        [sys.executable, "-m", "pyright", "--pythonpath", sys.executable],
+        [sys.executable, "-m", "pyright", "--pythonpath", sys.executable, "--pythonversion", "3.11"],
         cwd=root,
         capture_output=True,
         text=True,

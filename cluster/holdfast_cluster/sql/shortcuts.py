@@ -197,5 +197,5 @@ def _looked_up_late(table: str, clauses: dict[str, list[str]]) -> str | None:
         return None  # the inner query would not know that name, or take it for a column
     where = "WHERE " + "".join(clauses["where"]) if "where" in clauses else ""
     source, ordered, limit = "".join(clauses["from"]), "".join(order), "".join(clauses["limit"])
-    ids = f"SELECT * FROM (SELECT {alias}.id FROM {source} {where} ORDER {ordered} LIMIT {limit})"
+    ids = f"SELECT id FROM {source} {where} ORDER {ordered} LIMIT {limit}"
     return f"SELECT {''.join(select)} FROM {source} WHERE {alias}.id IN ({ids}) ORDER {ordered}"

@@ -2,6 +2,7 @@
 
 import pytest
 
+from holdfast_cluster.sql.dialect import for_sqlite
 from holdfast_cluster.sql.sets import without_empty_sets
 
 
@@ -34,3 +35,17 @@ def test_a_query_of_ids_gets_one_that_matches_nothing() -> None:
 )
 def test_of_other_sets_it_cannot_be_said(rest: str) -> None:
     assert without_empty_sets(f"select 1 from t {rest}") is None
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "select * from sys_invocation order by modified_at desc limit 100",
+        "select i.* from sys_invocation as i where i.attributes ->> 'a' = 'b' order by i.modified_at limit 100",
+        "select id from sys_invocation where (target like '%a%' or target_service_name = 'a')",
+    ],
+)
+def test_sets_that_shortcuts_make_are_looked_up_together(statement: str) -> None:
+    shortened = for_sqlite(statement)
+    assert " IN (SELECT " in shortened
+    assert without_empty_sets(shortened) is not None

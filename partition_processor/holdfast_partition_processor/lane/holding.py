@@ -26,6 +26,7 @@ from holdfast_partition_processor.lane.event import (
     input_entry,
     input_head,
     number_of_run,
+    object_of,
     read,
     takes_object,
 )
@@ -189,7 +190,7 @@ class Holding(Alone):
         targets, flows = list(map(list(map(_target, heads)).__getitem__, of)), list(map(_flow, heads))
         if EXCLUSIVE in map(_type, heads):
             holders = [target.type is EXCLUSIVE for target in targets]
-            objects = together.objects_of(compress(targets, holders))
+            objects = list(map(object_of, compress(targets, holders)))
             if any(flows) or not virtual_object.take_together(store, objects, list(compress(ids, holders))):
                 return False
         elif any(flows) and not self._have_room(turn, flows, of):

@@ -7,7 +7,7 @@ call is unusual, nothing; then `holding` goes through them one by one.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from operator import attrgetter
 from typing import Any, TypeVar
 
@@ -19,6 +19,7 @@ from holdfast_partition_processor.lane.event import (
     Event,
     completion_head,
     number_of_run,
+    object_of,
     output_head,
     run_entry,
 )
@@ -30,7 +31,7 @@ from holdfast_partition_processor.machine.frames import validate_all
 from holdfast_partition_processor.machine.many import Frames
 from holdfast_partition_processor.machine.turn import Turn
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.command import EndMany, HandlerType, StepMany, Target
+from holdfast_partition_processor.model.command import EndMany, HandlerType, StepMany
 from holdfast_proto.blocks import COMMANDS_BYTES_MAX
 from holdfast_proto.framing import HEADER, MessageType
 
@@ -115,10 +116,6 @@ def end(
     return [(ending.recipe, list(map(_id, ending.calls))) for ending in endings]
 
 
-def objects_of(targets: Iterable[Target]) -> list[bytes]:
-    return [t.object_group(target.service, target.key or "") for target in targets]
-
-
 def _ending(
     deployment: str, recipe: Recipe, codes: tuple[Any, ...], after: After, calls: Sequence[HeldCall],
     values: Sequence[bytes], did: Sequence[Frames],
@@ -130,7 +127,8 @@ def _ending(
     ended = after(recipe, Event(deployment, did[0], tuple([column[0] for column in messages]), value=b""))
     if ended is None:
         return None
-    return _Ending(ended, calls, values, did, messages, objects_of(map(_target, calls)) if kind is EXCLUSIVE else [])
+    objects = list(map(object_of, map(_target, calls))) if kind is EXCLUSIVE else []
+    return _Ending(ended, calls, values, did, messages, objects)
 
 
 def _messages(codes: tuple[int, ...], did: Sequence[Frames], kind: HandlerType) -> list[list[Message]] | None:

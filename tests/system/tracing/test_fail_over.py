@@ -35,15 +35,19 @@ def test_a_new_leader_goes_on_with_the_traces_of_the_old_one(tmp_path: Path) -> 
             cluster.start()
             register(cluster.grpc[0], f"127.0.0.1:{port}")
             lost = cluster.leader_of_most()
-            entrance = cluster.ports[(lost + 1) % 3]
+            entrance = cluster.ports[lost]  # a node prefers its own partitions for calls without a key
             traces = [f"{number + 1:032x}" for number in range(CALLS)]
             for trace_id in traces:
                 traceparent = f"00-{trace_id}-{CLIENT}-01"
-                assert post(entrance, "shop/patient/send", "gate", traceparent=traceparent)[0] == 202
+                assert post(entrance, "shop/patient/send", trace_id, traceparent=traceparent)[0] == 202
             for trace_id in traces:
                 complete(collector, trace_id, 3)  # the request, and the step that has run
+                # A step's span ends before its result is sent: killed in between, it rightly runs again. So each call
+                # has a gate of its own, which tells that this very call has got further.
+                eventually((tmp_path / f"{trace_id}.awaited").exists, "the next step begins, so that one is durable")
             cluster.nodes[lost].kill()
-            (tmp_path / "gate").touch()
+            for trace_id in traces:
+                (tmp_path / trace_id).touch()
             start = "ingress shop/patient > invocation-start shop/patient"
             attempt = f"{start} > invocation-attempt shop/patient"
             expected = [

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 from urllib.request import Request, urlopen
+from uuid import uuid4
 
 import pytest
 
@@ -225,31 +227,118 @@ def test_only_rows_where_somebody_looks_are_asked_for(shop: RealNode, page: Any)
     eventually(is_there, "the rows where it came to rest")
 
 
-def test_who_scrolls_sees_each_invocation_once(shop: RealNode, page: Any) -> None:
-    """Page by page, while the first ones are purged and others begin."""
-    sent = [send(shop, "stock/scrolled/reserve", 1) for _ in range(330)]
+def open_list(page: Any, shop: RealNode, key: str, count: int) -> list[str]:
+    """Of so many new invocations, and no longer live. Their ids in the list's order, the newest first."""
+    sent = [send(shop, f"stock/{key}/reserve", 1) for _ in range(count)]
     eventually(
         lambda: shop.json("invocations", "describe", sent[-1])["invocation"]["status"].lower() == "completed", "all ran"
     )
-    open_page(page, shop, "invocations?target=stock/scrolled")
+    ordered = f"SELECT id FROM sys_invocation WHERE target_service_key = '{key}' ORDER BY created_at DESC, id"
+    ids = [row["id"] for row in shop.json("sql", ordered)["rows"]]
+    assert sorted(ids) == sorted(sent)
+    open_page(page, shop, f"invocations?target=stock/{key}")
+    page.get_by_label("Live", exact=True).uncheck()
+    return ids
+
+
+def drawn(page: Any) -> list[str]:
+    return list(page.evaluate("[...document.querySelectorAll('.rows tr[data-key^=inv_]')].map(row => row.dataset.key)"))
+
+
+def scroll_to(page: Any, row: int) -> None:
+    page.evaluate("row => scrollBy(0, document.querySelector('.rows').getBoundingClientRect().top + 36 * row)", row)
+
+
+def read_on(page: Any) -> list[str]:
+    """The rows that are drawn. Scrolls on once the window is full of them: who passes blank rows sees nothing."""
+    script = """() => {
+        const rows = [...document.querySelectorAll(".rows tr[data-key^=inv_]")];
+        const end = Math.min(innerHeight, document.querySelector(".rows").getBoundingClientRect().bottom - 1);
+        if (!document.querySelector(".rows .blank") && rows.at(-1).getBoundingClientRect().bottom >= end)
+            scrollBy(0, 800);
+        return rows.map(row => row.dataset.key);
+    }"""
+    return list(page.evaluate(script))
+
+
+def hold_changes(page: Any) -> Callable[[], None]:
+    """The page hears of no change, and so does not refresh, until the function that is returned tells it of one."""
+    held: list[Any] = []
+    page.route("**/ui/api/changes*", lambda route: held.append(route))
+
+    def tell() -> None:
+        page.evaluate("0")  # routes are handled only during a call
+        while held:
+            held.pop().fulfill(json={"mark": uuid4().hex})
+
+    return tell
+
+
+def test_who_scrolls_sees_each_invocation_once(shop: RealNode, page: Any) -> None:
+    """Page by page, while the first ones are purged and others begin."""
+    ids = open_list(page, shop, "scrolled", 330)
     asked: list[str] = []
     page.on("request", lambda one: asked.append(one.post_data or "") if one.url.endswith("/query") else None)
-    seen: dict[str, None] = {}
-
-    def scrolled() -> int:
-        links = page.locator(".rows tbody td a[href*=inv_]")
-        for address in links.evaluate_all("all => all.map(one => one.getAttribute('href'))"):
-            seen.setdefault(address.rpartition("/")[2])
-        page.mouse.wheel(0, 400)
-        return len(seen)
-
-    page.get_by_label("Live", exact=True).uncheck()
-    eventually(lambda: scrolled() > 20, "the first rows")
-    shop.done("invocations", "purge", *sent[-5:])
+    seen = set(read_on(page))
+    assert len(seen) > 20
+    shop.done("invocations", "purge", *ids[:5])
     send(shop, "stock/scrolled/reserve", 1)
-    eventually(lambda: scrolled() >= len(sent), "the last one")
-    assert set(seen) == set(sent)
+    while missing := [place for place, one in enumerate(ids) if one not in seen]:
+        seen |= eventually(lambda: set(read_on(page)) - seen, f"the rows {missing}")  # noqa: B023
+    assert seen == set(ids)
     assert any(" OR id > " in one for one in asked)
+
+
+def test_no_rows_fall_between_two_pages_that_are_reached_at_once(shop: RealNode, page: Any) -> None:
+    """Where the first begins is known from before a purge; to count up to the second would skip as many as went."""
+    hold_changes(page)
+    ids = open_list(page, shop, "seam", 230)
+    shop.done("invocations", "purge", *ids[:5])
+    scroll_to(page, 185)
+    rows = eventually(lambda: {ids[195], ids[210]} <= set(now := drawn(page)) and now, "rows of both pages")
+    first = ids.index(rows[0])
+    assert rows == ids[first : first + len(rows)]
+
+
+def test_the_oldest_are_reached_when_a_purge_leaves_a_count_of_whole_pages(shop: RealNode, page: Any) -> None:
+    tell = hold_changes(page)
+    ids = open_list(page, shop, "whole", 205)
+    scroll_to(page, 120)
+    eventually(lambda: ids[130] in drawn(page), "the second page")
+    shop.done("invocations", "purge", *ids[:5])
+    send(shop, "stock/whole/reserve", 1)
+
+    def has_counted() -> bool:
+        tell()
+        return bool(page.get_by_role("button", name="1 new").count())
+
+    eventually(has_counted, "it has counted again", 60)
+    scroll_to(page, 205)
+    eventually(lambda: ids[-1] in drawn(page), "the oldest")
+
+
+def test_a_slow_refresh_leaves_no_blank_rows_where_one_has_scrolled_meanwhile(shop: RealNode, page: Any) -> None:
+    tell = hold_changes(page)
+    ids = open_list(page, shop, "overtaken", 160)
+    held: list[Any] = []
+
+    def query(route: Any) -> None:
+        if held or "count(*)" in route.request.post_data:
+            route.continue_()
+        else:
+            held.append(route)
+
+    def refreshes() -> bool:
+        tell()
+        return bool(held)
+
+    page.route("**/ui/api/query", query)
+    eventually(refreshes, "it asks for the first page again", 60)
+    scroll_to(page, 120)
+    eventually(lambda: ids[130] in drawn(page), "the second page")
+    with page.expect_request(lambda one: " OR id > " in (one.post_data or "")):  # sooner than the next refresh
+        held[0].continue_()
+    eventually(lambda: ids[130] in drawn(page), "the second page again")
 
 
 def test_anything_with_a_name_is_found(shop: RealNode, page: Any) -> None:

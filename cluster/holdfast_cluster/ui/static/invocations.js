@@ -75,9 +75,8 @@ export default function invocations({ draw, load, go }) {
 	}
 
 	/** From a known row on, if there is one: to count up to there takes longer, and some may go. */
-	function newest(limit, n = 0) {
-		const [row, from] = starts[n] ?? [{ created_at: anchor }],
-			begin = from ? ` AND (created_at < '${row.created_at}' OR id ${from} '${row.id}')` : "";
+	function newest(limit, n = 0, [row, from] = starts[n] ?? [{ created_at: anchor }]) {
+		const begin = from ? ` AND (created_at < '${row.created_at}' OR id ${from} '${row.id}')` : "";
 		return api.invocations(`${conditions()} AND created_at <= '${row.created_at}'${begin} ORDER BY ${order()}, id LIMIT ${limit} OFFSET ${from ? 0 : n * PAGE}`);
 	}
 
@@ -97,17 +96,23 @@ export default function invocations({ draw, load, go }) {
 		return counting;
 	}
 
-	async function fetchPage(n, into = pages) {
-		if (into.has(n)) return;
-		into.set(n, []);
+	/** In turn, each from the end of the one before, or a purge leaves a gap. One row more tells whether the list goes on. */
+	async function fetchPages(into) {
 		const known = starts,
-			rows = await newest(PAGE, n);
-		into.set(n, rows);
-		if (sorted() === "-age" && rows[PAGE - 1])
-			[known[n], known[n + 1]] = [
-				[rows[0], ">="],
-				[rows[PAGE - 1], ">"]
-			];
+			byAge = sorted() === "-age";
+		for (const n of lacking(into)) {
+			const last = byAge && into.get(n - 1)?.[PAGE - 1],
+				rows = await newest(PAGE + 1, n, last ? [last, ">"] : undefined);
+			into.set(n, rows);
+			if (byAge && rows[PAGE - 1]) {
+				known[n] = [rows[0], ">="];
+				known[n + 1] = [rows[PAGE - 1], ">"];
+			}
+		}
+	}
+	function lacking(among) {
+		const [from, to] = visible();
+		return new Set([from, Math.max(0, to - 1)].map(row => Math.floor(row / PAGE)).filter(n => !among.has(n)));
 	}
 
 	/** Pages know of rows that a later count lacks. */
@@ -127,15 +132,12 @@ export default function invocations({ draw, load, go }) {
 	const anew = () => (([anchor, at] = [null, -1]), chosen.clear(), load());
 
 	const scrolled = () => {
-		const table = document.querySelector(".rows");
-		if (!table) return;
+		if (!document.querySelector(".rows")) return;
 		measure(all);
 		draw();
-		const [from, to] = visible(table);
-		const missing = [Math.floor(from / PAGE), Math.floor(Math.max(0, to - 1) / PAGE)].filter(n => !pages.has(n));
-		if (missing.length && !busy)
-			busy = Promise.all(missing.map(n => fetchPage(n))) // not each that is scrolled past
-				.then(onscroll, error => (missing.forEach(n => pages.delete(n)), say(error.message)))
+		if (!busy && lacking(pages).size)
+			busy = fetchPages(pages) // not each that is scrolled past
+				.then(onscroll, error => say(error.message))
 				.finally(() => (busy = 0));
 	};
 	let frame;
@@ -153,14 +155,15 @@ export default function invocations({ draw, load, go }) {
 		} else if (event.key === "x" && row) toggle(row);
 		else if (event.key === "Enter" && row && !event.target.closest("a, button")) go(`invocations/${row.id}`);
 	};
-	addEventListener("scroll", onscroll, { passive: true });
-	addEventListener("resize", onscroll);
-	addEventListener("keydown", onkey);
+	const listening = new AbortController();
+	addEventListener("scroll", onscroll, listening);
+	addEventListener("resize", onscroll, listening);
+	addEventListener("keydown", onkey, listening);
 
 	const rowAt = n => pages.get(Math.floor(n / PAGE))?.[n % PAGE];
 	const toggle = row => (chosen.has(row.id) ? chosen.delete(row.id) : chosen.set(row.id, row), draw());
-	function visible(table = document.querySelector(".rows")) {
-		const top = table ? table.getBoundingClientRect().top : 200;
+	function visible() {
+		const top = document.querySelector(".rows")?.getBoundingClientRect().top ?? 200;
 		const from = Math.max(0, Math.floor(-top / rowHeight()) - 6);
 		return [Math.min(from, Math.max(0, total - 1)), Math.min(total, from + Math.ceil(innerHeight / rowHeight()) + 14)];
 	}
@@ -168,20 +171,12 @@ export default function invocations({ draw, load, go }) {
 	return {
 		title: "Invocations",
 		every: 2500,
-		left() {
-			removeEventListener("scroll", onscroll);
-			removeEventListener("resize", onscroll);
-			removeEventListener("keydown", onkey);
-		},
+		left: () => listening.abort(),
 		async load() {
 			const renew = !anchor || (live && !hover && !chosen.size && at < 0 && scrollY < 40);
 			if (renew) [anchor, starts] = [new Date(Date.now() + 60_000).toISOString(), []]; // the node's clock may be ahead
-			const fetched = new Map(),
-				[from, to] = visible();
-			await Promise.all([
-				Promise.race([recount(), new Promise(enough => setTimeout(enough, PATIENCE))]),
-				...[from, Math.max(0, to - 1)].map(row => fetchPage(Math.floor(row / PAGE), fetched))
-			]);
+			const fetched = new Map();
+			await Promise.all([Promise.race([recount(), new Promise(enough => setTimeout(enough, PATIENCE))]), fetchPages(fetched)]);
 			const counts = {},
 				states = wanted();
 			const sum = rows => rows.reduce((all, row) => all + (states.length && !states.includes(stateOf(row)) ? 0 : row.n), 0);
@@ -189,6 +184,7 @@ export default function invocations({ draw, load, go }) {
 			[fresh, pages] = [sum(counted.fresh), fetched];
 			measure(sum(counted.rows) - fresh);
 			if (renew && sorted() === "-age") anchor = fetched.get(0)?.[0]?.created_at ?? new Date().toISOString();
+			onscroll(); // the window may have moved on
 			return { counts };
 		},
 		view({ counts }) {
@@ -224,7 +220,7 @@ export default function invocations({ draw, load, go }) {
 						flip
 					),
 					asked.get("deployment") && h("button", { onclick: () => set("deployment", "") }, "on ", h("code", asked.get("deployment")), icon("failed")),
-					narrowed && h("button", { class: "plainly", onclick: () => (go("invocations", { replace: true }), anew()) }, "Clear")
+					narrowed && h("button.plainly", { onclick: () => (go("invocations", { replace: true }), anew()) }, "Clear")
 				),
 				incomplete(counted.rows),
 				total
@@ -324,7 +320,7 @@ export default function invocations({ draw, load, go }) {
 					doing(verb, rows.length)
 				)
 			),
-			h("button", { class: "plainly", onclick: () => (chosen.clear(), draw()) }, "Clear")
+			h("button.plainly", { onclick: () => (chosen.clear(), draw()) }, "Clear")
 		);
 	}
 }

@@ -23,7 +23,6 @@ import httptools
 
 from holdfast_cluster.http.http2_connection import Http2Connection
 from holdfast_cluster.http.http_message import ERROR_HEADERS, INTERNAL_ERROR, Head, Request, Responder, error_body
-from holdfast_log.runtime.connections import keep_alive
 from holdfast_proto.http2.headers import BETWEEN
 
 if TYPE_CHECKING:
@@ -171,9 +170,6 @@ class HttpConnection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = transport = cast("asyncio.Transport", transport)  # uvloop's has another base class
-        sock = transport.get_extra_info("socket")
-        if sock is not None:
-            keep_alive(sock)
         if not self.server.admit(self):
             limits = self.server.limits
             self._deaf = True

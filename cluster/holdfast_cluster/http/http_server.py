@@ -25,7 +25,7 @@ from typing import Protocol
 from holdfast_cluster.http.http2_connection import Http2Connection
 from holdfast_cluster.http.http_connection import HttpConnection
 from holdfast_cluster.http.http_message import Head, HttpLimits, Request, Responder, status_line
-from holdfast_log.runtime.connections import Server, listen
+from holdfast_log.runtime.connections import Listener
 from holdfast_log.runtime.tls import Tls
 
 logger = logging.getLogger(__name__)
@@ -122,14 +122,14 @@ class HttpServer:
         """By their bytes, see `HttpConnection`; None: seen once."""
         self._dirty: list[Connection] = []
         self.starts = Starts()
-        self._server: Server | None = None
+        self._server: Listener | None = None
         self._sweeper: asyncio.TimerHandle | None = None
         self._emptied = asyncio.Event()
 
     async def start(self, host: str, port: int, tls: Tls | None = None) -> None:
         """Raises OSError when the address can't be bound."""
-        self._server = await listen(self.name, lambda: HttpConnection(self), host, port, tls, BACKLOG)
-        self.port = int(self._server.sockets[0].getsockname()[1])
+        self._server = Listener(self.name, lambda: HttpConnection(self), host, port, tls, BACKLOG)
+        self.port = self._server.port
         self._sweep()
 
     async def close(self, grace_seconds: float, farewell_seconds: float = 0.0) -> None:

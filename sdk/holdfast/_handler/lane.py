@@ -45,6 +45,11 @@ from holdfast_proto.session import STREAM_ID_MAX, Limits
 
 MOMENT_SECONDS = 0.002
 """After so long others on the process's event loop have their turn."""
+UNTOLD_SECONDS = 0.01
+"""For so long results wait for those of calls that are about to run: each frame becomes an entry of the log, which
+costs the nodes as much as dozens of results in it."""
+QUICK_RUNS = 8
+"""Of handlers and steps in one moment. With fewer it is the app that clients wait for, and no result is held back."""
 _NOT_HERE = frozenset(
     (
         *("sleep", "now", "awakeable", "signal", "attach", "patched", "emit", "checkpoint"),
@@ -115,6 +120,7 @@ class Lane:
         self._left: deque[Beginner] = deque()
         self._results: dict[int, blocks.Results] = {}  # to be told, by block
         self._results_bytes = 0
+        self._tell_at = 0.0  # at the latest; 0: no handler has run since the node was told
         self._is_due = False
         self._is_lost = False
 
@@ -261,14 +267,16 @@ class Lane:
 
     def _run(self) -> None:
         """For a moment: handlers, then the steps that they asked for, then the attempts of those that have left."""
-        until = monotonic() + MOMENT_SECONDS
-        if self._ready.lines:
-            self._run_handlers(until)
+        now = monotonic()
+        until, self._tell_at = now + MOMENT_SECONDS, self._tell_at or now + UNTOLD_SECONDS
+        runs = self._run_handlers(until) if self._ready.lines else 0
         if self._asked:
-            self._begin_steps(until)
+            runs += self._begin_steps(until)
         if self._is_lost:
             return
-        self._tell()
+        more_comes = runs >= QUICK_RUNS and (self._ready.lines or self._asked) and not (self._leaving or self._left)
+        if not more_comes or self._results_bytes > RESULTS_BYTES_MAX or monotonic() > self._tell_at:
+            self._tell()
         while self._left:
             self._left.popleft().advance()
             if monotonic() > until:
@@ -276,26 +284,32 @@ class Lane:
         if self._ready.lines or self._asked or self._left:
             self._run_soon()
 
-    def _run_handlers(self, until: float) -> None:
-        ready = self._ready
+    def _run_handlers(self, until: float) -> int:
+        """Returns how many ran."""
+        ready, runs = self._ready, 0
         hooks = self._enter()
         try:
             for call in ready.take():
                 call.is_due = False
                 self._advance(call)
+                runs += 1
                 if monotonic() > until or self._results_bytes > RESULTS_BYTES_MAX:
                     ready.let_others_go_first(call.handler)
                     break
         finally:
             self._exit(hooks)
+        return runs
 
-    def _begin_steps(self, until: float) -> None:
-        asked, start = self._asked, self._around.steps.start_many
+    def _begin_steps(self, until: float) -> int:
+        """Returns how many ended at once."""
+        asked, start, runs = self._asked, self._around.steps.start_many, 0
         while asked:
             for step, value, error in start(asked, self._stepped_late, until):
                 self._stepped(step, value, error)
+                runs += 1
             if monotonic() > until:
                 break
+        return runs
 
     def _advance(self, call: LaneCall) -> None:
         """Let a handler run on, until it ends, rests or leaves."""
@@ -529,7 +543,7 @@ class Lane:
                     said = self._results_of(call)
                     said.waiting.append(call.place)
                     self._say_what_it_did(call.did, call, said)
-        results, self._results, self._results_bytes = self._results, {}, 0
+        results, self._results, self._results_bytes, self._tell_at = self._results, {}, 0, 0.0
         for each in results.values():
             self._session.put(0, blocks.encode(MessageType.BLOCK_RESULTS, each))
         if not self._leaving:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import itertools
 import logging
 import os
 import sys
@@ -694,6 +695,17 @@ async def test_a_long_block_lets_others_have_their_turn(make_bench):
         node.exchange()
     assert len(set(turns)) >= 10, "each turn of the event loop some have ended, and the node knows"
     assert list(node.ended) == list(range(first, first + 50))
+
+
+async def test_results_of_quick_calls_are_told_together_but_not_much_later(make_bench, monkeypatch):
+    """Each look at this clock takes 0.1 ms, and there is one for each call."""
+    monkeypatch.setattr("holdfast._handler.lane.monotonic", itertools.count(1, 0.0001).__next__)
+    node = Node(make_bench())
+    node.start("greet", *[b'"Ada"'] * 400)
+    assert not node.results, "the event loop has its turn after a moment"
+    await node.until(lambda: len(node.ended) == 400)
+    assert all(80 <= len(results.ended) <= 130 for results in node.results[:-1])
+    assert len(node.results) > 1
 
 
 async def test_a_quick_call_does_not_wait_for_all_that_compute(make_bench):

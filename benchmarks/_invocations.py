@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from benchmarks._accounting import cpu_seconds, resident_mib
-from benchmarks._load import GrpcLoad, HttpLoad, LoadFailed, Samples
+from benchmarks._load import ConnectingLoad, GrpcLoad, HttpLoad, LoadFailed, Samples
 from examples.demo.cluster import Machine, serving
 from holdfast_proto import ingress_pb2
 
@@ -29,6 +29,8 @@ class Workload:
     """So many different ones, by number."""
     idempotent: bool = False
     """Each has an idempotency key of its own; over HTTP."""
+    connecting: bool = False
+    """Each has a connection of its own."""
 
 
 WORKLOADS = {
@@ -41,6 +43,7 @@ OVER_HTTP = {
     "send": Workload("bench", "greet/send", b'"Ada"'),
     "large": Workload("bench", "greet", b'"%b"' % (b"a" * 1_000_000)),
     "idempotent": Workload("bench", "greet", b'"Ada"', idempotent=True),
+    "connecting": Workload("bench", "greet", b'"Ada"', connecting=True),
 }
 """Over HTTP. The answer to a send says only that it is durable, and the handler runs meanwhile."""
 Mix = tuple[Workload, ...]
@@ -131,7 +134,8 @@ def generators(
     shares = [len(range(number, in_flight, len(running.ports))) for number in range(len(running.ports))]
     if transport == "http":
         requests = http_requests(workload)
-        return [HttpLoad(port, requests, n, samples) for port, n in zip(running.ports, shares, strict=True) if n]
+        load = ConnectingLoad if isinstance(workload, Workload) and workload.connecting else HttpLoad
+        return [load(port, requests, n, samples) for port, n in zip(running.ports, shares, strict=True) if n]
     requests = grpc_requests(workload)
     return [GrpcLoad(port + 1, requests, n, samples) for port, n in zip(running.ports, shares, strict=True) if n]
 

@@ -1,6 +1,6 @@
 """Load generators that cost little, since they share the cores with what they measure.
 
-Both keep a fixed number of calls in flight: each answer sends the next request at once. HTTP has one connection per
+They keep a fixed number of calls in flight: each answer sends the next request at once. HTTP has one connection per
 call in flight; gRPC has one InvokeStream on which the answers of one message send the next message.
 """
 
@@ -128,6 +128,39 @@ class HttpLoad:
             for connection in self._connections:
                 await connection.idle.wait()
                 connection.close()
+
+
+class _OneCall(_HttpConnection):
+    """Its time counts from before the connection is made."""
+
+    def __init__(self, requests: Iterator[bytes], samples: Samples) -> None:
+        super().__init__(requests, samples)
+        self._sent_at = time.perf_counter()
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("asyncio.Transport", transport)
+        self._transport.write(next(self._requests))
+
+    def _send(self) -> None:
+        self.idle.set()
+
+
+class ConnectingLoad(HttpLoad):
+    """A new connection for each call, as scripts make, and proxies that keep none."""
+
+    async def start(self) -> None:
+        self._clients = asyncio.gather(*[self._client() for _ in range(self._in_flight)])
+
+    async def finish(self) -> None:
+        await asyncio.wait_for(self._clients, DRAIN_SECONDS_MAX)
+
+    async def _client(self) -> None:
+        loop = asyncio.get_running_loop()
+        while not self._samples.stopping:
+            call = _OneCall(self._requests, self._samples)
+            await loop.create_connection(lambda c=call: c, "127.0.0.1", self._port)  # type: ignore[misc]
+            await call.idle.wait()
+            call.close()
 
 
 class GrpcLoad:

@@ -101,11 +101,11 @@ class AsyncRunner:
         finally:
             journal.leave()
             leave(self._loop.outer, hooks)
-        if self.outcome is None:
-            if loop.paused:
-                return
+        if self.outcome is None and not loop.paused:
             self.outcome = self._outcome(main)
-        self._rested()
+        del main  # an error may hold this frame: see InvocationLoop.run
+        if self.outcome is not None or not loop.paused:
+            self._rested()
 
     def _cancel(self, main: asyncio.Task[Any]) -> None:
         """Raise Cancelled at what is awaited. A handler that waits for a task of its own, which swallowed it, or for
@@ -115,6 +115,7 @@ class AsyncRunner:
         if not main.done() and (not cancelled or next(self._journal.awaited(), None) is None):
             main.cancel()
             self._loop.run()
+        del main  # as in `advance`
 
     def _outcome(self, main: asyncio.Task[Any]) -> Outcome | None:
         if main.done():

@@ -102,23 +102,31 @@ class InvocationLoop(Base):
 
     def run(self) -> None:
         """Run what is ready until nothing is, or the loop is `paused`. The caller has made this the running loop.
-        Raises Restless."""
+        Raises Restless.
+
+        In Python 3.12 the frame of a coroutine that has ended keeps the frames that ran it (``f_back``), with the
+        variables that they had when they returned. So the error of a task holds this frame and those of the callers,
+        and none of them may return with a task in a variable: that would be a cycle, in which the handler's memory and
+        the report of an error that nobody retrieved wait for the collector."""
         ready, deadline = self._ready, 0.0
         while True:
             for _ in range(CALLBACKS_BETWEEN_LOOKS):
                 if not ready:
                     return
                 handle = ready.popleft()
-                if not handle._cancelled:
-                    try:
-                        handle._context.run(handle._callback, *handle._args)
-                    except (SystemExit, KeyboardInterrupt):
-                        raise
-                    except BaseException as error:  # noqa: BLE001 - as asyncio's own loop does
-                        words = f"Exception in callback {handle._callback!r}"
-                        self.call_exception_handler({"message": words, "exception": error})
-                    if self.paused:
-                        return
+                try:
+                    if handle._cancelled:
+                        continue
+                    handle._context.run(handle._callback, *handle._args)
+                except (SystemExit, KeyboardInterrupt):
+                    raise
+                except BaseException as error:  # noqa: BLE001 - as asyncio's own loop does
+                    words = f"Exception in callback {handle._callback!r}"
+                    self.call_exception_handler({"message": words, "exception": error})
+                finally:
+                    del handle  # it holds a task
+                if self.paused:
+                    return
             now = time.monotonic()
             deadline = deadline or now + RESTLESS_SECONDS_MAX
             if now > deadline:

@@ -12,7 +12,7 @@ impossible to tell, but by speed.
     event       what happens to it, and to others by it    unsaid              what waits for the log's next batch
     together    the usual events, column by column         blocks_at_endpoint  how apps hear of them
     recipe      which rows it has, when somebody asks      lines               who waits for the same object
-    recorder    how the ordinary functions show that
+    recorder    how the ordinary functions show that    state_reads         how much state is read in one turn
 
 To get to know it: `leading` first, which is the way of a call; then `holding`. The app's side is
 `holdfast._handler.lane`, what both say to each other `holdfast_proto.blocks`.

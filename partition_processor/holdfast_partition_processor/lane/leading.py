@@ -41,6 +41,7 @@ from holdfast_partition_processor.lane.lane_call import (
     traced,
 )
 from holdfast_partition_processor.lane.lines import LINE_SECONDS, Lines
+from holdfast_partition_processor.lane.state_reads import StateReads, is_large
 from holdfast_partition_processor.lane.unsaid import Portion, Unsaid
 from holdfast_partition_processor.machine.entries import CALLS
 from holdfast_partition_processor.machine.frames import validate
@@ -111,6 +112,7 @@ class Attempts(Protocol):
 
     traces: bool
     """This node does."""
+    state_reads: StateReads
 
     @property
     def ending(self) -> MutableMapping[bytes, Any]:
@@ -312,7 +314,7 @@ class Lane:
         for share in [calls[number::shares] for number in range(shares)] if shares > 1 else (calls,):
             self._start_block(share, created_ms, index)
 
-    def _start_block(self, calls: list[LaneCall], created_ms: int, index: int) -> None:
+    def _start_block(self, calls: list[LaneCall], created_ms: int, index: int, *, are_large: bool = False) -> None:
         first = calls[0].plan
         at = self._endpoints.blocks_at(first.resolved.deployment, len(calls))
         if at is None or first.catalog is not self._catalog():
@@ -322,7 +324,9 @@ class Lane:
             calls = self._begin_traces(calls, created_ms, at)
         states: list[dict[bytes, bytes]] = []
         if set(map(_key, calls)) != _NO_KEYS:
-            calls, states = self._with_state(calls)
+            calls, states, large = self._with_state(calls, are_large)
+            if large:
+                self._attempts.state_reads.later(partial(self._start_large, large, created_ms, index))
         if not calls:
             return
         self._counts.started += len(calls)
@@ -331,6 +335,10 @@ class Lane:
         block = Block(self, at, calls, self._loop.time())
         self._blocks[block] = None
         at.start(block, calls, created_ms, self._partition.clock_ms(), states)
+
+    def _start_large(self, calls: list[LaneCall], created_ms: int, index: int) -> None:
+        if calls := [call for call in calls if self._calls.get(call.id) is call]:  # the others have left
+            self._start_block(calls, created_ms, index, are_large=True)
 
     def _begin_traces(self, calls: list[LaneCall], created_ms: int, at: Blocks) -> list[LaneCall]:
         """Of those that belong to one. Returns the calls that stay."""
@@ -345,27 +353,37 @@ class Lane:
             call.trace = self._attempts.trace(call.id, call.plan.head.target, created_ms, input_entry(call.headers))
         return calls
 
-    def _with_state(self, calls: list[LaneCall]) -> tuple[list[LaneCall], list[dict[bytes, bytes]]]:
-        """Those whose key has no more than travels in a block. The others leave."""
-        storage, now_ms = self._partition.storage, self._partition.clock_ms()
-        small: list[LaneCall] = []
+    def _with_state(
+        self, calls: list[LaneCall], are_large: bool
+    ) -> tuple[list[LaneCall], list[dict[bytes, bytes]], list[LaneCall]]:
+        """Those that begin now, their state, and those that wait for a later turn. Who has more than travels in a block
+        leaves."""
+        storage, now_ms, reads = self._partition.storage, self._partition.clock_ms(), self._attempts.state_reads
+        now: list[LaneCall] = []
         states: list[dict[bytes, bytes]] = []
-        large: list[LaneCall] = []
+        later: list[LaneCall] = []
+        away: list[LaneCall] = []
         for call in calls:
             target, size = call.plan.head.target, 0
+            if reads.is_crowded and (
+                are_large or is_large(state_of(storage, target.service, target.key or "", now_ms))
+            ):
+                later.append(call)
+                continue
             state: dict[bytes, bytes] = {}
             for name, value in state_of(storage, target.service, target.key or "", now_ms):
                 state[name] = value
                 size += len(name) + len(value)
                 if size > STATE_BYTES_MAX:
                     call.plan.habit.left(self._loop.time())
-                    large.append(call)
+                    away.append(call)
                     break
             else:
-                small.append(call)
+                now.append(call)
                 states.append(state)
-        self._send_away(large)
-        return small, states
+            reads.count(len(state), size)
+        self._send_away(away)
+        return now, states, later
 
     # ------------------------------------------------------------ calls that come alone
 

@@ -60,6 +60,8 @@ _NOT_HERE = frozenset(
 _TYPES = frozenset((HandlerType.SERVICE, HandlerType.EXCLUSIVE, HandlerType.SHARED))
 DEPARTURES_MAX = 10
 """So does one that needs more so often, than it ends here, by what it calls."""
+TURNED_AWAY_MAX = 30
+"""After so many calls it is tried again: that may have been one burst."""
 RESULTS_BYTES_MAX = 256 * 1024
 """Of one frame, which its last result may exceed."""
 
@@ -314,7 +316,11 @@ class Lane:
     def _advance(self, call: LaneCall) -> None:
         """Let a handler run on, until it ends, rests or leaves."""
         handler, coroutine = call.handler, call.coroutine
-        if handler is None or self._session.draining or (coroutine is None and handler.departures > DEPARTURES_MAX):
+        if (
+            handler is None
+            or self._session.draining
+            or (coroutine is None and handler.departures > DEPARTURES_MAX and not _is_tried_again(handler))
+        ):
             if call.outcome is None:  # else it leaves when the node says that it is recorded
                 self._leave(call, self._progress(call))
             return
@@ -361,7 +367,7 @@ class Lane:
                     self._begun[call.stream] = call
                     self._rest(call)
                     return
-        handler.departures += progress is None
+        handler.departures += progress is None and handler.departures <= DEPARTURES_MAX
         call.forget_asked()
         if loop.departure is not None:
             close_unawaited(loop.departure)
@@ -553,3 +559,11 @@ class Lane:
         for call, progress in leaving:
             self._left.append(self._session.let_out(call.stream, call.frames(), progress))
             call.close()
+
+
+def _is_tried_again(handler: LaneHandler) -> bool:
+    """One that has left too often: whether this call begins here all the same."""
+    handler.departures += 1
+    if handler.departures > DEPARTURES_MAX + TURNED_AWAY_MAX:
+        handler.departures = DEPARTURES_MAX
+    return handler.departures == DEPARTURES_MAX

@@ -136,7 +136,7 @@ class LaneHandler:
     decode: Callable[[bytes], tuple[list[Any], dict[str, Any]]]
     serialize: Callable[[Any], bytes]
     departures: int = 0
-    """How many more calls needed more than ended in the lane."""
+    """How many more calls needed more than ended in the lane; beyond the limit, those turned away count."""
 
 
 class LaneCall(HandlerContext):

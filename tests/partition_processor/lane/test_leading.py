@@ -532,6 +532,62 @@ async def test_a_key_with_much_state_is_not_for_blocks(world: World):
     assert c.Effects in {type(command) for command in world.log.commands()}
 
 
+async def with_many_values(world: World, count: int) -> list[Plan]:
+    """So many objects, of which two fit into one turn."""
+    values = tuple((b"v%d" % number, b"x") for number in range(600))
+    plans = [counter(f"k{number}") for number in range(count)]
+    stored = []
+    for plan in plans:
+        edit = c.EditState("counter", plan.head.target.key, values, (), replace=False)
+        world.processor.submit(edit, lambda: stored.append(True))
+    await until(lambda: len(stored) == count)
+    return plans
+
+
+@pytest.mark.parametrize("in_blocks", [True, False])
+async def test_large_objects_begin_some_in_each_turn_and_a_small_one_does_not_wait(world: World, in_blocks: bool):
+    plans = await with_many_values(world, 40)
+    world.endpoints.takes_blocks = in_blocks
+    count, reads = world.invoker.state_reads.count, []
+    world.invoker.state_reads.count = lambda values, size: (reads.append(values), count(values, size))
+    before = len(world.log.commands())
+    callers = world.call(*[b"w"] * 41, plans=[*plans, COUNTERS[0]])
+    by_turn = []
+    async with asyncio.timeout(30):
+        while sum(map(len, by_turn)) < 41:
+            await asyncio.sleep(0)
+            by_turn += [reads.copy()] if reads else []
+            reads.clear()
+    assert by_turn == [[600, 600, 0], *[[600, 600]] * 19]
+    await world.all_answered()
+    assert [caller.answers[0].value for caller in callers] == [b"1"] * 41
+    assert (c.Effects not in map(type, world.log.commands()[before:])) == in_blocks
+
+
+@pytest.mark.parametrize("in_blocks", [True, False])
+@pytest.mark.parametrize("meanwhile", ["killed", "looked at", "deposed"])
+async def test_a_call_that_waits_until_its_state_is_read(world: World, in_blocks: bool, meanwhile: str):
+    plans = await with_many_values(world, 40)
+    world.endpoints.takes_blocks = in_blocks
+    *others, last = world.call(*[b"w"] * 40, plans=plans)
+    async with asyncio.timeout(30):
+        while not world.invoker.state_reads.is_crowded:  # noqa: ASYNC110 - each turn counts
+            await asyncio.sleep(0)
+    if meanwhile == "killed":
+        world.processor.submit(c.Kill(last.id))
+    elif meanwhile == "looked at":
+        world.processor.invocation(last.id)
+    else:
+        world.log.depose()
+        world.log.elect()
+    await world.all_answered()
+    assert [caller.answers for caller in others] == [[InvocationCompleted(each.id, b"1", None)] for each in others]
+    (answer,) = last.answers
+    assert (answer.failure.code == 409) if meanwhile == "killed" else (answer.value == b"1")
+    await until(lambda: world.invoker.in_flight == 0)
+    assert meanwhile == "deposed" or world.counts.started <= 40
+
+
 @pytest.mark.parametrize("command", [c.Kill, c.Cancel])
 async def test_who_is_ended_by_an_operator_leaves(world: World, command):
     (caller,) = world.call(b"d" * 2000)

@@ -340,6 +340,15 @@ async def test_a_handler_that_always_leaves_is_not_begun_here_any_more(make_benc
     assert len(RUNS) < 45
 
 
+async def test_a_handler_that_left_in_a_burst_comes_back(make_bench):
+    bench = make_bench()
+    for _ in range(15):
+        await bench.run(asks_for_more_further_down, True)
+    for _ in range(100):
+        await bench.run(asks_for_more_further_down, False)
+    assert bench.node.told["left"] < 15 + 40
+
+
 async def test_a_handler_that_seldom_leaves_stays(make_bench):
     bench = make_bench()
     for number in range(100):

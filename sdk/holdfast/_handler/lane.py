@@ -56,12 +56,12 @@ _NOT_HERE = frozenset(
         *("create_task", "TaskGroup", "as_completed", "wait_for"),
     )
 )
-"""A handler whose code names one of these would leave sooner or later, so it does at once."""
+"""A handler whose code names one of these will mostly leave, so it is turned away from its first call on."""
 _TYPES = frozenset((HandlerType.SERVICE, HandlerType.EXCLUSIVE, HandlerType.SHARED))
 DEPARTURES_MAX = 10
-"""So does one that needs more so often, than it ends here, by what it calls."""
+"""So is one that needs more so often, than it ends here, by what it calls."""
 TURNED_AWAY_MAX = 30
-"""After so many calls it is tried again: that may have been one burst."""
+"""After so many calls it is tried again: it may have been one burst, or a branch that is seldom taken."""
 RESULTS_BYTES_MAX = 256 * 1024
 """Of one frame, which its last result may exceed."""
 
@@ -206,13 +206,15 @@ class Lane:
             return known
         function = definition.function
         code = getattr(function, "__code__", None)
-        if code is None or not code.co_flags & CO_COROUTINE or not _NOT_HERE.isdisjoint(code.co_names):
+        if code is None or not code.co_flags & CO_COROUTINE:
             return None
         try:
             parameters, output = definition.resolved()
         except DefinitionError:
             return None
         made = self._handlers[definition] = LaneHandler(definition, function, parameters.decode, output.serialize)
+        if not _NOT_HERE.isdisjoint(code.co_names):
+            made.departures = DEPARTURES_MAX + 1
         return made
 
     def _let_go(self, streams: Iterable[int]) -> None:
@@ -352,8 +354,8 @@ class Lane:
         except Exception as error:  # noqa: BLE001 - its attempt says so
             if loop.departure is None and not call.asks:
                 trace = error.__traceback__
-                outcome = Outcome(error=error.with_traceback(trace and trace.tb_next))
-                progress = self._end(call, outcome)
+                progress = self._end(call, Outcome(error=error.with_traceback(trace and trace.tb_next)))
+                del trace
         except BaseException:  # noqa: BLE001 - it needs more than there is here; or it is sys.exit(), which an attempt bears
             pass
         else:
@@ -373,6 +375,7 @@ class Lane:
             close_unawaited(loop.departure)
             loop.departure = None  # it holds the handler's frames
         self._leave(call, progress or self._progress(call))
+        awaited = progress = None  # on Python 3.12 the handler's error holds this frame, which must not hold the error
 
     def _rest(self, call: LaneCall) -> None:
         did = call.did

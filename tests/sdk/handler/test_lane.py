@@ -349,6 +349,24 @@ async def test_a_handler_that_left_in_a_burst_comes_back(make_bench):
     assert bench.node.told["left"] < 15 + 40
 
 
+@lane.handler
+async def might_sleep(ctx: Context, sleeps: bool) -> None:
+    RUNS.append("")
+    if sleeps:
+        await ctx.sleep(1)
+
+
+async def test_a_handler_that_names_a_sleep_comes_into_the_lane_if_it_does_not_sleep(make_bench):
+    bench = make_bench()
+    RUNS.clear()
+    for _ in range(5):
+        await bench.run(might_sleep, True)
+    assert len(RUNS) == 5, "it is not begun twice"
+    for _ in range(95):
+        await bench.run(might_sleep, False)
+    assert bench.node.told["left"] < 40
+
+
 async def test_a_handler_that_seldom_leaves_stays(make_bench):
     bench = make_bench()
     for number in range(100):

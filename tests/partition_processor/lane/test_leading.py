@@ -569,7 +569,7 @@ async def test_large_objects_begin_some_in_each_turn_and_a_small_one_does_not_wa
 async def test_a_call_that_waits_until_its_state_is_read(world: World, in_blocks: bool, meanwhile: str):
     plans = await with_many_values(world, 40)
     world.endpoints.takes_blocks = in_blocks
-    *others, last = world.call(*[b"w"] * 40, plans=plans)
+    *others, last = world.call(*[b"w"] * 39, b"sw", plans=plans)
     async with asyncio.timeout(30):
         while not world.invoker.state_reads.is_crowded:  # noqa: ASYNC110 - each turn counts
             await asyncio.sleep(0)
@@ -583,9 +583,9 @@ async def test_a_call_that_waits_until_its_state_is_read(world: World, in_blocks
     await world.all_answered()
     assert [caller.answers for caller in others] == [[InvocationCompleted(each.id, b"1", None)] for each in others]
     (answer,) = last.answers
-    assert (answer.failure.code == 409) if meanwhile == "killed" else (answer.value == b"1")
+    assert (answer.failure.code == 409) if meanwhile == "killed" else answer.value.endswith(b"|1")
     await until(lambda: world.invoker.in_flight == 0)
-    assert meanwhile == "deposed" or world.counts.started <= 40
+    assert len(world.endpoints.executed) == (meanwhile != "killed")
 
 
 @pytest.mark.parametrize("command", [c.Kill, c.Cancel])

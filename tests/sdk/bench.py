@@ -138,6 +138,15 @@ class Call:
         return [(code, getattr(command, "name", "")) for code, command in self.commands]
 
 
+def timeless(call):
+    for code, command in call.commands:
+        if code == M.SLEEP:
+            command.ClearField("wake_up_time")
+        if code == M.ONE_WAY_CALL:
+            command.ClearField("invoke_time")
+        yield code, command
+
+
 class Bench:
     """See the module. To be made in a running event loop."""
 

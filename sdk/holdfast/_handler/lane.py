@@ -15,6 +15,8 @@ same `StepExecutor`::
 recorded, and runs the handler from its beginning, as in any replay; so no handler can tell. What was begun here goes
 on there, see `Progress`: a step that runs is taken over, and a handler that has ended does not run again. So the lane
 knows only what goes well, and whatever is special is dealt with in one place.
+
+A handler that can't run here at all has an attempt from the beginning, and stays in its block: see `lane_stream`.
 """
 
 from __future__ import annotations
@@ -32,6 +34,7 @@ from holdfast._handler.attempt import Progress, Surroundings, argument_in_url
 from holdfast._handler.lane_call import LaneCall, LaneHandler, LaneLoop, close_unawaited
 from holdfast._handler.lane_journal import LaneFuture, LaneJournal
 from holdfast._handler.lane_queue import LaneQueue
+from holdfast._handler.lane_stream import StreamInBlock
 from holdfast._handler.loop import enter, leave
 from holdfast._handler.runner import Outcome
 from holdfast._handler.steps import BegunStep, Step
@@ -41,7 +44,7 @@ from holdfast.handler import HandlerDefinition, HandlerType
 from holdfast_proto import blocks
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MalformedFrame, MessageType, encode_frame
-from holdfast_proto.session import STREAM_ID_MAX, Limits
+from holdfast_proto.session import STREAM_ID_MAX, Limits, Stream
 
 MOMENT_SECONDS = 0.002
 """After so long others on the process's event loop have their turn."""
@@ -85,6 +88,7 @@ class LaneSession(Protocol):
     draining: bool
     last_id: int
     peer: Limits
+    streams: dict[int, Stream]
 
     def put(self, id: int, frames: bytes) -> None: ...
 
@@ -96,6 +100,10 @@ class LaneSession(Protocol):
 
     def let_out(self, id: int, frames: Iterable[tuple[int, bytes]], progress: Progress | None) -> Beginner:
         """Make the call a stream. ``progress`` is None if its handler has not begun."""
+        ...
+
+    def begin_in_block(self, first: int, place: int, frames: Iterable[tuple[int, bytes]]) -> Beginner:
+        """Give the call an attempt, with a `StreamInBlock`."""
         ...
 
 
@@ -119,7 +127,8 @@ class Lane:
         self._speaking: dict[int, LaneCall] = {}  # who rest and have something to say, by stream
         self._held: list[LaneCall] = []  # who have something urgent to say, and have a step that runs
         self._leaving: list[tuple[LaneCall, Progress | None]] = []
-        self._left: deque[Beginner] = deque()
+        self._streams_leaving: list[StreamInBlock] = []
+        self._left: deque[Beginner] = deque()  # attempts that are to begin, or to go on
         self._results: dict[int, blocks.Results] = {}  # to be told, by block
         self._results_bytes = 0
         self._tell_at = 0.0  # at the latest; 0: no handler has run since the node was told
@@ -127,13 +136,13 @@ class Lane:
         self._is_lost = False
 
     def __len__(self) -> int:
-        """Calls that are here."""
-        return len(self._ready) + sum(not call.is_due for call in self._begun.values())
+        """Calls that are here; those whose ends are untold count as one."""
+        return bool(self._results) + len(self._ready) + sum(not call.is_due for call in self._begun.values())
 
     @property
     def rests(self) -> bool:
-        """Whether no handler is about to run."""
-        return not (self._ready.lines or self._asked or self._leaving or self._left)
+        """Whether no handler is about to run, and the node was told all."""
+        return not (self._ready.lines or self._asked or self._leaving or self._left or self._results)
 
     # ---------------------------------------------------------------- from the node
 
@@ -165,7 +174,11 @@ class Lane:
         self._around.clock.heard(start.node_time_ms)
         self._loop.log_level = self._session.peer.log_level
         for place, number in enumerate(start.heads):
-            self._ready.append(LaneCall(self._loop, *self._heads[number], start, place))
+            head, handler = self._heads[number]
+            if handler is None:
+                self._left.append(self._session.begin_in_block(first, place, blocks.opening_frames(head, start, place)))
+            else:
+                self._ready.append(LaneCall(self._loop, head, handler, start, place))
 
     def _go_on(self, places: blocks.Places) -> None:
         """Raises MalformedFrame, DecodeError."""
@@ -176,6 +189,8 @@ class Lane:
             stream = places.first + place
             call = begun.get(stream)
             if call is None:
+                if not news and (its := self._in_block(stream)) is not None:
+                    news = its.recorded()
                 if news:
                     self._session.pass_on(stream, news)
                 continue
@@ -220,6 +235,10 @@ class Lane:
     def _let_go(self, streams: Iterable[int]) -> None:
         """The node has something to say to these calls. Those that are not here have ended or left in the meantime."""
         for stream in streams:
+            if (its := self._in_block(stream)) is not None:
+                if its.is_wanted():
+                    self._streams_leaving.append(its)
+                continue
             call = self._begun.get(stream) or next((call for call in self._ready if call.stream == stream), None)
             if call is not None:
                 self._take_out(call, self._progress(call))
@@ -253,6 +272,7 @@ class Lane:
         self._speaking.clear()
         self._ready.clear()
         self._leaving.clear()
+        self._streams_leaving.clear()
         self._left.clear()
         self._unwind(calls)
         for call in calls:
@@ -278,7 +298,11 @@ class Lane:
             runs += self._begin_steps(until)
         if self._is_lost:
             return
-        more_comes = runs >= QUICK_RUNS and (self._ready.lines or self._asked) and not (self._leaving or self._left)
+        more_comes = (
+            runs >= QUICK_RUNS
+            and (self._ready.lines or self._asked)
+            and not (self._leaving or self._streams_leaving or self._left)
+        )
         if not more_comes or self._results_bytes > RESULTS_BYTES_MAX or monotonic() > self._tell_at:
             self._tell()
         while self._left:
@@ -318,10 +342,8 @@ class Lane:
     def _advance(self, call: LaneCall) -> None:
         """Let a handler run on, until it ends, rests or leaves."""
         handler, coroutine = call.handler, call.coroutine
-        if (
-            handler is None
-            or self._session.draining
-            or (coroutine is None and handler.departures > DEPARTURES_MAX and not _is_tried_again(handler))
+        if self._session.draining or (
+            coroutine is None and handler.departures > DEPARTURES_MAX and not _is_tried_again(handler)
         ):
             if call.outcome is None:  # else it leaves when the node says that it is recorded
                 self._leave(call, self._progress(call))
@@ -499,8 +521,7 @@ class Lane:
         self._results_bytes += len(content)
         return content if self._session.credit > self._results_bytes else None
 
-    def _results_of(self, call: LaneCall) -> blocks.Results:
-        first = call.start.first
+    def _results_of(self, first: int) -> blocks.Results:
         results = self._results.get(first)
         if results is None:
             results = self._results[first] = blocks.Results(first)
@@ -508,7 +529,8 @@ class Lane:
 
     def _say_the_rest(self, call: LaneCall) -> blocks.Results:
         """Before its step or its end is: what it logged, and the commands before this."""
-        results, made, did = self._results.get(call.start.first) or self._results_of(call), call.made, call.did
+        first, made, did = call.start.first, call.made, call.did
+        results = self._results.get(first) or self._results_of(first)
         if made is not None and made.logged:
             lines = made.take_lines()
             results.logged.append(call.place)
@@ -526,7 +548,7 @@ class Lane:
             self._results_bytes += len(commands)
 
     def _leave(self, call: LaneCall, progress: Progress | None) -> None:
-        self._results_of(call).left.append(call.place)
+        self._results_of(call.start.first).left.append(call.place)
         self._take_out(call, progress)
 
     def _progress(self, call: LaneCall) -> Progress | None:
@@ -549,12 +571,14 @@ class Lane:
             speaking, self._speaking = self._speaking, {}
             for stream, call in speaking.items():
                 if stream in self._begun and call.outcome is None and call.did and call.did.untold:
-                    said = self._results_of(call)
+                    said = self._results_of(call.start.first)
                     said.waiting.append(call.place)
                     self._say_what_it_did(call.did, call, said)
         results, self._results, self._results_bytes, self._tell_at = self._results, {}, 0, 0.0
         for each in results.values():
             self._session.put(0, blocks.encode(MessageType.BLOCK_RESULTS, each))
+        while self._streams_leaving:
+            self._streams_leaving.pop().has_left()
         if not self._leaving:
             return
         leaving, self._leaving = self._leaving, []
@@ -562,6 +586,24 @@ class Lane:
         for call, progress in leaving:
             self._left.append(self._session.let_out(call.stream, call.frames(), progress))
             call.close()
+
+    # ---------------------------------------------------------------- attempts in blocks (`Teller`)
+
+    def _in_block(self, stream: int) -> StreamInBlock | None:
+        found = self._session.streams.get(stream)
+        return found if type(found) is StreamInBlock and found.in_block else None
+
+    def results_for(self, stream: StreamInBlock, size: int) -> blocks.Results | None:
+        if self._results_bytes > RESULTS_BYTES_MAX or self._session.credit <= self._results_bytes + size:
+            return None
+        self._results_bytes += size
+        self._run_soon()
+        return self._results_of(stream.first)
+
+    def leaves(self, stream: StreamInBlock) -> None:
+        self._results_of(stream.first).left.append(stream.id - stream.first)
+        self._streams_leaving.append(stream)
+        self._run_soon()
 
 
 def _is_tried_again(handler: LaneHandler) -> bool:

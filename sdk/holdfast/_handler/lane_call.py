@@ -178,9 +178,8 @@ class LaneCall(HandlerContext):
     """The result of a step that is recorded, for the handler."""
 
     def __init__(
-        self, loop: LaneLoop, head: blocks.Head, handler: LaneHandler | None, start: blocks.Start, place: int
+        self, loop: LaneLoop, head: blocks.Head, handler: LaneHandler, start: blocks.Start, place: int
     ) -> None:
-        """``handler`` is None if the call has to leave at once."""
         self.lane_loop = loop
         self.head = head
         self.handler = handler
@@ -203,7 +202,6 @@ class LaneCall(HandlerContext):
 
     def begin(self, variables: Context) -> Coroutine[Any, Any, Any]:
         """Raises what the input's serde raises."""
-        assert self.handler is not None
         args, kwargs = self.handler.decode(self.start.inputs[self.place])
         self.variables, self._definition = variables.copy(), self.handler.definition
         self._random = self._calls_made = self._state_known = None

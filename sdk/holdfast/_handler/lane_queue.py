@@ -20,7 +20,7 @@ class LaneQueue:
     __slots__ = ("lines",)
 
     def __init__(self) -> None:
-        self.lines: dict[LaneHandler | None, deque[LaneCall]] = {}
+        self.lines: dict[LaneHandler, deque[LaneCall]] = {}
         """The first one's turn it is. None is empty, but while `take` runs; so this is true when somebody waits."""
 
     def append(self, call: LaneCall) -> None:
@@ -37,11 +37,11 @@ class LaneQueue:
                 yield line.popleft()
             self._drop_empty(handler)
 
-    def _drop_empty(self, handler: LaneHandler | None) -> None:
+    def _drop_empty(self, handler: LaneHandler) -> None:
         if not self.lines.get(handler, True):
             del self.lines[handler]
 
-    def let_others_go_first(self, handler: LaneHandler | None) -> None:
+    def let_others_go_first(self, handler: LaneHandler) -> None:
         line = self.lines.pop(handler, None)
         if line:
             self.lines[handler] = line

@@ -22,7 +22,7 @@ from typing import Any
 import pytest
 
 from examples.demo.processes import PORTS_PER_NODE, free_ports
-from holdfast import Client, Endpoint, TerminalError
+from holdfast import Client, Endpoint, Interceptor, TerminalError
 from holdfast._handler import lane as app_lane
 from holdfast_cluster.config.loading import load
 from holdfast_cluster.node.node import Node
@@ -39,7 +39,7 @@ from holdfast_proto.identifiers import decode_invocation_id
 from tests.cluster.ingress.raw_http import RawClient
 from tests.partition_processor.lane.drawn_calls import SERVICES, SIZES, Plays, add, executed, play
 
-RUNS = int(os.environ.get("HOLDFAST_LANE_RUNS", "2"))
+RUNS = int(os.environ.get("HOLDFAST_LANE_RUNS", "3"))
 FIRST_SEED = int(os.environ.get("HOLDFAST_SEED", "1"))
 BODY_BYTES_MAX = 300 * 1024
 ANSWER_SECONDS_MAX = 100.0
@@ -82,7 +82,9 @@ class World:
         self.entries = entries
         self.nodes: list[Node] = []
         self.clients: list[Clients] = []
-        self.app = Endpoint(SERVICES, shutdown_deadline=0.1)
+        self.interceptors = [Interceptor()] if seed % 3 == 0 else []
+        """With one, attempts run all handlers, in their blocks."""
+        self.app = Endpoint(SERVICES, shutdown_deadline=0.1, interceptors=self.interceptors)
         self.app_port = 0
         self.plays = Plays(dice, dice.choice((2, 20)))
         self.doomed = Plays(dice, 2, DOOMED)
@@ -240,7 +242,7 @@ class World:
                         process.session._call.protocol.abort("cut by a test")
         elif not self.is_gentle and kind < 15:
             await self.app.stop()
-            self.app = Endpoint(SERVICES, shutdown_deadline=0.1)
+            self.app = Endpoint(SERVICES, shutdown_deadline=0.1, interceptors=self.interceptors)
             await self.app.start(f"127.0.0.1:{self.app_port}")
 
     def under_way(self, whose: str = "") -> list[bytes]:

@@ -33,7 +33,7 @@ from holdfast_proto.framing import MessageType as M
 from holdfast_proto.framing import encode_frame
 from holdfast_proto.session import Limits, SessionViolation
 from holdfast_proto.session import Session as NodeSession
-from tests.sdk.bench import TRACE, Bench
+from tests.sdk.bench import TRACE, Bench, timeless
 from tests.sdk.handler.drawn_handlers import (
     DOES,
     OPERATIONS,
@@ -778,7 +778,7 @@ def plain(ctx: Context) -> str:
 async def test_what_can_not_run_here_is_an_attempt_from_the_beginning(make_bench):
     told, call = await both(make_bench, plain)
     assert call.output == b'"plain"'
-    assert told["left"] == 1
+    assert (told["ended"], told["left"]) == (1, 0), "in its block"
 
 
 @pytest.mark.parametrize(
@@ -839,12 +839,3 @@ async def test_a_drawn_handler_does_the_same_in_the_lane(make_bench, seed):
         (code, command.SerializeToString()) for code, command in timeless(ordinary)
     ]
     assert call.logged == ordinary.logged, "each line once"
-
-
-def timeless(call):
-    for code, command in call.commands:
-        if code == M.SLEEP:
-            command.ClearField("wake_up_time")
-        if code == M.ONE_WAY_CALL:
-            command.ClearField("invoke_time")
-        yield code, command

@@ -220,7 +220,11 @@ def _beginning(row: Invocation, attempt: Attempt | None) -> Cause:
     if attempt.phase is Phase.QUEUED:
         text = "as many attempts run as this partition may have (invoker.concurrent_attempts_max)"
         return Cause(text, row.status_ms, "it begins when another one ends or is suspended")
-    assert attempt.resolved is not None, "it was resolved before it waited for a session"
+    if attempt.resolved is None:
+        text = "its object has much state, and that of other large objects is being read"
+        return Cause(
+            text, row.status_ms, "it starts in a moment; `eager_state` or `lazy_state` send less with each call"
+        )
     deployment = attempt.resolved.deployment
     last = f"; {_last_failure(row)}" if row.retry_count else ""
     text = f"there is no session with {deployment.id} ({deployment.address}) yet, or no room in it{last}"

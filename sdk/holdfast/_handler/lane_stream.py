@@ -75,6 +75,10 @@ class StreamInBlock(Stream):
         self._ending = code, message
         self._tell()
 
+    def _steer(self, frame: bytes) -> None:
+        if not self.in_block:  # what came in the block took none of the stream's credit
+            super()._steer(frame)
+
     # ---------------------------------------------------------------- for the lane
 
     def recorded(self) -> bytes:

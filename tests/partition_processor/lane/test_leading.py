@@ -12,6 +12,7 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 
+from holdfast_cluster.admin.explanation import explain
 from holdfast_log.types import LogError
 from holdfast_partition_processor.catalog.catalog import Catalog, Settings
 from holdfast_partition_processor.invoker.invoker import Invoker
@@ -586,6 +587,17 @@ async def test_a_call_that_waits_until_its_state_is_read(world: World, in_blocks
     assert (answer.failure.code == 409) if meanwhile == "killed" else answer.value.endswith(b"|1")
     await until(lambda: world.invoker.in_flight == 0)
     assert len(world.endpoints.executed) == (meanwhile != "killed")
+
+
+async def test_an_operator_is_told_that_a_call_waits_until_its_state_is_read(world: World):
+    plans = await with_many_values(world, 40)
+    *_, last = world.call(*[b"w"] * 40, plans=plans)
+    async with asyncio.timeout(30):
+        while not world.invoker.state_reads.is_crowded:  # noqa: ASYNC110 - each turn counts
+            await asyncio.sleep(0)
+    told = explain({0: world.processor}, {0: world.invoker}, 1, world.processor.invocation(last.id))
+    assert "its object has much state" in str(told)
+    await world.all_answered()
 
 
 @pytest.mark.parametrize("command", [c.Kill, c.Cancel])

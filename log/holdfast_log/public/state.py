@@ -95,6 +95,8 @@ class LogState:
         """Entry ``index``. Returns up to which index entries are not needed any more."""
         if self._begun:
             assert trim.next_offset == self.next_offset, f"the trim in entry {index} was for {trim.next_offset}, {self}"
+        else:  # no record is left, even if this trim spares some: one that went further came just before it
+            self.first_offset = trim.next_offset
         if not self.whole:
             self._begun = self.whole = True
             self.next_offset = trim.next_offset

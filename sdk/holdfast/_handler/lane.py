@@ -34,7 +34,7 @@ from holdfast._handler.attempt import Progress, Surroundings, argument_in_url
 from holdfast._handler.lane_call import LaneCall, LaneHandler, LaneLoop, close_unawaited
 from holdfast._handler.lane_journal import LaneFuture, LaneJournal
 from holdfast._handler.lane_queue import LaneQueue
-from holdfast._handler.lane_stream import StreamInBlock
+from holdfast._handler.lane_stream import StreamInBlock, still_in_block
 from holdfast._handler.loop import enter, leave
 from holdfast._handler.runner import Outcome
 from holdfast._handler.steps import BegunStep, Step
@@ -128,7 +128,7 @@ class Lane:
         self._held: list[LaneCall] = []  # who have something urgent to say, and have a step that runs
         self._leaving: list[tuple[LaneCall, Progress | None]] = []
         self._streams_leaving: list[StreamInBlock] = []
-        self._left: deque[Beginner] = deque()  # attempts that are to begin, or to go on
+        self._left: deque[Beginner] = deque()  # attempts that are to begin
         self._results: dict[int, blocks.Results] = {}  # to be told, by block
         self._results_bytes = 0
         self._tell_at = 0.0  # at the latest; 0: no handler has run since the node was told
@@ -189,7 +189,7 @@ class Lane:
             stream = places.first + place
             call = begun.get(stream)
             if call is None:
-                if not news and (its := self._in_block(stream)) is not None:
+                if not news and (its := still_in_block(self._session.streams.get(stream))) is not None:
                     news = its.recorded()
                 if news:
                     self._session.pass_on(stream, news)
@@ -235,7 +235,7 @@ class Lane:
     def _let_go(self, streams: Iterable[int]) -> None:
         """The node has something to say to these calls. Those that are not here have ended or left in the meantime."""
         for stream in streams:
-            if (its := self._in_block(stream)) is not None:
+            if (its := still_in_block(self._session.streams.get(stream))) is not None:
                 if its.is_wanted():
                     self._streams_leaving.append(its)
                 continue
@@ -588,10 +588,6 @@ class Lane:
             call.close()
 
     # ---------------------------------------------------------------- attempts in blocks (`Teller`)
-
-    def _in_block(self, stream: int) -> StreamInBlock | None:
-        found = self._session.streams.get(stream)
-        return found if type(found) is StreamInBlock and found.in_block else None
 
     def results_for(self, stream: StreamInBlock, size: int) -> blocks.Results | None:
         if self._results_bytes > RESULTS_BYTES_MAX or self._session.credit <= self._results_bytes + size:

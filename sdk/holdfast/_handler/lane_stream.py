@@ -160,3 +160,8 @@ class StreamInBlock(Stream):
                 results.busy.append(self.id - self.first)
                 results.commands.append(encode_frames(did))
         return results
+
+
+def still_in_block(stream: Stream | None) -> StreamInBlock | None:
+    """None: it has left, or never was in one."""
+    return stream if type(stream) is StreamInBlock and stream.in_block else None

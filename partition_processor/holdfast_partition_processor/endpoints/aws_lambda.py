@@ -20,8 +20,16 @@ from collections.abc import Callable, Mapping
 from typing import Any
 from urllib.parse import quote
 
-from holdfast_partition_processor.endpoints.http_client import Connections, HttpFailed, LinkUser, fetch
+from holdfast_partition_processor.endpoints.http_client import (
+    Connections,
+    Declined,
+    HttpFailed,
+    LinkUser,
+    Unreachable,
+    fetch,
+)
 from holdfast_partition_processor.endpoints.http_uri import FunctionArn, Uri, parse_uri
+from holdfast_partition_processor.endpoints.retry_after import retry_after_ms
 from holdfast_proto.http2 import ErrorCode, Head, Receiver, StreamLost
 from holdfast_proto.http2.headers import Fields
 
@@ -35,6 +43,13 @@ COMPRESSED_FROM_BYTES = 4 * 1024 * 1024
 UNPACKED_BYTES_MAX = 256 * 1024 * 1024
 ROLE_SESSION = "holdfast"
 MISSING = "functions at AWS Lambda need more packages: pip install 'holdfast[aws]'"
+NOT_READY = frozenset(
+    {
+        "EC2ThrottledException", "ENILimitReachedException", "ENINotReadyException", "ResourceConflictException",
+        "ResourceNotReadyException", "SnapStartNotReadyException", "SubnetIPAddressLimitReachedException",
+    }
+)  # fmt: skip
+"""Errors of Invoke, other than 429, by which Lambda reports that it can't start the function yet."""
 
 Sign = Callable[[str, str, bytes], Mapping[str, str]]
 """Region, URL and body of an Invoke; returns the headers to send. Blocks when credentials have to be renewed."""
@@ -130,10 +145,16 @@ class Function:
     ) -> None:
         try:
             head, answer = await self._invoke(method, path, fields, body)
+        except Declined as error:
+            call.closed = True
+            receiver.on_lost(error)
+        except Unreachable as error:
+            call.closed = True
+            receiver.on_lost(Declined(str(error)))
         except HttpFailed as error:
             call.closed = True
             receiver.on_lost(StreamLost(str(error), ErrorCode.CANCEL))
-        except Exception as error:  # botocore's, of many kinds: each means that there is no answer
+        except Exception as error:  # without an answer, the attempt would wait until its time-out
             logger.debug("%s can't be invoked", self._arn.text, exc_info=True)
             call.closed = True
             receiver.on_lost(StreamLost(f"it can't be invoked: {error}", ErrorCode.CANCEL))
@@ -155,7 +176,11 @@ class Function:
             "body": b64encode(body).decode(), "isBase64Encoded": True,
         }  # fmt: skip
         payload = json.dumps(event, separators=(",", ":")).encode()
-        signed = await asyncio.to_thread(self._sign, self._url, payload)
+        try:
+            signed = await asyncio.to_thread(self._sign, self._url, payload)
+        except Exception as error:  # botocore raises many kinds when it can't get credentials
+            logger.debug("the request to %s can't be signed", self._arn.text, exc_info=True)
+            raise Declined(f"it can't be invoked: {error}") from error
         given = [(name.lower().encode(), value.encode()) for name, value in signed.items() if name.lower() != "host"]
         answer = await fetch(
             self._origin, b"POST", self._path.encode(), given, payload,
@@ -186,7 +211,7 @@ class FunctionCall:
 
 
 def _read(head: Head, body: bytes) -> tuple[Head, bytes]:
-    """What the function answered. Raises HttpFailed."""
+    """What the function answered. Raises Declined, HttpFailed."""
     try:
         answer: Any = json.loads(body)
     except (ValueError, RecursionError):
@@ -196,7 +221,10 @@ def _read(head: Head, body: bytes) -> tuple[Head, bytes]:
         kind = head.headers.get(b"x-amzn-errortype", b"").decode(errors="replace").partition(":")[0]
         words = said.get("Message") or said.get("message") or body[:200].decode(errors="replace")
         why = f"HTTP status {head.status}{f' {kind}' if kind else ''}: {words}"
-        raise HttpFailed(f"Lambda refuses to invoke it with {why}")
+        message, delay_ms = f"Lambda refuses to invoke it with {why}", retry_after_ms(head.headers)
+        if head.status == 429 or kind in NOT_READY or (head.status == 503 and delay_ms is not None):
+            raise Declined(message, head.status, delay_ms)
+        raise HttpFailed(message)
     if b"x-amz-function-error" in head.headers:
         words = f"{said.get('errorType', 'Error')}: {said.get('errorMessage', 'it says nothing')}"
         raise HttpFailed(f"the function failed before its handler answered: {words[:1_000]}")

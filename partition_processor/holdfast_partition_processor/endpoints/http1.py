@@ -13,19 +13,19 @@ from holdfast_proto.http2 import Head, Receiver, StreamLost
 from holdfast_proto.http2.headers import Fields
 
 HEADER_BYTES_MAX = 64 * 1024
-WINDOW_BYTES = 256 * 1024
-"""Of an answer, received and not consumed: beyond this nothing is read."""
 _OF_THE_CONNECTION = frozenset({b"connection", b"keep-alive", b"proxy-connection", b"transfer-encoding", b"upgrade"})
 
 
 class Http1Link(asyncio.Protocol):
-    """``on_room`` is called when the next request may begin, or never again."""
+    """``on_room`` is called when the next request may begin, or never again. Reading pauses while more than
+    ``window_bytes`` of an answer are received and not consumed."""
 
     one_way = True
     leaving = False
 
-    def __init__(self, authority: str, on_room: Callable[[Http1Link], None]) -> None:
+    def __init__(self, authority: str, window_bytes: int, on_room: Callable[[Http1Link], None]) -> None:
         self._authority = authority.encode()
+        self._window_bytes = window_bytes
         self._on_room = on_room
         self._transport: asyncio.Transport | None = None
         self._exchange: _Exchange | None = None
@@ -35,6 +35,7 @@ class Http1Link(asyncio.Protocol):
         self._until_close = False  # the answer's end is that of the connection
         self._unconsumed = 0
         self._lost = False
+        self._reusable = True  # False once the server has announced that it closes the connection
         self._heard = False  # anything of the answer
         self.requests = 0
 
@@ -50,7 +51,7 @@ class Http1Link(asyncio.Protocol):
 
     @property
     def has_room(self) -> bool:
-        return self._exchange is None and not self._lost
+        return self._exchange is None and self._reusable and not self._lost
 
     def request(
         self, method: bytes, path: bytes, fields: Fields, receiver: Receiver, body: bytes, end: bool
@@ -78,7 +79,7 @@ class Http1Link(asyncio.Protocol):
 
     def consumed(self, size: int) -> None:
         self._unconsumed -= size
-        if self._unconsumed <= WINDOW_BYTES and self._transport is not None:
+        if self._unconsumed <= self._window_bytes and self._transport is not None:
             self._transport.resume_reading()
 
     def abandon(self) -> None:
@@ -103,7 +104,7 @@ class Http1Link(asyncio.Protocol):
         self._heard = True
         try:
             self._parser.feed_data(data)
-        except httptools.HttpParserError as error:
+        except (httptools.HttpParserError, httptools.HttpParserUpgrade) as error:
             self.close(f"it does not answer in HTTP/1.1: {error}")
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -147,7 +148,7 @@ class Http1Link(asyncio.Protocol):
     def on_body(self, data: bytes) -> None:
         if self._exchange is not None:
             self._unconsumed += len(data)
-            if self._unconsumed > WINDOW_BYTES and self._transport is not None:
+            if self._unconsumed > self._window_bytes and self._transport is not None:
                 self._transport.pause_reading()
             self._exchange.receiver.on_data(data, False)
 
@@ -157,13 +158,15 @@ class Http1Link(asyncio.Protocol):
 
     def _complete(self) -> None:
         exchange, self._exchange = self._exchange, None
-        self._unconsumed, self._until_close = 0, False
+        # The window belongs to one answer. Its exchange returns no credit after this, so reading must resume here.
+        self.consumed(self._unconsumed)
+        self._until_close = False
         if exchange is None:
             return
         exchange.closed = True
-        stays = self._parser.should_keep_alive()
+        self._reusable = self._parser.should_keep_alive()  # first, because the receiver may start another request
         exchange.receiver.on_data(b"", True)
-        if not stays:
+        if not self._reusable:
             self.close("it closes the connection")
         elif self.has_room:
             self._on_room(self)

@@ -166,7 +166,7 @@ class _Request:
         self.value = b""  # its outcome, or the result of the call
         self._read = 0  # of what was heard, the part that this says
         self.left = False
-        self.lost_with: tuple[int, str, int | None, bool] | None = None
+        self.lost_with: tuple[int, str, int | None, bool, bool] | None = None
         self.stream: HttpStream
 
     def opened(self, stream: HttpStream) -> None:
@@ -178,8 +178,10 @@ class _Request:
         if not self.step:
             self._judge()
 
-    def lost(self, code: int, message: str, delay_ms: int | None = None, together: bool = True) -> None:
-        self.lost_with = code, message, delay_ms, together
+    def lost(
+        self, code: int, message: str, delay_ms: int | None = None, together: bool = True, declined: bool = False
+    ) -> None:
+        self.lost_with = code, message, delay_ms, together, declined
         if self.block.calls[self.place] is not None:
             self.block.owner.lost(self.block, self.place)
 

@@ -48,6 +48,15 @@ class HttpOptions(msgspec.Struct, frozen=True):
     back_off_max_s: float = 2.0
 
 
+class Declined(StreamLost):
+    """The platform that hosts an endpoint did not start it, for a reason that is expected to pass."""
+
+    def __init__(self, message: str, status: int = 503, delay_ms: int | None = None) -> None:
+        super().__init__(message)
+        self.status = status
+        self.delay_ms = delay_ms
+
+
 class Exchange(Protocol):
     """A request with its answer."""
 
@@ -256,7 +265,9 @@ class Origin:
             chosen = None if secured is None else secured.selected_alpn_protocol()
             if self._http_1 or (secured is not None and chosen != "h2"):
                 self._one_each = True
-                links.append(link := Http1Link(uri.authority, self._on_room))
+                links.append(
+                    link := Http1Link(uri.authority, self._options.settings.stream_window_bytes, self._on_room)
+                )
                 return link
             links.append(other := Http2Link(uri, self._options.streams_max, self._on_room, self._options))
             return other.protocol
@@ -278,7 +289,7 @@ class Origin:
     # ------------------------------------------------------------ idle connections
 
     def _watch_idle(self) -> None:
-        seconds = self._options.idle_timeout_http_1_s if self._http_1 else self._options.idle_timeout_s
+        seconds = self._options.idle_timeout_http_1_s if self._one_each else self._options.idle_timeout_s
         self._idle = self._loop.call_later(seconds, self._close_idle)
 
     def _close_idle(self) -> None:
@@ -315,6 +326,10 @@ class HttpFailed(Exception):
         """Of HTTP/2, when the other side or we ended the exchange."""
 
 
+class Unreachable(HttpFailed):
+    """No connection could be made, so the request was not sent."""
+
+
 class Answer(msgspec.Struct, frozen=True):
     head: Head
     body: bytes
@@ -345,7 +360,7 @@ class _Whole(Receiver):
         self.exchange = link.request(*self._request, self, self._body, True)
 
     def unreachable(self, message: str) -> None:
-        self._fail(HttpFailed(message))
+        self._fail(Unreachable(message))
 
     def on_head(self, head: Head, ended: bool) -> None:
         self._head = head

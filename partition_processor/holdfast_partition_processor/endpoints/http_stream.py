@@ -20,12 +20,14 @@ from collections.abc import Callable
 from typing import Protocol
 from urllib.parse import quote
 
-from holdfast_partition_processor.endpoints.http_client import REOPENED_MAX, Exchange, Link, LinkUser
+from holdfast_partition_processor.endpoints.http_client import REOPENED_MAX, Declined, Exchange, Link, LinkUser
+from holdfast_partition_processor.endpoints.retry_after import retry_after_ms
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.framing import FRAME_BYTES_MAX, HEADER, HEADER_BYTES, MessageType, decode_frames
 from holdfast_proto.http2 import Head, Receiver, StreamLost
 from holdfast_proto.session import PROTOCOL_VIOLATION
 
+TOO_MANY_REQUESTS = 429
 UNAVAILABLE = 503
 REFUSAL_BYTES_MAX = 2_000
 """Of the text that comes with a status which is not 200."""
@@ -36,7 +38,6 @@ REOPENED_PAUSE_SECONDS = 0.05
 """Before a request is made again, the second time; it doubles."""
 FRAMES_AT_ONCE = 100
 """What a handler says beyond that waits until what it said before is stored: others get their turn in between."""
-RETRY_AFTER_SECONDS_MAX = 86_400
 REFUSED = "refused the invocation with HTTP status"
 """In the message of a failure; the status follows."""
 _HALF_CLOSE = MessageType.HALF_CLOSE.to_bytes(2, "big")
@@ -53,8 +54,11 @@ class HttpUser(Protocol):
 
     def opened(self, stream: HttpStream) -> None: ...
     def received(self, data: bytes) -> None: ...
-    def lost(self, code: int, message: str, delay_ms: int | None = None, together: bool = True) -> None:
-        """``delay_ms``: how long the endpoint wants to be left alone. ``together``: all on its connection are lost."""
+    def lost(
+        self, code: int, message: str, delay_ms: int | None = None, together: bool = True, declined: bool = False
+    ) -> None:
+        """``delay_ms``: how long the endpoint wants to be left alone. ``together``: all on its connection are lost.
+        ``declined``: the handler was not started, for a reason that is expected to pass."""
 
 
 class Target(Protocol):
@@ -262,11 +266,13 @@ class HttpStream(Receiver):
             self._target.room.give_back(self._target.name, self._held)
             self._held = 0
 
-    def _lose(self, code: int, message: str, delay_ms: int | None = None, together: bool = False) -> None:
+    def _lose(
+        self, code: int, message: str, delay_ms: int | None = None, together: bool = False, declined: bool = False
+    ) -> None:
         user = self._user
         self._forget()
         if user is not None:
-            user.lost(code, message, delay_ms, together)
+            user.lost(code, message, delay_ms, together, declined)
 
     def _fail(self, code: int, message: str) -> None:
         if not self._over and self._exchange is not None:
@@ -322,6 +328,9 @@ class HttpStream(Receiver):
             return
         self._over = True
         self._target.ended(self)
+        if isinstance(error, Declined):
+            self._lose(error.status, f"{self._target.name}: {error}", error.delay_ms, declined=True)
+            return
         together = self._link is not None and self._link.closed
         self._lose(UNAVAILABLE, f"{self._target.name}: {error}", 0 if left else None, together)
 
@@ -350,7 +359,7 @@ class HttpStream(Receiver):
         if not self._over and self._exchange is not None:
             self._exchange.reset()
             self._over = True
-        self._lose(status if status >= 400 else PROTOCOL_VIOLATION, words, refusal.delay_ms)
+        self._lose(status if status >= 400 else PROTOCOL_VIOLATION, words, refusal.delay_ms, declined=refusal.declined)
 
     # ------------------------------------------------------------ frames
 
@@ -446,9 +455,9 @@ class _Refusal:
         self.status = head.status
         self._told = told
         self._bytes = b""
-        after = head.headers.get(b"retry-after", b"")
-        seconds = min(int(after), RETRY_AFTER_SECONDS_MAX) if after.isdigit() and len(after) < 10 else None
-        self.delay_ms = None if seconds is None or head.status not in (429, 503) else seconds * 1000
+        self.delay_ms = retry_after_ms(head.headers) if head.status in (TOO_MANY_REQUESTS, UNAVAILABLE) else None
+        # A proxy also answers a bare 503 when the handler crashes its process, so that one counts as an attempt.
+        self.declined = head.status == TOO_MANY_REQUESTS or self.delay_ms is not None
         self._timer = asyncio.get_running_loop().call_later(REFUSAL_SECONDS_MAX, self.tell)
 
     def add(self, data: bytes) -> None:

@@ -29,6 +29,8 @@ JITTER_TOGETHER = 4.0
 each time: spread out, the others are done before it comes again. Once is a restart, and nobody's fault."""
 DELAY_MS_MAX = 365 * 86_400_000
 """Longest pause that an endpoint may ask for: a year. Its invocation can be resumed or cancelled before."""
+FIXED_DELAY = "retry_delay_ms"
+"""Metadata key of a failure whose retry delay is owed to the endpoint. A reconnection must not shorten that delay."""
 
 
 class Failed(msgspec.Struct, frozen=True):
@@ -45,6 +47,8 @@ class Failed(msgspec.Struct, frozen=True):
     """Whether all others on its session failed with it."""
     limited: bool = True
     """Whether the invocation's policy may end the retries. The endpoint does it when a step has a policy of its own."""
+    declined: bool = False
+    """Whether the endpoint, or the platform in front of it, declined to start the handler, as when it throttles."""
 
 
 class FrameRefused(Exception):
@@ -55,8 +59,11 @@ class FrameRefused(Exception):
         self.failed = Failed(Failure(code, message), related=related)
 
 
-def of_error(error: pb.ErrorMessage) -> Failed:
-    """An Error frame. A failure that becomes the invocation's result carries no stack trace to its callers."""
+def of_error(error: pb.ErrorMessage, *, over_http: bool) -> Failed:
+    """An Error frame. A failure that becomes the invocation's result carries no stack trace to its callers.
+
+    Restate's SDKs, which are served ``over_http``, have no KEEP_TRYING. They name the next delay exactly when they
+    apply a retry policy themselves, so such an error does not count against the invocation's policy."""
     then: Pause | GiveUp | None = None
     if error.behavior == pb.PAUSE:
         then = Pause()
@@ -73,8 +80,21 @@ def of_error(error: pb.ErrorMessage) -> Failed:
         then,
         delay_ms,
         (index, error.related_command_name, kind),
-        limited=error.behavior != pb.KEEP_TRYING,
+        limited=error.behavior != pb.KEEP_TRYING and not (over_http and delay_ms is not None),
     )
+
+
+def of_decline(failure: Failure, delay_ms: int | None) -> Failed:
+    """Describe an attempt whose handler was never started. It uses up neither the invocation's attempts nor a step's.
+
+    A delay of zero is replaced by the policy's back-off: these retries have no limit, so they must not spin."""
+    return Failed(failure, delay_ms=delay_ms or None, reached=False, declined=True)
+
+
+def has_fixed_delay(invocation: Invocation) -> bool:
+    """Return whether the invocation must wait for its whole retry delay even though its endpoint is reachable."""
+    last = invocation.last_failure
+    return last is not None and FIXED_DELAY in dict(last.failure.metadata)
 
 
 def of_reset(reset: ep.Reset) -> Failed:
@@ -107,6 +127,8 @@ def command(
     metadata = failed.failure.metadata
     if isinstance(decided, GiveUp):
         metadata = tuple((name, text) for name, text in metadata if name != "stacktrace")
+    elif isinstance(decided, Retry) and (failed.declined or failed.delay_ms):
+        metadata = (*metadata, (FIXED_DELAY, str(decided.at_ms - now_ms)))
     return AttemptFailed(
         invocation.id,
         invocation.attempt,

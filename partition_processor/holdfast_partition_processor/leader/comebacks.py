@@ -16,7 +16,7 @@ from itertools import islice
 from holdfast_log.types import NotLeader
 from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError, ResolvedHandler
 from holdfast_partition_processor.endpoints.endpoint_watch import EndpointWatch
-from holdfast_partition_processor.invoker.attempt_failure import interval_ms
+from holdfast_partition_processor.invoker.attempt_failure import has_fixed_delay, interval_ms
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import TimerFired
@@ -46,7 +46,7 @@ class EndpointComebacks:
     def add(self, row: Invocation) -> None:
         """It backs off, and its endpoint was not there."""
         resolved = self._resolve(row)
-        if resolved is None:
+        if resolved is None or has_fixed_delay(row):
             return
         address = resolved.deployment.address
         cut_off = self._cut_off.get(address)
@@ -79,7 +79,7 @@ class EndpointComebacks:
         for invocation_id in list(islice(cut_off, WOKEN_AT_ONCE)):
             del cut_off[invocation_id]
             row = self._processor.invocation(invocation_id)
-            if row is None or row.status is not Status.BACKING_OFF:
+            if row is None or row.status is not Status.BACKING_OFF or has_fixed_delay(row):
                 continue
             due = row.status_ms + self._own_pause_ms(row)
             if due <= now:

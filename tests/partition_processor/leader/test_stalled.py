@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from holdfast_partition_processor.catalog.catalog import Catalog
+from holdfast_partition_processor.invoker.attempt_failure import FIXED_DELAY
 from holdfast_partition_processor.leader.comebacks import EndpointComebacks
 from holdfast_partition_processor.leader.leadership import LeaderDuties
 from holdfast_partition_processor.leader.stalled import FAILED_LONG, StalledInvocations
@@ -158,3 +159,14 @@ async def test_what_ends_its_endpoint_each_time_waits_as_long_as_its_own_failure
     f.sessions.up()
     await f.commit()
     assert len(f.fired()) == 2
+
+
+async def test_a_delay_that_the_endpoint_asked_for_is_not_cut_short_by_a_reconnection():
+    f = Watched()
+    f.log.run()
+    await submit(f, invoke(1))
+    throttled = Failure(429, "no", ((FIXED_DELAY, "60000"),))
+    await submit(f, AttemptFailed(invocation_id(1), 1, throttled, Retry(60_000), reached=False))
+    f.sessions.up()
+    await f.commit()
+    assert f.fired() == []

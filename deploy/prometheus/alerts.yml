@@ -113,6 +113,14 @@ groups:
           summary: "Every attempt of {{ $labels.service }}/{{ $labels.handler }} has failed for ten minutes"
           runbook: docs/runbook.md#invocations-are-paused-or-fail
 
+      - alert: HoldfastSourceStalled
+        expr: max by (source) (holdfast_source_stalled) == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.source }} makes no progress; `holdfast status` says why"
+          runbook: docs/runbook.md#a-source-makes-no-progress
+
       - alert: HoldfastCertificateExpires
         expr: holdfast_certificate_expires_timestamp_seconds - time() < 7 * 86400
         labels: {severity: warning}

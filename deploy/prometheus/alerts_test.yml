@@ -33,3 +33,16 @@ tests:
             exp_annotations:
               summary: One write in a hundred takes 198ms on a
               runbook: docs/runbook.md#a-disk-is-full-or-slow
+  - name: only a source that stays stalled raises an alert
+    interval: 15s
+    input_series:
+      - {series: 'holdfast_source_stalled{instance="a",source="sqlite:///shop.db"}', values: "1x20"}
+      - {series: 'holdfast_source_stalled{instance="a",source="sqlite:///mail.db"}', values: "0x6 1 1 0x12"}
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: HoldfastSourceStalled
+        exp_alerts:
+          - exp_labels: {source: "sqlite:///shop.db", severity: warning}
+            exp_annotations:
+              summary: sqlite:///shop.db makes no progress; `holdfast status` says why
+              runbook: docs/runbook.md#a-source-makes-no-progress

@@ -2353,6 +2353,10 @@ class Trouble(_message.Message):
         """every attempt of the handler fails"""
         BACKING_OFF: Trouble._Kind.ValueType  # 4
         """invocations have failed several times in a row, and are retried automatically"""
+        SOURCE_BLOCKED: Trouble._Kind.ValueType  # 5
+        """the process that reads a source reports a problem"""
+        SOURCE_SILENT: Trouble._Kind.ValueType  # 6
+        """no process reports that it reads a source"""
 
     class Kind(_Kind, metaclass=_KindEnumTypeWrapper): ...
     KIND_UNSPECIFIED: Trouble.Kind.ValueType  # 0
@@ -2364,6 +2368,10 @@ class Trouble(_message.Message):
     """every attempt of the handler fails"""
     BACKING_OFF: Trouble.Kind.ValueType  # 4
     """invocations have failed several times in a row, and are retried automatically"""
+    SOURCE_BLOCKED: Trouble.Kind.ValueType  # 5
+    """the process that reads a source reports a problem"""
+    SOURCE_SILENT: Trouble.Kind.ValueType  # 6
+    """no process reports that it reads a source"""
 
     KIND_FIELD_NUMBER: _builtins.int
     SERVICE_FIELD_NUMBER: _builtins.int
@@ -2375,6 +2383,7 @@ class Trouble(_message.Message):
     REASON_FIELD_NUMBER: _builtins.int
     INVOCATION_ID_FIELD_NUMBER: _builtins.int
     NODES_FIELD_NUMBER: _builtins.int
+    SOURCE_FIELD_NUMBER: _builtins.int
     kind: Global___Trouble.Kind.ValueType
     service: _builtins.str
     """and handler: empty for an endpoint"""
@@ -2389,6 +2398,8 @@ class Trouble(_message.Message):
     """the latest failure, human-readable"""
     invocation_id: _builtins.str
     """the one that has waited longest"""
+    source: _builtins.str
+    """the name of the source that makes no progress"""
     @_builtins.property
     def nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """that noticed it"""
@@ -2406,10 +2417,11 @@ class Trouble(_message.Message):
         reason: _builtins.str = ...,
         invocation_id: _builtins.str = ...,
         nodes: _abc.Iterable[_builtins.str] | None = ...,
+        source: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "deployment_id", b"deployment_id", "handler", b"handler", "invocation_id", b"invocation_id", "invocations", b"invocations", "kind", b"kind", "nodes", b"nodes", "reason", b"reason", "service", b"service", "since_ms", b"since_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "deployment_id", b"deployment_id", "handler", b"handler", "invocation_id", b"invocation_id", "invocations", b"invocations", "kind", b"kind", "nodes", b"nodes", "reason", b"reason", "service", b"service", "since_ms", b"since_ms", "source", b"source"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3020,6 +3032,210 @@ class ReplicaTrim(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ReplicaTrim: _TypeAlias = ReplicaTrim  # noqa: Y015
+
+@_typing.final
+class ReportSourcesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PROCESS_FIELD_NUMBER: _builtins.int
+    SOURCES_FIELD_NUMBER: _builtins.int
+    STOPPED_FIELD_NUMBER: _builtins.int
+    process: _builtins.str
+    """host and process id"""
+    @_builtins.property
+    def sources(self) -> _containers.RepeatedCompositeFieldContainer[Global___SourceReport]: ...
+    @_builtins.property
+    def stopped(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """names of the sources that the process has stopped reading on purpose"""
+
+    def __init__(
+        self,
+        *,
+        process: _builtins.str = ...,
+        sources: _abc.Iterable[Global___SourceReport] | None = ...,
+        stopped: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["process", b"process", "sources", b"sources", "stopped", b"stopped"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReportSourcesRequest: _TypeAlias = ReportSourcesRequest  # noqa: Y015
+
+@_typing.final
+class ReportSourcesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReportSourcesResponse: _TypeAlias = ReportSourcesResponse  # noqa: Y015
+
+@_typing.final
+class SourceReport(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    PROBLEM_FIELD_NUMBER: _builtins.int
+    STANDBY_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    problem: _builtins.str
+    """why it makes no progress, human-readable; empty: it does"""
+    standby: _builtins.bool
+    """the process only waits to take over from another one"""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        problem: _builtins.str = ...,
+        standby: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "problem", b"problem", "standby", b"standby"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SourceReport: _TypeAlias = SourceReport  # noqa: Y015
+
+@_typing.final
+class ListSourcesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListSourcesRequest: _TypeAlias = ListSourcesRequest  # noqa: Y015
+
+@_typing.final
+class ListSourcesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SOURCES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def sources(self) -> _containers.RepeatedCompositeFieldContainer[Global___SourceState]: ...
+    def __init__(
+        self,
+        *,
+        sources: _abc.Iterable[Global___SourceState] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["sources", b"sources"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListSourcesResponse: _TypeAlias = ListSourcesResponse  # noqa: Y015
+
+@_typing.final
+class SourceState(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _Status:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _StatusEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[SourceState._Status.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        AWAITED: SourceState._Status.ValueType  # 0
+        """no process reports reading it, but not yet for long"""
+        READING: SourceState._Status.ValueType  # 1
+        BLOCKED: SourceState._Status.ValueType  # 2
+        """a process reports a problem"""
+        SILENT: SourceState._Status.ValueType  # 3
+        """its process has hung, has died, or was never started"""
+
+    class Status(_Status, metaclass=_StatusEnumTypeWrapper): ...
+    AWAITED: SourceState.Status.ValueType  # 0
+    """no process reports reading it, but not yet for long"""
+    READING: SourceState.Status.ValueType  # 1
+    BLOCKED: SourceState.Status.ValueType  # 2
+    """a process reports a problem"""
+    SILENT: SourceState.Status.ValueType  # 3
+    """its process has hung, has died, or was never started"""
+
+    NAME_FIELD_NUMBER: _builtins.int
+    STATUS_FIELD_NUMBER: _builtins.int
+    PROBLEM_FIELD_NUMBER: _builtins.int
+    SINCE_MS_FIELD_NUMBER: _builtins.int
+    PROCESSES_FIELD_NUMBER: _builtins.int
+    STORED_SUBSCRIPTION_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    status: Global___SourceState.Status.ValueType
+    problem: _builtins.str
+    """human-readable; set when it is blocked or silent"""
+    since_ms: _builtins.int
+    """when the problem began"""
+    stored_subscription: _builtins.bool
+    """it is a Kafka subscription that is stored in the cluster"""
+    @_builtins.property
+    def processes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """that report on it"""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        status: Global___SourceState.Status.ValueType = ...,
+        problem: _builtins.str = ...,
+        since_ms: _builtins.int = ...,
+        processes: _abc.Iterable[_builtins.str] | None = ...,
+        stored_subscription: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "problem", b"problem", "processes", b"processes", "since_ms", b"since_ms", "status", b"status", "stored_subscription", b"stored_subscription"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SourceState: _TypeAlias = SourceState  # noqa: Y015
+
+@_typing.final
+class ForgetSourceRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ForgetSourceRequest: _TypeAlias = ForgetSourceRequest  # noqa: Y015
+
+@_typing.final
+class ForgetSourceResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ForgetSourceResponse: _TypeAlias = ForgetSourceResponse  # noqa: Y015
 
 @_typing.final
 class GetKafkaPlanRequest(_message.Message):

@@ -189,6 +189,21 @@ class AdminStub(object):
                 request_serializer=holdfast__proto_dot_admin__pb2.ChangeKafkaPlanRequest.SerializeToString,
                 response_deserializer=holdfast__proto_dot_admin__pb2.KafkaPlan.FromString,
                 _registered_method=True)
+        self.ReportSources = channel.unary_unary(
+                '/holdfast.admin.v1.Admin/ReportSources',
+                request_serializer=holdfast__proto_dot_admin__pb2.ReportSourcesRequest.SerializeToString,
+                response_deserializer=holdfast__proto_dot_admin__pb2.ReportSourcesResponse.FromString,
+                _registered_method=True)
+        self.ListSources = channel.unary_unary(
+                '/holdfast.admin.v1.Admin/ListSources',
+                request_serializer=holdfast__proto_dot_admin__pb2.ListSourcesRequest.SerializeToString,
+                response_deserializer=holdfast__proto_dot_admin__pb2.ListSourcesResponse.FromString,
+                _registered_method=True)
+        self.ForgetSource = channel.unary_unary(
+                '/holdfast.admin.v1.Admin/ForgetSource',
+                request_serializer=holdfast__proto_dot_admin__pb2.ForgetSourceRequest.SerializeToString,
+                response_deserializer=holdfast__proto_dot_admin__pb2.ForgetSourceResponse.FromString,
+                _registered_method=True)
         self.SetLimit = channel.unary_unary(
                 '/holdfast.admin.v1.Admin/SetLimit',
                 request_serializer=holdfast__proto_dot_admin__pb2.SetLimitRequest.SerializeToString,
@@ -455,6 +470,27 @@ class AdminServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ReportSources(self, request, context):
+        """`holdfast kafka` and `holdfast outbox` report the state of their sources with this every few seconds.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListSources(self, request, context):
+        """The Kafka subscriptions and outbox tables that feed the cluster, and whether they make progress.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ForgetSource(self, request, context):
+        """Stops expecting reports on a source whose process is gone for good.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def SetLimit(self, request, context):
         """Sets how many may run under a limit, or under all whose names match a pattern. Overrides the code.
         """
@@ -696,6 +732,21 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.ChangeKafkaPlan,
                     request_deserializer=holdfast__proto_dot_admin__pb2.ChangeKafkaPlanRequest.FromString,
                     response_serializer=holdfast__proto_dot_admin__pb2.KafkaPlan.SerializeToString,
+            ),
+            'ReportSources': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReportSources,
+                    request_deserializer=holdfast__proto_dot_admin__pb2.ReportSourcesRequest.FromString,
+                    response_serializer=holdfast__proto_dot_admin__pb2.ReportSourcesResponse.SerializeToString,
+            ),
+            'ListSources': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListSources,
+                    request_deserializer=holdfast__proto_dot_admin__pb2.ListSourcesRequest.FromString,
+                    response_serializer=holdfast__proto_dot_admin__pb2.ListSourcesResponse.SerializeToString,
+            ),
+            'ForgetSource': grpc.unary_unary_rpc_method_handler(
+                    servicer.ForgetSource,
+                    request_deserializer=holdfast__proto_dot_admin__pb2.ForgetSourceRequest.FromString,
+                    response_serializer=holdfast__proto_dot_admin__pb2.ForgetSourceResponse.SerializeToString,
             ),
             'SetLimit': grpc.unary_unary_rpc_method_handler(
                     servicer.SetLimit,
@@ -1595,6 +1646,87 @@ class Admin(object):
             '/holdfast.admin.v1.Admin/ChangeKafkaPlan',
             holdfast__proto_dot_admin__pb2.ChangeKafkaPlanRequest.SerializeToString,
             holdfast__proto_dot_admin__pb2.KafkaPlan.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReportSources(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/holdfast.admin.v1.Admin/ReportSources',
+            holdfast__proto_dot_admin__pb2.ReportSourcesRequest.SerializeToString,
+            holdfast__proto_dot_admin__pb2.ReportSourcesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListSources(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/holdfast.admin.v1.Admin/ListSources',
+            holdfast__proto_dot_admin__pb2.ListSourcesRequest.SerializeToString,
+            holdfast__proto_dot_admin__pb2.ListSourcesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ForgetSource(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/holdfast.admin.v1.Admin/ForgetSource',
+            holdfast__proto_dot_admin__pb2.ForgetSourceRequest.SerializeToString,
+            holdfast__proto_dot_admin__pb2.ForgetSourceResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -79,6 +79,12 @@ class AdminStub:
     GetKafkaPlan: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetKafkaPlanRequest, _admin_pb2.KafkaPlan]
     """The configuration that `holdfast kafka` reads, including all secrets in it."""
     ChangeKafkaPlan: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ChangeKafkaPlanRequest, _admin_pb2.KafkaPlan]
+    ReportSources: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ReportSourcesRequest, _admin_pb2.ReportSourcesResponse]
+    """`holdfast kafka` and `holdfast outbox` report the state of their sources with this every few seconds."""
+    ListSources: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListSourcesRequest, _admin_pb2.ListSourcesResponse]
+    """The Kafka subscriptions and outbox tables that feed the cluster, and whether they make progress."""
+    ForgetSource: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ForgetSourceRequest, _admin_pb2.ForgetSourceResponse]
+    """Stops expecting reports on a source whose process is gone for good."""
     SetLimit: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SetLimitRequest, _admin_pb2.SetLimitResponse]
     """Sets how many may run under a limit, or under all whose names match a pattern. Overrides the code."""
     Query: _grpc.UnaryUnaryMultiCallable[_admin_pb2.QueryRequest, _admin_pb2.QueryResponse]
@@ -154,6 +160,12 @@ class AdminAsyncStub(AdminStub):
     GetKafkaPlan: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetKafkaPlanRequest, _admin_pb2.KafkaPlan]  # type: ignore[assignment]
     """The configuration that `holdfast kafka` reads, including all secrets in it."""
     ChangeKafkaPlan: _aio.UnaryUnaryMultiCallable[_admin_pb2.ChangeKafkaPlanRequest, _admin_pb2.KafkaPlan]  # type: ignore[assignment]
+    ReportSources: _aio.UnaryUnaryMultiCallable[_admin_pb2.ReportSourcesRequest, _admin_pb2.ReportSourcesResponse]  # type: ignore[assignment]
+    """`holdfast kafka` and `holdfast outbox` report the state of their sources with this every few seconds."""
+    ListSources: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListSourcesRequest, _admin_pb2.ListSourcesResponse]  # type: ignore[assignment]
+    """The Kafka subscriptions and outbox tables that feed the cluster, and whether they make progress."""
+    ForgetSource: _aio.UnaryUnaryMultiCallable[_admin_pb2.ForgetSourceRequest, _admin_pb2.ForgetSourceResponse]  # type: ignore[assignment]
+    """Stops expecting reports on a source whose process is gone for good."""
     SetLimit: _aio.UnaryUnaryMultiCallable[_admin_pb2.SetLimitRequest, _admin_pb2.SetLimitResponse]  # type: ignore[assignment]
     """Sets how many may run under a limit, or under all whose names match a pattern. Overrides the code."""
     Query: _aio.UnaryUnaryMultiCallable[_admin_pb2.QueryRequest, _admin_pb2.QueryResponse]  # type: ignore[assignment]
@@ -412,6 +424,30 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.ChangeKafkaPlanRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.KafkaPlan, _abc.Awaitable[_admin_pb2.KafkaPlan]]: ...
+
+    @_abc_1.abstractmethod
+    def ReportSources(
+        self,
+        request: _admin_pb2.ReportSourcesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.ReportSourcesResponse, _abc.Awaitable[_admin_pb2.ReportSourcesResponse]]:
+        """`holdfast kafka` and `holdfast outbox` report the state of their sources with this every few seconds."""
+
+    @_abc_1.abstractmethod
+    def ListSources(
+        self,
+        request: _admin_pb2.ListSourcesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.ListSourcesResponse, _abc.Awaitable[_admin_pb2.ListSourcesResponse]]:
+        """The Kafka subscriptions and outbox tables that feed the cluster, and whether they make progress."""
+
+    @_abc_1.abstractmethod
+    def ForgetSource(
+        self,
+        request: _admin_pb2.ForgetSourceRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.ForgetSourceResponse, _abc.Awaitable[_admin_pb2.ForgetSourceResponse]]:
+        """Stops expecting reports on a source whose process is gone for good."""
 
     @_abc_1.abstractmethod
     def SetLimit(

@@ -44,6 +44,7 @@ from holdfast_cluster.admin.invocation_view import invocation_detail
 from holdfast_cluster.admin.kafka import KafkaAdmin
 from holdfast_cluster.admin.limits import set_limit
 from holdfast_cluster.admin.schedules import ScheduleAdmin
+from holdfast_cluster.admin.sources import SourceRegistry
 from holdfast_cluster.admin.state_admin import StateAdmin
 from holdfast_cluster.admin.words import release
 from holdfast_cluster.ingress.fresh_ids import FreshIds
@@ -197,6 +198,8 @@ class AdminServicer(admin_pb2_grpc.AdminServicer):
         self.cluster = ClusterAdmin(node)
         self._state = StateAdmin(node.processors, node.router.partitions)
         self._kafka = KafkaAdmin(node.processors, lambda: node.catalog)
+        self._sources = SourceRegistry(node.processors, lambda: self._kafka.plan().subscriptions)
+        node.attention.sources = self._sources.states
         self._schedules = ScheduleAdmin(node.processors, node.router.partitions, lambda: node.catalog)
         node.router.administration = self.administration
         self._fresh_ids = FreshIds(lambda: time.time_ns() // 1_000_000)
@@ -407,6 +410,22 @@ class AdminServicer(admin_pb2_grpc.AdminServicer):
     @_at(_catalog, repeatable=False)
     async def ChangeKafkaPlan(self, request: pb.ChangeKafkaPlanRequest) -> pb.KafkaPlan:
         return await self._kafka.change(request)
+
+    # ------------------------------------------------------------ sources
+
+    @_at(_catalog)
+    async def ReportSources(self, request: pb.ReportSourcesRequest) -> pb.ReportSourcesResponse:
+        await self._sources.report(request)
+        return pb.ReportSourcesResponse()
+
+    @_at(_catalog)
+    async def ListSources(self, request: pb.ListSourcesRequest) -> pb.ListSourcesResponse:
+        return pb.ListSourcesResponse(sources=self._sources.states())
+
+    @_at(_catalog, repeatable=False)
+    async def ForgetSource(self, request: pb.ForgetSourceRequest) -> pb.ForgetSourceResponse:
+        await self._sources.forget(request.name)
+        return pb.ForgetSourceResponse()
 
     # ------------------------------------------------------------ limits
 

@@ -21,7 +21,8 @@ UNKNOWN = "somebody"
 """Where no tokens are needed."""
 CHARACTERS_MAX = 200
 """Of each value."""
-_READS = re.compile(r"(Get|List|Watch|Explain|Query)")
+_READS = re.compile(r"(Get|List|Watch|Explain|Query|ReportSources)")
+"""Methods that are not audited: reads, and the heartbeat of source processes."""
 _SCALARS = (str, int, float)
 
 

@@ -22,6 +22,7 @@ from holdfast_cluster.coordination.metadata import (
     StaleView,
     Wish,
 )
+from holdfast_cluster.metrics.attention import Key, trouble_key
 from holdfast_cluster.routing.admin_error import AdminError, InvalidRequest, LeaderGone, NotFound, Refused, Unavailable
 from holdfast_log.types import NotLeader
 from holdfast_partition_processor.model import tables as t
@@ -277,9 +278,9 @@ def troubles_here(node: AdminNode) -> pb.ListTroublesResponse:
 
 def merged(troubles: Iterable[pb.Trouble]) -> list[pb.Trouble]:
     """The worst kind first, then what has lasted longest."""
-    found: dict[tuple[int, str, str, str], pb.Trouble] = {}
+    found: dict[Key, pb.Trouble] = {}
     for trouble in troubles:
-        key = trouble.kind, trouble.service, trouble.handler, trouble.address
+        key = trouble_key(trouble)
         known = found.get(key)
         if known is None:
             found[key] = trouble

@@ -33,6 +33,7 @@ COMMANDS: dict[str, str] = {
     "awakeables": "Complete awakeables that handlers wait for.",
     "kafka": "Start an invocation for each Kafka record.",
     "outbox": "Start an invocation for each outbox row in an app's database.",
+    "sources": "Show the Kafka subscriptions and outbox tables that feed the cluster.",
     "log": "Append to and read public logs.",
     "status": "Show the node and its partitions.",
     "cluster": "Inspect and change the cluster; run one on this machine.",

@@ -46,18 +46,14 @@ def run_source(address: str, metrics: str | None, log_level: str, source_of: Cal
     set_up_logging(LoggingConfig(level=log_level.lower()), "")  # type: ignore[arg-type]  # click has checked it
     given = click.get_current_context().meta
     environment = {**os.environ, **{name: given[name] for name in (CA, TOKEN_FILE) if given.get(name)}}
-    clients: list[ClusterClient] = []
 
-    def started() -> Source:
-        clients.append(ClusterClient(address, Credentials.from_environment(environment)))
-        return source_of(clients[0])
-
-    async def close() -> None:
-        await clients[0].close()
+    def start() -> tuple[Source, ClusterClient]:
+        client = ClusterClient(address, Credentials.from_environment(environment))
+        return source_of(client), client
 
     try:
         place = None if metrics is None else host_port(metrics, port_min=0).rsplit(":", 1)
-        main(started, close, None if place is None else (place[0].strip("[]"), int(place[1])))
+        main(start, None if place is None else (place[0].strip("[]"), int(place[1])))
     except (Unreadable, ValueError) as error:
         raise CommandFailed(str(error), USAGE) from None
     except OSError as error:

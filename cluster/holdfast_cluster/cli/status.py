@@ -18,7 +18,8 @@ def status(address: str, as_json: bool) -> None:
 
     "Not applied" counts log entries that are committed but not yet in the tables, "not in checkpoint" those that would
     be applied again after a restart. Below that is what needs attention in the whole cluster: invocations that are
-    paused or keep failing, and endpoints that don't respond. Exit code 4 when the node does not respond.
+    paused or keep failing, endpoints that don't respond, and sources that make no progress. Exit code 4 when the node
+    does not respond.
 
     \b
     Example:

@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Protocol
 
 from holdfast_cluster.metrics.trouble_words import over, remedy, trouble_words
@@ -38,7 +38,9 @@ SAID_AGAIN_SECONDS = 60.0
 """When more invocations of a handler were paused meanwhile; each of them would fill the log."""
 BY_OPERATOR = "an operator paused it"
 
-Key = tuple[int, str, str, str]
+_SOURCE_KINDS = {pb.SourceState.BLOCKED: pb.Trouble.SOURCE_BLOCKED, pb.SourceState.SILENT: pb.Trouble.SOURCE_SILENT}
+
+Key = tuple[int, str, str, str, str]
 
 
 class AttendedNode(Protocol):
@@ -64,6 +66,8 @@ class AttendedNode(Protocol):
 class Attention:
     def __init__(self, node: AttendedNode) -> None:
         self._node = node
+        self.sources: Callable[[], Iterable[pb.SourceState]] = tuple
+        """Returns the states of the sources that this node tracks; set by the admin service."""
         self._announced: dict[Key, tuple[pb.Trouble, float]] = {}  # and when it was said
         self._watching: asyncio.Task[None] | None = None
 
@@ -76,7 +80,7 @@ class Attention:
 
     def troubles(self) -> list[pb.Trouble]:
         """What this node knows of, as it leads partitions and calls endpoints."""
-        found = [*self._unreachable(), *self._of_handlers()]
+        found = [*self._unreachable(), *self._of_handlers(), *self._of_sources()]
         for trouble in found:
             trouble.nodes.append(self._node.name)
             trouble.reason = trouble.reason[:REASON_CHARACTERS_MAX]
@@ -107,6 +111,11 @@ class Attention:
                     since_ms=health.since_ms,
                     reason=health.failure,
                 )
+
+    def _of_sources(self) -> Iterator[pb.Trouble]:
+        for source in self.sources():
+            if kind := _SOURCE_KINDS.get(source.status):
+                yield pb.Trouble(kind=kind, source=source.name, since_ms=source.since_ms, reason=source.problem)
 
     def _of_handlers(self) -> Iterator[pb.Trouble]:
         stalls: dict[tuple[str, str], list[tuple[int, HandlerStalls]]] = {}
@@ -167,7 +176,7 @@ class Attention:
 
     def _announce(self, troubles: list[pb.Trouble]) -> None:
         now = time.monotonic()
-        current = {_key(each): each for each in troubles if _is_settled(each)}
+        current = {trouble_key(each): each for each in troubles if _is_settled(each)}
         for key, trouble in current.items():
             known = self._announced.get(key)
             if known is None:
@@ -182,12 +191,14 @@ class Attention:
             self._announced[key] = trouble, now
         for key in self._announced.keys() - current.keys():
             trouble, _ = self._announced.pop(key)
-            if (pb.Trouble.PAUSED, *key[1:]) not in current:  # else it has given up, and not got on
+            # A trouble that has turned into one of these kinds is not over.
+            if not any((kind, *key[1:]) in current for kind in (pb.Trouble.PAUSED, *_SOURCE_KINDS.values())):
                 logger.info("%s", over(trouble))
 
 
-def _key(trouble: pb.Trouble) -> Key:
-    return trouble.kind, trouble.service, trouble.handler, trouble.address
+def trouble_key(trouble: pb.Trouble) -> Key:
+    """Return what identifies a trouble over time and across nodes."""
+    return trouble.kind, trouble.service, trouble.handler, trouble.address, trouble.source
 
 
 def _oldest(ids: dict[bytes, int]) -> tuple[int, bytes]:

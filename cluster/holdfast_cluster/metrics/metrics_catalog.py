@@ -98,6 +98,12 @@ ENDPOINT_UP = _add("endpoint_up", G, "For endpoints in use. 1: reachable from th
 ENDPOINT_SESSIONS = _add("invoker_endpoint_sessions", G, "Sessions with endpoint processes that are up.")
 DEPLOYMENTS = _add("deployments", G, "Registered deployments.")
 
+# Sources, as the leader of partition 0 sees them.
+SOURCE_STALLED = _add(
+    "source_stalled", G, "1: the Kafka subscription or outbox table makes no progress, because it is blocked or its "
+    "process is silent. Reported by the leader of partition 0.", "source",
+)  # fmt: skip
+
 # Traces, if the environment names a collector.
 SPANS_EXPORTED = _add("trace_spans_exported_total", C, "Spans that the collector accepted.")
 SPANS_DROPPED = _add(
@@ -172,7 +178,7 @@ SOURCE_REFUSED = _add(
     "source_refused_total", C, "`holdfast kafka`, `holdfast outbox`: records their handler can't accept.", "source"
 )
 SOURCE_WAITS = _add(
-    "source_waits", G, "`holdfast kafka`, `holdfast outbox`: 1: the source is blocked; its log says why.",
+    "source_waits", G, "`holdfast kafka`, `holdfast outbox`: 1: the source is blocked or stalled; its log says why.",
     "source",
 )  # fmt: skip
 SOURCE_METRICS = tuple(_all)

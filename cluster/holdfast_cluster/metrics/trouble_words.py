@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import shlex
 import time
 
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.quantity import format_duration
+from holdfast_proto.text import one_line
 
 REASON_CHARACTERS_MAX = 200
 
@@ -22,6 +24,10 @@ def trouble_words(trouble: pb.Trouble) -> str:
             return f"{what} paused{_since(trouble)}: {_reason(trouble)}"
         case pb.Trouble.FAILING:
             return f"every attempt of {name} fails{_since(trouble)}: {_reason(trouble)}"
+        case pb.Trouble.SOURCE_BLOCKED:
+            return f"source {one_line(trouble.source)} has been blocked{_since(trouble)}: {_reason(trouble)}"
+        case pb.Trouble.SOURCE_SILENT:
+            return f"source {one_line(trouble.source)} has been silent{_since(trouble)}: {_reason(trouble)}"
         case _:
             what = f"{trouble.invocation_id} of {name} has" if count == 1 else f"{count:,} invocations of {name} have"
             return f"{what} been failing{_since(trouble)}: {_reason(trouble)}"
@@ -34,6 +40,11 @@ def remedy(trouble: pb.Trouble) -> str:
             return "start the app again there, or register its new address; waiting invocations then continue"
         case pb.Trouble.PAUSED:
             return f"fix the cause, then `holdfast invocations resume {which}`"
+        case pb.Trouble.SOURCE_BLOCKED:
+            return "fix the cause, and the source continues by itself; the log of its process has the details"
+        case pb.Trouble.SOURCE_SILENT:
+            forget = f"holdfast sources forget {shlex.quote(one_line(trouble.source))}"
+            return f"start or restart its process; if the source is retired, `{forget}`"
         case pb.Trouble.FAILING if not trouble.invocations:
             return f"none is being retried now; the next call of {trouble.service}/{trouble.handler} shows more"
         case _:
@@ -46,6 +57,8 @@ def over(trouble: pb.Trouble) -> str:
             return f"endpoint {trouble.address} answers again{_after(trouble)}"
         case pb.Trouble.PAUSED:
             return f"no invocation of {trouble.service}/{trouble.handler} is paused any more"
+        case pb.Trouble.SOURCE_BLOCKED | pb.Trouble.SOURCE_SILENT:
+            return f"source {one_line(trouble.source)} needs no more attention{_after(trouble)}"
         case _:
             return f"{trouble.service}/{trouble.handler} works again{_after(trouble)}"
 

@@ -51,6 +51,7 @@ def read_node(node: Node) -> list[Reading]:
         *_http(node.http),
         *_http(node.admin),
     ]
+    readings += (Reading(m.SOURCE_STALLED, bool(each.problem), (each.name,)) for each in node.attention.sources())
     if node.traces is not None:
         readings += (Reading(m.SPANS_EXPORTED, node.traces.exported), Reading(m.SPANS_DROPPED, node.traces.dropped))
     for processor in node.processors.values():

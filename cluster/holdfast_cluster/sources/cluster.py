@@ -74,6 +74,10 @@ class ClusterClient:
         self._plan = Plan(clusters, tuple(_readable(found.subscriptions)))
         return self._plan
 
+    async def report(self, request: pb.ReportSourcesRequest) -> None:
+        """Send the state of this process's sources. Raises AioRpcError."""
+        await self.ask("ReportSources", request)
+
     async def ask(self, method: str, request: Any) -> Any:
         """Of the Admin service. Raises AioRpcError."""
         return await getattr(self._admin, method)(request, timeout=ANSWER_SECONDS_MAX)

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections.abc import AsyncIterator, Callable, Iterable
 from itertools import takewhile
 from typing import Protocol
@@ -82,6 +83,7 @@ class Feed:
         self._window = Window()
         self._unfit: dict[int, IngressError] = {}  # offsets of records that are not to be sent, and why
         self._next = position
+        self._moved_at = 0.0  # when `position` last moved, or the empty window got a record
         self._wake = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
@@ -103,6 +105,11 @@ class Feed:
             self._task.result()
         return max(len(self._window) / OPEN_RECORDS_MAX, self._window.bytes / OPEN_BYTES_MAX)
 
+    @property
+    def unacknowledged_seconds(self) -> float:
+        """How long records have waited without any acknowledgement; 0 if none waits. Safe to read from any thread."""
+        return time.monotonic() - self._moved_at if self._window.bytes else 0.0
+
     def add(self, record: pb.IngestRecord, unfit: str = "") -> None:
         """Offsets ascend. Taken whatever the `load`, which is for the caller to mind. ``unfit``: why no node would take
         it; it is refused when its turn comes."""
@@ -114,6 +121,8 @@ class Feed:
             self._unfit[record.offset] = IngressError(
                 f"it has {size} bytes, the limit is {FRAME_BYTES_MAX:,}", TOO_LARGE
             )
+        if not self._window.bytes:
+            self._moved_at = time.monotonic()
         self._window.add(record)
         self._next = record.offset + 1
         self._wake.set()
@@ -189,4 +198,5 @@ class Feed:
     def _move(self) -> None:
         first = self._window.first
         self.position = self._next if first is None else first.offset
+        self._moved_at = time.monotonic()
         self.moved.set()

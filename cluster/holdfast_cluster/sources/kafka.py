@@ -18,7 +18,8 @@ from holdfast_cluster.metrics import metrics_catalog as m
 from holdfast_cluster.metrics.metrics_catalog import Reading
 from holdfast_cluster.sources.feed import BAD_REQUEST, TOO_LARGE, Connection, Feed, Trouble
 from holdfast_cluster.sources.kafka_group import Given, GroupMember, Place, Taken
-from holdfast_cluster.sources.subscription import GROUP, SKIP, WAIT, Subscription, with_variables
+from holdfast_cluster.sources.progress import Progress
+from holdfast_cluster.sources.subscription import SKIP, WAIT, Subscription, with_variables
 from holdfast_cluster.sources.thread import Thread
 from holdfast_proto import ingress_pb2 as pb
 from holdfast_proto.text import Unreadable, one_line
@@ -53,7 +54,8 @@ class TopicReader:
         self.subscription = subscription
         self._properties = properties
         self._cluster = cluster
-        self._trouble = Trouble(f"{subscription.source} ({GROUP} {subscription.options[GROUP]})")
+        self._progress = Progress(subscription.name, lambda: [feed for _, feed in list(self._feeds.values())])
+        self._trouble = self._progress.trouble
         self._feeds: dict[Place, tuple[str, Feed]] = {}  # with their names
         self._paused: set[Place] = set()
         self._keyed = False
@@ -71,15 +73,16 @@ class TopicReader:
                 self._trouble.begins(str(error))
             await asyncio.sleep(AGAIN_SECONDS)
 
+    def progress(self) -> list[Progress]:
+        return [self._progress]
+
     def readings(self) -> Iterator[Reading]:
         """For metrics. Any thread."""
         source = self.subscription.source
         yield Reading(m.SOURCE_RECORDS, self._records, (source,))
         yield Reading(m.SOURCE_REFUSED, self._refusals, (source,))
-        feeds = list(self._feeds.items())
-        waits = bool(self._trouble.message) or any(feed.trouble.message for _, (_, feed) in feeds)
-        yield Reading(m.SOURCE_WAITS, int(waits), (source,))
-        for place, _ in feeds:
+        yield Reading(m.SOURCE_WAITS, bool(self._progress.problem), (source,))
+        for place in list(self._feeds):
             lag = None if self._member is None else self._member.lag(place)
             if lag is not None:
                 yield Reading(m.SOURCE_LAG, lag, (source, f"{place[0]}[{place[1]}]"))
@@ -106,6 +109,7 @@ class TopicReader:
     async def _hand_on(self, thread: Thread, member: GroupMember) -> None:
         while True:
             changes, records = await thread.do(member.fetch)
+            self._progress.heartbeat()
             for change in changes:
                 await self._follow(change)
             for record in records:

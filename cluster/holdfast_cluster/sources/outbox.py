@@ -22,8 +22,9 @@ from typing import Protocol
 from holdfast.ingress_errors import IngressError
 from holdfast_cluster.metrics import metrics_catalog as m
 from holdfast_cluster.metrics.metrics_catalog import Reading
-from holdfast_cluster.sources.feed import NOT_FOUND, Connection, Feed, Trouble
+from holdfast_cluster.sources.feed import NOT_FOUND, Connection, Feed
 from holdfast_cluster.sources.outbox_table import DatabaseFailed, Done, Row, Table
+from holdfast_cluster.sources.progress import Progress
 from holdfast_cluster.sources.thread import Thread
 from holdfast_proto import ingress_pb2 as pb
 from holdfast_proto.text import one_line
@@ -51,7 +52,8 @@ class OutboxReader:
     def __init__(self, table: Table, cluster: Cluster) -> None:
         self._table = table
         self._connection = cluster.connection()
-        self._trouble = Trouble(table.name)
+        self._progress = Progress(table.name, lambda: filter(None, [self._feed]), self._problems)
+        self._trouble = self._progress.trouble
         self._feed: Feed | None = None
         self._open: dict[int, Row] = {}  # by position, ascending: not known to be durable
         self._refused: dict[int, IngressError] = {}  # by position
@@ -62,13 +64,17 @@ class OutboxReader:
         self._count_at = 0.0
         self._records = self._refusals = 0
 
+    def progress(self) -> list[Progress]:
+        return [self._progress]
+
+    def _problems(self) -> list[str]:
+        return [f"rows for {name!r} wait until it is registered" for name in list(self._missing)]
+
     def readings(self) -> Iterator[Reading]:
         source = self._table.name
         yield Reading(m.SOURCE_RECORDS, self._records, (source,))
         yield Reading(m.SOURCE_REFUSED, self._refusals, (source,))
-        feed = self._feed
-        waits = bool(self._trouble.message or self._missing or (feed is not None and feed.trouble.message))
-        yield Reading(m.SOURCE_WAITS, int(waits), (source,))
+        yield Reading(m.SOURCE_WAITS, bool(self._progress.problem), (source,))
         if self._waiting is not None:
             yield Reading(m.SOURCE_LAG, self._waiting, (source, ""))
 
@@ -93,8 +99,11 @@ class OutboxReader:
         table = self._table
         if (producer := await thread.do(table.open)) is None:
             logger.info("another process reads %s; this one takes over when that ends", table.name)
-            while (producer := await thread.do(table.open)) is None:  # noqa: ASYNC110 - a database, not an event
+            while (producer := await thread.do(table.open)) is None:
+                self._progress.standby = True
+                self._progress.heartbeat()
                 await asyncio.sleep(AGAIN_SECONDS)
+        self._progress.standby = False
         self._trouble.is_over()
         logger.info("%s is read", table.name)
         self._open.clear()
@@ -104,6 +113,7 @@ class OutboxReader:
         feed.begin()
         self._take(feed, await thread.do(table.unfinished))
         while True:
+            self._progress.heartbeat()
             feed.moved.clear()
             done = self._done(feed.position)
             rows = await thread.do(table.turn, done, TURN_ROWS_MAX if feed.load < 1 else 0, self._not_there())

@@ -8,11 +8,14 @@ import os
 import signal
 import threading
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from typing import TYPE_CHECKING, Protocol
 
 from holdfast_cluster.metrics.metrics import serve
 from holdfast_cluster.metrics.metrics_catalog import Reading
+from holdfast_cluster.sources.progress import Progress, Reporter
 from holdfast_cluster.sources.subscription import Plan, Subscription
+from holdfast_proto import admin_pb2 as pb
 
 if TYPE_CHECKING:
     from holdfast_cluster.sources.kafka import Cluster
@@ -30,28 +33,37 @@ class Source(Protocol):
 
     def readings(self) -> Iterable[Reading]: ...
 
+    def progress(self) -> Iterable[Progress]:
+        """Return the health of each subscription or table that is being read."""
 
-def main(
-    source_of: Callable[[], Source], close: Callable[[], Awaitable[None]], metrics: tuple[str, int] | None
-) -> None:
-    """``source_of`` is called in the event loop. Raises OSError when there is no place for the metrics."""
+
+class Client(Protocol):
+    """The part of `ClusterClient` that the process itself uses."""
+
+    async def report(self, request: pb.ReportSourcesRequest) -> None: ...
+
+    async def close(self) -> None: ...
+
+
+def main(start: Callable[[], tuple[Source, Client]], metrics: tuple[str, int] | None) -> None:
+    """``start`` is called in the event loop. Raises OSError when there is no place for the metrics."""
     import uvloop
 
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        runner.run(_run(source_of, close, metrics))
+        runner.run(_run(start, metrics))
 
 
-async def _run(
-    source_of: Callable[[], Source], close: Callable[[], Awaitable[None]], metrics: tuple[str, int] | None
-) -> None:
-    source = source_of()
+async def _run(start: Callable[[], tuple[Source, Client]], metrics: tuple[str, int] | None) -> None:
+    source, client = start()
     if metrics is not None:
         host, port = metrics
         logger.info("metrics are at http://%s:%d/metrics", host, serve(host, port, source.readings))
-    running = asyncio.ensure_future(source.run())
+    reporter = Reporter(source.progress, client.report)
+    running, reporting = asyncio.ensure_future(source.run()), asyncio.ensure_future(reporter.run())
 
     def stop() -> None:
         running.cancel()
+        reporting.cancel()
         overdue = threading.Timer(STOP_SECONDS_MAX, _end_at_once)
         overdue.daemon = True
         overdue.start()
@@ -59,11 +71,16 @@ async def _run(
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, stop)
     try:
-        await running
+        await asyncio.gather(running, reporting)
     except asyncio.CancelledError:
+        # Only a requested stop is reported: after a crash the cluster must go on missing the sources.
+        await reporter.report_stop()
+        with suppress(asyncio.CancelledError):
+            await running
         logger.info("stopped")
     finally:
-        await close()
+        reporting.cancel()
+        await client.close()
 
 
 def _end_at_once() -> None:
@@ -80,12 +97,17 @@ class Subscriptions:
         self._plan = plan
         self._kept = kept
         self._cluster = cluster
-        self._orphans: set[str] = set()  # of which the log tells
+        self._orphans: dict[str, Progress] = {}  # subscriptions whose Kafka cluster is not configured, by id
         self._readers: dict[str, tuple[Subscription, Mapping[str, str], Source, asyncio.Task[None]]] = {}
 
     def readings(self) -> Iterator[Reading]:
         for _, _, reader, _ in list(self._readers.values()):
             yield from reader.readings()
+
+    def progress(self) -> Iterator[Progress]:
+        for _, _, reader, _ in self._readers.values():
+            yield from reader.progress()
+        yield from self._orphans.values()
 
     async def run(self) -> None:
         told = False
@@ -106,13 +128,15 @@ class Subscriptions:
     async def _follow(self, clusters: Mapping[str, Mapping[str, str]], wanted: Iterable[Subscription]) -> None:
         from holdfast_cluster.sources.kafka import TopicReader
 
-        by_id = {}
+        by_id, orphans = {}, {}
         for item in wanted:
             if item.cluster in clusters:
                 by_id[item.id] = item, clusters[item.cluster]
-            elif item.id not in self._orphans:
-                logger.warning("%s is not read: the cluster %r is not configured", item.source, item.cluster)
-                self._orphans.add(item.id)
+            else:
+                orphan = orphans[item.id] = self._orphans.get(item.id) or Progress(item.name)
+                orphan.standby = True  # another process may have the cluster in its file
+                orphan.trouble.begins(f"the cluster {item.cluster!r} is not configured")
+        self._orphans = orphans
         for id, (subscription, properties, _, task) in list(self._readers.items()):
             if task.done():
                 task.result()  # a bug of ours: the process ends, and says so

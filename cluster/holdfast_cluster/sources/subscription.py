@@ -61,6 +61,11 @@ class Subscription(msgspec.Struct, frozen=True):
     def source(self) -> str:
         return f"kafka://{self.cluster}/{self.topic}"
 
+    @property
+    def name(self) -> str:
+        """The name in logs and in `holdfast status`. The group tells the subscriptions of one topic apart."""
+        return f"{self.source} ({GROUP} {self.options[GROUP]})"
+
 
 class Plan(msgspec.Struct, frozen=True):
     clusters: Mapping[str, Mapping[str, str]]

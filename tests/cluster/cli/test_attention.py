@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -10,6 +11,7 @@ from urllib.request import urlopen
 
 import pytest
 
+from examples.demo.processes import Process
 from tests.cluster.real_node import RealNode, start_node
 from tests.waiting import eventually
 
@@ -78,3 +80,20 @@ def test_whoever_looks_is_told_who_needs_them(node: RealNode, place: Path) -> No
     assert said(node, f"{paused} of greeter") == 1
     assert said(node, "does not answer") == 1
     app.stop()
+
+
+def test_a_blocked_source_is_shown_until_its_process_is_stopped(node: RealNode, place: Path) -> None:
+    database = place / "shop.db"
+    database.write_text("This file is not a database. " * 100)
+    command = [str(Path(sys.executable).with_name("holdfast")), "outbox", str(database), "--address", node.address]
+    source = Process("outbox", command, place / "outbox.log")
+    source.start()
+    try:
+        eventually(lambda: "not a database" in node.done("status"), "the status shows the source", process=source)
+        assert re.search(r"shop\.db +blocked", node.done("sources", "list"))
+        assert metric(node, "holdfast_source_stalled", "shop.db") == 1
+        eventually(lambda: said(node, "shop.db has been blocked"), "the node's log shows the source")
+    finally:
+        source.stop()
+    assert node.json("sources", "list")["sources"] == []
+    assert not said(node, "ReportSources")

@@ -103,3 +103,8 @@ def test_refusals_leave_few_lines_and_no_secret(file, caplog):
 def test_who_asks_what_there_is_needs_some_token():
     assert permission_for("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo") is Permission.DESCRIBE
     assert permission_for("/grpc.health.v1.Health/Check") is None
+
+
+def test_a_source_reports_with_the_permission_that_it_needs_to_send_records():
+    assert permission_for("/holdfast.admin.v1.Admin/ReportSources") is Permission.CALL
+    assert permission_for("/holdfast.admin.v1.Admin/ForgetSource") is Permission.OPERATE

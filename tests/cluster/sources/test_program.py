@@ -19,12 +19,19 @@ class Source:
         finally:
             await Thread("server").do(threading.Event().wait)
 
-async def close():
-    pass
+    def progress(self):
+        return []
+
+class Client:
+    async def report(self, request):
+        pass
+
+    async def close(self):
+        pass
 
 logging.basicConfig()
 program.STOP_SECONDS_MAX = 0.3
-program.main(Source, close, None)
+program.main(lambda: (Source(), Client()), None)
 """
 
 

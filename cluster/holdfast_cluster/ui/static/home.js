@@ -62,16 +62,20 @@ export default function home({ draw, load }) {
 	function attention({ troubles, held, cluster }) {
 		const item = (key, shape, tone, title, detail, ...side) =>
 			h("li", { class: tone, key }, icon(shape), h("div", h("p", ...title), detail && h("p.why", ...detail)), h("div.side", ...side));
-		const told = new Set(troubles.map(one => one.service || one.address));
+		const told = new Set(troubles.map(one => one.service || one.address || one.source));
 		const found = cluster.findings
 			.filter(finding => finding.severity !== "note" && ![...told].some(name => finding.message.includes(name)))
 			.map(finding => item(finding.message, "warning", "failed", [finding.message], null, link("cluster", { class: "button" }, "Cluster")));
 		for (const one of troubles) {
 			const name = `${one.service}/${one.handler}`,
 				n = one.invocations,
-				[shape, tone] = SHAPES[one.kind];
+				[shape, tone] = SHAPES[one.kind] ?? SHAPES.unreachable;
 			const lasts = one.since_ms > 0 && quiet(" for ", ago(one.since_ms)),
 				why = one.reason && h("code", { title: one.reason }, one.reason);
+			if (one.source) {
+				found.push(item(one.source, shape, tone, [h("b", one.source), " makes no progress", lasts], [why]));
+				continue;
+			}
 			if (one.kind === "unreachable") {
 				found.push(
 					item(

@@ -154,6 +154,7 @@ class Node:
         self.public_logs = PublicLogs(public_log_options(config))
         self.upkeep = ReplicaUpkeep(self)
         log_servicer = LogServicer(self.public_logs, self._grpc_address)
+        self.attention = Attention(self)
         administration = AdminServicer(self)
         self.queries = Queries(self, administration.cluster.status, config.invoker.protocol_max)
         administration.query = self.queries.answer
@@ -177,7 +178,6 @@ class Node:
         self.stalled: dict[int, StalledInvocations] = {}
         """By partition that this node leads, or has led."""
         self.attempts = AttemptCounts()
-        self.attention = Attention(self)
         self.history = History()
         self._fabric: Fabric | None = None
         self._remote: RemotePartitions | None = None

@@ -45,6 +45,7 @@ from holdfast_cluster.metrics.attention import Attention
 from holdfast_cluster.metrics.history import History
 from holdfast_cluster.metrics.metrics_catalog import Reading
 from holdfast_cluster.node.fabric import Fabric, coordinate, meet, open_log
+from holdfast_cluster.node.format_upgrade import FormatUpgrade
 from holdfast_cluster.node.grpc_server import GrpcServer, admin_service, ingress_service, log_service
 from holdfast_cluster.node.metrics_readings import read_node
 from holdfast_cluster.node.start_failure import cannot_listen
@@ -180,6 +181,7 @@ class Node:
         self.attempts = AttemptCounts()
         self.history = History()
         self._fabric: Fabric | None = None
+        self._format_upgrade = FormatUpgrade(self.processors)
         self._remote: RemotePartitions | None = None
         self.reconciler: Reconciler | None = None
         self._store_thread = ThreadPoolExecutor(1, thread_name_prefix="tables")
@@ -273,13 +275,18 @@ class Node:
             duties=self._duties,
             on_deployments=self._set_deployments,
             on_fatal=self._fail,
-            on_leader=self.router.changed,
+            on_leader=self._leadership_changed,
             behind=partial(self._behind, log),
             options=ProcessorOptions(checkpoints=checkpoints),
         )
         processor.counts.on_ended = self.history.count
         self.router.host(processor)
         return processor
+
+    def _leadership_changed(self) -> None:
+        self.router.changed()
+        if self._fabric is not None:
+            self._format_upgrade.leadership_changed()
 
     def _behind(self, log: LogNode, entry_format: int) -> list[str]:
         """The members of the cluster that may not read such entries."""
@@ -441,6 +448,7 @@ class Node:
         if self._watch is not None:
             self._watch.cancel()
         self.attention.close()
+        self._format_upgrade.close()
         self.deployments.close()
         if self.reconciler is not None:
             await self.reconciler.close()

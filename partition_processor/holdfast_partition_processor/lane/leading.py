@@ -56,7 +56,6 @@ from holdfast_partition_processor.model.action import (
     StartAttempt,
 )
 from holdfast_partition_processor.model.command import (
-    FORMAT_VERSION,
     CallHead,
     Command,
     Deployment,
@@ -70,6 +69,7 @@ from holdfast_partition_processor.model.command import (
 from holdfast_partition_processor.model.counts import AttemptCounts, PartitionCounts, each_once
 from holdfast_partition_processor.model.frame_body import InvalidFrame
 from holdfast_partition_processor.model.invocation import Invocation
+from holdfast_partition_processor.model.release import COMMAND_FORMATS
 from holdfast_partition_processor.model.tables import Storage
 from holdfast_partition_processor.model.trace import TRACEPARENT
 from holdfast_proto import blocks
@@ -404,7 +404,7 @@ class Lane:
             and plan.habit.away_until <= self._loop.time()
             and (command.idempotency_key is None or plan.resolved.deployment.http is None)  # which is told the key
             and self._endpoints.blocks_at(plan.resolved.deployment, 1) is not None
-            and not self._partition.behind(FORMAT_VERSION)  # last: from now on the partition needs all nodes upgraded
+            and not self._partition.behind(COMMAND_FORMATS[InvokeMany])
         )
 
     def called(self, action: CallHeld) -> None:

@@ -1,11 +1,17 @@
-"""What came after the first release, and must not reach a node that runs it: new commands, fields and frames.
+"""Log formats: which commands, fields and frames must not reach a node that runs an earlier release.
 
-An older node would stop at a command that it does not know, and overlook a field, so that its tables would differ. So
-the entries of a log say which format they have. The first command that needs a newer one is taken only when every node
-of the cluster can read it; from then on the partition's tables remember that, and older releases refuse them.
+An older node would stop at a command that it does not know, and would overlook a new field, so that its tables would
+differ from those of other replicas. Every log entry therefore carries a format number. A leader raises the format of
+its partition as soon as every node of the cluster has reported that it can read the newer one. The tables record the
+format, it never decreases, and earlier releases refuse tables of a newer format.
+
+A change to what `apply` does with an existing command also belongs to a format: `apply` must keep the earlier
+behaviour for entries of earlier formats, and checks `Turn.format` to choose.
 """
 
 from __future__ import annotations
+
+from typing import get_args
 
 from msgspec.structs import replace
 
@@ -14,62 +20,52 @@ from holdfast_partition_processor.model import command as c
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType
 
-NEW_COMMANDS: frozenset[type] = frozenset(
-    {
-        c.PutSchedule,
-        c.DropSchedule,
-        c.ScheduleWoke,
-        c.RunSchedule,
-        c.PauseSchedule,
-        c.InvokeMany,
-        c.StepMany,
-        c.EndMany,
-        c.DoMany,
-        c.KeepDocument,
-        c.TakeLimit,
-        c.LimitTaken,
-        c.LeaveLimit,
-        c.SetLimitRule,
-        c.ChangeLimit,
-    }
-)
-"""Since format 2."""
-NEW_FRAMES: frozenset[int] = frozenset(
-    {MessageType.SET_ATTRIBUTES, MessageType.LOG, MessageType.ITEMS, MessageType.CHECKPOINT, MessageType.STEP_LIMIT}
-)
-"""Their types; since format 2."""
+_COMMANDS_BY_FORMAT: dict[int, tuple[type, ...]] = {
+    1: (
+        c.Invoke, c.Effects, c.AttemptFailed, c.TimerFired, c.NotifySignal, c.Cancel, c.Kill, c.Purge, c.EditState,
+        c.InvocationResponse, c.Attach, c.Ingest, c.OutboxShipped, c.RegisterDeployment, c.RemoveDeployment,
+        c.ConfigureService, c.PauseInvocation, c.ResumeInvocation, c.RestartInvocation,
+    ),
+    2: (
+        c.PutSchedule, c.DropSchedule, c.ScheduleWoke, c.RunSchedule, c.PauseSchedule, c.InvokeMany, c.StepMany,
+        c.EndMany, c.DoMany, c.KeepDocument, c.TakeLimit, c.LimitTaken, c.LeaveLimit, c.SetLimitRule, c.ChangeLimit,
+    ),
+    3: (),
+}  # fmt: skip
+COMMAND_FORMATS: dict[type, int] = {kind: number for number, kinds in _COMMANDS_BY_FORMAT.items() for kind in kinds}
+"""The format that introduced each command."""
+assert set(COMMAND_FORMATS) == set(get_args(c.Command)), "every command declares the format that introduced it"
 
+FRAME_FORMATS: dict[int, int] = {
+    MessageType.SET_ATTRIBUTES: 2,
+    MessageType.LOG: 2,
+    MessageType.ITEMS: 2,
+    MessageType.CHECKPOINT: 2,
+    MessageType.STEP_LIMIT: 2,
+}
+"""The format that introduced each frame type. Types that are not listed belong to the first format."""
 
-_READS: dict[int, int] = {MessageType.GET_LAZY_STATE: 0, MessageType.GET_EAGER_STATE: 16 * 1024}
-"""And how many bytes make it worth while."""
-_KEPT_MS = pb.SetStateCommandMessage(kept_ms=1).SerializeToString()[:2]
+_KEPT_MS_TAG = pb.SetStateCommandMessage(kept_ms=1).SerializeToString()[:2]
 
 
 def needs(command: c.Command) -> int:
-    """The first format whose readers understand ``command`` whole."""
+    """Return the earliest format whose readers understand all of ``command``."""
     match command:
         case c.Invoke(flow=flow, attributes=attributes):
             return 1 if flow is None and not attributes else 2
         case c.Effects(frames=frames):
-            return 2 if any(map(_is_new, frames)) else 1
+            return max(map(_frame_format, frames), default=1)
         case c.Ingest(message=message):
             return needs(message)
         case c.RestartInvocation(calls=calls):
             return 2 if any(call.flow is not None for _, call in calls) else 1
         case c.RegisterDeployment(deployment=deployment):
             return 2 if deployment.http is not None or any(service.schedules for service in deployment.services) else 1
-    return 2 if type(command) in NEW_COMMANDS else 1
-
-
-def gains(command: c.Command) -> bool:
-    """Whether less is kept of it as soon as all nodes can read format 2: of state that a handler reads, see `reads`."""
-    if type(command) is not c.Effects:
-        return False
-    return any(frame.type in _READS and len(frame.body) > _READS[frame.type] for frame in command.frames)
+    return COMMAND_FORMATS[type(command)]
 
 
 def without_traces(command: c.Command) -> c.Command:
-    """What a call can do without until all nodes are upgraded."""
+    """Remove the trace contexts of calls, which the first format can't store and a call can do without."""
     if type(command) is not c.Effects:
         return command
     frames = [replace(frame, resolved=_untraced(frame.resolved)) for frame in command.frames]
@@ -80,27 +76,23 @@ def _untraced(call: c.ResolvedCall | None) -> c.ResolvedCall | None:
     return None if call is None else replace(call, trace=b"")
 
 
-def _is_new(frame: c.StoredFrame) -> bool:
-    limited = frame.resolved is not None and frame.resolved.flow is not None
+def _frame_format(frame: c.StoredFrame) -> int:
+    call = frame.resolved
+    has_new_field = (call is not None and (call.flow is not None or call.trace != b"")) or _sets_expiring_state(frame)
+    return max(FRAME_FORMATS.get(frame.type, 1), 2 if has_new_field else 1)
+
+
+def _sets_expiring_state(frame: c.StoredFrame) -> bool:
+    """The frame is parsed only if it contains the bytes of the field's tag."""
     return (
-        limited
-        or frame.type in NEW_FRAMES
-        or _is_traced(frame)
-        or (frame.type == MessageType.SET_STATE and _expires(frame))
+        frame.type == MessageType.SET_STATE
+        and _KEPT_MS_TAG in frame.body
+        and pb.SetStateCommandMessage.FromString(frame.body).kept_ms > 0
     )
 
 
-def _expires(frame: c.StoredFrame) -> bool:
-    """Whether it stores a value for a time. The field is looked for only where its tag may stand."""
-    return _KEPT_MS in frame.body and pb.SetStateCommandMessage.FromString(frame.body).kept_ms > 0
-
-
-def _is_traced(frame: c.StoredFrame) -> bool:
-    return frame.resolved is not None and frame.resolved.trace != b""
-
-
 class NotEverywhere(LogError):
-    """Some node could not read the command; nothing was taken."""
+    """The command was refused because some node of the cluster could not read it."""
 
     def __init__(self, behind: list[str]) -> None:
         which = f"{', '.join(behind)} {'runs' if len(behind) == 1 else 'run'}"

@@ -31,7 +31,7 @@ OLD = Kill(invocation_id(1))
 
 @pytest.fixture(autouse=True)
 def cancel_is_new(monkeypatch):
-    monkeypatch.setattr(release, "NEW_COMMANDS", frozenset({Cancel}))
+    monkeypatch.setitem(release.COMMAND_FORMATS, Cancel, 2)
 
 
 def formats(f: Fixture) -> list[int]:
@@ -50,16 +50,30 @@ async def test_what_a_node_could_not_read_is_refused_and_the_rest_is_not():
 
 async def test_once_all_can_read_it_the_tables_remember_that():
     f = leading()
+    f.processor._behind = lambda _: ["node-2"]
     f.processor.submit(OLD)
     await f.commit()
-    f.processor.submit(NEW)
+    f.processor._behind = lambda _: []
+    f.processor.submit(OLD)
     await f.commit()
     f.processor._behind = lambda _: ["node-2"]  # it is away now
     f.log.depose()
     f.log.run()
     f.processor.submit(NEW)
     await f.commit()
-    assert formats(f) == [1, 2, 2]
+    assert formats(f) == [1, FORMAT_VERSION, FORMAT_VERSION]
+
+
+async def test_a_partition_without_commands_records_each_format_that_all_nodes_read():
+    f = leading()
+    for oldest in (1, 2, 2, FORMAT_VERSION):
+        f.processor._behind = lambda needed, oldest=oldest: ["node-2"] if needed > oldest else []
+        assert not f.processor.record_newest_format()
+        await f.commit()
+    assert f.processor.record_newest_format()
+    await f.commit()
+    assert formats(f) == [2, FORMAT_VERSION]
+    assert f.log.commands() == []
 
 
 async def test_what_another_partition_sends_is_taken_without_asking():
@@ -77,7 +91,7 @@ async def test_earlier_releases_refuse_the_tables(tmp_path):
     f.processor.submit(NEW)
     await f.commit()
     await f.processor.save()
-    assert store._file._read_number(store._file.reader, b"format") == 2
+    assert store._file._read_number(store._file.reader, b"format") == FORMAT_VERSION
     index = f.processor.applied_index
     await store.close()
     assert inspect_copy(tmp_path / "data.mdb", 0) == index, "this one takes it over"

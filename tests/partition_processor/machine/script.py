@@ -77,6 +77,7 @@ class World:
     def _place(self, partition: int, partitions: int) -> None:
         self._partitions = partitions
         self._storage = MemoryStorage()
+        self._storage.put(t.META, b"", t.FORMAT, c.FORMAT_VERSION)
         self._machine = StateMachine(self._storage, partition, partitions)
 
     def run(self, lines: list[str]) -> Iterable[str]:

@@ -12,14 +12,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from datetime import datetime, tzinfo
-from difflib import get_close_matches
+from datetime import datetime
 from functools import lru_cache
-from zoneinfo import ZoneInfo, available_timezones
 
 import msgspec
 
 from holdfast_proto.quantity import BadQuantity, format_duration, parse_duration
+from holdfast_proto.time_zones import UnknownTimeZone, canonical_time_zone, load_time_zone, misleading_time_zone
 
 EVERY_MS_MIN = 1_000
 """What runs more often than once a second is a loop, not a schedule."""
@@ -65,6 +64,16 @@ _NAMES = [
     "DECEMBER",
 ]
 _ZONE = re.compile(r"(?:CRON_)?TZ=(\S+)\s+(.*)", re.DOTALL)
+_STEPPED = re.compile(r"(?P<first>\*|\w+)(?:-(?P<last>\w+))?/(?P<step>\d+)")
+_CYCLES = (
+    # The lowest and highest value of each field, the length of its cycle (months differ in length), and its unit.
+    (0, 59, 60, "min"),
+    (0, 23, 24, "h"),
+    (1, 31, None, "d"),
+    (1, 12, 12, None),
+    (0, 6, 7, "d"),
+)
+_UTC_NAMES = ("UTC", "Etc/UTC")
 
 
 class BadRecurrence(ValueError):
@@ -120,7 +129,15 @@ class Recurrence(msgspec.Struct, frozen=True):
 
 
 def read_recurrence(cron: str, every_ms: int, time_zone: str = "", start_ms: int = 0, end_ms: int = 0) -> Recurrence:
-    """From what people write. Raises BadRecurrence, also for what is never due."""
+    """Read a recurrence as people write it. Raises BadRecurrence, also if it is never due or is `misleading`."""
+    found = parse_recurrence(cron, every_ms, time_zone, start_ms, end_ms)
+    if reason := misleading(found):
+        raise BadRecurrence(reason)
+    return found
+
+
+def parse_recurrence(cron: str, every_ms: int, time_zone: str = "", start_ms: int = 0, end_ms: int = 0) -> Recurrence:
+    """Like `read_recurrence`, but accept a misleading recurrence, because an existing schedule may have one."""
     if cron:
         if len(cron) > CRON_CHARACTERS_MAX:
             raise BadRecurrence(f"the cron line has {len(cron)} characters, the limit is {CRON_CHARACTERS_MAX}")
@@ -138,51 +155,86 @@ def read_recurrence(cron: str, every_ms: int, time_zone: str = "", start_ms: int
         raise BadRecurrence(f"an interval of {format_duration(every_ms)} is too short: the shortest is one second")
     if end_ms and end_ms < start_ms:
         raise BadRecurrence("it ends before it starts")
-    time_zone = check_time_zone(time_zone.strip() or "UTC")
+    try:
+        time_zone = canonical_time_zone(time_zone.strip() or "UTC")
+    except UnknownTimeZone as error:
+        raise BadRecurrence(str(error)) from None
     found = Recurrence(cron, every_ms, time_zone, start_ms, end_ms)
     if cron:
         _check_cron(cron)
-        _check_steps(cron)
     if found.after(0) is None:
         what = f"cron line {cron!r}" if cron else "the interval"
         raise BadRecurrence(f"{what} is never due" + (" before the end" if end_ms else ""))
     return found
 
 
-def check_time_zone(name: str) -> str:
-    """As it is really written. Raises BadRecurrence, with the nearest name that there is."""
-    try:
-        _zone(name)
-    except BadRecurrence as error:
-        for known in available_timezones():
-            if known.lower() == name.lower():
-                return known
-        raise BadRecurrence(f"{error}{_advice(name)}") from None
-    return name
-
-
-@lru_cache(maxsize=1_024)
-def _zone(name: str) -> tzinfo:
-    try:
-        return ZoneInfo(name)
-    except (ValueError, OSError, LookupError):  # not there; a folder; a path that leads out of the database
-        raise BadRecurrence(f"there is no time zone {name[:80]!r}") from None
-
-
-def _advice(name: str) -> str:
-    known = {zone.lower(): zone for zone in sorted(available_timezones())}
-    asked = name.strip().lower().replace(" ", "_")
-    # Of Etc/ none: Etc/GMT+2 is two hours behind, and nobody who says GMT+2 means that.
-    placed = [(lower, zone) for lower, zone in known.items() if "/" in lower and not lower.startswith("etc/")]
-    places = {lower.rpartition("/")[2]: zone for lower, zone in placed}
-    for names in (known, places):
-        # An abbreviation such as CEST resembles others, which mean something else.
-        close = (
-            [asked] if asked in names else get_close_matches(asked, names, n=1, cutoff=0.75) if len(asked) > 5 else []
+def misleading(recurrence: Recurrence) -> str | None:
+    """Explain why a valid recurrence is not due when it seems to be. Return None if it means what it says."""
+    if not recurrence.cron:
+        if recurrence.time_zone in _UTC_NAMES:
+            return None
+        return (
+            f"an interval counts elapsed time and cannot follow the time zone {recurrence.time_zone}; "
+            'use a cron line such as "0 0 * * *" for a local time, or remove the time zone'
         )
-        if close:
-            return f"; did you mean {names[close[0]]}?"
-    return "; it is named after a place, as in Europe/Berlin, so that it knows when the clocks change"
+    fields = recurrence.cron.split()
+    for number, field in enumerate(fields):
+        for term in field.split(","):
+            if "/" in term and (reason := _misleading_step(number, term)):
+                return f"{term!r} in the cron line {recurrence.cron!r} {reason}"
+    if reason := _misleading_days(fields[2], fields[4]):
+        return f"the cron line {recurrence.cron!r} {reason}"
+    return misleading_time_zone(recurrence.time_zone)
+
+
+def cron_time_zone(line: str) -> str:
+    """Return the time zone that a cron line names with ``CRON_TZ=``, or an empty string. Raises BadRecurrence."""
+    return _read_line(line)[2]
+
+
+def _misleading_step(field: int, term: str) -> str | None:
+    """Explain why a term with a step, such as ``*/45``, is not the interval that it looks like.
+
+    A step starts again with each hour, day, month, year or week. One uneven gap at the end, as in ``*/7`` minutes, is
+    ordinary cron. A step that fits into its cycle once or not at all is a mistake.
+    """
+    lowest, highest, cycle, unit = _CYCLES[field]
+    found = _STEPPED.fullmatch(term)
+    if found is None or found["first"] in ("L", "LW"):
+        return "has a step that does not count anything"
+    first, last, step = _number(field, found["first"]), found["last"], int(found["step"])
+    if field == 4 and last is None and found["first"].isalpha():
+        return f"counts days within one week, not weeks; say every {7 * step} d, with a start, instead"
+    if step == cycle:
+        return None
+    if last is not None and _number(field, last) - first < highest - lowest:
+        fits = step <= _number(field, last) - first or step == 1
+        return None if fits else "has a step that is longer than its range, so only the first value counts"
+    if 2 * step <= highest - lowest + 1:
+        return None
+    instead = f"say every {step} {unit} instead, or list the values" if unit else "list the months instead"
+    return f"is not an interval, because the count starts again when the {_FIELDS[field][0]} does: {instead}"
+
+
+def _number(field: int, value: str) -> int:
+    """Return the number of a valid value in a cron field; for ``*``, the field's lowest."""
+    lowest = _CYCLES[field][0]
+    if value.isdigit():
+        return int(value)
+    names = [name[:3] for name in (_NAMES[:7] if field == 4 else _NAMES[7:])]
+    return lowest + (names.index(value) if value in names else 0)
+
+
+def _misleading_days(of_month: str, of_week: str) -> str | None:
+    if "SUN-7" in of_week.split(","):  # Earlier SDKs send this for SUN-SUN.
+        return "is due on every day of the week; write SUN for Sundays, or * for every day"
+    week = re.fullmatch(r"(1|8|15|22)-(\d+)", of_month)
+    if week and int(week[2]) == int(week[1]) + 6 and re.fullmatch(r"\d|[A-Z]{3}", of_week):
+        return (
+            f"is due on days {of_month} and also on every {of_week}, because either day field is enough; "
+            f"write * and {of_week}#{int(week[2]) // 7} for one day in each month"
+        )
+    return None
 
 
 @lru_cache(maxsize=16_384)
@@ -190,7 +242,10 @@ def _cron_after(cron: str, time_zone: str, seconds: int) -> int | None:
     """Remembered, because many schedules are due at the same time: all that run at midnight."""
     from cronsim import CronSim
 
-    zone = _zone(time_zone)
+    try:
+        zone = load_time_zone(time_zone)
+    except UnknownTimeZone as error:
+        raise BadRecurrence(str(error)) from None
     try:
         for found in CronSim(cron, datetime.fromtimestamp(seconds, zone)):
             # Around the hour that comes twice it counts by the clock on the wall, which may lead back.
@@ -199,17 +254,6 @@ def _cron_after(cron: str, time_zone: str, seconds: int) -> int | None:
     except (OverflowError, ValueError):
         pass  # calendars end with the year 9999
     return None
-
-
-def _check_steps(cron: str) -> None:
-    """Every 90 minutes is nothing that a cron line can say: what looks like it is every hour."""
-    minute, hour = cron.split()[:2]
-    for given, most, unit in ((minute, 60, "min"), (hour, 24, "h")):
-        step = max(map(int, re.findall(r"/(\d{1,9})", given)), default=0)
-        if step > most:
-            raise BadRecurrence(
-                f"{given!r} in the cron line {cron!r} can't be counted so: say every {step} {unit} instead"
-            )
 
 
 def _check_cron(cron: str) -> None:
@@ -252,8 +296,13 @@ def _read_line(line: str) -> tuple[str, int, str]:
     if len(fields) != len(_FIELDS):
         raise BadRecurrence(_wrong_count(text, len(fields)))
     fields[2:] = ["*" if field == "?" else re.sub(r"[A-Z]{3,}", _short, field) for field in fields[2:]]
-    fields[4] = re.sub(r"-(SUN|0)\b", "-7", fields[4])  # a week that ends with Sunday
+    fields[4] = re.sub(r"(\w+)-(?:SUN|0+)\b", _range_to_sunday, fields[4])
     return " ".join(fields), 0, zone
+
+
+def _range_to_sunday(found: re.Match[str]) -> str:
+    """Spell a range of weekdays that ends on Sunday so that it ascends: Sunday is both 0 and 7."""
+    return found[0] if re.fullmatch(r"SUN|0+", found[1]) else f"{found[1]}-7"
 
 
 def _wrong_count(text: str, count: int) -> str:

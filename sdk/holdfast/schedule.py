@@ -41,7 +41,7 @@ class ScheduleOptions(TypedDict, total=False):
     input: Any
     """The handler's argument; for several, a dict by name."""
     time_zone: str
-    """For the cron expression, such as ``Europe/Berlin``. Default: UTC."""
+    """For the cron expression, such as ``Europe/Berlin``. Default: UTC. An interval has no time zone."""
     overlap: Literal["skip", "queue", "cancel", "parallel"]
     """If the previous run is still active: skip the new one, queue it, cancel the previous one and start after it, or
     run both at once. Default: skip."""
@@ -95,7 +95,10 @@ class ScheduleDefinition:
         start = point_ms(options["start"]) if "start" in options else 0
         end = point_ms(options["end"]) if "end" in options else 0
         every_ms = 0 if every is None else to_ms(every, "every")
-        when = read_recurrence(cron or "", every_ms, options.get("time_zone", ""), start, end)
+        zone = options.get("time_zone", "")
+        if not isinstance(zone, str):  # pyright: ignore[reportUnnecessaryIsInstance]
+            raise TypeError(f'time_zone must be a name such as "Europe/Berlin", got {zone!r}')
+        when = read_recurrence(cron or "", every_ms, zone, start, end)
         if self._handler.type in (HandlerType.EXCLUSIVE, HandlerType.SHARED) and key is None:
             raise ValueError(f"say for which key, as in {self._handler.name}['key']")
         return ep.Schedule(

@@ -9,7 +9,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from holdfast_proto.recurrence import BadRecurrence, Recurrence, read_recurrence
+from holdfast_proto.recurrence import BadRecurrence, Recurrence, misleading, parse_recurrence, read_recurrence
 
 MINUTE, HOUR, DAY = 60_000, 3_600_000, 86_400_000
 BERLIN = "Europe/Berlin"
@@ -63,7 +63,7 @@ def test_a_cron_line_is_due_in_the_minutes_that_it_names(seed: int) -> None:
 
     first, count = ms(begin), 15 * 24 * 60
     expected = [first + number * MINUTE for number in range(1, count + 1) if is_due(begin + timedelta(minutes=number))]
-    when = read_recurrence(line, 0)
+    when = parse_recurrence(line, 0)
     assert list(when.between(first, first + count * MINUTE)) == expected, line
     assert when.latest(first, first + count * MINUTE) == (expected[-1] if expected else None)
 
@@ -168,3 +168,80 @@ def test_a_mistake_is_named(line: str, every_ms: int, zone: str, words: str) -> 
 def test_what_is_over_before_it_begins_is_refused() -> None:
     with pytest.raises(BadRecurrence, match="never due before the end"):
         read_recurrence("0 0 1 1 *", 0, end_ms=ms(datetime(1970, 1, 1)) + HOUR)
+
+
+@pytest.mark.parametrize("days", ["SUN-SUN", "0-0", "sun-0", "0-Sunday", "7-7", "7-SUN"])
+def test_a_range_from_sunday_to_sunday_is_sunday(days: str) -> None:
+    when = read_recurrence(f"0 0 * * {days}", 0)
+    assert read_recurrence(when.cron, 0) == when, "the node reads what the SDK has normalized"
+    due = when.between(ms(datetime(2026, 6, 1)), ms(datetime(2026, 6, 15)))
+    assert list(due) == [ms(datetime(2026, 6, 7)), ms(datetime(2026, 6, 14))]
+
+
+@pytest.mark.parametrize(
+    ("line", "zone", "words"),
+    [
+        ("0 0 */45 * *", "", "every 45 d"),
+        ("0 0 */30 * *", "", "every 30 d"),
+        ("0 0 1-31/45 * *", "", "every 45 d"),
+        ("0 0 5,1/45 * *", "", "every 45 d"),
+        ("*/45 * * * *", "", "every 45 min"),
+        ("0 */36 * * *", "", "every 36 h"),
+        ("0 0 * * */14", "", "every 14 d"),
+        ("0 0 * * MON/2", "", "every 14 d"),
+        ("0 0 1 */18 *", "", "list the months"),
+        ("0 9-17/12 * * *", "", "longer than its range"),
+        ("0 0 * * MON-FRI/5", "", "longer than its range"),
+        ("0 0 L/2 * *", "", "does not count anything"),
+        ("0 0 8-14 * TUE", "", "TUE#2"),
+        ("0 0 * * SUN-7", "", "write SUN for Sundays"),
+        ("@every 1d", BERLIN, "cannot follow the time zone Europe/Berlin"),
+        ("CRON_TZ=Asia/Tokyo @every 1d", "", "cannot follow the time zone Asia/Tokyo"),
+        ("@daily", "EST", "America/New_York"),
+        ("TZ=cet @daily", "", "abbreviation"),
+        ("@daily", "Etc/GMT+5", "is UTC-5"),
+        ("@daily", "Factory", "depends on the machine"),
+    ],
+)
+def test_misleading_input_is_refused_but_can_still_be_evaluated(line: str, zone: str, words: str) -> None:
+    with pytest.raises(BadRecurrence) as refused:
+        read_recurrence(line, 0, zone)
+    assert words in str(refused.value)
+    assert parse_recurrence(line, 0, zone).after(ms(datetime(2026, 6, 1))) is not None
+
+
+@pytest.mark.parametrize("zone", ["localtime", "posixrules", "right/Europe/Berlin"])
+def test_a_zone_that_depends_on_the_machine_is_refused(zone: str) -> None:
+    with pytest.raises(BadRecurrence, match=zone):
+        read_recurrence("@daily", 0, zone)
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "*/7 */5 */2 */5 *",
+        "*/60 */24 1 */12 */7",
+        "5/30 0-23/12 */15 JAN-JUL/6 *",
+        "10-50/40 0 * * MON-FRI/2",
+        "0 0 1,15 * MON",
+    ],
+)
+def test_ordinary_steps_are_accepted(line: str) -> None:
+    for zone in ("UTC", "GMT", "US/Eastern", "EST5EDT", "Japan"):
+        assert read_recurrence(line, 0, zone).cron == line
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_any_line_is_read_or_refused_and_is_read_the_same_again(seed: int) -> None:
+    rng = random.Random(seed)
+    values = ["*", "0", "1", "7", "12", "45", "L", "LW", "SUN", "MON", "JAN", "5L", "?"]
+    for _ in range(300):
+        fields = ["0", "0", "*", "*", "*"]
+        term = "".join(rng.choice(values) + rng.choice("-//,#") for _ in range(rng.randint(1, 3)))
+        fields[rng.randrange(5)] = term[:-1]
+        try:
+            when = parse_recurrence(" ".join(fields), 0)
+        except BadRecurrence:
+            continue
+        assert parse_recurrence(when.cron, 0) == when, (seed, fields)
+        assert misleading(when) is None or when.cron in misleading(when), (seed, fields)

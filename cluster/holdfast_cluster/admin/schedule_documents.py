@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from datetime import UTC, datetime, timedelta
 from typing import Any
-from zoneinfo import ZoneInfo
 
 import msgspec
 
@@ -14,7 +13,8 @@ from holdfast_cluster.admin.words import target_words
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.quantity import BadQuantity, format_duration, parse_duration
-from holdfast_proto.recurrence import BadRecurrence, check_time_zone
+from holdfast_proto.recurrence import BadRecurrence, cron_time_zone
+from holdfast_proto.time_zones import UnknownTimeZone, canonical_time_zone, load_time_zone
 
 OVERLAPS = tuple(name.lower() for name in ep.Schedule.Overlap.keys())  # noqa: SIM118 - no dictionary
 MISSED = tuple(name.lower() for name in ep.Schedule.Missed.keys())  # noqa: SIM118
@@ -47,7 +47,10 @@ def schedule_of(wish: NewSchedule) -> ep.Schedule:
     parts = wish.target.strip("/").split("/")
     if len(parts) < 2 or not all((parts[0], parts[-1])):
         raise BadSchedule(f"target {wish.target[:80]!r} is neither SERVICE/HANDLER nor SERVICE/KEY/HANDLER")
-    zone = (wish.time_zone or "").strip()
+    try:
+        zone = (wish.time_zone or "").strip() or (cron_time_zone(wish.cron) if wish.cron else "")
+    except BadRecurrence as error:
+        raise BadSchedule(str(error)) from None
     return ep.Schedule(
         name=wish.name,
         service=parts[0],
@@ -75,9 +78,9 @@ def moment_ms(field: str, text: str, time_zone: str) -> int:
         if field.strip("-") in ("until", "end") and len(text) <= len("2026-12-24"):
             moment += timedelta(days=1, milliseconds=-1)
         if moment.tzinfo is None:
-            moment = moment.replace(tzinfo=ZoneInfo(check_time_zone(time_zone)) if time_zone else UTC)
+            moment = moment.replace(tzinfo=load_time_zone(canonical_time_zone(time_zone)) if time_zone else UTC)
         return max(0, round(moment.timestamp() * 1000))
-    except BadRecurrence as error:
+    except UnknownTimeZone as error:
         raise BadSchedule(str(error)) from None
     except (ValueError, OverflowError):
         raise BadSchedule(f"{field}: {text[:80]!r} is not a time, as in 2026-12-24 or 2026-12-24T18:00+01:00") from None

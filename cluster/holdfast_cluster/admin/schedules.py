@@ -16,8 +16,13 @@ from holdfast_cluster.ingress.payloads import JSON, check_input
 from holdfast_cluster.routing.admin_error import InvalidRequest, NotFound, Refused
 from holdfast_cluster.routing.ingress_error import IngressError
 from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError
-from holdfast_partition_processor.catalog.schedule_options import ScheduleRefused, read_schedule, schedule_message
-from holdfast_partition_processor.leader.calendar import call_of, recurrence_of
+from holdfast_partition_processor.catalog.schedule_options import (
+    ScheduleRefused,
+    read_schedule,
+    schedule_message,
+    succeed,
+)
+from holdfast_partition_processor.leader.calendar import call_of
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.machine.schedules import WAITING_MAX
 from holdfast_partition_processor.model import tables as t
@@ -32,7 +37,7 @@ from holdfast_partition_processor.model.command import (
     ScheduleSpec,
 )
 from holdfast_partition_processor.model.ids import partition_of_id, schedule_id
-from holdfast_partition_processor.model.schedule import Schedule
+from holdfast_partition_processor.model.schedule import Schedule, recurrence_of
 from holdfast_partition_processor.model.tables import Reading
 from holdfast_partition_processor.tables.view import read_aside
 from holdfast_proto import admin_pb2 as pb
@@ -139,7 +144,9 @@ class ScheduleAdmin:
         name = f"{given.service}/{given.handler}"
         try:
             check_input(resolved.handler.input, name, given.content_type or JSON, given.input)
-            return read_schedule(given, given.service, resolved.handler.type, in_code=False)
+            spec = read_schedule(given, given.service, resolved.handler.type, in_code=False)
+            stored = self._partition(spec.name).storage.get(t.SCHEDULES, b"", schedule_id(spec.name))
+            return succeed(None if stored is None else stored.spec, spec)
         except ScheduleRefused as error:
             raise InvalidRequest(str(error)) from None
         except IngressError as error:

@@ -68,8 +68,8 @@ def create(
 ) -> None:
     """Run TARGET on a schedule, with INPUT (JSON; "-" reads it from stdin, "@path" from a file).
 
-    TARGET is SERVICE/HANDLER or SERVICE/KEY/HANDLER. In a key, {due} stands for the run's due time, which is also the
-    default key of a workflow. --dry-run only shows when it would run.
+    TARGET is SERVICE/HANDLER or SERVICE/KEY/HANDLER. In a key, {due} stands for the run's due time. The default key of
+    a workflow is NAME@{due}. --dry-run only shows when it would run.
 
     \b
     Examples:
@@ -403,8 +403,11 @@ def _last(state: admin_pb2.ScheduleState) -> str:
 
 def _time(state: admin_pb2.ScheduleState, due_ms: int) -> str:
     """In the schedule's time zone, or else in that of whoever reads it."""
-    from zoneinfo import ZoneInfo
+    from holdfast_proto.time_zones import UnknownTimeZone, load_time_zone
 
     moment = datetime.fromtimestamp(due_ms / 1000, UTC)
-    moment = moment.astimezone(ZoneInfo(state.schedule.time_zone) if state.schedule.time_zone else None)
-    return moment.strftime("%a %Y-%m-%d %H:%M:%S %Z")
+    try:
+        zone = load_time_zone(state.schedule.time_zone) if state.schedule.time_zone else None
+    except UnknownTimeZone:  # Only the node's database has it. The text names the zone that it uses instead.
+        zone = None
+    return moment.astimezone(zone).strftime("%a %Y-%m-%d %H:%M:%S %Z")

@@ -23,9 +23,11 @@ import msgspec
 from msgspec.structs import replace
 
 from holdfast_partition_processor.catalog.catalog import Catalog, revisions_of
+from holdfast_partition_processor.catalog.schedule_options import ScheduleRefused, succeed_in_code
 from holdfast_partition_processor.model.command import Deployment, HttpEndpoint, ScheduleSpec, Service
+from holdfast_partition_processor.model.schedule import recurrence_of
 from holdfast_proto.framing import PROTOCOL_VERSION, PROTOCOL_VERSION_MAX, PROTOCOL_VERSION_MIN
-from holdfast_proto.recurrence import Recurrence
+from holdfast_proto.recurrence import misleading
 
 
 class Manifest(Protocol):
@@ -86,7 +88,8 @@ def plan_registration(
 ) -> Registration:
     """``id`` is the one for a new deployment. Raises IncompatibleDeployment."""
     known = catalog.by_address(address)
-    if known is not None and not force and _is_same(known, manifest):
+    services = _services(catalog, known, manifest)
+    if known is not None and not force and _is_same(known, services, manifest.http):
         return Registration(RegistrationOutcome.UNCHANGED, known)
     _check_protocol(manifest, address)
     if not (force or breaking):
@@ -98,7 +101,7 @@ def plan_registration(
         sdk=manifest.sdk,
         min_protocol_version=manifest.min_protocol_version,
         max_protocol_version=manifest.max_protocol_version,
-        services=manifest.services,
+        services=services,
         metadata=metadata,
         http=manifest.http,
     )
@@ -128,7 +131,7 @@ def plan_move(
         sdk=manifest.sdk,
         min_protocol_version=manifest.min_protocol_version,
         max_protocol_version=manifest.max_protocol_version,
-        services=manifest.services,
+        services=_services(catalog, moved, manifest),
         http=manifest.http,
     )
     numbered = number_revisions(planned, catalog.deployments.values(), keep=True)
@@ -163,9 +166,20 @@ def number_revisions(deployment: Deployment, registered: Iterable[Deployment], *
     return replace(deployment, revisions=tuple(revisions))
 
 
-def _is_same(known: Deployment, manifest: Manifest) -> bool:
+def _services(catalog: Catalog, known: Deployment | None, manifest: Manifest) -> tuple[Service, ...]:
+    """Return the manifest's services, with their schedules as successors of the registered ones. ``known`` is the
+    deployment that the manifest replaces. Raises IncompatibleDeployment."""
+    registered = [*(each.service for each in catalog.services.values()), *(known.services if known else ())]
+    previous = {spec.name: spec for service in registered for spec in service.schedules}
+    try:
+        return tuple(succeed_in_code(previous, service) for service in manifest.services)
+    except ScheduleRefused as error:
+        raise IncompatibleDeployment(str(error)) from None
+
+
+def _is_same(known: Deployment, services: tuple[Service, ...], http: HttpEndpoint | None) -> bool:
     """Another release of the SDK is no change."""
-    return (known.services, known.http) == (manifest.services, manifest.http)
+    return (known.services, known.http) == (services, http)
 
 
 def _check_protocol(manifest: Manifest, address: str) -> None:
@@ -219,8 +233,10 @@ def _notes(catalog: Catalog, known: Deployment | None, planned: Deployment) -> I
 def _schedule_notes(before: Iterable[ScheduleSpec], after: Iterable[ScheduleSpec]) -> Iterable[str]:
     known = {schedule.name: schedule for schedule in before}
     for schedule in after:
+        when = recurrence_of(schedule)
         if schedule != (old := known.pop(schedule.name, None)):
-            when = Recurrence(schedule.cron, schedule.every_ms, schedule.time_zone).words()
-            yield f"schedule {schedule.name!r} {'is new' if old is None else 'changes'}: {when}"
+            yield f"schedule {schedule.name!r} {'is new' if old is None else 'changes'}: {when.words()}"
+        if reason := misleading(when):
+            yield f"schedule {schedule.name!r} runs as before, but {reason}"
     for name in known:
         yield f"schedule {name!r} ends"

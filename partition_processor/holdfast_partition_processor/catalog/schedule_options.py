@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import re
 
+from msgspec.structs import replace
+
 from holdfast_partition_processor.catalog.catalog import KEY_BYTES_MAX
-from holdfast_partition_processor.model.command import HandlerType, Missed, Overlap, ScheduleSpec, Target
-from holdfast_partition_processor.model.schedule import DUE, SCHEDULE_NAME_BYTES_MAX
+from holdfast_partition_processor.model.command import HandlerType, Missed, Overlap, ScheduleSpec, Service, Target
+from holdfast_partition_processor.model.schedule import DUE, SCHEDULE_NAME_BYTES_MAX, recurrence_of
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.quantity import DURATION_MS_MAX, format_size
-from holdfast_proto.recurrence import BadRecurrence, read_recurrence
+from holdfast_proto.recurrence import BadRecurrence, misleading, parse_recurrence
 
 INPUT_BYTES_MAX = 1024 * 1024
 """It is kept in the schedule's row, and written anew with it after each run."""
@@ -25,7 +27,10 @@ class ScheduleRefused(Exception):
 
 
 def read_schedule(given: ep.Schedule, service: str, type: HandlerType, in_code: bool) -> ScheduleSpec:
-    """Of a handler of that type. Raises ScheduleRefused."""
+    """Read a schedule for a handler of the given type. Raises ScheduleRefused.
+
+    The result does not depend on the schedule that it replaces; `succeed` applies the rules that do.
+    """
     where = f"schedule {given.name[:80]!r}"
     if not _NAME.fullmatch(given.name) or len(given.name.encode()) > SCHEDULE_NAME_BYTES_MAX:
         raise ScheduleRefused(
@@ -37,12 +42,13 @@ def read_schedule(given: ep.Schedule, service: str, type: HandlerType, in_code: 
         )
     _check_numbers(where, given)
     try:
-        when = read_recurrence(given.cron, given.every_ms, given.time_zone, given.start_ms, given.end_ms)
+        when = parse_recurrence(given.cron, given.every_ms, given.time_zone, given.start_ms, given.end_ms)
     except BadRecurrence as error:
         raise ScheduleRefused(f"{where}: {error}") from None
-    key = _key(where, given, f"{service}/{given.handler}", type)
+    name = f"{service}/{given.name}" if in_code else given.name
+    key = _key(where, given, f"{service}/{given.handler}", type, _own_key(name))
     return ScheduleSpec(
-        name=f"{service}/{given.name}" if in_code else given.name,
+        name=name,
         target=Target(service, given.handler, key, type),
         input=_input(given),
         cron=when.cron,
@@ -55,6 +61,41 @@ def read_schedule(given: ep.Schedule, service: str, type: HandlerType, in_code: 
         missed=Missed(given.missed),
         missed_age_ms=given.missed_age_ms,
     )
+
+
+def succeed(previous: ScheduleSpec | None, spec: ScheduleSpec, is_only: bool = False) -> ScheduleSpec:
+    """Return ``spec`` as it is stored in place of ``previous``, the schedule of that name. Raises ScheduleRefused.
+
+    A misleading recurrence is refused unless the schedule already has it, so an app that declares one can restart.
+
+    A workflow's default key is the bare due time if the schedule already uses that key, because another key would let a
+    backfill repeat its runs. The same key goes to a new schedule that ``is_only`` one in its workflow's code.
+    """
+    when = recurrence_of(spec)
+    is_unchanged = previous is not None and _timing(previous) == _timing(spec)
+    if not is_unchanged and (reason := misleading(when)):
+        raise ScheduleRefused(f"schedule {spec.name!r}: {reason}")
+    if spec.target.type is not HandlerType.WORKFLOW_RUN or spec.target.key != _own_key(spec.name):
+        return spec
+    by_due_time = replace(spec, target=replace(spec.target, key=DUE))
+    if previous is None:
+        return by_due_time if is_only else spec
+    return by_due_time if previous.target == by_due_time.target else spec
+
+
+def succeed_in_code(previous: dict[str, ScheduleSpec], service: Service) -> Service:
+    """Apply `succeed` to the schedules of a service; ``previous`` has the registered ones by name."""
+    is_only = len(service.schedules) == 1
+    return replace(service, schedules=tuple(succeed(previous.get(s.name), s, is_only) for s in service.schedules))
+
+
+def _timing(spec: ScheduleSpec) -> tuple[str, int, str]:
+    return spec.cron, spec.every_ms, spec.time_zone
+
+
+def _own_key(name: str) -> str:
+    """Return the workflow key that no other schedule has by default."""
+    return f"{name}@{DUE}"
 
 
 def _check_numbers(where: str, given: ep.Schedule) -> None:
@@ -70,14 +111,14 @@ def _check_numbers(where: str, given: ep.Schedule) -> None:
         raise ScheduleRefused(f"{where}: missed {given.missed} is unknown")
 
 
-def _key(where: str, given: ep.Schedule, handler: str, type: HandlerType) -> str | None:
+def _key(where: str, given: ep.Schedule, handler: str, type: HandlerType, workflow_default: str) -> str | None:
     key = given.key if given.HasField("key") else ""
     if type is HandlerType.SERVICE:
         if key:
             raise ScheduleRefused(f"{where}: {handler} has no keys, but the schedule names the key {key[:80]!r}")
         return None
     if type is HandlerType.WORKFLOW_RUN:
-        key = key or DUE
+        key = key or workflow_default
         if DUE not in key:
             raise ScheduleRefused(
                 f"{where}: a workflow runs once per key, so {handler} could run only once with the key {key[:80]!r}; "

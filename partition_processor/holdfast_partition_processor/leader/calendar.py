@@ -28,7 +28,7 @@ from holdfast_partition_processor.model.command import (
     ScheduleSpec,
     ScheduleWoke,
 )
-from holdfast_partition_processor.model.schedule import Schedule
+from holdfast_partition_processor.model.schedule import Schedule, recurrence_of
 from holdfast_partition_processor.model.tables import Storage
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.recurrence import BadRecurrence, Recurrence
@@ -41,10 +41,6 @@ RUNS_AT_ONCE = 50
 """The next are begun when these are: a year's may be made up for."""
 LOOK_AGAIN_MS = 60_000
 """For a time zone that this node does not know: the next leader may."""
-
-
-def recurrence_of(spec: ScheduleSpec) -> Recurrence:
-    return Recurrence(spec.cron, spec.every_ms, spec.time_zone, spec.start_ms, spec.end_ms)
 
 
 def call_of(catalog: Catalog, spec: ScheduleSpec) -> ResolvedCall:

@@ -25,6 +25,7 @@ from datetime import UTC, datetime
 import msgspec
 
 from holdfast_partition_processor.model.command import ResolvedCall, ScheduleSpec
+from holdfast_proto.recurrence import Recurrence
 
 RUN_ENDED = 0
 """In place of a notification's type, in the `ResponseSink` of a run: its caller is a schedule."""
@@ -71,3 +72,7 @@ def due_text(due_ms: int) -> str:
     due_ms = min(max(due_ms, 0), _LAST_MS)
     text = datetime.fromtimestamp(due_ms // 1000, UTC).isoformat()[:19]
     return f"{text}.{due_ms % 1000:03}Z" if due_ms % 1000 else f"{text}Z"
+
+
+def recurrence_of(spec: ScheduleSpec) -> Recurrence:
+    return Recurrence(spec.cron, spec.every_ms, spec.time_zone, spec.start_ms, spec.end_ms)

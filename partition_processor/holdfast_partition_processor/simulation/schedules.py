@@ -7,13 +7,12 @@ from msgspec.structs import replace
 from holdfast_log.runtime.virtual_time import VirtualTime
 from holdfast_log.simulation.history import Milestones, require
 from holdfast_log.types import LogError
-from holdfast_partition_processor.leader.calendar import recurrence_of
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import InvocationCompleted, Reply
 from holdfast_partition_processor.model.command import InvokedBy, Missed, Overlap, PutSchedule, ScheduleSpec
 from holdfast_partition_processor.model.ids import partition_of_id, schedule_id
-from holdfast_partition_processor.model.schedule import Schedule, due_text
+from holdfast_partition_processor.model.schedule import Schedule, due_text, recurrence_of
 from holdfast_partition_processor.simulation.client import PATIENCE_SECONDS, RETRY_SECONDS, Cluster
 from holdfast_partition_processor.simulation.plan import Tick
 from holdfast_partition_processor.simulation.program import encode_program, target_of

@@ -83,6 +83,8 @@ def test_runs_that_wait_for_the_end_of_a_pause_are_not_a_riddle(real: RealNode, 
         (("greeter/greet", '"x"', "--cron", "0 0 7 * * *"), 2, "has 6 fields, five are needed"),
         (("greeter/greet", '"x"', "--every", "5 minuets"), 2, "every: '5 minuets' is not a duration"),
         (("greeter/greet", '"x"', "--cron", "@daily", "--time-zone", "Berlin"), 2, "did you mean Europe/Berlin?"),
+        (("greeter/greet", '"x"', "--every", "1d", "--time-zone", "Asia/Tokyo"), 2, "cannot follow the time zone"),
+        (("greeter/greet", '"x"', "--cron", "0 0 */45 * *"), 2, "say every 45 d instead"),
         (("greeter/greet", '"x"'), 2, "needs a cron line"),
         (("greeter/greet", '"x"', "--every", "0s"), 2, "an interval above zero"),
         (("greeter/greet", "--cron", "@daily"), 2, "needs a JSON body"),
@@ -132,3 +134,9 @@ def test_rest(real: RealNode, key: str) -> None:
     assert ask("DELETE", f"/schedules/{key}")[0] == 204
     assert ask("GET", f"/schedules/{key}")[0] == 404
     assert "docs/admin-api.md" in ask("GET", f"/shedules/{key}")[1]["message"]
+
+
+def test_start_is_a_time_in_the_zone_that_the_cron_line_names(real: RealNode, key: str) -> None:
+    when = ("--cron", "CRON_TZ=Asia/Tokyo 0 7 * * *", "--start", "2100-01-02")
+    made = real.json("schedules", "create", key, "greeter/greet", '"Ada"', *when, "--dry-run")
+    assert made["next"][0] == "2100-01-01T22:00:00Z"

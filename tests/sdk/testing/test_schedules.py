@@ -239,3 +239,24 @@ async def test_an_input_that_does_not_fit_is_refused_when_it_is_served() -> None
     with pytest.raises(DefinitionError, match="schedule service/take: its input does not fit"):
         Engine([service])
     await asyncio.sleep(0)
+
+
+async def test_each_schedule_of_a_workflow_has_its_own_runs() -> None:
+    invoice = Workflow("invoice")
+
+    @invoice.main
+    async def run(ctx: W, customer: str) -> None:
+        ran.append(f"{customer} {ctx.key}")
+
+    for region in ("eu", "us"):
+        invoice.schedule(run, "@daily", name=region, input=region)
+    async with Engine([invoice], start=START) as engine:
+        for customer in ("ada", "bob"):
+            await engine.schedule(customer, run, "@daily", input=customer)
+        await engine.advance("1 d")
+    assert sorted(ran) == [
+        "ada ada@2026-03-28T00:00:00Z",
+        "bob bob@2026-03-28T00:00:00Z",
+        "eu invoice/eu@2026-03-28T00:00:00Z",
+        "us invoice/us@2026-03-28T00:00:00Z",
+    ]

@@ -8,6 +8,8 @@ from collections.abc import Generator
 import pytest
 from hypothesis import settings
 
+pytest_plugins = ["tests.skips"]
+
 settings.register_profile("holdfast", deadline=None)  # else a busy machine fails a test that stood still for 0.2 s
 settings.load_profile("holdfast")
 
@@ -33,17 +35,7 @@ def longest_first(items: list[pytest.Item], workers: int) -> list[pytest.Item]:
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> Generator[None]:
-    """The longest come first, so that no worker is alone with one at the end.
-
-    `make test` runs again what failed. Where pytest finds none of it, it would run all; and of what has another name
-    by now nobody would know whether it passes."""
-    again = config.getoption("lf", False) and config.getoption("last_failed_no_failures") == "none"
-    failed = config.cache.get("cache/lastfailed", {}) if again and config.cache is not None else {}
-    lost = {name for name in failed if "::" in name} - {item.nodeid for item in items}
-    if lost:
-        raise pytest.UsageError(f"failed, and not found again: {', '.join(sorted(lost))}")
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> Generator[None]:
+    """Start the longest tests first, so that no worker is left alone with one at the end."""
     yield
-    if again:
-        items[:] = [item for item in items if item.nodeid in failed]
     items[:] = longest_first(items, int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1")))

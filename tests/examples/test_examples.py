@@ -53,16 +53,15 @@ async def test_a_story_goes_as_its_page_tells(page: Path, capsys: pytest.Capture
     assert capsys.readouterr().out == printed
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.parent.name)
+# The webhook's app is started with a setting instead of `holdfast dev`; the next test covers it.
+@pytest.mark.parametrize("page", [p for p in PAGES if p.parent.name != "webhook"], ids=lambda page: page.parent.name)
 @pytest.mark.parametrize("crash_rate", [0.0, 1.0])
 async def test_the_commands_of_a_page_work(
     page: Path, crash_rate: float, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)  # the podcast studio writes its accounts where it is
     commands = commands_of(page)
-    [services] = [find_services(command[2]) for command in commands if command[1] == "dev"] or [[]]
-    if not services:
-        pytest.skip("its app is started with a setting, and tried by the test below")
+    [services] = [find_services(command[2]) for command in commands if command[1] == "dev"]
     async with Engine(services, crash_rate=crash_rate) as engine:
         for _, verb, *arguments in commands:
             if verb not in ("call", "send"):
@@ -76,8 +75,9 @@ async def test_the_commands_of_a_page_work(
         await engine.settle()  # what was only sent writes its accounts there too
 
 
-@pytest.mark.skipif(shutil.which("openssl") is None, reason="the page signs with openssl, which is not installed here")
 async def test_a_webhook_is_signed_as_its_page_does(monkeypatch: pytest.MonkeyPatch) -> None:
+    if shutil.which("openssl") is None:
+        pytest.skip("the page signs with openssl, which is not installed")
     app = importlib.import_module("examples.webhook.app")
     monkeypatch.setattr(app, "SECRET", b"s3cret")
     url, _, body, _, header = signed_request()

@@ -12,6 +12,7 @@ import pytest
 
 from examples.demo import processes
 from examples.demo.processes import Process
+from tests.skips import needs_privileges
 from tests.system.site import Site, create
 from tests.waiting import eventually
 
@@ -29,7 +30,7 @@ def site(tmp_path: Path) -> Iterator[Site]:
     hosts.write_text("127.0.0.1 localhost\n" + "".join(f"{host} {NAME}\n" for host in HOSTS))
     wrapper = ["unshare", "--mount", "sh", "-c", 'mount --bind "$0" /etc/hosts && exec "$@"', str(hosts)]
     if subprocess.run([*wrapper, "true"], capture_output=True, check=False).returncode != 0:
-        pytest.skip("a mount namespace can't be made here (it needs root, and util-linux)")
+        needs_privileges("a mount namespace can't be made here (it needs root, and util-linux)")
     with create(tmp_path) as made:
         made.node.command = [*wrapper, *made.node.command]
         (tmp_path / "attempts").mkdir()

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.skips import needs_privileges
 from tests.system.site import Site, create
 from tests.waiting import eventually
 
@@ -24,14 +25,14 @@ PAYLOAD = "x" * 60_000
 @pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[Path]:
     if os.geteuid() != 0:
-        pytest.skip("mounting a small tmpfs needs root")
+        needs_privileges("mounting a small tmpfs needs root")
     mount = tmp_path / "disk"
     mount.mkdir()
     made = subprocess.run(
         ["mount", "-t", "tmpfs", "-o", f"size={DISK_MIB}m", "tmpfs", str(mount)], capture_output=True, check=False
     )
     if made.returncode != 0:
-        pytest.skip(f"a tmpfs can't be mounted here: {made.stderr.decode()}")
+        needs_privileges(f"a tmpfs can't be mounted here: {made.stderr.decode()}")
     try:
         yield mount
     finally:

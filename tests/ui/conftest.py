@@ -30,7 +30,7 @@ def browser() -> Iterator[Any]:
     sync_api = pytest.importorskip("playwright.sync_api", reason="playwright is missing: `make install` brings it")
     path = chromium()
     if path is None:
-        pytest.skip("there is no Chromium on the PATH: `make browser` installs it where it can")
+        pytest.skip("there is no Chromium on the PATH: `make tools` installs it where it can")
     with sync_api.sync_playwright() as playwright:
         launched = playwright.chromium.launch(executable_path=path)
         yield launched

@@ -15,6 +15,7 @@ import pytest
 from benchmarks._log_cluster import LogCluster
 from examples.demo.cluster import Machine
 from holdfast.log import LogClient
+from tests.skips import needs_privileges
 from tests.system.log.small_disk import NoMounts, filled, mounted
 from tests.system.log.test_replaced_disks import start_until_it_votes
 from tests.system.log.workload import Workload
@@ -57,7 +58,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
         try:
             disk = stack.enter_context(mounted(tmp_path / "disk", DISK_MIB))
         except NoMounts as error:
-            pytest.skip(str(error))
+            needs_privileges(str(error))
         yield disk
 
 

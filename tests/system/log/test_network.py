@@ -14,6 +14,7 @@ import pytest
 from benchmarks._log_cluster import LogCluster
 from benchmarks._netlab import NetLab, NoNamespaces, net_lab
 from holdfast.log import LogClient, LogUnavailable
+from tests.skips import needs_privileges
 from tests.system.log.workload import Workload
 
 pytestmark = pytest.mark.slow
@@ -27,7 +28,7 @@ def lab() -> Iterator[NetLab]:
         try:
             made = stack.enter_context(net_lab(3))
         except NoNamespaces as error:
-            pytest.skip(str(error))
+            needs_privileges(str(error))
         yield made
 
 

@@ -1,0 +1,35 @@
+#!/bin/sh
+# Installs the programs that tests start and that pip can't provide. This works as root on Debian and Ubuntu.
+# Elsewhere it lists what is missing: the tests that need those programs are skipped, or fail with CI=true.
+set -u
+PATH=$PATH:/usr/sbin:/sbin:$(echo /usr/lib/postgresql/*/bin | tr ' ' :)
+
+missing=
+need() {  # need PACKAGE PROGRAM...: the package is missing unless one of the programs exists.
+    package=$1
+    shift
+    for program in "$@"; do command -v "$program" >/dev/null && return; done
+    missing="$missing $package"
+}
+need chromium chromium chromium-browser google-chrome
+need postgresql initdb
+need pgbouncer pgbouncer
+need nginx nginx
+need nodejs node
+need npm npm
+need git git
+need iproute2 ip
+need nftables nft
+need openssl openssl
+need systemd systemd-analyze
+[ -n "$missing" ] || exit 0
+
+if [ "$(id -u)" != 0 ] || ! command -v apt-get >/dev/null; then
+    echo "Some tests need these Debian packages, or their equivalents:$missing" >&2
+    exit 0
+fi
+echo "Installing Debian packages that the tests need:$missing"
+export DEBIAN_FRONTEND=noninteractive
+# $missing is a list of words and must be split.
+{ apt-get -qq update && apt-get -qq -y --no-install-recommends install $missing; } >/dev/null \
+    || echo "The installation failed; the tests that need these packages can't run:$missing" >&2

@@ -24,7 +24,6 @@ from holdfast_partition_processor.catalog.schedule_options import (
 )
 from holdfast_partition_processor.leader.calendar import call_of
 from holdfast_partition_processor.leader.processor import PartitionProcessor
-from holdfast_partition_processor.machine.schedules import WAITING_MAX
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome, Reply
 from holdfast_partition_processor.model.command import (
@@ -37,7 +36,7 @@ from holdfast_partition_processor.model.command import (
     ScheduleSpec,
 )
 from holdfast_partition_processor.model.ids import partition_of_id, schedule_id
-from holdfast_partition_processor.model.schedule import Schedule, recurrence_of
+from holdfast_partition_processor.model.schedule import WAITING_MAX, Schedule, recurrence_of
 from holdfast_partition_processor.model.tables import Reading
 from holdfast_partition_processor.tables.view import read_aside
 from holdfast_proto import admin_pb2 as pb

@@ -5,11 +5,12 @@ databases differ agree all the same.
 
 ::
 
-    done_ms      missed                          on time
-       |─────┼─────────┼─────────┼──────────────────┼──▶ now
-                                  the latest one, no more than LATE_MS ago
+    done_ms      missed                     on time
+       |─────┼─────────┼─────────┼───────|──┼─────────┼──▶ now
+                                      LATE_MS ago
 
-Normally there is the one that is on time. The others passed while no node led: what becomes of them the schedule says.
+Every due time that is on time gets its run. Normally there is one; after a fail-over there may be several. Earlier ones
+passed while no node led the partition, and the schedule's `missed` policy decides about them.
 """
 
 from __future__ import annotations
@@ -24,21 +25,22 @@ from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import (
     HandlerType,
     Missed,
+    Overlap,
     ResolvedCall,
     ScheduleSpec,
     ScheduleWoke,
 )
-from holdfast_partition_processor.model.schedule import Schedule, recurrence_of
+from holdfast_partition_processor.model.schedule import LATE_MS, WAITING_MAX, Schedule, delay_of, recurrence_of
 from holdfast_partition_processor.model.tables import Storage
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.recurrence import BadRecurrence, Recurrence
 
 logger = logging.getLogger(__name__)
 
-LATE_MS = 60_000
-"""A run that begins so much later is on time: another node took the lead meanwhile, or many were due at once."""
 RUNS_AT_ONCE = 50
 """The next are begun when these are: a year's may be made up for."""
+BACKLOG_POLL_MS = 5_000
+"""How long a catch-up pauses when the schedule's list of waiting runs is full."""
 LOOK_AGAIN_MS = 60_000
 """For a time zone that this node does not know: the next leader may."""
 
@@ -75,6 +77,8 @@ class Calendar:
             again_ms = now + LOOK_AGAIN_MS
             return ScheduleWoke(row.id, row.version, woke_ms, (), False, row.done_ms, 0, again_ms, problem=str(error))
         wake_ms = found.next_ms and found.next_ms + delay_of(row)
+        if _overflows(row, found):  # The due times stay in the calendar, where they take no room.
+            found, wake_ms = Due((), False, row.done_ms, found.due[0], None), now + BACKLOG_POLL_MS
         return ScheduleWoke(
             row.id,
             row.version,
@@ -99,11 +103,6 @@ class Due(NamedTuple):
     gap: tuple[int, int] | None
 
 
-def delay_of(row: Schedule) -> int:
-    """Its share of the jitter: always the same, so that the time between two runs is what it should be."""
-    return int.from_bytes(row.id[8:16], "big") % row.spec.jitter_ms if row.spec.jitter_ms else 0
-
-
 def find_due(row: Schedule, now_ms: int) -> Due:
     """Raises BadRecurrence."""
     spec, recurrence = row.spec, recurrence_of(row.spec)
@@ -116,11 +115,17 @@ def find_due(row: Schedule, now_ms: int) -> Due:
             next_ms = recurrence.after(due[-1])
             return Due(due, True, due[-1], next_ms or 0, _gap(recurrence, row.done_ms, due[0]))
     else:
-        latest = recurrence.latest(oldest_ms, now_ms)
-        is_wanted = latest is not None and (spec.missed is Missed.ONCE or now_ms - latest <= LATE_MS)
-        due = (latest,) if latest is not None and is_wanted else ()
+        due = tuple(recurrence.between(max(oldest_ms, now_ms - LATE_MS - 1), now_ms))
+        if not due and spec.missed is Missed.ONCE and (latest := recurrence.latest(oldest_ms, now_ms)) is not None:
+            due = (latest,)
     gap = _gap(recurrence, row.done_ms, due[0] if due else now_ms + 1)
     return Due(due, len(due) > 1, now_ms, recurrence.after(now_ms) or 0, gap)
+
+
+def _overflows(row: Schedule, found: Due) -> bool:
+    """Return whether a catch-up of all missed runs would exceed the limit on waiting runs."""
+    is_sequential = found.queued and row.spec.overlap is not Overlap.PARALLEL
+    return row.spec.missed is Missed.ALL and is_sequential and len(row.waiting) + len(found.due) > WAITING_MAX
 
 
 def _gap(recurrence: Recurrence, done_ms: int, until_ms: int) -> tuple[int, int] | None:

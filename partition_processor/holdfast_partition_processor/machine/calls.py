@@ -42,6 +42,8 @@ def apply_invoke(turn: Turn, command: c.Invoke) -> None:
     elif live is None:
         lifecycle.begin(turn, command)
         turn.reply(command.request, Outcome.ACCEPTED)
+    elif retention.is_workflow(live.row) and command.by is c.InvokedBy.SCHEDULE and turn.format >= 3:
+        _repeat_scheduled_workflow(turn, live, command)
     elif retention.is_workflow(live.row):
         _refuse_second_run(turn, command)
     else:
@@ -92,6 +94,17 @@ def _refuse_second_run(turn: Turn, command: c.Invoke) -> None:
     turn.reply(command.request, Outcome.CONFLICT)
     if command.sink is not None:
         turn.respond(command.sink, None, SECOND_RUN)
+
+
+def _repeat_scheduled_workflow(turn: Turn, live: Live, command: c.Invoke) -> None:
+    """Handle a scheduled run whose workflow key is in use. A backfill may find the schedule's own earlier run."""
+    first = live.row
+    if (first.by, first.by_id) == (command.by, command.by_id):
+        _meet(turn, live, command, Outcome.PREVIOUSLY_ACCEPTED)
+    elif command.sink is not None:
+        user = f"schedule {first.by_id.decode(errors='replace')!r}" if first.by is command.by else "a caller"
+        message = f"{user} already used the workflow key {first.target.key!r}; give this schedule a key of its own"
+        turn.respond(command.sink, None, c.Failure(SECOND_RUN.code, message))
 
 
 def _meet(turn: Turn, live: Live, command: c.Invoke, outcome: Outcome, detail: str = "") -> None:

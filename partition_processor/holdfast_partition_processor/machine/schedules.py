@@ -2,6 +2,13 @@
 
 A run is an invocation like any other. Its id is made from the schedule's name and the due time, so the same run can't
 begin twice, whoever asks for it.
+
+The overlap policy is meant for a run that takes longer than its interval. A run can also be active at the next due time
+merely because it started late: it belongs to a backfill or a catch-up, waited behind one, or was held up by a
+fail-over. The regular run is then *deferred*: it waits instead of being skipped or cancelling the active run.
+
+Under `skip`, a deferred run is skipped after all once the active run has lasted so long that it would have overlapped
+even with a punctual start. So a late schedule has the same runs as a punctual one, and a slow handler builds no queue.
 """
 
 from __future__ import annotations
@@ -17,13 +24,23 @@ from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome
 from holdfast_partition_processor.model.ids import invocation_id_of
-from holdfast_partition_processor.model.schedule import DUE, RUN_ENDED, Schedule, due_text
+from holdfast_partition_processor.model.schedule import (
+    DUE,
+    LATE_MS,
+    RUN_ENDED,
+    WAITING_MAX,
+    Schedule,
+    delay_of,
+    due_text,
+)
 from holdfast_partition_processor.model.tables import TimerKind
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.identifiers import INVOCATION_ID_BYTES, encode_invocation_id
 
-WAITING_MAX = 1_000
-"""Runs of one schedule that wait for each other: more are a mistake, or will never be caught up with."""
+DEFERRED_MAX = 2 * WAITING_MAX
+"""Limit on waiting runs when a regular run joins them. It leaves room behind a backfill of the maximum size."""
+PUNCTUAL_MS = 250
+"""A run that starts within this time of its due time is not late."""
 NAME_HEADER, DUE_HEADER = "holdfast-schedule", "holdfast-due"
 """What a handler is told beside its input."""
 _FAILURE_CHARACTERS_MAX = 500
@@ -84,12 +101,15 @@ def apply_schedule_woke(turn: Turn, command: c.ScheduleWoke) -> None:
     if row is None or row.version != command.version or not row.wake_ms or row.wake_ms != command.woke_ms:
         return
     row = replace(
-        _sleep(turn, row, command.wake_ms),
+        _sleep(turn, _discount_delay(turn, row), command.wake_ms),
         done_ms=max(row.done_ms, command.done_ms), next_ms=command.next_ms, call=command.call or row.call,
         gap=command.gap or row.gap, problem=command.problem,
     )  # fmt: skip
-    for due_ms in command.due:
-        row = _due(turn, row, due_ms, command.queued)
+    if turn.format < 3:
+        for due_ms in command.due:
+            row = _due(turn, row, due_ms, command.queued)
+    else:
+        row = _handle_due_times(turn, row, command)
     _save(turn, row)
 
 
@@ -107,6 +127,11 @@ def apply_run_schedule(turn: Turn, command: c.RunSchedule) -> None:
     if row.started == before.started and row.waiting == before.waiting:
         turn.reply(command.request, Outcome.CONFLICT, encode_invocation_id(row.running_id))
         return
+    if turn.format >= 3:
+        if command.due:
+            row = replace(row, backlog_last_ms=command.due[-1], skipped_at_ms=0, missed_at_ms=0)
+        elif row.started > before.started:
+            row = replace(row, running_since_ms=0)  # A manual run is not late.
     _save(turn, row)
     if row.started > before.started:
         turn.reply(command.request, Outcome.DONE, encode_invocation_id(row.last_id))
@@ -121,7 +146,7 @@ def run_ended(turn: Turn, command: c.InvocationResponse) -> None:
         return
     row = _with_result(row, command.notification)
     if row.running == sink.completion_id:
-        row = replace(row, running=0, running_id=b"")
+        row = replace(_skip_overlapped(turn, row), running=0, running_id=b"")
         if not row.paused:
             row = _begin_waiting(turn, row)
     _save(turn, row)
@@ -139,7 +164,71 @@ def _with_result(row: Schedule, notification: bytes) -> Schedule:
     return replace(row, failed=row.failed + 1, last_failure=words)
 
 
-def _due(turn: Turn, row: Schedule, due_ms: int, queued: bool) -> Schedule:
+def _discount_delay(turn: Turn, row: Schedule) -> Schedule:
+    """If the schedule's timer is late, assume that the active run was held up too, since the timer's previous firing.
+
+    At most LATE_MS is discounted, and only while no run waits, so that a stuck run cannot collect a queue.
+    """
+    is_late = turn.now_ms > row.wake_ms + PUNCTUAL_MS
+    if not (is_late and row.spec.overlap is c.Overlap.SKIP and row.running and row.running_since_ms) or row.waiting:
+        return row
+    held_up_ms = max(0, min(turn.now_ms - row.done_ms - delay_of(row), LATE_MS))
+    return replace(row, running_since_ms=min(turn.now_ms, row.running_since_ms + held_up_ms))
+
+
+def _handle_due_times(turn: Turn, row: Schedule, command: c.ScheduleWoke) -> Schedule:
+    """Start, queue, defer or skip the runs for the due times that the leader found."""
+    if command.gap:
+        row = replace(row, missed_at_ms=turn.now_ms)
+    if not command.due:
+        return row
+    overlap = row.spec.overlap
+    for due_ms in command.due:
+        if command.queued or _defers(turn, row, due_ms, command.next_ms):
+            row = _due(turn, row, due_ms, queued=True, waiting_max=DEFERRED_MAX)
+            continue
+        if overlap is c.Overlap.CANCEL and row.running and not row.takes_over and not _has_backlog(row):
+            row = _skip(turn, replace(row, waiting=()), len(row.waiting))  # The newest run replaces deferred ones.
+        row = _due(turn, row, due_ms, queued=False)
+    if command.queued and row.spec.missed is c.Missed.ALL:
+        row = replace(row, backlog_last_ms=command.due[-1])
+    return _skip_overlapped(turn, row)
+
+
+def _defers(turn: Turn, row: Schedule, due_ms: int, next_ms: int) -> bool:
+    """Return whether a regular run waits for the active run, whatever the overlap policy says."""
+    if not row.running:
+        return False
+    elapsed_ms = turn.now_ms - row.running_since_ms + PUNCTUAL_MS
+    if row.spec.overlap is c.Overlap.CANCEL:
+        # Even a backfill run is cancelled after about one interval, because some runs end in no other way.
+        interval_ms = due_ms - row.last_due_ms if next_ms == 0 else min(due_ms - row.last_due_ms, next_ms - due_ms)
+        return not row.takes_over and elapsed_ms < interval_ms * 9 // 10
+    return _has_backlog(row) or (row.spec.overlap is c.Overlap.SKIP and row.last_due_ms + elapsed_ms < due_ms)
+
+
+def _skip_overlapped(turn: Turn, row: Schedule) -> Schedule:
+    """Skip the deferred runs that the active run would have overlapped even if it had started at its due time."""
+    if row.spec.overlap is not c.Overlap.SKIP or not row.running or not row.running_since_ms or _has_backlog(row):
+        return row
+    covered_ms = row.last_due_ms + turn.now_ms - row.running_since_ms
+    kept = tuple(due_ms for due_ms in row.waiting if not row.last_due_ms < due_ms < covered_ms)
+    return _skip(turn, replace(row, waiting=kept), len(row.waiting) - len(kept))
+
+
+def _has_backlog(row: Schedule) -> bool:
+    """Return whether the last run of a backfill or catch-up has yet to end."""
+    last_ms = row.backlog_last_ms
+    return last_ms != 0 and (last_ms in row.waiting or (row.running != 0 and last_ms == row.last_due_ms))
+
+
+def _skip(turn: Turn, row: Schedule, count: int = 1) -> Schedule:
+    if not count:
+        return row
+    return replace(row, skipped=row.skipped + count, skipped_at_ms=turn.now_ms if turn.format >= 3 else 0)
+
+
+def _due(turn: Turn, row: Schedule, due_ms: int, queued: bool, waiting_max: int = WAITING_MAX) -> Schedule:
     """A run for ``due_ms``, now or when its turn comes. ``queued``: it waits for the one before, whatever the spec
     says."""
     overlap = row.spec.overlap
@@ -147,18 +236,19 @@ def _due(turn: Turn, row: Schedule, due_ms: int, queued: bool) -> Schedule:
         return _begin(turn, row, due_ms)
     if overlap is c.Overlap.CANCEL and not queued:
         if row.takes_over:
-            return replace(row, waiting=(due_ms, *row.waiting[1:]), skipped=row.skipped + 1)
+            return _skip(turn, replace(row, waiting=(due_ms, *row.waiting[1:])))
         turn.send(c.Cancel(row.running_id))
         return replace(row, waiting=(due_ms, *row.waiting), takes_over=True)
-    if (queued or overlap is c.Overlap.QUEUE) and len(row.waiting) < WAITING_MAX:
+    if (queued or overlap is c.Overlap.QUEUE) and len(row.waiting) < waiting_max:
         return replace(row, waiting=(*row.waiting, due_ms))
-    return replace(row, skipped=row.skipped + 1)
+    return _skip(turn, row)
 
 
 def _begin_waiting(turn: Turn, row: Schedule) -> Schedule:
     if row.running or not row.waiting:
         return row
-    return _begin(turn, replace(row, waiting=row.waiting[1:], takes_over=False), row.waiting[0])
+    begun = _begin(turn, replace(row, waiting=row.waiting[1:], takes_over=False), row.waiting[0])
+    return replace(begun, running_since_ms=0) if row.takes_over else begun  # A slow cancellation defers nothing.
 
 
 def _begin(turn: Turn, row: Schedule, due_ms: int) -> Schedule:
@@ -187,6 +277,8 @@ def _begin(turn: Turn, row: Schedule, due_ms: int) -> Schedule:
     changes: dict[str, Any] = {"started": row.started + 1, "last_due_ms": due_ms, "last_id": invocation_id}
     if spec.overlap is not c.Overlap.PARALLEL:
         changes |= {"running": number, "running_id": invocation_id}
+        if turn.format >= 3:
+            changes["running_since_ms"] = turn.now_ms
     return replace(row, **changes)
 
 

@@ -32,6 +32,10 @@ RUN_ENDED = 0
 DUE = "{due}"
 """In a key: the due time, see `due_text`."""
 SCHEDULE_NAME_BYTES_MAX = 200
+LATE_MS = 60_000
+"""A run that begins so much later is on time: another node took the lead meanwhile, or many were due at once."""
+WAITING_MAX = 1_000
+"""Runs of one schedule that wait for each other: more are a mistake, or will never be caught up with."""
 
 
 class Schedule(msgspec.Struct, frozen=True, array_like=True):
@@ -61,6 +65,11 @@ class Schedule(msgspec.Struct, frozen=True, array_like=True):
     last_failure: str = ""  # of the latest run that ended; empty: it succeeded
     gap: tuple[int, int] | None = None  # the latest due times that nobody made up for: first and last
     problem: str = ""  # why its calendar can't be read at present
+    # The remaining fields are set only by entries of format 3 or later.
+    running_since_ms: int = 0  # When the active run started; 0 if the overlap policy applies however late it was.
+    backlog_last_ms: int = 0  # The due time of the last run of the latest backfill or catch-up.
+    skipped_at_ms: int = 0  # When a run was last skipped.
+    missed_at_ms: int = 0  # When `gap` was recorded.
 
 
 _LAST_MS = 253_402_300_799_999
@@ -76,3 +85,8 @@ def due_text(due_ms: int) -> str:
 
 def recurrence_of(spec: ScheduleSpec) -> Recurrence:
     return Recurrence(spec.cron, spec.every_ms, spec.time_zone, spec.start_ms, spec.end_ms)
+
+
+def delay_of(row: Schedule) -> int:
+    """Return the schedule's share of its jitter. It is constant, so that the time between two runs stays the same."""
+    return int.from_bytes(row.id[8:16], "big") % row.spec.jitter_ms if row.spec.jitter_ms > 0 else 0

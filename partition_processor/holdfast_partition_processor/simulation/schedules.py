@@ -12,7 +12,7 @@ from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import InvocationCompleted, Reply
 from holdfast_partition_processor.model.command import InvokedBy, Missed, Overlap, PutSchedule, ScheduleSpec
 from holdfast_partition_processor.model.ids import partition_of_id, schedule_id
-from holdfast_partition_processor.model.schedule import Schedule, due_text, recurrence_of
+from holdfast_partition_processor.model.schedule import LATE_MS, Schedule, due_text, recurrence_of
 from holdfast_partition_processor.simulation.client import PATIENCE_SECONDS, RETRY_SECONDS, Cluster
 from holdfast_partition_processor.simulation.plan import Tick
 from holdfast_partition_processor.simulation.program import encode_program, target_of
@@ -64,8 +64,8 @@ def is_over(row: Schedule) -> bool:
 
 
 def check_runs(partitions: list[t.Storage], milestones: Milestones) -> None:
-    """When all is quiet: a schedule that makes up for everything ran once for each due time since it was made; the
-    others for some of them, at least for the last."""
+    """When all is quiet: each due time since a schedule was made had one run or was counted as skipped, unless it
+    was more than a minute late and the schedule does not make up for everything."""
     runs: dict[str, set[str]] = {}
     for storage in partitions:
         for _, row in storage.scan(t.INVOCATIONS, b""):
@@ -80,7 +80,7 @@ def check_runs(partitions: list[t.Storage], milestones: Milestones) -> None:
             milestones.reach("a schedule ran to its end")
             require(schedule.started == len(ran), "no run doubled", f"{name} began {schedule.started} runs: {ran}")
             require(ran <= set(due), "no run doubled", f"{name} ran when it was not due: {sorted(ran - set(due))}")
-            if spec.missed is Missed.ALL:
+            if spec.missed is Missed.ALL or schedule.modified_ms + LATE_MS > schedule.done_ms:
                 missing = sorted(set(due) - ran)
                 skipped = f"{schedule.skipped} were skipped, as another run went on; never ran: {missing}"
                 require(len(missing) == schedule.skipped, "no run missed", f"{name}: {skipped}")

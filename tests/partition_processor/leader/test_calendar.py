@@ -9,17 +9,15 @@ from msgspec.structs import replace
 
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.leader.calendar import (
-    LATE_MS,
     LOOK_AGAIN_MS,
     RUNS_AT_ONCE,
     Calendar,
-    delay_of,
     find_due,
 )
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import HandlerType, Missed, ScheduleSpec, Target
 from holdfast_partition_processor.model.ids import schedule_id
-from holdfast_partition_processor.model.schedule import Schedule
+from holdfast_partition_processor.model.schedule import LATE_MS, Schedule, delay_of
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
 from holdfast_proto.recurrence import Recurrence
 

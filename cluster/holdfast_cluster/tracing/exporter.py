@@ -15,18 +15,22 @@ from __future__ import annotations
 
 import gzip
 import logging
+import random
 import threading
 import urllib.error
 import urllib.request
 from collections import deque
+from collections.abc import Iterator
 from functools import lru_cache
 from http.client import HTTPException
 from typing import Any
 
 from google.protobuf.message import DecodeError
+from msgspec.structs import replace
 
 from holdfast_cluster.tracing.otel import TracingOptions
-from holdfast_partition_processor.model.trace import Span
+from holdfast_partition_processor.endpoints.retry_after import retry_after_ms
+from holdfast_partition_processor.model.trace import Attributes, Span
 from holdfast_proto import otlp_pb2 as pb
 from holdfast_proto.text import one_line
 
@@ -35,6 +39,11 @@ logger = logging.getLogger(__name__)
 SCOPE = "holdfast"
 MAY_COME_BACK = frozenset((429, 502, 503, 504))
 """Statuses after which the same is sent again; OTLP names them."""
+TOO_LARGE = 413
+REQUEST_BYTES_MAX = 1_000_000
+"""Limit for the spans of one request, before compression. The smallest common limit of a receiver is nginx's 1 MiB."""
+TEXT_CHARACTERS_MAX = 4_000
+"""Longest error message or attribute value that is exported. A handler's error can hold a whole response body."""
 PAUSE_SECONDS, PAUSE_SECONDS_MAX = 1.0, 30.0
 FAREWELL_SECONDS_MAX = 2.0
 """For the last spans of a node that stops."""
@@ -56,6 +65,7 @@ class Exporter:
         self._wake = threading.Event()
         self._closing = threading.Event()
         self._answers = True
+        self._request_bytes_max = REQUEST_BYTES_MAX  # lowered when the collector answers 413
         named = [pb.KeyValue(key=key, value=pb.AnyValue(string_value=text)) for key, text in options.resource.items()]
         resource = pb.Resource(attributes=named)
         self._resource = pb.ResourceSpans(resource=resource)
@@ -75,6 +85,8 @@ class Exporter:
         if self._added - self._taken >= self._options.queue_max:
             self._overflown += 1
             return
+        if span.error is not None:  # shortened already here, so that the queue's memory is bounded too
+            span = replace(span, error=span.error[:TEXT_CHARACTERS_MAX], attributes=_shortened(span.attributes))
         self._queue.append(span)
         self._added += 1 + len(span.events)
         if len(self._queue) == self._options.batch_max:
@@ -93,26 +105,37 @@ class Exporter:
             self._wake.wait(self._options.delay_seconds)
             self._wake.clear()
             while self._queue:
-                self._export(self._take())
+                self._export([_encoded(span) for span in self._take()])
 
     def _take(self) -> list[Span]:
         batch = [self._queue.popleft() for _ in range(min(len(self._queue), self._options.batch_max))]
         self._taken += sum(1 + len(span.events) for span in batch)
         return batch
 
-    def _export(self, batch: list[Span]) -> None:
+    def _export(self, spans: list[bytes]) -> None:
+        """Send encoded spans, in as many requests as their size needs."""
+        for part in _split(spans, self._request_bytes_max):
+            try:
+                self._deliver(part)
+            except _TooLarge:
+                self._request_bytes_max = min(self._request_bytes_max, sum(map(len, part)) // 2)
+                self._export(part)
+
+    def _deliver(self, spans: list[bytes]) -> None:
+        """Send one request until the collector accepts or rejects it, or the node stops. Raises _TooLarge."""
         request = pb.ExportTraceServiceRequest(resource_spans=[self._resource])
-        request.resource_spans[0].scope_spans[0].spans.extend([_encoded(span) for span in batch])
+        request.resource_spans[0].scope_spans[0].spans.extend(spans)
         body = request.SerializeToString()
         pause = PAUSE_SECONDS
-        while not self._send(body, len(batch)):
-            if self._closing.wait(pause):
-                self._refused += len(batch)
+        while (asked_seconds := self._send(body, len(spans))) is not None:
+            if self._closing.wait(max(asked_seconds, pause * random.uniform(1, 1.2))):
+                self._refused += len(spans)
                 return
             pause = min(2 * pause, PAUSE_SECONDS_MAX)
 
-    def _send(self, body: bytes, count: int) -> bool:
-        """False: it may be taken later."""
+    def _send(self, body: bytes, count: int) -> float | None:
+        """Make one request. Return the least number of seconds before a retry, or None if no retry is to follow.
+        Raises _TooLarge."""
         headers = {"content-type": "application/x-protobuf", **self._options.headers}
         if self._options.compressed:
             body, headers["content-encoding"] = gzip.compress(body, 1), "gzip"
@@ -122,13 +145,16 @@ class Exporter:
                 answer = pb.ExportTraceServiceResponse.FromString(response.read(ANSWER_BYTES_MAX))
         except urllib.error.HTTPError as error:
             error.close()
+            if error.code == TOO_LARGE and count > 1:
+                raise _TooLarge from None
             self._tell(f"it answers with HTTP status {error.code}")
             if error.code in MAY_COME_BACK:
-                return False
+                fields = {name.lower().encode(): value.encode() for name, value in error.headers.items()}
+                return (retry_after_ms(fields) or 0) / 1000
             self._refused += count
         except (OSError, HTTPException, ValueError) as error:
             self._tell(str(error))
-            return False
+            return 0
         except DecodeError:
             self._tell("it does not answer as a collector does")
             self._refused += count
@@ -141,7 +167,7 @@ class Exporter:
             elif not self._answers:
                 self._answers = True
                 logger.info("the collector at %s takes traces again", self._options.place)
-        return True
+        return None
 
     def _tell(self, problem: str) -> None:
         """Once, until it is better."""
@@ -150,11 +176,30 @@ class Exporter:
             logger.warning("traces don't get to %s: %s", self._options.place, one_line(problem, 300))
 
 
+class _TooLarge(Exception):
+    """The collector refused a request of several spans for its size."""
+
+
+def _split(spans: list[bytes], bytes_max: int) -> Iterator[list[bytes]]:
+    """Yield consecutive groups of at most ``bytes_max`` bytes. A larger span forms a group of its own."""
+    start = size = 0
+    for index, span in enumerate(spans):
+        if index > start and size + len(span) > bytes_max:
+            yield spans[start:index]
+            start, size = index, 0
+        size += len(span)
+    yield spans[start:]
+
+
 class _NoRedirects(urllib.request.HTTPRedirectHandler):
     """A collector that has moved is to be named: its headers may hold a token that is not for others."""
 
     def redirect_request(self, *_: Any) -> None:
         return None
+
+
+def _shortened(attributes: Attributes) -> Attributes:
+    return tuple((name, value[:TEXT_CHARACTERS_MAX] if isinstance(value, str) else value) for name, value in attributes)
 
 
 def _encoded(span: Span) -> bytes:
@@ -173,7 +218,7 @@ def _encoded(span: Span) -> bytes:
     if context.state:
         encoded.trace_state = context.state
     for event in span.events:
-        attributes = [_attribute(*attribute) for attribute in event.attributes]
+        attributes = [_attribute(*attribute) for attribute in _shortened(event.attributes)]
         encoded.events.add(time_unix_nano=event.at_ns, name=event.name, attributes=attributes)
     if span.events_dropped:
         encoded.dropped_events_count = span.events_dropped

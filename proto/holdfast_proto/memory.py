@@ -1,28 +1,55 @@
-"""Keeps memory that was freed for the next large payload.
+"""Keeps memory that was freed for the next large payload, but only for a few seconds.
 
 glibc gives what is free at the end of the heap back to the kernel, which hands it out again page by page, each filled
 with zeros first. For a payload of a megabyte that cost more than everything else that is done with it.
+
+Free memory in the middle of the heap, on the other hand, glibc never returns unless it is asked to. After a burst of
+large payloads a process would stay at its peak size.
 """
 
 from __future__ import annotations
 
+import asyncio
 import os
 import sys
+import time
+from typing import Any
 
 KEPT_BYTES = 16 * 1024 * 1024
 """At most, once so much was used."""
 MAPPED_BYTES_MIN = 8 * 1024 * 1024
 """What is larger has memory of its own, which goes back at once."""
+RELEASE_INTERVAL_SECONDS = 3.0
+RELEASE_TIME_SHARE_MAX = 0.005
+"""Releasing blocks the event loop. Where the heap is so large that it takes long, it is done less often."""
 _TRIM_THRESHOLD, _MMAP_THRESHOLD = -1, -3  # of <malloc.h>
 
 
 def keep_freed_memory() -> None:
     """For processes that are ours, unless somebody has set the allocator. Others than glibc's need nothing."""
-    if sys.platform != "linux" or any(name.startswith(("MALLOC_", "GLIBC_TUNABLES")) for name in os.environ):
-        return
-    import ctypes
-
-    mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
+    mallopt = _allocator_function("mallopt")
     if mallopt is not None:
         mallopt(_TRIM_THRESHOLD, KEPT_BYTES)
         mallopt(_MMAP_THRESHOLD, MAPPED_BYTES_MIN)
+
+
+def release_freed_memory_periodically(loop: asyncio.AbstractEventLoop) -> None:
+    """Return free pages of the heap to the kernel every few seconds, for as long as ``loop`` runs."""
+    malloc_trim = _allocator_function("malloc_trim")
+
+    def release() -> None:
+        began = time.thread_time()
+        malloc_trim(KEPT_BYTES)
+        loop.call_later(max(RELEASE_INTERVAL_SECONDS, (time.thread_time() - began) / RELEASE_TIME_SHARE_MAX), release)
+
+    if malloc_trim is not None:
+        loop.call_later(RELEASE_INTERVAL_SECONDS, release)
+
+
+def _allocator_function(name: str) -> Any:
+    """Return a function of glibc's allocator, or None if there is none or the operator has tuned the allocator."""
+    if sys.platform != "linux" or any(each.startswith(("MALLOC_", "GLIBC_TUNABLES")) for each in os.environ):
+        return None
+    import ctypes
+
+    return getattr(ctypes.CDLL(None), name, None)

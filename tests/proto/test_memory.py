@@ -23,3 +23,27 @@ def test_memory_for_large_payloads_is_used_again():
     """Else each of them is asked of the kernel page by page: 2,000 each time."""
     faults = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, check=True, env={})
     assert int(faults.stdout) < 5_000
+
+
+FRAGMENTED = """
+import asyncio
+from holdfast_proto import memory
+memory.keep_freed_memory()
+memory.RELEASE_INTERVAL_SECONDS = 0
+resident = lambda: int(open("/proc/self/statm").read().split()[1])
+async def main():
+    before = resident()
+    pieces = [b"x" * 1_000_000 for _ in range(100)]
+    peak = resident()
+    del pieces[:-1]
+    memory.release_freed_memory_periodically(asyncio.get_running_loop())
+    await asyncio.sleep(0.01)
+    print((resident() - before) / (peak - before))
+asyncio.run(main())
+"""
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="glibc's allocator")
+def test_freed_memory_below_a_live_allocation_goes_back_to_the_kernel():
+    kept = subprocess.run([sys.executable, "-c", FRAGMENTED], capture_output=True, text=True, check=True, env={})
+    assert float(kept.stdout) < 0.3

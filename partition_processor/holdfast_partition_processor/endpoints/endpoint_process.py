@@ -13,6 +13,8 @@ from holdfast_partition_processor.endpoints.endpoint_session import EndpointSess
 logger = logging.getLogger(__name__)
 
 _PINGED_TOO_OFTEN = "too many pings"  # gRPC's words; it has no status code for this
+PROXY_WARNING_INTERVAL_SECONDS = 60.0
+"""A proxy's size limit can cut a busy session many times a second."""
 
 
 class ProcessOwner(Protocol):
@@ -56,6 +58,7 @@ class EndpointProcess:
         self._failures = 0  # in a row
         self._keepalive_ms = options.keepalive_ms
         self._not_before = 0.0  # loop time of the next try to connect
+        self._warn_not_before = 0.0  # loop time of the next warning about a proxy
         self._closed = False
 
     @property
@@ -109,7 +112,11 @@ class EndpointProcess:
         self._not_before = self._loop.time() + pause * (0.5 + self._rng.random())
 
     def _over(self, session: EndpointSession, message: str) -> None:
-        logger.info("%s", message)
+        if session.proxy_suspected and self._loop.time() >= self._warn_not_before:
+            self._warn_not_before = self._loop.time() + PROXY_WARNING_INTERVAL_SECONDS
+            logger.warning("%s; steps that were running will run again", message)
+        else:
+            logger.info("%s", message)
         if _PINGED_TOO_OFTEN in message.lower().replace("_", " ") and self._keepalive_ms < PATIENT_KEEPALIVE_MS:
             self._keepalive_ms = PATIENT_KEEPALIVE_MS
             advice = "set grpc.http2.min_ping_interval_without_data_ms there, or a dead connection is found late"

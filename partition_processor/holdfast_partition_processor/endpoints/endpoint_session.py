@@ -13,12 +13,17 @@ from holdfast_partition_processor.endpoints.endpoint_address import KEEPALIVE_MS
 from holdfast_partition_processor.lane.blocks_at_endpoint import BlocksAtEndpoint
 from holdfast_proto.grpc_wire import Call, CallFailed, Code, begin_call, carry
 from holdfast_proto.session import STREAM_ID_MAX, Limits, Session, SessionViolation
+from holdfast_proto.text import one_line
 
 logger = logging.getLogger(__name__)
 
 UNAVAILABLE = 503
 GOODBYE_SECONDS_MAX = 1.0
 """For an endpoint to take the last words before the connection is cut."""
+PROXY_ADVICE = (
+    "a session is one long request, so the proxy must limit neither its size nor its duration"
+    " (nginx: client_max_body_size 0; Traefik: readTimeout 0; see docs/endpoint-protocol.md)"
+)
 _SESSION_METHOD = "/holdfast.endpoint.v1.Endpoint/Session"
 
 
@@ -55,6 +60,7 @@ class EndpointSession:
         self._gone = asyncio.Event()
         self.started_at = self._loop.time()
         self.lost = False  # it broke, or the endpoint ended it
+        self.proxy_suspected = False  # it was lost with attempts in flight, in the way that a proxy ends a request
 
     @classmethod
     async def connect(
@@ -143,7 +149,14 @@ class EndpointSession:
             self._lost(str(error))
 
     def _ended(self, code: Code, words: str) -> None:
-        self._lost("it closed the session" if code is Code.OK else _reason(CallFailed(code, words)))
+        call = self._call
+        reason = "it closed the session" if code is Code.OK else _reason(CallFailed(code, words))
+        if code is not Code.OK and self.load and (call.server or call.was_reset):
+            self.proxy_suspected = True
+            named = f" ({one_line(call.server.decode(errors='replace'), 40)})" if call.server else ""
+            after = f"after {self._loop.time() - self.started_at:.0f} s and {call.sent_bytes:,} bytes sent"
+            reason += f"; unless the app stopped, a proxy{named} cut the session {after}: {PROXY_ADVICE}"
+        self._lost(reason)
 
     def _lost(self, reason: str) -> None:
         self.lost = True

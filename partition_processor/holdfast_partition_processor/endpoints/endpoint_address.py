@@ -27,15 +27,23 @@ KEEPALIVE_TIMEOUT_MS = 10_000
 SECURE = "grpcs://"
 _HOST_PORT = re.compile(r"(\[[0-9a-fA-F:.%]+\]|[^\s:/@?#\[\]]+):([0-9]{1,5})")
 PORT_MAX = 65_535
+ADDRESS_CHARACTERS_MAX = 2_048
 
 
 class MalformedAddress(ValueError):
     """The text is not an address of an endpoint."""
 
 
+def check_length(address: str, kind: str = "address") -> None:
+    """Raise MalformedAddress for an overlong address. Call it before parsing, which would block the event loop."""
+    if len(address) > ADDRESS_CHARACTERS_MAX:
+        raise MalformedAddress(f"the {kind} has {len(address)} characters, the limit is {ADDRESS_CHARACTERS_MAX}")
+
+
 def normal_address(address: str) -> str:
     """One spelling per endpoint, in which it is stored and compared: "host:port", "grpcs://host:port" for TLS, or
     "unix:/path". Raises MalformedAddress."""
+    check_length(address)
     scheme = next((each for each in ("grpc://", SECURE) if address.startswith(each)), "")
     bare = address.removeprefix(scheme).rstrip("/") if scheme else address
     if not scheme and bare.startswith("unix:") and len(bare) > len("unix:"):

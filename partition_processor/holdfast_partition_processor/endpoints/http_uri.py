@@ -7,9 +7,8 @@ from urllib.parse import quote, urlsplit
 
 import msgspec
 
-from holdfast_partition_processor.endpoints.endpoint_address import PORT_MAX, MalformedAddress
+from holdfast_partition_processor.endpoints.endpoint_address import PORT_MAX, MalformedAddress, check_length
 
-URI_CHARACTERS_MAX = 2_048
 DEFAULT_PORTS = {"http": 80, "https": 443}
 _ARN = re.compile(r"arn:aws[a-z-]*:lambda:([a-z0-9-]+):([0-9]{12}):function:([a-zA-Z0-9-_]+)(?::([a-zA-Z0-9$_-]+))?")
 
@@ -48,8 +47,7 @@ def as_uri(address: str) -> str:
 def parse_uri(address: str) -> Uri:
     """Raises MalformedAddress."""
     shown = repr(address[:200])
-    if len(address) > URI_CHARACTERS_MAX:
-        raise MalformedAddress(f"the URI has {len(address)} characters, the limit is {URI_CHARACTERS_MAX}")
+    check_length(address, "URI")
     if re.search(r"[\s\x00-\x1f\x7f]", address):
         raise MalformedAddress(f"the URI {shown} has white space in it")
     try:
@@ -84,6 +82,7 @@ class FunctionArn(msgspec.Struct, frozen=True):
 
 def parse_arn(address: str) -> FunctionArn:
     """Raises MalformedAddress."""
+    check_length(address, "ARN")
     match = _ARN.fullmatch(address)
     if match is None:
         form = "arn:aws:lambda:REGION:ACCOUNT:function:NAME:VERSION"

@@ -280,3 +280,9 @@ def test_addresses(address: str, target: str) -> None:
 def test_malformed_addresses_are_refused_with_the_forms_that_are_allowed(address: str) -> None:
     with pytest.raises(MalformedAddress, match="host:port"):
         normal_address(address)
+
+
+@pytest.mark.parametrize("address", ["a" * 3_000 + ":9080", "unix:/" + "a" * 3_000])
+def test_an_overlong_address_is_refused_for_its_length(address: str) -> None:
+    with pytest.raises(MalformedAddress, match="the limit is 2048"):
+        normal_address(address)

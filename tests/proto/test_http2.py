@@ -454,3 +454,42 @@ def test_a_server_that_leaves_ends_when_its_streams_have():
     assert first.head.status == 200
     assert late.lost.unprocessed
     assert client.closed
+
+
+@pytest.mark.parametrize("sizes", [(0,), (1_024,), (65_536, 100), (100, 4_096), (1_024, 0)])
+def test_a_peer_may_shrink_the_header_table_at_any_time(sizes):
+    rng, server, peer = random.Random(1), Server(), theirs(client=True)
+    for size in sizes:
+        peer.update_settings({SettingCodes.HEADER_TABLE_SIZE: size})
+        exchange(rng, server.connection, peer)
+        number = peer.get_next_available_stream_id()
+        fields = [(":method", "GET"), (":scheme", "http"), (":authority", "here"), (":path", "/a")]
+        peer.send_headers(number, fields, end_stream=True)
+        exchange(rng, server.connection, peer)
+        server.asked[number].stream.send_head(response_block(200), end=True)
+        assert any(isinstance(event, ResponseReceived) for event in exchange(rng, server.connection, peer))
+
+
+REQUEST = request_block(b"POST", b"http", b"here", b"/a")
+
+
+@pytest.mark.parametrize(
+    ("data", "closes"),
+    [
+        (frame(1, 5, 3, REQUEST), True),
+        (frame(1, 5, 5, REQUEST), True),
+        (frame(1, 5, 5, fields_block([(b"checksum", b"1")])), False),
+        (frame(1, 0x25, 7, b"\0"), True),
+        (frame(2, 0, 0, bytes(5)), True),
+        (frame(2, 0, 7, bytes(4)), True),
+        (frame(2, 0, 7, bytes(5)), False),
+        (settings_frame({2: 2}), True),
+    ],
+    ids=["lower id", "same id", "late trailers", "cut priority", "priority of 0", "short priority", "priority", "push"],
+)
+def test_frames_after_a_reset_stream_end_the_connection_only_if_they_break_a_rule(data, closes):
+    server = Server()
+    server.connection.receive(PREFACE + settings_frame({}) + frame(1, 4, 5, REQUEST))
+    server.asked[5].stream.reset()
+    server.connection.receive(data)
+    assert server.connection.closed == closes

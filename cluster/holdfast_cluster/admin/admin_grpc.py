@@ -140,10 +140,11 @@ def _at(
 
         async def anywhere(self: AdminServicer, request: Q) -> A:
             router = self._node.router
+            partition = where(self, request)  # also on a single node, because this validates the request
             if router.alone:
                 return await work(self, request)
             assert isinstance(request, Message)
-            partition, asked = where(self, request), request.SerializeToString()
+            asked = request.SerializeToString()
             try:
                 seconds = ELECTION_SECONDS_MAX if or_here else SECONDS_MAX
                 response = await at_leader(router, partition, name, asked, repeatable=repeatable, seconds_max=seconds)

@@ -14,7 +14,15 @@ import logging
 import math
 from typing import TYPE_CHECKING
 
-from holdfast_cluster.http.http_message import INTERNAL_ERROR, Head, Request, Responder
+from holdfast_cluster.http.http_message import (
+    ANONYMOUS_BODY_BYTES_MAX,
+    INTERNAL_ERROR,
+    Head,
+    Refused,
+    Request,
+    Responder,
+    screen,
+)
 from holdfast_proto import http2
 from holdfast_proto.http2 import ErrorCode, Http2Protocol, Receiver, Settings, Stream, StreamLost
 
@@ -50,8 +58,8 @@ class Http2Request(Responder, Receiver):
     """A request that is not complete, or not answered to the last byte; and where its answer goes."""
 
     __slots__ = (
-        "_blocked_bytes", "_blocked_since", "_body", "_connection", "_head", "_since", "_uncredited", "_unfinished",
-        "stream",
+        "_blocked_bytes", "_blocked_since", "_body", "_connection", "_head", "_large_body_allowed", "_since",
+        "_uncredited", "_unfinished", "stream",
     )  # fmt: skip
 
     def __init__(self, connection: Http2Connection, stream: Stream, head: http2.Head) -> None:
@@ -60,6 +68,7 @@ class Http2Request(Responder, Receiver):
         self._connection: Http2Connection | None = connection  # None: it is answered, or nobody waits
         self._head = head
         self._body: list[bytes] = []
+        self._large_body_allowed = True  # until `screen` finds otherwise
         self._since = connection.now()
         self._uncredited = 0  # bytes of the body that came since the client was given credit
         self._blocked_bytes = 0  # of the answer that the client did not take, and since when
@@ -74,6 +83,22 @@ class Http2Request(Responder, Receiver):
     def is_grpc(self) -> bool:
         return self._head.headers.get(b"content-type", b"").startswith(b"application/grpc")
 
+    def screen(self) -> None:
+        """Let the handler judge the request if its body is still to come, and only then invite the body."""
+        connection, head = self._connection, self._head
+        if connection is None or self._since == math.inf or self.is_grpc:
+            return
+        try:
+            request = Request(head.method, head.path, head.headers.copy(), b"")
+            self._large_body_allowed = screen(connection.server.handler, request)
+        except Refused as refused:
+            self.refuse(refused.status, refused.message, head.path)
+            return
+        if not self._large_body_allowed and head.content_length > ANONYMOUS_BODY_BYTES_MAX:
+            self.refuse(413, connection.server.limits.anonymous_body_too_large(), head.path)
+        elif head.headers.get(b"expect", b"").lower() == b"100-continue":
+            self.stream.send_head(http2.response_block(100))
+
     # ------------------------------------------------------------ Receiver
 
     def on_data(self, data: bytes, ended: bool) -> None:
@@ -84,6 +109,8 @@ class Http2Request(Responder, Receiver):
         limits, size = connection.server.limits, self.stream.received_bytes
         if size > limits.body_bytes_max:
             self.refuse(413, limits.body_too_large(size), self._head.path)
+        elif not self._large_body_allowed and size > ANONYMOUS_BODY_BYTES_MAX:
+            self.refuse(413, limits.anonymous_body_too_large(), self._head.path)
         elif self.is_grpc:
             self.respond(200, NO_GRPC)
         else:
@@ -209,6 +236,7 @@ class Http2Connection(Http2Protocol):
         self.now = asyncio.get_running_loop().time
         self._requests: dict[Stream, Http2Request] = {}
         self._complete: list[Http2Request] = []  # of this piece of data: one that is taken back in it is none
+        self._begun: list[Http2Request] = []  # requests with a body whose head came in this piece of data
         self._idle_since = self.now()
         self._blocked_since = 0.0  # when the client stopped reading, 0: it reads
         self._answers = self._given_up = 0
@@ -222,6 +250,9 @@ class Http2Connection(Http2Protocol):
         for request in complete:
             if request.is_open:
                 self._dispatch(request)
+        begun, self._begun = self._begun, []
+        for request in begun:
+            request.screen()
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
@@ -247,8 +278,8 @@ class Http2Connection(Http2Protocol):
             request.refuse(*refusal, head.path)
         elif ended:
             self.complete(request)
-        elif head.headers.get(b"expect", b"").lower() == b"100-continue":
-            stream.send_head(http2.response_block(100))
+        else:
+            self._begun.append(request)
 
     def _refusal(self, head: http2.Head) -> tuple[int, str] | None:
         limits = self.server.limits

@@ -22,7 +22,17 @@ from typing import TYPE_CHECKING, cast
 import httptools
 
 from holdfast_cluster.http.http2_connection import Http2Connection
-from holdfast_cluster.http.http_message import ERROR_HEADERS, INTERNAL_ERROR, Head, Request, Responder, error_body
+from holdfast_cluster.http.http_message import (
+    ANONYMOUS_BODY_BYTES_MAX,
+    ERROR_HEADERS,
+    INTERNAL_ERROR,
+    Head,
+    Refused,
+    Request,
+    Responder,
+    error_body,
+    screen,
+)
 from holdfast_proto.http2.headers import BETWEEN
 
 if TYPE_CHECKING:
@@ -54,15 +64,6 @@ class Phase(Enum):
 
 
 _IDLE = Phase.IDLE  # an enum's members are slow to reach
-
-
-class Refused(Exception):
-    """The request breaks a rule of HTTP or a limit; the connection can't go on after the answer."""
-
-    def __init__(self, status: int, message: str) -> None:
-        super().__init__(message)
-        self.status = status
-        self.message = message
 
 
 class OrderedResponder(Responder):
@@ -163,6 +164,7 @@ class HttpConnection(asyncio.Protocol):
         self._unfinished_head_bytes = 0
         self._body: list[bytes] = []
         self._body_bytes = 0
+        self._large_body_allowed: bool | None = None  # None until the handler has screened the head
         self._upgrade_offered = False
         self._resuming = False
 
@@ -232,6 +234,8 @@ class HttpConnection(asyncio.Protocol):
             return
         try:
             self._feed(data)
+            if self._phase is Phase.BODY:
+                self._screen()
         except Refused as refused:
             self._refuse(refused)
         if end > 4 and len(self._parsed) == 1 and self._phase is Phase.IDLE:
@@ -244,6 +248,16 @@ class HttpConnection(asyncio.Protocol):
             self._send_continue()
         if self._parsed:
             self._dispatch()
+
+    def _screen(self) -> None:
+        """Let the handler judge a request whose body is still to come. Raises Refused."""
+        if self._large_body_allowed is None:
+            request = Request(self._method, self._target, self._headers.copy(), b"")
+            self._large_body_allowed = screen(self.server.handler, request)
+        if not self._large_body_allowed:
+            size = max(self._body_bytes, int(self._headers.get(b"content-length", b"0")))
+            if size > ANONYMOUS_BODY_BYTES_MAX:
+                raise Refused(413, self._limits.anonymous_body_too_large())
 
     def _take_again(self, head: Head, body: bytes) -> None:
         """A whole request whose head is known, byte by byte: the parser would only say the same."""
@@ -363,15 +377,18 @@ class HttpConnection(asyncio.Protocol):
             return
         self._method = self._parser.get_method()
         self._upgrade_offered = self._parser.should_upgrade()
+        version = self._parser.get_http_version()
+        if version != "1.1" or b"transfer-encoding" in self._headers:
+            _check_framing(version, self._headers.get(b"transfer-encoding"))
         length = self._headers.get(b"content-length")
         if length is not None and int(length) > self.server.limits.body_bytes_max:
             raise Refused(413, self._limits.body_too_large(int(length)))
-        if b"expect" in self._headers:
+        if b"expect" in self._headers and version == "1.1":  # HTTP/1.0 has no interim responses
             self._expect(self._headers[b"expect"])
         if not self._target.startswith(b"/"):
             self._target = _ABSOLUTE.sub(b"", self._target) or b"/"
         host = self._headers.get(b"host")
-        if (host is None and self._parser.get_http_version() == "1.1") or (host is not None and b"," in host):
+        if (host is None and version == "1.1") or (host is not None and b"," in host):
             count = "none" if host is None else "several"
             raise Refused(400, f"a request has one Host header, this one has {count}")
 
@@ -491,6 +508,7 @@ class HttpConnection(asyncio.Protocol):
         self._body = []
         self.server.bodies.release(self)
         self._deaf = True
+        self._continue_due = False
         self._phase = Phase.IDLE
         self._refusal = refused
         self._dispatch()
@@ -537,8 +555,9 @@ class HttpConnection(asyncio.Protocol):
         transport = self._transport
         if transport is None or self._lingers_since or transport.is_closing():
             return
-        if self._refused and transport.can_write_eof():
-            transport.write_eof()
+        if self._refused:
+            if transport.can_write_eof():  # TLS can't; there the client closes, as the response tells it to
+                transport.write_eof()
             self._lingers_since = self._loop.time()
             self._resume_reading()
         else:
@@ -603,3 +622,20 @@ class HttpConnection(asyncio.Protocol):
     def abort(self) -> None:
         if self._transport is not None:
             self._transport.abort()
+
+
+def _check_framing(version: str, coding: bytes | None) -> None:
+    """Refuse what the parser accepts but RFC 9112 does not, because a proxy may disagree on where such a request ends.
+    Raises Refused."""
+    if version == "0.9":
+        raise Refused(400, "malformed HTTP request: the request line must end with HTTP/1.1 or HTTP/1.0")
+    if version not in ("1.0", "1.1"):
+        raise Refused(505, f"HTTP/{version} is not supported in a request line; HTTP/2 starts with its own preface")
+    if coding is None:
+        return
+    if version == "1.0":
+        raise Refused(400, "malformed HTTP request: HTTP/1.0 has no transfer-encoding; send content-length")
+    codings = [each.strip() for each in coding.lower().split(b",")]
+    if codings != [b"chunked"]:
+        status = 501 if codings[-1] == b"chunked" else 400
+        raise Refused(status, f"transfer-encoding {coding[:40].decode('latin-1')!r} is not supported, only chunked")

@@ -14,7 +14,8 @@ from http import HTTPStatus
 import msgspec
 
 MIB = 1024 * 1024
-
+ANONYMOUS_BODY_BYTES_MAX = 64 * 1024
+"""Longest body that is read for a target that needs no token, such as a probe or the sign-in form."""
 
 SETTINGS = {
     "header_bytes_max": "ingress.header_max",
@@ -59,6 +60,9 @@ class HttpLimits(msgspec.Struct, frozen=True):
 
     def body_too_large(self, size: int) -> str:
         return f"body of {size} bytes or more, the limit is {self.body_bytes_max}{self.setting('body_bytes_max')}"
+
+    def anonymous_body_too_large(self) -> str:
+        return f"the limit for the body of a request that needs no token is {ANONYMOUS_BODY_BYTES_MAX} bytes"
 
     def body_seconds(self, size: int) -> float:
         """That a body may take of which so much has come."""
@@ -143,6 +147,16 @@ def error_body(code: int, message: str, source: str = "ingress", metadata: dict[
 
 
 ERROR_HEADERS = JSON_TYPE + ERROR_FROM_INGRESS + CORS
+_CHALLENGE = b"www-authenticate: Bearer\r\n" + ERROR_HEADERS
+
+
+class Refused(Exception):
+    """A request breaks a rule of HTTP or a limit, or lacks a token. The rest of it is not read."""
+
+    def __init__(self, status: int, message: str) -> None:
+        super().__init__(message)
+        self.status = status
+        self.message = message
 
 
 class Responder(ABC):
@@ -185,7 +199,7 @@ class Responder(ABC):
         if status == 413 and target.startswith(RESTATE_PATHS):
             self.respond(status, TEXT_TYPE + CORS, message.encode())
         else:
-            self.respond(status, ERROR_HEADERS, error_body(status, message))
+            self.respond(status, _CHALLENGE if status == 401 else ERROR_HEADERS, error_body(status, message))
 
     def disconnected(self) -> None:
         callback, self.on_disconnect = self.on_disconnect, None
@@ -195,3 +209,21 @@ class Responder(ABC):
 
 Again = Callable[[bytes, Responder], bool]
 """Takes the body of a request, and who is to answer it."""
+
+
+class Screening(ABC):
+    """A handler that can refuse a request from its head, before the server waits for the body.
+
+    Screening only saves memory and time. A request that arrives in one piece is not screened, and a token can be
+    revoked while a body arrives, so the handler must still check every complete request."""
+
+    @abstractmethod
+    def screen(self, request: Request) -> bool:
+        """Return whether the request may have a body larger than ANONYMOUS_BODY_BYTES_MAX, or raise Refused.
+
+        ``request`` is a copy without the body, which the handler may change."""
+
+
+def screen(handler: object, request: Request) -> bool:
+    """Call `Screening.screen` if the handler has it; any other handler takes all bodies."""
+    return handler.screen(request) if isinstance(handler, Screening) else True

@@ -4,51 +4,66 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from typing import Any
 
 import grpc
 import grpc.aio
 
-from holdfast_cluster.http.http_message import ERROR_HEADERS, Request, Responder, error_body
+from holdfast_cluster.http.http_message import Refused, Request, Responder, Screening
 from holdfast_cluster.http.http_server import Handler
 from holdfast_cluster.security.tokens import TOKEN, Permission, Refusal, Tokens, permission_for
-
-_CHALLENGE = b"www-authenticate: Bearer\r\n" + ERROR_HEADERS
-
 
 WHO = b"x-holdfast-who"
 """Where the handler finds the name of the token, if it decides itself what each request needs."""
 
+Needed = Permission | Callable[[Request], Permission]
 
-def guard_http(
-    handler: Handler, tokens: Tokens | None, needed: Permission | Callable[[Request], Permission], *open_targets: bytes
-) -> Handler:
+
+def guard_http(handler: Handler, tokens: Tokens | None, needed: Needed, *open_targets: bytes) -> Handler:
     """``open_targets`` need no token, and neither does OPTIONS, which browsers ask without one."""
-    if tokens is None:
-        return handler
-
-    def guarded(request: Request, responder: Responder) -> None:
-        if request.method != b"OPTIONS" and request.target not in open_targets:
-            # Taken out: what is left is stored with the invocation, and shown to its handler.
-            raw = request.headers.pop(b"authorization", None)
-            given = None if raw is None else raw.decode("latin-1")
-            permission = needed if isinstance(needed, Permission) else needed(request)
-            refusal = tokens.refusal(given, permission)
-            if refusal is not None:
-                status, message = refusal.value
-                responder.respond(status, _CHALLENGE if status == 401 else ERROR_HEADERS, error_body(status, message))
-                return
-            if callable(needed) and given is not None and (named := TOKEN.search(given)):
-                request.headers[WHO] = named[1].encode()
-            if request.head is not None:  # the token is a part of it, but may expire or be taken away
-                request.head.is_allowed = lambda: tokens.wrong_with(given, permission) is None
-        handler(request, responder)
-
-    return guarded
+    return handler if tokens is None else _HttpGuard(handler, tokens, needed, open_targets)
 
 
-FIRST_REQUEST_SECONDS_MAX = 1.0
+class _HttpGuard(Screening):
+    def __init__(self, handler: Handler, tokens: Tokens, needed: Needed, open_targets: tuple[bytes, ...]) -> None:
+        self._handler = handler
+        self._tokens = tokens
+        self._needed = needed
+        self._open_targets = open_targets
+
+    def screen(self, request: Request) -> bool:
+        return self._authorize(request)
+
+    def __call__(self, request: Request, responder: Responder) -> None:
+        try:
+            self._authorize(request)
+        except Refused as refused:
+            responder.refuse(refused.status, refused.message)
+        else:
+            self._handler(request, responder)
+
+    def _authorize(self, request: Request) -> bool:
+        """Check the request's token and return True, or return False if it needs none. Raises Refused."""
+        if request.method == b"OPTIONS" or request.target in self._open_targets:
+            return False
+        tokens, needed = self._tokens, self._needed
+        # Taken out: what is left is stored with the invocation, and shown to its handler.
+        raw = request.headers.pop(b"authorization", None)
+        given = None if raw is None else raw.decode("latin-1")
+        permission = needed if isinstance(needed, Permission) else needed(request)
+        refusal = tokens.refusal(given, permission)
+        if refusal is not None:
+            raise Refused(*refusal.value)
+        if callable(needed) and given is not None and (named := TOKEN.search(given)):
+            request.headers[WHO] = named[1].encode()
+        if request.head is not None:  # the token is a part of it, but may expire or be taken away
+            request.head.is_allowed = lambda: tokens.wrong_with(given, permission) is None
+        return True
+
+
+STREAM_REFUSAL_SECONDS = 1.0
+"""Delay before a request stream is refused. A client that is about to write its first message would otherwise report
+that writing failed, instead of why."""
 _STATUS = {
     Refusal.UNKNOWN: grpc.StatusCode.UNAUTHENTICATED,
     Refusal.EXPIRED: grpc.StatusCode.UNAUTHENTICATED,
@@ -82,9 +97,8 @@ class GrpcGuard(grpc.aio.ServerInterceptor):
 
         async def refuse(asked: Any, context: grpc.aio.ServicerContext[Any, Any]) -> None:
             if handler.request_streaming:
-                # A client that is about to write would be told that writing failed, instead of why.
-                with suppress(TimeoutError):
-                    await asyncio.wait_for(anext(asked, None), FIRST_REQUEST_SECONDS_MAX)
+                await asyncio.sleep(STREAM_REFUSAL_SECONDS)
             await context.abort(_STATUS[refusal], refusal.value[1])
 
-        return METHOD_KINDS[handler.request_streaming, handler.response_streaming](refuse)
+        # Always a streaming handler, because gRPC receives the whole message before it calls a unary one.
+        return METHOD_KINDS[True, handler.response_streaming](refuse)

@@ -23,7 +23,7 @@ from pathlib import Path
 
 import msgspec
 
-from holdfast_cluster.http.http_message import JSON_TYPE, Request, Responder, is_foreign
+from holdfast_cluster.http.http_message import JSON_TYPE, Request, Responder, Screening, is_foreign, screen
 from holdfast_cluster.security.tokens import ROLES, Permission, Tokens
 
 DIRECTORY = Path(__file__).parent / "static"
@@ -100,7 +100,7 @@ TOKEN_BYTES_MAX = 1_024
 _PRIVATE = JSON_TYPE + b"cache-control: no-store\r\nx-content-type-options: nosniff\r\n"
 
 
-class Pages:
+class Pages(Screening):
     """Stands before the listener's handler."""
 
     def __init__(
@@ -132,15 +132,20 @@ class Pages:
         else:
             self._files.answer(path.decode("latin-1").removeprefix("/ui/"), request, responder)
 
+    def screen(self, request: Request) -> bool:
+        path = request.target.partition(b"?")[0]
+        if path != b"/ui" and not path.startswith(b"/ui/"):
+            return screen(self._admin, request)
+        for prefix, handler in ((b"/ui/api", self._admin), (b"/ui/call", self._ingress)):
+            if path.startswith(prefix + b"/") and not is_foreign(request):
+                return screen(handler, _forwarded(request, prefix))
+        return False
+
     def _forward(self, handler: Handler, prefix: bytes, request: Request, responder: Responder) -> None:
         if is_foreign(request):
             responder.respond(403, _PRIVATE, _message("pages of other origins have nothing to ask here"))
             return
-        token = _cookie(request.headers.pop(b"cookie", b""))
-        if token:
-            request.headers[b"authorization"] = b"Bearer " + token
-        request.target = request.target.removeprefix(prefix)
-        handler(request, responder)
+        handler(_forwarded(request, prefix), responder)
 
     # ------------------------------------------------------------ signing in
 
@@ -180,6 +185,15 @@ class Pages:
         secure = b"; Secure" if self._secure else b""
         value = b"%b=%b; Path=/ui; Max-Age=%d; HttpOnly; SameSite=Strict%b" % (COOKIE.encode(), token, seconds, secure)
         return b"set-cookie: " + value + b"\r\n"
+
+
+def _forwarded(request: Request, prefix: bytes) -> Request:
+    """Remove ``prefix`` from the request's target, and turn its cookie into an Authorization header."""
+    token = _cookie(request.headers.pop(b"cookie", b""))
+    if token:
+        request.headers[b"authorization"] = b"Bearer " + token
+    request.target = request.target.removeprefix(prefix)
+    return request
 
 
 def _cookie(header: bytes) -> bytes:

@@ -45,7 +45,7 @@ from holdfast_proto.http2.frames import (
     frame,
     number_frame,
 )
-from holdfast_proto.http2.headers import Head, HeadReader
+from holdfast_proto.http2.headers import DEFAULT_TABLE_BYTES, EMPTY_TABLE, Head, HeadReader
 
 logger = logging.getLogger(__name__)
 
@@ -364,6 +364,8 @@ class Connection:
         self._data_ends = False
         self._preface_due = not self.client
         self._heads = HeadReader(settings.header_bytes_max)
+        self._table_bytes = DEFAULT_TABLE_BYTES  # size of our (unused) HPACK table, as the peer's decoder has it
+        self._table_update_due = False  # the next header block must start with a size update
         self._block = b""  # headers that go on in a frames.CONTINUATION
         self._block_of = 0  # their stream, 0: there are none
         self._block_ends = False
@@ -455,6 +457,8 @@ class Connection:
             self._on_outgoing()
 
     def put_head(self, number: int, block: bytes, end: bool) -> None:
+        if self._table_update_due:
+            block, self._table_update_due = EMPTY_TABLE + block, False
         size, kind = self.frame_bytes_max, frames.HEADERS
         flags = END_STREAM if end else 0
         while len(block) > size:
@@ -585,6 +589,8 @@ class Connection:
                 self._take_data(number, plain, flags & END_STREAM != 0)
             case frames.HEADERS:
                 body = _unpadded(flags, body)
+                if flags & frames.PRIORITIZED:
+                    self._check_size(body[:5], 5)
                 self._headers(number, flags, body[5:] if flags & frames.PRIORITIZED else body)
             case frames.CONTINUATION:
                 if not self._block_of:
@@ -619,7 +625,12 @@ class Connection:
                 self._take_credit(number, stream, int.from_bytes(body, "big") & WINDOW_MAX)
             case frames.PUSH_PROMISE:
                 raise _ConnectionError(ErrorCode.PROTOCOL_ERROR, "nobody wants a push")
-            case _:  # PRIORITY, which means nothing any more, or an extension
+            case frames.PRIORITY:  # deprecated, but its form is still checked
+                if not number:
+                    raise _ConnectionError(ErrorCode.PROTOCOL_ERROR, "PRIORITY came on stream 0")
+                self._check_size(body, 5)
+                self.count_control()
+            case _:  # an extension
                 self.count_control()
 
     def _headers(self, number: int, flags: int, part: bytes) -> None:
@@ -638,6 +649,9 @@ class Connection:
         stream = self.streams.get(number)
         if stream is None and not self.client and number > self._peer_last_id:
             self._begin(number, head)
+        elif stream is None and not self.client and not head.is_trailer:  # trailers may have crossed our reset
+            problem = f"a new stream must have an id above {self._peer_last_id}, got {number}"
+            raise _ConnectionError(ErrorCode.PROTOCOL_ERROR, problem)
         elif stream is None:
             self._check_known(number)
         else:
@@ -686,6 +700,10 @@ class Connection:
                 self.piece_bytes_max = value if self.piece_bytes_max else 0
             elif code == frames.MAX_CONCURRENT_STREAMS:
                 self._streams_max = value
+            elif code == frames.HEADER_TABLE_SIZE and value < self._table_bytes:
+                self._table_bytes, self._table_update_due = 0, True  # RFC 9113, section 4.3.1
+            elif code == frames.ENABLE_PUSH and value > 1:
+                raise _ConnectionError(ErrorCode.PROTOCOL_ERROR, f"ENABLE_PUSH must be 0 or 1, got {value}")
         self.ready = True
         self.put(frame(frames.SETTINGS, ACK, 0))
         self.on_room()

@@ -16,6 +16,10 @@ from hpack import Decoder
 
 Fields = Iterable[tuple[bytes, bytes]]
 
+DEFAULT_TABLE_BYTES = 4_096
+"""Size of the dynamic table with which every connection starts."""
+EMPTY_TABLE = b"\x20"
+"""A dynamic table size update to zero, which satisfies any limit that a peer may announce."""
 HEADS_REMEMBERED_MAX = 256
 LINES_REMEMBERED_MAX = 256
 """Of those that we write: most are the same again."""

@@ -467,3 +467,21 @@ def test_answers_name_settings_that_exist() -> None:
 
 def test_every_limit_is_positive() -> None:
     assert all(getattr(HttpLimits(), name) > 0 for name in HttpLimits.__slots__)
+
+
+@pytest.mark.parametrize(
+    ("head", "status"),
+    [
+        (b"GET /a\r\nhost: x", 400),
+        (b"GET /a HTTP/2.0\r\nhost: x", 505),
+        (b"POST /a HTTP/1.0\r\ntransfer-encoding: chunked", 400),
+        (b"POST /a HTTP/1.1\r\nhost: x\r\ntransfer-encoding: gzip, chunked", 501),
+        (b"POST /a HTTP/1.1\r\nhost: x\r\ntransfer-encoding: gzip", 400),
+        (b"POST /a HTTP/1.1\r\nhost: x\r\ntransfer-encoding: chunked\r\ncontent-length: 5", 400),
+    ],
+)
+async def test_a_request_with_ambiguous_framing_is_refused(server: HttpServer, head: bytes, status: int) -> None:
+    async with connect(server.port) as client:
+        client.send(head + b"\r\n\r\n0\r\n\r\n")
+        assert (await client.answer()).status == status
+        assert await client.closed()

@@ -72,7 +72,11 @@ class ClusterAdmin:
         reconciler = self._node.reconciler
         replace_after_ms = reconciler.options.replace_after_ms if reconciler is not None else 0
         seen_by = {row.name: row.seen_by for row in view.nodes.values() if row.seen_by}
-        status.findings.extend(findings(status, now_ms=_now_ms(), replace_after_ms=replace_after_ms, seen_by=seen_by))
+        status.findings.extend(
+            findings(
+                status, now_ms=_now_ms(), replace_after_ms=replace_after_ms, seen_by=seen_by, joining=metadata.joining
+            )
+        )
         return status
 
     async def _ask(self, number: int) -> pb.Partition:

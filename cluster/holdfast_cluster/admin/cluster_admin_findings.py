@@ -14,14 +14,21 @@ LISTED_MAX = 8
 
 
 def findings(
-    status: pb.ClusterStatus, *, now_ms: int, replace_after_ms: int, seen_by: Mapping[str, str]
+    status: pb.ClusterStatus,
+    *,
+    now_ms: int,
+    replace_after_ms: int,
+    seen_by: Mapping[str, str],
+    joining: Sequence[str] = (),
 ) -> list[pb.Finding]:
     """The worst first. ``replace_after_ms``: when what a silent node kept is rebuilt on others. ``seen_by``: of nodes
-    that are not connected with the controller, one that they are connected with."""
+    that are not connected with the controller, one that they are connected with. ``joining``: connected nodes that
+    are not members yet."""
     found = [
         *_coordination(status),
         *(finding for node in status.nodes for finding in _node(status, node, now_ms, replace_after_ms)),
         *(_apart(status, node, by) for node, by in seen_by.items()),
+        *(pb.Finding(severity=WARNING, message=f"{node} is connected but has not joined yet") for node in joining),
         *_partitions(status),
         *_replication(status),
     ]
@@ -119,6 +126,15 @@ def _replication(status: pb.ClusterStatus) -> Iterator[pb.Finding]:
     if 1 < active < status.replication:
         what = f"partitions are kept on {active} nodes, not on {status.replication}: there are no more"
         yield pb.Finding(severity=WARNING, message=f"{what}; start another node")
+    wanted = min(status.replication, active)
+    short = [
+        str(partition.partition)
+        for partition in status.partitions
+        if partition.leader and not partition.going_on and sum(each.voter for each in partition.replicas) < wanted
+    ]
+    if short:
+        which = f"partition {short[0]} has" if len(short) == 1 else f"partitions {_names(short)} have"
+        yield pb.Finding(severity=WARNING, message=f"{which} fewer than {wanted} replicas, and none is being added yet")
 
 
 def _seconds(milliseconds: int) -> str:

@@ -20,6 +20,7 @@ from holdfast_cluster.routing.admin_error import AdminError, InvalidRequest, Lea
 from holdfast_log.node.replica import Replica
 from holdfast_log.types import LogError, NotLeader
 from holdfast_partition_processor.leader.processor import PartitionProcessor
+from holdfast_partition_processor.model.command import FORMAT_VERSION
 from holdfast_partition_processor.tables.store_errors import StoreError, StoreFull
 from holdfast_proto import admin_pb2 as pb
 
@@ -95,6 +96,9 @@ class ReplicaUpkeep:
     async def _digest_of(self, name: str, partition: int, index: int) -> pb.ReplicaDigest:
         if name == self._node.name:
             return await self.digest_here(partition, index)
+        assert self._node.log is not None, "it leads the partition"
+        if self._node.log.format_of(name) != FORMAT_VERSION and name in self._node.log.peers:
+            return pb.ReplicaDigest(node=name, failure="it runs another release, which hashes rows differently")
         asked = pb.VerifyPartitionRequest(partition=partition, index=index)
         return pb.ReplicaDigest.FromString(await self._ask(name, "VerifyPartition", asked))
 

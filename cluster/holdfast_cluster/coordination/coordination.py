@@ -155,6 +155,10 @@ class Coordination:
         rows = [msgspec.structs.replace(row, alive=name in there) for name, row in view.nodes.items()]
         return replace(view, nodes={row.name: row for row in rows})
 
+    @property
+    def joining(self) -> list[str]:
+        return sorted(self._connected() - self.view.nodes.keys()) if self.view.founded else []
+
     def subscribe(self, callback: Callable[[], None]) -> None:
         self._subscribers.append(callback)
 
@@ -276,7 +280,8 @@ class Coordination:
         for number, outcome in report.outcomes:
             self._answer(number, outcome)
         self._begun = report.view.founded
-        self._show(max(report.view, self.view, key=_age), report.leader)
+        view = max(report.view, self.view, key=_age)
+        self._show(view, report.leader if view.generation <= generation else "")  # new voters elect a new controller
 
     def _answer(self, number: int, outcome: Outcome | None) -> None:
         if number in self._asked_by:
@@ -286,6 +291,7 @@ class Coordination:
             waiting.set_result(outcome)
 
     def _show(self, view: ClusterView, controller: str) -> None:
+        """Adopt a view, and the controller of that view's generation (empty if it has none)."""
         if view is self.view and controller == self.controller:
             return
         if controller != self.controller:
@@ -295,7 +301,6 @@ class Coordination:
         replaced = self._electorate.follow(view)
         if replaced:
             self._begun = False
-            self._succeed("")
         for node in self._connected():
             if replaced or (self._electorate.member is not None and node not in self._electorate.voters):
                 self._share(node)
@@ -372,7 +377,8 @@ class Coordination:
         if _age(view) < _age(self.view):
             self._share(node)
         elif self._electorate.member is None or view.generation > self._electorate.generation:
-            self._show(view if _age(view) > _age(self.view) else self.view, controller)
+            newest = view if _age(view) > _age(self.view) else self.view
+            self._show(newest, "" if controller == self.name else controller)  # only its own vote makes it controller
 
     def _hear_proposal(self, node: str, message: Propose) -> None:
         member = self._electorate.member

@@ -110,6 +110,10 @@ class Metadata(Protocol):
         """The node that plans for all; empty when nobody does at present. There may be two for a moment: what a former
         one still computes is refused as stale."""
 
+    @property
+    def joining(self) -> list[str]:
+        """The nodes that are connected to this one but are not members yet."""
+
     def subscribe(self, callback: Callable[[], None]) -> None:
         """Told after each change of ``view`` or ``controller``."""
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 import msgspec
 
 from holdfast_log.runtime.files import Disk, read_file, write_file
@@ -47,14 +49,20 @@ def lock_directory(disk: Disk, directory: str) -> int:
         raise DirectoryInUse(f"another process uses the data directory {directory}; stop it first") from error
 
 
-def claim_directory(disk: Disk, directory: str, identity: NodeIdentity, partitions: int) -> bool:
-    """Write the identity into a fresh directory, or check that it is the same; returns whether it was fresh. Raises
-    WrongDirectory, FormatTooNew."""
+class Claim(NamedTuple):
+    fresh: bool
+    """The directory had no identity yet."""
+    founded_alone: bool
+    """This node founded its cluster alone, and has not been configured as one of several since."""
+
+
+def claim_directory(disk: Disk, directory: str, identity: NodeIdentity, partitions: int) -> Claim:
+    """Write the identity into a fresh directory, or check that it is the same. Raises WrongDirectory, FormatTooNew."""
     path = f"{directory}/identity.json"
     if "identity.json" not in disk.list_directory(directory):
-        stored = _Stored(DIRECTORY_FORMAT, identity.cluster, identity.node, partitions, not identity.others)
-        write_file(disk, path, msgspec.json.encode(stored))
-        return True
+        alone = not identity.others
+        _write(disk, directory, _Stored(DIRECTORY_FORMAT, identity.cluster, identity.node, partitions, alone))
+        return Claim(fresh=True, founded_alone=alone)
     stored = _decode(path, directory, read_file(disk, path))
     for name, found, wanted in (
         ("cluster", stored.cluster, identity.cluster),
@@ -67,14 +75,16 @@ def claim_directory(disk: Disk, directory: str, identity: NodeIdentity, partitio
             f"{directory} holds data of {stored.partitions} partitions, this node is configured for {partitions}; "
             "the number can't be changed"
         )
-    if stored.alone and identity.others:
-        # It would lead its own partitions among the others, who have partitions with the same numbers.
-        raise WrongDirectory(
-            f"{directory} holds a cluster that node {identity.node!r} has founded alone, and this node is configured "
-            f"for one with {', '.join(identity.others)}. If it was started alone by mistake, empty the directory, and "
-            "the others fill it; if the others are new, let them join this node instead"
-        )
-    return False
+    return Claim(fresh=False, founded_alone=stored.alone)
+
+
+def mark_grown(disk: Disk, directory: str, identity: NodeIdentity, partitions: int) -> None:
+    """Record that other nodes have joined the cluster that this node founded alone."""
+    _write(disk, directory, _Stored(DIRECTORY_FORMAT, identity.cluster, identity.node, partitions))
+
+
+def _write(disk: Disk, directory: str, stored: _Stored) -> None:
+    write_file(disk, f"{directory}/identity.json", msgspec.json.encode(stored))
 
 
 def _decode(path: str, directory: str, data: bytes) -> _Stored:

@@ -49,7 +49,12 @@ def check_hello(own: Hello, theirs: Hello, *, expected: str | None = None) -> No
     if expected is not None and theirs.node != expected:
         raise HelloRefused(f"node {theirs.node!r} answers where {expected!r} was dialled")
     if expected is None and not dials(theirs.node, own.node):
-        raise HelloRefused(f"node {own.node!r} dials {theirs.node!r}, not the other way round")
+        raise HelloRefused(wrong_direction(own.node, theirs.node))
+
+
+def wrong_direction(dialled: str, dialler: str) -> str:
+    """The refusal that a newcomer gets when it introduces itself to a node that will dial it."""
+    return f"node {dialled!r} dials {dialler!r}, not the other way round"
 
 
 def check_certificate(theirs: Hello, names: frozenset[str]) -> None:

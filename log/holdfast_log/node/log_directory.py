@@ -11,12 +11,13 @@ import struct
 import google_crc32c
 import msgspec
 
-from holdfast_log.journal.identity import NodeIdentity, claim_directory, lock_directory
+from holdfast_log.journal.identity import NodeIdentity, claim_directory, lock_directory, mark_grown
 from holdfast_log.journal.journal import Journal
 from holdfast_log.network.hello import START_BYTES
 from holdfast_log.node.options import LogOptions
+from holdfast_log.raft.membership import decode_configuration
 from holdfast_log.runtime.files import Disk, naming, read_file, write_all, write_file
-from holdfast_log.types import JournalCorrupted
+from holdfast_log.types import JournalCorrupted, WrongDirectory
 
 logger = logging.getLogger(__name__)
 
@@ -52,30 +53,61 @@ def open_log_directory(
     DirectoryInUse, WrongDirectory, JournalCorrupted, FormatTooNew, OSError."""
     lock = lock_directory(disk, path)
     try:
-        fresh = claim_directory(disk, path, identity, partitions)
+        claim = claim_directory(disk, path, identity, partitions)
         try:
             journal = _open_journal(path, identity, options, disk)
         except JournalCorrupted as damage:
-            if not rebuilds:
+            if not rebuilds or claim.founded_alone:
                 raise
             aside = _set_aside(path, disk)
             logger.critical("%s. The journal is kept in %s; what it held comes again from other nodes", damage, aside)
             journal = _open_journal(path, identity, options, disk)
-        starts = _note_start(path, disk, journal) if meets else b""
+        try:
+            if claim.founded_alone and identity.others:
+                _require_growth(path, identity, partitions, journal)
+                mark_grown(disk, path, identity, partitions)
+            if not meets:
+                _require_no_others(path, identity, partitions, journal)
+            starts = note_start(disk, path) if meets else b""
+        except BaseException:
+            journal.close()
+            raise
     except BaseException:
         disk.close(lock)
         raise
     if journal.torn_bytes:
         logger.warning("cut %d bytes of a flush that a crash had interrupted", journal.torn_bytes)
-    return LogDirectory(path, identity, disk, lock, journal, journal.is_new and not fresh, starts)
+    return LogDirectory(path, identity, disk, lock, journal, journal.is_new and not claim.fresh, starts)
 
 
-def _note_start(path: str, disk: Disk, journal: Journal) -> bytes:
-    try:
-        return note_start(disk, path)
-    except BaseException:
-        journal.close()
-        raise
+def _is_shared(identity: NodeIdentity, partitions: int, journal: Journal) -> bool:
+    """Return whether the journal shows that another node holds, or has taken over, one of the partitions."""
+    indexes = [journal.index(partition) for partition in range(partitions)]
+    return any(index.dropped for index in indexes) or any(
+        decode_configuration(index.memberships[-1][1]).members - {identity.node}
+        for index in indexes
+        if index.memberships
+    )
+
+
+def _require_growth(path: str, identity: NodeIdentity, partitions: int, journal: Journal) -> None:
+    """A cluster of one must not meet another cluster: both would lead partitions with the same numbers."""
+    if not _is_shared(identity, partitions, journal):
+        raise WrongDirectory(
+            f"{path} holds a cluster that node {identity.node!r} has founded alone, and this node is configured "
+            f"for one with {', '.join(identity.others)}. If it was started alone by mistake, empty the directory, and "
+            f"the others fill it; if the others are new, list only {identity.node} in its cluster.nodes and start "
+            "them with cluster.join"
+        )
+
+
+def _require_no_others(path: str, identity: NodeIdentity, partitions: int, journal: Journal) -> None:
+    """Without connections to the other members, the node would wait for a majority for ever."""
+    if _is_shared(identity, partitions, journal):
+        raise WrongDirectory(
+            f"{path} belongs to a cluster of several nodes, and this node is configured to run alone; "
+            "set cluster.nodes or cluster.join as before"
+        )
 
 
 def _open_journal(path: str, identity: NodeIdentity, options: LogOptions, disk: Disk) -> Journal:

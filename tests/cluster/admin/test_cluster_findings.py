@@ -44,3 +44,14 @@ def test_a_node_that_only_the_controller_does_not_see_is_not_called_silent() -> 
     [found] = findings(status, now_ms=NOW_MS, replace_after_ms=60_000, seen_by={"node-3": "node-2"})
     words = "node-3 is not connected with node-1, which coordinates, but with node-2"
     assert found.message == f"{words}: look at the network between the first two"
+
+
+def test_a_cluster_that_should_grow_and_does_not_is_not_called_well() -> None:
+    nodes = [pb.ClusterNode(name=name, alive=True, admin_address="127.0.0.1:9070") for name in NAMES]
+    partition = pb.Partition(partition=0, leader="node-1", replicas=[pb.Replica(node="node-1", voter=True, alive=True)])
+    status = pb.ClusterStatus(controller="node-1", replication=3, nodes=nodes, partitions=[partition])
+    found = findings(status, now_ms=NOW_MS, replace_after_ms=60_000, seen_by={}, joining=["node-4"])
+    assert [(each.severity, each.message) for each in found] == [
+        (pb.Finding.WARNING, "node-4 is connected but has not joined yet"),
+        (pb.Finding.WARNING, "partition 0 has fewer than 3 replicas, and none is being added yet"),
+    ]

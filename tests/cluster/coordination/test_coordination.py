@@ -141,6 +141,15 @@ async def test_who_came_later_goes_on_when_the_founder_is_gone(tmp_path: Path) -
     await cluster.stop("n2", "n3")
 
 
+async def test_a_node_joins_a_cluster_of_one_in_which_nothing_happens(tmp_path: Path) -> None:
+    cluster = Cluster(tmp_path, founders=("n1",))
+    cluster.start("n1")
+    await cluster.until(lambda node: "n1" in node.view.nodes)
+    cluster.start("n2")
+    await cluster.until(lambda node: set(node.view.nodes) == {"n1", "n2"} and node.controller == "n1")
+    await cluster.stop("n1", "n2")
+
+
 async def test_nodes_that_fail_one_after_the_other_leave_nobody_alone_with_the_vote(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -45,7 +45,8 @@ def note(who: str, method: str, request: Message, refusal: str | None = None) ->
 def _about(request: Message) -> Iterator[str]:
     for field, value in request.ListFields():
         if isinstance(value, _SCALARS):
-            yield f"{field.name}={value!r}"[:CHARACTERS_MAX]
+            shown = value[:CHARACTERS_MAX] if isinstance(value, str) else value  # repr of megabytes is slow
+            yield f"{field.name}={shown!r}"[:CHARACTERS_MAX]
         elif isinstance(value, Message):
             yield f"{field.name}=({' '.join(_about(value))})"
         elif not isinstance(value, bytes):

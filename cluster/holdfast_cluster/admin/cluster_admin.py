@@ -126,6 +126,8 @@ class ClusterAdmin:
     # ------------------------------------------------------------ changing
 
     async def set_node_state(self, request: pb.SetNodeStateRequest) -> pb.ClusterNode:
+        if request.state not in _FROM_STATES:
+            raise InvalidRequest(f"state must be ACTIVE, DRAINING or REMOVED, got {request.state}")
         metadata, state = await self._metadata(), _FROM_STATES[request.state]
         row = metadata.view.nodes.get(request.node)
         if row is None and state is NodeState.ACTIVE:

@@ -43,7 +43,7 @@ from holdfast_partition_processor.catalog.registration import (
     plan_registration,
 )
 from holdfast_partition_processor.endpoints.discovery import RESERVED, UNFIT, UNREACHABLE, DiscoveryError, discover
-from holdfast_partition_processor.endpoints.endpoint_address import MalformedAddress, normal_address
+from holdfast_partition_processor.endpoints.endpoint_address import MalformedAddress, check_length, normal_address
 from holdfast_partition_processor.endpoints.http_discovery import discover_http
 from holdfast_partition_processor.endpoints.http_endpoints import HttpEndpoints
 from holdfast_partition_processor.endpoints.http_uri import is_http, normal_http_address
@@ -241,6 +241,8 @@ class DeploymentAdmin:
         return replace(planned, notes=(*planned.notes, *notes))
 
     async def _manifest(self, target: str, http: HttpEndpoint | None) -> Manifest:
+        if http is not None:
+            _check_role(http.assume_role)
         try:
             if self._http is not None and is_http(target):
                 wanted = http or HttpEndpoint()
@@ -312,6 +314,13 @@ def _normal_address(address: str) -> str:
         return normal_http_address(address) if is_http(address) else normal_address(address)
     except MalformedAddress as error:
         raise InvalidRequest(f"address: {error}") from None
+
+
+def _check_role(role: str) -> None:
+    try:
+        check_length(role, "ARN")
+    except MalformedAddress as error:
+        raise InvalidRequest(f"assume_role: {error}") from None
 
 
 def _checked_metadata(metadata: Mapping[str, str]) -> Metadata:

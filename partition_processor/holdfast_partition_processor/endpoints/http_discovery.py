@@ -102,7 +102,7 @@ def check_headers(headers: Iterable[tuple[str, str]]) -> None:
     if len(given) > HEADERS_MAX:
         raise DiscoveryError(f"there are {len(given)} additional headers, the limit is {HEADERS_MAX}")
     for name, value in given:
-        if not _NAME.fullmatch(name) or _OURS.fullmatch(name):
+        if len(name) > HEADER_BYTES_MAX or not _NAME.fullmatch(name) or _OURS.fullmatch(name):
             raise DiscoveryError(f"{name[:80]!r} can't be an additional header")
         if len(name) + len(value) > HEADER_BYTES_MAX or not value.isprintable() or value != value.strip():
             limit = f"at most {HEADER_BYTES_MAX} characters, no line ends, no space around it"

@@ -16,7 +16,7 @@ from holdfast_partition_processor.catalog.catalog import Catalog, Settings
 from holdfast_partition_processor.catalog.registration import RegistrationOutcome
 from holdfast_partition_processor.endpoints.discovery import UNREACHABLE, DiscoveryError
 from holdfast_partition_processor.invoker.invoker import Invoker
-from holdfast_partition_processor.model.command import HandlerOptions, ServiceType
+from holdfast_partition_processor.model.command import HandlerOptions, HttpEndpoint, ServiceType
 from holdfast_proto.endpoint_pb2 import Options
 
 from .conftest import Found, MemoryNode, service
@@ -111,6 +111,8 @@ async def test_two_registrations_of_one_address_at_once_make_one_deployment(node
         ("", {}, "address is empty"),
         ("nowhere", {}, "address.*nowhere.*host:port"),
         ("host:99999", {}, "address.*65535"),
+        pytest.param("a" * 3_000 + ":1", {}, "address has 3002 characters.*2048", id="long address"),
+        pytest.param("arn:" + "a" * 3_000, {}, "ARN has 3004 characters.*2048", id="long ARN"),
         ("a:1", {"x": "y" * 2_000}, "metadata 'x'.*2001.*1024"),
         ("a:1", {str(number): "" for number in range(65)}, "metadata has 65 entries.*64"),
     ],
@@ -121,6 +123,11 @@ async def test_bad_input_names_field_value_and_limit(
     with pytest.raises(InvalidRequest, match=words):
         await node.deployment_admin.register(address, metadata=metadata)
     assert not node.discovery.asked
+
+
+async def test_an_overlong_role_is_refused(node: MemoryNode) -> None:
+    with pytest.raises(InvalidRequest, match=r"assume_role.*2048"):
+        await node.deployment_admin.register("http://a:1", http=HttpEndpoint(assume_role="a" * 3_000))
 
 
 async def test_an_endpoint_out_of_reach_is_refused_in_its_own_words(node: MemoryNode) -> None:

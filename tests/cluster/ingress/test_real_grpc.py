@@ -382,3 +382,18 @@ def test_a_malformed_request_is_the_fault_of_its_sender(channel: grpc.Channel, m
 def test_a_malformed_message_ends_its_stream_only(channel: grpc.Channel, method: str) -> None:
     stream = channel.stream_stream(f"/holdfast.{method}")
     assert refused(lambda: list(stream(iter([b"\xff" * 20]), timeout=SECONDS)))[0] is S.INVALID_ARGUMENT
+
+
+@pytest.mark.parametrize(
+    ("method", "fields"),
+    [
+        ("TrimPartition", {"partition": 999}),
+        ("VerifyPartition", {"partition": 999}),
+        ("SnapshotPartition", {"partition": 999}),
+        ("SetNodeState", {"node": "n", "state": 99}),
+    ],
+)
+def test_a_number_out_of_range_is_an_invalid_argument(channel: grpc.Channel, method: str, fields: Any) -> None:
+    asked = getattr(admin_pb2, f"{method}Request")(**fields)
+    call = getattr(admin_pb2_grpc.AdminStub(channel), method)
+    assert refused(lambda: call(asked, timeout=SECONDS))[0] == S.INVALID_ARGUMENT

@@ -34,7 +34,7 @@ class _InvocationStatusEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Invo
     SCHEDULED: _InvocationStatus.ValueType  # 1
     """waits for its start time"""
     PENDING: _InvocationStatus.ValueType  # 2
-    """waits in the inbox of its virtual object"""
+    """waits in the inbox of its virtual object, or under a limit"""
     READY: _InvocationStatus.ValueType  # 3
     """waits for a slot at the endpoint"""
     RUNNING: _InvocationStatus.ValueType  # 4
@@ -51,7 +51,7 @@ INVOCATION_STATUS_UNSPECIFIED: InvocationStatus.ValueType  # 0
 SCHEDULED: InvocationStatus.ValueType  # 1
 """waits for its start time"""
 PENDING: InvocationStatus.ValueType  # 2
-"""waits in the inbox of its virtual object"""
+"""waits in the inbox of its virtual object, or under a limit"""
 READY: InvocationStatus.ValueType  # 3
 """waits for a slot at the endpoint"""
 RUNNING: InvocationStatus.ValueType  # 4
@@ -956,7 +956,7 @@ class ListInvocationsRequest(_message.Message):
     ATTRIBUTES_FIELD_NUMBER: _builtins.int
     IDS_FIELD_NUMBER: _builtins.int
     service: _builtins.str
-    """filters; empty matches all"""
+    """filters: an absent one matches all, an empty one is refused"""
     handler: _builtins.str
     key: _builtins.str
     deployment_id: _builtins.str
@@ -979,11 +979,11 @@ class ListInvocationsRequest(_message.Message):
     def __init__(
         self,
         *,
-        service: _builtins.str = ...,
-        handler: _builtins.str = ...,
-        key: _builtins.str = ...,
+        service: _builtins.str | None = ...,
+        handler: _builtins.str | None = ...,
+        key: _builtins.str | None = ...,
         statuses: _abc.Iterable[Global___InvocationStatus.ValueType] | None = ...,
-        deployment_id: _builtins.str = ...,
+        deployment_id: _builtins.str | None = ...,
         created_after_ms: _builtins.int = ...,
         created_before_ms: _builtins.int = ...,
         page_size: _builtins.int = ...,
@@ -991,11 +991,26 @@ class ListInvocationsRequest(_message.Message):
         attributes: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         ids: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_deployment_id", b"_deployment_id", "_handler", b"_handler", "_key", b"_key", "_service", b"_service", "deployment_id", b"deployment_id", "handler", b"handler", "key", b"key", "service", b"service"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attributes", b"attributes", "created_after_ms", b"created_after_ms", "created_before_ms", b"created_before_ms", "deployment_id", b"deployment_id", "handler", b"handler", "ids", b"ids", "key", b"key", "page_size", b"page_size", "page_token", b"page_token", "service", b"service", "statuses", b"statuses"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_deployment_id", b"_deployment_id", "_handler", b"_handler", "_key", b"_key", "_service", b"_service", "attributes", b"attributes", "created_after_ms", b"created_after_ms", "created_before_ms", b"created_before_ms", "deployment_id", b"deployment_id", "handler", b"handler", "ids", b"ids", "key", b"key", "page_size", b"page_size", "page_token", b"page_token", "service", b"service", "statuses", b"statuses"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__deployment_id: _TypeAlias = _typing.Literal["deployment_id"]  # noqa: Y015
+    _WhichOneofArgType__deployment_id: _TypeAlias = _typing.Literal["_deployment_id", b"_deployment_id"]  # noqa: Y015
+    _WhichOneofReturnType__handler: _TypeAlias = _typing.Literal["handler"]  # noqa: Y015
+    _WhichOneofArgType__handler: _TypeAlias = _typing.Literal["_handler", b"_handler"]  # noqa: Y015
+    _WhichOneofReturnType__key: _TypeAlias = _typing.Literal["key"]  # noqa: Y015
+    _WhichOneofArgType__key: _TypeAlias = _typing.Literal["_key", b"_key"]  # noqa: Y015
+    _WhichOneofReturnType__service: _TypeAlias = _typing.Literal["service"]  # noqa: Y015
+    _WhichOneofArgType__service: _TypeAlias = _typing.Literal["_service", b"_service"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__deployment_id) -> _WhichOneofReturnType__deployment_id | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__handler) -> _WhichOneofReturnType__handler | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__key) -> _WhichOneofReturnType__key | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__service) -> _WhichOneofReturnType__service | None: ...
 
 Global___ListInvocationsRequest: _TypeAlias = ListInvocationsRequest  # noqa: Y015
 
@@ -1426,12 +1441,18 @@ class SteerInvocationsRequest(_message.Message):
     IDS_FIELD_NUMBER: _builtins.int
     DEPLOYMENT_FIELD_NUMBER: _builtins.int
     KEEP_THROUGH_FIELD_NUMBER: _builtins.int
+    WAVE_FIELD_NUMBER: _builtins.int
     method: _builtins.str
     """Cancel, Kill, Pause, Resume, Restart or Purge, or PurgeJournalOf, and "Invocation" """
     deployment: _builtins.str
     """as in the request of that method, if it takes one"""
     keep_through: _builtins.int
     """the same"""
+    wave: _builtins.int
+    """Kill and Cancel end waiting invocations first, so that none starts on the way. With 0 the node does that within this
+    request. To do it across several requests, send all ids with wave 1 and wait for all responses; then send the ids
+    that were answered with a later_wave, with the smallest of those waves, and repeat until none is left.
+    """
     @_builtins.property
     def ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """at most 1,000"""
@@ -1443,10 +1464,11 @@ class SteerInvocationsRequest(_message.Message):
         ids: _abc.Iterable[_builtins.str] | None = ...,
         deployment: _builtins.str = ...,
         keep_through: _builtins.int = ...,
+        wave: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deployment", b"deployment", "ids", b"ids", "keep_through", b"keep_through", "method", b"method"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deployment", b"deployment", "ids", b"ids", "keep_through", b"keep_through", "method", b"method", "wave", b"wave"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1460,6 +1482,7 @@ class SteeredInvocation(_message.Message):
     NEW_ID_FIELD_NUMBER: _builtins.int
     STATUS_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
+    LATER_WAVE_FIELD_NUMBER: _builtins.int
     outcome: Global___InvocationResponse.Outcome.ValueType
     new_id: _builtins.str
     """when it was restarted"""
@@ -1467,6 +1490,8 @@ class SteeredInvocation(_message.Message):
     """the gRPC status when it could not be done"""
     message: _builtins.str
     """and why"""
+    later_wave: _builtins.int
+    """not 0: it was not ended, because it belongs to this later wave"""
     def __init__(
         self,
         *,
@@ -1474,10 +1499,11 @@ class SteeredInvocation(_message.Message):
         new_id: _builtins.str = ...,
         status: _builtins.int = ...,
         message: _builtins.str = ...,
+        later_wave: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["message", b"message", "new_id", b"new_id", "outcome", b"outcome", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["later_wave", b"later_wave", "message", b"message", "new_id", b"new_id", "outcome", b"outcome", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1606,22 +1632,24 @@ class ListStateRequest(_message.Message):
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     service: _builtins.str
     key: _builtins.str
-    """empty: all keys of the service (values shortened to none)"""
+    """absent: all keys of the service, without their values; an empty one is refused"""
     page_size: _builtins.int
     page_token: _builtins.str
     def __init__(
         self,
         *,
         service: _builtins.str = ...,
-        key: _builtins.str = ...,
+        key: _builtins.str | None = ...,
         page_size: _builtins.int = ...,
         page_token: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "key", b"key"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "page_size", b"page_size", "page_token", b"page_token", "service", b"service"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "key", b"key", "page_size", b"page_size", "page_token", b"page_token", "service", b"service"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__key: _TypeAlias = _typing.Literal["key"]  # noqa: Y015
+    _WhichOneofArgType__key: _TypeAlias = _typing.Literal["_key", b"_key"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__key) -> _WhichOneofReturnType__key | None: ...
 
 Global___ListStateRequest: _TypeAlias = ListStateRequest  # noqa: Y015
 
@@ -1783,21 +1811,23 @@ class ListSchedulesRequest(_message.Message):
     PAGE_SIZE_FIELD_NUMBER: _builtins.int
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     service: _builtins.str
-    """whose handlers they call; empty: all"""
+    """whose handlers they call; absent: all; an empty one is refused"""
     page_size: _builtins.int
     page_token: _builtins.str
     def __init__(
         self,
         *,
-        service: _builtins.str = ...,
+        service: _builtins.str | None = ...,
         page_size: _builtins.int = ...,
         page_token: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_service", b"_service", "service", b"service"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["page_size", b"page_size", "page_token", b"page_token", "service", b"service"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_service", b"_service", "page_size", b"page_size", "page_token", b"page_token", "service", b"service"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__service: _TypeAlias = _typing.Literal["service"]  # noqa: Y015
+    _WhichOneofArgType__service: _TypeAlias = _typing.Literal["_service", b"_service"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__service) -> _WhichOneofReturnType__service | None: ...
 
 Global___ListSchedulesRequest: _TypeAlias = ListSchedulesRequest  # noqa: Y015
 

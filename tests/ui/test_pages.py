@@ -7,7 +7,7 @@ import re
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
-from urllib.parse import quote
+from urllib.parse import quote, unquote_plus
 from urllib.request import Request, urlopen
 from uuid import uuid4
 
@@ -201,16 +201,16 @@ def test_only_rows_where_somebody_looks_are_asked_for(shop: RealNode, page: Any)
         route.fulfill(json={"rows": [same | {"id": f"inv_{number:09}"} for number in range(first, first + 100)]})
 
     def query(route: Any) -> None:
-        asked = route.request.post_data_json["query"]
-        if "count(*)" in asked:
+        asked = unquote_plus(route.request.url)
+        if "/count?" in asked:
             count = 0 if "created_at >" in asked else 200_000
             route.fulfill(json={"rows": [{"status": "completed", "completion_result": "success", "n": count}]})
-        elif first := int(asked.rpartition(" ")[2]):
+        elif first := int(asked.partition("&offset=")[2].partition("&")[0]):
             held.append((route, first))
         else:
             rows(route, 0)
 
-    page.route("**/ui/api/query", query)
+    page.route(re.compile(r"/ui/api/invocations(/count)?\?"), query)
     open_page(page, shop, "invocations")
     see(page, "00000009")
     for place in range(1, 41):
@@ -278,7 +278,7 @@ def test_who_scrolls_sees_each_invocation_once(shop: RealNode, page: Any) -> Non
     """Page by page, while the first ones are purged and others begin."""
     ids = open_list(page, shop, "scrolled", 330)
     asked: list[str] = []
-    page.on("request", lambda one: asked.append(one.post_data or "") if one.url.endswith("/query") else None)
+    page.on("request", lambda one: asked.append(unquote_plus(one.url)))
     seen = set(read_on(page))
     assert len(seen) > 20
     shop.done("invocations", "purge", *ids[:5])
@@ -323,7 +323,7 @@ def test_a_slow_refresh_leaves_no_blank_rows_where_one_has_scrolled_meanwhile(sh
     held: list[Any] = []
 
     def query(route: Any) -> None:
-        if held or "count(*)" in route.request.post_data:
+        if held or "/count?" in route.request.url:
             route.continue_()
         else:
             held.append(route)
@@ -332,11 +332,11 @@ def test_a_slow_refresh_leaves_no_blank_rows_where_one_has_scrolled_meanwhile(sh
         tell()
         return bool(held)
 
-    page.route("**/ui/api/query", query)
+    page.route(re.compile(r"/ui/api/invocations(/count)?\?"), query)
     eventually(refreshes, "it asks for the first page again", 60)
     scroll_to(page, 120)
     eventually(lambda: ids[130] in drawn(page), "the second page")
-    with page.expect_request(lambda one: " OR id > " in (one.post_data or "")):  # sooner than the next refresh
+    with page.expect_request(lambda one: " OR id > " in unquote_plus(one.url)):  # sooner than the next refresh
         held[0].continue_()
     eventually(lambda: ids[130] in drawn(page), "the second page again")
 
@@ -381,7 +381,7 @@ def test_a_page_that_loses_its_node_keeps_what_it_knew_and_goes_on_after(browser
 
 
 def test_the_pages_stay_small_and_know_no_html() -> None:
-    assert sum(path.stat().st_size for path in STATIC.iterdir()) <= 130_000
+    assert sum(path.stat().st_size for path in STATIC.iterdir()) <= 135_000
     assert sum(len(file.compressed) for file in PageFiles().read().values()) <= 45_000
     for source in STATIC.glob("*.js"):
         text = source.read_text()

@@ -30,6 +30,7 @@ from holdfast_cluster.admin.deployment_view import (
     service_message,
 )
 from holdfast_cluster.admin.explanation import explain
+from holdfast_cluster.admin.invocation_filter import InvalidFilter, check_not_empty
 from holdfast_cluster.admin.invocation_listing import first_partition, list_invocations
 from holdfast_cluster.admin.invocation_steering import (
     COMMANDS,
@@ -297,7 +298,8 @@ class AdminServicer(admin_pb2_grpc.AdminServicer):
 
     @_at(_first_listed)
     async def ListInvocations(self, request: pb.ListInvocationsRequest) -> pb.ListInvocationsResponse:
-        return await list_invocations(await self._up_to_date(), self._node.router.partitions, request)
+        partitions = await self._up_to_date()
+        return await list_invocations(partitions, self._node.router.partitions, request, self._node.invokers)
 
     @_at(_of_invocation)
     async def GetInvocation(self, request: pb.GetInvocationRequest) -> pb.InvocationDetail:
@@ -307,9 +309,9 @@ class AdminServicer(admin_pb2_grpc.AdminServicer):
         attempt = None if invoker is None else invoker.attempt(invocation_id)
         told = None if attempt is None else attempt.awaited
         if row.journal_length <= ENTRIES_AT_ONCE:
-            return invocation_detail(partition.storage, partition.partition, row, request, told)
+            return invocation_detail(partition.storage, partition.partition, row, request, told, attempt)
         view = await partition.view()
-        return await read_aside(view, lambda: invocation_detail(view, partition.partition, row, request, told))
+        return await read_aside(view, lambda: invocation_detail(view, partition.partition, row, request, told, attempt))
 
     @_at(_of_invocation)
     async def GetStream(self, request: pb.GetStreamRequest) -> pb.StreamPage:
@@ -364,23 +366,26 @@ class AdminServicer(admin_pb2_grpc.AdminServicer):
     async def SteerInvocations(
         self, request: pb.SteerInvocationsRequest, context: grpc.aio.ServicerContext[Any, Any]
     ) -> pb.SteerInvocationsResponse:
-        who = _who_asks(context)
         try:
-            return await steer_many(
-                request,
-                lambda method, one: self.do(method, one, who),
-                lambda each: self._node.router.partition_of(_decode_id(each)),
-                self._steer_together,
-                partial(audit.note, who),
-            )
+            return await self.steer_many(request, _who_asks(context))
         except InvalidRequest as error:
             await context.abort(error.status, error.message)
             raise AssertionError("abort raises") from error
 
+    async def steer_many(self, request: pb.SteerInvocationsRequest, who: str) -> pb.SteerInvocationsResponse:
+        """Answer SteerInvocations, for a caller over gRPC or HTTP. Raises InvalidRequest."""
+        return await steer_many(
+            request,
+            lambda method, one: self.do(method, one, who),
+            lambda each: self._node.router.partition_of(_decode_id(each)),
+            self._steer_together,
+            partial(audit.note, who),
+        )
+
     async def _steer_together(self, partition: int, request: pb.SteerInvocationsRequest) -> pb.SteerInvocationsResponse:
         """Those of one partition, where it has its leader. Raises AdminError."""
         if self._node.router.alone:
-            return await steer_together(self._node.processors[partition], request)
+            return await steer_together(self._node.processors[partition], self._node.invokers.get(partition), request)
         asked = request.SerializeToString()
         answer = await at_leader(self._node.router, partition, STEER_TOGETHER, asked)
         return pb.SteerInvocationsResponse.FromString(answer)
@@ -388,12 +393,14 @@ class AdminServicer(admin_pb2_grpc.AdminServicer):
     async def _steered_together(self, request: bytes) -> bytes:
         asked = pb.SteerInvocationsRequest.FromString(request)
         _, partition = self._locate(asked.ids[0])
-        return (await steer_together(partition, asked)).SerializeToString()
+        invoker = self._node.invokers.get(partition.partition)
+        return (await steer_together(partition, invoker, asked)).SerializeToString()
 
     # ------------------------------------------------------------ state
 
     @_at(_first_with_state)
     async def ListState(self, request: pb.ListStateRequest) -> pb.ListStateResponse:
+        _check_filter(request, "key")
         partitions = await self._up_to_date()
         return StateAdmin(partitions, self._node.router.partitions).list_state(self._node.catalog, request)
 
@@ -444,6 +451,7 @@ class AdminServicer(admin_pb2_grpc.AdminServicer):
 
     @_at(lambda self, request: self._schedules.first_partition(request))
     async def ListSchedules(self, request: pb.ListSchedulesRequest) -> pb.ListSchedulesResponse:
+        _check_filter(request, "service")
         return await self._schedules.list(request)
 
     @_at(_of_schedule)
@@ -602,6 +610,14 @@ async def _no_queries(request: pb.QueryRequest) -> pb.QueryResponse:
 def _resolve(confirmed: asyncio.Future[LogError | None], error: LogError | None) -> None:
     if not confirmed.done():
         confirmed.set_result(error)
+
+
+def _check_filter(request: Message, name: str) -> None:
+    """Raise InvalidRequest if the optional field ``name`` is present and empty."""
+    try:
+        check_not_empty(name, getattr(request, name) if request.HasField(name) else None)
+    except InvalidFilter as error:
+        raise InvalidRequest(str(error)) from None
 
 
 def _decode_id(text: str) -> bytes:

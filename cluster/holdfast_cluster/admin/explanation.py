@@ -68,7 +68,7 @@ def explain(
         all_causes = _causes(partition, number, found, attempt, limit)
         causes = list(islice(all_causes, CAUSES_MAX))
         explained = explanation.invocations.add(
-            invocation=invocation_message(found, number, []),
+            invocation=invocation_message(found, number, [], attempt),
             causes=[_cause_message(cause) for cause in causes],
             more_causes=sum(1 for _ in all_causes),
         )

@@ -16,15 +16,21 @@ import base64
 import binascii
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence, Set
+from functools import partial
+from typing import Any
 
 import msgspec
 
-from holdfast_cluster.admin.invocation_view import STATUS, invocation_message, waiting_briefly
+from holdfast_cluster.admin.invocation_filter import InvalidFilter, InvocationFilter
+from holdfast_cluster.admin.invocation_view import invocation_message, status_of, waiting_briefly
 from holdfast_cluster.routing.admin_error import InvalidRequest
+from holdfast_partition_processor.invoker.attempt import Attempt
+from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.ids import partition_key_of, partition_of, partition_of_id
 from holdfast_partition_processor.model.invocation import Invocation, Status
+from holdfast_partition_processor.model.scope import split as split_scope
 from holdfast_partition_processor.model.tables import Storage
 from holdfast_proto import admin_pb2
 from holdfast_proto.identifiers import MalformedIdentifier, decode_invocation_id
@@ -39,7 +45,7 @@ ROWS_PER_TURN = 250
 TOKEN_CHARACTERS_MAX = 200
 
 _ALL, _RUNNING = b"i", b"r"
-_STATUSES = frozenset(admin_pb2.InvocationStatus.values()) - {admin_pb2.INVOCATION_STATUS_UNSPECIFIED}
+_STATUS_NAMES = {number: name.lower() for name, number in admin_pb2.InvocationStatus.items() if number}
 
 
 class Position(msgspec.Struct, frozen=True):
@@ -67,12 +73,15 @@ class Position(msgspec.Struct, frozen=True):
 
 
 async def list_invocations(
-    partitions: Mapping[int, PartitionProcessor], count: int, request: admin_pb2.ListInvocationsRequest
+    partitions: Mapping[int, PartitionProcessor],
+    count: int,
+    request: admin_pb2.ListInvocationsRequest,
+    invokers: Mapping[int, Invoker] | None = None,
 ) -> admin_pb2.ListInvocationsResponse:
     """``count`` is the number of partitions of the cluster; the page ends before the first that is not in
     ``partitions``. Raises InvalidRequest."""
     size = page_size(request.page_size)
-    matches = _filter(request)
+    conditions = _filter_of(request).conditions()
     only = _only_partition(request, count)
     position = _start(request, only)
     at_rest = bool(request.statuses) and set(request.statuses) <= {admin_pb2.PAUSED, admin_pb2.BACKING_OFF}
@@ -84,7 +93,7 @@ async def list_invocations(
         if position.partition not in partitions:
             return admin_pb2.ListInvocationsResponse(invocations=found, next_page_token=position.token())
         partition = partitions[position.partition]
-        storage = partition.storage
+        storage, invoker = partition.storage, (invokers or {}).get(position.partition)
         limit = min(ROWS_PER_TURN, budget)
         if request.ids:
             subs = [sub for sub in named[position.partition] if sub >= position.sub][:limit]
@@ -96,8 +105,12 @@ async def list_invocations(
                 return admin_pb2.ListInvocationsResponse(
                     invocations=found, next_page_token=Position(position.partition, sub, position.running).token()
                 )
-            if row is not None and matches(row):
-                found.append(invocation_message(row, position.partition, waiting_briefly(row, storage)))
+            if row is None:
+                continue
+            attempt = None if invoker is None else invoker.attempt(row.id)
+            read = partial(_read_column, row, attempt)
+            if all(condition.holds(read) for condition in conditions):
+                found.append(invocation_message(row, position.partition, waiting_briefly(row, storage), attempt))
         if rows:
             position = Position(position.partition, rows[-1][0] + b"\x00", position.running)
         if len(rows) < limit:
@@ -163,35 +176,46 @@ def _named(ids: Sequence[str], partitions: int) -> dict[int, list[bytes]]:
     return {number: sorted(subs) for number, subs in found.items()}
 
 
-def _filter(request: admin_pb2.ListInvocationsRequest) -> Callable[[Invocation], bool]:
+def _filter_of(request: admin_pb2.ListInvocationsRequest) -> InvocationFilter:
+    """Return the request's filter, without its ids, which are looked up directly. Raises InvalidRequest."""
     after, before = request.created_after_ms, request.created_before_ms
     if before and after >= before:
         raise InvalidRequest(f"created_after_ms is {after}, it must be less than created_before_ms, which is {before}")
     for number in request.statuses:
-        if number not in _STATUSES:
+        if number not in _STATUS_NAMES:
             known = ", ".join(admin_pb2.InvocationStatus.keys()[1:])
             raise InvalidRequest(f"statuses holds {number}, known are {known}")
-    statuses = {status for status, shown in STATUS.items() if shown in request.statuses}
-    any_status = not request.statuses
-    service, handler, key, deployment = request.service, request.handler, request.key, request.deployment_id
-    attributes = request.attributes.items()
-
-    def matches(row: Invocation) -> bool:
-        target = row.target
-        return (
-            (not service or target.service == service)
-            and (any_status or row.status in statuses)
-            and (not handler or target.handler == handler)
-            and (not key or target.key == key)
-            and (not deployment or row.deployment == deployment)
-            and row.created_ms >= after
-            and (not before or row.created_ms < before)
-            and (
-                not attributes or attributes <= {name: attribute_text(value) for name, value in row.attributes}.items()
-            )
+    given = {field.name: value for field, value in request.ListFields()}
+    try:
+        return InvocationFilter(
+            service=given.get("service"),
+            handler=given.get("handler"),
+            key=given.get("key"),
+            deployment=given.get("deployment_id"),
+            statuses=tuple(_STATUS_NAMES[number] for number in request.statuses),
+            attributes=tuple(request.attributes.items()),
+            created_after_ms=after or None,
+            created_before_ms=before or None,
         )
+    except InvalidFilter as error:
+        raise InvalidRequest(str(error)) from None
 
-    return matches
+
+_COLUMNS: dict[str, Callable[[Invocation, Attempt | None], Any]] = {
+    "target_service_name": lambda row, _: row.target.service,
+    "target_handler_name": lambda row, _: row.target.handler,
+    "target_service_key": lambda row, _: None if row.target.key is None else split_scope(row.target.key)[1],
+    "scope": lambda row, _: split_scope(row.target.key or "")[0] or None,
+    "pinned_deployment_id": lambda row, _: row.deployment or None,
+    "status": lambda row, attempt: _STATUS_NAMES[status_of(row, attempt)].replace("_", "-"),
+    "created_at": lambda row, _: row.created_ms,
+    "attributes": lambda row, _: {name: attribute_text(value) for name, value in row.attributes},
+}
+"""The columns of sys_invocation that the filter of a ListInvocationsRequest can refer to."""
+
+
+def _read_column(row: Invocation, attempt: Attempt | None, column: str) -> Any:
+    return _COLUMNS[column](row, attempt)
 
 
 def _next_rows(

@@ -12,8 +12,10 @@ from typing import Any, NoReturn, TypeVar
 
 from holdfast_cluster.admin.admin_leaders import EarlierRelease
 from holdfast_cluster.admin.command_reply import ask, ask_each
+from holdfast_cluster.admin.invocation_waves import ENDING_METHODS, later_waves
 from holdfast_cluster.routing.admin_error import AdminError, InvalidRequest, NotFound, Refused
 from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError
+from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.machine.restart import WORKFLOW_REFUSED, lost_calls
 from holdfast_partition_processor.model.action import Outcome, Reply
@@ -119,18 +121,27 @@ def _resolved(
 
 
 async def steer_together(
-    partition: PartitionProcessor, request: pb.SteerInvocationsRequest
+    partition: PartitionProcessor, invoker: Invoker | None, request: pb.SteerInvocationsRequest
 ) -> pb.SteerInvocationsResponse:
-    """Invocations of one partition, which this node leads. Raises AdminError."""
+    """Apply the method to invocations of one partition, which this node leads, except to those of later waves.
+
+    Raises AdminError."""
     command_of = COMMANDS[request.method]
-    replies = await ask_each(partition, [partial(command_of, decode_invocation_id(each)) for each in request.ids])
-    answer = pb.SteerInvocationsResponse()
-    for text, reply in zip(request.ids, replies, strict=True):
+    ids = {text: decode_invocation_id(text) for text in request.ids}
+    later = later_waves(partition, invoker, request.method, ids.values(), request.wave)
+    found = {text: pb.SteeredInvocation(later_wave=later[raw]) for text, raw in ids.items() if raw in later}
+    due = {text: raw for text, raw in ids.items() if raw not in later}
+    try:
+        replies = await ask_each(partition, [partial(command_of, raw) for raw in due.values()]) if due else []
+    finally:
+        if request.method == "KillInvocation":
+            partition.unfreeze(due.values())
+    for text, reply in zip(due, replies, strict=True):
         try:
-            answer.invocations.add(outcome=_told(reply, text).outcome)
+            found[text] = pb.SteeredInvocation(outcome=_told(reply, text).outcome)
         except AdminError as error:
-            answer.invocations.append(_refused(error))
-    return answer
+            found[text] = _refused(error)
+    return pb.SteerInvocationsResponse(invocations=[found[text] for text in request.ids])
 
 
 async def steer_many(
@@ -160,9 +171,43 @@ async def steer_many(
             return pb.SteeredInvocation(outcome=pb.InvocationResponse.DONE, new_id=answer.invocation_id)
         return pb.SteeredInvocation(outcome=answer.outcome)
 
-    async def some(partition: int, ids: list[str]) -> None:
+    if method not in COMMANDS:
+        return pb.SteerInvocationsResponse(invocations=await each_of(ids, one))
+    unique = list(dict.fromkeys(ids))
+    found: dict[str, pb.SteeredInvocation] = {}
+    runs_all_waves = not request.wave and method in ENDING_METHODS and len(unique) > 1
+    remaining, wave = unique, 1 if runs_all_waves else request.wave
+    while remaining:
+        answers = await _steer_wave(method, remaining, wave, partition_of, together)
+        postponed = {each: answer.later_wave for each, answer in answers.items() if answer.later_wave}
+        if not runs_all_waves:
+            postponed = {}  # The caller runs the later waves.
+        found.update((each, answer) for each, answer in answers.items() if each not in postponed)
+        remaining, wave = list(postponed), min(postponed.values(), default=0)
+    if done := [each for each, answer in found.items() if not answer.status and not answer.later_wave]:
+        note(method, pb.SteerInvocationsRequest(ids=done))
+    for each, answer in found.items():
+        if answer.status:
+            note(method, message(id=each), answer.message)
+    rest = [each for each in unique if each not in found]
+    found.update(zip(rest, await each_of(rest, one), strict=True))
+    return pb.SteerInvocationsResponse(invocations=[found[each] for each in ids])
+
+
+async def _steer_wave(
+    method: str,
+    ids: list[str],
+    wave: int,
+    partition_of: Callable[[str], int],
+    together: Callable[[int, pb.SteerInvocationsRequest], Awaitable[pb.SteerInvocationsResponse]],
+) -> dict[str, pb.SteeredInvocation]:
+    """Run one wave in all partitions at once. The result leaves out malformed ids, and the ids of partitions whose
+    leader runs a release that only takes one invocation at a time."""
+    found: dict[str, pb.SteeredInvocation] = {}
+
+    async def in_partition(partition: int, ids: list[str]) -> None:
         for start in range(0, len(ids), TOGETHER):
-            asked = pb.SteerInvocationsRequest(method=method, ids=ids[start : start + TOGETHER])
+            asked = pb.SteerInvocationsRequest(method=method, ids=ids[start : start + TOGETHER], wave=wave)
             try:
                 found.update(zip(asked.ids, (await together(partition, asked)).invocations, strict=True))
             except EarlierRelease:
@@ -171,24 +216,14 @@ async def steer_many(
                 found.update(dict.fromkeys(ids[start:], _refused(error)))
                 return
 
-    if method not in COMMANDS:
-        return pb.SteerInvocationsResponse(invocations=await each_of(ids, one))
-    found: dict[str, pb.SteeredInvocation] = {}
     parts: dict[int, list[str]] = {}
-    for each in dict.fromkeys(ids):
+    for each in ids:
         with suppress(InvalidRequest):
             parts.setdefault(partition_of(each), []).append(each)
     async with asyncio.TaskGroup() as tasks:
         for partition, those in parts.items():
-            tasks.create_task(some(partition, those))
-    if done := [each for each, answer in found.items() if not answer.status]:
-        note(method, pb.SteerInvocationsRequest(ids=done))
-    for each, answer in found.items():
-        if answer.status:
-            note(method, message(id=each), answer.message)
-    rest = [each for each in dict.fromkeys(ids) if each not in found]
-    found.update(zip(rest, await each_of(rest, one), strict=True))
-    return pb.SteerInvocationsResponse(invocations=[found[each] for each in ids])
+            tasks.create_task(in_partition(partition, those))
+    return found
 
 
 def _refused(error: AdminError) -> pb.SteeredInvocation:

@@ -16,6 +16,7 @@ from holdfast_cluster.admin.journal_view import OpenCommand, open_commands, sign
 from holdfast_cluster.admin.journal_view import entry as entry_message
 from holdfast_cluster.admin.words import shortened, time_words
 from holdfast_cluster.routing.admin_error import InvalidRequest
+from holdfast_partition_processor.invoker.attempt import Attempt, Phase
 from holdfast_partition_processor.machine.notification import failure_message
 from holdfast_partition_processor.machine.records import events_of
 from holdfast_partition_processor.model import tables as t
@@ -62,14 +63,27 @@ def _invoked_by_id(row: Invocation) -> str:
     return row.by_id.decode() if row.by is InvokedBy.SCHEDULE else encode_invocation_id(row.by_id)
 
 
-def invocation_message(row: Invocation, partition: int, waiting_for: list[str]) -> admin_pb2.Invocation:
+def is_ready(attempt: Attempt | None) -> bool:
+    """Whether an invoked invocation is *ready* rather than *running*: its attempt has not reached an endpoint yet.
+
+    Calls that run in the lane have no attempt in the invoker, and are running."""
+    return attempt is not None and attempt.phase in (Phase.QUEUED, Phase.WAITING)
+
+
+def status_of(row: Invocation, attempt: Attempt | None) -> admin_pb2.InvocationStatus.ValueType:
+    return admin_pb2.READY if row.status is Status.INVOKED and is_ready(attempt) else STATUS[row.status]
+
+
+def invocation_message(
+    row: Invocation, partition: int, waiting_for: list[str], attempt: Attempt | None = None
+) -> admin_pb2.Invocation:
     last = row.last_failure if row.status is not Status.COMPLETED else None
     return admin_pb2.Invocation(
         id=encode_invocation_id(row.id),
         service=row.target.service,
         handler=row.target.handler,
         key=row.target.key,
-        status=STATUS[row.status],
+        status=status_of(row, attempt),
         created_at_ms=row.created_ms,
         modified_at_ms=row.modified_ms,
         completed_at_ms=row.completed_ms,
@@ -174,11 +188,13 @@ def invocation_detail(
     row: Invocation,
     request: admin_pb2.GetInvocationRequest,
     told: pb.Future | None = None,
+    attempt: Attempt | None = None,
 ) -> admin_pb2.InvocationDetail:
     """``told``: what its handler says that it waits for. Raises InvalidRequest."""
     if request.page_size > ENTRIES_MAX:
         raise InvalidRequest(f"page_size is {request.page_size:,}, the limit is {ENTRIES_MAX:,}")
-    detail = admin_pb2.InvocationDetail(invocation=invocation_message(row, partition, waiting_in_words(row, storage)))
+    invocation = invocation_message(row, partition, waiting_in_words(row, storage), attempt)
+    detail = admin_pb2.InvocationDetail(invocation=invocation)
     if row.status is Status.COMPLETED and row.failure is None:
         output = storage.get(t.OUTPUT, b"", t.sortable_id(row.id)) or b""
         detail.output = output if len(output) <= OUTPUT_BYTES_MAX else b""

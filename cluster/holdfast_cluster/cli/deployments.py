@@ -11,7 +11,7 @@ from holdfast_cluster.admin.documents import document_of, enum_name
 from holdfast_cluster.cli.connection import Connection, connect
 from holdfast_cluster.cli.durations import local_time, now_ms, span_words
 from holdfast_cluster.cli.failure import FAILED, USAGE, CommandFailed
-from holdfast_cluster.cli.options import confirmed, connected, is_preview, previewed
+from holdfast_cluster.cli.options import NOT_EMPTY, confirmed, connected, is_preview, previewed
 from holdfast_cluster.cli.output import advice, print_fields, print_json, print_table, printable
 from holdfast_cluster.cli.preview import would
 from holdfast_cluster.cli.target import pair
@@ -211,7 +211,7 @@ def move(deployment_id: str, endpoint: str, force: bool, dry_run: bool, address:
 
 
 @deployments.command(short_help="Remove a deployment, or all drained ones.")
-@click.argument("deployment_id", metavar="[ID]", required=False)
+@click.argument("deployment_id", metavar="[ID]", type=NOT_EMPTY, required=False)
 @click.option("--drained", is_flag=True, help="All that are no longer in use.")
 @click.option("--force", is_flag=True, help="Even if it is in use; invocations pinned to it can't continue.")
 @confirmed

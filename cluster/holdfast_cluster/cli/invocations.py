@@ -13,11 +13,11 @@ from holdfast_cluster.cli import steering
 from holdfast_cluster.cli.connection import connect
 from holdfast_cluster.cli.durations import now_ms, span_words
 from holdfast_cluster.cli.failure import USAGE, CommandFailed
-from holdfast_cluster.cli.options import confirmed, connected, is_preview, previewed, timeout_option
+from holdfast_cluster.cli.options import NOT_EMPTY, confirmed, connected, is_preview, previewed, timeout_option
 from holdfast_cluster.cli.output import advice, one_line, print_json, print_table, printable
 from holdfast_cluster.cli.preview import would_tell
 from holdfast_cluster.cli.replaying import check_in_app, replay_in_app, show_check
-from holdfast_cluster.cli.selection import Selection, filtered, newest, status_name, target_text
+from holdfast_cluster.cli.selection import filter_of, filtered, newest, status_name, target_text
 from holdfast_cluster.cli.target import body_bytes
 from holdfast_cluster.cli.timeline import read_detail, show_detail, show_logs
 from holdfast_cluster.cli.waiting import finish
@@ -55,7 +55,7 @@ def list_invocations(limit: int, address: str, as_json: bool, **filters: object)
       holdfast invocations list --since 10m --json
     """
 
-    selection = Selection.of(filters)
+    selection = filter_of(filters)
     with connect(address) as node:
         found, more = newest(node, selection, limit)
     if as_json:
@@ -163,7 +163,7 @@ def check(app: str, limit: int, address: str, as_json: bool, **filters: object) 
       holdfast invocations check app.py
       holdfast invocations check shop.app:services --service orders --status paused
     """
-    selection = Selection.of(filters)
+    selection = filter_of(filters)
     if not selection.statuses:
         selection = replace(selection, statuses=steering.PAUSE.statuses + steering.RESUME.statuses)
     with connect(address) as node:
@@ -249,7 +249,7 @@ def cancel(ids: tuple[str, ...], yes: bool, address: str, as_json: bool, **filte
       holdfast invocations cancel inv_1...
       holdfast invocations cancel --service greeter --status suspended --yes
     """
-    steering.run(steering.CANCEL, ids, Selection.of(filters), yes, address, as_json)
+    steering.run(steering.CANCEL, ids, filter_of(filters), yes, address, as_json)
 
 
 @invocations.command()
@@ -269,7 +269,7 @@ def kill(ids: tuple[str, ...], yes: bool, address: str, as_json: bool, **filters
       holdfast invocations kill inv_1...
       holdfast invocations kill --deployment dp_1b2c3d4e5f607182 --yes
     """
-    steering.run(steering.KILL, ids, Selection.of(filters), yes, address, as_json)
+    steering.run(steering.KILL, ids, filter_of(filters), yes, address, as_json)
 
 
 @invocations.command(short_help="Delete completed invocations early.")
@@ -292,7 +292,7 @@ def purge(ids: tuple[str, ...], journal_only: bool, yes: bool, address: str, as_
       holdfast invocations purge inv_1... --journal-only
     """
     operation = steering.PURGE_JOURNAL if journal_only else steering.PURGE
-    steering.run(operation, ids, Selection.of(filters), yes, address, as_json)
+    steering.run(operation, ids, filter_of(filters), yes, address, as_json)
 
 
 @invocations.command()
@@ -313,13 +313,13 @@ def pause(ids: tuple[str, ...], yes: bool, address: str, as_json: bool, **filter
       holdfast invocations pause inv_1...
       holdfast invocations pause --service orders --status backing_off --yes
     """
-    steering.run(steering.PAUSE, ids, Selection.of(filters), yes, address, as_json)
+    steering.run(steering.PAUSE, ids, filter_of(filters), yes, address, as_json)
 
 
 @invocations.command(short_help="Start another attempt now.")
 @click.argument("ids", metavar="[ID]...", nargs=-1)
 @click.option(
-    "--on", "where", default="keep", show_default=True, metavar="DEPLOYMENT",
+    "--on", "where", type=NOT_EMPTY, default="keep", show_default=True, metavar="DEPLOYMENT",
     help="The deployment on which they continue: an id, latest, or keep (where they are).",
 )  # fmt: skip
 @filtered
@@ -339,7 +339,7 @@ def resume(ids: tuple[str, ...], where: str, yes: bool, address: str, as_json: b
       holdfast invocations resume --service orders --on latest --yes
     """
     operation = replace(steering.RESUME, fields={"deployment": where})
-    steering.run(operation, ids, Selection.of(filters), yes, address, as_json)
+    steering.run(operation, ids, filter_of(filters), yes, address, as_json)
 
 
 @invocations.command(short_help="Run completed ones again, with the same input.")
@@ -349,7 +349,7 @@ def resume(ids: tuple[str, ...], where: str, yes: bool, address: str, as_json: b
     help="Continue after this entry of the journal, as `describe` numbers them; by default from the start.",
 )  # fmt: skip
 @click.option(
-    "--on", "where", metavar="DEPLOYMENT", default="",
+    "--on", "where", type=NOT_EMPTY, metavar="DEPLOYMENT",
     help="Where it runs: an id, latest, or keep (where they are). Default: latest; with --keep-through, keep.",
 )  # fmt: skip
 @filtered
@@ -357,7 +357,13 @@ def resume(ids: tuple[str, ...], where: str, yes: bool, address: str, as_json: b
 @previewed
 @connected
 def restart(
-    ids: tuple[str, ...], keep_through: int, where: str, yes: bool, address: str, as_json: bool, **filters: object
+    ids: tuple[str, ...],
+    keep_through: int,
+    where: str | None,
+    yes: bool,
+    address: str,
+    as_json: bool,
+    **filters: object,
 ) -> None:
     """Run completed invocations again with the same input, as new ones; prints the new ID.
 
@@ -371,8 +377,8 @@ def restart(
       holdfast invocations restart inv_1... --keep-through 5 --on latest
       holdfast invocations restart --service orders --since 1h --yes
     """
-    operation = replace(steering.RESTART, fields={"keep_through": keep_through, "deployment": where})
-    steering.run(operation, ids, Selection.of(filters), yes, address, as_json)
+    operation = replace(steering.RESTART, fields={"keep_through": keep_through, "deployment": where or ""})
+    steering.run(operation, ids, filter_of(filters), yes, address, as_json)
 
 
 def _info(item: object, now: int) -> str:

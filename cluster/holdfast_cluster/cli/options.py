@@ -17,6 +17,22 @@ CA, TOKEN_FILE = "HOLDFAST_CA", "HOLDFAST_TOKEN_FILE"
 DRY_RUN = "dry run"
 
 
+class NotEmpty(click.ParamType):  # type: ignore[type-arg]  # generic since click 8.2 only
+    """The text of an option or argument that narrows what a command applies to.
+
+    An empty value usually comes from an unset shell variable, and must not be taken for an absent option."""
+
+    name = "text"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
+        if value == "":
+            self.fail("it is empty; give it a value, or leave it out", param, ctx)
+        return str(value)
+
+
+NOT_EMPTY = NotEmpty()
+
+
 def connected(function: F) -> F:
     """As `addressed`, and ``--json``, passed on as ``as_json``."""
     return _address(click.option("--json", "as_json", is_flag=True, help="Print one JSON document.")(_trust(function)))

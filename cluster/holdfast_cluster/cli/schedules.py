@@ -11,7 +11,7 @@ import msgspec
 from holdfast_cluster.cli.connection import Connection, connect
 from holdfast_cluster.cli.durations import local_time
 from holdfast_cluster.cli.failure import FAILED, USAGE, CommandFailed
-from holdfast_cluster.cli.options import confirmed, connected, is_preview, previewed
+from holdfast_cluster.cli.options import NOT_EMPTY, confirmed, connected, is_preview, previewed
 from holdfast_cluster.cli.output import advice, one_line, print_fields, print_json, print_table, shown_value
 from holdfast_cluster.cli.target import body_bytes
 
@@ -99,10 +99,10 @@ def create(
 
 
 @schedules.command("list", short_help="List schedules, and when they run next.")
-@click.option("--service", default="", metavar="NAME", help="Only those that call this service.")
+@click.option("--service", type=NOT_EMPTY, metavar="NAME", help="Only those that call this service.")
 @click.option("--limit", type=click.IntRange(1), default=1_000, show_default=True, help="Maximum number to list.")
 @connected
-def list_schedules(service: str, limit: int, address: str, as_json: bool) -> None:
+def list_schedules(service: str | None, limit: int, address: str, as_json: bool) -> None:
     """List schedules, by name: when they run next, and how the last run went.
 
     \b
@@ -313,7 +313,7 @@ def _get(name: str, address: str, count: int) -> admin_pb2.ScheduleState:
     return state
 
 
-def _all(node: Connection, service: str, limit: int) -> list[admin_pb2.ScheduleState]:
+def _all(node: Connection, service: str | None, limit: int) -> list[admin_pb2.ScheduleState]:
     from holdfast_proto import admin_pb2
 
     found: list[admin_pb2.ScheduleState] = []

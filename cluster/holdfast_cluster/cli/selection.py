@@ -1,17 +1,21 @@
-"""Which invocations a command is about: its filter options, and reading all pages that match."""
+"""The filter options of the `holdfast invocations` commands, and the query that finds the matching invocations.
+
+`list`, `check` and the commands that change invocations all select through `matching_ids`.
+"""
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
 from holdfast_cluster.admin.documents import enum_name
+from holdfast_cluster.admin.invocation_filter import STATUSES, InvalidFilter, InvocationFilter, quoted
 from holdfast_cluster.cli.connection import Connection
 from holdfast_cluster.cli.durations import DurationType, now_ms
-from holdfast_cluster.cli.failure import USAGE, CommandFailed
+from holdfast_cluster.cli.failure import UNAVAILABLE, USAGE, CommandFailed
 from holdfast_cluster.cli.sql import run
 
 if TYPE_CHECKING:
@@ -20,158 +24,83 @@ if TYPE_CHECKING:
 F = TypeVar("F", bound=Callable[..., Any])
 
 PAGE = 1_000
-ROWS_MAX = 100_000
-"""Of an answer in SQL."""
-STATUSES = ("scheduled", "pending", "ready", "running", "backing_off", "suspended", "paused", "completed")
-FAILED = "failed"
-"""Not a status of its own for the node: completed, with a failure."""
+"""Invocations that are fetched in one request."""
+IDS_PER_QUERY = 50_000
+"""Ids that one query returns; an answer is limited to 100,000 rows."""
+
+_OPTIONS: dict[str, dict[str, Any]] = {
+    "service": {"metavar": "NAME", "help": "Only those of this service."},
+    "handler": {"metavar": "NAME", "help": "Only those of this handler."},
+    "key": {"metavar": "TEXT", "help": "Only those of this key; in a scope only with --scope."},
+    "scope": {"metavar": "NAME", "help": "Only those in this scope."},
+    "status": {"type": click.Choice(STATUSES, case_sensitive=False), "help": "Repeatable."},
+    "attribute": {"metavar": "NAME=VALUE", "help": "By attribute; repeatable."},
+    "deployment": {"metavar": "ID", "help": "Only those pinned to this deployment."},
+    "since": {"type": DurationType(), "help": "Only those started within this time, like 10m."},
+    "until": {"type": DurationType(), "help": "Only those started longer ago than this, like 1d."},
+    "where": {"metavar": "SQL", "help": "Only those matching this SQL condition on sys_invocation."},
+}
 
 
 def filtered(function: F) -> F:
-    """The filter options, in the order in which help shows them. Together they narrow."""
-    options = [
-        click.option("--service", metavar="NAME", help="Only those of this service."),
-        click.option("--handler", metavar="NAME", help="Only those of this handler."),
-        click.option("--key", metavar="TEXT", help="Only those of this key."),
-        click.option(
-            "--status",
-            "statuses",
-            multiple=True,
-            type=click.Choice((*STATUSES, FAILED), case_sensitive=False),
-            help="Repeatable.",
-        ),
-        click.option(
-            "--attribute", "attributes", metavar="NAME=VALUE", multiple=True, help="By attribute; repeatable."
-        ),
-        click.option("--deployment", metavar="ID", help="Only those pinned to this deployment."),
-        click.option("--since", type=DurationType(), help="Only those started within this time, like 10m."),
-        click.option("--until", type=DurationType(), help="Only those started longer ago than this, like 1d."),
-        click.option(
-            "--where",
-            "condition",
-            metavar="SQL",
-            help="Only those matching this SQL condition on sys_invocation.",
-        ),
-    ]
-    for option in reversed(options):
-        function = option(function)
+    """Add the filter options. Each collects all of its values, so that a repeated option is not silently dropped."""
+    for name, settings in reversed(_OPTIONS.items()):
+        function = click.option(f"--{name}", f"filter_{name}", multiple=True, **settings)(function)
     return function
 
 
-@dataclass(frozen=True)
-class Selection:
-    """Empty fields select everything."""
-
-    service: str = ""
-    handler: str = ""
-    key: str = ""
-    statuses: tuple[str, ...] = ()
-    deployment: str = ""
-    created_after_ms: int = 0
-    created_before_ms: int = 0
-    where: str = ""
-    attributes: tuple[tuple[str, str], ...] = ()
-
-    @staticmethod
-    def of(filters: Mapping[str, Any]) -> Selection:
-        """From the options of `filtered`."""
-        since, until = filters["since"], filters["until"]
-        if since is not None and until is not None and since <= until:
-            raise CommandFailed("--since has to be longer ago than --until", USAGE)
-        now = now_ms()
-        return Selection(
-            service=filters["service"] or "",
-            handler=filters["handler"] or "",
-            key=filters["key"] or "",
-            statuses=tuple(filters["statuses"]),
-            deployment=filters["deployment"] or "",
-            created_after_ms=now - round(since * 1000) if since is not None else 0,
-            created_before_ms=now - round(until * 1000) if until is not None else 0,
-            where=filters["condition"] or "",
-            attributes=tuple(map(_attribute, filters["attributes"])),
-        )
-
-    @property
-    def is_everything(self) -> bool:
-        return self == Selection()
-
-    @property
-    def node_statuses(self) -> set[str]:
-        """Those that the node filters by; `matches` does the rest."""
-        return {"completed" if name == FAILED else name for name in self.statuses}
-
-    def matches(self, item: admin_pb2.Invocation) -> bool:
-        """For what the node listed: whether it failed, if only that was asked for. And whether it has the attributes:
-        a node of an earlier release lists all, and nothing must happen to others."""
-        from holdfast_proto import admin_pb2
-
-        if any(item.attributes.get(name) != value for name, value in self.attributes):
-            return False
-        if item.status != admin_pb2.COMPLETED or FAILED not in self.statuses or "completed" in self.statuses:
-            return True
-        return item.failed
-
-    def request(self, page_token: str) -> admin_pb2.ListInvocationsRequest:
-        from holdfast_proto import admin_pb2
-
-        return admin_pb2.ListInvocationsRequest(
-            service=self.service,
-            handler=self.handler,
-            key=self.key,
-            statuses=[admin_pb2.InvocationStatus.Value(name.upper()) for name in self.node_statuses],
-            deployment_id=self.deployment,
-            created_after_ms=self.created_after_ms,
-            created_before_ms=self.created_before_ms,
-            page_size=PAGE,
-            page_token=page_token,
-            attributes=dict(self.attributes),
-        )
-
-    def statement(self, limit: int | None) -> str:
-        """The ids of what is selected, the newest first."""
-        equal = {
-            "target_service_name": self.service,
-            "target_handler_name": self.handler,
-            "target_service_key": self.key,
-            "pinned_deployment_id": self.deployment,
-        }
-        conditions = [f"{column} = {quoted(value)}" for column, value in equal.items() if value]
-        conditions += [
-            f"id IN (SELECT id FROM sys_attributes WHERE name = {quoted(name)} AND value = {quoted(value)})"
-            for name, value in self.attributes
-        ]
-        if self.statuses:
-            named = ", ".join(quoted(name.replace("_", "-")) for name in self.statuses if name != FAILED)
-            among = [f"status IN ({named})"] if named else []
-            among += ["completion_result = 'failure'"] if FAILED in self.statuses else []
-            conditions.append(f"({' OR '.join(among)})")
-        if self.created_after_ms:
-            conditions.append(f"created_at >= {self.created_after_ms}")
-        if self.created_before_ms:
-            conditions.append(f"created_at < {self.created_before_ms}")
-        if self.where:
-            conditions.append(f"({self.where}\n)")  # it may end with a comment
-        which = f" WHERE {' AND '.join(conditions)}" if conditions else ""
-        end = "" if limit is None else f" LIMIT {limit}"
-        return f"SELECT id FROM sys_invocation{which} ORDER BY created_at DESC, id{end}"
+def filter_of(options: Mapping[str, Any]) -> InvocationFilter:
+    """Return the filter that the options of `filtered` describe. Raises CommandFailed."""
+    parameters = [
+        (name, value if isinstance(value, str) else f"{round(value * 1000)}ms")
+        for name in _OPTIONS
+        for value in options[f"filter_{name}"]
+    ]
+    try:
+        return InvocationFilter.parse(parameters, now_ms())
+    except InvalidFilter as error:
+        raise CommandFailed(str(error), USAGE) from None
 
 
-def _attribute(text: str) -> tuple[str, str]:
-    name, equals, value = text.partition("=")
-    if not name.strip() or not equals:
-        raise CommandFailed(f"--attribute {text}: write NAME=VALUE, such as customer=c-7", USAGE)
-    return name.strip(), value
+def matching_ids(
+    node: Connection, selection: InvocationFilter, limit: int | None = None, *, partial: bool = False
+) -> Iterator[str]:
+    """Yield the ids of the matching invocations, the newest first. Raises CommandFailed.
+
+    A partition that does not answer is an error, unless ``partial`` is set: then it is reported on stderr."""
+    position: list[str] = []
+    found = 0
+    while limit is None or found < limit:
+        size = IDS_PER_QUERY if limit is None else min(IDS_PER_QUERY, limit - found)
+        where = selection.where_clause(*position)
+        statement = f"SELECT id, created_at FROM sys_invocation{where} ORDER BY created_at DESC, id LIMIT {size}"
+        rows = run(node, statement)[1] if partial else _all_rows(node, statement)
+        yield from (row[0] for row in rows)
+        if len(rows) < size:
+            return
+        found += size
+        last_id, last_time = map(quoted, rows[-1])
+        position = [f"created_at <= {last_time}", f"(created_at < {last_time} OR id > {last_id})"]
 
 
-def quoted(text: str) -> str:
-    return "'" + text.replace("'", "''") + "'"
+def _all_rows(node: Connection, statement: str) -> list[list[Any]]:
+    """Return the rows of all partitions. Raises CommandFailed if one does not answer."""
+    from holdfast_proto import admin_pb2
+
+    answer = node.ask(node.admin.Query, admin_pb2.QueryRequest(statement=statement))
+    if answer.missing:
+        first = answer.missing[0]
+        problem = f"the invocations of partition {first.partition} can't be selected: {first.reason}"
+        raise CommandFailed(f"{problem}; nothing was changed", UNAVAILABLE)
+    rows: list[list[Any]] = json.loads(answer.rows)
+    return rows
 
 
-def newest(node: Connection, selection: Selection, limit: int) -> tuple[list[admin_pb2.Invocation], bool]:
+def newest(node: Connection, selection: InvocationFilter, limit: int) -> tuple[list[admin_pb2.Invocation], bool]:
     """The newest ``limit`` that match, newest first, and whether there are more."""
     from holdfast_proto import admin_pb2
 
-    ids = _ids_where(node, selection, min(limit + 1, ROWS_MAX))
+    ids = list(matching_ids(node, selection, limit + 1, partial=True))
     found: dict[str, admin_pb2.Invocation] = {}
     for begin in range(0, min(limit, len(ids)), PAGE):
         some, token = set(ids[begin : min(begin + PAGE, limit)]), ""
@@ -185,28 +114,11 @@ def newest(node: Connection, selection: Selection, limit: int) -> tuple[list[adm
     return [found[each] for each in ids[:limit] if each in found], len(ids) > limit  # some were purged in between
 
 
-def _ids_where(node: Connection, selection: Selection, limit: int | None = None) -> list[str]:
-    return [row[0] for row in run(node, selection.statement(limit))[1]]
-
-
-def matching_ids(node: Connection, selection: Selection) -> Iterator[str]:
-    if selection.where:
-        yield from _ids_where(node, selection)
-        return
-    token = ""
-    while True:
-        answer = node.ask(node.admin.ListInvocations, selection.request(token))
-        yield from (item.id for item in answer.invocations if selection.matches(item))
-        token = answer.next_page_token
-        if not token:
-            return
-
-
 def status_name(item: admin_pb2.Invocation) -> str:
     from holdfast_proto import admin_pb2
 
     if item.status == admin_pb2.COMPLETED and item.failed:
-        return FAILED
+        return "failed"
     return enum_name(admin_pb2.InvocationStatus.DESCRIPTOR, item.status)
 
 

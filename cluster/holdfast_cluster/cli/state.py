@@ -9,7 +9,7 @@ import click
 from holdfast_cluster.admin.documents import value_of
 from holdfast_cluster.cli.connection import Connection, connect
 from holdfast_cluster.cli.failure import FAILED, NOT_FOUND, USAGE, CommandFailed
-from holdfast_cluster.cli.options import confirmed, connected, is_preview, previewed
+from holdfast_cluster.cli.options import NOT_EMPTY, confirmed, connected, is_preview, previewed
 from holdfast_cluster.cli.output import one_line, print_json, print_table, shown_value
 from holdfast_cluster.cli.preview import would
 from holdfast_cluster.cli.target import body_bytes
@@ -25,7 +25,8 @@ NAMES_MAX = 10_000
 """Of one key, that `clear --dry-run` lists."""
 
 
-def _checked(context: click.Context, option: click.Parameter, scope: str) -> str:
+def _checked(context: click.Context, option: click.Parameter, scope: str | None) -> str:
+    scope = scope or ""
     try:
         check(scope, "")
     except BadScope as error:
@@ -33,7 +34,7 @@ def _checked(context: click.Context, option: click.Parameter, scope: str) -> str
     return scope
 
 
-scoped = click.option("--scope", default="", metavar="NAME", callback=_checked, help="The scope of KEY.")
+scoped = click.option("--scope", type=NOT_EMPTY, metavar="NAME", callback=_checked, help="The scope of KEY.")
 
 
 @click.group()
@@ -53,7 +54,7 @@ def state() -> None:
 
 @state.command(short_help="Show the state of a key, or which keys have any.")
 @click.argument("service")
-@click.argument("key", required=False)
+@click.argument("key", type=NOT_EMPTY, required=False)
 @click.argument("name", required=False)
 @click.option(
     "--limit", type=click.IntRange(1), default=1_000, show_default=True, help="Keys (or names) shown at most."
@@ -124,7 +125,7 @@ def set_state(
 
 @state.command(short_help="Clear some or all of a key's state.")
 @click.argument("service")
-@click.argument("key")
+@click.argument("key", type=NOT_EMPTY)
 @click.argument("names", nargs=-1)
 @scoped
 @confirmed
@@ -180,7 +181,7 @@ def _all_objects(node: Connection, service: str, key: str, limit: int) -> list[a
     token, left = "", limit
     while left > 0:
         size = min(PAGE, left)
-        request = admin_pb2.ListStateRequest(service=service, key=key, page_size=size, page_token=token)
+        request = admin_pb2.ListStateRequest(service=service, key=key or None, page_size=size, page_token=token)
         answer = node.ask(node.admin.ListState, request)
         found.extend(answer.objects)
         left -= sum(len(item.entries) for item in answer.objects) if key else len(answer.objects)

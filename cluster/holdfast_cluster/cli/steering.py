@@ -7,16 +7,17 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import click
 
+from holdfast_cluster.admin.invocation_filter import UNFINISHED, InvocationFilter
 from holdfast_cluster.cli.connection import ANSWER_SECONDS_MAX, Connection, connect, failure_of, refusal
 from holdfast_cluster.cli.failure import FAILED, NOT_FOUND, USAGE, CommandFailed
 from holdfast_cluster.cli.options import is_preview
 from holdfast_cluster.cli.output import Progress, print_json
-from holdfast_cluster.cli.selection import Selection, matching_ids, quoted
+from holdfast_cluster.cli.selection import matching_ids
 from holdfast_cluster.cli.sql import run as query
 
 AT_ONCE = 400
@@ -44,13 +45,16 @@ class Operation:
     """Of the request, beside the id."""
 
 
-_NOT_COMPLETED = ("scheduled", "pending", "running", "backing_off", "suspended", "paused")
-CANCEL = Operation("CancelInvocation", "cancel", "cancelled", _NOT_COMPLETED)
-KILL = Operation("KillInvocation", "kill", "killed", _NOT_COMPLETED)
+CANCEL = Operation("CancelInvocation", "cancel", "cancelled", UNFINISHED)
+KILL = Operation("KillInvocation", "kill", "killed", UNFINISHED)
 PURGE = Operation("PurgeInvocation", "purge", "purged", ("completed",))
 PURGE_JOURNAL = Operation("PurgeJournalOfInvocation", "purge the journal of", "purged the journal of", ("completed",))
 PAUSE = Operation(
-    "PauseInvocation", "pause", "paused", ("running", "backing_off", "suspended"), then="pauses when it has to wait"
+    "PauseInvocation",
+    "pause",
+    "paused",
+    ("ready", "running", "backing_off", "suspended"),
+    then="pauses when it has to wait",
 )
 RESUME = Operation("ResumeInvocation", "resume", "resumed", ("paused",), ("backing_off",))
 RESTART = Operation("RestartInvocation", "restart", "restarted", ("failed",), ("completed",))
@@ -63,14 +67,18 @@ class Tally:
     failed: list[tuple[str, CommandFailed]] = field(default_factory=list)
     new: dict[str, str] = field(default_factory=dict)
     """Of a restarted invocation the id of the one that takes its place."""
+    postponed: dict[str, int] = field(default_factory=dict)
+    """The invocations that the node has left for a later wave, each with the number of that wave."""
 
 
 def run(
-    operation: Operation, ids: tuple[str, ...], selection: Selection, yes: bool, address: str, as_json: bool
+    operation: Operation, ids: tuple[str, ...], selection: InvocationFilter, yes: bool, address: str, as_json: bool
 ) -> None:
     """Raises CommandFailed, also when some could not be done."""
-    if bool(ids) == (not selection.is_everything):
+    if bool(ids) == (selection != InvocationFilter()):
         raise CommandFailed(f"name the invocations to {operation.verb} by ID, or select them with filters", USAGE)
+    if "" in ids:
+        raise CommandFailed(f"an ID is empty; nothing was {operation.done}", USAGE)
     with connect(address) as node:
         preview = is_preview()
         chosen = list(dict.fromkeys(ids)) or _select(node, operation, selection, yes or preview, as_json)
@@ -98,9 +106,9 @@ def _refusals(node: Connection, operation: Operation, ids: tuple[str, ...]) -> d
     """Of invocations that were named, those that the node would leave as they are."""
     rows: list[list[str]] = []
     for start in range(0, len(ids), NAMED_AT_ONCE):
-        named = ", ".join(map(quoted, ids[start : start + NAMED_AT_ONCE]))
-        rows += query(node, f"SELECT id, status FROM sys_invocation WHERE id IN ({named})")[1]
-    fit = {"ready" if "running" in operation.statuses else "", *operation.statuses, *operation.also}
+        named = InvocationFilter(ids=ids[start : start + NAMED_AT_ONCE])
+        rows += query(node, f"SELECT id, status FROM sys_invocation{named.where_clause()}")[1]
+    fit = {*operation.statuses, *operation.also}
     statuses = {invocation_id: status.replace("-", "_") for invocation_id, status in rows}
     refused = {}
     for each in ids:
@@ -112,10 +120,8 @@ def _refusals(node: Connection, operation: Operation, ids: tuple[str, ...]) -> d
     return refused
 
 
-def _select(node: Connection, operation: Operation, selection: Selection, yes: bool, as_json: bool) -> list[str]:
+def _select(node: Connection, operation: Operation, selection: InvocationFilter, yes: bool, as_json: bool) -> list[str]:
     if not selection.statuses:
-        from dataclasses import replace
-
         selection = replace(selection, statuses=operation.statuses)
     chosen: list[str] = []
     with Progress() as progress:
@@ -133,21 +139,34 @@ def _select(node: Connection, operation: Operation, selection: Selection, yes: b
 
 
 def _all(node: Connection, operation: Operation, ids: list[str]) -> Tally:
+    """Apply the operation in waves, so that all waiting invocations end before those that they wait behind.
+
+    The node assigns the waves; see `holdfast_cluster.admin.invocation_waves`."""
+    tally = Tally()
+    wave = 1 if len(ids) > 1 else 0
+    with Progress() as progress:
+        while ids:
+            _run_wave(node, operation, tally, ids, wave, progress)
+            ids, wave = list(tally.postponed), min(tally.postponed.values(), default=0)
+            tally.postponed.clear()
+    return tally
+
+
+def _run_wave(
+    node: Connection, operation: Operation, tally: Tally, ids: list[str], wave: int, progress: Progress
+) -> None:
     from holdfast_proto import admin_pb2
 
-    tally = Tally()
     outstanding: deque[tuple[list[str], Any]] = deque()
-    with Progress() as progress:
-        for start in range(0, len(ids), AT_ONCE):
-            if len(outstanding) == OUTSTANDING_MAX:
-                _collect(node, operation, tally, *outstanding.popleft())
-            some = ids[start : start + AT_ONCE]
-            request = admin_pb2.SteerInvocationsRequest(method=operation.rpc, ids=some, **operation.fields)
-            outstanding.append((some, node.admin.SteerInvocations.future(request, timeout=SECONDS_MAX)))
-            progress.show(f"{operation.done} {len(tally.done) + len(tally.appended):,}")
-        while outstanding:
+    for start in range(0, len(ids), AT_ONCE):
+        if len(outstanding) == OUTSTANDING_MAX:
             _collect(node, operation, tally, *outstanding.popleft())
-    return tally
+        some = ids[start : start + AT_ONCE]
+        request = admin_pb2.SteerInvocationsRequest(method=operation.rpc, ids=some, wave=wave, **operation.fields)
+        outstanding.append((some, node.admin.SteerInvocations.future(request, timeout=SECONDS_MAX)))
+        progress.show(f"{operation.done} {len(tally.done) + len(tally.appended):,}")
+    while outstanding:
+        _collect(node, operation, tally, *outstanding.popleft())
 
 
 def _collect(node: Connection, operation: Operation, tally: Tally, ids: list[str], answer: Any) -> None:
@@ -165,8 +184,10 @@ def _collect(node: Connection, operation: Operation, tally: Tally, ids: list[str
         if one.status:
             code = next(each for each in grpc.StatusCode if each.value[0] == one.status)
             tally.failed.append((invocation_id, refusal(code, one.message, node.address)))
-            continue
-        _count(tally, invocation_id, one.outcome, one.new_id)
+        elif one.later_wave:
+            tally.postponed[invocation_id] = one.later_wave
+        else:
+            _count(tally, invocation_id, one.outcome, one.new_id)
 
 
 def _count(tally: Tally, invocation_id: str, outcome: int, new_id: str) -> None:

@@ -13,6 +13,7 @@ import msgspec
 from holdfast_cluster.admin.documents import document_of
 from holdfast_cluster.admin.journal_view import describe
 from holdfast_cluster.rest.routes import Call, Permission, Reply, Routes, pb
+from holdfast_cluster.routing.admin_error import InvalidRequest
 from holdfast_cluster.sql.query import Answer
 from holdfast_cluster.sql.rows import time_text
 
@@ -122,7 +123,10 @@ async def changes(call: Call) -> Reply:
 @ROUTES.add("GET", "/services/{service}/state", _READ)
 async def state(call: Call) -> Reply:
     """Of the object ``key``, as text where it is text, with the version that an edit names."""
-    request = pb.ListStateRequest(service=call.path["service"], key=call.query.get("key", ""))
+    key = call.filters("key").get("key")
+    if key is None:
+        raise InvalidRequest("the parameter 'key' is missing; it names the object whose state is returned")
+    request = pb.ListStateRequest(service=call.path["service"], key=key)
     answer: pb.ListStateResponse = await call.do("ListState", request)
     found = answer.objects[0] if answer.objects else pb.ObjectState()
     return Reply(
@@ -173,7 +177,12 @@ class Query(msgspec.Struct):
 async def query(call: Call) -> Reply:
     """JSON if it is asked for, else Arrow, as Restate does."""
     in_json = b"application/json" in call.headers.get(b"accept", b"")
-    body, missing = await call.queries.run(call.read(Query).query, partial(_encode, in_json))
+    return await query_reply(call, call.read(Query).query, in_json)
+
+
+async def query_reply(call: Call, statement: str, in_json: bool = True) -> Reply:
+    """Run a statement, and return its rows and the partitions that did not answer. Raises AdminError."""
+    body, missing = await call.queries.run(statement, partial(_encode, in_json))
     headers = {"content-type": "application/json" if in_json else ARROW}
     if missing:
         headers["x-holdfast-missing-partitions"] = ",".join(map(str, sorted(missing)))

@@ -1,14 +1,19 @@
-"""``/invocations``: what operators do to one invocation, or to many by their ids; and what one has emitted."""
+"""``/invocations``: finding invocations, changing one or many by their ids, and reading what one has emitted."""
 
 from __future__ import annotations
 
+import re
+import time
 from contextlib import suppress
 from typing import Any
 
 import msgspec
 
+from holdfast_cluster.admin.invocation_filter import InvalidFilter, InvocationFilter
 from holdfast_cluster.admin.invocation_steering import DONE_ALREADY, each_of
+from holdfast_cluster.admin.invocation_waves import ENDING_METHODS
 from holdfast_cluster.rest.deployments import check_id
+from holdfast_cluster.rest.insight import query_reply
 from holdfast_cluster.rest.routes import Call, Permission, Reply, Routes, pb
 from holdfast_cluster.routing.admin_error import AdminError, InvalidRequest, NotFound, Refused
 from holdfast_proto.framing import MessageType, is_command
@@ -17,6 +22,17 @@ ROUTES = Routes()
 _OPERATE = Permission.OPERATE
 BATCH_MAX = 1_000
 OFFSET_MAX = 2**63 - 1
+LISTED_DEFAULT = 100
+LISTED_MAX = 100_000
+
+_COLUMNS_DEFAULT = "id,target,status,completion_result,created_at,completed_at,pinned_deployment_id,attempt"
+_PRESENTATION = ("columns", "sort", "limit", "offset")
+"""The parameters of ``GET /invocations`` that are not filters."""
+_SORTS = {
+    **{name: name + "{}" for name in ("created_at", "status", "target", "attempt")},
+    "duration": "completed_at - created_at{} NULLS LAST",
+}
+"""Terms of ORDER BY, with a placeholder for the direction."""
 
 _STEERED = {
     "cancel": "CancelInvocation",
@@ -29,9 +45,43 @@ _WHEN_TOLD = {"cancel": 202, "pause": 202}
 """The status when the invocation was only told, and ends by itself; of each that is paused."""
 
 
-class Batch(msgspec.Struct):
+class Batch(msgspec.Struct, forbid_unknown_fields=True):
+    """Unknown fields are refused, because the caller may mean them as filters."""
+
     invocation_ids: list[str]
     deployment: str | None = None
+
+
+@ROUTES.add("GET", "/invocations", Permission.READ)
+async def list_invocations(call: Call) -> Reply:
+    """Return the rows of sys_invocation that match the filter, by default the newest first."""
+    where = _filter(call, but=_PRESENTATION).where_clause()
+    columns, sort = call.query.get("columns", _COLUMNS_DEFAULT), call.query.get("sort", "-created_at")
+    if not re.fullmatch(r"[a-z_]+(,[a-z_]+)*", columns):
+        raise InvalidRequest(f"columns={columns[:80]}: expected a comma-separated list of columns of sys_invocation")
+    term = _SORTS.get(sort.removeprefix("-"))
+    if term is None:
+        raise InvalidRequest(f"sort={sort[:80]}: expected one of {', '.join(_SORTS)}; a leading - reverses the order")
+    order = term.format(" DESC" if sort.startswith("-") else "")
+    limit, offset = call.number("limit", LISTED_DEFAULT, LISTED_MAX), call.number("offset", 0, OFFSET_MAX)
+    statement = f"SELECT {columns} FROM sys_invocation{where} ORDER BY {order}, id LIMIT {limit} OFFSET {offset}"
+    return await query_reply(call, statement)
+
+
+@ROUTES.add("GET", "/invocations/count", Permission.READ)
+async def count_invocations(call: Call) -> Reply:
+    """Return how many invocations match the filter, by status and result."""
+    where = _filter(call).where_clause()
+    statement = f"SELECT status, completion_result, count(*) AS n FROM sys_invocation{where} GROUP BY 1, 2"
+    return await query_reply(call, statement)
+
+
+def _filter(call: Call, but: tuple[str, ...] = ()) -> InvocationFilter:
+    """Parse all query parameters except those named in ``but``. Raises InvalidRequest."""
+    try:
+        return InvocationFilter.parse([each for each in call.parameters if each[0] not in but], int(time.time() * 1000))
+    except InvalidFilter as error:
+        raise InvalidRequest(str(error)) from None
 
 
 @ROUTES.add("PATCH", "/invocations/{invocation}/resume", _OPERATE)
@@ -74,9 +124,21 @@ async def steer_many(call: Call) -> Reply:
     batch, verb = call.read(Batch), call.path["verb"]
     if len(batch.invocation_ids) > BATCH_MAX:
         raise InvalidRequest(f"invocation_ids has {len(batch.invocation_ids):,} entries, the limit is {BATCH_MAX:,}")
-    done = await each_of(batch.invocation_ids, lambda one: _one_of_many(call, verb, one, batch.deployment))
+    if _STEERED.get(verb) in ENDING_METHODS:
+        done = await _end_many(call, _STEERED[verb], batch.invocation_ids)
+    else:
+        done = await each_of(batch.invocation_ids, lambda one: _one_of_many(call, verb, one, batch.deployment))
     failed = [answer for is_done, answer in done if not is_done]
     return Reply({"succeeded": [answer for is_done, answer in done if is_done], "failed": failed})
+
+
+async def _end_many(call: Call, method: str, ids: list[str]) -> list[tuple[bool, Any]]:
+    """Kill or cancel the invocations in one request, so that the waiting ones end first."""
+    answer = await call.admin.steer_many(pb.SteerInvocationsRequest(method=method, ids=ids), call.who)
+    return [
+        (False, {"invocation_id": invocation_id, "error": one.message}) if one.status else (True, invocation_id)
+        for invocation_id, one in zip(ids, answer.invocations, strict=True)
+    ]
 
 
 async def _one_of_many(call: Call, verb: str, invocation_id: str, deployment: str | None) -> tuple[bool, Any]:

@@ -36,8 +36,8 @@ class KafkaCluster(msgspec.Struct):
 
 @ROUTES.add("GET", "/subscriptions", _READ)
 async def list_subscriptions(call: Call) -> Reply:
+    wanted = call.filters("source", "sink")
     found = [_subscription(item) for item in (await _plan(call)).subscriptions]
-    wanted = {name: call.query[name] for name in ("source", "sink") if name in call.query}
     return Reply({"subscriptions": [item for item in found if wanted.items() <= item.items()]})
 
 

@@ -34,6 +34,7 @@ class Rule(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 @ROUTES.add("GET", "/limits", _READ)
 async def list_limits(call: Call) -> Reply:
     """All rules, and the limits that somebody runs under or waits for: where most wait first."""
+    call.filters("limit")
     count = call.number("limit", SHOWN, SHOWN_MAX)
     used = await _rows(call, f"SELECT * FROM limits ORDER BY waiting DESC, running DESC, name LIMIT {count}")
     return Reply({"limits": used, "rules": await _rows(call, "SELECT * FROM limit_rules ORDER BY pattern")})

@@ -77,7 +77,15 @@ class Rest:
             return True
         who = request.headers.pop(WHO, b"").decode("latin-1") if self._named else ""
         call = Call(
-            self._admin, self._queries, parameters, query, request.headers, request.body, version, who or UNKNOWN
+            self._admin,
+            self._queries,
+            parameters,
+            dict(query),
+            request.headers,
+            request.body,
+            version,
+            who or UNKNOWN,
+            query,
         )
         task = asyncio.get_running_loop().create_task(_answer(route.work(call), responder, f"{method} {path}"))
         self._under_way.add(task)

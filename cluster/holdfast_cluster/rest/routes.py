@@ -16,6 +16,7 @@ from urllib.parse import parse_qsl, unquote
 import msgspec
 from google.protobuf.message import Message
 
+from holdfast_cluster.admin.invocation_filter import InvalidFilter, single_values
 from holdfast_cluster.routing.admin_error import InvalidRequest, WrongShape
 from holdfast_cluster.security.tokens import Permission
 from holdfast_proto import admin_pb2 as pb
@@ -55,6 +56,17 @@ class Call(msgspec.Struct):
     """Of Restate's API, as the path's prefix says; 0: it has none."""
     who: str = ""
     """Whoever asks, as the audit log names them."""
+    parameters: list[tuple[str, str]] = []
+    """The query in its order, including the repeated parameters of which ``query`` has only the last."""
+
+    def filters(self, *known: str) -> dict[str, str]:
+        """Return the query of a route that takes filters, where a parameter that is ignored would widen the answer.
+
+        Raises InvalidRequest if a parameter is not ``known``, is empty, or is repeated."""
+        try:
+            return single_values(self.parameters, known)
+        except InvalidFilter as error:
+            raise InvalidRequest(str(error)) from None
 
     def read(self, type: type[T]) -> T:
         """The body, a JSON document. Raises InvalidRequest."""
@@ -159,13 +171,13 @@ class Routes:
         return allowed
 
 
-def split_target(target: bytes) -> tuple[int, str, dict[str, str]]:
+def split_target(target: bytes) -> tuple[int, str, list[tuple[str, str]]]:
     """API version (0: it says none), path and query."""
     path, _, query = target.decode("latin-1").partition("?")
     version = 0
     if (match := _VERSION.match(path)) is not None:
         version, path = int(match[1]), path[match.end() :]
-    return version, path.rstrip("/") or "/", dict(parse_qsl(query, keep_blank_values=True))
+    return version, path.rstrip("/") or "/", parse_qsl(query, keep_blank_values=True)
 
 
 __all__ = ["Call", "Permission", "Reply", "Routes", "pb", "split_target"]

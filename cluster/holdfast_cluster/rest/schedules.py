@@ -33,7 +33,7 @@ class Period(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, rename={"
 @ROUTES.add("GET", "/schedules", _READ)
 async def list_schedules(call: Call) -> Reply:
     """In the order of their names."""
-    limit, service, token = call.number("limit", SHOWN, SHOWN_MAX), call.query.get("service", ""), ""
+    limit, service, token = call.number("limit", SHOWN, SHOWN_MAX), call.filters("service", "limit").get("service"), ""
     found: list[pb.ScheduleState] = []
     while len(found) < limit:
         request = pb.ListSchedulesRequest(service=service, page_size=min(1_000, limit - len(found)), page_token=token)

@@ -13,7 +13,7 @@ from typing import Any
 
 import msgspec
 
-from holdfast_cluster.admin.invocation_view import log_lines, waiting_in_words
+from holdfast_cluster.admin.invocation_view import is_ready, log_lines, waiting_in_words
 from holdfast_cluster.admin.journal_view import describe, type_name
 from holdfast_cluster.admin.words import target_words
 from holdfast_cluster.sql.beginnings import Alike, enough_for
@@ -21,7 +21,7 @@ from holdfast_cluster.sql.columns import Value
 from holdfast_cluster.sql.journal_json import documented, future_json, lite_json, waiting_json, whole_json
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.catalog.flow_rules import SCOPE, rate_words
-from holdfast_partition_processor.invoker.attempt import Attempt, Phase
+from holdfast_partition_processor.invoker.attempt import Attempt
 from holdfast_partition_processor.machine.records import callee_of
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import HandlerType, InvokedBy, Target
@@ -328,8 +328,7 @@ _LIVE_STATUS = _STORED_STATUS | {
 
 def _live_status(part: Part, row: Invocation) -> str:
     if row.status is Status.INVOKED:
-        attempt = part.attempt(row.id)
-        return "ready" if attempt is None or attempt.phase in (Phase.QUEUED, Phase.WAITING) else "running"
+        return "ready" if is_ready(part.attempt(row.id)) else "running"
     return _LIVE_BY_NUMBER[row.status]
 
 

@@ -630,9 +630,9 @@ class Lane:
             if call.trace is not None:
                 self._attempts.ending[call.id] = call.trace
             return  # that is on its way into the log, and the handler is done
-        self._attempts.in_blocks(-1)
         block = call.block
         if block is None:
+            self._attempts.in_blocks(-1)
             self._attempts.start(StartAttempt(row))
             return
 
@@ -646,6 +646,7 @@ class Lane:
             self._attempts.forward(ForwardNotifications(call.id, 1, news, 1))
         if not block.under_way:
             self._blocks.pop(block, None)
+        self._attempts.in_blocks(-1)  # Only now, or a queued attempt would take the slot that this call still uses.
 
     def _wait_alone(self, call: LaneCall) -> None:
         """Its client stands at the processor, as others do. The call is durable, unless the lane is closed."""

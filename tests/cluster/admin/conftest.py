@@ -20,6 +20,7 @@ from holdfast_partition_processor.leader.stalled import StalledInvocations
 from holdfast_partition_processor.leader.waiters import Waiter, Waiters
 from holdfast_partition_processor.machine.deployments import read_catalog_rows
 from holdfast_partition_processor.machine.state_machine import StateMachine
+from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import DeploymentsChanged, Reply
 from holdfast_partition_processor.model.command import (
     FORMAT_VERSION,
@@ -40,6 +41,7 @@ from holdfast_partition_processor.model.command import (
 )
 from holdfast_partition_processor.model.counts import AttemptCounts
 from holdfast_partition_processor.model.ids import invocation_id_of, partition_of_id
+from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
 from holdfast_proto import protocol_pb2 as pb
 
@@ -75,6 +77,9 @@ class Partition:
     def stalled(self, start: bytes, count: int) -> list[bytes] | None:
         known = self.known_to_stall
         return None if known is None else [sub for sub in sorted(known) if sub >= start][:count]
+
+    def invocation(self, invocation_id: bytes) -> Invocation | None:
+        return self.storage.get(t.INVOCATIONS, b"", t.sortable_id(invocation_id))
 
     def confirm(self, done: Callable[[LogError | None], None]) -> None:
         done(None)

@@ -8,8 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from holdfast_cluster.cli.selection import Selection
-from holdfast_proto import admin_pb2
 from tests.cluster.real_node import RealNode
 from tests.waiting import eventually
 
@@ -326,11 +324,3 @@ def test_what_an_invocation_is_in_no_state_for_is_refused(real: RealNode, waitin
     told = real.cli("invocations", "purge", waiting)
     assert told.code == 1
     assert "not completed" in told.err
-
-
-def test_a_node_that_knows_no_attributes_makes_no_others_match() -> None:
-    """One of an earlier release lists all that there are; they might be killed."""
-    selection = Selection(attributes=(("customer", "c-7"),))
-    assert selection.matches(admin_pb2.Invocation(attributes={"customer": "c-7", "amount": "12"}))
-    assert not selection.matches(admin_pb2.Invocation())
-    assert not selection.matches(admin_pb2.Invocation(attributes={"customer": "c-8"}))

@@ -44,21 +44,26 @@ export const session = async () => (await ask("GET", "session")).document;
 export const signIn = async token => (await ask("POST", "session", token)).document;
 export const signOut = () => ask("DELETE", "session");
 
-export async function query(sql) {
-	const { document, missing } = await ask("POST", "api/query", JSON.stringify({ query: sql }));
+async function table(method, path, body) {
+	const { document, missing } = await ask(method, `api/${path}`, body);
 	document.rows.missing = missing; // partitions without a leader
 	return document.rows;
 }
+export const query = sql => table("POST", "query", JSON.stringify({ query: sql }));
 const COLUMNS =
-	"id, target, target_service_name, target_service_key, scope, target_handler_name, status, completion_result, completion_failure, created_at, completed_at, next_retry_at, attempt, last_failure, waiting_for, invoked_by, invoked_by_id, idempotency_key, pinned_deployment_id, partition, attributes";
-export async function invocations(which) {
-	const rows = await query(`SELECT ${COLUMNS} FROM sys_invocation WHERE ${which}`);
+	"id,target,target_service_name,target_service_key,scope,target_handler_name,status,completion_result,completion_failure,created_at,completed_at,next_retry_at,attempt,last_failure,waiting_for,invoked_by,invoked_by_id,idempotency_key,pinned_deployment_id,partition,attributes";
+function readable(rows) {
 	for (const row of rows) {
 		row.waiting_for = (row.waiting_for ?? []).join("; ");
 		row.attributes = Object.entries(JSON.parse(whole(row.attributes ?? "{}"))).map(pair => pair.join("="));
 	}
 	return rows;
 }
+/** Look up invocations by an SQL condition. To apply a user's filter, use `matching`. */
+export const invocations = async which => readable(await query(`SELECT ${COLUMNS} FROM sys_invocation WHERE ${which}`));
+/** The invocations that match `filter`, a list of [name, value] that the node interprets as the command line does. */
+export const matching = async (filter, page) => readable(await table("GET", `invocations?${new URLSearchParams([...filter, ...Object.entries({ ...page, columns: COLUMNS })])}`));
+export const countMatching = filter => table("GET", `invocations/count?${new URLSearchParams(filter)}`);
 export const deployments = async () => (await rest("GET", "deployments?count=false")).deployments;
 export const services = async () => (await rest("GET", "services")).services;
 export const service = name => rest("GET", `services/${part(name)}`);

@@ -90,16 +90,14 @@ export default function home({ draw, load }) {
 				continue;
 			}
 			const status = one.kind === "paused" ? "paused" : "backing-off",
-				to = n === 1 && one.invocation_id ? `invocations/${one.invocation_id}` : `invocations?status=${status}&target=${url(name)}`;
+				to = n === 1 && one.invocation_id ? `invocations/${one.invocation_id}` : `invocations?status=${status}&service=${url(one.service)}&handler=${url(one.handler)}`;
 			const words = {
 				paused: n === 1 ? " is paused" : `: ${number(n)} are paused`,
 				failing: " fails each time",
 				backing_off: n === 1 ? " keeps failing" : `: ${number(n)} keep failing`
 			}[one.kind];
 			const again = async () => {
-				const rows = await api.invocations(
-					`status = '${status}' AND target_service_name = ${api.quote(one.service)} AND target_handler_name = ${api.quote(one.handler)} LIMIT 1000`
-				);
+				const rows = await api.matching(Object.entries({ status, service: one.service, handler: one.handler }), { limit: 1000 });
 				if (rows.length && (await perform("resume", rows))) load();
 			};
 			found.push(

@@ -9,7 +9,8 @@ const PATIENCE = 400;
 const REACH = 16_848_000; // pixels: no browser draws more
 const NOTHING = { rows: [], fresh: [], at: 0, took: 0 };
 const BULK_MAX = 1000;
-const SORTS = { state: "status", target: "target", age: "created_at", took: "julianday(completed_at) - julianday(created_at)", tries: "attempt" };
+const SORTS = { state: "status", target: "target", age: "created_at", took: "duration", tries: "attempt" };
+const WITH_CONTROLS = ["status", "target", "since", "sort"]; // Each other filter in the address is shown as a button that removes it.
 const TIMES = [
 	["", "Any time"],
 	["5", "Last 5 minutes"],
@@ -33,11 +34,15 @@ export default function invocations({ draw, load, go }) {
 		busy,
 		typing;
 	const filter = () => new URLSearchParams(location.search);
-	const wanted = () => (filter().get("status") ?? "").split(",").filter(Boolean);
+	const wanted = () =>
+		filter()
+			.getAll("status")
+			.flatMap(text => text.replaceAll("_", "-").split(","))
+			.filter(Boolean);
 	const rowHeight = () => (innerWidth <= 720 ? 52 : 36);
 
 	const sorted = () => filter().get("sort") ?? "-age";
-	const order = () => SORTS[sorted().replace("-", "")] + (sorted()[0] === "-" ? " DESC" : "");
+	const order = () => sorted().replace(/\w+/, name => SORTS[name] ?? name);
 	/** A column's head. Clicked once the greatest come first, clicked again the smallest. */
 	const by = (name, title, kind) =>
 		h(
@@ -46,51 +51,33 @@ export default function invocations({ draw, load, go }) {
 			h("button.plainly", { onclick: () => set("sort", sorted() === `-${name}` ? name : name === "age" ? "" : `-${name}`) }, title)
 		);
 
-	function conditions(without) {
-		const asked = filter(),
-			all = ["true"];
-		const states = wanted();
-		if (states.length && without !== "status") {
-			const plain = states.filter(name => name !== "failed" && name !== "completed");
-			const some = plain.length ? [`status IN ${api.list(plain)}`] : [];
-			if (states.includes("failed")) some.push("completion_result = 'failure'");
-			if (states.includes("completed")) some.push("completion_result = 'success'");
-			all.push(`(${some.join(" OR ")})`);
-		}
-		const text = asked.get("target"),
-			[, name, value] = text?.match(/^([^\s=/]+)=(.+)$/s) ?? [];
-		if (name) all.push(`id IN (SELECT id FROM sys_attributes WHERE name = ${api.quote(name)} AND value = ${api.quote(value)})`);
-		else if (text) {
-			const [service, ...rest] = text.split("/");
-			const loose = api.like(text);
-			all.push(
-				rest.length === 1 && rest[0]
-					? `(target LIKE ${loose} OR target_service_name = ${api.quote(service)} AND target_handler_name = ${api.quote(rest[0])})`
-					: `(target LIKE ${loose} OR id LIKE ${loose} OR idempotency_key LIKE ${loose} OR last_failure LIKE ${loose} OR completion_failure LIKE ${loose})`
-			);
-		}
-		if (asked.get("deployment")) all.push(`pinned_deployment_id = ${api.quote(asked.get("deployment"))}`);
-		if (asked.get("since")) all.push(`created_at >= ${api.quote(new Date(Date.now() - asked.get("since") * 60_000).toISOString())}`);
-		return all.join(" AND ");
+	/** The filter in the address, as parameters for the node. The node refuses those that are unknown or empty. */
+	function parameters(without) {
+		return [...filter()]
+			.filter(([name]) => name !== "sort" && name !== without)
+			.map(([name, value]) => {
+				if (name === "target") return [/^[^\s=/]+=./s.test(value) ? "attribute" : "search", value];
+				return [name, name === "since" && /^\d+$/.test(value) ? `${value}m` : value];
+			});
 	}
 
 	/** From a known row on, if there is one: to count up to there takes longer, and some may go. */
 	function newest(limit, n = 0, [row, from] = starts[n] ?? [{ created_at: anchor }]) {
-		const begin = from ? ` AND (created_at < '${row.created_at}' OR id ${from} '${row.id}')` : "";
-		return api.invocations(`${conditions()} AND created_at <= '${row.created_at}'${begin} ORDER BY ${order()}, id LIMIT ${limit} OFFSET ${from ? 0 : n * PAGE}`);
+		const position = [["where", `created_at <= '${row.created_at}'`]];
+		if (from) position.push(["where", `created_at < '${row.created_at}' OR id ${from} '${row.id}'`]);
+		return api.matching([...parameters(), ...position], { sort: order(), limit, offset: from ? 0 : n * PAGE });
 	}
 
 	/** What takes the node long is asked less often. */
 	function recount() {
 		const began = Date.now(),
-			which = conditions("status");
+			which = parameters("status");
 		if (counting || began - counted.at < 10 * counted.took) return counting;
-		const tally = among => api.query(`SELECT status, completion_result, count(*) AS n FROM sys_invocation WHERE ${which}${among} GROUP BY 1, 2`);
-		counting = Promise.all([tally(""), tally(` AND created_at > '${anchor}'`)])
+		counting = Promise.all([api.countMatching(which), api.countMatching([...which, ["where", `created_at > '${anchor}'`]])])
 			.catch(() => [counted.rows, counted.fresh])
 			.then(([rows, fresh]) => {
 				counting = null;
-				if (which === conditions("status")) counted = { rows, fresh, at: Date.now(), took: Date.now() - began };
+				if (String(which) === String(parameters("status"))) counted = { rows, fresh, at: Date.now(), took: Date.now() - began };
 				if (counted.took > PATIENCE) load();
 			});
 		return counting;
@@ -179,8 +166,9 @@ export default function invocations({ draw, load, go }) {
 			await Promise.all([Promise.race([recount(), new Promise(enough => setTimeout(enough, PATIENCE))]), fetchPages(fetched)]);
 			const counts = {},
 				states = wanted();
-			const sum = rows => rows.reduce((all, row) => all + (states.length && !states.includes(stateOf(row)) ? 0 : row.n), 0);
-			for (const row of counted.rows) counts[stateOf(row)] = (counts[stateOf(row)] ?? 0) + row.n;
+			const names = row => [row.status, { success: "succeeded", failure: "failed" }[row.completion_result]].filter(Boolean);
+			const sum = rows => rows.reduce((all, row) => all + (states.length && !names(row).some(name => states.includes(name)) ? 0 : row.n), 0);
+			for (const row of counted.rows) for (const name of names(row)) counts[name] = (counts[name] ?? 0) + row.n;
 			[fresh, pages] = [sum(counted.fresh), fetched];
 			measure(sum(counted.rows) - fresh);
 			if (renew && sorted() === "-age") anchor = fetched.get(0)?.[0]?.created_at ?? new Date().toISOString();
@@ -215,11 +203,11 @@ export default function invocations({ draw, load, go }) {
 				filters(
 					choice(
 						"State",
-						STATES.filter(name => counts[name] || states.includes(name)).map(name => [name, state(name), h("small", number(counts[name] ?? 0))]),
+						STATES.filter(name => (counts[name] && name !== "completed") || states.includes(name)).map(name => [name, state(name), h("small", number(counts[name] ?? 0))]),
 						name => states.includes(name),
 						flip
 					),
-					asked.get("deployment") && h("button", { onclick: () => set("deployment", "") }, "on ", h("code", asked.get("deployment")), icon("failed")),
+					[...asked].map(([name, value]) => !WITH_CONTROLS.includes(name) && h("button", { onclick: () => set(name, "") }, `${name} `, h("code", value), icon("failed"))),
 					narrowed && h("button.plainly", { onclick: () => (go("invocations", { replace: true }), anew()) }, "Clear")
 				),
 				incomplete(counted.rows),

@@ -31,9 +31,10 @@ const SHAPES = {
 
 export const icon = (name, extra = "") => h("svg", { class: `icon ${extra}`, viewBox: "0 0 16 16", "aria-hidden": "true" }, h("path", { d: SHAPES[name] }));
 
-export const STATES = ["paused", "backing-off", "failed", "running", "ready", "pending", "suspended", "scheduled", "completed"];
+export const STATES = ["paused", "backing-off", "failed", "running", "ready", "pending", "suspended", "scheduled", "succeeded", "completed"];
 export const stateOf = row => (row.completion_result === "failure" ? "failed" : row.status);
-export const state = (name, word = name.replace("-", " ")) => h("span", { class: `state ${name}` }, icon(name), word && h("span", word));
+const look = name => (name === "succeeded" ? "completed" : name);
+export const state = (name, word = name.replace("-", " ")) => h("span", { class: `state ${look(name)}` }, icon(look(name)), word && h("span", word));
 
 export const url = encodeURIComponent;
 export const link = (to, props, ...children) => h("a", { href: `/ui/${to}`, ...props }, ...children);

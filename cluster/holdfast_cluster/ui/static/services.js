@@ -52,7 +52,7 @@ export default function services() {
 							h(
 								"div.n",
 								open[name]
-									? link(`invocations?status=running,ready,pending,suspended,backing-off,paused,scheduled&target=${name}/`, {}, `${number(open[name])} under way`)
+									? link(`invocations?status=running,ready,pending,suspended,backing-off,paused,scheduled&service=${name}`, {}, `${number(open[name])} under way`)
 									: quiet("idle")
 							)
 						);

@@ -1,0 +1,278 @@
+"""The filter by which every interface selects invocations: the command line, REST, gRPC and the web UI.
+
+::
+
+    options, query parameters ── parse ──▶ InvocationFilter ──▶ conditions on columns of sys_invocation
+    ListInvocationsRequest ──────────────▶                        ├─ sql()    for a query over the cluster
+                                                                  └─ holds()  for a scan of one page of rows
+
+`InvocationFilter.conditions` is the only place that defines what a filter means. A filter that is absent matches every
+invocation. A filter that is present and empty is an error, because it usually comes from an unset shell variable.
+
+The command line imports this module when it starts, so it must not import gRPC or protobuf.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+from holdfast_partition_processor.model.scope import split as split_scope
+from holdfast_proto.quantity import BadQuantity, parse_duration
+
+UNFINISHED = ("scheduled", "pending", "ready", "running", "backing_off", "suspended", "paused")
+RESULTS = {"succeeded": "success", "failed": "failure"}
+"""The two kinds of completed invocations, each with its value in the column ``completion_result``."""
+STATUSES = (*UNFINISHED, "completed", *RESULTS)
+
+_SINGLE = ("service", "handler", "key", "scope", "deployment", "since", "until", "search")
+_REPEATABLE = ("status", "attribute", "id", "where")
+PARAMETERS = (*_SINGLE, *_REPEATABLE)
+
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_TIME_MS_MAX = 253_402_300_799_999
+"""The end of the year 9999, which is the last time that SQL can express."""
+_QUOTED_OR_COMMENT = re.compile(r"""'[^']*'|"[^"]*"|`[^`]*`|\[[^\]]*\]|--[^\n]*|/\*.*?\*/""", re.DOTALL)
+
+Read = Callable[[str], Any]
+"""Returns one column of an invocation: ``created_at`` in milliseconds, ``attributes`` as a mapping of texts."""
+
+
+class InvalidFilter(ValueError):
+    """A filter is unknown, empty, repeated or malformed. The message names it."""
+
+
+@dataclass(frozen=True)
+class OneOf:
+    """The column has one of the values."""
+
+    column: str
+    values: tuple[str, ...]
+
+    def sql(self) -> str:
+        if len(self.values) == 1:
+            return f"{self.column} = {quoted(self.values[0])}"
+        return f"{self.column} IN ({', '.join(map(quoted, self.values))})"
+
+    def holds(self, read: Read) -> bool:
+        return read(self.column) in self.values
+
+
+@dataclass(frozen=True)
+class IsNull:
+    column: str
+
+    def sql(self) -> str:
+        return f"{self.column} IS NULL"
+
+    def holds(self, read: Read) -> bool:
+        return read(self.column) is None
+
+
+@dataclass(frozen=True)
+class AnyOf:
+    options: tuple[OneOf, ...]
+
+    def sql(self) -> str:
+        return f"({' OR '.join(option.sql() for option in self.options)})"
+
+    def holds(self, read: Read) -> bool:
+        return any(option.holds(read) for option in self.options)
+
+
+@dataclass(frozen=True)
+class Created:
+    """The invocation was created before the time, or else at or after it."""
+
+    time_ms: int
+    before: bool
+
+    def sql(self) -> str:
+        moment = _EPOCH + timedelta(milliseconds=min(max(0, self.time_ms), _TIME_MS_MAX))
+        literal = moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
+        return f"created_at {'<' if self.before else '>='} '{literal}'"
+
+    def holds(self, read: Read) -> bool:
+        return bool(read("created_at") < self.time_ms) == self.before
+
+
+@dataclass(frozen=True)
+class HasAttribute:
+    name: str
+    value: str
+
+    def sql(self) -> str:
+        name, value = quoted(self.name), quoted(self.value)
+        return f"id IN (SELECT id FROM sys_attributes WHERE name = {name} AND value = {value})"
+
+    def holds(self, read: Read) -> bool:
+        return bool(read("attributes").get(self.name) == self.value)
+
+
+Condition = OneOf | IsNull | AnyOf | Created | HasAttribute
+
+
+@dataclass(frozen=True)
+class InvocationFilter:
+    """Selects the invocations that match all of the given fields. Raises InvalidFilter when it is created."""
+
+    service: str | None = None
+    handler: str | None = None
+    key: str | None = None
+    """Names one object or workflow, so it matches outside of any scope unless ``scope`` is given."""
+    scope: str | None = None
+    deployment: str | None = None
+    statuses: tuple[str, ...] = ()
+    """Names from `STATUSES`; an invocation matches if it has any of them."""
+    attributes: tuple[tuple[str, str], ...] = ()
+    ids: tuple[str, ...] = ()
+    created_after_ms: int | None = None
+    created_before_ms: int | None = None
+    search: str | None = None
+    """Text to find in the target, id, idempotency key or failure. Only SQL evaluates it."""
+    where: tuple[str, ...] = ()
+    """Conditions on sys_invocation. Only SQL evaluates them."""
+
+    def __post_init__(self) -> None:
+        for name in ("service", "handler", "key", "scope", "deployment", "search"):
+            check_not_empty(name, getattr(self, name))
+        for invocation_id in self.ids:
+            check_not_empty("id", invocation_id)
+        for name, value in self.attributes:
+            check_not_empty("attribute", name)
+            check_not_empty(f"attribute {name[:80]}", value)
+        for status in self.statuses:
+            if status not in STATUSES:
+                raise InvalidFilter(f"there is no status {status[:80]!r}; expected one of {', '.join(STATUSES)}")
+        for condition in self.where:
+            _check_condition(condition)
+
+    @staticmethod
+    def parse(parameters: Iterable[tuple[str, str]], now_ms: int) -> InvocationFilter:
+        """Build a filter from pairs of a name in `PARAMETERS` and a value. Raises InvalidFilter."""
+        parameters = list(parameters)
+        single = single_values([pair for pair in parameters if pair[0] not in _REPEATABLE], PARAMETERS)
+
+        def values(wanted: str) -> list[str]:
+            return [value for name, value in parameters if name == wanted]
+
+        def time_ms(name: str) -> int | None:
+            try:
+                return now_ms - parse_duration(single[name]) if name in single else None
+            except BadQuantity as error:
+                raise InvalidFilter(f"the filter {name!r} is not a duration: {error}") from None
+
+        after_ms, before_ms = time_ms("since"), time_ms("until")
+        if after_ms is not None and before_ms is not None and after_ms >= before_ms:
+            raise InvalidFilter("the filter 'since' has to be longer ago than 'until'")
+        return InvocationFilter(
+            service=single.get("service"),
+            handler=single.get("handler"),
+            key=single.get("key"),
+            scope=single.get("scope"),
+            deployment=single.get("deployment"),
+            statuses=tuple(_status(word) for text in values("status") for word in text.split(",")),
+            attributes=tuple(map(_attribute, values("attribute"))),
+            ids=tuple(values("id")),
+            created_after_ms=after_ms,
+            created_before_ms=before_ms,
+            search=single.get("search"),
+            where=tuple(values("where")),
+        )
+
+    def conditions(self) -> list[Condition]:
+        """Return the conditions for all fields except ``search`` and ``where``."""
+        key_scope, key = ("", None) if self.key is None else split_scope(self.key)
+        equal = [
+            ("target_service_name", self.service),
+            ("target_handler_name", self.handler),
+            ("target_service_key", key),
+            ("scope", key_scope or None),
+            ("scope", self.scope),
+            ("pinned_deployment_id", self.deployment),
+        ]
+        found: list[Condition] = [OneOf(column, (value,)) for column, value in equal if value is not None]
+        if key is not None and not key_scope and self.scope is None:
+            found.append(IsNull("scope"))
+        if self.statuses:
+            states = tuple(name.replace("_", "-") for name in self.statuses if name not in RESULTS)
+            results = tuple(RESULTS[name] for name in self.statuses if name in RESULTS)
+            options = (OneOf("status", states), OneOf("completion_result", results))
+            found.append(AnyOf(tuple(option for option in options if option.values)))
+        if self.created_after_ms is not None:
+            found.append(Created(self.created_after_ms, before=False))
+        if self.created_before_ms is not None:
+            found.append(Created(self.created_before_ms, before=True))
+        found += [HasAttribute(name, value) for name, value in self.attributes]
+        if self.ids:
+            found.append(OneOf("id", self.ids))
+        return found
+
+    def where_clause(self, *more: str) -> str:
+        """Return the WHERE clause for sys_invocation, with ``more`` conditions; empty if there is no condition."""
+        parts = [condition.sql() for condition in self.conditions()]
+        if self.search is not None:
+            parts.append(_search_sql(self.search))
+        parts += [f"({condition}\n)" for condition in self.where]  # The line break ends a trailing comment.
+        parts += more
+        return f" WHERE {' AND '.join(parts)}" if parts else ""
+
+
+def check_not_empty(name: str, value: str | None) -> None:
+    """Raise InvalidFilter if the filter ``name`` is present and has no value. None means that it is absent."""
+    if value == "":
+        raise InvalidFilter(f"the filter {name!r} is empty; give it a value, or leave it out to match everything")
+
+
+def single_values(parameters: Iterable[tuple[str, str]], known: tuple[str, ...]) -> dict[str, str]:
+    """Return the parameters by name. Raises InvalidFilter if one is not in ``known``, is empty, or is repeated."""
+    found: dict[str, str] = {}
+    for name, value in parameters:
+        if name not in known:
+            raise InvalidFilter(f"there is no filter {name[:80]!r}; expected one of {', '.join(known)}")
+        if name in found:
+            raise InvalidFilter(f"the filter {name!r} is given more than once; it takes one value")
+        check_not_empty(name, value)
+        found[name] = value
+    return found
+
+
+def quoted(text: str) -> str:
+    """Return ``text`` as an SQL string literal."""
+    return "'" + text.replace("'", "''") + "'"
+
+
+def _status(word: str) -> str:
+    check_not_empty("status", word)
+    return word.strip().lower().replace("-", "_")
+
+
+def _attribute(text: str) -> tuple[str, str]:
+    check_not_empty("attribute", text)
+    name, equals, value = text.partition("=")
+    if not name.strip() or not equals:
+        raise InvalidFilter(f"the filter 'attribute' is {text[:80]!r}; write NAME=VALUE, such as customer=c-7")
+    return name.strip(), value
+
+
+def _check_condition(condition: str) -> None:
+    """Refuse a condition such as ``a) OR (b``, which would escape its parentheses and disable the other filters."""
+    check_not_empty("where", condition.strip())
+    depth = 0
+    for character in _QUOTED_OR_COMMENT.sub(" ", condition):
+        depth += (character == "(") - (character == ")")
+        if depth < 0:
+            raise InvalidFilter("the filter 'where' closes a parenthesis that it did not open")
+
+
+def _search_sql(text: str) -> str:
+    escaped = re.sub(r"[\\%_]", r"\\\g<0>", text)
+    like = f"LIKE {quoted(f'%{escaped}%')} ESCAPE '\\'"
+    service, _, handler = text.partition("/")
+    if handler and "/" not in handler:  # SERVICE/HANDLER also matches targets that have a key between the two.
+        return f"(target {like} OR target_service_name = {quoted(service)} AND target_handler_name = {quoted(handler)})"
+    columns = ("target", "id", "idempotency_key", "last_failure", "completion_failure")
+    return f"({' OR '.join(f'{column} {like}' for column in columns)})"

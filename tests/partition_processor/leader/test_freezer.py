@@ -1,0 +1,30 @@
+"""Actions of frozen invocations are held back, and are neither lost nor reordered."""
+
+from __future__ import annotations
+
+import asyncio
+
+from holdfast_partition_processor.leader import freezer as module
+from holdfast_partition_processor.leader.freezer import Freezer
+
+
+async def test_held_actions_run_in_order_when_the_freeze_expires(monkeypatch):
+    monkeypatch.setattr(module, "FREEZE_SECONDS", 0.01)
+    freezer, done = Freezer(), asyncio.Queue()
+    freezer.freeze([b"a"])
+    freezer.freeze([b"b"])
+    for invocation_id, action in (b"a", "start"), (b"b", "other"), (b"a", "result"), (b"c", "not frozen"):
+        freezer.run(invocation_id, done.put_nowait, action)
+    async with asyncio.timeout(30):
+        assert [await done.get() for _ in range(4)] == ["not frozen", "start", "result", "other"]
+
+
+async def test_the_actions_of_a_killed_invocation_do_not_reach_a_later_one_with_its_id():
+    freezer, done = Freezer(), []
+    freezer.freeze([b"a"])
+    freezer.run(b"a", done.append, "start of the killed one")
+    freezer.discard(b"a")
+    freezer.run(b"a", done.append, "start of the next one")
+    freezer.unfreeze([b"a"])
+    freezer.close()
+    assert done == ["start of the next one"]

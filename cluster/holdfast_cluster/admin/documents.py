@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import base64
 import json
+import math
 from collections.abc import Callable
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from google.protobuf.message import Message
+
+DEPTH_MAX = 200
+"""Deepest nesting of a value inside a document. Encoders recurse, and one deep value must not fail a whole listing."""
 
 
 def document_of(message: Message) -> dict[str, Any]:
@@ -62,10 +66,37 @@ def value_of(value: bytes) -> Any:
     if not value:
         return None
     try:
-        return json.loads(value)
-    except ValueError:
+        parsed = parse_json(value)
+        if b"\\u" in value:
+            json.dumps(parsed, ensure_ascii=False).encode()  # Half of a surrogate pair cannot be printed.
+        if value.count(b"[") + value.count(b"{") <= DEPTH_MAX or not _is_too_deep(parsed):
+            return parsed
+    except (ValueError, RecursionError):
         pass  # not JSON, and need not be
     try:
         return value.decode()
     except UnicodeDecodeError:
         return {"base64": base64.b64encode(value).decode()}
+
+
+def parse_json(text: str | bytes) -> Any:
+    """Parse a user's JSON so that it is valid JSON when it is written again. Raises ValueError, RecursionError.
+
+    A number that no float can hold, such as 1e999, becomes a string with its digits. So do NaN and Infinity.
+    """
+    return json.loads(text, parse_float=_finite_float, parse_constant=str)
+
+
+def _finite_float(text: str) -> float | str:
+    number = float(text)
+    return number if math.isfinite(number) else text
+
+
+def _is_too_deep(value: Any) -> bool:
+    level = [value]
+    for _ in range(DEPTH_MAX):
+        children = (
+            each.values() if isinstance(each, dict) else each for each in level if isinstance(each, dict | list)
+        )
+        level = [child for each in children for child in each]
+    return bool(level)

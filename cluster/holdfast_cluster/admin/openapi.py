@@ -6,9 +6,10 @@ stand together under ``components``, and references point to them.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
+
+from holdfast_cluster.admin.documents import parse_json
 
 if TYPE_CHECKING:
     from holdfast_proto import admin_pb2, endpoint_pb2
@@ -86,7 +87,7 @@ class _Schemas:
 
     def add(self, text: str) -> Json:
         """The schema, with its definitions moved to the others."""
-        schema: Json = json.loads(text) if text else {}
+        schema: Json = parse_json(text) if text else {}
         definitions: Json = schema.pop("$defs", {})
         names = {name: self._name(name, definition) for name, definition in definitions.items()}
         for name, definition in definitions.items():

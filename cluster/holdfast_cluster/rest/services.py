@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import json
 from typing import Any
 
 import msgspec
 
 from holdfast_cluster.admin import openapi
 from holdfast_cluster.admin.deployment_view import options_message
+from holdfast_cluster.admin.documents import parse_json
 from holdfast_cluster.rest.routes import Call, Permission, Reply, Routes, pb
 from holdfast_cluster.routing.admin_error import NotFound, WrongShape
 from holdfast_partition_processor.catalog.handler_options import read_options
@@ -209,7 +209,7 @@ def _described(payload: ep.Payload) -> str:
 
 
 def _schema(payload: ep.Payload) -> Any:
-    return json.loads(payload.json_schema) if payload.json_schema else None
+    return parse_json(payload.json_schema) if payload.json_schema else None
 
 
 def _state_sent(options: ep.Options) -> Any:

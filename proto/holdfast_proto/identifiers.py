@@ -14,6 +14,8 @@ from array import array
 from functools import lru_cache
 from struct import Struct
 
+SCHEDULE_HEADER, DUE_HEADER = "holdfast-schedule", "holdfast-due"
+"""The headers that identify a scheduled run: the name of its schedule, and its due time."""
 INVOCATION_ID_BYTES = 24
 
 _ALPHABET = "0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ"

@@ -73,7 +73,7 @@ Metadata = tuple[tuple[str, str], ...]
 
 
 class Discover(Protocol):
-    def __call__(self, address: str, *, timeout_s: float) -> Awaitable[Manifest]: ...
+    def __call__(self, address: str, *, timeout_s: float, registered: Iterable[Service]) -> Awaitable[Manifest]: ...
 
 
 class DeploymentAdmin:
@@ -109,7 +109,8 @@ class DeploymentAdmin:
         given = _checked_metadata(metadata or {})
         known = self._host.catalog.by_address(target)
         try:
-            manifest = await self._manifest(target, http or (known.http if known is not None else None))
+            registered = () if known is None or force else known.services
+            manifest = await self._manifest(target, http or (known.http if known is not None else None), registered)
         except Refused as error:
             cause = error.__cause__
             is_away = isinstance(cause, DiscoveryError) and cause.code == UNREACHABLE
@@ -240,14 +241,14 @@ class DeploymentAdmin:
         notes = _doubts(self._host.catalog.defaults, planned.deployment.services)
         return replace(planned, notes=(*planned.notes, *notes))
 
-    async def _manifest(self, target: str, http: HttpEndpoint | None) -> Manifest:
+    async def _manifest(self, target: str, http: HttpEndpoint | None, registered: Iterable[Service] = ()) -> Manifest:
         if http is not None:
             _check_role(http.assume_role)
         try:
             if self._http is not None and is_http(target):
                 wanted = http or HttpEndpoint()
                 return await discover_http(self._http, target, wanted, timeout_s=DISCOVERY_SECONDS_MAX)
-            return await self._discover(target, timeout_s=DISCOVERY_SECONDS_MAX)
+            return await self._discover(target, timeout_s=DISCOVERY_SECONDS_MAX, registered=registered)
         except DiscoveryError as error:
             refused = Refused(f"[{error.code}] {error}" if error.code and is_http(target) else str(error))
             refused.http_status = 400 if error.code in (RESERVED, UNFIT) else 500  # as Restate's own API answers

@@ -14,7 +14,7 @@ from google.protobuf.message import DecodeError
 from holdfast_partition_processor.catalog.flow_rules import BadFlow, read_declared
 from holdfast_partition_processor.catalog.handler_options import OptionRefused, read_options
 from holdfast_partition_processor.catalog.registration import protocol_versions
-from holdfast_partition_processor.catalog.schedule_options import ScheduleRefused, read_schedule
+from holdfast_partition_processor.catalog.schedule_options import ScheduleRefused, read_schedule, schedule_message
 from holdfast_partition_processor.endpoints.endpoint_address import (
     MakeTls,
     MalformedAddress,
@@ -91,8 +91,16 @@ class Manifest(msgspec.Struct, frozen=True):
     """How to speak with it over HTTP; None: in sessions over gRPC."""
 
 
-async def discover(address: str, *, timeout_s: float = 10.0, tls: MakeTls = ssl.create_default_context) -> Manifest:
-    """``tls`` is for an address that wants it. Raises DiscoveryError."""
+async def discover(
+    address: str,
+    *,
+    timeout_s: float = 10.0,
+    tls: MakeTls = ssl.create_default_context,
+    registered: Iterable[Service] = (),
+) -> Manifest:
+    """``tls`` is for an address that wants it. ``registered`` is what the address offered before; see
+    `DiscoverRequest`. Raises DiscoveryError."""
+    inputs = {spec.name: schedule_message(spec).input for service in registered for spec in service.schedules}
     try:
         place = whole_place(address)
     except MalformedAddress as error:
@@ -101,7 +109,7 @@ async def discover(address: str, *, timeout_s: float = 10.0, tls: MakeTls = ssl.
     try:
         async with asyncio.timeout(timeout_s):
             protocol = await connect(place, tls)
-            question = ep.DiscoverRequest().SerializeToString()
+            question = ep.DiscoverRequest(schedule_inputs=inputs).SerializeToString()
             answer = await ask(protocol, _DISCOVER_METHOD, place.known_as, question, place.secure)
     except (CallFailed, OSError) as error:
         raise DiscoveryError(_words(target, error, timeout_s), UNREACHABLE) from error

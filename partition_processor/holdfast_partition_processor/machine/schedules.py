@@ -35,14 +35,12 @@ from holdfast_partition_processor.model.schedule import (
 )
 from holdfast_partition_processor.model.tables import TimerKind
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.identifiers import INVOCATION_ID_BYTES, encode_invocation_id
+from holdfast_proto.identifiers import DUE_HEADER, INVOCATION_ID_BYTES, SCHEDULE_HEADER, encode_invocation_id
 
 DEFERRED_MAX = 2 * WAITING_MAX
 """Limit on waiting runs when a regular run joins them. It leaves room behind a backfill of the maximum size."""
 PUNCTUAL_MS = 250
 """A run that starts within this time of its due time is not late."""
-NAME_HEADER, DUE_HEADER = "holdfast-schedule", "holdfast-due"
-"""What a handler is told beside its input."""
 _FAILURE_CHARACTERS_MAX = 500
 _NUMBER_MAX = 2**32 - 1
 
@@ -258,7 +256,7 @@ def _begin(turn: Turn, row: Schedule, due_ms: int) -> Schedule:
     invocation_id = invocation_id_of(target, idempotency_key, bytes(INVOCATION_ID_BYTES))
     number = row.started % _NUMBER_MAX + 1
     told = pb.InputCommandMessage(
-        headers=[pb.Header(key=NAME_HEADER, value=spec.name), pb.Header(key=DUE_HEADER, value=text)]
+        headers=[pb.Header(key=SCHEDULE_HEADER, value=spec.name), pb.Header(key=DUE_HEADER, value=text)]
     )
     turn.send(
         c.Invoke(

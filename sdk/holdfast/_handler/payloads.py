@@ -16,6 +16,7 @@ from holdfast.codec import CODED_HEADER, Codec, decode, encode
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import HEADER, HEADER_BYTES, MessageType, encode_frame, is_notification
+from holdfast_proto.identifiers import SCHEDULE_HEADER
 
 _VALUE = "value"
 _PAYLOADS: dict[int, str] = {
@@ -63,7 +64,7 @@ class AttemptPayloads:
         _convert(message, _PAYLOADS[code], codec, decode)
         if code in (*_CALLS, MessageType.INPUT):
             coded = _take_header(message)
-            self._answers_coded |= coded and code == MessageType.INPUT
+            self._answers_coded |= code == MessageType.INPUT and (coded or _is_scheduled(message))
         return message.SerializeToString()
 
     def encode(self, frames: list[bytes]) -> list[bytes]:
@@ -95,6 +96,11 @@ def _convert(message: Message, field: str, codec: Codec, convert: Convert) -> No
         setattr(message, field, convert(codec, payload))
     elif message.HasField(field):
         payload.content = convert(codec, payload.content)
+
+
+def _is_scheduled(message: Any) -> bool:
+    """Return whether an input is that of a schedule's run, which has no caller that would need a plaintext result."""
+    return any(header.key == SCHEDULE_HEADER for header in message.headers)
 
 
 def _take_header(message: Any) -> bool:

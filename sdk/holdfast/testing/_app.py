@@ -19,6 +19,7 @@ from holdfast._handler.resources import OpenResources
 from holdfast._handler.steps import Step, StepDone, StepExecutor
 from holdfast._handler.telemetry import Telemetry
 from holdfast._handler.threads import WorkerThreads
+from holdfast._schedule_inputs import with_encoded_inputs
 from holdfast._session import Handlers, Session
 from holdfast.codec import Codec
 from holdfast.discovery import check_services, handlers_of, manifest, sdk_name
@@ -90,7 +91,7 @@ class EngineApp:
     def serve(self, services: Iterable[ServiceBase]) -> tuple[ep.DiscoverResponse, str]:
         """Serve them beside what is served already. What a node would discover, and where. Raises DefinitionError."""
         checked = check_services(services)
-        answer = manifest(checked)
+        answer = with_encoded_inputs(manifest(checked), self._surroundings.codec)
         if self._replays:
             _leave_at_every_await(answer)
         address = f"{HOST}:{FIRST_PORT + len(self._served)}"

@@ -121,7 +121,7 @@ class FakeDiscovery:
     asked: list[str] = field(default_factory=list)
     before_answer: Callable[[], None] | None = None
 
-    async def __call__(self, address: str, *, timeout_s: float) -> Manifest:
+    async def __call__(self, address: str, *, timeout_s: float, registered=()) -> Manifest:
         self.asked.append(address)
         await asyncio.sleep(0)
         if self.before_answer is not None:

@@ -3238,15 +3238,19 @@ class ForgetSourceRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     NAME_FIELD_NUMBER: _builtins.int
+    DRY_RUN_FIELD_NUMBER: _builtins.int
     name: _builtins.str
+    dry_run: _builtins.bool
+    """only check that it could be forgotten"""
     def __init__(
         self,
         *,
         name: _builtins.str = ...,
+        dry_run: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dry_run", b"dry_run", "name", b"name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3266,6 +3270,133 @@ class ForgetSourceResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ForgetSourceResponse: _TypeAlias = ForgetSourceResponse  # noqa: Y015
+
+@_typing.final
+class SyncKafkaBookmarksRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SUBSCRIPTION_FIELD_NUMBER: _builtins.int
+    INITIAL_FIELD_NUMBER: _builtins.int
+    CHANGED_FIELD_NUMBER: _builtins.int
+    subscription: _builtins.str
+    """its name as a source"""
+    @_builtins.property
+    def initial(self) -> _containers.RepeatedCompositeFieldContainer[Global___KafkaBookmark]:
+        """stored only by the first request for the subscription"""
+
+    @_builtins.property
+    def changed(self) -> _containers.RepeatedCompositeFieldContainer[Global___KafkaBookmark]:
+        """each replaces the bookmark of its partition"""
+
+    def __init__(
+        self,
+        *,
+        subscription: _builtins.str = ...,
+        initial: _abc.Iterable[Global___KafkaBookmark] | None = ...,
+        changed: _abc.Iterable[Global___KafkaBookmark] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed", "initial", b"initial", "subscription", b"subscription"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SyncKafkaBookmarksRequest: _TypeAlias = SyncKafkaBookmarksRequest  # noqa: Y015
+
+@_typing.final
+class KafkaBookmarks(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SUBSCRIPTION_FIELD_NUMBER: _builtins.int
+    BOOKMARKS_FIELD_NUMBER: _builtins.int
+    subscription: _builtins.str
+    @_builtins.property
+    def bookmarks(self) -> _containers.RepeatedCompositeFieldContainer[Global___KafkaBookmark]: ...
+    def __init__(
+        self,
+        *,
+        subscription: _builtins.str = ...,
+        bookmarks: _abc.Iterable[Global___KafkaBookmark] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bookmarks", b"bookmarks", "subscription", b"subscription"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___KafkaBookmarks: _TypeAlias = KafkaBookmarks  # noqa: Y015
+
+@_typing.final
+class KafkaBookmark(_message.Message):
+    """How far a subscription has read a partition. It may be a few seconds old."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TOPIC_FIELD_NUMBER: _builtins.int
+    PARTITION_FIELD_NUMBER: _builtins.int
+    SEQUENCE_FIELD_NUMBER: _builtins.int
+    OFFSET_FIELD_NUMBER: _builtins.int
+    LAST_FIELD_NUMBER: _builtins.int
+    INITIAL_FIELD_NUMBER: _builtins.int
+    DIVERGED_FIELD_NUMBER: _builtins.int
+    topic: _builtins.str
+    partition: _builtins.int
+    sequence: _builtins.str
+    """the name under which the cluster recognizes duplicates"""
+    offset: _builtins.int
+    """all records before it have invocations, or are older than the subscription"""
+    initial: _builtins.bool
+    """reading has not started: the offset was the end of the partition when the subscription began"""
+    diverged: _builtins.bool
+    """the log was found to be truncated before the offset"""
+    @_builtins.property
+    def last(self) -> Global___KafkaRecordDigest:
+        """the last record that was fetched, if there is one"""
+
+    def __init__(
+        self,
+        *,
+        topic: _builtins.str = ...,
+        partition: _builtins.int = ...,
+        sequence: _builtins.str = ...,
+        offset: _builtins.int = ...,
+        last: Global___KafkaRecordDigest | None = ...,
+        initial: _builtins.bool = ...,
+        diverged: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["last", b"last"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["diverged", b"diverged", "initial", b"initial", "last", b"last", "offset", b"offset", "partition", b"partition", "sequence", b"sequence", "topic", b"topic"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___KafkaBookmark: _TypeAlias = KafkaBookmark  # noqa: Y015
+
+@_typing.final
+class KafkaRecordDigest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OFFSET_FIELD_NUMBER: _builtins.int
+    TIMESTAMP_MS_FIELD_NUMBER: _builtins.int
+    CHECKSUM_FIELD_NUMBER: _builtins.int
+    offset: _builtins.int
+    timestamp_ms: _builtins.int
+    checksum: _builtins.int
+    """CRC-32 of key and value"""
+    def __init__(
+        self,
+        *,
+        offset: _builtins.int = ...,
+        timestamp_ms: _builtins.int = ...,
+        checksum: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checksum", b"checksum", "offset", b"offset", "timestamp_ms", b"timestamp_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___KafkaRecordDigest: _TypeAlias = KafkaRecordDigest  # noqa: Y015
 
 @_typing.final
 class GetKafkaPlanRequest(_message.Message):

@@ -189,6 +189,11 @@ class AdminStub(object):
                 request_serializer=holdfast__proto_dot_admin__pb2.ChangeKafkaPlanRequest.SerializeToString,
                 response_deserializer=holdfast__proto_dot_admin__pb2.KafkaPlan.FromString,
                 _registered_method=True)
+        self.SyncKafkaBookmarks = channel.unary_unary(
+                '/holdfast.admin.v1.Admin/SyncKafkaBookmarks',
+                request_serializer=holdfast__proto_dot_admin__pb2.SyncKafkaBookmarksRequest.SerializeToString,
+                response_deserializer=holdfast__proto_dot_admin__pb2.KafkaBookmarks.FromString,
+                _registered_method=True)
         self.ReportSources = channel.unary_unary(
                 '/holdfast.admin.v1.Admin/ReportSources',
                 request_serializer=holdfast__proto_dot_admin__pb2.ReportSourcesRequest.SerializeToString,
@@ -470,6 +475,13 @@ class AdminServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def SyncKafkaBookmarks(self, request, context):
+        """`holdfast kafka` stores with this how far a subscription has read, and gets what all its processes have stored.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ReportSources(self, request, context):
         """`holdfast kafka` and `holdfast outbox` report the state of their sources with this every few seconds.
         """
@@ -732,6 +744,11 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.ChangeKafkaPlan,
                     request_deserializer=holdfast__proto_dot_admin__pb2.ChangeKafkaPlanRequest.FromString,
                     response_serializer=holdfast__proto_dot_admin__pb2.KafkaPlan.SerializeToString,
+            ),
+            'SyncKafkaBookmarks': grpc.unary_unary_rpc_method_handler(
+                    servicer.SyncKafkaBookmarks,
+                    request_deserializer=holdfast__proto_dot_admin__pb2.SyncKafkaBookmarksRequest.FromString,
+                    response_serializer=holdfast__proto_dot_admin__pb2.KafkaBookmarks.SerializeToString,
             ),
             'ReportSources': grpc.unary_unary_rpc_method_handler(
                     servicer.ReportSources,
@@ -1646,6 +1663,33 @@ class Admin(object):
             '/holdfast.admin.v1.Admin/ChangeKafkaPlan',
             holdfast__proto_dot_admin__pb2.ChangeKafkaPlanRequest.SerializeToString,
             holdfast__proto_dot_admin__pb2.KafkaPlan.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SyncKafkaBookmarks(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/holdfast.admin.v1.Admin/SyncKafkaBookmarks',
+            holdfast__proto_dot_admin__pb2.SyncKafkaBookmarksRequest.SerializeToString,
+            holdfast__proto_dot_admin__pb2.KafkaBookmarks.FromString,
             options,
             channel_credentials,
             insecure,

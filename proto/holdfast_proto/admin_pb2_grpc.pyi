@@ -79,6 +79,8 @@ class AdminStub:
     GetKafkaPlan: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetKafkaPlanRequest, _admin_pb2.KafkaPlan]
     """The configuration that `holdfast kafka` reads, including all secrets in it."""
     ChangeKafkaPlan: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ChangeKafkaPlanRequest, _admin_pb2.KafkaPlan]
+    SyncKafkaBookmarks: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SyncKafkaBookmarksRequest, _admin_pb2.KafkaBookmarks]
+    """`holdfast kafka` stores with this how far a subscription has read, and gets what all its processes have stored."""
     ReportSources: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ReportSourcesRequest, _admin_pb2.ReportSourcesResponse]
     """`holdfast kafka` and `holdfast outbox` report the state of their sources with this every few seconds."""
     ListSources: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListSourcesRequest, _admin_pb2.ListSourcesResponse]
@@ -160,6 +162,8 @@ class AdminAsyncStub(AdminStub):
     GetKafkaPlan: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetKafkaPlanRequest, _admin_pb2.KafkaPlan]  # type: ignore[assignment]
     """The configuration that `holdfast kafka` reads, including all secrets in it."""
     ChangeKafkaPlan: _aio.UnaryUnaryMultiCallable[_admin_pb2.ChangeKafkaPlanRequest, _admin_pb2.KafkaPlan]  # type: ignore[assignment]
+    SyncKafkaBookmarks: _aio.UnaryUnaryMultiCallable[_admin_pb2.SyncKafkaBookmarksRequest, _admin_pb2.KafkaBookmarks]  # type: ignore[assignment]
+    """`holdfast kafka` stores with this how far a subscription has read, and gets what all its processes have stored."""
     ReportSources: _aio.UnaryUnaryMultiCallable[_admin_pb2.ReportSourcesRequest, _admin_pb2.ReportSourcesResponse]  # type: ignore[assignment]
     """`holdfast kafka` and `holdfast outbox` report the state of their sources with this every few seconds."""
     ListSources: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListSourcesRequest, _admin_pb2.ListSourcesResponse]  # type: ignore[assignment]
@@ -424,6 +428,14 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.ChangeKafkaPlanRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.KafkaPlan, _abc.Awaitable[_admin_pb2.KafkaPlan]]: ...
+
+    @_abc_1.abstractmethod
+    def SyncKafkaBookmarks(
+        self,
+        request: _admin_pb2.SyncKafkaBookmarksRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.KafkaBookmarks, _abc.Awaitable[_admin_pb2.KafkaBookmarks]]:
+        """`holdfast kafka` stores with this how far a subscription has read, and gets what all its processes have stored."""
 
     @_abc_1.abstractmethod
     def ReportSources(

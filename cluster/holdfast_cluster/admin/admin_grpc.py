@@ -43,6 +43,7 @@ from holdfast_cluster.admin.invocation_steering import (
 )
 from holdfast_cluster.admin.invocation_view import invocation_detail
 from holdfast_cluster.admin.kafka import KafkaAdmin
+from holdfast_cluster.admin.kafka_bookmarks import BookmarkStore
 from holdfast_cluster.admin.limits import set_limit
 from holdfast_cluster.admin.schedules import ScheduleAdmin
 from holdfast_cluster.admin.sources import SourceRegistry
@@ -200,6 +201,7 @@ class AdminServicer(admin_pb2_grpc.AdminServicer):
         self.cluster = ClusterAdmin(node)
         self._state = StateAdmin(node.processors, node.router.partitions)
         self._kafka = KafkaAdmin(node.processors, lambda: node.catalog)
+        self._bookmarks = BookmarkStore(node.processors)
         self._sources = SourceRegistry(node.processors, lambda: self._kafka.plan().subscriptions)
         node.attention.sources = self._sources.states
         self._schedules = ScheduleAdmin(node.processors, node.router.partitions, lambda: node.catalog)
@@ -419,6 +421,10 @@ class AdminServicer(admin_pb2_grpc.AdminServicer):
     async def ChangeKafkaPlan(self, request: pb.ChangeKafkaPlanRequest) -> pb.KafkaPlan:
         return await self._kafka.change(request)
 
+    @_at(_catalog)
+    async def SyncKafkaBookmarks(self, request: pb.SyncKafkaBookmarksRequest) -> pb.KafkaBookmarks:
+        return await self._bookmarks.sync(request)
+
     # ------------------------------------------------------------ sources
 
     @_at(_catalog)
@@ -432,7 +438,7 @@ class AdminServicer(admin_pb2_grpc.AdminServicer):
 
     @_at(_catalog, repeatable=False)
     async def ForgetSource(self, request: pb.ForgetSourceRequest) -> pb.ForgetSourceResponse:
-        await self._sources.forget(request.name)
+        await self._sources.forget(request.name, dry_run=request.dry_run)
         return pb.ForgetSourceResponse()
 
     # ------------------------------------------------------------ limits

@@ -21,8 +21,8 @@ UNKNOWN = "somebody"
 """Where no tokens are needed."""
 CHARACTERS_MAX = 200
 """Of each value."""
-_READS = re.compile(r"(Get|List|Watch|Explain|Query|ReportSources)")
-"""Methods that are not audited: reads, and the heartbeat of source processes."""
+_READS = re.compile(r"(Get|List|Watch|Explain|Query|ReportSources|SyncKafkaBookmarks)")
+"""Methods that are not audited: reads, and what source processes send every few seconds."""
 _SCALARS = (str, int, float)
 
 

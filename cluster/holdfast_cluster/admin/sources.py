@@ -84,7 +84,7 @@ class SourceRegistry:
             if name in self._expected_since_ms:
                 self._expected_since_ms[name] = now_ms  # another process needs time to take over
 
-    async def forget(self, name: str) -> None:
+    async def forget(self, name: str, *, dry_run: bool = False) -> None:
         """Stop expecting a reader for a source whose process is gone for good. Raises AdminError."""
         if name in self._subscribed():
             raise Refused(f"{name!r} is a subscription stored in the cluster; delete the subscription instead")
@@ -92,7 +92,8 @@ class SourceRegistry:
             raise NotFound(f"there is no source {name[:200]!r}; `holdfast sources list` shows the names")
         if live := self._live(name, self._clock_ms()):
             raise Refused(f"{name!r} is still reported by {one_line(min(live))}; stop that process instead")
-        await self._store(name, None)
+        if not dry_run:
+            await self._store(name, None)
 
     def states(self) -> list[pb.SourceState]:
         """Return the state of every source, or nothing if this node does not lead partition 0."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 
 from holdfast_cluster.cli.connection import connect
-from holdfast_cluster.cli.options import connected
+from holdfast_cluster.cli.options import connected, is_preview, previewed
 from holdfast_cluster.cli.output import print_json, print_table, printable
 
 
@@ -48,6 +48,7 @@ def list_sources(address: str, as_json: bool) -> None:
 
 @sources.command(short_help="Forget a source whose process is gone for good.")
 @click.argument("name")
+@previewed
 @connected
 def forget(name: str, address: str, as_json: bool) -> None:
     """Stop reporting the source NAME as silent, after its process was killed and will not be started again.
@@ -61,8 +62,8 @@ def forget(name: str, address: str, as_json: bool) -> None:
     from holdfast_proto import admin_pb2 as pb
 
     with connect(address) as node:
-        node.ask(node.admin.ForgetSource, pb.ForgetSourceRequest(name=name))
+        node.ask(node.admin.ForgetSource, pb.ForgetSourceRequest(name=name, dry_run=is_preview()))
     if as_json:
         print_json({"name": name})
     else:
-        click.echo(printable(f"forgot the source {name}"))
+        click.echo(printable(f"{'would forget' if is_preview() else 'forgot'} the source {name}"))

@@ -177,6 +177,9 @@ SOURCE_LAG = _add(
 SOURCE_REFUSED = _add(
     "source_refused_total", C, "`holdfast kafka`, `holdfast outbox`: records their handler can't accept.", "source"
 )
+SOURCE_LOST = _add(
+    "source_lost_records_total", C, "`holdfast kafka`: offsets that Kafka deleted before they were read.", "source"
+)
 SOURCE_WAITS = _add(
     "source_waits", G, "`holdfast kafka`, `holdfast outbox`: 1: the source is blocked or stalled; its log says why.",
     "source",

@@ -99,7 +99,7 @@ _CALL = ("/holdfast.ingress.v1.Ingress/", "/holdfast.log.v1.Log/", "/holdfast.ad
 _READ = re.compile(r"/holdfast\.admin\.v1\.Admin/(?!GetKafkaPlan)(Get|List|Watch|Explain|Query)[A-Za-z]*")
 _OPERATE = re.compile(
     r"/holdfast\.log\.v1\.Log/Trim|/holdfast\.ingress\.v1\.Ingress/Cancel"
-    r"|/holdfast\.admin\.v1\.Admin/([A-Z][A-Za-z]+(Invocations?|Schedule)|(Register|Remove|Move)Deployment|(Snapshot|Trim|Verify)Partition|(Get|Change)KafkaPlan|SetLimit|ForgetSource)"
+    r"|/holdfast\.admin\.v1\.Admin/([A-Z][A-Za-z]+(Invocations?|Schedule)|(Register|Remove|Move)Deployment|(Snapshot|Trim|Verify)Partition|(Get|Change)KafkaPlan|SetLimit|ForgetSource|SyncKafkaBookmarks)"
 )
 
 

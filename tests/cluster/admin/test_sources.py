@@ -50,6 +50,7 @@ async def test_a_dead_process_is_also_missed_by_the_next_leader_until_it_is_forg
     successor = registry_of(node)
     assert statuses(successor) == [State.AWAITED]
     node.now_ms += SILENT_MS + 1
+    await successor.forget(SHOP, dry_run=True)
     assert statuses(successor) == [State.SILENT]
     await successor.forget(SHOP)
     assert successor.states() == []

@@ -21,6 +21,7 @@ READING = {
     ("limits", "list"),
     *(("schedules", name) for name in ("list", "describe", "next")),
     *(("services", name) for name in ("list", "describe", "openapi")),
+    ("sources", "list"),
     ("state", "get"),
     ("limits", "list"),
 }

@@ -71,6 +71,8 @@ ASKING = [
     *(("schedules", verb, "s") for verb in ("describe", "next", "pause", "resume", "run-now")),
     ("schedules", "delete", "s", "--yes"),
     ("schedules", "backfill", "s", "--from", "2026-01-01"),
+    ("sources", "list"),
+    ("sources", "forget", "shop"),
     ("state", "get", "counter"),
     ("state", "set", "counter", "k", "n", "1"),
     ("state", "clear", "counter", "k", "n"),

@@ -129,6 +129,7 @@ def test_every_admin_rpc_answers_with_a_status_and_words_for_an_empty_request(ch
         "GetKafkaPlan": (S.OK, ""),
         "ChangeKafkaPlan": (S.INVALID_ARGUMENT, "no change"),
         "ReportSources": (S.INVALID_ARGUMENT, "name must have"),
+        "SyncKafkaBookmarks": (S.INVALID_ARGUMENT, "subscription is empty"),
         "ListSources": (S.OK, ""),
         "ForgetSource": (S.NOT_FOUND, "there is no source ''"),
         "GetStatus": (S.OK, ""),

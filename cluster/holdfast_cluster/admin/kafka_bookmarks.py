@@ -1,0 +1,45 @@
+"""Stores how far each Kafka subscription has read, as a document of partition 0; sources/kafka_start.py says why."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from hashlib import sha256
+
+from holdfast_cluster.admin.command_reply import ask
+from holdfast_cluster.routing.admin_error import InvalidRequest
+from holdfast_partition_processor.leader.processor import PartitionProcessor
+from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
+from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.command import KeepDocument
+from holdfast_proto import admin_pb2 as pb
+
+DOCUMENT_BYTES_MAX = 2 * 1024 * 1024
+"""Limit for the bookmarks of one subscription; enough for about 10,000 partitions."""
+_PREFIX = "kafka/bookmarks/"
+
+
+class BookmarkStore:
+    """Runs on the leader of partition 0."""
+
+    def __init__(self, processors: Mapping[int, PartitionProcessor]) -> None:
+        self._processors = processors
+        self._lock = asyncio.Lock()
+
+    async def sync(self, request: pb.SyncKafkaBookmarksRequest) -> pb.KafkaBookmarks:
+        """Apply the request's changes and return all bookmarks of its subscription. Raises AdminError."""
+        if not request.subscription:
+            raise InvalidRequest("subscription is empty")
+        name = _PREFIX + sha256(request.subscription.encode()).hexdigest()
+        async with self._lock:
+            processor = self._processors[CATALOG_PARTITION]
+            stored = processor.storage.get(t.DOCUMENTS, b"", name.encode())
+            known = request.initial if stored is None else pb.KafkaBookmarks.FromString(stored).bookmarks
+            by_place = {(each.topic, each.partition): each for each in (*known, *request.changed)}
+            result = pb.KafkaBookmarks(subscription=request.subscription, bookmarks=by_place.values())
+            content = result.SerializeToString()
+            if len(content) > DOCUMENT_BYTES_MAX:
+                raise InvalidRequest(f"the bookmarks have {len(content):,} bytes, the limit is {DOCUMENT_BYTES_MAX:,}")
+            if content != stored:
+                await ask(processor, lambda number: KeepDocument(name, content, number))
+            return result

@@ -1913,6 +1913,7 @@ class ScheduleState(_message.Message):
     MISSED_FROM_MS_FIELD_NUMBER: _builtins.int
     MISSED_UNTIL_MS_FIELD_NUMBER: _builtins.int
     PROBLEM_FIELD_NUMBER: _builtins.int
+    WARNING_FIELD_NUMBER: _builtins.int
     in_code: _builtins.bool
     """declared in the code of its service"""
     paused: _builtins.bool
@@ -1935,6 +1936,8 @@ class ScheduleState(_message.Message):
     """and last"""
     problem: _builtins.str
     """why it can't run"""
+    warning: _builtins.str
+    """why it may run at other times than its cron line or time zone suggests"""
     @_builtins.property
     def schedule(self) -> _endpoint_pb2.Schedule: ...
     @_builtins.property
@@ -1965,10 +1968,11 @@ class ScheduleState(_message.Message):
         missed_from_ms: _builtins.int = ...,
         missed_until_ms: _builtins.int = ...,
         problem: _builtins.str = ...,
+        warning: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["schedule", b"schedule"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at_ms", b"created_at_ms", "failed", b"failed", "in_code", b"in_code", "last_due_ms", b"last_due_ms", "last_failure", b"last_failure", "last_invocation_id", b"last_invocation_id", "missed_from_ms", b"missed_from_ms", "missed_until_ms", b"missed_until_ms", "modified_at_ms", b"modified_at_ms", "next_ms", b"next_ms", "paused", b"paused", "problem", b"problem", "running_invocation_id", b"running_invocation_id", "schedule", b"schedule", "skipped", b"skipped", "started", b"started", "waiting_ms", b"waiting_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at_ms", b"created_at_ms", "failed", b"failed", "in_code", b"in_code", "last_due_ms", b"last_due_ms", "last_failure", b"last_failure", "last_invocation_id", b"last_invocation_id", "missed_from_ms", b"missed_from_ms", "missed_until_ms", b"missed_until_ms", "modified_at_ms", b"modified_at_ms", "next_ms", b"next_ms", "paused", b"paused", "problem", b"problem", "running_invocation_id", b"running_invocation_id", "schedule", b"schedule", "skipped", b"skipped", "started", b"started", "waiting_ms", b"waiting_ms", "warning", b"warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2387,6 +2391,14 @@ class Trouble(_message.Message):
         """the process that reads a source reports a problem"""
         SOURCE_SILENT: Trouble._Kind.ValueType  # 6
         """no process reports that it reads a source"""
+        SCHEDULE_BLOCKED: Trouble._Kind.ValueType  # 7
+        """the due times of a schedule cannot be computed"""
+        SCHEDULE_FAILED: Trouble._Kind.ValueType  # 8
+        """the latest run of a schedule failed"""
+        SCHEDULE_SKIPPED: Trouble._Kind.ValueType  # 9
+        """a run was skipped because the previous one was still active"""
+        SCHEDULE_MISSED: Trouble._Kind.ValueType  # 10
+        """due times passed during an outage and were not caught up"""
 
     class Kind(_Kind, metaclass=_KindEnumTypeWrapper): ...
     KIND_UNSPECIFIED: Trouble.Kind.ValueType  # 0
@@ -2402,6 +2414,14 @@ class Trouble(_message.Message):
     """the process that reads a source reports a problem"""
     SOURCE_SILENT: Trouble.Kind.ValueType  # 6
     """no process reports that it reads a source"""
+    SCHEDULE_BLOCKED: Trouble.Kind.ValueType  # 7
+    """the due times of a schedule cannot be computed"""
+    SCHEDULE_FAILED: Trouble.Kind.ValueType  # 8
+    """the latest run of a schedule failed"""
+    SCHEDULE_SKIPPED: Trouble.Kind.ValueType  # 9
+    """a run was skipped because the previous one was still active"""
+    SCHEDULE_MISSED: Trouble.Kind.ValueType  # 10
+    """due times passed during an outage and were not caught up"""
 
     KIND_FIELD_NUMBER: _builtins.int
     SERVICE_FIELD_NUMBER: _builtins.int
@@ -2414,6 +2434,8 @@ class Trouble(_message.Message):
     INVOCATION_ID_FIELD_NUMBER: _builtins.int
     NODES_FIELD_NUMBER: _builtins.int
     SOURCE_FIELD_NUMBER: _builtins.int
+    SCHEDULE_FIELD_NUMBER: _builtins.int
+    SCHEDULES_FIELD_NUMBER: _builtins.int
     kind: Global___Trouble.Kind.ValueType
     service: _builtins.str
     """and handler: empty for an endpoint"""
@@ -2430,6 +2452,10 @@ class Trouble(_message.Message):
     """the one that has waited longest"""
     source: _builtins.str
     """the name of the source that makes no progress"""
+    schedule: _builtins.str
+    """the name of one affected schedule of the handler; reason describes this one"""
+    schedules: _builtins.int
+    """how many schedules of the handler are affected"""
     @_builtins.property
     def nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """that noticed it"""
@@ -2448,10 +2474,12 @@ class Trouble(_message.Message):
         invocation_id: _builtins.str = ...,
         nodes: _abc.Iterable[_builtins.str] | None = ...,
         source: _builtins.str = ...,
+        schedule: _builtins.str = ...,
+        schedules: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "deployment_id", b"deployment_id", "handler", b"handler", "invocation_id", b"invocation_id", "invocations", b"invocations", "kind", b"kind", "nodes", b"nodes", "reason", b"reason", "service", b"service", "since_ms", b"since_ms", "source", b"source"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "deployment_id", b"deployment_id", "handler", b"handler", "invocation_id", b"invocation_id", "invocations", b"invocations", "kind", b"kind", "nodes", b"nodes", "reason", b"reason", "schedule", b"schedule", "schedules", b"schedules", "service", b"service", "since_ms", b"since_ms", "source", b"source"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -38,7 +38,10 @@ def findings(
 def trouble_findings(troubles: Iterable[pb.Trouble]) -> Iterator[pb.Finding]:
     """Of the work that is done on the cluster."""
     for trouble in troubles:
-        yield pb.Finding(severity=WARNING, message=f"{trouble_words(trouble)}; {remedy(trouble)}")
+        is_by_policy = trouble.kind in (pb.Trouble.SCHEDULE_SKIPPED, pb.Trouble.SCHEDULE_MISSED)
+        yield pb.Finding(
+            severity=NOTE if is_by_policy else WARNING, message=f"{trouble_words(trouble)}; {remedy(trouble)}"
+        )
 
 
 def _coordination(status: pb.ClusterStatus) -> Iterator[pb.Finding]:

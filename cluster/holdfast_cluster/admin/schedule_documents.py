@@ -126,6 +126,7 @@ def schedule_document(state: pb.ScheduleState) -> dict[str, Any]:
         "missed_from": time_text(state.missed_from_ms),
         "missed_until": time_text(state.missed_until_ms),
         "problem": state.problem or None,
+        "warning": state.warning or None,
     }
 
 

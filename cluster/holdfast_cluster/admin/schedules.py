@@ -41,7 +41,7 @@ from holdfast_partition_processor.model.tables import Reading
 from holdfast_partition_processor.tables.view import read_aside
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.identifiers import encode_invocation_id
-from holdfast_proto.recurrence import BadRecurrence, Recurrence
+from holdfast_proto.recurrence import BadRecurrence, Recurrence, misleading
 
 NEXT, NEXT_MAX = 10, 100
 """Due times in an answer: each takes a twentieth of a millisecond."""
@@ -225,6 +225,7 @@ def schedule_state(row: Schedule, next: int) -> pb.ScheduleState:
         missed_from_ms=row.gap[0] if row.gap else 0,
         missed_until_ms=row.gap[1] if row.gap else 0,
         problem=problem,
+        warning=misleading(recurrence_of(row.spec)) or "",
     )
 
 

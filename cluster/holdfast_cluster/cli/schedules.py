@@ -91,6 +91,8 @@ def create(
         state = node.ask(node.admin.PutSchedule, request)
     if "{" in (key := state.schedule.key) and DUE not in key:
         click.echo(f"the key {key} is taken as it stands: only {DUE} is replaced", err=True)
+    if state.warning:
+        click.echo(f"warning: {state.warning}", err=True)
     if as_json:
         _print(state)
         return
@@ -165,6 +167,7 @@ def describe(name: str, address: str, as_json: bool) -> None:
             ("made at", local_time(state.created_at_ms)),
             ("paused", "yes" if state.paused else ""),
             ("problem", state.problem),
+            ("warning", state.warning),
             ("overlap", document["overlap"]),
             ("missed runs", f"{document['missed']}, up to {late} late" if late else document["missed"]),
             ("runs", f"{state.started:,}, failed {state.failed:,}, skipped {state.skipped:,}"),

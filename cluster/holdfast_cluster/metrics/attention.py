@@ -20,6 +20,7 @@ from holdfast_cluster.metrics.trouble_words import over, remedy, trouble_words
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.endpoints.endpoint_watch import EndpointWatch
 from holdfast_partition_processor.leader.processor import PartitionProcessor
+from holdfast_partition_processor.leader.schedule_watch import Condition
 from holdfast_partition_processor.leader.stalled import HandlerStalls, StalledInvocations
 from holdfast_partition_processor.model.command import Deployment
 from holdfast_partition_processor.model.counts import AttemptCounts
@@ -39,6 +40,7 @@ SAID_AGAIN_SECONDS = 60.0
 BY_OPERATOR = "an operator paused it"
 
 _SOURCE_KINDS = {pb.SourceState.BLOCKED: pb.Trouble.SOURCE_BLOCKED, pb.SourceState.SILENT: pb.Trouble.SOURCE_SILENT}
+_SCHEDULE_KINDS = {condition: pb.Trouble.Kind.Value(f"SCHEDULE_{condition.name}") for condition in Condition}
 
 Key = tuple[int, str, str, str, str]
 
@@ -80,7 +82,7 @@ class Attention:
 
     def troubles(self) -> list[pb.Trouble]:
         """What this node knows of, as it leads partitions and calls endpoints."""
-        found = [*self._unreachable(), *self._of_handlers(), *self._of_sources()]
+        found = [*self._unreachable(), *self._of_handlers(), *self._of_sources(), *self._of_schedules()]
         for trouble in found:
             trouble.nodes.append(self._node.name)
             trouble.reason = trouble.reason[:REASON_CHARACTERS_MAX]
@@ -142,6 +144,16 @@ class Attention:
                 yield trouble
             elif long:
                 yield self._stalled(pb.Trouble.BACKING_OFF, name, long)
+
+    def _of_schedules(self) -> Iterable[pb.Trouble]:
+        """Return one trouble for each condition and handler, because a handler may have a schedule per customer."""
+        found: dict[Key, pb.Trouble] = {}
+        for stalled in self._node.stalled.values():
+            for condition, service, handler, count, report in stalled.schedules.summary(time.time_ns() // 1_000_000):
+                trouble = pb.Trouble(kind=_SCHEDULE_KINDS[condition], service=service, handler=handler)
+                trouble.schedule, trouble.reason = report.schedule, report.reason
+                found.setdefault(trouble_key(trouble), trouble).schedules += count
+        return found.values()
 
     def _stalled(
         self, kind: pb.Trouble.Kind.ValueType, name: tuple[str, str], found: list[tuple[int, dict[bytes, int]]]

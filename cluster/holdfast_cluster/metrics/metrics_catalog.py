@@ -94,6 +94,12 @@ LIMITS_WAITING = _add(
     "that belong to no service are 'other'.", "service",
 )  # fmt: skip
 LIMIT_WAIT = _add("limit_wait_duration_seconds", H, "How long invocations waited for a limit's slot.", "service")
+SCHEDULE_RUNS = _add(
+    "schedule_runs_total", C,
+    "Runs of schedules while this node led: started, failed (of those started), skipped (the previous run was active) "
+    "or missed (not caught up after an outage); beyond 200 handlers the rest is 'other'.",
+    "service", "handler", "outcome",
+)  # fmt: skip
 ENDPOINT_UP = _add("endpoint_up", G, "For endpoints in use. 1: reachable from this node, 0: unreachable.", "address")
 ENDPOINT_SESSIONS = _add("invoker_endpoint_sessions", G, "Sessions with endpoint processes that are up.")
 DEPLOYMENTS = _add("deployments", G, "Registered deployments.")

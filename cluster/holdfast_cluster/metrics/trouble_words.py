@@ -10,6 +10,12 @@ from holdfast_proto.quantity import format_duration
 from holdfast_proto.text import one_line
 
 REASON_CHARACTERS_MAX = 200
+_SCHEDULE_WORDS = {
+    pb.Trouble.SCHEDULE_BLOCKED: "cannot be planned",
+    pb.Trouble.SCHEDULE_FAILED: "failed in its latest run",
+    pb.Trouble.SCHEDULE_SKIPPED: "skipped a run",
+    pb.Trouble.SCHEDULE_MISSED: "missed runs",
+}
 
 
 def trouble_words(trouble: pb.Trouble) -> str:
@@ -28,6 +34,9 @@ def trouble_words(trouble: pb.Trouble) -> str:
             return f"source {one_line(trouble.source)} has been blocked{_since(trouble)}: {_reason(trouble)}"
         case pb.Trouble.SOURCE_SILENT:
             return f"source {one_line(trouble.source)} has been silent{_since(trouble)}: {_reason(trouble)}"
+        case kind if kind in _SCHEDULE_WORDS:
+            others = f" (one of {trouble.schedules:,} such schedules of {name})" if trouble.schedules > 1 else ""
+            return f"schedule {one_line(trouble.schedule)} {_SCHEDULE_WORDS[kind]}{others}: {_reason(trouble)}"
         case _:
             what = f"{trouble.invocation_id} of {name} has" if count == 1 else f"{count:,} invocations of {name} have"
             return f"{what} been failing{_since(trouble)}: {_reason(trouble)}"
@@ -45,6 +54,14 @@ def remedy(trouble: pb.Trouble) -> str:
         case pb.Trouble.SOURCE_SILENT:
             forget = f"holdfast sources forget {shlex.quote(one_line(trouble.source))}"
             return f"start or restart its process; if the source is retired, `{forget}`"
+        case pb.Trouble.SCHEDULE_BLOCKED:
+            return "upgrade the tzdata package on all nodes, or replace the schedule"
+        case pb.Trouble.SCHEDULE_FAILED:
+            return f"`holdfast schedules describe {_schedule(trouble)}` shows the run; fix the cause, then run it again"
+        case pb.Trouble.SCHEDULE_SKIPPED:
+            return f"`holdfast schedules describe {_schedule(trouble)}` shows the active run; overlap=queue skips none"
+        case pb.Trouble.SCHEDULE_MISSED:
+            return f"`holdfast schedules backfill {_schedule(trouble)} --from TIME --until TIME` runs them"
         case pb.Trouble.FAILING if not trouble.invocations:
             return f"none is being retried now; the next call of {trouble.service}/{trouble.handler} shows more"
         case _:
@@ -59,8 +76,14 @@ def over(trouble: pb.Trouble) -> str:
             return f"no invocation of {trouble.service}/{trouble.handler} is paused any more"
         case pb.Trouble.SOURCE_BLOCKED | pb.Trouble.SOURCE_SILENT:
             return f"source {one_line(trouble.source)} needs no more attention{_after(trouble)}"
+        case kind if kind in _SCHEDULE_WORDS:
+            return f"schedule {one_line(trouble.schedule)} is no longer reported as one that {_SCHEDULE_WORDS[kind]}"
         case _:
             return f"{trouble.service}/{trouble.handler} works again{_after(trouble)}"
+
+
+def _schedule(trouble: pb.Trouble) -> str:
+    return shlex.quote(one_line(trouble.schedule))
 
 
 def _counted(count: int) -> str:

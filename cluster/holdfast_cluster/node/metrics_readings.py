@@ -125,6 +125,7 @@ def _invoker(node: Node) -> Iterator[Reading]:
             yield Reading(m.ENDPOINT_UP, up, (deployment.address,))
     yield from _handlers(node)
     yield from _limits(node)
+    yield from _schedules(node)
 
 
 def _handlers(node: Node) -> Iterator[Reading]:
@@ -148,6 +149,18 @@ def _handlers(node: Node) -> Iterator[Reading]:
         yield Reading(m.HANDLER_ATTEMPTS, count, labelled)
     for labelled, count in stalled.items():
         yield Reading(m.INVOCATIONS_STALLED, count, labelled)
+
+
+def _schedules(node: Node) -> Iterator[Reading]:
+    labels: dict[tuple[str, str], tuple[str, str]] = {}
+    runs = Counter[tuple[str, ...]]()
+    for processor in node.processors.values():
+        for (service, handler, outcome), count in processor.counts.schedule_runs.items():
+            name = service, handler
+            label = labels.setdefault(name, name if len(labels) < HANDLERS_MAX else ("other", "other"))
+            runs[*label, outcome] += count
+    for labelled, count in runs.items():
+        yield Reading(m.SCHEDULE_RUNS, count, labelled)
 
 
 def _limits(node: Node) -> Iterator[Reading]:

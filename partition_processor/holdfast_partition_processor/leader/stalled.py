@@ -12,6 +12,7 @@ from itertools import chain
 from typing import TYPE_CHECKING
 
 from holdfast_partition_processor.leader.recent import RecentInvocations
+from holdfast_partition_processor.leader.schedule_watch import ScheduleWatch
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.tables import Storage
@@ -72,10 +73,12 @@ class StalledInvocations:
         self._storage = storage
         self.comebacks = comebacks
         self.recent = RecentInvocations()
+        self.schedules = ScheduleWatch(storage)
         self._reading: asyncio.TimerHandle | asyncio.Handle | None = None
 
     def start(self) -> None:
         self._read(b"")
+        self.schedules.start()
 
     def changed(self, row: Invocation) -> None:
         if not row.has_begun and row.status is not Status.COMPLETED:
@@ -111,6 +114,7 @@ class StalledInvocations:
         if self._reading is not None:
             self._reading.cancel()
         self.handlers.clear()
+        self.schedules.close()
         self.recent = RecentInvocations()  # from here on others begin, of which nobody tells
         if self.comebacks is not None:
             self.comebacks.close()

@@ -22,7 +22,7 @@ from holdfast_partition_processor.machine.notification import failure_of
 from holdfast_partition_processor.machine.turn import Turn
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.action import Outcome
+from holdfast_partition_processor.model.action import Outcome, ScheduleChanged
 from holdfast_partition_processor.model.ids import invocation_id_of
 from holdfast_partition_processor.model.schedule import (
     DUE,
@@ -77,6 +77,7 @@ def apply_drop_schedule(turn: Turn, command: c.DropSchedule) -> None:
         turn.reply(command.request, Outcome.CONFLICT, found.service)
     else:
         _sleep(turn, found, 0)
+        turn.actions.append(ScheduleChanged(found, None))
         turn.storage.delete(t.SCHEDULES, b"", command.id)
         turn.reply(command.request, Outcome.DONE)
 
@@ -285,6 +286,7 @@ def _load(turn: Turn, schedule_id: bytes) -> Schedule | None:
 
 
 def _save(turn: Turn, row: Schedule) -> None:
+    turn.actions.append(ScheduleChanged(_load(turn, row.id), row))
     turn.storage.put(t.SCHEDULES, b"", row.id, row)
 
 

@@ -13,6 +13,7 @@ import msgspec
 
 from holdfast_partition_processor.model.command import Failure, Invoke, Many, Message, Target
 from holdfast_partition_processor.model.invocation import Invocation
+from holdfast_partition_processor.model.schedule import Schedule
 
 
 class StartAttempt(msgspec.Struct, frozen=True, gc=False):
@@ -93,6 +94,13 @@ class InvocationTimed(msgspec.Struct, frozen=True, gc=False):
     target: Target
     took_ms: int
     failed: bool
+
+
+class ScheduleChanged(msgspec.Struct, frozen=True):
+    """A schedule's row before and after a command, for metrics and status. None means that there is no row."""
+
+    before: Schedule | None
+    after: Schedule | None
 
 
 class LimitWaited(msgspec.Struct, frozen=True, gc=False):
@@ -197,6 +205,7 @@ Action: TypeAlias = (
     | InvocationTimed
     | LimitServed
     | LimitWaited
+    | ScheduleChanged
     | Reply
     | SetTimer
     | Ship

@@ -45,7 +45,17 @@ class FailureClass(StrEnum):
 class PartitionCounts:
     """One partition on this node, since the node's start."""
 
-    __slots__ = ("accepted", "appended", "applied", "commit_latency", "failed", "limit_waits", "on_ended", "succeeded")
+    __slots__ = (
+        "accepted",
+        "appended",
+        "applied",
+        "commit_latency",
+        "failed",
+        "limit_waits",
+        "on_ended",
+        "schedule_runs",
+        "succeeded",
+    )
 
     def __init__(self) -> None:
         self.accepted = 0  # commands taken by this node as the leader
@@ -59,6 +69,8 @@ class PartitionCounts:
         many were like it."""
         self.limit_waits: dict[str, LatencyCounts] = {}
         """By service: of invocations that had to wait for room under a limit, how long."""
+        self.schedule_runs = Counter[tuple[str, str, str]]()
+        """Runs of schedules while this node led, by service, handler and outcome."""
 
     def waited(self, service: str, waited_ms: int) -> None:
         found = self.limit_waits.get(service)

@@ -31,6 +31,7 @@ from holdfast_partition_processor.model.action import (
     LimitServed,
     LimitWaited,
     ManyApplied,
+    ScheduleChanged,
     StallChanged,
 )
 from holdfast_partition_processor.model.flow import PRIORITY_USUAL, Flow, Limit, LimitRule, Use
@@ -102,7 +103,9 @@ class World:
         told = (
             action
             for action in actions
-            if not isinstance(action, StallChanged | InvocationTimed | LimitServed | LimitWaited | ManyApplied)
+            if not isinstance(
+                action, StallChanged | ScheduleChanged | InvocationTimed | LimitServed | LimitWaited | ManyApplied
+            )
         )  # for people, changes nothing
         shown = [self._shower.action(action) for action in told] + list(self._shower.changes(before, after))
         return shown or ["(nothing)"]

@@ -10,6 +10,7 @@ from holdfast_partition_processor.machine.notification import completion
 from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.action import ScheduleChanged
 from holdfast_partition_processor.model.ids import schedule_id
 from holdfast_partition_processor.model.schedule import RUN_ENDED
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
@@ -30,6 +31,8 @@ class Partition:
         self.now_ms = START
         self.ran: list[int] = []
         self.cancelled = False
+        self.changes: list[ScheduleChanged] = []
+        self.failure: c.Failure | None = None
         self._machine = StateMachine(self.storage, 0, 1)
         self._calendar = Calendar(self.storage, lambda: self.now_ms, lambda: Catalog.of(()))
         self._duration_ms, self._format = duration_ms, format
@@ -42,7 +45,8 @@ class Partition:
 
     def apply(self, command: c.Command) -> None:
         self._index += 1
-        self._machine.apply(self._index, c.decode_batch(c.encode_batch(self.now_ms, [command], self._format)))
+        actions = self._machine.apply(self._index, c.decode_batch(c.encode_batch(self.now_ms, [command], self._format)))
+        self.changes += [action for action in actions if isinstance(action, ScheduleChanged)]
         self.cancelled |= self.row.takes_over
         if self.row.started > len(self.ran):
             self.ran.append((self.row.last_due_ms - START) // PERIOD)
@@ -59,7 +63,7 @@ class Partition:
                 self.apply(self._calendar.look(self.row.wake_ms, ID))
             else:
                 sink = c.ResponseSink(ID, self.row.running, RUN_ENDED, self.row.incarnation)
-                self.apply(c.InvocationResponse(sink, completion(sink.completion_id, None, None)))
+                self.apply(c.InvocationResponse(sink, completion(sink.completion_id, None, self.failure)))
         self.now_ms = until_ms
 
     def stop(self, since: float, until: float) -> None:

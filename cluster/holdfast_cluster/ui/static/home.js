@@ -11,6 +11,7 @@ const SPANS = [
 	[360, "6 hours"]
 ];
 const SHAPES = { unreachable: ["warning", "failed"], paused: ["paused", "paused"], failing: ["failed", "failed"], backing_off: ["backing-off", "backing-off"] };
+const SCHEDULE_WORDS = { schedule_blocked: " cannot be planned", schedule_failed: " failed", schedule_skipped: " skipped a run", schedule_missed: " missed runs" };
 
 export default function home({ draw, load }) {
 	let minutes = 15;
@@ -74,6 +75,11 @@ export default function home({ draw, load }) {
 				why = one.reason && h("code", { title: one.reason }, one.reason);
 			if (one.source) {
 				found.push(item(one.source, shape, tone, [h("b", one.source), " makes no progress", lasts], [why]));
+				continue;
+			}
+			if (one.schedule) {
+				const title = [h("b", one.schedule), SCHEDULE_WORDS[one.kind], one.schedules > 1 && quiet(` (one of ${number(one.schedules)})`)];
+				found.push(item(`${one.kind} ${name}`, shape, tone, title, [why], link("schedules", { class: "button" }, "Schedules")));
 				continue;
 			}
 			if (one.kind === "unreachable") {

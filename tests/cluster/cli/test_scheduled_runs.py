@@ -1,16 +1,17 @@
-"""The inputs and results of scheduled runs on a real node: encoded by the app's codec, and shown as valid JSON."""
+"""Scheduled runs on a real node: what is stored of them with a codec, and what operators see of them."""
 
 from __future__ import annotations
 
 import asyncio
 import os
+import re
 import urllib.request
 from collections.abc import Iterator
 
 import msgspec
 import pytest
 
-from holdfast import Client, Context, Endpoint, Service
+from holdfast import Client, Context, Endpoint, Service, TerminalError
 from tests.cluster.real_node import RealNode, start_node
 from tests.waiting import eventually
 
@@ -30,6 +31,11 @@ def node(tmp_path_factory) -> Iterator[RealNode]:
     started = start_node(tmp_path_factory.mktemp("payloads"))
     yield started
     started.process.kill()
+
+
+async def fetch(node: RealNode, path: str) -> bytes:
+    with await asyncio.to_thread(urllib.request.urlopen, f"http://127.0.0.1:{node.admin}/{path}", timeout=20) as answer:
+        return answer.read()
 
 
 async def test_with_a_codec_nothing_of_a_scheduled_run_is_stored_in_plain_text(node: RealNode, tmp_path) -> None:
@@ -79,6 +85,36 @@ async def test_a_number_beyond_floats_leaves_the_listing_valid(node: RealNode, t
     async with Endpoint([numbers]).running(f"unix:{tmp_path}/app"):
         await asyncio.to_thread(node.done, "deployments", "register", f"unix:{tmp_path}/app")
     node.done("schedules", "create", "huge", "numbers/take", "1e999", "--cron", "0 0 29 2 *")
-    url = f"http://127.0.0.1:{node.admin}/schedules?service=numbers"
-    with await asyncio.to_thread(urllib.request.urlopen, url, timeout=20) as answer:
-        assert [each["input"] for each in msgspec.json.decode(answer.read())["schedules"]] == ["1e999"]
+    listed = msgspec.json.decode(await fetch(node, "schedules?service=numbers"))
+    assert [each["input"] for each in listed["schedules"]] == ["1e999"]
+
+
+async def test_failed_and_skipped_runs_are_in_status_and_metrics(node: RealNode, tmp_path) -> None:
+    jobs = Service("jobs")
+
+    @jobs.handler
+    async def fail(ctx: Context) -> None:
+        raise TerminalError("no paper")
+
+    @jobs.handler
+    async def linger(ctx: Context) -> None:
+        await ctx.sleep("1 h")
+
+    def troubles() -> dict[str, tuple[str, int]]:
+        found = [each for each in node.json("status")["troubles"] if each["service"] == "jobs"]
+        return {each["kind"]: (each["handler"], each["schedules"]) for each in found}
+
+    for number in range(5):
+        jobs.schedule(fail, every="1s", name=f"fail-{number}", overlap="parallel")
+    jobs.schedule(linger, every="1s")
+    async with Endpoint([jobs]).running(f"unix:{tmp_path}/app"):
+        await asyncio.to_thread(node.done, "deployments", "register", f"unix:{tmp_path}/app")
+        expected = {"schedule_failed": ("fail", 5), "schedule_skipped": ("linger", 1)}
+        await asyncio.to_thread(eventually, lambda: troubles() == expected, "both conditions are reported")
+    status = node.done("status")
+    assert ("no paper" in status, "schedule jobs/linger skipped a run" in status) == (True, True), status
+    metrics = (await fetch(node, "metrics")).decode()
+    for handler, outcome in (("fail", "failed"), ("linger", "skipped")):
+        assert re.search(
+            f'schedule_runs_total{{handler="{handler}",outcome="{outcome}",service="jobs"}} [1-9]', metrics
+        )

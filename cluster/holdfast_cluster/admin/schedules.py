@@ -15,7 +15,7 @@ from holdfast_cluster.admin.invocation_listing import page_size
 from holdfast_cluster.ingress.payloads import JSON, check_input
 from holdfast_cluster.routing.admin_error import InvalidRequest, NotFound, Refused
 from holdfast_cluster.routing.ingress_error import IngressError
-from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError
+from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError, FlowRefused
 from holdfast_partition_processor.catalog.schedule_options import (
     ScheduleRefused,
     read_schedule,
@@ -66,6 +66,7 @@ class ScheduleAdmin:
     async def put(self, request: pb.PutScheduleRequest) -> pb.ScheduleState:
         """Raises AdminError."""
         spec = self._spec(request)
+        self._call(spec)
         partition = self._partition(spec.name)
         now_ms = partition.clock_ms()
         if request.dry_run:
@@ -152,8 +153,11 @@ class ScheduleAdmin:
             raise InvalidRequest(f"input: {error.message}") from None
 
     def _call(self, spec: ScheduleSpec) -> ResolvedCall | None:
+        """Return None if the handler is not registered. Raises InvalidRequest if its limits refuse the input."""
         try:
             return call_of(self._catalog(), spec)
+        except FlowRefused as error:
+            raise InvalidRequest(f"schedule {spec.name!r}: {error.message}") from None
         except CatalogError:
             return None
 

@@ -55,7 +55,7 @@ def remedy(trouble: pb.Trouble) -> str:
             forget = f"holdfast sources forget {shlex.quote(one_line(trouble.source))}"
             return f"start or restart its process; if the source is retired, `{forget}`"
         case pb.Trouble.SCHEDULE_BLOCKED:
-            return "upgrade the tzdata package on all nodes, or replace the schedule"
+            return f"change the schedule or its handler; `holdfast schedules describe {_schedule(trouble)}` shows it"
         case pb.Trouble.SCHEDULE_FAILED:
             return f"`holdfast schedules describe {_schedule(trouble)}` shows the run; fix the cause, then run it again"
         case pb.Trouble.SCHEDULE_SKIPPED:

@@ -23,7 +23,12 @@ import msgspec
 from msgspec.structs import replace
 
 from holdfast_partition_processor.catalog.catalog import Catalog, revisions_of
-from holdfast_partition_processor.catalog.schedule_options import ScheduleRefused, succeed_in_code
+from holdfast_partition_processor.catalog.schedule_options import (
+    ScheduleRefused,
+    colliding,
+    collision_words,
+    succeed_in_code,
+)
 from holdfast_partition_processor.model.command import Deployment, HttpEndpoint, ScheduleSpec, Service
 from holdfast_partition_processor.model.schedule import recurrence_of
 from holdfast_proto.framing import PROTOCOL_VERSION, PROTOCOL_VERSION_MAX, PROTOCOL_VERSION_MIN
@@ -230,7 +235,8 @@ def _notes(catalog: Catalog, known: Deployment | None, planned: Deployment) -> I
             yield f"service {service.name!r} is no longer offered by {planned.id}"
 
 
-def _schedule_notes(before: Iterable[ScheduleSpec], after: Iterable[ScheduleSpec]) -> Iterable[str]:
+def _schedule_notes(before: Iterable[ScheduleSpec], after: tuple[ScheduleSpec, ...]) -> Iterable[str]:
+    yield from (collision_words(*pair) for pair in colliding(after))
     known = {schedule.name: schedule for schedule in before}
     for schedule in after:
         when = recurrence_of(schedule)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable, Iterator
 
 from msgspec.structs import replace
 
@@ -86,7 +87,31 @@ def succeed(previous: ScheduleSpec | None, spec: ScheduleSpec, is_only: bool = F
 def succeed_in_code(previous: dict[str, ScheduleSpec], service: Service) -> Service:
     """Apply `succeed` to the schedules of a service; ``previous`` has the registered ones by name."""
     is_only = len(service.schedules) == 1
-    return replace(service, schedules=tuple(succeed(previous.get(s.name), s, is_only) for s in service.schedules))
+    schedules = tuple(succeed(previous.get(spec.name), spec, is_only) for spec in service.schedules)
+    for pair in colliding(schedules):
+        if any(_runs(spec) != _runs(previous.get(spec.name)) for spec in pair):
+            raise ScheduleRefused(collision_words(*pair))
+    return replace(service, schedules=schedules)
+
+
+def colliding(schedules: Iterable[ScheduleSpec]) -> Iterator[tuple[ScheduleSpec, ScheduleSpec]]:
+    """Yield pairs of a workflow's schedules that have the same key and the same due times."""
+    first: dict[object, ScheduleSpec] = {}
+    for spec in schedules:
+        if spec.target.type is HandlerType.WORKFLOW_RUN and (other := first.setdefault(_runs(spec), spec)) is not spec:
+            yield other, spec
+
+
+def collision_words(first: ScheduleSpec, second: ScheduleSpec) -> str:
+    return (
+        f"schedules {first.name!r} and {second.name!r} have the same due times and the same key {first.target.key!r}, "
+        "but a workflow runs once per key; give each a key of its own"
+    )
+
+
+def _runs(spec: ScheduleSpec | None) -> object:
+    """Return what determines the keys of a schedule's runs."""
+    return None if spec is None else (spec.target, recurrence_of(spec))
 
 
 def _timing(spec: ScheduleSpec) -> tuple[str, int, str]:

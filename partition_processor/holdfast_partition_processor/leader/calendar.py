@@ -20,7 +20,7 @@ from collections.abc import Callable
 from itertools import islice
 from typing import NamedTuple
 
-from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError
+from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError, FlowRefused
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import (
     HandlerType,
@@ -64,18 +64,21 @@ class Calendar:
         row = self._storage.get(t.SCHEDULES, b"", schedule_id)
         if row is None:
             return None
+        now, call, problem = self._clock_ms(), None, ""
         try:
             call = call_of(self._catalog(), row.spec)
+        except FlowRefused as error:  # Runs continue under the limits that they had, but never without any.
+            problem = error.message
+            if row.call is None:
+                return _postponed(row, woke_ms, now, problem)
         except CatalogError:
-            call = None  # its run will say so, and wait for the handler
-        now = self._clock_ms()
+            pass  # its run will say so, and wait for the handler
         try:
             found = find_due(row, now)
         except Exception as error:
             if not isinstance(error, BadRecurrence):
                 logger.exception("schedule %s can't be planned", row.spec.name)
-            again_ms = now + LOOK_AGAIN_MS
-            return ScheduleWoke(row.id, row.version, woke_ms, (), False, row.done_ms, 0, again_ms, problem=str(error))
+            return _postponed(row, woke_ms, now, str(error))
         wake_ms = found.next_ms and found.next_ms + delay_of(row)
         if _overflows(row, found):  # The due times stay in the calendar, where they take no room.
             found, wake_ms = Due((), False, row.done_ms, found.due[0], None), now + BACKLOG_POLL_MS
@@ -90,7 +93,15 @@ class Calendar:
             wake_ms,
             found.gap,
             call,
+            problem,
         )
+
+
+def _postponed(row: Schedule, woke_ms: int, now_ms: int, problem: str) -> ScheduleWoke:
+    """Return a command that starts nothing and keeps the due times for the next look."""
+    return ScheduleWoke(
+        row.id, row.version, woke_ms, (), False, row.done_ms, 0, now_ms + LOOK_AGAIN_MS, problem=problem
+    )
 
 
 class Due(NamedTuple):

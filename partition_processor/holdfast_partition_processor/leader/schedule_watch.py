@@ -32,7 +32,7 @@ PAUSE_SECONDS = 0.005
 
 class Condition(Enum):
     BLOCKED = "blocked"
-    """The leader cannot compute the schedule's due times."""
+    """The leader cannot compute the schedule's due times, or the limits of its runs."""
     FAILED = "failed"
     """The latest run that ended failed."""
     SKIPPED = "skipped"

@@ -64,7 +64,7 @@ class Schedule(msgspec.Struct, frozen=True, array_like=True):
     last_id: bytes = b""
     last_failure: str = ""  # of the latest run that ended; empty: it succeeded
     gap: tuple[int, int] | None = None  # the latest due times that nobody made up for: first and last
-    problem: str = ""  # why its calendar can't be read at present
+    problem: str = ""  # why its calendar or its limits can't be read at present
     # The remaining fields are set only by entries of format 3 or later.
     running_since_ms: int = 0  # When the active run started; 0 if the overlap policy applies however late it was.
     backlog_last_ms: int = 0  # The due time of the last run of the latest backfill or catch-up.

@@ -43,8 +43,9 @@ def test_only_a_single_schedule_gets_the_bare_due_time_as_its_key() -> None:
 def test_registered_schedules_keep_their_keys() -> None:
     catalog = stored(manifest("a", "b", key="{due}"))
     assert plan_registration(catalog, manifest("a", "b"), "app:1", "dp_2", 0).outcome is RegistrationOutcome.UNCHANGED
-    changed = manifest("a", "b", "c", cron="0 8 * * *")
+    changed = manifest("a", "b", "c")
     assert keys(plan_registration(catalog, changed, "app:2", "dp_2", 0)) == ["{due}", "{due}", "bill/c@{due}"]
+    assert keys(plan_registration(catalog, manifest("a", cron="0 8 * * *"), "app:2", "dp_2", 0)) == ["{due}"]
     assert keys(plan_move(catalog, catalog.deployments["dp_1"], manifest("a", "b"), "app:2")) == ["{due}", "{due}"]
     assert keys(plan_registration(catalog, manifest("a", key="a-{due}"), "app:2", "dp_2", 0)) == ["a-{due}"]
 
@@ -67,3 +68,10 @@ def test_a_misleading_schedule_is_accepted_only_if_it_is_already_registered(opti
     for catalog in (Catalog.of(()), stored(manifest("a"))):
         with pytest.raises(IncompatibleDeployment, match="schedule 'bill/a'"):
             plan_registration(catalog, found, "app:2", "dp_2", 0)
+
+
+def test_schedules_with_the_same_key_and_due_times_are_refused_unless_they_are_registered() -> None:
+    found = manifest("a", "b", key="bill-{due}")
+    with pytest.raises(IncompatibleDeployment, match="a key of its own"):
+        plan_registration(Catalog.of(()), found, "app:1", "dp_1", 0)
+    assert any("a key of its own" in note for note in plan_registration(stored(found), found, "app:2", "dp_2", 0).notes)

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from holdfast_partition_processor.catalog.catalog import Catalog
+from holdfast_partition_processor.catalog.catalog import Catalog, FlowRefused
 from holdfast_partition_processor.leader.calendar import (
     LOOK_AGAIN_MS,
     RUNS_AT_ONCE,
@@ -15,7 +15,7 @@ from holdfast_partition_processor.leader.calendar import (
     find_due,
 )
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.command import HandlerType, Missed, ScheduleSpec, Target
+from holdfast_partition_processor.model.command import HandlerType, Missed, ResolvedCall, ScheduleSpec, Target
 from holdfast_partition_processor.model.ids import schedule_id
 from holdfast_partition_processor.model.schedule import LATE_MS, Schedule, delay_of
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
@@ -111,3 +111,15 @@ def test_calendars_end_with_the_year_9999() -> None:
 def test_it_ends() -> None:
     row = hourly(end_ms=BEGAN + HOUR)
     assert find_due(row, BEGAN + 2 * HOUR)[:4] == ((BEGAN + HOUR,), False, BEGAN + 2 * HOUR, 0)
+
+
+def test_a_run_whose_limits_refuse_its_input_never_starts_without_limits(monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(*_: object) -> None:
+        raise FlowRefused("no value for {input.tenant}")
+
+    monkeypatch.setattr("holdfast_partition_processor.leader.calendar.call_of", refuse)
+    storage, new = MemoryStorage(), hourly()
+    for row, due in ((new, ()), (replace(new, call=ResolvedCall(new.spec.target)), (BEGAN + HOUR,))):
+        storage.put(t.SCHEDULES, b"", row.id, row)
+        woke = Calendar(storage, lambda: BEGAN + HOUR, lambda: Catalog.of(())).look(BEGAN, row.id)
+        assert (woke.due, woke.problem) == (due, "no value for {input.tenant}")

@@ -643,6 +643,7 @@ class Open(_message.Message):
     ITEMS_FIELD_NUMBER: _builtins.int
     STEP_ITEMS_FIELD_NUMBER: _builtins.int
     AWAKEABLES_FIELD_NUMBER: _builtins.int
+    EXPIRING_STATE_FIELD_NUMBER: _builtins.int
     service: _builtins.str
     handler: _builtins.str
     key: _builtins.str
@@ -678,6 +679,10 @@ class Open(_message.Message):
     def absent_state(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """names of eager_state that have no value"""
 
+    @_builtins.property
+    def expiring_state(self) -> _containers.RepeatedCompositeFieldContainer[Global___ExpiringState]:
+        """The values in the start message that have a time to live. From that time on, the endpoint must read them lazily."""
+
     def __init__(
         self,
         *,
@@ -697,14 +702,38 @@ class Open(_message.Message):
         items: _builtins.int = ...,
         step_items: _builtins.bool = ...,
         awakeables: _builtins.int = ...,
+        expiring_state: _abc.Iterable[Global___ExpiringState] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent_state", b"absent_state", "attempt", b"attempt", "awakeables", b"awakeables", "created_at_ms", b"created_at_ms", "features", b"features", "handler", b"handler", "invocation_id", b"invocation_id", "items", b"items", "key", b"key", "node_time_ms", b"node_time_ms", "protocol_version", b"protocol_version", "service", b"service", "step_items", b"step_items", "traceparent", b"traceparent", "tracestate", b"tracestate", "untraced", b"untraced"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent_state", b"absent_state", "attempt", b"attempt", "awakeables", b"awakeables", "created_at_ms", b"created_at_ms", "expiring_state", b"expiring_state", "features", b"features", "handler", b"handler", "invocation_id", b"invocation_id", "items", b"items", "key", b"key", "node_time_ms", b"node_time_ms", "protocol_version", b"protocol_version", "service", b"service", "step_items", b"step_items", "traceparent", b"traceparent", "tracestate", b"tracestate", "untraced", b"untraced"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Open: _TypeAlias = Open  # noqa: Y015
+
+@_typing.final
+class ExpiringState(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    EXPIRES_AT_MS_FIELD_NUMBER: _builtins.int
+    name: _builtins.bytes
+    expires_at_ms: _builtins.int
+    """on the node's clock, see Open.node_time_ms"""
+    def __init__(
+        self,
+        *,
+        name: _builtins.bytes = ...,
+        expires_at_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expires_at_ms", b"expires_at_ms", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ExpiringState: _TypeAlias = ExpiringState  # noqa: Y015
 
 @_typing.final
 class Reset(_message.Message):
@@ -802,6 +831,7 @@ class Checkpoint(_message.Message):
     SIGNALS_FIELD_NUMBER: _builtins.int
     AWAKEABLES_FIELD_NUMBER: _builtins.int
     CANCELS_FIELD_NUMBER: _builtins.int
+    UNREAD_SIGNALS_FIELD_NUMBER: _builtins.int
     input: _builtins.bytes
     awakeables: _builtins.int
     """that were made so far"""
@@ -811,6 +841,10 @@ class Checkpoint(_message.Message):
     def signals(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """by name: how many the handler has taken. All others are handed to it again"""
 
+    @_builtins.property
+    def unread_signals(self) -> _containers.RepeatedCompositeFieldContainer[Global___UnreadSignal]:
+        """Signals that `signals` counts as taken only because a later one of their name was read. They are delivered again."""
+
     def __init__(
         self,
         *,
@@ -818,14 +852,38 @@ class Checkpoint(_message.Message):
         signals: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         awakeables: _builtins.int = ...,
         cancels: _builtins.int = ...,
+        unread_signals: _abc.Iterable[Global___UnreadSignal] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["awakeables", b"awakeables", "cancels", b"cancels", "input", b"input", "signals", b"signals"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awakeables", b"awakeables", "cancels", b"cancels", "input", b"input", "signals", b"signals", "unread_signals", b"unread_signals"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Checkpoint: _TypeAlias = Checkpoint  # noqa: Y015
+
+@_typing.final
+class UnreadSignal(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    POSITION_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    position: _builtins.int
+    """among the signals of this name in the journal, from 0"""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        position: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "position", b"position"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UnreadSignal: _TypeAlias = UnreadSignal  # noqa: Y015
 
 @_typing.final
 class StepLimit(_message.Message):

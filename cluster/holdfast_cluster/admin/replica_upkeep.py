@@ -97,7 +97,7 @@ class ReplicaUpkeep:
         if name == self._node.name:
             return await self.digest_here(partition, index)
         assert self._node.log is not None, "it leads the partition"
-        if self._node.log.format_of(name) != FORMAT_VERSION and name in self._node.log.peers:
+        if self._node.log.format_of(name) != FORMAT_VERSION and name in self._node.log.peers():
             return pb.ReplicaDigest(node=name, failure="it runs another release, which hashes rows differently")
         asked = pb.VerifyPartitionRequest(partition=partition, index=index)
         return pb.ReplicaDigest.FromString(await self._ask(name, "VerifyPartition", asked))

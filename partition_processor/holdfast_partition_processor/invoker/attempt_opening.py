@@ -9,6 +9,7 @@ from typing import NamedTuple
 from holdfast_partition_processor.invoker.protocol_versions import WITH_ACKS, WITHOUT_METADATA, without_metadata
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.model.scope import split
+from holdfast_partition_processor.model.tables import Expiring
 from holdfast_partition_processor.model.trace import TraceContext
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
@@ -24,6 +25,8 @@ class EagerState(NamedTuple):
     """There may be more."""
     absent: Sequence[bytes] = ()
     """Names that were to be sent, and have no value."""
+    expiring: Sequence[tuple[bytes, int]] = ()
+    """Name and expiry time of the entries that have a time to live."""
 
 
 NO_STATE = EagerState((), partial=True)
@@ -31,7 +34,9 @@ EAGER_ROWS_MAX = 10_000
 """Values that are sent with the start of an attempt, however small: all other attempts wait while they are read."""
 
 
-def eager_state(rows: Iterable[tuple[bytes, bytes]], names: Sequence[bytes] | None, bytes_max: int) -> EagerState:
+def eager_state(
+    rows: Iterable[tuple[bytes, bytes | Expiring]], names: Sequence[bytes] | None, bytes_max: int
+) -> EagerState:
     """``rows`` are all that the object has, or, unless ``names`` is None, all that it has of those. Of a large object
     they are not all read: small values behind large ones are looked for as long as those are no more than is sent."""
     absent: list[bytes] = []
@@ -41,16 +46,20 @@ def eager_state(rows: Iterable[tuple[bytes, bytes]], names: Sequence[bytes] | No
         absent = [name for name in names if name not in there]
     fitting: list[tuple[bytes, bytes]] = []
     room, left_out = bytes_max, 0
-    for name, value in rows:
+    expiring: list[tuple[bytes, int]] = []
+    for name, row in rows:
         if left_out > bytes_max or len(fitting) == EAGER_ROWS_MAX:
-            return EagerState(fitting, True, absent)
+            return EagerState(fitting, True, absent, expiring)
+        value = row if isinstance(row, bytes) else row.value
         size = len(name) + len(value)
         if size <= room:
             room -= size
             fitting.append((name, value))
+            if not isinstance(row, bytes):
+                expiring.append((name, row.until_ms))
         else:
             left_out += size
-    return EagerState(fitting, names is not None or left_out > 0, absent)
+    return EagerState(fitting, names is not None or left_out > 0, absent, expiring)
 
 
 def opening_frames(
@@ -85,6 +94,8 @@ def opening_frames(
         open_.awakeables = invocation.awakeables
     if state.absent:
         open_.absent_state.extend(state.absent)
+    for name, expires_at_ms in state.expiring:
+        open_.expiring_state.add(name=name, expires_at_ms=expires_at_ms)
     if trace is not None:
         open_.traceparent = trace.traceparent
         open_.tracestate = trace.state

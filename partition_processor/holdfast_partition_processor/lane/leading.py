@@ -47,6 +47,7 @@ from holdfast_partition_processor.machine.entries import CALLS
 from holdfast_partition_processor.machine.frames import validate
 from holdfast_partition_processor.machine.many import Frames
 from holdfast_partition_processor.machine.records import state_of
+from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import (
     CallHeld,
     ForwardNotifications,
@@ -371,10 +372,10 @@ class Lane:
                 later.append(call)
                 continue
             state: dict[bytes, bytes] = {}
-            for name, value in state_of(storage, target.service, target.key or "", now_ms):
-                state[name] = value
+            for name, row in storage.scan(t.STATE, t.object_group(target.service, target.key or "")):
+                state[name] = value = t.state_value(row) or b""
                 size += len(name) + len(value)
-                if size > STATE_BYTES_MAX:
+                if size > STATE_BYTES_MAX or type(row) is t.Expiring:  # a block can't say when a value expires
                     call.plan.habit.left(self._loop.time())
                     away.append(call)
                     break

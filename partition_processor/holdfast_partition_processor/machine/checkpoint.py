@@ -76,7 +76,8 @@ def begin_anew(turn: Turn, live: Live, message: ep.Checkpoint) -> None:
 
 def _not_taken(turn: Turn, live: Live, message: ep.Checkpoint) -> list[pb.Notification]:
     """Signals by name, and cancellations, that the handler did not know of. Who waited for an awakeable is gone."""
-    taken = Counter(dict(message.signals))
+    seen: Counter[str] = Counter()
+    unread = {(signal.name, signal.position) for signal in message.unread_signals}
     cancels = message.cancels
     found: list[pb.Notification] = []
     for _, frame in turn.storage.scan(t.JOURNAL, live.sub):
@@ -89,10 +90,10 @@ def _not_taken(turn: Turn, live: Live, message: ep.Checkpoint) -> list[pb.Notifi
             else:
                 found.append(signal)
         elif signal.HasField("signal_name"):
-            if taken[signal.signal_name]:
-                taken[signal.signal_name] -= 1
-            else:
+            name = signal.signal_name
+            if seen[name] >= message.signals.get(name, 0) or (name, seen[name]) in unread:
                 found.append(signal)
+            seen[name] += 1
     return found
 
 

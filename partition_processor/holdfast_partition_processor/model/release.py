@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from holdfast_log.types import LogError
 from holdfast_partition_processor.model import command as c
+from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType
 
@@ -77,6 +78,8 @@ def _untraced(call: c.ResolvedCall | None) -> c.ResolvedCall | None:
 
 
 def _frame_format(frame: c.StoredFrame) -> int:
+    if frame.type == MessageType.CHECKPOINT and ep.Checkpoint.FromString(frame.body).unread_signals:
+        return 3
     call = frame.resolved
     has_new_field = (call is not None and (call.flow is not None or call.trace != b"")) or _sets_expiring_state(frame)
     return max(FRAME_FORMATS.get(frame.type, 1), 2 if has_new_field else 1)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Generator
 from contextvars import Context, copy_context
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
@@ -19,7 +19,7 @@ from holdfast._handler.invocation import Invocation
 from holdfast._handler.journal import Journal
 from holdfast._handler.location import awaiting
 from holdfast._handler.loop import RESTLESS_SECONDS_MAX, InvocationLoop, Restless, enter, leave
-from holdfast._handler.runner import DurableFuture, Outcome, as_text, equals, is_true
+from holdfast._handler.runner import DurableFuture, Outcome, SignalFuture, as_text, equals, is_true
 from holdfast._values.wire import VOID, Decode, decode_none, from_failure
 from holdfast.errors import Cancelled, NotDurable
 from holdfast_proto import protocol_pb2 as pb
@@ -73,6 +73,9 @@ class AsyncRunner:
     def future(self, decode: Decode[T]) -> AsyncFuture[T]:
         number = self._loop.next_number()
         return AsyncFuture(decode, self._loop, number)  # type: ignore[abstract]  # see `holdfast.context.Future`
+
+    def signal_future(self, decode: Decode[T]) -> AsyncSignalFuture[T]:
+        return AsyncSignalFuture(decode, self._loop, self._loop.next_number())  # type: ignore[abstract]
 
     def start(self, function: Callable[..., Any], args: list[Any], kwargs: dict[str, Any], variables: Context) -> None:
         self._context = variables
@@ -248,3 +251,28 @@ class AsyncFuture(_Future[T]):
 
     def __eq__(self, other: object) -> bool:
         return equals(self, other, "await")
+
+
+class AsyncSignalFuture(AsyncFuture[T], SignalFuture[T]):
+    """Records every way in which a handler can learn that the signal has arrived."""
+
+    def done(self) -> bool:
+        done = asyncio.Future.done(self)
+        self.noticed |= done
+        return done
+
+    def result(self) -> T:
+        self.done()
+        return asyncio.Future.result(self)
+
+    def exception(self) -> BaseException | None:
+        self.done()
+        return super().exception()
+
+    def add_done_callback(self, fn: Callable[[Any], object], /, *, context: Context | None = None) -> None:
+        self.done()
+        super().add_done_callback(fn, context=context or copy_context())
+
+    def __await__(self) -> Generator[Any, None, T]:
+        self.done()
+        return asyncio.Future.__await__(self)

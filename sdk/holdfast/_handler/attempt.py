@@ -343,7 +343,7 @@ class Attempt:
                 invocation, journal, cancellation, around.handler_threads, self._rested, definition.function
             )
         context = HandlerContext(definition, invocation, journal, runner, clock, around.clock, cancellation)
-        context.state_sent = (start.state_map, opening.absent_state, start.partial_state)
+        context.state_sent = (start, opening)
         context.retried = (start.retry_count_since_last_stored_entry, start.duration_since_last_stored_entry)
         self._runner, self._context, self._start = runner, context, None
         invocation.attempt_under_way = self
@@ -657,7 +657,7 @@ class Attempt:
         self._over()
         if self._payloads is not None:
             try:
-                frames = self._payloads.encode(frames)
+                *frames, last = self._payloads.encode([*frames, last])
             except CodecFailed as error:
                 frames, last = [], encode_frame(MessageType.ERROR, error_message(error).SerializeToString())
         self._stream.end(frames, last)

@@ -83,6 +83,9 @@ class Waiter(Protocol):
 
 
 class SignalWaiter(Waiter, Protocol):
+    noticed: bool
+    """Whether the handler has waited for the signal or looked at it since it arrived."""
+
     def done(self) -> bool:
         """Whether it takes nothing any more: a timeout went off, say."""
         ...
@@ -155,7 +158,7 @@ class Journal:
         self._early_signals: dict[int, pb.Notification] = {}
         self._named: dict[str, deque[SignalWaiter]] = {}
         self._early_named: dict[str, deque[pb.Notification]] = {}
-        self._taken_signals: dict[str, int] = {}  # of each name, how many somebody got
+        self._taken_signals: dict[str, list[SignalWaiter]] = {}  # by name, the futures that got one, in order
         self._next_completion_id = 1
         self._awakeables = SIGNAL_FIRST_AWAKEABLE
         self._patches: dict[str, bool] = {}  # changes of the code: whether they count here
@@ -210,8 +213,7 @@ class Journal:
         while waiters:
             waiter = waiters.popleft()
             if not waiter.done():
-                self._take(notification.signal_name)
-                waiter.complete(notification)
+                self._hand_over(notification, waiter)
                 return
         self._early_named.setdefault(notification.signal_name, deque()).append(notification)
 
@@ -306,26 +308,31 @@ class Journal:
         self.check()
         early = self._early_named.get(name)
         if early:
-            self._take(name)
-            waiter.complete(early.popleft())
+            self._hand_over(early.popleft(), waiter)
         else:
             self._named.setdefault(name, deque()).append(waiter)
 
-    def _take(self, name: str) -> None:
-        self._taken_signals[name] = self._taken_signals.get(name, 0) + 1
+    def _hand_over(self, signal: pb.Notification, waiter: SignalWaiter) -> None:
+        self._taken_signals.setdefault(signal.signal_name, []).append(waiter)
+        waiter.noticed = waiter.awaited
+        waiter.complete(signal)
 
     def begin_anew(self, content: bytes) -> None:
         """Nothing more is issued in this attempt; the next one has ``content`` as its input, and no other entries."""
         self.check_all_issued(ends=True)
         self.check()
-        self.failure = BegunAnew(
-            ep.Checkpoint(
-                input=content,
-                signals=self._taken_signals,
-                awakeables=self._awakeables - SIGNAL_FIRST_AWAKEABLE,
-                cancels=self.cancels - self.cancel_requested,
-            )
+        checkpoint = ep.Checkpoint(
+            input=content,
+            awakeables=self._awakeables - SIGNAL_FIRST_AWAKEABLE,
+            cancels=self.cancels - self.cancel_requested,
         )
+        for name, waiters in self._taken_signals.items():
+            taken = max((position + 1 for position, waiter in enumerate(waiters) if waiter.noticed), default=0)
+            checkpoint.signals[name] = taken
+            for position in range(taken):
+                if not waiters[position].noticed:
+                    checkpoint.unread_signals.add(name=name, position=position)
+        self.failure = BegunAnew(checkpoint)
 
     def skip_awakeables(self, count: int) -> None:
         """So many were made before the last checkpoint, and may still be completed."""
@@ -395,6 +402,7 @@ class Journal:
         self.closed = True
         for waiters in (self._waiting, self._signals, self._early_signals, self._named, self._early_named):
             waiters.clear()
+        self._taken_signals.clear()
         self._notifications.clear()
 
     # ---------------------------------------------------------------- at rest

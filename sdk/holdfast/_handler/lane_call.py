@@ -511,7 +511,7 @@ class LaneCall(HandlerContext):
         if did is None:
             did = self.did = LaneJournal(self, self.lane_loop)
             if self.start.states:
-                self._state_known = State(did, dict(self.start.states[self.place]), partial=False)
+                self._state_known = State(did, NodeClock(), dict(self.start.states[self.place]), partial=False)
         return did
 
     @property

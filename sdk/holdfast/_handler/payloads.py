@@ -77,6 +77,10 @@ class AttemptPayloads:
             items = ep.Items.FromString(frame[HEADER_BYTES:])
             items.values[:] = [encode(self._codec, value) for value in items.values]
             return encode_frame(code, items.SerializeToString())
+        if code == MessageType.CHECKPOINT:
+            checkpoint = ep.Checkpoint.FromString(frame[HEADER_BYTES:])
+            checkpoint.input = encode(self._codec, checkpoint.input)
+            return encode_frame(code, checkpoint.SerializeToString())
         if code not in _PAYLOADS or (code == MessageType.OUTPUT and not self._answers_coded):
             return frame
         kind = pb.ProposeRunCompletionMessage if code == MessageType.PROPOSE_RUN_COMPLETION else MESSAGES[code]

@@ -57,6 +57,12 @@ class DurableFuture(CallFuture[T], Awakeable[T]):
     def fail(self, error: BaseException) -> None: ...
 
 
+class SignalFuture(DurableFuture[T]):
+    """The future of a named signal. A checkpoint delivers the signal again unless the handler has noticed it."""
+
+    noticed = False
+
+
 _PLAIN = (str, bytes, int, float, list, tuple, dict, set)
 _warned: set[tuple[object, int]] = set()
 _kept: set[tuple[object, int]] = set()
@@ -187,6 +193,8 @@ class Runner(Protocol):
     def future(self, decode: Decode[T]) -> DurableFuture[T]:
         """A future for the handler to wait for."""
         ...
+
+    def signal_future(self, decode: Decode[T]) -> SignalFuture[T]: ...
 
     def turn(self) -> DurableFuture[None]:
         """One that is done when everything else had its turn."""

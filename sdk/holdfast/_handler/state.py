@@ -2,13 +2,16 @@
 
 The start of an attempt brings what is stored: all of it, or, when it is large or asked to be lazy, a part or nothing.
 What is known is answered at once (and the answer recorded); what is not is fetched. Own writes are known. On replay,
-the recorded variant decides.
+the recorded variant decides. A value whose time to live may have passed is no longer known: the node decides whether it
+still exists.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any
 
+from holdfast._handler.clock import NodeClock
 from holdfast._handler.journal import Journal, Waiter
 from holdfast._values.wire import STATE_NAME_BYTES_MAX, checked
 from holdfast_proto import protocol_pb2 as pb
@@ -18,20 +21,23 @@ from holdfast_proto.framing import MessageType
 class State:
     """See the module."""
 
-    __slots__ = ("_journal", "partial", "values")
+    __slots__ = ("_clock", "_journal", "expires_at_ms", "partial", "values")
 
-    def __init__(self, journal: Journal, values: dict[bytes, bytes | None], partial: bool) -> None:
+    def __init__(self, journal: Journal, clock: NodeClock, values: dict[bytes, bytes | None], partial: bool) -> None:
         """``values``: None for what is known to be absent. ``partial``: there may be more."""
         self._journal = journal
         self.values = values
         self.partial = partial
+        self._clock = clock
+        self.expires_at_ms: dict[bytes, int] = {}
+        """For each value with a time to live, the earliest time on the node's clock at which it may be gone."""
 
     def get(self, name: str, future: Waiter) -> None:
         """Complete ``future`` with the value, now or later."""
         journal, key = self._journal, _key(name)
         number = journal.completion_id()
         recorded = journal.peek()
-        if self._is_lazy(recorded, MessageType.GET_LAZY_STATE, key not in self.values):
+        if self._is_lazy(recorded, MessageType.GET_LAZY_STATE, key not in self.values, (key,)):
             command = pb.GetLazyStateCommandMessage(key=key, result_completion_id=number)
             journal.command(MessageType.GET_LAZY_STATE, command)
             journal.wait(number, future)
@@ -48,7 +54,7 @@ class State:
         journal = self._journal
         number = journal.completion_id()
         recorded = journal.peek()
-        if self._is_lazy(recorded, MessageType.GET_LAZY_STATE_KEYS, True):
+        if self._is_lazy(recorded, MessageType.GET_LAZY_STATE_KEYS, True, self.expires_at_ms):
             command = pb.GetLazyStateKeysCommandMessage(result_completion_id=number)
             journal.command(MessageType.GET_LAZY_STATE_KEYS, command)
             journal.wait(number, future)
@@ -65,23 +71,32 @@ class State:
         """``kept_ms``: how long; 0: for good."""
         key = _key(name)
         command = pb.SetStateCommandMessage(key=key, value=pb.Value(content=content), kept_ms=kept_ms)
-        self._journal.command(MessageType.SET_STATE, command)
+        recorded = self._journal.command(MessageType.SET_STATE, command)
         self.values[key] = content
+        if not kept_ms:
+            self.expires_at_ms.pop(key, None)
+        else:  # a replayed write was stored at an unknown earlier time
+            self.expires_at_ms[key] = self._clock.now_ms() + kept_ms if recorded is None else 0
 
     def clear(self, name: str) -> None:
         key = _key(name)
         self._journal.command(MessageType.CLEAR_STATE, pb.ClearStateCommandMessage(key=key))
         self.values[key] = None
+        self.expires_at_ms.pop(key, None)
 
     def clear_all(self) -> None:
         self._journal.command(MessageType.CLEAR_ALL_STATE, pb.ClearAllStateCommandMessage())
-        self.values = {}
+        self.values, self.expires_at_ms = {}, {}
         self.partial = False
 
-    def _is_lazy(self, recorded: tuple[int, bytes] | None, lazy: int, unknown: bool) -> bool:
+    def _is_lazy(self, recorded: tuple[int, bytes] | None, lazy: int, unknown: bool, keys: Iterable[bytes]) -> bool:
         if recorded is not None:
             return recorded[0] == lazy
-        return self.partial and unknown
+        return (self.partial and unknown) or (bool(self.expires_at_ms) and self._may_have_expired(keys))
+
+    def _may_have_expired(self, keys: Iterable[bytes]) -> bool:
+        now_ms = self._clock.now_ms()
+        return any(self.expires_at_ms.get(key, now_ms + 1) <= now_ms for key in keys)
 
     def _read(self, key: bytes) -> pb.GetEagerStateCommandMessage:
         value = self.values.get(key)

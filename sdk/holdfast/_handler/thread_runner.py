@@ -22,7 +22,7 @@ from holdfast._handler.calls import Cancellation
 from holdfast._handler.invocation import CURRENT, Invocation
 from holdfast._handler.journal import Journal
 from holdfast._handler.location import caller
-from holdfast._handler.runner import DurableFuture, Outcome, as_text, equals, is_true
+from holdfast._handler.runner import DurableFuture, Outcome, SignalFuture, as_text, equals, is_true
 from holdfast._handler.threads import Job, WorkerThreads
 from holdfast._values.wire import VOID, Decode, decode_none, from_failure
 from holdfast.errors import AttemptStopped, NotDurable, Suspended
@@ -84,6 +84,9 @@ class ThreadRunner:
 
     def future(self, decode: Decode[T]) -> BlockingFuture[T]:
         return BlockingFuture(decode, self)  # type: ignore[abstract]  # see `holdfast.context.Future`
+
+    def signal_future(self, decode: Decode[T]) -> BlockingSignalFuture[T]:
+        return BlockingSignalFuture(decode, self)  # type: ignore[abstract]
 
     def turn(self) -> BlockingFuture[None]:
         future = self.future(decode_none)
@@ -240,6 +243,18 @@ class BlockingFuture(DurableFuture[T]):
         if asyncio._get_running_loop() is not None:
             raise _not_async()
         return _blocked(self)  # awaited by an interceptor, in the handler's thread
+
+
+class BlockingSignalFuture(BlockingFuture[T], SignalFuture[T]):
+    """Records whether the handler has learned that the signal has arrived."""
+
+    def done(self) -> bool:
+        self.noticed |= self._done
+        return self._done
+
+    def result(self) -> T:
+        self.done()
+        return super().result()
 
 
 def _blocked(future: BlockingFuture[T]) -> Generator[Any, Any, T]:

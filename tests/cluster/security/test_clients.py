@@ -10,11 +10,14 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+import grpc
 import pytest
+from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 
 from holdfast import Certificate, Client, Context, Credentials, Endpoint, IngressError, Service
 from holdfast.log import LogClient, LogError
@@ -251,3 +254,25 @@ def test_a_failed_handshake_leaves_no_lines_of_grpc(guarded: Guarded) -> None:
 def test_an_app_that_wants_certificates_of_nodes_does_not_serve_without_its_own() -> None:
     with pytest.raises(ValueError, match="HOLDFAST_CERTIFICATE"):
         Certificate.from_environment({"HOLDFAST_NODES_CA": "nodes-ca.crt"})
+
+
+def test_a_certificate_gives_credentials_to_a_grpc_server_of_your_own(guarded: Guarded) -> None:
+    files = guarded.files
+    server = grpc.server(ThreadPoolExecutor(1))
+    health_pb2_grpc.add_HealthServicer_to_server(health.HealthServicer(), server)
+    port = server.add_secure_port("127.0.0.1:0", Certificate(files.certificate, files.key, files.ca).credentials())
+    server.start()
+
+    def check(*key_and_certificate: str) -> int:
+        credentials = grpc.ssl_channel_credentials(
+            *(Path(path).read_bytes() for path in (files.ca, *key_and_certificate))
+        )
+        with grpc.secure_channel(f"127.0.0.1:{port}", credentials) as channel:
+            return health_pb2_grpc.HealthStub(channel).Check(health_pb2.HealthCheckRequest(), timeout=30).status
+
+    try:
+        assert check(files.key, files.certificate) == health_pb2.HealthCheckResponse.SERVING
+        with pytest.raises(grpc.RpcError):
+            check()
+    finally:
+        server.stop(None).wait()

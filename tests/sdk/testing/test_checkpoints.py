@@ -174,3 +174,46 @@ async def test_a_long_journal_is_warned_of(monkeypatch: pytest.MonkeyPatch, capl
         async with Engine([long]) as engine:
             await engine.call(loop)
     assert ["ctx.checkpoint(state)" in record.message for record in caplog.records] == [True]
+
+
+@lives.handler
+async def skips(ctx: Context, how: str, read: list[str] | None = None) -> list[str]:
+    """Asks for three signals, notices only the second, and reads all that are left after a checkpoint."""
+    if read is not None:
+        while (letter := await ctx.signal("letters", str)) != "end":
+            read.append(letter)
+        return read
+    futures = [ctx.signal("letters", str) for _ in range(3)]
+    await ctx.sleep(60)
+    if how == "await":
+        await futures[1]
+    elif how == "wait":
+        await asyncio.wait([futures[1]])
+    else:
+        assert futures[1].done()
+    await ctx.checkpoint(how, [])
+    raise AssertionError("nothing runs behind a checkpoint")
+
+
+@lives.handler
+def skips_in_a_thread(ctx: Context, how: str, read: list[str] | None = None) -> list[str]:
+    if read is not None:
+        return list(iter(lambda: ctx.signal("letters", str).result(), "end"))
+    futures = [ctx.signal("letters", str) for _ in range(3)]
+    ctx.sleep(60).result()
+    assert getattr(futures[1], how)()
+    return ctx.checkpoint(how, []).result()
+
+
+@pytest.mark.parametrize("replay", ["always", "never"])
+@pytest.mark.parametrize(
+    ("handler", "how"),
+    [(skips, "await"), (skips, "wait"), (skips, "done"), (skips_in_a_thread, "result"), (skips_in_a_thread, "done")],
+)
+async def test_signals_that_the_handler_did_not_notice_are_delivered_again(handler, how, replay):
+    async with Engine([lives], replay=replay) as engine:
+        handle = await engine.send(handler, how)
+        await engine.advance(1)
+        for letter in ("a", "b", "c", "d", "end"):
+            await engine.signal(handle.id, "letters", letter)
+        assert await handle.result() == ["a", "c", "d"]

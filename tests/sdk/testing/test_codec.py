@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 
 import pytest
 
@@ -12,6 +13,7 @@ from holdfast import (
     Context,
     ObjectContext,
     Service,
+    SharedContext,
     TerminalError,
     VirtualObject,
     Workflow,
@@ -20,6 +22,7 @@ from holdfast import (
 )
 from holdfast.testing import Engine
 from holdfast.testing._driver import EngineConnection
+from holdfast_partition_processor.model import tables as t
 
 SECRET = "attack at dawn"
 orders = Service("orders")
@@ -105,3 +108,66 @@ async def test_what_a_codec_can_not_read_is_tried_again() -> None:
     codec: Codec = Keyless()
     async with Engine([book], codec=codec) as engine:
         assert await engine.call(note["today"], "hello") == ["hello"]
+
+
+audited = VirtualObject("audited")
+
+
+def secret(kind: str) -> str:
+    return f"marker-{kind}"
+
+
+@audited.handler
+async def echo(ctx: ObjectContext, text: str) -> str:
+    return secret("callee-result")
+
+
+@audited.shared
+async def shared_echo(ctx: SharedContext, text: str) -> str:
+    await ctx.emit(secret("scheduled-item"))
+    return secret("scheduled-result")
+
+
+@audited.handler
+async def everything(ctx: ObjectContext, text: str) -> str:
+    if text == secret("checkpoint"):
+        assert await ctx.get("kept", str) == secret("state")
+        assert await ctx.signal("in", str) == secret("client-signal")
+        await ctx.emit(secret("item"))
+        return secret("result")
+    ctx.log.warning(secret("log-line"))
+    ctx.set("kept", secret("state"))
+    ctx.set("expiring", secret("expiring-state"), ttl="1h")
+    await ctx.run(secret, "step-result")
+    await ctx.call(echo["other"], secret("call-argument"))
+    ctx.options(delay=1).send(echo["other"], secret("send-argument"))
+    ctx.send(tell["audit"], secret("promise"))
+    await ctx.call(decide["audit"])
+    ctx.send_signal(ctx.id, "own", secret("handler-signal"))
+    own, outside = ctx.awakeable(str), ctx.awakeable(str)
+    ctx.resolve_awakeable(own.id, secret("handler-awakeable"))
+    await ctx.emit(outside.id)
+    assert [await own, await outside] == [secret("handler-awakeable"), secret("client-awakeable")]
+    return await ctx.checkpoint(secret("checkpoint"))
+
+
+audited.schedule(shared_echo["declared"], every="1m", input=secret("declared-schedule"))
+
+
+async def test_no_kind_of_user_value_is_stored_in_plain_text() -> None:
+    async with Engine([audited, plan], codec=Scrambled()) as engine:
+        await engine.schedule("created", shared_echo["created"], every="1m", input=secret("created-schedule"))
+        handle = await engine.send(everything["audit"], secret("input"))
+        await engine.signal(handle.id, "in", secret("client-signal"))
+        async for awakeable_id in handle.stream(str):
+            await engine.resolve_awakeable(awakeable_id, secret("client-awakeable"))
+            break
+        assert await handle.result() == secret("result")
+        await engine.advance("2m")
+        disk = engine._driver.disk
+        stored = b"".join(disk.content(path) for path in disk.paths())
+        storage = engine._driver.node.storage
+        rows = [list(storage.scan(table, group)) for table in t.ALL_TABLES for group in storage.scan_groups(table, b"")]
+    stored += repr(rows).encode()
+    assert stored.count(b"holdfast-due") >= 2, "both schedules ran"
+    assert set(re.findall(rb"marker-[a-z-]+", stored)) == set()

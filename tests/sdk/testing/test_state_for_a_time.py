@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from datetime import timedelta
 
+import pytest
+
 from holdfast import ObjectContext, SharedContext, VirtualObject
-from holdfast.testing import Engine
+from holdfast.testing import Engine, HandlerFailed
 from holdfast_partition_processor.model import tables as t
 
 cache = VirtualObject("cache")
@@ -63,3 +65,33 @@ async def test_it_outlives_a_crash_of_the_node():
         assert (await engine.call(look["a"]))[0] == "x"
         await engine.advance("2 min")
         assert (await engine.call(look["a"]))[0] is None
+
+
+@cache.handler
+async def look_later(ctx: ObjectContext, write: bool) -> list[object]:
+    if write:
+        ctx.set("value", "x", ttl=5)
+    await ctx.sleep(2)
+    before = [await ctx.get("value", str), await ctx.keys()]
+    await ctx.sleep(4)
+    return [before, [await ctx.get("value", str), await ctx.keys()]]
+
+
+@pytest.mark.parametrize("replay", ["always", "never"])
+@pytest.mark.parametrize("write", [False, True])
+async def test_a_value_expires_while_a_handler_waits(write, replay, calls_travel_as):
+    replay = "always" if calls_travel_as == "blocks" else replay  # a node sends no expiring state in a block
+    async with Engine([cache], replay=replay) as engine:
+        await engine.call(put["a"], "x", 5)
+        assert await engine.call(look_later["a"], write) == [["x", ["value"]], [None, []]]
+
+
+@cache.handler
+async def put_until(ctx: ObjectContext) -> None:
+    ctx.set("value", "x", ttl=ctx.now() + timedelta(seconds=1))
+
+
+async def test_a_datetime_is_refused_as_ttl():
+    async with Engine([cache]) as engine:
+        with pytest.raises(HandlerFailed, match="ttl must be a duration"):
+            await engine.call(put_until["a"])

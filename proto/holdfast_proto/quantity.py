@@ -7,6 +7,8 @@ import re
 DURATION_MS_MAX = 100 * 365 * 24 * 60 * 60 * 1000
 """A hundred years: more is a mistake in the unit, and would not fit into every clock."""
 SIZE_BYTES_MAX = 1 << 50
+CHARACTERS_MAX = 200
+"""Longest text that is parsed. Quantities come from the network, and parsing blocks the event loop."""
 
 _MS = {
     **dict.fromkeys(("ms", "msec", "millis", "millisecond", "milliseconds"), 1),
@@ -47,6 +49,7 @@ def plain_digits(text: str) -> str:
 
 def parse_duration(text: str) -> int:
     """Milliseconds, a fraction of one rounded. Raises BadQuantity."""
+    _check_length(text, "duration")
     if text[:1] in ("P", "p"):
         total = _iso_ms(text)
     else:
@@ -62,12 +65,20 @@ def parse_duration(text: str) -> int:
 
 def parse_size(text: str) -> int:
     """Bytes. Raises BadQuantity."""
+    _check_length(text, "size")
     total = _sum_of_parts(text, _BYTES)
     if total is None:
         raise BadQuantity(f"{text[:80]!r} is not a size, as in 512B, 64KiB, 32MiB, 2GiB or 1GB{_about_comma(text)}")
     if total > SIZE_BYTES_MAX or total != int(total):
         raise BadQuantity(f"{text[:80]!r} is not a whole number of bytes below 1 PiB")
     return int(total)
+
+
+def _check_length(text: str, kind: str) -> None:
+    if len(text) > CHARACTERS_MAX:
+        raise BadQuantity(
+            f"{text[:80]!r} is not a {kind}: it has {len(text)} characters, the limit is {CHARACTERS_MAX}"
+        )
 
 
 def _about_comma(text: str) -> str:

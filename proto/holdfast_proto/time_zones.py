@@ -14,6 +14,8 @@ from importlib.resources import files
 from pathlib import Path
 from zoneinfo import ZoneInfo
 
+SUGGESTION_CHARACTERS_MAX = 200
+"""A longer name resembles no zone, and comparing it with all of them would take seconds."""
 _NAME = re.compile(r"[\w+-]{1,40}(?:/[\w+-]{1,40}){0,3}", re.ASCII)
 """The form of a zone's name. It has no dots, so it cannot lead out of the database's directory."""
 _VERSION = re.compile(r"(?:# version )?(\d{4})([a-z]+)")
@@ -54,6 +56,8 @@ def canonical_time_zone(name: str) -> str:
     try:
         load_time_zone(name)
     except UnknownTimeZone as error:
+        if len(name) > SUGGESTION_CHARACTERS_MAX:
+            raise
         for known in zoneinfo.available_timezones():
             if known.lower() == name.lower():
                 return known

@@ -88,3 +88,9 @@ def test_any_text_is_read_or_refused(text: str) -> None:
     for parse in (parse_duration, parse_size):
         with suppress(BadQuantity):
             assert parse(text) >= 0
+
+
+@pytest.mark.parametrize(("parse", "part"), [(parse_duration, "1s "), (parse_size, "1B ")])
+def test_an_overlong_text_is_refused_without_being_parsed(parse, part):
+    with pytest.raises(BadQuantity, match="3000 characters, the limit is 200"):
+        parse(part * 1_000)

@@ -59,3 +59,9 @@ def test_a_zone_that_only_one_database_has_is_found(system, version: str) -> Non
 def test_other_files_are_not_zones(name: str) -> None:
     with pytest.raises(UnknownTimeZone):
         load_time_zone(name)
+
+
+def test_an_overlong_name_is_not_compared_with_every_zone(monkeypatch):
+    monkeypatch.delattr(zoneinfo, "available_timezones")
+    with pytest.raises(UnknownTimeZone, match="there is no time zone"):
+        time_zones.canonical_time_zone("a" * 1_000)

@@ -15,12 +15,13 @@ from collections.abc import Mapping
 from holdfast_cluster.admin.command_reply import ask
 from holdfast_cluster.admin.invocation_listing import page_size
 from holdfast_cluster.routing.admin_error import InvalidRequest, NotFound, Refused
-from holdfast_partition_processor.catalog.catalog import Catalog
+from holdfast_partition_processor.catalog.catalog import KEY_BYTES_MAX, Catalog
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import EditState, ServiceType
 from holdfast_partition_processor.model.frame_body import STATE_KEY_BYTES_MAX
 from holdfast_partition_processor.model.ids import partition_key_of, partition_of
+from holdfast_partition_processor.model.scope import split
 from holdfast_partition_processor.model.tables import Reading
 from holdfast_proto import admin_pb2
 
@@ -136,6 +137,8 @@ def _check_keyed(catalog: Catalog, service: str) -> None:
 def _check_edit(request: admin_pb2.EditStateRequest) -> None:
     if not request.key:
         raise InvalidRequest("key is empty; state is edited one key at a time")
+    if request.set and (key_bytes := len(split(request.key)[1].encode())) > KEY_BYTES_MAX:  # no call could read it
+        raise InvalidRequest(f"key has {key_bytes:,} bytes, the limit is {KEY_BYTES_MAX:,}")
     edits = len(request.set) + len(request.clear)
     if edits > EDITS_MAX:
         raise InvalidRequest(f"set and clear have {edits:,} entries, the limit is {EDITS_MAX:,}")

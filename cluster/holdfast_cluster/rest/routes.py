@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 VERSION_MIN, VERSION_MAX = 2, 5
+UNKNOWN_FIELDS_MAX = 100
+"""Each unknown field of a body is compared with the known ones, which blocks the event loop."""
 _FIELDS = msgspec.json.Decoder(dict[str, msgspec.Raw])
 _VERSION = re.compile(rf"/v([{VERSION_MIN}-{VERSION_MAX}])(?=/|$)")
 
@@ -37,8 +39,11 @@ def _check_spelling(type: Any, body: bytes) -> None:
     would do nothing without a word. Raises WrongShape."""
     known = getattr(type, "__struct_encode_fields__", ())
     given = _FIELDS.decode(body) if body and known else {}
-    for name in given.keys() - set(known):
-        meant = get_close_matches(name, [each for each in known if each not in given], n=1, cutoff=0.85)
+    unknown = given.keys() - set(known)
+    if len(unknown) > UNKNOWN_FIELDS_MAX:
+        raise WrongShape(f"the body has {len(unknown):,} unknown fields, the limit is {UNKNOWN_FIELDS_MAX}")
+    for name in unknown:
+        meant = get_close_matches(name[:80], [each for each in known if each not in given], n=1, cutoff=0.85)
         if meant:
             raise WrongShape(f"{name[:80]!r} is not known here; did you mean {meant[0]!r}?")
 

@@ -92,6 +92,7 @@ async def test_an_answer_is_bounded_in_bytes_but_one_value_always_fits(
         ({"service": "greeter", "key": "k"}, Refused, "greeter.*plain service"),
         ({"key": ""}, InvalidRequest, "key is empty"),
         ({"clear": ["x" * 1_025]}, InvalidRequest, "1,025 bytes.*1,024"),
+        ({"key": "k" * 1_025, "set": [admin_pb2.StateEntry(name="a")]}, InvalidRequest, "key has 1,025 bytes.*1,024"),
         ({"clear": [""]}, InvalidRequest, "0 bytes"),
         ({"clear": ["a"], "set": [admin_pb2.StateEntry(name="a")]}, InvalidRequest, "'a' is named twice"),
         ({"clear": ["a"] * 1_001}, InvalidRequest, "1,001 entries.*1,000"),

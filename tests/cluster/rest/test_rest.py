@@ -111,6 +111,7 @@ def test_a_misspelt_field_is_named_and_one_of_a_newer_client_left_alone(ask):
         "'inactivity_timeuot' is not known here; did you mean 'inactivity_timeout'?",
     )
     assert ask("PATCH", "/services/greeter", {"of_tomorrow": 1})[0] == 200
+    assert ask("PATCH", "/services/greeter", {f"field{number}": 1 for number in range(101)})[0] == 422
 
 
 def test_spaces_around_a_name_are_not_part_of_it(real, ask):

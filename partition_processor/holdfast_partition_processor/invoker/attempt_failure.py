@@ -134,7 +134,7 @@ def command(
         invocation.attempt,
         Failure(failed.failure.code, failed.failure.message[:MESSAGE_CHARACTERS_MAX], metadata),
         decided,
-        deployment,
+        deployment if failed.reached else "",  # a call that no app has received may still go to a newer one
         *failed.related,
         invocation.incarnation,
         failed.reached,

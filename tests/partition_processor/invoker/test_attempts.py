@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import socket
+
 from msgspec.structs import replace
 
 from holdfast_partition_processor.catalog.catalog import SPREAD_MS, Catalog
@@ -75,6 +77,15 @@ async def test_what_did_nothing_at_a_removed_deployment_begins_at_the_latest(ben
     bench.start(under_way)
     failed = await bench.failure(under_way.id)
     assert "dp_removed" in failed.failure.message
+
+
+async def test_an_attempt_that_reaches_no_app_does_not_pin_the_deployment(bench: Bench) -> None:
+    """Otherwise calls that arrive while an app is down would wait for it even after its successor is registered."""
+    with socket.socket() as unused:
+        unused.bind(("127.0.0.1", 0))
+        bench.catalog = Catalog.of([deployment(f"127.0.0.1:{unused.getsockname()[1]}")])
+        failed = await bench.failure(bench.start(bench.row(), INPUT))
+    assert (failed.reached, failed.deployment) == (False, "")
 
 
 async def test_steps_that_do_not_say_where_they_ran_are_replayed_to_the_code_of_their_time(bench: Bench) -> None:

@@ -139,8 +139,6 @@ def read_recurrence(cron: str, every_ms: int, time_zone: str = "", start_ms: int
 def parse_recurrence(cron: str, every_ms: int, time_zone: str = "", start_ms: int = 0, end_ms: int = 0) -> Recurrence:
     """Like `read_recurrence`, but accept a misleading recurrence, because an existing schedule may have one."""
     if cron:
-        if len(cron) > CRON_CHARACTERS_MAX:
-            raise BadRecurrence(f"the cron line has {len(cron)} characters, the limit is {CRON_CHARACTERS_MAX}")
         if every_ms:
             raise BadRecurrence("a schedule has either a cron line or an interval, not both")
         cron, every_ms, zone = _read_line(cron)
@@ -276,6 +274,8 @@ def _check_cron(cron: str) -> None:
 
 def _read_line(line: str) -> tuple[str, int, str]:
     """As a line of five fields, or an interval; and the time zone that it names. Raises BadRecurrence."""
+    if len(line) > CRON_CHARACTERS_MAX:
+        raise BadRecurrence(f"the cron line has {len(line)} characters, the limit is {CRON_CHARACTERS_MAX}")
     text, zone = line.strip("\ufeff \t\r\n\"'`"), ""
     if (prefixed := _ZONE.fullmatch(text)) is not None:
         zone, text = prefixed[1], prefixed[2].strip()

@@ -9,7 +9,14 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from holdfast_proto.recurrence import BadRecurrence, Recurrence, misleading, parse_recurrence, read_recurrence
+from holdfast_proto.recurrence import (
+    BadRecurrence,
+    Recurrence,
+    cron_time_zone,
+    misleading,
+    parse_recurrence,
+    read_recurrence,
+)
 
 MINUTE, HOUR, DAY = 60_000, 3_600_000, 86_400_000
 BERLIN = "Europe/Berlin"
@@ -245,3 +252,8 @@ def test_any_line_is_read_or_refused_and_is_read_the_same_again(seed: int) -> No
             continue
         assert parse_recurrence(when.cron, 0) == when, (seed, fields)
         assert misleading(when) is None or when.cron in misleading(when), (seed, fields)
+
+
+def test_an_overlong_line_is_refused_before_its_time_zone_is_looked_for():
+    with pytest.raises(BadRecurrence, match="the limit is 200"):
+        cron_time_zone("1," * 200 + "1 * * * *")

@@ -34,10 +34,11 @@ CREATE TABLE IF NOT EXISTS holdfast_outbox (
     body text,         -- the argument, as JSON
     data bytea,        -- instead of body, for what is not text
     headers text,      -- {"name": "value"}
-    position bigint,   -- set when it is sent; then the row is deleted
+    position bigint,   -- the reader's own: apps leave it NULL
     refused text       -- why no invocation can begin; set it to NULL to have it tried again
 );
 CREATE TABLE IF NOT EXISTS holdfast_outbox_reader (producer text NOT NULL, position bigint NOT NULL);
+ALTER TABLE holdfast_outbox_reader REPLICA IDENTITY FULL;  -- in a publication, updates need this or a key
 INSERT INTO holdfast_outbox_reader SELECT gen_random_uuid(), 0 WHERE NOT EXISTS (SELECT FROM holdfast_outbox_reader);
 CREATE OR REPLACE FUNCTION holdfast_outbox_notify() RETURNS trigger LANGUAGE plpgsql AS
     $$ BEGIN PERFORM pg_notify('holdfast_outbox', ''); RETURN NULL; END $$;
@@ -54,7 +55,7 @@ CREATE TABLE IF NOT EXISTS holdfast_outbox (
     body TEXT,         -- the argument, as JSON
     data BLOB,         -- instead of body, for what is not text
     headers TEXT,      -- {"name": "value"}
-    position INTEGER,  -- set when it is sent; then the row is deleted
+    position INTEGER,  -- the reader's own: apps leave it NULL
     refused TEXT       -- why no invocation can begin; set it to NULL to have it tried again
 );
 CREATE TABLE IF NOT EXISTS holdfast_outbox_reader (producer TEXT NOT NULL, position INTEGER NOT NULL);

@@ -5,27 +5,29 @@ from __future__ import annotations
 import os
 import pwd
 import shutil
+import socket
 import subprocess
 import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-import pytest
+from tests.tools import missing
+from tests.waiting import eventually
 
 USER = "postgres"
 SETTINGS = ("fsync=off", "listen_addresses=", "log_min_messages=fatal")
 
 
 def programs() -> Path:
-    """Skips the test when there are none."""
+    """Return the directory of the server's programs."""
     found = shutil.which("initdb")
     places = [Path(found).resolve().parent] if found else []
     places += sorted(Path("/usr/lib/postgresql").glob("*/bin"), reverse=True)
-    for place in places:
-        if (place / "pg_ctl").exists():
-            return place
-    pytest.skip("PostgreSQL is not installed: apt-get install postgresql")
+    usable = [place for place in places if (place / "pg_ctl").exists()]
+    if not usable:
+        missing("PostgreSQL is not installed: apt-get install postgresql")
+    return usable[0]
 
 
 def _run(directory: str, program: str, *arguments: str) -> None:
@@ -59,3 +61,31 @@ def running() -> Iterator[str]:
             yield f"postgresql://{USER}@/{USER}?host={directory}"
         finally:
             _run(directory, "pg_ctl", "stop", "-m", "immediate")
+
+
+@contextmanager
+def pooled(url: str) -> Iterator[str]:
+    """Put a PgBouncer in transaction mode in front of the database, and yield the URL that leads through it."""
+    program = shutil.which("pgbouncer", path=f"{os.environ['PATH']}:/usr/sbin")
+    if program is None:
+        missing("PgBouncer is not installed: apt-get install pgbouncer")
+    directory = Path(url.partition("?host=")[2])
+    (directory / "pgbouncer.ini").write_text(
+        f"[databases]\n* = host={directory} user={USER}\n"
+        f"[pgbouncer]\nunix_socket_dir = {directory}\nlisten_port = 6432\nauth_type = any\n"
+        "pool_mode = transaction\nserver_round_robin = 1\n"
+    )
+    who = {"user": USER, "group": USER, "extra_groups": []} if os.getuid() == 0 else {}
+    process = subprocess.Popen([program, "--quiet", str(directory / "pgbouncer.ini")], cwd=directory, **who)
+
+    def listens() -> bool:
+        assert process.poll() is None, "PgBouncer has ended"
+        with socket.socket(socket.AF_UNIX) as probe:
+            return probe.connect_ex(str(directory / ".s.PGSQL.6432")) == 0
+
+    try:
+        eventually(listens, "PgBouncer listens")
+        yield f"{url}&port=6432"
+    finally:
+        process.kill()
+        process.wait()

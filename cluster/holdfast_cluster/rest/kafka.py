@@ -5,6 +5,7 @@ Passwords and keys are not shown. Where one is sent back as it was shown, it sta
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Mapping
 from typing import Any
@@ -13,7 +14,7 @@ import msgspec
 
 from holdfast_cluster.rest.routes import Call, Permission, Reply, Routes, pb
 from holdfast_cluster.routing.admin_error import InvalidRequest, NotFound
-from holdfast_cluster.sources.subscription import SECRET, properties_of
+from holdfast_cluster.sources.subscription import properties_of
 from holdfast_cluster.sql.rows import time_text
 from holdfast_proto.identifiers import new_subscription_id
 from holdfast_proto.text import Unreadable
@@ -21,6 +22,15 @@ from holdfast_proto.text import Unreadable
 ROUTES = Routes()
 _READ, _OPERATE = Permission.READ, Permission.OPERATE
 HIDDEN = "********"
+_SECRET_NAME = re.compile(
+    r"pass(word|phrase|wd)|secret|credential|jaas|[._-]pem$|user[._-]?(name|info)|(private|api|access)[._-]?key"
+    r"|(^|[._-])(key|token)$|ssl[._-]key[._-]|keystore|oauthbearer[._-](config|extensions)",
+    re.IGNORECASE,
+)
+"""Covers the properties that librdkafka marks as sensitive, and those of Java clients and schema registries, which
+come along when a configuration is pasted. User names count: Confluent Cloud uses the API key as the user name."""
+_USER_IN_URL = re.compile(r"://[^/\s]*@")
+_ONLY_VARIABLES = re.compile(r"\$\{\w+\}(:\$\{\w+\})*")
 
 
 class NewSubscription(msgspec.Struct):
@@ -152,8 +162,9 @@ def _cluster(item: pb.KafkaCluster, plan: pb.KafkaPlan) -> dict[str, Any]:
 
 
 def _shown(properties: Mapping[str, str]) -> dict[str, str]:
-    """``${NAME}`` is no secret: it is where one stands."""
-    return {
-        name: HIDDEN if SECRET.search(name) and not value.startswith("${") else value
-        for name, value in sorted(properties.items())
-    }
+    return {name: HIDDEN if _is_secret(name, value) else value for name, value in sorted(properties.items())}
+
+
+def _is_secret(name: str, value: str) -> bool:
+    """A value that consists only of ``${NAME}`` is not a secret; it names the variable that holds one."""
+    return bool(_SECRET_NAME.search(name) or _USER_IN_URL.search(value)) and not _ONLY_VARIABLES.fullmatch(value)

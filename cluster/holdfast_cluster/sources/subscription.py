@@ -29,8 +29,6 @@ _OURS = ("enable.auto.commit", "enable.auto.offset.store", "auto.commit.interval
 """Offsets are committed when their records are durable in the cluster, and not before."""
 _OLDEST, _NEWEST = ("earliest", "smallest", "beginning"), ("latest", "largest", "end")
 _SERVER_NAMES = (SERVERS, "bootstrap_servers", "bootstrap-servers", "metadata.broker.list", "brokers")
-SECRET = re.compile(r"password|secret|\.pem$|key\.pem|sasl\.oauthbearer\.config|sasl\.jaas", re.IGNORECASE)
-"""Properties whose values are for nobody's eyes."""
 COMMANDS = ("plugin.library.paths", "sasl.kerberos.kinit.cmd")
 """Properties that run something on the machine of `holdfast kafka`. Only its own file may say that."""
 VARIABLES = "KAFKA_"

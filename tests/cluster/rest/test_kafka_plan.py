@@ -38,6 +38,32 @@ def test_passwords_are_not_shown_and_survive_what_is_sent_back(real: Any) -> Non
     assert ask(real, "GET", "/kafka-clusters/bank") == (404, "there is no Kafka cluster 'bank'")
 
 
+SENSITIVE_IN_LIBRDKAFKA = (
+    "ssl.key.location ssl.key.password ssl.key.pem ssl.ca.pem ssl.keystore.password sasl.username sasl.password "
+    "sasl.oauthbearer.config sasl.oauthbearer.client.secret sasl.oauthbearer.client.credentials.client.secret "
+    "sasl.oauthbearer.assertion.private.key.file sasl.oauthbearer.assertion.private.key.passphrase "
+    "sasl.oauthbearer.assertion.private.key.pem"
+)
+"""The properties that librdkafka 2.16 prints as [redacted] with debug=conf."""
+OF_OTHER_CLIENTS = "basic.auth.user.info schema.registry.basic.auth.user.info bearer.auth.token sasl.jaas.config"
+
+
+def test_no_kind_of_secret_is_shown(real: Any) -> None:
+    secrets = dict.fromkeys(f"{SENSITIVE_IN_LIBRDKAFKA} {OF_OTHER_CLIENTS}".split(), "hidden")
+    secrets["sasl.oauthbearer.token.endpoint.url"] = "https://shop:hidden@127.0.0.1:9/token"
+    secrets["sasl.password"] = "${hidden"
+    secrets["basic.auth.user.info"] = "${KAFKA_USER}:hidden"
+    plain = {"bootstrap.servers": "127.0.0.1:9", "security.protocol": "SASL_SSL", "ssl.ca.location": "ca.crt"}
+    created = ask(real, "POST", "/kafka-clusters", {"name": "vault", "properties": secrets | plain})[1]
+    subscription = {"source": "kafka://vault/orders", "sink": "service://greeter/greet", "options": secrets}
+    subscription_id = ask(real, "POST", "/subscriptions", subscription)[1]["id"]
+    answers = [ask(real, "GET", path) for path in ("/kafka-clusters", "/subscriptions")]
+    assert ask(real, "DELETE", f"/subscriptions/{subscription_id}")[0] == 202
+    assert ask(real, "DELETE", "/kafka-clusters/vault")[0] == 202
+    assert created["properties"] == dict.fromkeys(secrets, "********") | plain
+    assert "hidden" not in json.dumps(answers)
+
+
 @pytest.mark.parametrize(
     ("path", "body", "said"),
     [

@@ -81,3 +81,9 @@ async def test_a_forked_child_does_not_keep_the_port() -> None:
     finally:
         child.kill()
         child.join()
+
+
+def test_an_embedded_endpoint_does_not_serve_plain_text_when_the_environment_asks_for_tls(monkeypatch) -> None:
+    monkeypatch.setenv("HOLDFAST_CERTIFICATE", "app.crt")
+    monkeypatch.setenv("HOLDFAST_KEY", "app.key")
+    assert Endpoint([plain]).has_tls

@@ -193,14 +193,15 @@ def _remedy(row: Invocation, resume: str) -> str:
     if code == SILENT:
         longer = f"`holdfast services configure {row.target.service}/{row.target.handler} abort_timeout=1h`"
         return f"it is retried automatically; what takes so long belongs in a step, or needs more time: {longer}"
-    return f"it is retried automatically; {resume}` does so now"
+    return f"it is retried automatically; {resume} --on latest` does so now, on the latest deployment"
 
 
 def _pause(row: Invocation, name: str) -> Cause:
-    resume = f"`holdfast invocations resume {name}`"
+    resume = f"holdfast invocations resume {name}"
     if row.pause_asked:
-        return Cause("an operator paused it", row.status_ms, f"{resume} continues it")
-    remedy = f"repair the cause, then {resume}; --on latest moves it to the code that is deployed now"
+        remedy = f"`{resume}` continues it; --on latest also moves it to the latest deployment"
+        return Cause("an operator paused it", row.status_ms, remedy)
+    remedy = f"repair the cause, then `{resume} --on latest`; without --on latest it stays on its present deployment"
     return Cause(f"it is paused, because {_last_failure(row)}", row.status_ms, remedy)
 
 

@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Protocol
 
-from holdfast_cluster.metrics.trouble_words import over, remedy, trouble_words
+from holdfast_cluster.metrics.trouble_words import BY_OPERATOR, over, remedy, trouble_words
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.endpoints.endpoint_watch import EndpointWatch
 from holdfast_partition_processor.leader.processor import PartitionProcessor
@@ -37,7 +37,6 @@ FAILED_IN_A_ROW = 5
 REASON_CHARACTERS_MAX = 500
 SAID_AGAIN_SECONDS = 60.0
 """When more invocations of a handler were paused meanwhile; each of them would fill the log."""
-BY_OPERATOR = "an operator paused it"
 
 _SOURCE_KINDS = {pb.SourceState.BLOCKED: pb.Trouble.SOURCE_BLOCKED, pb.SourceState.SILENT: pb.Trouble.SOURCE_SILENT}
 _SCHEDULE_KINDS = {condition: pb.Trouble.Kind.Value(f"SCHEDULE_{condition.name}") for condition in Condition}

@@ -10,6 +10,7 @@ from holdfast_proto.quantity import format_duration
 from holdfast_proto.text import one_line
 
 REASON_CHARACTERS_MAX = 200
+BY_OPERATOR = "an operator paused it"
 _SCHEDULE_WORDS = {
     pb.Trouble.SCHEDULE_BLOCKED: "cannot be planned",
     pb.Trouble.SCHEDULE_FAILED: "failed in its latest run",
@@ -43,12 +44,17 @@ def trouble_words(trouble: pb.Trouble) -> str:
 
 
 def remedy(trouble: pb.Trouble) -> str:
-    which = trouble.invocation_id if trouble.invocations == 1 else f"--service {trouble.service}"
+    of_handler = f"--service {trouble.service} --handler {trouble.handler}"
+    which = trouble.invocation_id if trouble.invocations == 1 else of_handler
     match trouble.kind:
         case pb.Trouble.UNREACHABLE:
-            return "start the app again there, or register its new address; waiting invocations then continue"
+            move = f"holdfast deployments move {trouble.deployment_id} NEW_ADDRESS"
+            return f"start the app again there, or run `{move}`; waiting invocations then continue"
+        case pb.Trouble.PAUSED if trouble.reason == BY_OPERATOR:
+            return f"continue with `holdfast invocations resume {which}`; add --on latest to use the latest deployment"
         case pb.Trouble.PAUSED:
-            return f"fix the cause, then `holdfast invocations resume {which}`"
+            resume = f"holdfast invocations resume {which} --on latest"
+            return f"fix the cause, then `{resume}`; leave out --on latest to stay on the present deployment"
         case pb.Trouble.SOURCE_BLOCKED:
             return "fix the cause, and the source continues by itself; the log of its process has the details"
         case pb.Trouble.SOURCE_SILENT:
@@ -65,7 +71,8 @@ def remedy(trouble: pb.Trouble) -> str:
         case pb.Trouble.FAILING if not trouble.invocations:
             return f"none is being retried now; the next call of {trouble.service}/{trouble.handler} shows more"
         case _:
-            return "they are retried automatically; `holdfast invocations list --status backing_off` shows them"
+            resume = f"holdfast invocations resume {of_handler} --status backing_off --on latest"
+            return f"they are retried automatically on their present deployment; `{resume}` moves them to a fixed one"
 
 
 def over(trouble: pb.Trouble) -> str:

@@ -219,9 +219,31 @@ def _without_scheme(text: str) -> str:
 # ---------------------------------------------------------------- shown
 
 
+CONTINUATION = "\n  | "
+"""Precedes each further line of a message, so that none can be mistaken for a message of its own."""
+
+
+def escaped(text: str, keep: str = "") -> str:
+    """Replace each character that controls a terminal or ends a line with its escape sequence, except those in
+    ``keep``."""
+    return _CONTROL.sub(lambda found: found[0] if found[0] in keep else repr(found[0])[1:-1], text)
+
+
+def marked_lines(text: str) -> str:
+    """Return a text of several lines, such as a traceback, with control characters escaped and each line after the
+    first marked as a continuation."""
+    return escaped(text, keep="\n\t").replace("\n", CONTINUATION)
+
+
+def printable_json(document: Any, indent: int | None = None) -> str:
+    """Return JSON that keeps letters beyond ASCII, but escapes all characters that control a terminal or end a line."""
+    encoded = json.dumps(document, indent=indent, ensure_ascii=False)
+    return _CONTROL.sub(lambda found: found[0] if found[0] == "\n" else f"\\u{ord(found[0]):04x}", encoded)
+
+
 def one_line(text: Any, characters_max: int = 2_000) -> str:
     """What others said, for a log or a terminal: nothing in it ends the line, colours it or turns it around."""
-    shown = _CONTROL.sub(lambda found: repr(found[0])[1:-1], str(text)[: characters_max + 1])
+    shown = escaped(str(text)[: characters_max + 1])
     return shown if len(shown) <= characters_max else f"{shown[:characters_max]}…"
 
 

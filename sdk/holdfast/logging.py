@@ -5,6 +5,8 @@ not on a logger: a logger's filters do not see what its children log)::
 
     for handler in logging.getLogger().handlers:
         handler.addFilter(holdfast.logging.InvocationFilter())
+
+`EscapingFormatter` keeps text from clients from forging lines in such a log.
 """
 
 from __future__ import annotations
@@ -18,6 +20,7 @@ from holdfast._handler.invocation import Invocation, current
 from holdfast._sdk_logger import speak
 from holdfast._values.wire import sendable
 from holdfast_proto.endpoint_pb2 import LogLine
+from holdfast_proto.text import escaped, marked_lines
 
 FORMAT = "%(asctime)s %(levelname)-7s %(name)s %(invocation)s%(message)s"
 
@@ -39,10 +42,18 @@ class InvocationFilter(logging.Filter):
             return False
         if invocation.log_level and record.levelno >= invocation.log_level and not hasattr(record, "invocation_id"):
             _keep(invocation, record)  # once, however many handlers there are
-        prefix = f"[{invocation.path} {invocation.id}] "
+        prefix = f"[{escaped(invocation.path)} {invocation.id}] "
         _mark(record, prefix, invocation.id, invocation.service, invocation.handler, invocation.key, invocation.attempt)
         record.trace_id = invocation.trace_id
         return True
+
+
+class EscapingFormatter(logging.Formatter):
+    """A `logging.Formatter` for logs that contain text from clients, such as keys, inputs and error messages. It
+    escapes control characters, and begins each further line of a record, as in a traceback, with ``|``."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        return marked_lines(super().format(record))
 
 
 def replaying() -> bool:
@@ -108,7 +119,7 @@ def set_up(level: int = logging.INFO) -> None:
     root = logging.getLogger()
     if not root.handlers:
         stream = logging.StreamHandler()
-        stream.setFormatter(logging.Formatter(FORMAT))
+        stream.setFormatter(EscapingFormatter(FORMAT))
         root.addHandler(stream)
         root.setLevel(level)
     for handler in root.handlers:

@@ -14,10 +14,11 @@ from holdfast_cluster.cli.connection import Connection, connect, failure_of
 from holdfast_cluster.cli.durations import WhenType, local_time, now_ms
 from holdfast_cluster.cli.failure import UNAVAILABLE, CommandFailed
 from holdfast_cluster.cli.options import connected, idempotent, is_preview, previewed, timeout_option
-from holdfast_cluster.cli.output import print_json, printable
+from holdfast_cluster.cli.output import print_json
 from holdfast_cluster.cli.preview import would_start
 from holdfast_cluster.cli.target import request_of
 from holdfast_cluster.cli.waiting import finish, watched
+from holdfast_proto.text import escaped, printable_json
 
 if TYPE_CHECKING:
     from holdfast_proto import ingress_pb2
@@ -111,12 +112,12 @@ def follow(node: Connection, invocation_id: str, timeout_s: float | None, as_jso
 def _show(part: Any, as_json: bool) -> None:
     if as_json:
         for item in part.items:
-            click.echo(json.dumps({"item": value_of(item)}, ensure_ascii=False))
+            click.echo(printable_json({"item": value_of(item)}))
         if not part.items:
             click.echo(json.dumps({"rewind": part.index}))
         return
     for item in part.items:
-        click.echo(printable(item.decode("utf-8", "replace")))
+        click.echo(escaped(item.decode("utf-8", "replace"), keep="\n"))
     if not part.items:
         click.echo(f"a step is run again: of what it has emitted only the first {part.index} items hold", err=True)
 

@@ -27,6 +27,9 @@ ANSWER_SECONDS_MAX = 30.0
 MESSAGE_BYTES_MAX = 80 * 1024 * 1024
 """Twice the largest value and more: what a node sends is shown."""
 
+Metadata = tuple[tuple[str, str], ...]
+"""Of a gRPC request."""
+
 
 class Connection:
     """``admin``, ``ingress`` and ``log`` are the node's services."""
@@ -42,12 +45,12 @@ class Connection:
         self.ingress: IngressStub = IngressStub(channel)
         self.log: LogStub = LogStub(channel)
 
-    def ask(self, method: Any, request: Any) -> Any:
+    def ask(self, method: Any, request: Any, metadata: Metadata = ()) -> Any:
         """The answer of one rpc. Raises CommandFailed."""
         import grpc
 
         try:
-            return method(request, timeout=ANSWER_SECONDS_MAX)
+            return method(request, timeout=ANSWER_SECONDS_MAX, metadata=metadata)
         except grpc.RpcError as error:
             raise failure_of(error, self.address) from error
 
@@ -58,7 +61,7 @@ class Connection:
         status: admin_pb2.ClusterStatus = self.ask(self.admin.GetClusterStatus, admin_pb2.GetClusterStatusRequest())
         return status
 
-    def wait(self, method: str, request: Any, timeout_s: float | None) -> Any:
+    def wait(self, method: str, request: Any, timeout_s: float | None, metadata: Metadata = ()) -> Any:
         """The answer of an rpc of the ingress that waits for a result; failed attempts are told meanwhile.
         Raises CommandFailed."""
         import grpc
@@ -66,7 +69,7 @@ class Connection:
         from holdfast_cluster.cli.waiting import result_of
 
         try:
-            return result_of(self, method, request, timeout_s)
+            return result_of(self, method, request, timeout_s, metadata)
         except grpc.RpcError as error:
             if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED and not _names_invocation(error):
                 raise CommandFailed(

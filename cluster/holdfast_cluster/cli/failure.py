@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import json
 from typing import IO, Any
 
 import click
 
-from holdfast_cluster.cli.output import advice, printable
+from holdfast_cluster.cli.output import advice
+from holdfast_proto.text import marked_lines, printable_json
 
 FAILED = 1
 USAGE = 2
@@ -43,9 +43,9 @@ class CommandFailed(click.ClickException):
                 "next_step": self._next_step,
                 "exit_code": self.exit_code,
             }
-            click.echo(json.dumps({"error": error}, ensure_ascii=False), file=file, err=True)
+            click.echo(printable_json({"error": error}), file=file, err=True)
         else:
-            click.echo(printable(f"holdfast: {self.message}"), file=file, err=True)
+            click.echo(marked_lines(f"holdfast: {self.message}"), file=file, err=True)
 
 
 def _next_step(exit_code: int, context: click.Context | None) -> str:

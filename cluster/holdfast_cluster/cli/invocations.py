@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 from uuid import uuid4
 
 import click
 
 from holdfast_cluster.admin.documents import document_of
 from holdfast_cluster.cli import steering
-from holdfast_cluster.cli.connection import connect
+from holdfast_cluster.cli.connection import Metadata, connect
 from holdfast_cluster.cli.durations import now_ms, span_words
 from holdfast_cluster.cli.failure import USAGE, CommandFailed
 from holdfast_cluster.cli.options import NOT_EMPTY, confirmed, connected, is_preview, previewed, timeout_option
@@ -187,7 +188,7 @@ def attach(invocation_id: str, timeout_s: float | None, address: str, as_json: b
 
     with connect(address) as node:
         request = ingress_pb2.AttachRequest(invocation_id=invocation_id)
-        answer = node.wait("Attach", request, timeout_s)
+        answer = _as_operator_if_private(lambda metadata: node.wait("Attach", request, timeout_s, metadata))
     finish(answer, as_json)
 
 
@@ -225,7 +226,7 @@ def signal(
         if is_preview():
             would_tell(node, invocation_id, f"send signal {name!r} to", as_json)
             return
-        node.ask(node.ingress.Signal, request)
+        _as_operator_if_private(lambda metadata: node.ask(node.ingress.Signal, request, metadata))
     if as_json:
         print_json({"id": invocation_id, "signal": name, "outcome": "sent"})
     else:
@@ -379,6 +380,19 @@ def restart(
     """
     operation = replace(steering.RESTART, fields={"keep_through": keep_through, "deployment": where or ""})
     steering.run(operation, ids, filter_of(filters), yes, address, as_json)
+
+
+def _as_operator_if_private(ask: Callable[[Metadata], Any]) -> Any:
+    """Ask the ingress as a client, which any token may; ask again as an operator if the invocation is private."""
+    try:
+        return ask(())
+    except CommandFailed as error:
+        from holdfast_cluster.routing.ingress_error import IS_PRIVATE
+        from holdfast_cluster.security.guards import OPERATOR_METADATA
+
+        if IS_PRIVATE not in error.message:
+            raise
+    return ask(((OPERATOR_METADATA, "1"),))
 
 
 def _info(item: object, now: int) -> str:

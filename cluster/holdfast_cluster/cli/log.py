@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import secrets
 import sys
 import time
@@ -16,8 +15,9 @@ from holdfast_cluster.admin.documents import value_of
 from holdfast_cluster.cli.connection import ANSWER_SECONDS_MAX, connect, failure_of
 from holdfast_cluster.cli.failure import FAILED, UNAVAILABLE, USAGE, CommandFailed
 from holdfast_cluster.cli.options import NOT_EMPTY, confirmed, connected, is_preview, previewed
-from holdfast_cluster.cli.output import print_fields, print_json
+from holdfast_cluster.cli.output import print_fields, print_json, print_value
 from holdfast_cluster.cli.preview import would
+from holdfast_proto.text import printable_json
 
 if TYPE_CHECKING:
     from holdfast_proto import log_pb2
@@ -218,7 +218,7 @@ def tail(number: int, from_offset: int | None, count: int | None, offsets: bool,
     for answer in connection.tail(number, end if from_offset is None else from_offset):
         for offset, record in enumerate(answer.records, answer.first_offset):
             if as_json:
-                click.echo(json.dumps({"offset": offset, "value": value_of(record)}, ensure_ascii=False))
+                click.echo(printable_json({"offset": offset, "value": value_of(record)}))
             else:
                 _print_record(offset, record, offsets)
             shown += 1
@@ -233,7 +233,7 @@ def _read(request: log_pb2.ReadRequest, log: LogStub, seconds: float) -> log_pb2
 def _print_record(offset: int, record: bytes, with_offset: bool) -> None:
     """Byte by byte."""
     prefix = f"{offset}\t".encode() if with_offset else b""
-    click.echo(prefix + record)
+    print_value(prefix + record)
 
 
 @log.command("find-tail")

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import base64
-import json
-import re
 import sys
 import time
 from collections.abc import Iterable, Iterator, Sequence
@@ -14,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import click
 from click.core import ParameterSource
 
-from holdfast_proto.text import asking
+from holdfast_proto.text import asking, escaped, printable_json
 
 if TYPE_CHECKING:
     from rich.table import Table
@@ -25,7 +23,6 @@ GAP_COLUMNS = 3
 LONG_ROWS = 200
 LAST_COLUMNS_MIN = 16
 """The last column is folded when there is still so much room for it."""
-_CONTROL = re.compile(r"[\x00-\x09\x0b-\x1f\x7f-\x9f\u2028\u2029\u200e\u200f\u202a-\u202e\u2066-\u2069]")
 
 
 def advice(text: str, address: str = "") -> str:
@@ -39,7 +36,14 @@ def advice(text: str, address: str = "") -> str:
 
 
 def print_json(document: Any) -> None:
-    click.echo(json.dumps(document, indent=2, ensure_ascii=False))
+    click.echo(printable_json(document, indent=2))
+
+
+def print_value(value: bytes, *, newline: bool = True) -> None:
+    """Print a client's value: byte for byte into a pipe or file, and with control characters escaped on a terminal."""
+    if sys.stdout.isatty():
+        value = escaped(value.decode("utf-8", "backslashreplace"), keep="\n\t").encode()
+    click.echo(value, nl=newline)
 
 
 def print_table(columns: Sequence[str], rows: Iterable[Sequence[str]], *, empty: str) -> None:
@@ -49,7 +53,7 @@ def print_table(columns: Sequence[str], rows: Iterable[Sequence[str]], *, empty:
 
     rows = list(rows)
     if not rows:
-        click.echo(advice(empty), err=True)
+        click.echo(printable(advice(empty)), err=True)
         return
     console = Console(width=None if sys.stdout.isatty() else UNCUT_COLUMNS, highlight=False)
     if _columns_needed(columns, rows) > console.width:
@@ -68,7 +72,7 @@ def _long_table(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> Iterat
     entries."""
     from rich.cells import cell_len
 
-    shown = [[name.removesuffix(">") for name in columns], *([_in_line(cell) for cell in row] for row in rows)]
+    shown = [[name.removesuffix(">") for name in columns], *([printable(cell) for cell in row] for row in rows)]
     widths = [max(map(cell_len, cells)) for cells in zip(*shown, strict=True)]
     right = [name.endswith(">") for name in columns]
     for number, row in enumerate(shown):
@@ -101,7 +105,7 @@ def table_of(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> Table:
             name.removesuffix(">"), justify="right" if name.endswith(">") else "left", no_wrap=not last, overflow="fold"
         )
     for row in rows:
-        table.add_row(*(Text(_in_line(cell)) for cell in row))
+        table.add_row(*(Text(printable(cell)) for cell in row))
     return table
 
 
@@ -110,7 +114,7 @@ def print_fields(fields: Iterable[tuple[str, str]]) -> None:
     shown = [(name, value) for name, value in fields if value]
     width = max((len(name) for name, _ in shown), default=0)
     for name, value in shown:
-        click.echo(f"{name:<{width}}  {_in_line(value)}")
+        click.echo(f"{name:<{width}}  {printable(value)}")
 
 
 def shown_value(value: bytes) -> str:
@@ -122,13 +126,9 @@ def shown_value(value: bytes) -> str:
 
 
 def printable(text: str) -> str:
-    """Keys, names and errors hold whatever clients sent: nothing of it commands the terminal, or turns lines around."""
-    return _CONTROL.sub(lambda found: ascii(found[0])[1:-1], text)
-
-
-def _in_line(text: str) -> str:
-    """It does not look like a line of ours, either."""
-    return printable(text).replace("\n", "\\n")
+    """Return one line of output. Keys, names and errors hold whatever clients sent, so line breaks and characters that
+    control the terminal are escaped."""
+    return escaped(text)
 
 
 def one_line(text: str, characters_max: int) -> str:

@@ -15,6 +15,7 @@ import click
 from holdfast_cluster.cli.app_process import AppTarget
 from holdfast_cluster.cli.failure import FAILED, CommandFailed
 from holdfast_cluster.cli.output import print_json
+from holdfast_proto.text import marked_lines
 
 if TYPE_CHECKING:
     from holdfast_proto import admin_pb2
@@ -73,7 +74,7 @@ def show_check(checked: list[dict[str, Any]], more: bool, as_json: bool) -> None
         print_json({"checked": checked, "more": more})
     else:
         for item in misfits:
-            click.echo(f"{item['id']}: {item['message']}\n")
+            click.echo(marked_lines(f"{item['id']}: {item['message']}") + "\n")
         others = sum(item["end"] == "not replayable" for item in checked)
         fits = len(checked) - len(misfits) - others
         click.echo(f"{fits:,} fit, {len(misfits):,} do not, {others:,} are of other apps")

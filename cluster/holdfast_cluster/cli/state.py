@@ -10,7 +10,7 @@ from holdfast_cluster.admin.documents import value_of
 from holdfast_cluster.cli.connection import Connection, connect
 from holdfast_cluster.cli.failure import FAILED, NOT_FOUND, USAGE, CommandFailed
 from holdfast_cluster.cli.options import NOT_EMPTY, confirmed, connected, is_preview, previewed
-from holdfast_cluster.cli.output import one_line, print_json, print_table, shown_value
+from holdfast_cluster.cli.output import one_line, print_json, print_table, print_value, printable, shown_value
 from holdfast_cluster.cli.preview import would
 from holdfast_cluster.cli.target import body_bytes
 from holdfast_partition_processor.model.scope import BadScope, check, split, within
@@ -213,11 +213,11 @@ def _show_value(entries: dict[str, bytes], service: str, key: str, name: str, as
     if as_json:
         print_json({"service": service, "key": key, "name": name, "value": value_of(entries[name])})
     else:
-        click.echo(entries[name])
+        print_value(entries[name])
 
 
 def _done(words: str, document: dict[str, Any], as_json: bool) -> None:
     if as_json:
         print_json(document)
     else:
-        click.echo(words)
+        click.echo(printable(words))

@@ -48,7 +48,8 @@ def status(address: str, as_json: bool) -> None:
     if answer.troubles:
         click.echo("\nneeds attention:")
     for trouble in answer.troubles:
-        click.echo(printable(f"  {trouble_words(trouble)}\n    → {advice(remedy(trouble))}"))
+        click.echo(printable(f"  {trouble_words(trouble)}"))
+        click.echo(printable(f"    → {advice(remedy(trouble))}"))
 
 
 def _row(partition: object) -> list[str]:

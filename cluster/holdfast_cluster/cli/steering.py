@@ -16,7 +16,7 @@ from holdfast_cluster.admin.invocation_filter import UNFINISHED, InvocationFilte
 from holdfast_cluster.cli.connection import ANSWER_SECONDS_MAX, Connection, connect, failure_of, refusal
 from holdfast_cluster.cli.failure import FAILED, NOT_FOUND, USAGE, CommandFailed
 from holdfast_cluster.cli.options import is_preview
-from holdfast_cluster.cli.output import Progress, print_json
+from holdfast_cluster.cli.output import Progress, print_json, printable
 from holdfast_cluster.cli.selection import matching_ids
 from holdfast_cluster.cli.sql import run as query
 
@@ -235,7 +235,7 @@ def _tell(operation: Operation, tally: Tally, as_json: bool) -> None:
 def _complain(errors: list[CommandFailed]) -> None:
     """Raises the first."""
     for error in errors[1:PROBLEMS_SHOWN_MAX]:
-        click.echo(f"holdfast: {error.message}", err=True)
+        click.echo(printable(f"holdfast: {error.message}"), err=True)
     if len(errors) > PROBLEMS_SHOWN_MAX:
         click.echo(f"holdfast: and {len(errors) - PROBLEMS_SHOWN_MAX:,} more", err=True)
     if errors:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import textwrap
 from collections import deque
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
@@ -13,6 +12,7 @@ from holdfast_cluster.cli.connection import Connection
 from holdfast_cluster.cli.durations import local_time, span_words
 from holdfast_cluster.cli.output import Progress, one_line, print_fields, print_table, printable, shown_value
 from holdfast_cluster.cli.selection import status_name, target_text
+from holdfast_proto.text import marked_lines
 
 if TYPE_CHECKING:
     from holdfast_proto import admin_pb2
@@ -64,7 +64,7 @@ def show_detail(detail: admin_pb2.InvocationDetail) -> None:
         ]
     )
     if detail.stacktrace:
-        click.echo("\n" + textwrap.indent(printable(detail.stacktrace.rstrip()), "  "))
+        click.echo(marked_lines(f"\n{detail.stacktrace.rstrip()}"))
     click.echo()
     print_table(
         ["#>", "after>", "", "entry", "line", "name", "detail"],
@@ -83,7 +83,7 @@ def show_logs(detail: admin_pb2.InvocationDetail) -> None:
     click.echo("\nlogs" + (", the last ones" if detail.logs_cut else ""))
     for line in detail.logs:
         head = f"{local_time(line.at_ms)} #{line.attempt} {line.level.upper():<7} {line.logger} "
-        click.echo(printable(head) + printable(line.text).replace("\n", "\n    "))
+        click.echo(printable(head) + marked_lines(line.text))
 
 
 def _rows(detail: admin_pb2.InvocationDetail) -> Iterator[list[str]]:

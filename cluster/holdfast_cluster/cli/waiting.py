@@ -14,10 +14,10 @@ import click
 from holdfast_cluster.admin.documents import document_of, value_of
 from holdfast_cluster.cli.durations import now_ms, span_words
 from holdfast_cluster.cli.failure import FAILED, INVOCATION_ID_METADATA, CommandFailed
-from holdfast_cluster.cli.output import advice, one_line, print_json, printable
+from holdfast_cluster.cli.output import advice, one_line, print_json, print_value, printable
 
 if TYPE_CHECKING:
-    from holdfast_cluster.cli.connection import Connection
+    from holdfast_cluster.cli.connection import Connection, Metadata
     from holdfast_proto import admin_pb2, ingress_pb2
 
 LOOK_SECONDS = 1.0
@@ -27,7 +27,7 @@ _FRAME = re.compile(r'File "([^"]+)", line (\d+), in (.+)')
 _NOT_OURS = re.compile(r"[/\\](site-packages|lib[/\\]python[0-9.]+)[/\\]")
 
 
-def result_of(node: Connection, method: str, request: Any, timeout_s: float | None) -> Any:
+def result_of(node: Connection, method: str, request: Any, timeout_s: float | None, metadata: Metadata = ()) -> Any:
     """``method`` is one of the ingress that gives one answer. It is asked for as if there were more: else gRPC would
     tell the invocation's id together with the result. Raises grpc.RpcError."""
     from holdfast_proto import ingress_pb2
@@ -36,7 +36,7 @@ def result_of(node: Connection, method: str, request: Any, timeout_s: float | No
         f"/holdfast.ingress.v1.Ingress/{method}",
         request_serializer=type(request).SerializeToString,
         response_deserializer=ingress_pb2.InvokeResponse.FromString,
-    )(request, timeout=timeout_s, metadata=(("x-holdfast-announce", "1"),))
+    )(request, timeout=timeout_s, metadata=(("x-holdfast-announce", "1"), *metadata))
     with watched(node, lambda: dict(call.initial_metadata() or ()).get(INVOCATION_ID_METADATA, "")):
         return next(call)
 
@@ -58,7 +58,7 @@ class _Watcher:
         self._node = node
         self._id_of = id_of
         self._id = ""
-        self._resume = advice("`holdfast invocations resume {}`")
+        self._resume = advice("`holdfast invocations resume {} --on latest`")
         self._told = 0  # failed attempts
         self._is_paused = False
 
@@ -89,7 +89,8 @@ class _Watcher:
             click.echo(_failure_line(event, detail if last else None), err=True)
         paused = detail.invocation.status == admin_pb2.PAUSED
         if paused and not self._is_paused:
-            click.echo(f"{self._id} is paused; {self._resume.format(self._id)} lets it go on", err=True)
+            resume = self._resume.format(self._id)
+            click.echo(f"{self._id} is paused; {resume} continues it on the latest deployment", err=True)
         self._is_paused = paused
         return bool(failed)
 
@@ -122,7 +123,7 @@ def finish(answer: ingress_pb2.InvokeResponse, as_json: bool) -> None:
         failure = document_of(answer.failure) if failed else None
         print_json({"invocation_id": answer.invocation_id, "value": value, "failure": failure})
     elif not failed:
-        click.echo(answer.value, nl=sys.stdout.isatty() or bool(answer.value))
+        print_value(answer.value, newline=sys.stdout.isatty() or bool(answer.value))
     if failed:
         words = f"failed with {answer.failure.code}: {answer.failure.message}"
         step = f"`holdfast invocations describe {answer.invocation_id}` shows what it did"

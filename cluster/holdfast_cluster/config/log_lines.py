@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import json
 import logging
 import sys
 from datetime import UTC, datetime
 
 from holdfast_cluster.config.config import LoggingConfig
-from holdfast_proto.text import one_line
+from holdfast_proto.text import marked_lines, one_line, printable_json
 
 FIELDS = ("partition", "term", "invocation", "trace", "who", "did")
 """What a line may be about, given as ``extra``. As text they are part of the message, where it matters."""
@@ -30,7 +29,7 @@ class JsonFormatter(logging.Formatter):
         line |= {name: getattr(record, name) for name in FIELDS if hasattr(record, name)}
         if record.exc_info:
             line["exception"] = self.formatException(record.exc_info)
-        return json.dumps(line, ensure_ascii=False)
+        return printable_json(line)
 
 
 class TextFormatter(logging.Formatter):
@@ -40,6 +39,9 @@ class TextFormatter(logging.Formatter):
     def formatMessage(self, record: logging.LogRecord) -> str:
         record.message = one_line(record.message)
         return super().formatMessage(record)
+
+    def format(self, record: logging.LogRecord) -> str:
+        return marked_lines(super().format(record))  # A traceback ends with a message that may hold a client's text.
 
 
 def set_up_logging(config: LoggingConfig, node: str) -> None:

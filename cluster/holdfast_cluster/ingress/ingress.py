@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from hashlib import sha256
 from itertools import islice
 from operator import attrgetter
@@ -155,6 +156,7 @@ class Ingress:
         self.gathering: Gathering | None = None
         """Takes short calls that come together, see `lane`. None: each goes alone."""
         self.router = router
+        router.is_private = self.is_private
         self._catalog = catalog
         self._catch_up = catch_up
         self._fresh_ids = fresh_ids or FreshIds(clock_ms)
@@ -243,6 +245,23 @@ class Ingress:
         registered = self._catalog().services.get(service)
         return registered is not None and is_http(registered.deployment.address)
 
+    def is_private(self, service: str, handler: str) -> bool:
+        """Whether the handler is private in the newest deployment that has it."""
+        catalog = self._catalog()
+        with suppress(CatalogError):
+            return catalog.resolve(service, handler).settings.ingress_private
+        for deployment in sorted(catalog.deployments.values(), key=attrgetter("created_at_ms"), reverse=True):
+            with suppress(CatalogError):
+                return catalog.resolve_at(deployment.id, service, handler).settings.ingress_private
+        return False
+
+    def check_public_workflow(self, name: str) -> None:
+        """Raise IngressError 400 if the workflow's run is private, so that a client can't probe which keys exist."""
+        registered = self._catalog().services.get(name)
+        for handler in () if registered is None else registered.service.handlers:
+            if handler.type is HandlerType.WORKFLOW_RUN and self.is_private(name, handler.name):
+                raise ingress_error.private(name, handler.name)
+
     def invocation_of_workflow(self, name: str, key: str) -> bytes:
         """Raises IngressError 404, 400."""
         registered = self._catalog().services.get(name)
@@ -250,6 +269,7 @@ class Ingress:
             raise self._unknown(UnknownService(f"workflow {name[:80]!r} is not registered"))
         if registered.service.type is not ServiceType.WORKFLOW:
             raise bad_request(f"{name!r} is not a workflow")
+        self.check_public_workflow(name)
         return workflow_id(name, key)
 
     def invocation_of_key(
@@ -260,6 +280,8 @@ class Ingress:
             target = self._catalog().call(service, handler, key, idempotency_key, may_be_empty).target
         except CatalogError as error:
             raise self._unknown(error) from None
+        if self.is_private(service, handler):
+            raise ingress_error.private(service, handler)
         return idempotent_id(service, target.key, handler, idempotency_key)
 
     def _unknown(self, error: CatalogError) -> IngressError:
@@ -374,16 +396,18 @@ class Ingress:
         request.question = Attach(request.id)
         self.router.ask(request)
 
-    def attach(self, request: IngressRequest, invocation_id: bytes, want: Want = Want.RESULT) -> None:
-        """``request`` hears of the result. Raises IngressError."""
+    def attach(
+        self, request: IngressRequest, invocation_id: bytes, want: Want = Want.RESULT, *, as_operator: bool = False
+    ) -> None:
+        """``request`` hears of the result. Only an operator may name a private invocation. Raises IngressError."""
         self._begin(request, invocation_id)
-        self._ask(request, Attach(invocation_id, want))
+        self._ask(request, Attach(invocation_id, want, public_only=not as_operator))
 
     def read_stream(self, request: IngressRequest, invocation_id: bytes, offset: int) -> None:
         """``request`` hears of what the invocation emits from ``offset`` on, as soon as there is any. Raises
         IngressError."""
         self._begin(request, invocation_id)
-        self._ask(request, ReadStream(invocation_id, offset))
+        self._ask(request, ReadStream(invocation_id, offset, public_only=True))
 
     def complete_awakeable(
         self, request: SignalRequest, awakeable_id: str, value: bytes | None, reason: str | None
@@ -399,9 +423,10 @@ class Ingress:
 
     def signal(
         self, request: SignalRequest, invocation_id: bytes, name: str, value: bytes | None, reason: str | None,
-        idempotency_key: str | None,
+        idempotency_key: str | None, *, as_operator: bool = False,
     ) -> None:  # fmt: skip
-        """Send ``value``, or a failure for ``reason``, to an invocation that has not ended. Raises IngressError."""
+        """Send ``value``, or a failure for ``reason``, to an invocation that has not ended. Only an operator may signal
+        a private one. Raises IngressError."""
         if not 0 < len(name.encode()) <= SIGNAL_NAME_BYTES_MAX:
             raise bad_request(
                 f"the name of a signal must have 1 to {SIGNAL_NAME_BYTES_MAX} bytes, not {len(name.encode())}"
@@ -411,7 +436,9 @@ class Ingress:
         # Whoever leads next may be asked again, and then it is the same signal.
         sent_id = self._fresh_ids()[UNIQUE] if idempotency_key is None else sha256(idempotency_key.encode()).digest()
         self._begin(request, invocation_id)
-        self._ask(request, Submit(NotifySignal(invocation_id, notification, sent_id=sent_id)))
+        self._ask(
+            request, Submit(NotifySignal(invocation_id, notification, sent_id=sent_id), public_only=not as_operator)
+        )
 
     def cancel(self, request: SignalRequest, invocation_id: bytes) -> None:
         """Ask an invocation to end; nothing is wrong when it has. Raises IngressError."""
@@ -530,7 +557,7 @@ class Ingress:
         """Raises IngressError."""
         resolved, call = callee.resolved, callee.call
         if resolved.settings.ingress_private:
-            raise bad_request(f"{callee.name} is private: only other handlers may call it")
+            raise bad_request(f"{callee.name} {ingress_error.IS_PRIVATE} call it")
         check_input(resolved.handler.input, callee.name, content_type, body)
         size = len(body)
         if size < len(_INPUT_OF_SIZE):

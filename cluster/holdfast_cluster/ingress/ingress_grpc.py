@@ -22,6 +22,7 @@ from holdfast_cluster.ingress.requests import CallRequest, SendRequest, SignalRe
 from holdfast_cluster.ingress.stream_reading import read_stream
 from holdfast_cluster.routing.ingress_error import RETRY_SECONDS, IngressError, TimedOut, Unregistered, bad_request
 from holdfast_cluster.routing.question import Want
+from holdfast_cluster.security.guards import OPERATOR_METADATA
 from holdfast_partition_processor.model.command import Failure
 from holdfast_partition_processor.model.trace import TRACEPARENT, TRACESTATE
 from holdfast_proto import ingress_pb2 as pb
@@ -93,7 +94,7 @@ class GrpcIngress(ingress_pb2_grpc.IngressServicer):
     async def Attach(self, request: pb.AttachRequest, context: Context) -> pb.InvokeResponse:
         def start(future: asyncio.Future[pb.InvokeResponse]) -> FutureCall:
             call = FutureCall(self._ingress, future)
-            self._ingress.attach(call, _invocation_id(self._ingress, request))
+            self._ingress.attach(call, _invocation_id(self._ingress, request), as_operator=_is_operator(context))
             return call
 
         return await _answer(self._ingress, context, start, announce=_is_curious(context))
@@ -134,7 +135,9 @@ class GrpcIngress(ingress_pb2_grpc.IngressServicer):
             value, reason = (None, request.failure) if rejects else (request.value, None)
             key = request.idempotency_key if request.HasField("idempotency_key") else None
             invocation_id = _invocation_id(self._ingress, request.invocation)
-            self._ingress.signal(signal, invocation_id, request.name, value, reason, key)
+            self._ingress.signal(
+                signal, invocation_id, request.name, value, reason, key, as_operator=_is_operator(context)
+            )
             return signal
 
         return await _answer(self._ingress, context, start)
@@ -346,6 +349,11 @@ def _set_result(future: asyncio.Future[A], result: A) -> None:
 def _set_error(future: asyncio.Future[A], error: IngressError) -> None:
     if not future.done():
         future.set_exception(error)
+
+
+def _is_operator(context: Context) -> bool:
+    """Whether the caller asks as an operator. Where tokens are required, `GrpcGuard` has checked that it is one."""
+    return any(name == OPERATOR_METADATA for name, _ in context.invocation_metadata() or ())
 
 
 def _is_curious(context: Context) -> bool:

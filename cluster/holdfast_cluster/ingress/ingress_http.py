@@ -293,6 +293,7 @@ class IngressHttp:
         ingress = self._ingress
         pending = WAITING[look](ingress, responder)
         if isinstance(coordinates, routes.ByWorkflow):  # there may be a run of what is not registered any more
+            ingress.check_public_workflow(coordinates.name)
             invocation_id = workflow_id(coordinates.name, coordinates.key)
         else:
             invocation_id = self._named(coordinates)

@@ -23,6 +23,8 @@ from holdfast_partition_processor.catalog.catalog import CatalogError, UnknownHa
 from holdfast_proto.identifiers import encode_invocation_id
 
 RETRY_SECONDS = 1
+IS_PRIVATE = "is private: only other handlers may"
+"""Part of each refusal of a private handler; the command line recognises the refusal by it."""
 
 
 class IngressError(Exception):
@@ -48,6 +50,11 @@ class TimedOut(IngressError):
 
 def bad_request(message: str) -> IngressError:
     return IngressError(400, message)
+
+
+def private(service: str, handler: str) -> IngressError:
+    """Return the refusal for a client that addresses an invocation of a private handler."""
+    return bad_request(f"{service}/{handler} {IS_PRIVATE} signal it or read its results")
 
 
 def from_catalog(error: CatalogError) -> IngressError:

@@ -41,7 +41,7 @@ from holdfast_partition_processor.machine.records import read_stream
 from holdfast_partition_processor.machine.retention import completion_due_ms, may_be_called_again, purge_due_ms
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import InvocationCompleted, Outcome, Reply
-from holdfast_partition_processor.model.command import Command, HandlerType, Ingest, Invoke
+from holdfast_partition_processor.model.command import Command, HandlerType, Ingest, Invoke, NotifySignal, Target
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.stream import size_of
 from holdfast_proto import protocol_pb2 as pb
@@ -66,8 +66,11 @@ class LocalLeader(Place):
     """`Request.state` is None for one that began its invocation, True when an earlier one did, and `Ran` for one that
     only named it; an object of its own while something is looked up, so that who was dropped meanwhile is noticed."""
 
-    def __init__(self, processor: PartitionProcessor, administration: Administration) -> None:
+    def __init__(
+        self, processor: PartitionProcessor, administration: Administration, is_private: Callable[[str, str], bool]
+    ) -> None:
         self.processor = processor
+        self._is_private = is_private
         self._administration = administration
 
     def ask(self, request: Request) -> None:
@@ -85,11 +88,14 @@ class LocalLeader(Place):
                 ):  # its id may exist already, whatever the caller says
                     request.id = command.id
                     self._submit(request, command)
+                case Submit(command=NotifySignal() as signal, public_only=True):
+                    request.id = signal.id
+                    self._confirm(request, lambda: self._signal_if_public(request, signal))
                 case Submit(command=command):
                     self._submit(request, command)
-                case Attach(id=invocation_id, want=want):
+                case Attach(id=invocation_id, want=want, public_only=public_only):
                     request.id = invocation_id
-                    self._confirm(request, lambda: self._attach(request, want))
+                    self._confirm(request, lambda: self._attach(request, want, public_only))
                 case ReadStream(id=invocation_id):
                     request.id = invocation_id
                     if self.processor.invocation(invocation_id) is None:
@@ -138,6 +144,24 @@ class LocalLeader(Place):
         """And hear of the reply. Raises LogError."""
         request.number = self.processor.next_request(request)
         self.processor.submit(replace(command, request=request.number))
+
+    def _signal_if_public(self, request: Request, signal: NotifySignal) -> None:
+        """A signal for an unknown invocation is not submitted: a private one could be created just before it."""
+        row = self.processor.invocation(signal.id)
+        if row is None:
+            self._answer(request, Replied(Outcome.NOT_FOUND))
+        elif not self._refuse_if_private(request, row.target):
+            try:
+                self._submit(request, signal)
+            except LogError as error:
+                self._not_taken(request, error)
+
+    def _refuse_if_private(self, request: Request, target: Target) -> bool:
+        """Return whether the request was refused."""
+        if not self._is_private(target.service, target.handler):
+            return False
+        self._refuse(request, ingress_error.private(target.service, target.handler))
+        return True
 
     def replied(self, request: Request, reply: Reply) -> None:
         question, request.number = request.question, 0
@@ -202,14 +226,18 @@ class LocalLeader(Place):
 
         self.processor.confirm(confirmed)
 
-    def _attach(self, request: Request, want: Want) -> None:
+    def _attach(self, request: Request, want: Want, public_only: bool) -> None:
         if want is Want.RESULT and (target := self.processor.lane.running(request.id)) is not None:
+            if public_only and self._refuse_if_private(request, target):
+                return
             request.state = ("", target.service, target.handler)  # to ask for its row would send it out of the lane
             self._wait(request)
             return
         row = self.processor.invocation(request.id)
         if row is None:
             self._refuse(request, ingress_error.not_found(request.id))
+            return
+        if public_only and self._refuse_if_private(request, row.target):
             return
         if want is Want.EXISTENCE:
             self._answer(request, Accepted(previously=True, stage=_STAGES.get(row.status, "started")))
@@ -236,6 +264,8 @@ class LocalLeader(Place):
         row = processor.invocation(request.id)
         if row is None:
             self._refuse(request, ingress_error.not_found(request.id))
+            return
+        if question.public_only and self._refuse_if_private(request, row.target):
             return
         parts, following = read_stream(processor.storage, request.id, question.offset, STREAM_BYTES_AT_ONCE)
         is_all = sum(size_of(part.values) for part in parts) < STREAM_BYTES_AT_ONCE

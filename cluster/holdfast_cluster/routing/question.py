@@ -46,14 +46,20 @@ class Want(IntEnum):
 
 
 class Attach(msgspec.Struct, frozen=True, array_like=True, tag=3):
+    """``public_only``: refuse the question if the invocation's handler is private."""
+
     id: bytes
     want: Want = Want.RESULT
+    public_only: bool = False
 
 
 class Submit(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """The leader puts its own number into the command's ``request``."""
+    """The leader puts its own number into the command's ``request``.
+
+    ``public_only``: the command is a signal, which is refused if its recipient's handler is private."""
 
     command: Command
+    public_only: bool = False
 
 
 class Deployments(msgspec.Struct, frozen=True, array_like=True, tag=5):
@@ -70,10 +76,11 @@ class Administer(msgspec.Struct, frozen=True, array_like=True, tag=6):
 
 
 class ReadStream(msgspec.Struct, frozen=True, array_like=True, tag=35):
-    """``offset``: the asker has got everything before it."""
+    """``offset``: the asker has got everything before it. ``public_only``: as in `Attach`."""
 
     id: bytes
     offset: int = 0
+    public_only: bool = False
 
 
 Question: TypeAlias = Call | Send | Attach | Submit | Deployments | Administer | ReadStream

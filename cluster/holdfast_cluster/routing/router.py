@@ -64,6 +64,8 @@ class Router(Place):
         """What this node leads or reaches has changed."""
         self.administration: Administration = _no_administration
         """Of what this node leads, when it is asked for by way of `ask`."""
+        self.is_private: Callable[[str, str], bool] = lambda service, handler: False
+        """Whether clients are kept from the invocations of a handler."""
         self.gathers: Callable[[Client, Invoke, int], bool] = lambda *_: False
         """Lets a call that another node sends to this partition go together with others. False: it goes alone."""
         self.make_way: Callable[[Invoke], None] = lambda _: None
@@ -122,7 +124,9 @@ class Router(Place):
 
     def host(self, processor: PartitionProcessor) -> None:
         """This node has a replica of the partition."""
-        self._local[processor.partition] = LocalLeader(processor, lambda *rpc: self.administration(*rpc))
+        self._local[processor.partition] = LocalLeader(
+            processor, lambda *rpc: self.administration(*rpc), lambda *name: self.is_private(*name)
+        )
 
     def hosts(self, partition: int) -> bool:
         return partition in self._local

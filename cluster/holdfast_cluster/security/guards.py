@@ -15,6 +15,8 @@ from holdfast_cluster.security.tokens import TOKEN, Permission, Refusal, Tokens,
 
 WHO = b"x-holdfast-who"
 """Where the handler finds the name of the token, if it decides itself what each request needs."""
+OPERATOR_METADATA = "x-holdfast-operator"
+"""With this gRPC metadata, Attach and Signal reach private invocations, and need an operator's token."""
 
 Needed = Permission | Callable[[Request], Permission]
 
@@ -90,6 +92,8 @@ class GrpcGuard(grpc.aio.ServerInterceptor):
         handler, needed = await continuation(details), permission_for(details.method)
         if handler is None or needed is None:
             return handler
+        if needed is Permission.CALL and any(name == OPERATOR_METADATA for name, _ in details.invocation_metadata):
+            needed = Permission.OPERATE
         given = next((value for name, value in details.invocation_metadata if name == "authorization"), None)
         refusal = self._tokens.refusal(given if isinstance(given, str) else None, needed)
         if refusal is None:

@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import inspect
-import json
 import os
 import pdb  # noqa: T100 - for whoever asks for it
 import sys
@@ -24,6 +23,7 @@ from holdfast.codec import Codec
 from holdfast.interceptor import Interceptor
 from holdfast.replaying import HandlerGone, NotReplayable, Replayed, replay
 from holdfast_proto import admin_pb2
+from holdfast_proto.text import escaped, marked_lines, printable_json
 
 RECORDING = "HOLDFAST_REPLAY"
 """The file with the recording; with CHECK a directory of such files."""
@@ -43,10 +43,10 @@ def run(services: Iterable[ServiceBase], codec: Codec | None, interceptors: Iter
         wrap = _debugged if how == "pdb" else None
         replayed = replay(services, recording, codec=codec, interceptors=interceptors, wrap=wrap)
     except NotReplayable as error:
-        print(f"holdfast: {error}", file=sys.stderr)
+        print(marked_lines(f"holdfast: {error}"), file=sys.stderr)
         return NOT_REPLAYABLE
     if how == "json":
-        print(json.dumps(dataclasses.asdict(replayed), indent=2, ensure_ascii=False))
+        print(printable_json(dataclasses.asdict(replayed), indent=2))
     else:
         _show(replayed)
     return 0 if replayed.as_recorded else DIFFERS
@@ -82,17 +82,17 @@ def _check(services: Iterable[ServiceBase], codec: Codec | None, interceptors: I
             line |= {"end": "differs", "message": str(error)}
         except NotReplayable as error:
             line |= {"end": "not replayable", "message": str(error)}
-        print(json.dumps(line, ensure_ascii=False))
+        print(printable_json(line))
     return 0
 
 
 def _show(replayed: Replayed) -> None:
-    print(f"{replayed.target} ({replayed.id})")
+    print(escaped(f"{replayed.target} ({replayed.id})"))
     lines = [(_short(line.where), line.command, line.result or "nothing yet") for line in replayed.lines]
     widths = [max((len(line[column]) for line in lines), default=0) for column in (0, 1)]
     for number, (where, command, result) in enumerate(lines, 1):
-        print(f"{number:>5}  {where:<{widths[0]}}  {command:<{widths[1]}}  {result}")
-    print(_short(replayed.message))
+        print(escaped(f"{number:>5}  {where:<{widths[0]}}  {command:<{widths[1]}}  {result}"))
+    print(marked_lines(_short(replayed.message)))
 
 
 def _short(text: str) -> str:

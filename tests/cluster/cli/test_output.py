@@ -90,7 +90,19 @@ def test_what_clients_sent_does_not_command_the_terminal(capsys: pytest.CaptureF
     CommandFailed(f"no {key}").show()
     shown = capsys.readouterr()
     assert shown.out.splitlines()[2:] == ["a\\x1b[2J\\x9b\\nb\\u202e", "key  a\\x1b[2J\\x9b\\nb\\u202e"]
-    assert shown.err == "holdfast: no a\\x1b[2J\\x9b\nb\\u202e\n"
+    assert shown.err == "holdfast: no a\\x1b[2J\\x9b\n  | b\\u202e\n"
+
+
+def test_json_escapes_what_would_command_the_terminal(capsys: pytest.CaptureFixture[str]) -> None:
+    output.print_json("ä\x9b\u2028\u202e")
+    assert capsys.readouterr().out == '"ä\\u009b\\u2028\\u202e"\n'
+
+
+@pytest.mark.parametrize(("terminal", "shown"), [(True, "a\\x1b[2J\nb\n"), (False, "a\x1b[2J\nb\n")])
+def test_a_value_is_escaped_on_a_terminal_and_unchanged_in_a_pipe(capsys, monkeypatch, terminal, shown) -> None:
+    monkeypatch.setattr("sys.stdout.isatty", lambda: terminal)
+    output.print_value(b"a\x1b[2J\nb")
+    assert capsys.readouterr().out == shown
 
 
 def test_an_empty_table_says_so_where_it_does_not_disturb(capsys: pytest.CaptureFixture[str]) -> None:

@@ -19,7 +19,7 @@ from holdfast_cluster.ingress.ingress_http import IngressHttp
 from holdfast_cluster.ingress.requests import IngressRequest
 from holdfast_log.types import LogError, LogFull, NotLeader, Overloaded, PayloadTooLarge
 from holdfast_partition_processor.model.action import InvocationCompleted, Outcome
-from holdfast_partition_processor.model.command import Failure, NotifySignal
+from holdfast_partition_processor.model.command import Failure, HandlerType, Invoke, NotifySignal, Target
 from holdfast_partition_processor.model.invocation import Status
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.identifiers import encode_awakeable_id, encode_invocation_id
@@ -235,10 +235,24 @@ async def test_awakeables_of_invocations_that_are_over(site: Site, outcome: Outc
         assert (await client.answer()).status == status
 
 
+def stored_recipient(site: Site) -> str:
+    """Store a running invocation of a public handler, and return its id."""
+    command = Invoke(b"r" * 24, Target("greeter", "greet", None, HandlerType.SERVICE), b"")
+    site.partition.store(command, Status.INVOKED)
+    return encode_invocation_id(command.id)
+
+
+async def test_a_signal_for_an_unknown_invocation_is_not_submitted(site: Site) -> None:
+    """It could reach a private invocation whose creation is still on its way through the log."""
+    assert (await site.ask("POST", f"/restate/invocation/{UNKNOWN_ID}/signal/news")).status == 404
+    assert not site.partition.submitted
+
+
 @pytest.mark.parametrize(("outcome", "status"), [(Outcome.NOT_FOUND, 404), (Outcome.ALREADY_COMPLETED, 409)])
 async def test_signals_that_nobody_gets_are_refused(site: Site, outcome: Outcome, status: int) -> None:
+    recipient = stored_recipient(site)
     async with connect(site.server.port) as client:
-        await site.asked(client, f"/restate/invocation/{UNKNOWN_ID}/signal/news")
+        await site.asked(client, f"/restate/invocation/{recipient}/signal/news")
         site.partition.reply(outcome)
         assert (await client.answer()).status == status
 
@@ -246,9 +260,10 @@ async def test_signals_that_nobody_gets_are_refused(site: Site, outcome: Outcome
 async def test_a_signal_has_a_number_that_tells_it_from_others(site: Site) -> None:
     """So that the next leader may be asked again, and a client that has a key may send it again."""
     keys: tuple[dict[str, str], ...] = ({}, {}, {"idempotency_key": "k"}, {"idempotency_key": "k"})
+    recipient = stored_recipient(site)
     async with connect(site.server.port) as client:
         for headers in keys:
-            await site.asked(client, f"/restate/invocation/{UNKNOWN_ID}/signal/news", b"1", **headers)
+            await site.asked(client, f"/restate/invocation/{recipient}/signal/news", b"1", **headers)
             site.partition.reply(Outcome.APPENDED)
             assert (await client.answer()).status == 202
     first, second, third, fourth = [

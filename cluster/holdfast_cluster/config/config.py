@@ -291,10 +291,7 @@ class InvokerConfig(Section, frozen=True):
     ] = 7
     blocks: Annotated[
         bool,
-        Meta(
-            description="Batch short service calls that arrive together through log, app and tables. Off: each "
-            "is processed alone, which costs several times as much."
-        ),
+        Meta(description="Has no effect; accepted so that existing configurations keep working."),
     ] = True
 
 

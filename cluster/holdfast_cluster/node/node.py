@@ -67,10 +67,8 @@ from holdfast_partition_processor.endpoints.discovery import discover
 from holdfast_partition_processor.endpoints.endpoint_session import SessionOptions
 from holdfast_partition_processor.endpoints.endpoint_sessions import EndpointSessions
 from holdfast_partition_processor.endpoints.endpoint_watch import EndpointWatch
-from holdfast_partition_processor.endpoints.http_blocks import Anywhere
 from holdfast_partition_processor.endpoints.http_endpoints import HttpEndpoints, Surroundings
 from holdfast_partition_processor.invoker.invoker import Invoker, InvokerOptions
-from holdfast_partition_processor.lane.leading import Lane
 from holdfast_partition_processor.leader.clock import SteadyClock
 from holdfast_partition_processor.leader.comebacks import EndpointComebacks
 from holdfast_partition_processor.leader.leadership import Host, LeaderDuties
@@ -121,8 +119,6 @@ class Node:
         self.processors: dict[int, PartitionProcessor] = {}
         self.invokers: dict[int, Invoker] = {}
         """By partition; of one that this node leads no longer, the last."""
-        self.lanes: dict[int, Lane] = {}
-        """The same."""
         self.router = Router(config.node.partitions, alone=config.cluster.alone)
         self.deployments = CatalogKeeper(self.router, _defaults(config))
         self.deployments.on_change.append(self._tell_processors)
@@ -146,8 +142,6 @@ class Node:
             self.router, lambda: self.catalog, clock_ms, _ingress_options(config),
             catch_up=self.deployments.catch_up, tracing=tracing,
         )  # fmt: skip
-        if config.invoker.blocks:
-            self.ingress.gather(self.lanes)
         tokens = self.security.tokens
         serve_calls = guard_http(IngressHttp(self.ingress), tokens, Permission.CALL)
         self.http = HttpServer("ingress", serve_calls, _http_limits(config))
@@ -395,15 +389,7 @@ class Node:
             stalled=self._stalled,
             timers_in_memory=self.config.tables.timers_in_memory,
             catalog=lambda: self.catalog,
-            lane=self._lane if self.config.invoker.blocks else None,
         )
-
-    def _lane(self, processor: PartitionProcessor) -> Lane:
-        invoker = self.invokers[processor.partition]
-        endpoints = Anywhere(self.sessions, self.http_endpoints)
-        lane = Lane(processor, invoker, endpoints, lambda: self.catalog, self.attempts)
-        self.lanes[processor.partition] = invoker.lane = lane
-        return lane
 
     def _stalled(self, processor: PartitionProcessor) -> StalledInvocations:
         comebacks = EndpointComebacks(processor, lambda: self.catalog, self.endpoints)

@@ -586,6 +586,7 @@ class Hello(_message.Message):
     STREAMS_MAX_FIELD_NUMBER: _builtins.int
     BLOCKS_FIELD_NUMBER: _builtins.int
     LOG_LEVEL_FIELD_NUMBER: _builtins.int
+    WATCHES_THREADS_FIELD_NUMBER: _builtins.int
     session_version: _builtins.int
     """1"""
     stream_credit_bytes: _builtins.int
@@ -601,6 +602,8 @@ class Hello(_message.Message):
     """version of the blocks that it takes on stream 0, see blocks.py; 0: none"""
     log_level: _builtins.int
     """node only: it keeps lines of handlers' logs from this level on; 0: none"""
+    watches_threads: _builtins.bool
+    """endpoint only: it answers WatchThreads"""
     def __init__(
         self,
         *,
@@ -612,10 +615,11 @@ class Hello(_message.Message):
         streams_max: _builtins.int = ...,
         blocks: _builtins.int = ...,
         log_level: _builtins.int = ...,
+        watches_threads: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "frame_bytes_max", b"frame_bytes_max", "log_level", b"log_level", "peer", b"peer", "session_credit_bytes", b"session_credit_bytes", "session_version", b"session_version", "stream_credit_bytes", b"stream_credit_bytes", "streams_max", b"streams_max"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "frame_bytes_max", b"frame_bytes_max", "log_level", b"log_level", "peer", b"peer", "session_credit_bytes", b"session_credit_bytes", "session_version", b"session_version", "stream_credit_bytes", b"stream_credit_bytes", "streams_max", b"streams_max", "watches_threads", b"watches_threads"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -667,7 +671,7 @@ class Open(_message.Message):
     """the node traces, but not this invocation: nor should the endpoint"""
     features: _builtins.int
     """What the node can store beside the service protocol. 0: nothing more, it is of an older release. From 1 on: Items,
-    Checkpoint, and state with a time to live.
+    Checkpoint, and state with a time to live. From 2 on: StepLimit.thread_runs.
     """
     items: _builtins.int
     """of the handler itself that are stored: the first so many that it emits now are no news"""
@@ -895,23 +899,56 @@ class StepLimit(_message.Message):
 
     STEP_FIELD_NUMBER: _builtins.int
     LIMIT_FIELD_NUMBER: _builtins.int
+    THREAD_RUNS_FIELD_NUMBER: _builtins.int
     step: _builtins.int
     """its completion id"""
     limit: _builtins.str
     """one entry of the metadata `holdfast.limits`; empty: it ended without an outcome, and runs again later"""
+    thread_runs: _builtins.bool
+    """With an empty limit, for any step: the step is over, but its thread still runs. The node retains the permits of the
+    step and of its invocation, and sends WatchThreads.
+    """
     def __init__(
         self,
         *,
         step: _builtins.int = ...,
         limit: _builtins.str = ...,
+        thread_runs: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["limit", b"limit", "step", b"step"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["limit", b"limit", "step", b"step", "thread_runs", b"thread_runs"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___StepLimit: _TypeAlias = StepLimit  # noqa: Y015
+
+@_typing.final
+class WatchThreads(_message.Message):
+    """0xFC1E, node to endpoint, the only frame of a stream of its own. The endpoint sends End when the threads that steps of
+    this invocation have left running have ended, or at once if there are none.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INVOCATION_ID_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
+    invocation_id: _builtins.str
+    step: _builtins.int
+    """completion id; 0: all steps"""
+    def __init__(
+        self,
+        *,
+        invocation_id: _builtins.str = ...,
+        step: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["invocation_id", b"invocation_id", "step", b"step"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___WatchThreads: _TypeAlias = WatchThreads  # noqa: Y015
 
 @_typing.final
 class Credit(_message.Message):

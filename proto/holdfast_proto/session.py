@@ -84,6 +84,7 @@ class Limits(msgspec.Struct, frozen=True):
     frame_bytes_max: int = FRAME_BYTES_MAX
     streams_max: int = 0  # 0: as many as there are ids
     log_level: int = 0  # a node wants what handlers log from this level on; 0: nothing
+    watches_threads: bool = False  # an app answers WatchThreads
 
 
 class StreamUser(Protocol):
@@ -178,6 +179,10 @@ class Stream(Flow):
         self._announced = user is None  # the peer knows the stream
         self._ready = False  # stands in the session's queue of streams that lack nothing but the session's credit
         self.user: StreamUser = user or _GONE
+
+    @property
+    def session(self) -> Session:
+        return self._session
 
     def send(self, frames: bytes) -> None:
         """Whole frames; they wait here while credit lacks. Raises FrameTooLarge."""
@@ -320,6 +325,7 @@ class Session(Flow):
             peer=name,
             streams_max=own.streams_max,
             log_level=own.log_level,
+            watches_threads=own.watches_threads,
         )
         self._strays_seen = False
         self._block_user: BlockUser | None = None
@@ -492,6 +498,7 @@ class Session(Flow):
             min(hello.frame_bytes_max or FRAME_BYTES_MAX, FRAME_BYTES_MAX),
             hello.streams_max,
             hello.log_level,
+            hello.watches_threads,
         )
         self.peer_name = hello.peer
         self._peer_takes_blocks, self.peer_takes_traces = hello.blocks > 0, hello.blocks >= BLOCKS_WITH_TRACES

@@ -6,9 +6,7 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 from functools import cache
 
-from holdfast_partition_processor.catalog.flow_rules import rate_words
 from holdfast_partition_processor.model.command import Failure
-from holdfast_partition_processor.model.flow import Limit
 from holdfast_partition_processor.model.scope import split
 from holdfast_proto import protocol_pb2 as pb
 
@@ -58,14 +56,6 @@ def target_words(service: str, handler: str, key: str | None) -> str:
     scope, name = split(key or "")
     key = f"@{scope}/{name}" if scope else key
     return f"{service}/{key}/{handler}" if key else f"{service}/{handler}"
-
-
-def limit_words(limit: Limit) -> str:
-    """``20 at once, 300/m``."""
-    parts = [] if limit.at_once is None else [f"{limit.at_once:,} at once"]
-    if limit.has_rate:
-        parts.append(rate_words(limit) + (f" in bursts of {limit.burst:,}" if limit.burst else ""))
-    return ", ".join(parts) or "any number"
 
 
 def time_words(milliseconds: int) -> str:

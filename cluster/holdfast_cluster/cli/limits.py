@@ -11,6 +11,7 @@ from holdfast_cluster.cli.failure import NOT_FOUND, USAGE, CommandFailed
 from holdfast_cluster.cli.options import connected, is_preview, previewed
 from holdfast_cluster.cli.output import print_json, print_table
 from holdfast_cluster.cli.sql import run
+from holdfast_partition_processor.model.flow import UNLIMITED, UNLIMITED_AT_ONCE
 
 USED = "SELECT * FROM limits ORDER BY waiting DESC, running DESC, name LIMIT {}"
 RULES = "SELECT * FROM limit_rules ORDER BY pattern"
@@ -60,18 +61,33 @@ def list_limits(limit: int, address: str, as_json: bool) -> None:
         print_table(["rule", "at once>", "rate", "description"], lines, empty="")
 
 
+def _parse_at_once(_context: click.Context, _option: click.Parameter, text: str | None) -> int | None:
+    if text is None:
+        return None
+    if text == UNLIMITED:
+        return UNLIMITED_AT_ONCE
+    if not (text.isascii() and text.isdigit() and len(text) < len(str(UNLIMITED_AT_ONCE))):
+        raise click.BadParameter(f"{text!r} is neither a number from 0 to {UNLIMITED_AT_ONCE - 1} nor {UNLIMITED!r}")
+    return int(text)
+
+
 @limits.command("set", short_help="Set a concurrency or rate limit.")
 @click.argument("pattern")
-@click.option("--at-once", type=click.IntRange(0), metavar="N", help="How many may run at once; 0 lets nothing start.")
-@click.option("--rate", default="", metavar="RATE", help="How many may start per period: 10/s, 300/m, 5/10s.")
-@click.option("--burst", type=click.IntRange(0), default=0, metavar="N", help="Largest burst within the rate.")
+@click.option(
+    "--at-once",
+    callback=_parse_at_once,
+    metavar="N",
+    help="How many may run at once, or unlimited; 0 lets nothing start.",
+)
+@click.option("--rate", metavar="RATE", help="How many may start per period: 10/s, 300/m, 5/10s, or unlimited.")
+@click.option("--burst", type=click.IntRange(0), default=0, metavar="N", help="Largest burst within --rate.")
 @click.option("--description", default="", metavar="TEXT", help="The reason, for other operators.")
 @previewed
 @connected
 def set_limit(
-    pattern: str, at_once: int | None, rate: str, burst: int, description: str, address: str, as_json: bool
+    pattern: str, at_once: int | None, rate: str | None, burst: int, description: str, address: str, as_json: bool
 ) -> None:
-    """Set the limit PATTERN on all nodes, immediately; an omitted option means unlimited.
+    """Set the limit PATTERN on all nodes, immediately. If --at-once or --rate is omitted, that part stays as it is.
 
     PATTERN is the name of a service, a handler or another limit; a * matches the rest of a name part.
 
@@ -79,20 +95,35 @@ def set_limit(
     Examples:
       holdfast limits set greeter/greet --at-once 20
       holdfast limits set "tenant:*" --at-once 2 --rate 60/m
+      holdfast limits set model --rate unlimited
       holdfast limits set bank --at-once 0 --description "the bank is closed"
     """
     if at_once is None and not rate:
         raise CommandFailed("say how many: --at-once, --rate or both", USAGE)
+    if rate == "" or (burst and not rate):
+        raise CommandFailed(f"--rate needs a value, such as 300/m or {UNLIMITED}; --burst needs --rate", USAGE)
     from holdfast_proto import admin_pb2
 
-    rule = admin_pb2.LimitRule(pattern=pattern, at_once=at_once, rate=rate, burst=burst, description=description)
     with connect(address) as node:
-        answer = node.ask(node.admin.SetLimit, admin_pb2.SetLimitRequest(rule=rule, dry_run=is_preview()))
+        before = next((row for row in _rows(node, RULES) if row["pattern"] == pattern.strip()), None)
+        if before is not None and not before["disabled"]:
+            at_once = before["at_once"] if at_once is None else at_once
+            if rate is None:
+                rate, burst = before["rate"], before["burst"]
+        rule = admin_pb2.LimitRule(
+            pattern=pattern, at_once=at_once, rate=rate or "", burst=burst, description=description
+        )
+        request = admin_pb2.SetLimitRequest(
+            rule=rule, dry_run=is_preview(), expected_version=0 if before is None else before["version"]
+        )
+        answer = node.ask(node.admin.SetLimit, request)
         known = _is_known(node, pattern)
     if as_json:
         print_json({"pattern": pattern, "version": answer.rule.version})
     else:
-        click.echo(f"{'would set' if is_preview() else 'set'} the limit {pattern}")
+        shown = _shown({"at_once": at_once, "rate": answer.rule.rate, "burst": burst})
+        parts = [f"{name} {text or 'not overridden'}" for name, text in zip(("at once", "rate"), shown, strict=True)]
+        click.echo(f"{'would set' if is_preview() else 'set'} the limit {pattern}: {', '.join(parts)}")
     if not known:
         click.echo(f"no handler {pattern} is registered: it counts where a limit has that name", err=True)
 
@@ -144,4 +175,6 @@ def _shown(row: dict[str, Any]) -> list[str]:
     """How many at once, and how many in a time."""
     burst = f" (bursts of {row['burst']:,})" if row["burst"] else ""
     at_once = "" if row["at_once"] is None else f"{row['at_once']:,}"
+    if row["at_once"] == UNLIMITED_AT_ONCE:
+        at_once = UNLIMITED
     return [at_once, f"{row['rate']}{burst}" if row["rate"] else ""]

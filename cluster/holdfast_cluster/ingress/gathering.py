@@ -113,7 +113,11 @@ class Gathering:
 
     def _under_its_own(self, plan: Plan, headers: bytes, body: bytes) -> Plan | None:
         brings = Brought(plan.head.target.key, body, headers_of(headers))
-        return self.under(plan, self._catalog().flow(plan.resolved.flow, brings, has_headers=False))
+        try:
+            flow = self._catalog().flow(plan.resolved.flow, brings, has_headers=False)
+        except CatalogError:
+            return None  # The ordinary path refuses the call, with the reason.
+        return self.under(plan, flow)
 
     def add(self, calls: list[LaneCall]) -> None:
         """Those without an id get it later."""

@@ -9,14 +9,14 @@ from __future__ import annotations
 import json
 import re
 from contextlib import suppress
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
 
 from holdfast_cluster.rest.routes import Call, Permission, Reply, Routes, pb
 from holdfast_cluster.routing.admin_error import InvalidRequest, NotFound, WrongShape
 from holdfast_cluster.sql.query import Answer
-from holdfast_partition_processor.catalog.flow_rules import SCOPE
+from holdfast_partition_processor.model.flow import SCOPE, UNLIMITED_AT_ONCE
 
 ROUTES = Routes()
 _READ, _OPERATE = Permission.READ, Permission.OPERATE
@@ -24,7 +24,7 @@ SHOWN, SHOWN_MAX = 1_000, 100_000
 
 
 class Rule(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
-    at_once: int | None = None
+    at_once: int | Literal["unlimited"] | None = None
     rate: str = ""
     burst: int = 0
     description: str = ""
@@ -52,11 +52,12 @@ async def _rows(call: Call, statement: str) -> list[dict[str, Any]]:
 
 @ROUTES.add("PUT", "/limits/rules/{pattern}", _OPERATE)
 async def set_limit(call: Call) -> Reply:
-    """A slash in the pattern is written as %2F."""
+    """Replace the rule. What it omits is left to the code. A slash in the pattern is written as %2F."""
     wish = call.read(Rule)
-    if min(wish.at_once or 0, wish.burst) < 0 or max(wish.at_once or 0, wish.burst) >= 1 << 32:
+    at_once = UNLIMITED_AT_ONCE if isinstance(wish.at_once, str) else wish.at_once
+    if min(at_once or 0, wish.burst) < 0 or max(at_once or 0, wish.burst) >= 1 << 32:
         raise InvalidRequest("at_once and burst are numbers from 0 on")
-    rule = pb.LimitRule(pattern=call.path["pattern"], **msgspec.structs.asdict(wish))
+    rule = pb.LimitRule(pattern=call.path["pattern"], **msgspec.structs.asdict(wish) | {"at_once": at_once})
     answer: pb.SetLimitResponse = await call.do("SetLimit", pb.SetLimitRequest(rule=rule))
     return Reply(rule_document(answer.rule))
 

@@ -35,10 +35,11 @@ from holdfast_cluster.sql.pages import ID_COLUMNS, Filter, Page, Scan, read_page
 from holdfast_cluster.sql.rows import ROWS, Part, id_text, signed, time_text
 from holdfast_log.types import LogError, NotLeader
 from holdfast_partition_processor.catalog.catalog import Catalog
-from holdfast_partition_processor.catalog.flow_rules import SCOPE, rate_words
+from holdfast_partition_processor.catalog.flow_rules import rate_words
 from holdfast_partition_processor.endpoints.http_uri import as_uri
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.leader.recent import NOT_KNOWN, Began
+from holdfast_partition_processor.model.flow import SCOPE
 from holdfast_partition_processor.model.ids import partition_key_of, partition_of, partition_of_id
 from holdfast_partition_processor.model.scope import split as split_scope
 from holdfast_partition_processor.tables.view import read_aside

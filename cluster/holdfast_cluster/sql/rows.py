@@ -20,12 +20,12 @@ from holdfast_cluster.sql.beginnings import Alike, enough_for
 from holdfast_cluster.sql.columns import Value
 from holdfast_cluster.sql.journal_json import documented, future_json, lite_json, waiting_json, whole_json
 from holdfast_partition_processor.catalog.catalog import Catalog
-from holdfast_partition_processor.catalog.flow_rules import SCOPE, rate_words
+from holdfast_partition_processor.catalog.flow_rules import rate_words
 from holdfast_partition_processor.invoker.attempt import Attempt
 from holdfast_partition_processor.machine.records import callee_of
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import HandlerType, InvokedBy, Target
-from holdfast_partition_processor.model.flow import LimitState
+from holdfast_partition_processor.model.flow import SCOPE, LimitState
 from holdfast_partition_processor.model.ids import partition_key_of
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.schedule import Schedule

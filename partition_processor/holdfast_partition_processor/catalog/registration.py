@@ -23,6 +23,8 @@ import msgspec
 from msgspec.structs import replace
 
 from holdfast_partition_processor.catalog.catalog import Catalog, revisions_of
+from holdfast_partition_processor.catalog.flow_rules import BadFlow
+from holdfast_partition_processor.catalog.limit_checks import check_limits, conflict_notes
 from holdfast_partition_processor.catalog.schedule_options import (
     ScheduleRefused,
     colliding,
@@ -97,6 +99,10 @@ def plan_registration(
     if known is not None and not force and _is_same(known, services, manifest.http):
         return Registration(RegistrationOutcome.UNCHANGED, known)
     _check_protocol(manifest, address)
+    try:
+        check_limits(manifest.services)
+    except BadFlow as error:
+        raise IncompatibleDeployment(str(error)) from None
     if not (force or breaking):
         _check_types(catalog, manifest)
     planned = Deployment(
@@ -229,6 +235,7 @@ def _notes(catalog: Catalog, known: Deployment | None, planned: Deployment) -> I
         gone = before.keys() - after.keys()
         if gone:
             yield f"service {service.name!r} no longer has: {', '.join(sorted(gone))}"
+    yield from conflict_notes(catalog, planned)
     offered = {service.name for service in planned.services}
     for service in known.services if known is not None else ():
         if service.name not in offered:

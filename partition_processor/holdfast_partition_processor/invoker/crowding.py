@@ -7,11 +7,12 @@ oldest first and no more than there are in line; they are replayed when they hav
 
 from __future__ import annotations
 
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Mapping
 
 from holdfast_log.runtime.scheduler import Timer
 from holdfast_partition_processor.invoker.attempt import Attempt, Phase
+from holdfast_partition_processor.model.flow import PRIORITY_USUAL, TURNS
 
 LOOK_SECONDS = 0.05
 """An attempt that had no news between two looks is taken to wait."""
@@ -79,28 +80,62 @@ def _may_wait(attempt: Attempt) -> bool:
 
 
 class Line:
-    """Those that wait for a place. Each service has a line of its own, and the lines take turns: the backlog of one
-    holds up no other."""
+    """Attempts that wait for a place. Services take turns, so the backlog of one holds up no other.
+
+    Within a service the order is that of a limit's queue. Attempts whose steps wait for permits keep their places, so
+    priority and fairness would otherwise end where this line begins."""
 
     __slots__ = ("_lines",)
 
     def __init__(self) -> None:
-        self._lines: dict[str, deque[Attempt]] = {}  # by service, whose turn is next first; none is empty
+        self._lines: dict[str, _ServiceLine] = {}  # by service, whose turn is next first; none is empty
 
     def __bool__(self) -> bool:
         return bool(self._lines)
 
     def add(self, attempt: Attempt) -> None:
-        self._lines.setdefault(attempt.invocation.target.service, deque()).append(attempt)
+        service = attempt.invocation.target.service
+        if service not in self._lines:
+            self._lines[service] = _ServiceLine()
+        self._lines[service].add(attempt)
 
     def take(self) -> Attempt:
         """There is one."""
         service = next(iter(self._lines))
         line = self._lines.pop(service)
-        attempt = line.popleft()
-        if line:
+        attempt = line.take()
+        if line.queues:
             self._lines[service] = line
         return attempt
 
     def clear(self) -> None:
         self._lines.clear()
+
+
+class _ServiceLine:
+    """Orders attempts by priority, and round robin between fairness keys. One in `TURNS` has a lower priority."""
+
+    __slots__ = ("_taken", "queues")
+
+    def __init__(self) -> None:
+        self.queues: dict[int, OrderedDict[str, deque[Attempt]]] = {}  # by priority and key; none is empty
+        self._taken = 0
+
+    def add(self, attempt: Attempt) -> None:
+        flow = attempt.invocation.flow
+        priority, key = (PRIORITY_USUAL, "") if flow is None else (flow.priority, flow.key)
+        self.queues.setdefault(priority, OrderedDict()).setdefault(key, deque()).append(attempt)
+
+    def take(self) -> Attempt:
+        self._taken += 1
+        priority, *lower = sorted(self.queues)
+        if lower and self._taken % TURNS == 0:
+            priority = lower[self._taken // TURNS % len(lower)]
+        by_key = self.queues[priority]
+        key, queue = by_key.popitem(last=False)
+        attempt = queue.popleft()
+        if queue:
+            by_key[key] = queue
+        elif not by_key:
+            del self.queues[priority]
+        return attempt

@@ -1,8 +1,11 @@
 """Looks after the limits that a led partition keeps.
 
-**When operators or new code change them.** Calls bring what is in force with them, but who waits already must not have
-to wait for the next call. So when the catalog has changed, and when leadership begins, the limits in use are compared
-with it, a few at a time.
+**When operators or new code change them.** When the catalog has changed, and when leadership begins, the catalog's
+rules are copied into the partition's log. The limits in use are then compared with the rules, a page at a time, so that
+a queue does not wait for the next call or release to notice the change.
+
+**When leadership begins.** Permits that were retained for threads are released: the sessions on which the previous
+leader watched those threads are gone.
 
 **When there is always somebody more urgent.** The queue of a limit is strict about priorities, so what is less urgent
 could wait for ever. Of each `TURNS` that are served one is somebody who is less urgent: he leaves the queue, and comes
@@ -18,14 +21,19 @@ from collections.abc import Callable
 
 from holdfast_log.types import NotLeader
 from holdfast_partition_processor.catalog.flow_rules import FlowRules
+from holdfast_partition_processor.catalog.rule_book import RuleBook
+from holdfast_partition_processor.leader.processor import PartitionProcessor
+from holdfast_partition_processor.machine.limit_rules import read_rules, with_current_rule
+from holdfast_partition_processor.machine.retained_permits import all_releases
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import LimitServed
-from holdfast_partition_processor.model.command import ChangeLimit, LeaveLimit, TakeLimit
-from holdfast_partition_processor.model.flow import BEGUN, PRIORITY_FIRST, Use
-from holdfast_partition_processor.model.tables import Storage
+from holdfast_partition_processor.model.command import ChangeLimit, LeaveLimit, TakeLimit, UpdateLimitRules
+from holdfast_partition_processor.model.flow import BEGUN, NO_LIMIT, PRIORITY_FIRST, TURNS, LimitState, Use
+from holdfast_partition_processor.model.release import COMMAND_FORMATS
 
 LOOKED_AT_ONCE = 100
-TURNS = 10
+UPGRADE_POLL_SECONDS = 1.0
+"""How often to check whether all nodes can read the rules, while some can't."""
 LESS_URGENT = "\0less urgent"
 """With whom they take turns, as if it were a tenant."""
 LIMITS_MAX = 10_000
@@ -33,32 +41,52 @@ LIMITS_MAX = 10_000
 
 
 class LimitKeeper:
-    """For one term. ``submit`` raises NotLeader, nothing else, and so does ``submit_pair``, which takes both or none:
-    who has left a queue must come back to it."""
+    """Lives for one term of a partition's leader."""
 
-    def __init__(
-        self,
-        storage: Storage,
-        flows: Callable[[], FlowRules],
-        submit: Callable[[ChangeLimit], None],
-        submit_pair: Callable[[LeaveLimit, TakeLimit], bool],
-    ) -> None:
-        self._storage = storage
+    def __init__(self, processor: PartitionProcessor, flows: Callable[[], FlowRules]) -> None:
+        self._processor = processor
+        self._storage = processor.storage
         self._flows = flows
-        self._submit = submit
-        self._submit_pair = submit_pair
+        self._book: RuleBook | None = None  # the rules in the tables, when they were last read
+        self._proposed_version = 0
         self._looking: asyncio.Handle | None = None
+        self._upgrade_poll: asyncio.Handle | None = None
         self._served: dict[bytes, int] = {}  # by limit, since somebody less urgent was
 
-    def look(self) -> None:
-        """The rules may have changed."""
+    def start(self) -> None:
+        for release in all_releases(self._storage):
+            self._processor.submit(release)
+        self.catalog_changed()
+
+    def catalog_changed(self) -> None:
+        """Propose the catalog's rules at once, so that they precede the calls that arrive after the change."""
         self.close()
-        self._looking = asyncio.get_running_loop().call_soon(self._look, b"")
+        self._propose_rules()
+        self._start_looking()
 
     def close(self) -> None:
+        for handle in (self._looking, self._upgrade_poll):
+            if handle is not None:
+                handle.cancel()
+
+    def _propose_rules(self) -> None:
+        rules = self._flows().book.rules
+        self._book = stored = read_rules(self._storage, self._book)
+        if rules.version <= max(self._proposed_version, 0 if stored is None else stored.version):
+            return
+        if self._processor.behind(COMMAND_FORMATS[UpdateLimitRules]):
+            self._upgrade_poll = asyncio.get_running_loop().call_later(UPGRADE_POLL_SECONDS, self._propose_rules)
+            return
+        self._proposed_version = rules.version
+        try:
+            self._processor.submit(UpdateLimitRules(rules), self._start_looking)
+        except NotLeader:
+            return  # The next leader proposes the rules when it starts.
+
+    def _start_looking(self) -> None:
         if self._looking is not None:
             self._looking.cancel()
-            self._looking = None
+        self._looking = asyncio.get_running_loop().call_soon(self._look, b"")
 
     def served(self, action: LimitServed) -> None:
         limit, count = action.limit, self._served.pop(action.limit, 0) + action.count
@@ -79,27 +107,37 @@ class LimitKeeper:
         state = self._storage.get(t.LIMITS, b"", limit)
         if len(firsts) < 2 or state is None:
             return
-        use = Use(state.name, state.declared, state.rule, state.version)
+        use = Use(state.name, NO_LIMIT, state.limit)  # Nothing is declared, so no step seems to declare it.
         _, priority = min(firsts[1:])
         for place, waiter in list(self._storage.scan(t.LIMIT_QUEUE, limit, bytes((priority,)), count)):
             if place[0] == priority:
-                to, key = (firsts[0][1], LESS_URGENT) if waiter.counts and use.limit.has_rate else (BEGUN, "")
+                to, key = (firsts[0][1], LESS_URGENT) if waiter.counts and state.limit.has_rate else (BEGUN, "")
                 again = TakeLimit(limit, waiter.id, use, to, key, waiter.counts, waiter.step)
                 try:
-                    self._submit_pair(LeaveLimit(limit, waiter.id, waiter.step), again)
+                    self._processor.submit_pair(LeaveLimit(limit, waiter.id, waiter.step), again)
                 except NotLeader:
                     return
 
     def _look(self, start: bytes) -> None:
         self._looking = None
-        flows = self._flows()
+        if not self._processor.is_leading:
+            return
+        self._book = read_rules(self._storage, self._book)
         rows = list(self._storage.scan(t.LIMITS, b"", start, LOOKED_AT_ONCE))
-        try:
-            for limit, state in rows:
-                rule, declared = flows.rule_for(state.name), flows.declared(state.name)
-                if rule != state.rule or (declared is not None and declared != state.declared):
-                    self._submit(ChangeLimit(limit, flows.version, rule, declared))
-        except NotLeader:
-            return  # the next leader looks when it begins
+        for limit, state in rows:
+            if (change := self._change(limit, state)) is not None:
+                self._processor.submit(change)
         if len(rows) == LOOKED_AT_ONCE:
             self._looking = asyncio.get_running_loop().call_soon(self._look, rows[-1][0] + b"\x00")
+
+    def _change(self, limit: bytes, state: LimitState) -> ChangeLimit | None:
+        """Return the command that brings a limit's row up to date, or None if the row is."""
+        if self._book is not None:
+            current = with_current_rule(self._book, self._storage, limit, state)
+            return None if current is state else ChangeLimit(limit, current.version, current.rule, current.declared)
+        # Without rules in the tables, a step may have declared the numbers that the catalog does not know.
+        book = self._flows().book
+        use = book.use(state.name, NO_LIMIT if book.is_own_name(state.name) else state.declared)
+        if (use.declared, use.rule) == (state.declared, state.rule):
+            return None
+        return ChangeLimit(limit, book.version, use.rule, use.declared)

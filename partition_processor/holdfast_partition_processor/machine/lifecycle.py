@@ -7,8 +7,17 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from holdfast_partition_processor.machine import expiry, limits, reads, retention, suspension, virtual_object
+from holdfast_partition_processor.machine import (
+    expiry,
+    limits,
+    reads,
+    retained_permits,
+    retention,
+    suspension,
+    virtual_object,
+)
 from holdfast_partition_processor.machine.attributes import list_by_attributes
+from holdfast_partition_processor.machine.limit_rules import changed_flow
 from holdfast_partition_processor.machine.live import Live, load
 from holdfast_partition_processor.machine.notification import completion
 from holdfast_partition_processor.machine.records import callees
@@ -31,6 +40,7 @@ from holdfast_partition_processor.model.command import (
     LeaveLimit,
     LimitTaken,
     TimerFired,
+    WithdrawAttempt,
 )
 from holdfast_partition_processor.model.flow import Flow
 from holdfast_partition_processor.model.invocation import Invocation, LastFailure, Status, Waiting
@@ -126,18 +136,46 @@ def admit(turn: Turn, live: Live) -> None:
 
 def start_attempt(turn: Turn, live: Live, **changes: Any) -> None:
     """Unless a limit is in the way: then as soon as there is room."""
-    row = live.row
-    if row.flow is not None and row.status is not Status.INVOKED:
-        _begin_under(turn, live, row.flow, limits.take(turn, row, 0, counts=row.status not in _AT_REST), **changes)
-    else:
+    if live.row.status is Status.INVOKED:
         _start_attempt(turn, live, **changes)
+    else:
+        _acquire_permits(turn, live, live.row.status not in _AT_REST, **changes)
+
+
+def _acquire_permits(turn: Turn, live: Live, counts: bool, **changes: Any) -> None:
+    """Start an attempt of an invocation that holds no permits, under the limits that the current rules name."""
+    if (flow := changed_flow(turn.limit_rules, turn.storage, live.row)) is not None:
+        live.row = replace(live.row, flow=flow)
+    row = live.row
+    if row.flow is None:
+        _start_attempt(turn, live, **changes)
+    else:
+        _begin_under(turn, live, row.flow, limits.take(turn, row, 0, counts=counts), **changes)
+
+
+def apply_withdraw(turn: Turn, command: WithdrawAttempt) -> None:
+    """Undo the start of an attempt that was never sent, and start it again."""
+    live = load(turn, command.id)
+    if live is None or live.row.status is not Status.INVOKED:
+        return
+    row = live.row
+    if (row.attempt, row.incarnation) != (command.attempt, command.incarnation):
+        return
+    if row.pause_asked:
+        live.save(turn, Status.PAUSED)
+        return
+    if row.may_expire:
+        turn.set_timer(_expiry_ms(row), _expiry(row))
+    # An invocation with stored commands has begun, also if this is still its first attempt under a new leader.
+    live.save(turn, Status.SUSPENDED, attempt=row.attempt - (row.commands == 1))
+    _acquire_permits(turn, live, counts=row.commands == 1 or row.retry_count > 0)
 
 
 def _begin_under(turn: Turn, live: Live, flow: Flow, room: int, **changes: Any) -> None:
     if room < len(flow.uses):
         live.save(turn, Status.LIMITED, waiting=None, next_retry_ms=0, pause_asked=False, room=room, **changes)
         return
-    if flow.expires_ms > 0 and not live.row.has_begun:
+    if flow.expires_ms > 0:
         turn.drop_timer(_expiry_ms(live.row), _expiry(live.row))
     _start_attempt(turn, live, room=room, **changes)
 
@@ -159,10 +197,14 @@ def apply_limit_taken(turn: Turn, command: LimitTaken) -> None:
     if live is None or not limits.waits_for(live.row, command.limit):
         turn.send(LeaveLimit(command.limit))
         return
+    held = live.row.room + 1
+    if (flow := changed_flow(turn.limit_rules, turn.storage, live.row)) is not None:
+        held = limits.keep_common(turn, live.row, held, flow)
+        live.row = replace(live.row, flow=flow)
     row = live.row
     assert row.flow is not None
     counts = not row.has_begun or row.retry_count > 0  # what was at rest only goes on
-    _begin_under(turn, live, row.flow, limits.take(turn, row, row.room + 1, counts=counts))
+    _begin_under(turn, live, row.flow, limits.take(turn, row, held, counts=counts))
 
 
 def suspend(turn: Turn, live: Live, waiting: Waiting) -> None:
@@ -192,6 +234,8 @@ def back_off(
     """``reached`` and ``limited``: as in AttemptFailed. Without one of them the failure does not count for the end of
     the retries."""
     due_ms = t.in_range(retry_at_ms)
+    if not reached and live.row.may_expire and turn.format >= 3:
+        turn.set_timer(_expiry_ms(live.row), _expiry(live.row))
     failed: dict[str, Any] = {
         "last_failure": last,
         "retry_count": live.retry_count + 1,
@@ -272,6 +316,7 @@ def kill(turn: Turn, live: Live) -> None:
     """End it now, without its code, and everything that it called, delayed or not."""
     tell_trace(turn, live, KILLED)
     if live.row.status is Status.INVOKED:
+        retained_permits.retain_for_kill(turn, live)
         turn.actions.append(AbortAttempt(live.id))
     if live.length > live.commands:  # each call comes with a notification
         for callee in callees(turn.storage, live.id):
@@ -295,15 +340,20 @@ def _drop_pending(turn: Turn, live: Live) -> None:
         virtual_object.leave_inbox(turn, live.object, row.inbox_sequence)
     elif row.status is Status.BACKING_OFF:
         _drop_retry(turn, row)
-    if row.flow is not None and row.flow.expires_ms > 0 and not row.has_begun:
+    if row.flow is not None and row.flow.expires_ms > 0:
         turn.drop_timer(_expiry_ms(row), _expiry(row))
     if live.sleeps > 0:
         drop_sleeps(turn, live)
 
 
 def _expiry_ms(row: Invocation) -> int:
-    assert row.flow is not None
-    return t.in_range(max(row.created_ms, t.in_range(row.execute_at_ms)) + row.flow.expires_ms)
+    return t.in_range(row.expiry_ms)
+
+
+def _expires_now(row: Invocation, incarnation_bits: int) -> bool:
+    """Return whether an expiry timer ends the invocation. For an attempt under way, the invoker decides."""
+    is_waiting = not row.has_begun or (row.may_expire and row.status not in (Status.INVOKED, Status.COMPLETED))
+    return is_waiting and row.incarnation & 0xFFFFFFFF == incarnation_bits
 
 
 def _expiry(row: Invocation) -> bytes:
@@ -367,7 +417,7 @@ def apply_timer_fired(turn: Turn, command: TimerFired) -> None:
             admit(turn, live)
         case TimerKind.RETRY, Status.BACKING_OFF if live.row.attempt == extra:
             start_attempt(turn, live)
-        case TimerKind.EXPIRY, _ if not live.row.has_begun and live.row.incarnation & 0xFFFFFFFF == extra:
+        case TimerKind.EXPIRY, _ if _expires_now(live.row, extra):
             finish(turn, live, None, EXPIRED)
         case TimerKind.PURGE_JOURNAL, Status.COMPLETED:
             retention.purge_journal(turn, live)

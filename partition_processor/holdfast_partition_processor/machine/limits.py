@@ -26,6 +26,7 @@ from hashlib import blake2b
 from msgspec.structs import replace
 
 from holdfast_partition_processor.machine import pace
+from holdfast_partition_processor.machine.limit_rules import record_step_declaration, with_current_rule
 from holdfast_partition_processor.machine.turn import Turn
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
@@ -83,20 +84,36 @@ def leave(turn: Turn, row: Invocation) -> None:
     if flow is None:
         return
     for use in flow.uses[: row.room]:
-        _leave(turn, c.LeaveLimit(limit_id(use.name)))
+        send(turn, c.LeaveLimit(limit_id(use.name)))
     if row.status is Status.LIMITED:
-        _leave(turn, c.LeaveLimit(limit_id(flow.uses[row.room].name), row.id))
+        send(turn, c.LeaveLimit(limit_id(flow.uses[row.room].name), row.id))
+
+
+def keep_common(turn: Turn, row: Invocation, held: int, flow: Flow) -> int:
+    """Of the first ``held`` permits of ``row``, keep those with which ``flow`` begins too, and release the others.
+
+    Return how many are kept. Keeping any more would break the order in which permits are acquired."""
+    assert row.flow is not None
+    uses, kept = row.flow.uses[:held], 0
+    while kept < min(len(uses), len(flow.uses)) and uses[kept].name == flow.uses[kept].name:
+        kept += 1
+    for use in uses[kept:]:
+        send(turn, c.LeaveLimit(limit_id(use.name)))
+    return kept
 
 
 def leave_step(turn: Turn, who: bytes, room: StepRoom) -> None:
-    _leave(turn, c.LeaveLimit(limit_id(room.name), who if room.waits_since_ms else b"", room.step))
+    send(turn, c.LeaveLimit(limit_id(room.name), who if room.waits_since_ms else b"", room.step))
 
 
-def _leave(turn: Turn, command: c.LeaveLimit) -> None:
-    if partition_of_id(command.id, turn.partitions) == turn.partition:
+def send(turn: Turn, command: c.LeaveLimit | c.RetainPermit) -> None:
+    """Deliver a command to its limit: immediately if this partition keeps the limit, and otherwise as a message."""
+    if partition_of_id(command.id, turn.partitions) != turn.partition:
+        turn.send(command)
+    elif isinstance(command, c.LeaveLimit):
         apply_leave(turn, command)
     else:
-        turn.send(command)
+        apply_retain(turn, command)
 
 
 def waits_for(row: Invocation, limit: bytes) -> bool:
@@ -152,12 +169,7 @@ def take_together(turn: Turn, rows: t.ManyRows, flows: Iterable[tuple[Flow, int]
     taken: dict[bytes, LimitState] = {}
     states = rows.get_each(t.LIMITS, wanted)
     for (limit, (use, count)), state in zip(wanted.items(), states, strict=True):
-        if state is None and not (in_force := use.limit).rate:  # as nearly always where each call names its own
-            if in_force.at_once is not None and count > in_force.at_once:
-                return False
-            taken[limit] = LimitState(use.name, use.declared, use.rule, use.version, count)
-            continue
-        left = _after_many(turn, _heard(state, use), count)
+        left = _after_many(turn, _current(turn, limit, _heard(state, use)), count)
         if left is None:
             return False
         taken[limit] = left
@@ -218,7 +230,11 @@ def apply_take(turn: Turn, command: c.TakeLimit) -> None:
 
 def _admitted(turn: Turn, wanted: c.TakeLimit) -> bool:
     """True: it has room. Else it waits."""
-    state = _state(turn, wanted.id, wanted.use)
+    use = wanted.use
+    if wanted.step and turn.limit_rules is not None:
+        record_step_declaration(turn, wanted.id, use)
+        use = replace(use, version=0)  # The rules decide whether the step's numbers count.
+    state = _state(turn, wanted.id, use)
     if _admits(turn, state, wanted.counts):
         turn.storage.put(t.LIMITS, b"", wanted.id, _with_one_more(turn, state, wanted.counts))
         return True
@@ -230,7 +246,11 @@ def _admitted(turn: Turn, wanted: c.TakeLimit) -> bool:
 
 
 def _state(turn: Turn, limit: bytes, use: Use) -> LimitState:
-    return _heard(turn.storage.get(t.LIMITS, b"", limit), use)
+    return _current(turn, limit, _heard(turn.storage.get(t.LIMITS, b"", limit), use))
+
+
+def _current(turn: Turn, limit: bytes, state: LimitState) -> LimitState:
+    return with_current_rule(turn.limit_rules, turn.storage, limit, state)
 
 
 def _heard(state: LimitState | None, use: Use) -> LimitState:
@@ -259,12 +279,21 @@ def apply_leave(turn: Turn, command: c.LeaveLimit) -> None:
     _keep(turn, command.id, state)
 
 
+def apply_retain(turn: Turn, command: c.RetainPermit) -> None:
+    state = turn.storage.get(t.LIMITS, b"", command.id)
+    if state is not None:  # It exists while the sender holds the permit that is copied.
+        turn.storage.put(t.LIMITS, b"", command.id, replace(state, used=state.used + 1))
+
+
 def apply_change(turn: Turn, command: c.ChangeLimit) -> None:
     state = turn.storage.get(t.LIMITS, b"", command.id)
-    if state is None or command.version <= state.version:
+    if state is None:
         return
-    declared = state.declared if command.declared is None else command.declared
-    _keep(turn, command.id, replace(state, declared=declared, rule=command.rule, version=command.version))
+    if turn.limit_rules is not None:
+        _keep(turn, command.id, _current(turn, command.id, state))
+    elif command.version > state.version:
+        declared = state.declared if command.declared is None else command.declared
+        _keep(turn, command.id, replace(state, declared=declared, rule=command.rule, version=command.version))
 
 
 def woken(turn: Turn, limit: bytes) -> None:
@@ -291,7 +320,7 @@ def serve(turn: Turn) -> None:
     for limit in freed:
         state = turn.storage.get(t.LIMITS, b"", limit)
         if state is not None:
-            _serve(turn, limit, state)
+            _serve(turn, limit, _current(turn, limit, state))
 
 
 def _serve(turn: Turn, limit: bytes, state: LimitState) -> None:

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, get_args
 
+from holdfast_partition_processor.catalog.rule_book import RuleBook
 from holdfast_partition_processor.machine.calls import apply_attach, apply_invoke, apply_response
 from holdfast_partition_processor.machine.delivery import apply_ingest, apply_outbox_shipped
 from holdfast_partition_processor.machine.deployments import (
@@ -21,8 +22,9 @@ from holdfast_partition_processor.machine.deployments import (
     apply_set_limit_rule,
 )
 from holdfast_partition_processor.machine.effects import apply_attempt_failed, apply_effects
-from holdfast_partition_processor.machine.lifecycle import apply_limit_taken, apply_timer_fired
-from holdfast_partition_processor.machine.limits import apply_change, apply_leave, apply_take, serve
+from holdfast_partition_processor.machine.lifecycle import apply_limit_taken, apply_timer_fired, apply_withdraw
+from holdfast_partition_processor.machine.limit_rules import apply_update_rules, read_rules
+from holdfast_partition_processor.machine.limits import apply_change, apply_leave, apply_retain, apply_take, serve
 from holdfast_partition_processor.machine.many import Alone
 from holdfast_partition_processor.machine.operations import (
     apply_edit_state,
@@ -31,7 +33,9 @@ from holdfast_partition_processor.machine.operations import (
     apply_purge,
     apply_resume,
 )
+from holdfast_partition_processor.machine.queued_calls import apply_find, apply_found
 from holdfast_partition_processor.machine.restart import apply_restart
+from holdfast_partition_processor.machine.retained_permits import apply_release
 from holdfast_partition_processor.machine.schedules import (
     apply_drop_schedule,
     apply_pause_schedule,
@@ -65,11 +69,13 @@ class StateMachine:
         self._partitions = partitions
         self._lane = lane or Alone()
         self._format = c.FIRST_FORMAT  # the tables say this one, or a later one: it never goes back
+        self._limit_rules: RuleBook | None = None  # a cache, checked for each entry: a snapshot may replace the tables
 
     def apply(self, index: int, batch: c.Batch) -> list[Action]:
         """Apply all commands of the log entry at ``index``. What they send to this same partition is applied before the
         next command, so that no other command sees it half done."""
         turn = Turn(self._storage, self._partition, self._partitions, index, batch.now_ms, batch.version)
+        turn.limit_rules = self._limit_rules = read_rules(self._storage, self._limit_rules)
         queue, lane = turn.queue, self._lane
         if batch.version > self._format:
             if (self._storage.get(t.META, b"", t.FORMAT) or 0) < batch.version:
@@ -129,5 +135,11 @@ _APPLY: dict[type, Callable[[Turn, Any], None]] = {
     c.LeaveLimit: apply_leave,
     c.SetLimitRule: apply_set_limit_rule,
     c.ChangeLimit: apply_change,
+    c.UpdateLimitRules: apply_update_rules,
+    c.WithdrawAttempt: apply_withdraw,
+    c.FindQueuedCall: apply_find,
+    c.QueuedCallFound: apply_found,
+    c.RetainPermit: apply_retain,
+    c.ReleasePermits: apply_release,
 }
 assert set(_APPLY) | set(get_args(c.Many)) == set(get_args(c.Command)), "each command is applied"

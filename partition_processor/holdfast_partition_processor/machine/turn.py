@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 
+from holdfast_partition_processor.catalog.rule_book import RuleBook
 from holdfast_partition_processor.machine.notification import completion
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Action, Outcome, Reply, SetTimer, Ship
@@ -24,7 +25,9 @@ class Turn:
     """``now_ms`` is the leader's clock as it stands in the log. Messages to this partition wait in ``queue`` until the
     command that sends them is done, all others go through the outbox."""
 
-    __slots__ = ("actions", "format", "freed", "index", "now_ms", "partition", "partitions", "queue", "storage")
+    __slots__ = (
+        "actions", "format", "freed", "index", "limit_rules", "now_ms", "partition", "partitions", "queue", "storage",
+    )  # fmt: skip
 
     def __init__(
         self,
@@ -46,6 +49,8 @@ class Turn:
         self.queue: deque[Message | Effects] = deque()
         self.freed: dict[bytes, None] = {}
         """Limits that may have room for somebody who waits, see `limits.serve`."""
+        self.limit_rules: RuleBook | None = None
+        """The rules in the partition's tables; None until an entry of format 3 has brought them."""
 
     def reply(self, request: int, outcome: Outcome, detail: str = "") -> None:
         if request:

@@ -117,6 +117,19 @@ class LimitServed(msgspec.Struct, frozen=True, gc=False):
     count: int
 
 
+class YieldPermits(msgspec.Struct, frozen=True, gc=False):
+    """The attempt waits for a call that is queued under a limit: ask it to suspend, which releases its permits."""
+
+    id: bytes
+    attempt: int
+
+
+class PermitsRetained(msgspec.Struct, frozen=True, gc=False):
+    """A killed invocation's permits were retained: release them when the threads of its steps have ended."""
+
+    id: bytes
+
+
 class Outcome(Enum):
     ACCEPTED = "accepted"
     PREVIOUSLY_ACCEPTED = "previously accepted"
@@ -205,6 +218,8 @@ Action: TypeAlias = (
     | InvocationTimed
     | LimitServed
     | LimitWaited
+    | YieldPermits
+    | PermitsRetained
     | ScheduleChanged
     | Reply
     | SetTimer

@@ -2,8 +2,8 @@
 
 A limit says how many may run at once, how many may begin in a time, or both. Its name says what it is for: a service
 (``greeter``), a handler (``greeter/greet``), a scope (``@acme``), or whatever else calls have in common
-(``tenant:42``). Whoever takes a call in looks up what is in force and writes it into the command, with the place in
-the log of partition 0 where it stood: so a limit goes by the newest that it heard, whoever said it.
+(``tenant:42``). The numbers come from `LimitRules`, which the limit's partition reads when it grants a permit; see
+`machine.limit_rules`.
 """
 
 from __future__ import annotations
@@ -13,8 +13,22 @@ import msgspec
 PRIORITY_FIRST, PRIORITY_USUAL, PRIORITY_LAST = 1, 3, 5
 BEGUN = 0
 """Before all priorities: what ran already and goes on."""
+TURNS = 10
+"""One in this many permits goes to a lower priority, so that no call starves."""
 AT_ONCE_MAX = RATE_MAX = 1_000_000_000
 PERIOD_MS_MAX = 31 * 86_400_000
+UNLIMITED_AT_ONCE, UNLIMITED_RATE = AT_ONCE_MAX, (RATE_MAX, 1)
+"""The concurrency, and the rate with its period, by which an operator's rule lifts what the code declares."""
+UNLIMITED = "unlimited"
+"""How operators write either of those."""
+NAME_CHARACTERS_MAX = 256
+"""Longer names of limits are cut."""
+SCOPE = "@"
+"""Prefix of the names of scopes and their limit keys: ``@acme``, ``@acme/api/user42``."""
+PLACEHOLDER = "{}"
+"""Stands for each field of a template in `LimitRules.declared`."""
+ALL_STEPS = 0
+"""In place of a step's completion id: every step of the invocation."""
 
 
 class Limit(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -35,6 +49,21 @@ class Limit(msgspec.Struct, frozen=True, array_like=True, gc=False):
     def is_none(self) -> bool:
         return self.at_once is None and not self.has_rate
 
+    def overridden_by(self, rule: Limit) -> Limit:
+        """Return this limit with the parts that an operator's rule sets. A rule that sets nothing lifts the limit."""
+        if rule.is_none:
+            return rule
+        at_once = self.at_once if rule.at_once is None else rule.at_once
+        if at_once == UNLIMITED_AT_ONCE:
+            at_once = None
+        paced = rule if rule.has_rate else self
+        if (paced.rate, paced.period_ms) == UNLIMITED_RATE:
+            return Limit(at_once)
+        return Limit(at_once, paced.rate, paced.period_ms, paced.burst)
+
+
+NO_LIMIT = Limit()
+
 
 class LimitRule(msgspec.Struct, frozen=True, array_like=True):
     """What operators set for a limit, or for all whose names fit a pattern. ``version`` counts its changes."""
@@ -46,13 +75,32 @@ class LimitRule(msgspec.Struct, frozen=True, array_like=True):
     modified_ms: int = 0
 
 
+class LimitRules(msgspec.Struct, frozen=True, array_like=True):
+    """Everything that the catalog says about limits after entry ``version`` of partition 0. See `RuleBook`."""
+
+    version: int
+    overrides: tuple[tuple[str, Limit], ...] = ()
+    """The operators' enabled rules, by name or pattern."""
+    declared: tuple[tuple[str, Limit], ...] = ()
+    """The numbers in the latest code, by name or by template."""
+    handlers: tuple[tuple[str, tuple[str, ...]], ...] = ()
+    """For every ``service/handler``, the names and templates of the limits that its code puts it under."""
+
+
+class StepDeclaration(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The numbers that a step gave a limit most recently."""
+
+    limit: Limit
+    declared_ms: int
+
+
 class Use(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A limit that an invocation comes under."""
+    """A limit that an invocation comes under, with its numbers at the time when the invocation arrived."""
 
     name: str
     declared: Limit = Limit()  # by the code
-    rule: Limit | None = None  # by operators, and then it counts
-    version: int = 0  # entry of partition 0 after which that was so
+    rule: Limit | None = None  # `declared` as changed by operators; None: no rule matches
+    version: int = 0  # entry of partition 0 after which that was so; 0: the numbers replace no others
 
     @property
     def limit(self) -> Limit:

@@ -31,7 +31,9 @@ _COMMANDS_BY_FORMAT: dict[int, tuple[type, ...]] = {
         c.PutSchedule, c.DropSchedule, c.ScheduleWoke, c.RunSchedule, c.PauseSchedule, c.InvokeMany, c.StepMany,
         c.EndMany, c.DoMany, c.KeepDocument, c.TakeLimit, c.LimitTaken, c.LeaveLimit, c.SetLimitRule, c.ChangeLimit,
     ),
-    3: (),
+    3: (
+        c.UpdateLimitRules, c.WithdrawAttempt, c.FindQueuedCall, c.QueuedCallFound, c.RetainPermit, c.ReleasePermits,
+    ),
 }  # fmt: skip
 COMMAND_FORMATS: dict[type, int] = {kind: number for number, kinds in _COMMANDS_BY_FORMAT.items() for kind in kinds}
 """The format that introduced each command."""

@@ -26,7 +26,7 @@ OUTBOX                target partition u16   sequence u64                    Mes
 DEDUP                 b""                    partition u16, or producer      highest sequence applied
 DEPLOYMENTS           b""                    deployment id                   Deployment
 OVERRIDES             b""                    service, or service/handler     HandlerOptions set by operators
-META                  b""                    name                            int: the outbox's counter, the format
+META                  b""                    name                            int: outbox counter, format, rules' version
 SCHEDULES             b""                    schedule id                     Schedule
 LARGE_READS           sortable invocation id index u32 of the command        index of the entry with the value
 DOCUMENTS             b""                    name                            bytes, of programs beside the nodes
@@ -35,6 +35,9 @@ LIMITS                b""                    limit id                        Lim
 LIMIT_QUEUE           limit id               priority, round, number         Waiter
 LIMIT_PLACES          limit id               invocation id, step             its sub in LIMIT_QUEUE
 LIMIT_TURNS           limit id               priority, hash of fairness key  Turns
+LIMIT_RULE_BOOK       b""                    one fixed name                  LimitRules that this partition applies
+STEP_DECLARATIONS     b""                    limit id                        StepDeclaration
+RETAINED_PERMITS      b""                    invocation id, step u32         names of limits, for each thread
 ====================  =====================  ==============================  =================================
 
 ``object`` is service and key, ``attribute`` name and value, the first behind its length. All numbers are big-endian, so
@@ -52,7 +55,7 @@ from typing import Any, Generic, Protocol, TypeVar
 import msgspec
 
 from holdfast_partition_processor.model.command import Deployment, Failure, HandlerOptions, Message, ResponseSink
-from holdfast_partition_processor.model.flow import LimitRule, LimitState, Turns, Waiter
+from holdfast_partition_processor.model.flow import LimitRule, LimitRules, LimitState, StepDeclaration, Turns, Waiter
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.schedule import Schedule
 from holdfast_partition_processor.model.stream import Emitted
@@ -162,12 +165,15 @@ LIMITS: Table[LimitState] = Table("limits", LimitState)
 LIMIT_QUEUE: Table[Waiter] = Table("limit_queue", Waiter)
 LIMIT_PLACES: Table[bytes] = Table("limit_places", bytes)
 LIMIT_TURNS: Table[Turns] = Table("limit_turns", Turns)
+LIMIT_RULE_BOOK: Table[LimitRules] = Table("limit_rule_book", LimitRules)
+STEP_DECLARATIONS: Table[StepDeclaration] = Table("step_declarations", StepDeclaration)
+RETAINED_PERMITS: Table[tuple[tuple[str, ...], ...]] = Table("retained_permits", tuple[tuple[str, ...], ...])
 
 ALL_TABLES: tuple[Table[Any], ...] = (
     INVOCATIONS, JOURNAL, COMPLETED_COMMANDS, EVENTS, OUTPUT, STATE, PROMISES, RUNNING, LOCKS, INBOX, TIMERS,
     OUTBOX, DEDUP, DEPLOYMENTS, OVERRIDES, META, LARGE_READS, SCHEDULES, LOGS, ATTRIBUTES,
     STREAMS, EXPIRING, DOCUMENTS,
-    LIMIT_RULES, LIMITS, LIMIT_QUEUE, LIMIT_PLACES, LIMIT_TURNS,
+    LIMIT_RULES, LIMITS, LIMIT_QUEUE, LIMIT_PLACES, LIMIT_TURNS, LIMIT_RULE_BOOK, STEP_DECLARATIONS, RETAINED_PERMITS,
 )  # fmt: skip
 
 

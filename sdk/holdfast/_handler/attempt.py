@@ -481,6 +481,17 @@ class Attempt:
         message = ep.StepLimit(step=step.completion_id, limit=limit)
         self._send([encode_frame(MessageType.STEP_LIMIT, message.SerializeToString())])
 
+    def report_thread(self, step: Step) -> None:
+        if frames := self._thread_reports([step]):
+            self._send(frames)
+
+    def _thread_reports(self, steps: list[Step]) -> list[bytes]:
+        """Return the frames that report the steps' threads as still running, if the node understands them."""
+        if self._opening is None or self._opening.features < 2:
+            return []
+        reports = (ep.StepLimit(step=step.completion_id, thread_runs=True) for step in steps)
+        return [encode_frame(MessageType.STEP_LIMIT, report.SerializeToString()) for report in reports]
+
     def show_life(self) -> None:
         """A step may take as long as it likes, in silence: the node must not take the handler for stuck. To be called
         each second, on the event loop, so that a process which does not go on says nothing."""
@@ -652,6 +663,8 @@ class Attempt:
             frames += self._emitter.take()
         if self._held:
             frames, self._held = self._held + frames, []
+        if self._steps:
+            frames = self._thread_reports(self._steps.with_running_threads()) + frames
         if self._invocation.logged:
             frames = [self._log_lines(), *frames]
         self._over()

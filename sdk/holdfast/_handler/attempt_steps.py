@@ -29,6 +29,10 @@ class StepsOwner(Protocol):
         """That it is to run under a limit of the whole cluster, or leaves that. Raises RetryableError."""
         ...
 
+    def report_thread(self, step: Step) -> None:
+        """Tell the node that the step is over but its thread still runs, so that the thread keeps its permits."""
+        ...
+
     def fail(self, error: BaseException, step: Step | None = None, retry_ms: int | None = None) -> None: ...
 
     @property
@@ -138,6 +142,11 @@ class AttemptSteps:
             held, self._held = self._held, []
             self.start(held)
 
+    def with_running_threads(self) -> list[Step]:
+        """Return the steps whose threads would outlive the attempt if it ended now, and were not reported yet."""
+        running = [step for step in self._executing if step.job and step.thread_runs and not step.job.unwanted]
+        return sorted(running, key=lambda step: step.completion_id)
+
     def cancel(self) -> None:
         for step in self._executing:
             self._executor.cancel(step)
@@ -149,6 +158,8 @@ class AttemptSteps:
     def _done(self, step: Step, value: Any, error: BaseException | None) -> None:
         """A serde or an exception of the user's may fail where nobody expects it; then the step has failed with that.
         Or else nobody would ever hear of it again."""
+        if step.thread_runs:  # It has timed out.
+            self._owner.report_thread(step)
         try:
             self._settle(step, value, error)
         except Exception as problem:  # noqa: BLE001 - it is reported

@@ -26,6 +26,7 @@ from weakref import WeakKeyDictionary, getweakrefcount
 
 import msgspec
 
+from holdfast._handler.abandoned_threads import AbandonedThreads
 from holdfast._handler.interception import AroundStep
 from holdfast._handler.invocation import CURRENT, Invocation
 from holdfast._handler.resources import OpenResources, needed_by, needs_resources
@@ -134,6 +135,11 @@ class Step(msgspec.Struct, eq=False):
     cancelled: bool = False
     begun: BegunStep | None = None  # None: by the attempt that it belongs to
     again: bool = False  # an earlier attempt may have begun it
+
+    @property
+    def thread_runs(self) -> bool:
+        """Whether its function was handed to a thread and has not returned."""
+        return self.job is not None and not self.job.has_ended
 
 
 def new_step(
@@ -245,6 +251,7 @@ class StepExecutor:
         self._threads = threads
         self.resources = resources or OpenResources(loop)
         self.watch: StepWatch | None = None
+        self.abandoned = AbandonedThreads()
         self._places: WeakKeyDictionary[Limit, asyncio.Semaphore] = WeakKeyDictionary()
 
     @property
@@ -347,8 +354,7 @@ class StepExecutor:
         try:
             value, error = await asyncio.shield(ended)
         except asyncio.CancelledError:
-            if step.job is not None:
-                step.job.unwanted = True
+            self._abandon_thread(step)
             raise
         if error is not None:
             raise error
@@ -366,10 +372,16 @@ class StepExecutor:
     def cancel(self, step: Step) -> None:
         """A step that is a task is cancelled; a thread can't be, so its result is dropped."""
         step.cancelled = True
-        if step.job is not None:
-            step.job.unwanted = True
+        self._abandon_thread(step)
         if step.task is not None:
             step.task.cancel()
+
+    def _abandon_thread(self, step: Step) -> None:
+        if step.job is not None:
+            step.job.unwanted = True
+            invocation, _, _ = step.context.get(CURRENT, (None, False, 0))
+            if invocation is not None:
+                self.abandoned.add(invocation.id, step.completion_id, step.job)
 
     def _run_async(self, step: Step, awaitable: Awaitable[Any], done: StepDone) -> None:
         def finished(task: asyncio.Task[Any]) -> None:

@@ -29,13 +29,16 @@ logger = SdkLogger()
 class Job:
     """Work that was handed to threads, until it has ended."""
 
-    __slots__ = ("function", "since", "unwanted")
+    __slots__ = ("function", "has_ended", "on_end", "since", "unwanted")
 
     def __init__(self, function: Callable[..., Any], since: float) -> None:
         self.function = function
         self.since = since
         self.unwanted = False
         """Nobody waits for its end any more."""
+        self.has_ended = False
+        self.on_end: list[Callable[[], None]] = []
+        """Callbacks that run on the event loop when the job has ended."""
 
 
 Work = Callable[[Job], None]
@@ -73,6 +76,9 @@ class WorkerThreads:
         def finish() -> None:
             del self._jobs[job]
             self._ended += 1
+            job.has_ended = True
+            while job.on_end:
+                job.on_end.pop(0)()
             done()
 
         def run() -> None:

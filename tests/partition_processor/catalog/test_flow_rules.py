@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from holdfast_partition_processor.catalog.catalog import Catalog
+from holdfast_partition_processor.catalog.catalog import Catalog, FlowRefused
 from holdfast_partition_processor.catalog.flow_rules import (
     UNREAD,
     BadFlow,
@@ -80,17 +80,26 @@ def test_calls_whose_inputs_say_the_same_are_limited_alike(
         )
         value = dict(value)
 
+    missing = []
+
     def filled(text: str) -> str:
         def find(field: re.Match[str]) -> str:
             found = value
             for name in field[1].split(".")[1:]:
                 found = found.get(name, "") if isinstance(found, dict) else ""
+            if found in ("", None):
+                missing.append(field[1])
             return found if isinstance(found, str) else msgspec.json.encode(found).decode()
 
         return re.sub(r"\{(.*?)\}", find, text)[:256]
 
-    flow = known.flow(plan, Brought(None, body, dict), False)
-    assert (flow.uses[0].name, flow.key) == (filled(template), filled(fair or template))
+    expected = filled(template), filled(fair or template)
+    if missing:
+        with pytest.raises(FlowRefused, match="has no value for"):
+            known.flow(plan, Brought(None, body, dict), False)
+    else:
+        flow = known.flow(plan, Brought(None, body, dict), False)
+        assert (flow.uses[0].name, flow.key) == expected
 
 
 @pytest.mark.parametrize("odd", [b'"\xff"', b"1e999", b"9" * 5_000, b"[" * 5_000 + b"]" * 5_000, b"tru", b'"\\ud800"'])
@@ -99,12 +108,16 @@ def test_what_else_an_input_has_changes_nothing_for_those_that_say_the_same(odd:
     known = catalog([{"name": "tenant:{input.tenant}", "at_once": 2}])
     plan = known.resolve("greeter", "greet").flow
     plain, with_it = b'{"tenant": "a"}', b'{"tenant": "a", "x": ' + odd + b"}"
-    names = [known.flow(plan, Brought(None, body, dict), False).uses[0].name for body in (with_it, plain)]
     try:
         says_the_same = plan.read(with_it) == plan.read(plain)
     except UNREAD:
         says_the_same = False
-    assert names == ["tenant:a" if says_the_same else "tenant:", "tenant:a"]
+    if says_the_same:
+        assert known.flow(plan, Brought(None, with_it, dict), False).uses[0].name == "tenant:a"
+    else:
+        with pytest.raises(FlowRefused):
+            known.flow(plan, Brought(None, with_it, dict), False)
+    assert known.flow(plan, Brought(None, plain, dict), False).uses[0].name == "tenant:a"
 
 
 def test_the_most_exact_rule_goes_before_the_code_and_before_patterns() -> None:
@@ -112,15 +125,15 @@ def test_the_most_exact_rule_goes_before_the_code_and_before_patterns() -> None:
         rules(**{"tenant:42": 1, "tenant:*": 2, "*": 3, "@acme_*": 4}) | {"x": LimitRule(Limit(1), disabled=True)}, 1
     )
     names = {"tenant:42": 1, "tenant:7": 2, "bank": 3, "x": 3, "@acme/ada": 4, "@acme": None, "a/b": None}
-    assert {name: getattr(found.rule_for(name), "at_once", None) for name in names} == names
+    assert {name: found.book.use(name).limit.at_once for name in names} == names
     limited = catalog([{"at_once": 9}], {"greeter/greet": LimitRule(Limit(0))})
     assert [use.limit.at_once for use in flow_of(limited).uses] == [0]
 
 
 def test_nothing_limits_what_nobody_limits() -> None:
     assert catalog().resolve("greeter", "greet").flow is None
-    assert flow_of(catalog([{"name": "bank"}])) is None
-    assert flow_of(catalog(), limit="bank") is None
+    for named in (flow_of(catalog([{"name": "bank"}])), flow_of(catalog(), limit="bank")):
+        assert [(use.name, use.limit) for use in named.uses] == [("bank", Limit())], "a rule may come later"
     assert flow_of(catalog(rules={"bank": LimitRule(Limit(3))}), limit="bank").uses[0].limit == Limit(3)
 
 

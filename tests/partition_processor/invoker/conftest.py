@@ -59,6 +59,9 @@ class RecordingHost:
         self.submitted.append(command)
         self.changed.set()
 
+    def has_other_limits(self, invocation: Invocation) -> bool:
+        return False
+
     def read_journal(self, invocation_id: bytes, entries: int) -> bytes | None:
         self.journals_read.append(invocation_id)
         journal = self.journals.get(invocation_id, b"")

@@ -34,7 +34,7 @@ from holdfast_partition_processor.model.action import (
     ScheduleChanged,
     StallChanged,
 )
-from holdfast_partition_processor.model.flow import PRIORITY_USUAL, Flow, Limit, LimitRule, Use
+from holdfast_partition_processor.model.flow import ALL_STEPS, PRIORITY_USUAL, Flow, Limit, LimitRule, LimitRules, Use
 from holdfast_partition_processor.model.ids import invocation_id_of, limit_id, schedule_id
 from holdfast_partition_processor.model.tables import TimerKind
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
@@ -202,6 +202,17 @@ class World:
         name, _, at_once = text.partition(":")
         self._name(name, limit_id(name))
         return Use(name, Limit(int(at_once)))
+
+    def limit_rules(self, words: list[str]) -> c.UpdateLimitRules:
+        """``limit-rules 5 greeter/greet:1``: in version 5 of the catalog, an operator limits this handler."""
+        use = self._use(words[1])
+        return c.UpdateLimitRules(LimitRules(int(words[0]), ((use.name, use.declared),), (), ((use.name, ()),)))
+
+    def attempt(self, text: str) -> tuple[bytes, int, int]:
+        """Return the invocation id, the attempt and the incarnation that ``a#1`` stands for."""
+        name, attempt = text.split("#")
+        row = self._storage.get(t.INVOCATIONS, b"", t.sortable_id(self._ids[name]))
+        return self._ids[name], int(attempt), 0 if row is None else row.incarnation
 
     def take_limit(self, words: list[str]) -> c.TakeLimit:
         """``take-limit a acme:1``: invocation a, which is in the last partition, wants to run under it."""
@@ -404,5 +415,11 @@ _VERBS: dict[str, Callable[[World, list[str]], c.Command]] = {
     "limit-taken": lambda world, words: c.LimitTaken(world.id_of(words[0]), limit_id(words[1])),
     "leave-limit": lambda world, words: c.LeaveLimit(limit_id(words[0]), *map(world.id_of, words[1:])),
     "change-limit": lambda _, words: c.ChangeLimit(limit_id(words[0]), int(words[2]), Limit(int(words[1]))),
+    "limit-rules": World.limit_rules,
+    "withdraw": lambda world, words: c.WithdrawAttempt(*world.attempt(words[0])),
+    "find-queued": lambda world, words: c.FindQueuedCall(world.attempt(words[0])[0], *world.attempt(words[0])[:2]),
+    "queued-found": lambda world, words: c.QueuedCallFound(*world.attempt(words[0])[:2]),
+    "retain-permit": lambda _, words: c.RetainPermit(limit_id(words[0])),
+    "release-permits": lambda world, words: c.ReleasePermits(world.id_of(words[0]), ALL_STEPS),
     "shipped": lambda world, words: c.OutboxShipped(int(words[0]), int(words[1])),
 }

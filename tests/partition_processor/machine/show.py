@@ -93,6 +93,10 @@ class Shower:
                 return f"timer {self._timer(timer)} at {due}"
             case a.Ship(target=target, sequence=sequence, message=message):
                 return f"ship {sequence} to partition {target}: {self._value(message)}"
+            case a.YieldPermits(id=who, attempt=attempt):
+                return f"ask {self._name(who)}#{attempt} to yield its permits"
+            case a.PermitsRetained(id=who):
+                return f"watch the threads of {self._name(who)}"
             case a.DeploymentsChanged():
                 return "deployments changed"
 
@@ -125,7 +129,9 @@ class Shower:
                 return f"{int.from_bytes(group, 'big')} {int.from_bytes(sub, 'big')}"
             case "schedules":
                 return self._name(sub)
-            case "limits":
+            case "retained_permits":
+                return f"{self._name(sub[:24])} {int.from_bytes(sub[24:], 'big')}"
+            case "limits" | "step_declarations":
                 return self._name(sub)
             case "limit_queue":
                 return (

@@ -64,6 +64,12 @@ def test_every_command_stands_in_a_transcript() -> None:
         c.LimitTaken: "limit-taken ",
         c.LeaveLimit: "leave-limit ",
         c.ChangeLimit: "change-limit ",
+        c.UpdateLimitRules: "limit-rules ",
+        c.WithdrawAttempt: "withdraw ",
+        c.FindQueuedCall: "find-queued ",
+        c.QueuedCallFound: "queued-found ",
+        c.RetainPermit: "retain-permit ",
+        c.ReleasePermits: "release-permits ",
     }
     assert set(verbs) == set(c.Command.__args__)
     lines = [line for path in TRANSCRIPTS for line in path.read_text().splitlines()]

@@ -1,0 +1,95 @@
+"""Checks of the limits that a deployment declares, made when it is registered."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any
+
+import msgspec
+
+from holdfast_partition_processor.catalog.catalog import Catalog
+from holdfast_partition_processor.catalog.flow_rules import (
+    UNREAD,
+    BadFlow,
+    Declaration,
+    declarations_of,
+    limit_words,
+    stored_declared,
+)
+from holdfast_partition_processor.model.command import Deployment, Handler, HandlerType, Service
+
+
+def check_limits(services: Sequence[Service]) -> None:
+    """Raise BadFlow if one name is declared with different numbers, or no call could fill in a template."""
+    first: dict[str, Declaration] = {}
+    for declaration in (each for service in services for each in declarations_of(service)):
+        other = first.setdefault(declaration.shape, declaration)
+        if other.limit != declaration.limit:
+            raise BadFlow(
+                f"the limit {declaration.name!r} is declared as {limit_words(other.limit)} by {other.owner} and as "
+                f"{limit_words(declaration.limit)} by {declaration.owner}; declare it once, or use two names"
+            )
+    for service in services:
+        outer = stored_declared(service.metadata)
+        for handler in service.handlers:
+            inner = stored_declared(handler.metadata)
+            templates = [template for template, _ in (*inner.named, *outer.named)] + [inner.fair or outer.fair or ()]
+            for path in (part for template in templates for part in template if isinstance(part, tuple)):
+                if problem := _why_never_found(path, handler):
+                    raise BadFlow(f"{service.name}/{handler.name} has no {{{'.'.join(path)}}}: {problem}")
+
+
+def conflict_notes(catalog: Catalog, planned: Deployment) -> Iterator[str]:
+    """Describe the limits that ``planned`` declares differently from a service that another deployment runs."""
+    own = {each.shape: each for service in planned.services for each in declarations_of(service)}
+    replaced = {service.name for service in planned.services}
+    for name, registered in catalog.services.items():
+        deployment = registered.deployment
+        if name in replaced or deployment.id == planned.id:
+            continue
+        for other in declarations_of(registered.service):
+            ours = own.get(other.shape)
+            if ours is not None and ours.limit != other.limit:
+                is_newer = (planned.created_at_ms, planned.id) > (deployment.created_at_ms, deployment.id)
+                yield (
+                    f"limit {ours.name!r} is {limit_words(ours.limit)} here and {limit_words(other.limit)} in "
+                    f"{other.owner}; the newer deployment decides: {limit_words((ours if is_newer else other).limit)}"
+                )
+
+
+def _why_never_found(path: tuple[str, ...], handler: Handler) -> str:
+    """Return why no valid call has a value at ``path``, or an empty string if one may have."""
+    if path[0] == "key":
+        return "calls of a service have no key" if handler.type is HandlerType.SERVICE else ""
+    if path[0] != "input" or not handler.input.json_schema:
+        return ""
+    try:
+        root = schema = msgspec.json.decode(handler.input.json_schema)
+    except UNREAD:
+        return ""  # Without a schema, each call is checked when it arrives.
+    for depth, name in enumerate(path[1:], 1):
+        schema = _resolved(schema, root)
+        found = ".".join(path[:depth])
+        kind, members = schema.get("type"), schema.get("properties")
+        if isinstance(kind, str) and kind != "object":
+            return f"{found} is of type {kind} and has no members; for the value itself write {{{found}}}"
+        if not isinstance(members, dict):
+            break
+        if name not in members and schema.get("additionalProperties") is False:
+            return f"{found} has only {_listed(members)}"
+        schema = members.get(name)
+    return ""
+
+
+def _resolved(schema: Any, root: Any) -> dict[str, Any]:
+    """Follow a reference within the document. The result is empty if nothing is known about the value."""
+    reference = schema.get("$ref") if isinstance(schema, dict) else None
+    if isinstance(reference, str) and reference.startswith("#/"):
+        schema = root
+        for name in reference.split("/")[1:]:
+            schema = schema.get(name) if isinstance(schema, dict) else None
+    return schema if isinstance(schema, dict) else {}
+
+
+def _listed(names: Iterable[str]) -> str:
+    return ", ".join(sorted(names))[:200] or "no members"

@@ -1,0 +1,127 @@
+"""The rule that applies to a limit, looked up by the limit's name.
+
+A limit's numbers come from the first of these that has any:
+
+1. a service or handler that declares exactly this name,
+2. a declared template that matches the name, such as ``tenant:{input.tenant}``, the one with most text first,
+3. the latest step that declared the name,
+4. a declared template without any text, such as ``{key}``, which matches every name.
+
+Operators' rules are laid over that, the most specific one on top. Each replaces only what it sets: the concurrency, the
+rate, or both. A rule that sets neither lifts the limit.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from holdfast_partition_processor.model.flow import (
+    NAME_CHARACTERS_MAX,
+    NO_LIMIT,
+    PLACEHOLDER,
+    SCOPE,
+    Limit,
+    LimitRules,
+    Use,
+)
+
+NAMES_CACHED_MAX = 10_000
+"""Maximum number of cached look-ups; the cache is cleared when full."""
+
+
+class RuleBook:
+    """An index over `LimitRules`. The catalog has one, and so has each partition, for the rules in its tables."""
+
+    def __init__(self, rules: LimitRules) -> None:
+        self.rules = rules
+        self.version = rules.version
+        self.handlers = dict(rules.handlers)
+        self._own_names = {*self.handlers, *(path.partition("/")[0] for path in self.handlers)}
+        self._literal_names = {name for names in self.handlers.values() for name in names}
+        self._declared = {name: limit for name, limit in rules.declared if PLACEHOLDER not in name}
+        templates = [(name.split(PLACEHOLDER), limit) for name, limit in rules.declared if PLACEHOLDER in name]
+        templates.sort(key=lambda item: (-sum(map(len, item[0])), item[0]))
+        self._templates = [(texts, limit) for texts, limit in templates if any(texts)]
+        self._any_name = next((limit for texts, limit in templates if not any(texts)), NO_LIMIT)
+        self._exact = {name: limit for name, limit in rules.overrides if "*" not in name}
+        patterns = [(name.split("/"), limit) for name, limit in rules.overrides if "*" in name]
+        self._patterns = sorted(patterns, key=lambda item: [(-len(part), part) for part in item[0]], reverse=True)
+        self._cache: dict[str, tuple[Limit | None, Use]] = {}
+
+    def is_own_name(self, name: str) -> bool:
+        """Return whether ``name`` is the name of a registered service or handler."""
+        return name in self._own_names
+
+    def declared(self, name: str) -> Limit | None:
+        """Return what registered services and handlers declare for ``name``, which no step can change."""
+        return self._look_up(name)[0]
+
+    def use(self, name: str, by_step: Limit | None = None) -> Use:
+        """Return the limit ``name`` with its numbers. ``by_step`` is what a step declares for it."""
+        declared, use = self._look_up(name)
+        if declared is not None or by_step is None:
+            return use
+        return Use(name, by_step, self.override(name, by_step), self.version)
+
+    def override(self, name: str, declared: Limit) -> Limit | None:
+        """Return ``declared`` as changed by the operators' rules, or None if no rule matches ``name``."""
+        segments = name.split("/")
+        matching = [
+            limit
+            for pattern, limit in self._patterns
+            if len(pattern) == len(segments) and all(map(_fits, pattern, segments))
+        ]
+        if name in self._exact:
+            matching.append(self._exact[name])
+        for limit in matching:
+            declared = declared.overridden_by(limit)
+        return declared if matching else None
+
+    def in_order(self, uses: Iterable[Use]) -> tuple[Use, ...]:
+        """Sort limits into the order in which all calls acquire them, which rules out circular waits.
+
+        Narrow limits such as ``tenant:42`` come first, so that a call queued for one holds no shared permit."""
+        return tuple(sorted(uses, key=lambda use: (use.name in self._own_names, width(use.name), use.name)))
+
+    def _look_up(self, name: str) -> tuple[Limit | None, Use]:
+        found = self._cache.get(name)
+        if found is None:
+            declared, default = self._declared.get(name), NO_LIMIT
+            if declared is None and name not in self._own_names:
+                declared = next((limit for texts, limit in self._templates if matches(texts, name)), None)
+                if name not in self._literal_names and not name.startswith(SCOPE):
+                    default = self._any_name
+            limit = default if declared is None else declared
+            if len(self._cache) >= NAMES_CACHED_MAX:
+                self._cache.clear()
+            found = self._cache[name] = declared, Use(name, limit, self.override(name, limit), self.version)
+        return found
+
+
+def width(name: str) -> int:
+    """Return a sort key that is lower for names with more parts."""
+    return -name.count("/") - name.count(":")
+
+
+def matches(texts: Sequence[str], name: str) -> bool:
+    """Return whether a template can produce ``name``. ``texts`` are the pieces around its one or more placeholders."""
+    first, *middle, last = texts
+    if name.startswith(SCOPE) and not first.startswith(SCOPE):
+        return False
+    if len(name) >= NAME_CHARACTERS_MAX:  # The end of the name may have been cut off.
+        return name.startswith(first[:NAME_CHARACTERS_MAX])
+    if not name.startswith(first):
+        return False
+    position = len(first)
+    for text in middle:
+        found = name.find(text, position)
+        if found < 0:
+            return False
+        position = found + len(text)
+    return name.endswith(last, position)
+
+
+def _fits(pattern: str, segment: str) -> bool:
+    if pattern == "*":
+        return not segment.startswith(SCOPE)
+    return segment.startswith(pattern[:-1]) if pattern.endswith("*") else segment == pattern

@@ -1,0 +1,61 @@
+"""Waits for the end of step threads for which permits were retained; see `machine.retained_permits`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from holdfast_proto import endpoint_pb2 as ep
+from holdfast_proto.framing import MessageType, encode_frame
+from holdfast_proto.identifiers import encode_invocation_id
+from holdfast_proto.session import Session, Stream
+
+
+class ThreadWatches:
+    """Each watch is a stream of its own, on the session of the attempt, because it may outlast the attempt.
+
+    ``on_ended`` is called once for each watch, with its invocation and step."""
+
+    def __init__(self, on_ended: Callable[[bytes, int], None]) -> None:
+        self._on_ended = on_ended
+        self._open: dict[_Watch, None] = {}
+
+    def watch(self, session: Session | None, invocation_id: bytes, step: int) -> None:
+        """Start a watch. It ends immediately if the app can't be asked."""
+        if session is None or not session.peer.watches_threads or not session.has_room:
+            self._on_ended(invocation_id, step)
+            return
+        watch = _Watch(invocation_id, step, self._ended)
+        self._open[watch] = None
+        session.open(watch)
+
+    def close(self, code: int, message: str) -> None:
+        """Abandon all watches without reporting them."""
+        watches, self._open = self._open, {}
+        for watch in watches:
+            watch.stream.reset(code, message)
+
+    def _ended(self, watch: _Watch) -> None:
+        del self._open[watch]
+        self._on_ended(watch.invocation_id, watch.step)
+
+
+class _Watch:
+    """Implements `StreamUser`. Whatever the app sends ends the watch, and so does the loss of the session."""
+
+    def __init__(self, invocation_id: bytes, step: int, on_ended: Callable[[_Watch], None]) -> None:
+        self.invocation_id = invocation_id
+        self.step = step
+        self.stream: Stream
+        self._on_ended = on_ended
+
+    def opened(self, stream: Stream) -> None:
+        self.stream = stream
+        request = ep.WatchThreads(invocation_id=encode_invocation_id(self.invocation_id), step=self.step)
+        stream.send(encode_frame(MessageType.WATCH_THREADS, request.SerializeToString()))
+
+    def received(self, data: bytes) -> None:
+        self.stream.close()
+        self._on_ended(self)
+
+    def lost(self, code: int, message: str) -> None:
+        self._on_ended(self)

@@ -1,0 +1,45 @@
+"""Step threads that still run although nothing waits for their result.
+
+A node keeps their permits under cluster-wide limits until this process reports their end.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from holdfast._handler.threads import Job
+
+
+class AbandonedThreads:
+    """All methods are called on the event loop."""
+
+    def __init__(self) -> None:
+        self._jobs: dict[str, dict[Job, int]] = {}  # by invocation id; the value is the step's completion id
+
+    def add(self, invocation_id: str, step: int, job: Job) -> None:
+        """Remember ``job`` until it ends."""
+        if job.has_ended or job in self._jobs.get(invocation_id, ()):
+            return
+        jobs = self._jobs.setdefault(invocation_id, {})
+        jobs[job] = step
+
+        def forget() -> None:
+            del jobs[job]
+            if not jobs:
+                del self._jobs[invocation_id]
+
+        job.on_end.append(forget)
+
+    def when_ended(self, invocation_id: str, step: int, callback: Callable[[], None]) -> None:
+        """Call ``callback`` once the threads that are abandoned now have ended. Step 0 stands for all steps."""
+        running = {job for job, number in self._jobs.get(invocation_id, {}).items() if step in (0, number)}
+        if not running:
+            callback()
+
+        def ended() -> None:
+            running.difference_update([job for job in running if job.has_ended])
+            if not running:
+                callback()
+
+        for job in running:
+            job.on_end.append(ended)

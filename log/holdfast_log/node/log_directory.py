@@ -57,7 +57,7 @@ def open_log_directory(
         try:
             journal = _open_journal(path, identity, options, disk)
         except JournalCorrupted as damage:
-            if not rebuilds or claim.founded_alone:
+            if not rebuilds or (claim.founded_alone and identity.others):  # only its journal shows that it grew
                 raise
             aside = _set_aside(path, disk)
             logger.critical("%s. The journal is kept in %s; what it held comes again from other nodes", damage, aside)

@@ -74,6 +74,17 @@ class ClusterClient:
         self._plan = Plan(clusters, tuple(_readable(found.subscriptions)))
         return self._plan
 
+    async def sync_bookmarks(self, request: pb.SyncKafkaBookmarksRequest) -> pb.KafkaBookmarks | None:
+        """Return the stored bookmarks, or None while the cluster runs a release without them. Raises AioRpcError."""
+        try:
+            found: pb.KafkaBookmarks = await self.ask("SyncKafkaBookmarks", request)
+        except grpc.aio.AioRpcError as error:
+            # The second code comes from a new node when the leader of partition 0 is an old one.
+            if error.code() in (grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.FAILED_PRECONDITION):
+                return None
+            raise
+        return found
+
     async def report(self, request: pb.ReportSourcesRequest) -> None:
         """Send the state of this process's sources. Raises AioRpcError."""
         await self.ask("ReportSources", request)

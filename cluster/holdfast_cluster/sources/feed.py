@@ -127,6 +127,12 @@ class Feed:
         self._next = record.offset + 1
         self._wake.set()
 
+    def skip_to(self, offset: int) -> None:
+        """Record that the sequence has no further record before ``offset``, so that `position` can reach it."""
+        self._next = max(self._next, offset)
+        if not self._window:
+            self._move()
+
     def withdraw(self, offsets: Iterable[int], error: IngressError) -> None:
         """While one record is refused: these, which are behind it, will be for the same reason."""
         self._unfit.update(dict.fromkeys(offsets, error))

@@ -8,7 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from base64 import b64encode
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from operator import methodcaller
 from typing import Protocol, cast
 
 from confluent_kafka import TIMESTAMP_NOT_AVAILABLE, KafkaException, Message
@@ -17,10 +20,13 @@ from holdfast.ingress_errors import IngressError
 from holdfast_cluster.metrics import metrics_catalog as m
 from holdfast_cluster.metrics.metrics_catalog import Reading
 from holdfast_cluster.sources.feed import BAD_REQUEST, TOO_LARGE, Connection, Feed, Trouble
-from holdfast_cluster.sources.kafka_group import Given, GroupMember, Place, Taken
+from holdfast_cluster.sources.kafka_bookmarks import Bookmarks
+from holdfast_cluster.sources.kafka_broker import Place
+from holdfast_cluster.sources.kafka_group import RETRY_SECONDS, GroupMember, Reached, Started, Stopped, is_timeout
 from holdfast_cluster.sources.progress import Progress
 from holdfast_cluster.sources.subscription import SKIP, WAIT, Subscription, with_variables
 from holdfast_cluster.sources.thread import Thread
+from holdfast_proto import admin_pb2
 from holdfast_proto import ingress_pb2 as pb
 from holdfast_proto.text import Unreadable, one_line
 
@@ -30,12 +36,19 @@ ROOM_SECONDS_MAX = 1.0
 """Feeds without room are waited for so long. To pause them costs what was fetched of their partitions and not read."""
 RESUME_LOAD = 0.5
 AGAIN_SECONDS = 5.0
+LAST_SAVE_SECONDS_MAX = 2.0
 RECORD_TO_BLAME = frozenset((BAD_REQUEST, TOO_LARGE))
 """What a node answers when the record itself can't be taken; else the app may not be there yet."""
 REFUSED_HEADER = "holdfast.refused"
 HEADER_CHARACTERS_MAX = 1_000
+OPTIONAL_HEADERS = frozenset(("kafka.key", "kafka.key.base64", "kafka.timestamp", "kafka.tombstone", REFUSED_HEADER))
+"""Headers that only some records get. A record's own headers of these names are dropped: a handler that republishes
+records to Kafka copies them, and they would be untrue."""
 
 _Headers = Iterable[tuple[str, bytes | str | None]]
+_checked_headers = methodcaller("headers")
+"""For a name that is not UTF-8, `Message.headers` sets an exception and still returns a list, which crashes the process
+when it is read. A call from C turns that into a SystemError; the interpreter's specialized call does not check."""
 
 
 class Cluster(Protocol):
@@ -46,6 +59,9 @@ class Cluster(Protocol):
     async def is_keyed(self, service: str, trouble: Trouble) -> bool:
         """Waits until the service is registered."""
 
+    async def sync_bookmarks(self, request: admin_pb2.SyncKafkaBookmarksRequest) -> admin_pb2.KafkaBookmarks | None:
+        """See `kafka_bookmarks.Sync`."""
+
 
 class TopicReader:
     """One subscription, until `run` is cancelled."""
@@ -54,21 +70,25 @@ class TopicReader:
         self.subscription = subscription
         self._properties = properties
         self._cluster = cluster
-        self._progress = Progress(subscription.name, lambda: [feed for _, feed in list(self._feeds.values())])
+        self._feeds: dict[Place, tuple[str, Feed]] = {}  # with their sequence names
+        self._progress = Progress(
+            subscription.name, lambda: [feed for _, feed in list(self._feeds.values())], self._problems
+        )
+        self._progress.standby = True  # until the group assigns a partition
         self._trouble = self._progress.trouble
-        self._feeds: dict[Place, tuple[str, Feed]] = {}  # with their names
+        self._bookmarks = Bookmarks(subscription.name, cluster.sync_bookmarks)
         self._paused: set[Place] = set()
         self._keyed = False
         self._member: GroupMember | None = None
-        self._records = self._refusals = 0
+        self._records = self._refusals = self._lost = 0
 
     async def run(self) -> None:
         while True:
-            self._keyed = await self._cluster.is_keyed(self.subscription.sink.service, self._trouble)
             try:
                 await self._read()
             except KafkaException as error:
-                self._trouble.begins(error.args[0].str())
+                if not (self._trouble.message and is_timeout(error.args[0])):
+                    self._trouble.begins(error.args[0].str())
             except Unreadable as error:
                 self._trouble.begins(str(error))
             await asyncio.sleep(AGAIN_SECONDS)
@@ -78,14 +98,21 @@ class TopicReader:
 
     def readings(self) -> Iterator[Reading]:
         """For metrics. Any thread."""
-        source = self.subscription.source
+        source, member = self.subscription.source, self._member
         yield Reading(m.SOURCE_RECORDS, self._records, (source,))
         yield Reading(m.SOURCE_REFUSED, self._refusals, (source,))
+        yield Reading(m.SOURCE_LOST, self._lost, (source,))
         yield Reading(m.SOURCE_WAITS, bool(self._progress.problem), (source,))
         for place in list(self._feeds):
-            lag = None if self._member is None else self._member.lag(place)
+            lag = None if member is None else member.lag(place)
             if lag is not None:
                 yield Reading(m.SOURCE_LAG, lag, (source, f"{place[0]}[{place[1]}]"))
+
+    def _problems(self) -> list[str]:
+        member = self._member
+        troubles = {} if member is None else dict(member.troubles)
+        found = [f"{topic}[{number}]: {each.message}" for (topic, number), each in troubles.items() if each.message]
+        return [*found, self._bookmarks.trouble.message]
 
     # ------------------------------------------------------------
 
@@ -96,71 +123,99 @@ class TopicReader:
         try:
             member = await thread.do(GroupMember, self.subscription, properties, self._position, self._trouble)
             self._member = member
+            saving = asyncio.ensure_future(self._bookmarks.save_regularly(member.bookmarks))
             try:
+                await self._join(thread, member)
                 await self._hand_on(thread, member)
             finally:
-                self._member = None
+                self._member, self._progress.standby = None, True
+                saving.cancel()
                 await thread.do(member.close)
+                with suppress(TimeoutError):  # a bookmark that is a little older serves too
+                    await asyncio.wait_for(self._bookmarks.save(member.bookmarks), LAST_SAVE_SECONDS_MAX)
         finally:
             thread.close()
             for place in list(self._feeds):
-                await self._follow(Taken(place))
+                await self._close_feed(place)
+
+    async def _join(self, thread: Thread, member: GroupMember) -> None:
+        """Fix where the subscription begins before anything that takes time: records written meanwhile are new."""
+        if self._bookmarks.initial is None:
+            self._bookmarks.initial = await thread.do(member.initial_bookmarks)
+        while await self._bookmarks.exchange({}) is None:  # noqa: ASYNC110 - a retry, not an event
+            await asyncio.sleep(RETRY_SECONDS)
+        self._keyed = await self._cluster.is_keyed(self.subscription.sink.service, self._trouble)
+        await thread.do(member.join)
 
     async def _hand_on(self, thread: Thread, member: GroupMember) -> None:
         while True:
-            changes, records = await thread.do(member.fetch)
             self._progress.heartbeat()
-            for change in changes:
-                await self._follow(change)
-            for record in records:
-                self._take(record)
+            for event in await thread.do(member.fetch):
+                if isinstance(event, Message):
+                    self._take(event)
+                else:
+                    await self._follow(event)
+            self._progress.standby = not member.troubles
             await self._make_room()
             for place in self._to_pause():
                 await thread.do(member.pause, place)
             for place in self._to_resume():
                 await thread.do(member.resume, place)
+            if member.has_due_starts and (bookmarks := await self._bookmarks.exchange(member.bookmarks)) is not None:
+                await thread.do(member.start, bookmarks)
+                await self._bookmarks.save(member.bookmarks)
 
     def _position(self, place: Place, name: str) -> int | None:
         known, feed = self._feeds.get(place, ("", None))
         return feed.position if feed is not None and known == name else None
 
-    async def _follow(self, change: Given | Taken) -> None:
-        self._paused.discard(change.place)
-        _, feed = self._feeds.pop(change.place, ("", None))
+    async def _follow(self, event: Started | Reached | Stopped) -> None:
+        if isinstance(event, Reached):
+            self._feeds[event.place][1].skip_to(event.offset)
+            return
+        await self._close_feed(event.place)
+        if isinstance(event, Started):
+            topic, partition = event.place
+            what = f"{topic}[{partition}] for {self.subscription.sink}"
+            feed = Feed(self._cluster.connection(), f"kafka/{event.sequence}", event.offset, what, self._refused)
+            self._feeds[event.place] = event.sequence, feed
+            self._lost += event.lost
+            feed.begin()
+
+    async def _close_feed(self, place: Place) -> None:
+        self._paused.discard(place)
+        _, feed = self._feeds.pop(place, ("", None))
         if feed is not None:
             await feed.close()
-        if isinstance(change, Given):
-            topic, partition = change.place
-            what = f"{topic}[{partition}] for {self.subscription.sink}"
-            feed = Feed(self._cluster.connection(), f"kafka/{change.epoch}", change.offset, what, self._refused)
-            self._feeds[change.place] = change.epoch, feed
-            feed.begin()
 
     def _take(self, message: Message) -> None:
         place = (str(message.topic()), int(message.partition() or 0))
-        if place in self._feeds:  # else another process has it by now
-            self._feeds[place][1].add(*self._record(message, place))
-            self._records += 1
+        self._feeds[place][1].add(*self._record(message, place))
+        self._records += 1
 
     def _record(self, message: Message, place: Place) -> tuple[pb.IngestRecord, str]:
         """And why it is unfit, if it is."""
-        offset, raw = int(message.offset() or 0), message.key()
-        headers = {name: _text(value) for name, value in cast(_Headers, message.headers() or ())}
+        offset, raw, value = int(message.offset() or 0), message.key(), message.value()
+        headers, unfit = _own_headers(message)
         headers["restate.subscription.id"] = self.subscription.id
         headers["kafka.topic"], headers["kafka.partition"] = place[0], str(place[1])
         headers["kafka.offset"] = str(offset)
         kind, time_ms = message.timestamp()
         if kind != TIMESTAMP_NOT_AVAILABLE:
             headers["kafka.timestamp"] = str(time_ms)
-        target, unfit = pb.Target(service=self.subscription.sink.service, handler=self.subscription.sink.name), ""
+        if value is None:
+            headers["kafka.tombstone"] = "true"
+        target = pb.Target(service=self.subscription.sink.service, handler=self.subscription.sink.name)
         if raw is not None:
             headers["kafka.key"] = key = _text(raw)
+            if is_binary := key.encode() != raw:
+                headers["kafka.key.base64"] = b64encode(raw).decode()
             if self._keyed:
                 target.key = key
-                unfit = "" if key.encode() == raw else "its key is not UTF-8"
+                unfit = "its key is not UTF-8" if is_binary else unfit
         elif self._keyed:
             unfit = f"it has no key, and {self.subscription.sink.service!r} needs one"
-        return pb.IngestRecord(offset=offset, target=target, body=message.value() or b"", headers=headers), unfit
+        return pb.IngestRecord(offset=offset, target=target, body=value or b"", headers=headers), unfit
 
     def _refused(self, record: pb.IngestRecord, error: IngressError) -> pb.IngestRecord | None:
         where, then = f"{self.subscription.source}: record at offset {record.offset}", self.subscription.refused
@@ -209,6 +264,16 @@ class TopicReader:
         found = [place for place in self._paused if self._feeds[place][1].load <= RESUME_LOAD]
         self._paused.difference_update(found)
         return found
+
+
+def _own_headers(message: Message) -> tuple[dict[str, str], str]:
+    """Return the headers that the producer set, and why the record is unfit if they can't be read."""
+    try:
+        given = cast(_Headers, _checked_headers(message) or ())
+    except (UnicodeDecodeError, SystemError):
+        return {}, "the name of one of its headers is not UTF-8"
+    # The cluster lowers the names, so "Kafka.Offset" could otherwise replace the real offset.
+    return {lower: _text(value) for name, value in given if (lower := name.lower()) not in OPTIONAL_HEADERS}, ""
 
 
 def _text(value: bytes | str | None) -> str:

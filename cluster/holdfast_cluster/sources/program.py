@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Protocol
 
 from holdfast_cluster.metrics.metrics import serve
-from holdfast_cluster.metrics.metrics_catalog import Reading
+from holdfast_cluster.metrics.metrics_catalog import SOURCE_WAITS, Kind, Metric, Reading
 from holdfast_cluster.sources.progress import Progress, Reporter
 from holdfast_cluster.sources.subscription import Plan, Subscription
 from holdfast_proto import admin_pb2 as pb
@@ -97,17 +97,24 @@ class Subscriptions:
         self._plan = plan
         self._kept = kept
         self._cluster = cluster
-        self._orphans: dict[str, Progress] = {}  # subscriptions whose Kafka cluster is not configured, by id
+        self._orphans: dict[str, tuple[str, Progress]] = {}  # by id: sources whose Kafka cluster is not configured
         self._readers: dict[str, tuple[Subscription, Mapping[str, str], Source, asyncio.Task[None]]] = {}
 
     def readings(self) -> Iterator[Reading]:
-        for _, _, reader, _ in list(self._readers.values()):
-            yield from reader.readings()
+        """Subscriptions of one topic have the same labels, so their counters are added and the highest gauge counts."""
+        readings = [each for _, _, reader, _ in list(self._readers.values()) for each in reader.readings()]
+        readings += [Reading(SOURCE_WAITS, 1, (source,)) for source, _ in list(self._orphans.values())]
+        series: dict[tuple[Metric, tuple[str, ...]], list[float]] = {}
+        for reading in readings:
+            assert isinstance(reading.value, int | float), "sources have no histograms"
+            series.setdefault((reading.metric, reading.labels), []).append(reading.value)
+        for (metric, labels), values in series.items():
+            yield Reading(metric, sum(values) if metric.kind is Kind.COUNTER else max(values), labels)
 
     def progress(self) -> Iterator[Progress]:
         for _, _, reader, _ in self._readers.values():
             yield from reader.progress()
-        yield from self._orphans.values()
+        yield from (progress for _, progress in self._orphans.values())
 
     async def run(self) -> None:
         told = False
@@ -133,7 +140,7 @@ class Subscriptions:
             if item.cluster in clusters:
                 by_id[item.id] = item, clusters[item.cluster]
             else:
-                orphan = orphans[item.id] = self._orphans.get(item.id) or Progress(item.name)
+                _, orphan = orphans[item.id] = self._orphans.get(item.id) or (item.source, Progress(item.name))
                 orphan.standby = True  # another process may have the cluster in its file
                 orphan.trouble.begins(f"the cluster {item.cluster!r} is not configured")
         self._orphans = orphans

@@ -51,8 +51,8 @@ class Subscription(msgspec.Struct, frozen=True):
     sink: Handler
     options: Mapping[str, str]
     """Of librdkafka, `GROUP` among them."""
-    from_oldest: bool
-    """Where a group begins that has read nothing yet."""
+    from_oldest: bool | None
+    """Whether a new subscription begins with the oldest records; None if its options leave that to its cluster."""
     refused: str | Handler
 
     @property
@@ -105,13 +105,24 @@ def subscription_of(id: str, source: object, sink: object, options: object) -> S
     for name in _OURS:
         if name in given:
             raise Unreadable(f"{name} can't be set: offsets are committed when their records are durable")
-    reset = given.pop(RESET, _NEWEST[0]).lower()
-    if reset not in (*_OLDEST, *_NEWEST):
-        raise Unreadable(f"{RESET} is {reset[:40]!r}, neither earliest nor latest")
+    from_oldest = _is_oldest(given.pop(RESET)) if RESET in given else None
     return Subscription(
-        id or f"{cluster}/{topic}/{given[GROUP]}", cluster, topic, handler, given, reset in _OLDEST,
+        id or f"{cluster}/{topic}/{given[GROUP]}", cluster, topic, handler, given, from_oldest,
         refused if refused in (WAIT, SKIP) else _handler(REFUSED, refused),
     )  # fmt: skip
+
+
+def starts_from_oldest(subscription: Subscription, cluster: Mapping[str, str]) -> bool:
+    """Return whether a new subscription begins with the oldest records. Raises Unreadable."""
+    if subscription.from_oldest is not None:
+        return subscription.from_oldest
+    return RESET in cluster and _is_oldest(cluster[RESET])
+
+
+def _is_oldest(reset: str) -> bool:
+    if reset.lower() not in (*_OLDEST, *_NEWEST):
+        raise Unreadable(f"{RESET} is {reset[:40]!r}, neither earliest nor latest")
+    return reset.lower() in _OLDEST
 
 
 def cluster_of(name: str, properties: object) -> dict[str, str]:

@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from typing import Any
+from types import SimpleNamespace
 
 import pytest
 
 pytest.importorskip("confluent_kafka", reason="pip install 'holdfast[kafka]'")
 from holdfast._client.credentials import Credentials
+from holdfast_cluster.metrics import metrics_catalog as m
+from holdfast_cluster.metrics.metrics_catalog import Reading
 from holdfast_cluster.sources import kafka
 from holdfast_cluster.sources.cluster import ClusterClient
-from holdfast_cluster.sources.subscription import subscription_of
-from holdfast_proto import admin_pb2 as pb
+from holdfast_cluster.sources.program import Subscriptions
+from holdfast_cluster.sources.subscription import Plan, subscription_of, with_variables
 
 
 async def test_a_trouble_that_lasts_is_told_of_once(
@@ -24,14 +26,14 @@ async def test_a_trouble_that_lasts_is_told_of_once(
     monkeypatch.delenv("KAFKA_PASSWORD", raising=False)
     asked, often = 0, asyncio.Event()
 
-    async def ask(self: object, method: str, request: Any) -> pb.Service:
+    def counted(properties: dict[str, str]) -> dict[str, str]:
         nonlocal asked
         asked += 1
         if asked == 5:
             often.set()
-        return pb.Service()
+        return with_variables(properties)
 
-    monkeypatch.setattr(ClusterClient, "ask", ask)
+    monkeypatch.setattr(kafka, "with_variables", counted)
     cluster = ClusterClient("127.0.0.1:8081", Credentials())
     subscription = subscription_of("", "kafka://main/orders", "service://shop/place", {})
     reader = kafka.TopicReader(subscription, {"sasl.password": "${KAFKA_PASSWORD}"}, cluster)
@@ -42,3 +44,14 @@ async def test_a_trouble_that_lasts_is_told_of_once(
     await cluster.close()
     [message] = caplog.messages
     assert "no environment variable KAFKA_PASSWORD" in message
+
+
+def test_subscriptions_of_one_topic_share_one_series_of_each_metric() -> None:
+    subscriptions = Subscriptions(Plan({}, ()), None, None)
+    for group, (records, waits) in {"a": (3, 1), "b": (4, 0)}.items():
+        readings = [Reading(m.SOURCE_RECORDS, records, ("orders",)), Reading(m.SOURCE_WAITS, waits, ("orders",))]
+        subscriptions._readers[group] = None, {}, SimpleNamespace(readings=readings.copy), None
+    assert [(each.metric, each.value) for each in subscriptions.readings()] == [
+        (m.SOURCE_RECORDS, 7),
+        (m.SOURCE_WAITS, 1),
+    ]

@@ -29,11 +29,12 @@ def test_a_kafka_that_is_away_is_told_of_once(caplog: pytest.LogCaptureFixture) 
         often = {"reconnect.backoff.ms": "10", "reconnect.backoff.max.ms": "50"}
         properties = {"bootstrap.servers": f"127.0.0.1:{taken.getsockname()[1]}", **often}
         member = GroupMember(subscription, properties, lambda place, name: None, Trouble("orders"))
+        member.join()
         until = time.monotonic() + 20
         while not caplog.messages and time.monotonic() < until:
             member.fetch()
         for _ in range(8):
-            assert member.fetch() == ([], [])
+            assert member.fetch() == []
         member.close()
     [message] = caplog.messages
     assert message.startswith("orders waits: no broker of Kafka answers: ")

@@ -83,7 +83,7 @@ def test_several_topics_go_to_one_handler() -> None:
 
 def test_one_that_the_cluster_keeps_has_a_group_of_its_own() -> None:
     found = subscription_of("sub_1", "kafka://main/orders", "service://shop/place", {})
-    assert (found.id, found.options, found.from_oldest) == ("sub_1", {"group.id": "sub_1"}, False)
+    assert (found.id, found.options, found.from_oldest) == ("sub_1", {"group.id": "sub_1"}, None)
 
 
 def test_secrets_come_from_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -33,6 +33,8 @@ COMMANDS = ("plugin.library.paths", "sasl.kerberos.kinit.cmd")
 """Properties that run something on the machine of `holdfast kafka`. Only its own file may say that."""
 VARIABLES = "KAFKA_"
 """What the names of variables begin with that may stand in a property: it goes to whichever broker is named beside."""
+URI_CHARACTERS_MAX = 2_048
+"""Limit for a source or a sink, which a node decodes on its event loop."""
 _VARIABLE = re.compile(r"\$\{(\w+)\}")
 
 
@@ -177,6 +179,8 @@ def _handler(what: str, given: object) -> Handler:
 
 
 def _parts(what: str, given: object, scheme: str, form: str) -> tuple[str, str]:
+    if isinstance(given, str) and len(given) > URI_CHARACTERS_MAX:
+        raise Unreadable(f"{what} has {len(given):,} characters, the limit is {URI_CHARACTERS_MAX:,}")
     text = typed(given) if isinstance(given, str) else ""
     head, _, rest = text.partition("://")
     parts = [unquote(part) for part in rest.rstrip("/").split("/")]
@@ -188,6 +192,6 @@ def _parts(what: str, given: object, scheme: str, form: str) -> tuple[str, str]:
 def _check_names(table: Mapping[str, Any], known: tuple[str, ...], where: str) -> None:
     for name in table:
         if name not in known:
-            close = get_close_matches(name, known, n=1)
+            close = get_close_matches(name[:80], known, n=1)
             advice = f"did you mean {close[0]}?" if close else f"there are {', '.join(known)}"
             raise Unreadable(f"{where} has {name[:80]!r}; {advice}")

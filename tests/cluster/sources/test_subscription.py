@@ -93,3 +93,8 @@ def test_secrets_come_from_the_environment(monkeypatch: pytest.MonkeyPatch) -> N
         with_variables({"client.id": "${HOLDFAST_TOKEN}"})
     with pytest.raises(Unreadable, match="no environment variable KAFKA_PASSWORDS"):
         with_variables({"sasl.password": "${KAFKA_PASSWORDS}"})
+
+
+def test_an_overlong_source_is_refused_before_it_is_decoded() -> None:
+    with pytest.raises(Unreadable, match="the limit is 2,048"):
+        subscription_of("", "kafka://main/" + "%41" * 1_000, "service://shop/place", {})

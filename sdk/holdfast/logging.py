@@ -38,7 +38,7 @@ class InvocationFilter(logging.Filter):
             _mark(record, "", "", "", "", "", 0)
             record.trace_id = ""
             return True
-        if in_handler and (invocation.replaying or invocation.repeats(record)):
+        if in_handler and invocation.replaying:
             return False
         if invocation.log_level and record.levelno >= invocation.log_level and not hasattr(record, "invocation_id"):
             _keep(invocation, record)  # once, however many handlers there are
@@ -63,7 +63,7 @@ def replaying() -> bool:
         loguru.logger.add(sys.stderr, filter=lambda record: not replaying())
     """
     invocation, in_handler = current()
-    return in_handler and invocation is not None and (invocation.replaying or invocation.repeats(object()))
+    return in_handler and invocation is not None and invocation.replaying
 
 
 LINES_MAX = 200
@@ -90,19 +90,11 @@ def _keep(invocation: Invocation, record: logging.LogRecord) -> None:
     invocation.logged.append(line)
 
 
-def _is_news(record: logging.LogRecord) -> bool:
-    """Filter for the loggers of services."""
-    said: tuple[Invocation, bool] | None = getattr(record, "holdfast", None)
-    return said is None or not said[0].repeats(record)
-
-
 class InvocationLogger(logging.LoggerAdapter[logging.Logger]):
     """``ctx.log``: silent during replay whether or not the filter is installed."""
 
     def __init__(self, logger: logging.Logger, invocation: Invocation) -> None:
         super().__init__(logger, {})
-        if _is_news not in logger.filters:
-            logger.addFilter(_is_news)
         self._invocation = invocation
 
     def isEnabledFor(self, level: int) -> bool:

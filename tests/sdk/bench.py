@@ -1,4 +1,4 @@
-"""An app's session, and a node that answers at once: what a call comes to, as streams or in blocks."""
+"""An app's session, and a node that answers at once: what a call comes to."""
 
 from __future__ import annotations
 
@@ -30,7 +30,6 @@ from holdfast_proto.framing import MessageType as M
 from holdfast_proto.identifiers import encode_invocation_id, seed_of
 from holdfast_proto.session import Limits, Stream
 from holdfast_proto.session import Session as NodeSession
-from tests.sdk.handler.in_blocks import SessionInBlocks
 
 ENDS = (M.END, M.SUSPENSION, M.ERROR, M.RESET)
 HEADERS = [pb.Header(key="h", value="v")]
@@ -132,31 +131,17 @@ class Call:
         output = self.commands[-1][1]
         return output.value.content if output.HasField("value") else (output.failure.code, output.failure.message)
 
-    @property
-    def names(self) -> list[Any]:
-        """Of its commands, without times and places."""
-        return [(code, getattr(command, "name", "")) for code, command in self.commands]
-
-
-def timeless(call):
-    for code, command in call.commands:
-        if code == M.SLEEP:
-            command.ClearField("wake_up_time")
-        if code == M.ONE_WAY_CALL:
-            command.ClearField("invoke_time")
-        yield code, command
-
 
 class Bench:
     """See the module. To be made in a running event loop."""
 
-    def __init__(self, services: Iterable[ServiceBase], in_blocks: bool = True, **around: Any) -> None:
+    def __init__(self, services: Iterable[ServiceBase], **around: Any) -> None:
         loop = asyncio.get_running_loop()
         self.threads = WorkerThreads(loop, "bench", 4)
         self.steps = StepExecutor(loop, self.threads)
         handlers = {(s.name, h.name): h for s in services for h in s.handlers.values()}
         self.app = Session(handlers, Surroundings(loop, self.steps, self.threads, **around), "app")
-        self.node = (SessionInBlocks if in_blocks else NodeSession)(Limits(log_level=logging.INFO), "node")
+        self.node = NodeSession(Limits(log_level=logging.INFO), "node")
         self.calls = 0
 
     def begin(

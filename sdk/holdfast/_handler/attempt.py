@@ -47,7 +47,6 @@ from holdfast.handler import HandlerDefinition
 from holdfast.limit import for_nodes
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.blocks import value_prefix
 from holdfast_proto.framing import FRAME_BYTES_MAX, MessageType, encode_frame, is_command, is_notification
 
 logger = SdkLogger()
@@ -88,21 +87,15 @@ class Stream(Protocol):
         ...
 
 
-class Holder(Protocol):
-    """An attempt, or the lane."""
-
-    def let_go(self) -> None: ...
-
-
 class HeldCommands:
     """The attempts whose commands wait for the result of a step. All go on together: a timer for each would cost as
     much as what is saved."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
-        self._attempts: list[Holder] = []
+        self._attempts: list[Attempt] = []
 
-    def add(self, attempt: Holder) -> None:
+    def add(self, attempt: Attempt) -> None:
         if not self._attempts:
             self._loop.call_later(HOLD_SECONDS, self._let_go, HOLD_TURNS)
         self._attempts.append(attempt)
@@ -149,20 +142,6 @@ class Surroundings:
         return replace(self)
 
 
-@dataclass(frozen=True, slots=True)
-class Progress:
-    """What a handler has done before it had an attempt, beyond what is recorded: see `lane`."""
-
-    outcome: Outcome | None = None
-    """How it ended: it does not run again."""
-    steps: Sequence[Step] = ()
-    """That are under way."""
-    invocation: Invocation | None = None
-    """For whom it has logged something."""
-    commands: Sequence[bytes] = ()
-    """Frames that the node does not know, of a handler that has ended."""
-
-
 PATH_HEADER = "x-restate-ingress-path"
 
 
@@ -186,7 +165,6 @@ class Attempt:
         "_left",
         "_opening",
         "_payloads",
-        "_progress",
         "_runner",
         "_start",
         "_steps",
@@ -204,7 +182,6 @@ class Attempt:
         surroundings: Surroundings,
         frame_bytes_max: int = FRAME_BYTES_MAX,
         log_level: int = 0,
-        progress: Progress | None = None,
     ) -> None:
         self._definition = definition
         self._opening: ep.Open | None = opening
@@ -214,31 +191,16 @@ class Attempt:
         self._payloads = None if surroundings.codec is None else AttemptPayloads(surroundings.codec)
         if self._payloads is not None:
             log_level = 0  # what a codec hides may stand in the log
-        if progress is not None and progress.invocation is not None:
-            self._invocation = progress.invocation
-            self._invocation.begin_anew(journal)
-            self._invocation.attempt_under_way = self
-        else:
-            self._invocation = Invocation(
-                definition.service,
-                definition.name,
-                opening.key,
-                opening.invocation_id,
-                opening.attempt,
-                journal,
-                log_level,
-            )
+        self._invocation = Invocation(
+            definition.service, definition.name, opening.key, opening.invocation_id, opening.attempt, journal, log_level
+        )
         self._start: pb.StartMessage | None = None
         self._left = 0  # known entries that have not come yet
         self._leave_by_ms: int | None = None  # the node asked to leave
         self._told_signals: tuple[list[int], list[str]] = ([], [])  # that the handler waits for
         self._held: list[bytes] = []  # commands that wait for the result of a step
         self._steps: AttemptSteps | None = None  # made with the first one
-        self._progress = progress  # until the handler begins
-        self._emitter = self._invocation.early  # made with the first item, perhaps in the lane
-        if self._emitter is not None:
-            self._emitter.owner, self._emitter.kept_ms = self, definition.stream_kept_ms
-            self._invocation.early = None
+        self._emitter: Emitter | None = None  # made with the first item
         self._runner: Runner | None = None
         self._context: HandlerContext | None = None
         self.phase = Phase.LOADING
@@ -347,13 +309,6 @@ class Attempt:
         context.retried = (start.retry_count_since_last_stored_entry, start.duration_since_last_stored_entry)
         self._runner, self._context, self._start = runner, context, None
         invocation.attempt_under_way = self
-        progress, self._progress = self._progress, None
-        if progress is not None:
-            if progress.outcome is not None:
-                journal.pass_recorded(progress.commands)
-                self._finish(progress.outcome)
-                return
-            context.begun = {step.completion_id: step for step in progress.steps}
         try:
             if not (invocation.body or journal.has_commands):
                 name = argument_in_url(definition, invocation.raw_headers)
@@ -409,11 +364,7 @@ class Attempt:
         steps: list[Step] = []
         if context.new_steps:
             # What was recorded, and given up again by now (a timeout, a cancellation), is not begun once more.
-            for step in context.new_steps:
-                if step.future.done():
-                    self._surroundings.steps.cancel(step)  # it may have begun in the lane
-                else:
-                    steps.append(step)
+            steps = [step for step in context.new_steps if not step.future.done()]
             context.new_steps = []
         if journal.out:
             if steps and not journal.urgent:
@@ -604,7 +555,7 @@ class Attempt:
         if content is None:
             serde = self._definition.resolved()[1]
             content = wire.write_value(serde, value, f"result of {self._definition.path}")
-        return b"".join((value_prefix(len(content)), content))
+        return pb.OutputCommandMessage(value=pb.Value(content=content)).SerializeToString()
 
     def _failure(self, error: BaseException) -> pb.OutputCommandMessage | None:
         """None: it is no final one."""
@@ -677,13 +628,7 @@ class Attempt:
 
     def _over(self) -> None:
         self.phase = Phase.OVER
-        runner, steps, progress, context = self._runner, self._steps, self._progress, self._context
-        begun: list[Step] = [] if progress is None else [*progress.steps]
-        if context is not None:
-            begun += [*context.begun.values(), *context.new_steps]
-        for step in begun:
-            self._surroundings.steps.cancel(step)
-        self._progress = None
+        runner, steps = self._runner, self._steps
         self._invocation.attempt_under_way = None
         if self._emitter is not None:
             self._emitter.close()

@@ -81,12 +81,9 @@ class AttemptSteps:
         for step in steps:
             if step.cancelled:
                 continue  # by a step before it that failed at once
-            if step.begun is None:
-                if step.again:
-                    self._owner.run_again(step)
-                self._start(step)
-            else:
-                step.begun.take_over(step, self._done)
+            if step.again:
+                self._owner.run_again(step)
+            self._start(step)
 
     def _start(self, step: Step) -> None:
         if step.limit is None or not step.limit.name:

@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Generator
 from threading import Condition, Lock, get_ident
 from typing import Any, Protocol, cast
 
-from holdfast._handler.invocation import CURRENT, Invocation, LaneExit, current
+from holdfast._handler.invocation import CURRENT, current
 from holdfast._handler.location import caller
 from holdfast._handler.steps import step_cancelled
 from holdfast._values import wire
@@ -212,9 +212,9 @@ def emit(item: Any, /, *, serde: Serde[Any] | None = None) -> Awaitable[None]:
         cure = "a handler emits by ctx.emit" if is_handler else "whatever else runs has no stream"
         raise UsageError(f"emit is for functions given to ctx.run, {cure}, in {caller()}")
     content, attempt = written(item, serde), invocation.attempt_under_way
-    emitter = attempt.emitter if attempt is not None else _early_emitter(invocation)
-    if emitter is None:
+    if attempt is None:
         return _TAKEN
+    emitter = attempt.emitter
     is_in_thread = get_ident() != emitter.thread
     if is_in_thread and step_cancelled():
         return _TAKEN
@@ -225,28 +225,6 @@ def emit(item: Any, /, *, serde: Serde[Any] | None = None) -> Awaitable[None]:
         emitter.wait_in_thread()
         return _TAKEN
     return _TakenLater(emitter)
-
-
-def _early_emitter(invocation: Invocation) -> Emitter | None:
-    """Where there is no attempt. None: nothing that it does counts any more."""
-    if invocation.early is None and invocation.lane is not None:
-        lane, stream = invocation.lane
-        invocation.early = Emitter(_WayOut(lane, stream), lane.outer, lane.thread)
-    return invocation.early
-
-
-class _WayOut:
-    """Of the lane, where there is no attempt: what is emitted waits for one."""
-
-    def __init__(self, lane: LaneExit, stream: int) -> None:
-        self._lane = lane
-        self._stream = stream
-
-    def advance(self) -> None:
-        self._lane.let_go(self._stream)
-
-    def send_items(self, frames: list[bytes]) -> None:
-        raise AssertionError("the attempt that follows sends them")
 
 
 class _Taken:

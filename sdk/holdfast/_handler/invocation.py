@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Protocol
 from holdfast._handler.journal import Journal
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.identifiers import encode_invocation_id
 
 if TYPE_CHECKING:
     from holdfast._handler.emitter import Emitter
@@ -32,38 +31,24 @@ class Emitting(Protocol):
         ...
 
 
-class LaneExit(Protocol):
-    """The lane, for what runs there and needs an attempt."""
-
-    outer: asyncio.AbstractEventLoop
-    thread: int
-
-    def let_go(self, stream: int, /) -> None: ...
-
-
 class Invocation:
     """One attempt's view of its invocation."""
 
     __slots__ = (
         "_headers",
-        "_id",
         "_journal",
-        "_record",
-        "_record_repeats",
         "_trace_id",
         "attempt",
         "attempt_under_way",
         "body",
-        "early",
         "handler",
+        "id",
         "key",
-        "lane",
         "log_level",
         "logged",
         "random_seed",
         "raw_headers",
         "raw_id",
-        "records",
         "service",
         "trace",
     )
@@ -74,7 +59,7 @@ class Invocation:
         self.service = service
         self.handler = handler
         self.key = key
-        self._id = id
+        self.id = id
         self.attempt = attempt
         self._journal = journal
         self.log_level = log_level
@@ -88,26 +73,10 @@ class Invocation:
         self._headers: Mapping[str, str] | None = None
         self.body = b""
         self.attempt_under_way: Emitting | None = None
-        """None: it is over, or the handler runs in the lane."""
-        self.lane: tuple[LaneExit, int] | None = None
-        """And the stream's number there."""
-        self.early: Emitter | None = None
-        """Of what a step has emitted in the lane."""
+        """None once the attempt is over."""
         self._trace_id = ""
         self.trace: Trace | None = None
         """Where OpenTelemetry is in use."""
-        self.records = 0
-        """Of the log, that the handler has made since its last recorded step; below 0, so many repeat what it said in
-        the lane."""
-        self._record: object = None
-        self._record_repeats = False
-
-    @property
-    def id(self) -> str:
-        """Made of ``raw_id``, unless it was told: most handlers in the lane don't ask."""
-        if not self._id:
-            self._id = encode_invocation_id(self.raw_id)
-        return self._id
 
     @property
     def headers(self) -> Mapping[str, str]:
@@ -133,12 +102,6 @@ class Invocation:
     def replaying(self) -> bool:
         return self._journal.replaying
 
-    def begin_anew(self, journal: Journal) -> None:
-        """The handler has left the lane, and will repeat what it did there since its last recorded step."""
-        self._journal = journal
-        self.records = -self.records
-        self._id, self.raw_id = self.id, b""  # until the input comes
-
     def take_lines(self) -> bytes:
         """What was logged since the last time, the end of it if that is much, as the body of a LOG frame. Steps in
         other threads may go on."""
@@ -150,17 +113,6 @@ class Invocation:
         if logged and size >= LOGGED_BYTES_MAX:
             logged.clear()
         return ep.LogLines(lines=reversed(lines)).SerializeToString()
-
-    def repeats(self, record: object) -> bool:
-        """Whether the handler has made this log record before, in the lane, or only unwinds there and will make it in
-        due time. Each of the program's log handlers asks."""
-        if record is not self._record:
-            loop = asyncio._get_running_loop()
-            in_handler = getattr(loop, "invocation", None) is self
-            unwinds = in_handler and getattr(loop, "departure", None) is not None
-            self._record, self._record_repeats = record, unwinds or (in_handler and self.records < 0)
-            self.records += in_handler and not unwinds
-        return self._record_repeats
 
 
 CURRENT: ContextVar[tuple[Invocation | None, bool, int]] = ContextVar("holdfast_invocation", default=(None, False, 0))

@@ -23,7 +23,7 @@ from __future__ import annotations
 import os
 import sys
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from threading import get_ident
 from types import CodeType, FrameType
 from typing import Protocol
@@ -276,13 +276,6 @@ class Journal:
         """Type and body of the next recorded command, None when the handler has caught up."""
         self.check()
         return self._recorded[self._position] if self._position < len(self._recorded) else None
-
-    def pass_recorded(self, new: Sequence[bytes]) -> None:
-        """The handler has done all that is recorded, and then this, and does not run again."""
-        self.out += new
-        self._position = self.command_index = len(self._recorded) + len(new)
-        self._notifications.clear()
-        self._known_left = 0
 
     def wait(self, completion_id: int, waiter: Waiter) -> None:
         self._waiting[completion_id] = waiter

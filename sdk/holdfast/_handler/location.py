@@ -19,7 +19,7 @@ import holdfast_proto
 _PACKAGES = (str(Path(__file__).parents[1]), str(Path(holdfast_proto.__file__).parent))
 _OURS = (*_PACKAGES, str(Path(asyncio.__file__).parent), "<frozen")
 _INSTALLED = tuple({sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "purelib", "platlib")})
-_RUN_HANDLERS = tuple(str(Path(__file__).with_name(name)) for name in ("attempt.py", "lane.py"))
+_RUN_HANDLERS = str(Path(__file__).with_name("attempt.py"))
 """What is further out on the stack is no part of a handler."""
 
 
@@ -61,7 +61,7 @@ def innermost_frame(frame: FrameType | None) -> FrameType | None:
             return frame
         if users is False:
             library = library or frame
-        elif file in _RUN_HANDLERS:
+        elif file == _RUN_HANDLERS:
             break
         frame = frame.f_back
     return library
@@ -127,7 +127,7 @@ def _first(frames: Iterable[FrameType]) -> FrameType | None:
             return frame
         if users is False:
             library = library or frame
-        elif file in _RUN_HANDLERS:
+        elif file == _RUN_HANDLERS:
             break
     return library
 

@@ -10,19 +10,14 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import sys
-from asyncio.tasks import _enter_task, _leave_task  # pyright: ignore[reportPrivateUsage]
-from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine, Generator, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextvars import Context, ContextVar, copy_context
 from functools import partial
 from os import getpid
-from sys import getrefcount
 from threading import local
-from time import monotonic
-from types import FunctionType, coroutine
+from types import FunctionType
 from typing import Any, NamedTuple, Protocol
-from weakref import WeakKeyDictionary, getweakrefcount
+from weakref import WeakKeyDictionary
 
 import msgspec
 
@@ -133,7 +128,6 @@ class Step(msgspec.Struct, eq=False):
     thread: asyncio.Future[tuple[Any, BaseException | None]] | None = None  # done when a plain `def` is through
     job: Job | None = None  # in that thread
     cancelled: bool = False
-    begun: BegunStep | None = None  # None: by the attempt that it belongs to
     again: bool = False  # an earlier attempt may have begun it
 
     @property
@@ -183,32 +177,6 @@ def _limit_of(options: StepOptions) -> Limit | None:
 
 StepDone = Callable[[Step, Any, BaseException | None], None]
 """Called on the event loop with the result or the error."""
-
-
-class BegunStep:
-    """What came of a step that was begun before its handler had an attempt: in the lane, see `lane`."""
-
-    __slots__ = ("_ended", "_heir", "is_proposed")
-
-    def __init__(self, ended: tuple[Any, BaseException | None] | None = None, is_proposed: bool = False) -> None:
-        self._ended = ended
-        self._heir: StepDone | None = None
-        self.is_proposed = is_proposed
-        """The node has its result, and will say so when that is recorded."""
-
-    def done(self, step: Step, value: Any, error: BaseException | None) -> None:
-        """It ends now."""
-        if self._heir is not None:
-            self._heir(step, value, error)
-        else:
-            self._ended = value, error
-
-    def take_over(self, step: Step, done: StepDone) -> None:
-        """The attempt is there, and wants to be told of the end."""
-        if self._ended is not None:
-            done(step, *self._ended)
-        else:
-            self._heir = done
 
 
 class StepWatch(Protocol):
@@ -262,20 +230,6 @@ class StepExecutor:
     def now_ms(self) -> int:
         """A clock for how long steps take."""
         return int(self._loop.time() * 1000)
-
-    def start_many(self, steps: deque[Step], done: StepDone, until: float) -> list[EndedStep]:
-        """As `start`, for the first of ``steps`` and perhaps others, outside of all tasks. Of those that end at once
-        ``done`` does not hear: they are returned. No step begins after ``until``."""
-        ended: list[EndedStep] = []
-        step = steps[0]
-        if step.is_async and step.is_plain and self.watch is None and self._loop.get_task_factory() is None:
-            begin_task(self._loop, _one_after_the_other(steps, done, until, self.now_ms(), ended), copy_context())
-        elif not steps.popleft().cancelled:
-            try:
-                self.start(step, done)
-            except Exception as error:  # noqa: BLE001 - it concerns this step only
-                ended.append((step, None, error))
-        return ended
 
     def start(self, step: Step, done: StepDone) -> None:
         if not step.started_ms:
@@ -438,8 +392,6 @@ def _misfit(step: Step, error: BaseException) -> BaseException:
     return misfit
 
 
-EndedStep = tuple[Step, Any, BaseException | None]
-"""With its result, or its error."""
 _CANCELLED = "the step was cancelled by its own code"
 
 
@@ -449,70 +401,6 @@ def _finished(step: Step, done: StepDone, task: asyncio.Task[Any]) -> None:
     error = asyncio.CancelledError(_CANCELLED) if task.cancelled() else task.exception()
     if not step.cancelled:
         done(step, None if error is not None else task.result(), error)
-
-
-async def _one_after_the_other(
-    steps: deque[Step], done: StepDone, until: float, now_ms: int, ended: list[EndedStep]
-) -> Any:
-    """Plain ``async def`` steps in one task. Most wait for nothing, and a task for each would cost more than they do.
-    The first one that waits keeps this task; and so does one that has done something with it, as asyncio promises each
-    task to be another. The others get a new one."""
-    task: Any = asyncio.current_task()
-    known = getrefcount(task), getweakrefcount(task)
-    while steps and steps[0].is_async and steps[0].is_plain:
-        step = steps.popleft()
-        if step.cancelled:
-            continue
-        value = error = None
-        try:
-            work = step.function(*step.args, **step.kwargs)
-            awaited = step.context.run(work.send, None)
-        except StopIteration as end:
-            value = end.value
-        except BaseException as problem:  # noqa: BLE001 - it is handed to whoever waits for the step
-            step.started_ms, error = now_ms, _as_of_a_task(step, problem)
-        else:
-            step.started_ms, step.task = now_ms, task
-            task.add_done_callback(partial(_finished, step, done))
-            rest = _awaited(_go_on(step.context, work, awaited))
-            del steps, ended, step, work, awaited  # it may take hours, and would hold what others came to
-            return await rest
-        if task._must_cancel and error is None:
-            value, error = None, asyncio.CancelledError(_CANCELLED)
-        ended.append((step, value, error))
-        if task._must_cancel or (getrefcount(task), getweakrefcount(task)) != known or monotonic() > until:
-            break
-    return None
-
-
-@coroutine
-def _go_on(context: Context, work: Any, awaited: Any) -> Generator[Any, Any, Any]:
-    """With a coroutine that waits, in a context of its own."""
-    while True:
-        sent = problem = None
-        try:
-            sent = yield awaited
-        except BaseException as error:  # noqa: BLE001 - the coroutine gets it
-            trace = error.__traceback__  # begins here; not so if the coroutine had awaited by itself
-            problem = error.with_traceback(trace and trace.tb_next)
-            del trace
-        try:
-            awaited = context.run(work.send, sent) if problem is None else context.run(work.throw, problem)
-        except StopIteration as end:
-            return end.value
-        finally:
-            del problem  # its traceback gets this frame
-
-
-def _as_of_a_task(step: Step, problem: BaseException) -> BaseException:
-    """What a step has raised, without our own frame, which would keep other steps in memory."""
-    if isinstance(problem, asyncio.CancelledError):
-        return asyncio.CancelledError(_CANCELLED)
-    if isinstance(problem, SystemExit | KeyboardInterrupt):
-        return _ends_programs(problem)
-    error, trace = _misfit(step, problem), problem.__traceback__
-    problem.__traceback__ = trace and trace.tb_next
-    return error
 
 
 def _ends_programs(error: BaseException) -> RuntimeError:
@@ -527,33 +415,3 @@ async def _awaited(awaitable: Awaitable[Any]) -> Any:
         return await awaitable
     except (SystemExit, KeyboardInterrupt) as error:
         raise _ends_programs(error) from error
-
-
-def begin_task(
-    loop: asyncio.AbstractEventLoop, coroutine: Coroutine[Any, Any, Any], context: Context
-) -> asyncio.Task[Any]:
-    """Which begins when it is made, and may have ended: most short steps wait for nothing. (The loop has no task
-    factory, which would make another one.)"""
-    if sys.version_info >= (3, 12):
-        return asyncio.Task(coroutine, loop=loop, context=context, eager_start=True)
-    # The same for 3.11: a task asks its loop to call it soon, and is called right now.
-    first: list[Callable[[], object]] = []
-
-    def call_soon(callback: Callable[[], object], context: Context) -> None:
-        first.append(callback)
-
-    asked: Any = loop
-    asked.call_soon = call_soon
-    try:
-        task = asyncio.Task(coroutine, loop=loop, context=context)
-    finally:
-        del asked.call_soon
-    outer = asyncio.current_task(loop)
-    if outer is not None:
-        _leave_task(loop, outer)
-    try:
-        context.run(first[0])
-    finally:
-        if outer is not None:
-            _enter_task(loop, outer)
-    return task

@@ -79,8 +79,7 @@ async def look_later(ctx: ObjectContext, write: bool) -> list[object]:
 
 @pytest.mark.parametrize("replay", ["always", "never"])
 @pytest.mark.parametrize("write", [False, True])
-async def test_a_value_expires_while_a_handler_waits(write, replay, calls_travel_as):
-    replay = "always" if calls_travel_as == "blocks" else replay  # a node sends no expiring state in a block
+async def test_a_value_expires_while_a_handler_waits(write, replay):
     async with Engine([cache], replay=replay) as engine:
         await engine.call(put["a"], "x", 5)
         assert await engine.call(look_later["a"], write) == [["x", ["value"]], [None, []]]

@@ -1,4 +1,4 @@
-"""Plain steps of many calls share a task, and no step can tell."""
+"""Concurrent calls and their steps share neither tasks, nor context variables, nor failures."""
 
 from __future__ import annotations
 
@@ -7,36 +7,19 @@ import sys
 import traceback
 import weakref
 from contextvars import ContextVar
-from dataclasses import dataclass
 
 import pytest
 
 from holdfast import Context, Service
-from holdfast_proto import blocks
 from holdfast_proto.framing import MessageType as M
 from tests.sdk.bench import Bench
-from tests.sdk.handler.test_lane import Node
 
-shared = Service("lane")
+shared = Service("shared")
 SEEN: ContextVar[str] = ContextVar("seen", default="nothing")
 KEPT: list[object] = []
 WEAK: weakref.WeakKeyDictionary[object, str] = weakref.WeakKeyDictionary()
 RUNS: list[str] = []
 CALLS = 5
-
-
-class Recording(Node):
-    """Finds each step recorded at once."""
-
-    def received(self, code: int, body: bytes) -> None:
-        super().received(code, body)
-        stepped = self.results[-1].stepped
-        if stepped:
-            self.session.put(0, blocks.encode(M.BLOCK_GO_ON, blocks.Places(self.results[-1].first, stepped)))
-
-    @property
-    def left(self) -> list[int]:
-        return [place for results in self.results for place in results.left]
 
 
 async def run(what: str, number: int) -> object:
@@ -98,11 +81,11 @@ async def runs(ctx: Context, what: str, number: int) -> list[object]:
 
 
 @pytest.fixture
-async def node():
+async def bench():
     bench = Bench((shared,))
     RUNS.clear()
     KEPT.clear()
-    yield Recording(bench)
+    yield bench
     bench.close()
 
 
@@ -120,10 +103,10 @@ async def node():
         ("asks in a part", b"[[true],[true]]"),
     ],
 )
-async def test_each_step_has_asyncio_for_itself(node, what, result):
-    node.start("runs", *[runs.encode_input(what, number) for number in range(CALLS)])
-    await node.until(lambda: node.left or len(node.ended) == CALLS)
-    assert list(node.ended.values()) == [result] * CALLS
+async def test_each_step_has_asyncio_for_itself(bench, what, result):
+    calls = [bench.begin(runs, what, number) for number in range(CALLS)]
+    await bench.settle(*calls)
+    assert [call.output for call in calls] == [result] * CALLS
     assert len(RUNS) == 2 * CALLS, "none ran twice"
 
 
@@ -160,40 +143,27 @@ async def may_fail(ctx: Context, how: str) -> str:
 
 
 @pytest.mark.parametrize("how", ["cancels itself", "exits", "exits late", "raises"])
-async def test_a_step_that_fails_concerns_its_own_call_only(node, how):
-    node.start("may_fail", *[may_fail.encode_input(each) for each in ("works", how, "works", "works")])
-    await node.until(lambda: node.left and len(node.ended) == 3)
-    assert node.ended == {1: b'"well"', 3: b'"well"', 4: b'"well"'}
-    assert node.left == [1]
+async def test_a_step_that_fails_concerns_its_own_call_only(bench, how):
+    calls = [bench.begin(may_fail, each) for each in ("works", how, "works", "works")]
+    failing = calls.pop(1)
+    await bench.settle(*calls)
+    assert [call.output for call in calls] == [b'"well"'] * 3
+    assert failing.last is None or failing.last[0] == M.ERROR
     assert RUNS.count("works") == 3
-    assert RUNS.count(how) == 1
-
-
-@dataclass
-class Found:
-    """A result that can be watched."""
-
-    others: bool
-
-
-LAST: list[weakref.ref[Found]] = []
-
-
-async def finds(wait: bool) -> Found:
-    if wait:
-        await asyncio.sleep(0.05)
-        return Found(others=LAST[0]() is not None)
-    found = Found(others=False)
-    LAST[:] = [weakref.ref(found)]
-    return found
+    assert how in RUNS
 
 
 @shared.handler
-async def look(ctx: Context, wait: bool) -> Found:
-    return await ctx.run(finds, wait)
+async def knows_its_task(ctx: Context, name: str) -> list[str]:
+    task = asyncio.current_task()
+    WEAK[task] = name  # as scoped sessions of databases do
+    seen = [SEEN.get()]
+    SEEN.set(name)
+    seen.append(str(await ctx.run(run, "has a variable", 0)))
+    return [*seen, SEEN.get(), WEAK[asyncio.current_task()]]
 
 
-async def test_a_step_that_waits_holds_nothing_of_those_before_it(node):
-    node.start("look", look.encode_input(False), look.encode_input(True))
-    await node.until(lambda: len(node.ended) == 2)
-    assert node.ended[2] == b'{"others":false}'
+async def test_each_call_has_its_own_task_and_context_variables(bench):
+    calls = [bench.begin(knows_its_task, name) for name in ("Ada", "Bob")]
+    await bench.settle(*calls)
+    assert [call.output for call in calls] == [b'["nothing","Ada","Ada","Ada"]', b'["nothing","Bob","Bob","Bob"]']

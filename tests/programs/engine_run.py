@@ -45,7 +45,7 @@ READERS = 8
 LONG_AFTER = "4000d"
 """All that sleeps has woken by then, and no result is kept any longer."""
 DOOM = "doomed"
-KEPT = (t.DEDUP, t.DEPLOYMENTS, t.META, t.SCHEDULES)
+KEPT = (t.DEDUP, t.DEPLOYMENTS, t.META, t.SCHEDULES, t.LIMIT_RULE_BOOK, t.STEP_DECLARATIONS)
 TICKS_MAX = 40
 
 ticker = Service("ticker")

@@ -43,6 +43,20 @@ def test_a_limit_is_changed_while_calls_wait(real: RealNode) -> None:
     assert real.cli("limits", "reset", "worker/hold").code == 3
 
 
+def test_an_omitted_option_keeps_its_part_of_the_rule(real: RealNode) -> None:
+    def set_(*options: str) -> str:
+        return real.done("limits", "set", "partner", *options).strip().partition(": ")[2]
+
+    assert set_("--rate", "60/m", "--burst", "5") == "at once not overridden, rate 60/m (bursts of 5)"
+    assert set_("--at-once", "40") == "at once 40, rate 60/m (bursts of 5)"
+    assert set_("--rate", "unlimited") == "at once 40, rate unlimited"
+    assert real.cli("limits", "set", "partner", "--at-once", "3", "--burst", "5").code == 2
+    with httpx.Client(base_url=f"http://127.0.0.1:{real.admin}") as admin:
+        assert admin.put("/limits/rules/partner", json={"at_once": "unlimited"}).status_code == 200
+    assert set_("--rate", "1/s") == "at once unlimited, rate 1/s"
+    real.done("limits", "reset", "partner")
+
+
 def test_who_mistypes_the_name_of_a_handler_is_told(real: RealNode) -> None:
     for name, told in [("worker/hold", False), ("worker/hodl", True), ("wroker/hold", True), ("worker/*", False)]:
         done = real.cli("limits", "set", name, "--at-once", "9", "--dry-run")

@@ -6,7 +6,8 @@ from types import SimpleNamespace
 from typing import Any
 
 from holdfast_partition_processor.invoker.attempt import Phase
-from holdfast_partition_processor.invoker.crowding import Crowding
+from holdfast_partition_processor.invoker.crowding import Crowding, Line
+from holdfast_partition_processor.model.flow import Flow
 
 PLACES = 3
 IN_LINE = 1_000
@@ -39,3 +40,13 @@ def test_those_that_only_wait_are_asked_to_leave() -> None:
     assert asked == [], "they may have just come"
     looks.pop()()
     assert asked == list(attempts.values())[:PLACES]
+
+
+def test_the_line_of_a_service_is_ordered_like_the_queue_of_a_limit() -> None:
+    line = Line()
+    for key, priority in [("low", 4), *[("big", 3)] * 12, ("small", 3), ("urgent", 2)]:
+        invocation = SimpleNamespace(target=SimpleNamespace(service="worker"), flow=Flow((), priority, key))
+        line.add(SimpleNamespace(invocation=invocation))
+    order = [line.take().invocation.flow.key for _ in range(15)]
+    assert order == ["urgent", "big", "small", *["big"] * 6, "low", *["big"] * 5]
+    assert not line

@@ -9,7 +9,7 @@ from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome, Reply
-from holdfast_partition_processor.model.flow import Flow, Limit, LimitRule, Use
+from holdfast_partition_processor.model.flow import Flow, Limit, LimitRule, LimitRules, Use
 from holdfast_partition_processor.model.ids import limit_id
 from holdfast_partition_processor.model.tables import TimerKind
 from holdfast_partition_processor.tables.memory_store import MemoryStorage, digest
@@ -110,6 +110,11 @@ limits = st.none() | st.builds(Limit, st.none() | numbers, numbers, numbers, num
 uses = st.builds(Use, st.sampled_from("ab"), st.builds(Limit, st.none() | small, small, small, small), limits, small)
 flows = st.none() | st.builds(Flow, st.lists(uses, max_size=2).map(tuple), numbers, texts, small | numbers)
 limit_ids = st.sampled_from([limit_id("a"), limit_id("b")]) | bodies
+limit_names = st.sampled_from(["a", "s", "s/h", "*", "{}", "a:{}", "a:{input.x}", "{key}", "{", ""])
+named_limits = st.lists(st.tuples(limit_names, limits.filter(bool)), max_size=3).map(tuple)
+limit_rules = st.builds(
+    LimitRules, numbers, named_limits, named_limits, st.tuples(st.tuples(st.just("s/h"), st.tuples(limit_names)))
+)
 invokes = st.builds(
     c.Invoke, ids, targets, bodies, st.sampled_from(c.InvokedBy), bodies, st.none() | sinks, st.none() | texts,
     numbers, numbers, numbers, small, flow=flows,
@@ -132,7 +137,10 @@ message_commands = st.one_of(
     st.builds(c.Kill, ids, small, bodies),
     st.builds(c.InvocationResponse, sinks, bodies),
     st.builds(c.Attach, ids, sinks, st.booleans()),
-    st.builds(c.TakeLimit, limit_ids, ids, uses, numbers, texts, st.booleans()),
+    st.builds(c.TakeLimit, limit_ids, ids, uses, numbers, texts, st.booleans(), st.just(0) | numbers),
+    st.builds(c.RetainPermit, limit_ids),
+    st.builds(c.FindQueuedCall, ids, ids, numbers, numbers),
+    st.builds(c.QueuedCallFound, ids, numbers),
     st.builds(c.LimitTaken, ids, limit_ids),
     st.builds(c.LeaveLimit, limit_ids, st.just(b"") | ids),
 )
@@ -178,6 +186,9 @@ commands = st.one_of(
     st.builds(c.RestartInvocation, ids, ids, small | numbers, texts, small),
     st.builds(c.SetLimitRule, texts, st.none() | st.just(LimitRule(Limit(1))), small, st.none() | small),
     st.builds(c.ChangeLimit, limit_ids, small | numbers, limits, limits),
+    st.builds(c.UpdateLimitRules, limit_rules),
+    st.builds(c.WithdrawAttempt, ids, small, small),
+    st.builds(c.ReleasePermits, ids, numbers),
 )
 common_targets = st.builds(c.Target, st.just("s"), st.just("h"), st.just("k"), st.sampled_from(c.HandlerType))
 retentions = st.sampled_from([0, 0, 10, -5, 2**64 - 1])

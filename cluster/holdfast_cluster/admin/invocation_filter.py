@@ -35,7 +35,7 @@ PARAMETERS = (*_SINGLE, *_REPEATABLE)
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _TIME_MS_MAX = 253_402_300_799_999
 """The end of the year 9999, which is the last time that SQL can express."""
-_QUOTED_OR_COMMENT = re.compile(r"""'[^']*'|"[^"]*"|`[^`]*`|\[[^\]]*\]|--[^\n]*|/\*.*?\*/""", re.DOTALL)
+_QUOTED_OR_COMMENT = re.compile(r"""'[^']*'|"[^"]*"|`[^`]*`|--[^\r\n]*|/\*.*?\*/""", re.DOTALL)
 
 Read = Callable[[str], Any]
 """Returns one column of an invocation: ``created_at`` in milliseconds, ``attributes`` as a mapping of texts."""

@@ -6,7 +6,6 @@ import io
 import json
 from array import array
 from collections.abc import Callable, Iterator, Sequence
-from datetime import datetime
 from typing import Any
 
 import msgspec
@@ -14,6 +13,7 @@ import nanoarrow as na
 from nanoarrow.ipc import StreamWriter
 
 from holdfast_cluster.sql.columns import Column, Result, Type, Value
+from holdfast_cluster.sql.literals import DAY_MS, MIDNIGHT, milliseconds_of
 
 
 def as_json(result: Result, missing: dict[int, str]) -> bytes:
@@ -31,10 +31,7 @@ def as_lists(result: Result) -> bytes:
 
 
 def _values(result: Result) -> Iterator[list[Any]]:
-    written = [
-        _same if computed else _IN_JSON.get(column.type, _same)
-        for column, computed in zip(result.columns, result.computed, strict=True)
-    ]
+    written = [_IN_JSON.get(column.type, _same) for column in result.columns]
     for row in result.rows:
         yield [None if value is None else write(value) for write, value in zip(written, row, strict=True)]
 
@@ -50,20 +47,18 @@ def _duration(milliseconds: int) -> str:
 
 _IN_JSON: dict[Type, Callable[[Any], Any]] = {
     Type.BOOL: bool,
-    Type.U64: lambda value: value % (1 << 64) if type(value) is int else value,
+    Type.KEY: int,
     Type.DURATION: _duration,
     Type.U32S: json.loads,
     Type.TEXTS: json.loads,
+    Type.LIST: json.loads,
 }
 
 # ---------------------------------------------------------------- Arrow
 
 
 def as_arrow(result: Result) -> bytes:
-    arrays = [
-        _array(column, computed, [row[place] for row in result.rows])
-        for place, (column, computed) in enumerate(zip(result.columns, result.computed, strict=True))
-    ]
+    arrays = [_array(column, [row[place] for row in result.rows]) for place, column in enumerate(result.columns)]
     schema = na.struct({column.name: array.schema for column, array in zip(result.columns, arrays, strict=True)})
     whole = na.c_array_from_buffers(schema, len(result.rows), [None], children=arrays, validation_level="none")
     target = io.BytesIO()
@@ -72,22 +67,29 @@ def as_arrow(result: Result) -> bytes:
     return target.getvalue()
 
 
-def _array(column: Column, computed: bool, values: list[Any]) -> Any:
-    if computed:
-        return _array_of_computed(values)
+def _array(column: Column, values: list[Any]) -> Any:
     match column.type:
-        case Type.TEXT:
+        case Type.TEXT | Type.JSON | Type.LIST:
             return na.c_array(values, na.large_string())
+        case Type.INTEGER:
+            return na.c_array(values, na.int64())
+        case Type.FLOAT | Type.SECONDS:
+            return na.c_array(values, na.float64())
+        case Type.SCALAR | Type.NULL:
+            return _array_of_computed(values)
+        case Type.DATE:
+            days = [None if value is None else milliseconds_of(value + MIDNIGHT) // DAY_MS for value in values]
+            return na.c_array(days, na.date32())
         case Type.BYTES:
             return na.c_array(values, na.large_binary())
         case Type.U32:
             return na.c_array(values, na.uint32())
-        case Type.U64:
-            return na.c_array([None if value is None else value % (1 << 64) for value in values], na.uint64())
+        case Type.U64 | Type.KEY:
+            return na.c_array([None if value is None else int(value) % (1 << 64) for value in values], na.uint64())
         case Type.BOOL:
             return na.c_array([None if value is None else bool(value) for value in values], na.bool_())
         case Type.TIME:
-            moments = [None if value is None else _milliseconds(value) for value in values]
+            moments = [None if value is None else milliseconds_of(value) for value in values]
             return na.c_array(moments, na.timestamp("ms", timezone="+00:00"))
         case Type.DURATION:
             return na.c_array(values, na.duration("ms"))
@@ -121,7 +123,3 @@ def _lists(values: Sequence[str | None], item: Any) -> Any:
             there[place // 8] |= 1 << place % 8
     items = na.c_array([one for value in lists for one in value or ()], item)
     return na.c_array_from_buffers(na.list_(item), len(lists), [bytes(there), ends.tobytes()], children=[items])
-
-
-def _milliseconds(text: str) -> int:
-    return int(datetime.fromisoformat(text).timestamp() * 1000)

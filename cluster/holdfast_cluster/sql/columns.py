@@ -4,9 +4,10 @@ behind them. What Holdfast has no word for is always NULL; tables of features th
 Where a column's type is not said it is text. SQLite knows only four types, so each has a form there:
 
 =========  =========================================  ==========================
-type       in a query                                 Arrow
+type       in SQLite                                  Arrow
 =========  =========================================  ==========================
-u32, u64   integer; above 2^63 it wraps               uint32, uint64
+u32, u64   integer                                    uint32, uint64
+key        text of 20 digits; signed between nodes    uint64
 bool       0 or 1                                     bool
 time       text, 2026-01-31T08:00:00.000Z             timestamp[ms, UTC]
 duration   integer, milliseconds                      duration[ms]
@@ -25,23 +26,38 @@ import msgspec
 
 
 class Type(Enum):
-    """The value is what the table is declared with. TEXT and INT within it tell SQLite how to compare."""
+    """The type of a column or an expression: its name in messages and in the manual, and its storage in SQLite."""
 
-    TEXT = "TEXT"
-    U32 = "INT UNSIGNED"
-    U64 = "BIGINT UNSIGNED"
-    BOOL = "INT BOOLEAN"
-    TIME = "TEXT TIMESTAMP"
-    DURATION = "INT DURATION"
-    BYTES = "BLOB"
-    U32S = "TEXT LIST OF INT"
-    TEXTS = "TEXT LIST"
+    TEXT = "text", "TEXT"
+    U32 = "integer", "INT UNSIGNED"
+    U64 = "integer", "BIGINT UNSIGNED"
+    KEY = "64-bit key", "TEXT"
+    BOOL = "boolean", "INT"
+    TIME = "time", "TEXT"
+    DURATION = "duration", "INT"
+    BYTES = "bytes", "BLOB"
+    U32S = "list of integers", "TEXT"
+    TEXTS = "list of texts", "TEXT"
+    # No table has columns of the remaining types.
+    INTEGER = "integer", "INT"
+    FLOAT = "number", "REAL"
+    DATE = "date", "TEXT"
+    SECONDS = "difference of times", "REAL"
+    LIST = "list", "TEXT"
+    JSON = "JSON", "TEXT"
+    SCALAR = "value from JSON", "ANY"
+    NULL = "null", "ANY"
+
+    def __init__(self, label: str, declared: str) -> None:
+        self.label = label
+        self.declared = declared
 
 
 ARROW = {
     Type.TEXT: "LargeUtf8",
     Type.U32: "UInt32",
     Type.U64: "UInt64",
+    Type.KEY: "UInt64",
     Type.BOOL: "Boolean",
     Type.TIME: 'Timestamp(ms, "+00:00")',
     Type.DURATION: "Duration(ms)",
@@ -76,8 +92,6 @@ class TooMuch(QueryError):
 
 class Result(msgspec.Struct, frozen=True):
     columns: tuple[Column, ...]
-    computed: tuple[bool, ...]
-    """Such a column is no table's: its type is that of its values."""
     rows: list[Row]
 
 
@@ -89,14 +103,14 @@ _WORDS = {
         id at:time level logger text attempt:u32
     """,
     "state": """
-        partition_key:u64 scope service_name service_key key key_length:u64 value_utf8 value:bytes value_length:u64
+        partition_key:key scope service_name service_key key key_length:u64 value_utf8 value:bytes value_length:u64
     """,
     "sys_deployment": """
         id ty endpoint created_at:time min_service_protocol_version:u32 max_service_protocol_version:u32
         services:texts
     """,
     "sys_inbox": """
-        partition_key:u64 service_name service_key id sequence_number:u64 created_at:time scope
+        partition_key:key service_name service_key id sequence_number:u64 created_at:time scope
     """,
     "sys_invocation": """
         id vqueue_id target target_service_name target_service_key target_handler_name target_service_ty scope
@@ -113,14 +127,14 @@ _WORDS = {
         partition:u32 attempt:u32 waiting_for:texts attributes
     """,
     "sys_invocation_state": """
-        partition_key:u64 id in_flight:bool retry_count:u64 last_start_at:time last_attempt_deployment_id
+        partition_key:key id in_flight:bool retry_count:u64 last_start_at:time last_attempt_deployment_id
         last_attempt_server next_retry_at:time last_failure last_failure_error_code
         last_failure_related_command_index:u64 last_failure_related_command_name last_failure_related_command_type
         last_failure_related_entry_index:u64 last_failure_related_entry_name last_failure_related_entry_type
         last_awaiting_on_future_json
     """,
     "sys_invocation_status": """
-        partition_key:u64 id canonical_id vqueue_id status completion_result completion_failure target
+        partition_key:key id canonical_id vqueue_id status completion_result completion_failure target
         target_service_name target_service_key target_handler_name target_service_ty scope limit_key idempotency_key
         invoked_by invoked_by_id invoked_by_subscription_id invoked_by_service_name invoked_by_target restarted_from
         pinned_deployment_id pinned_service_protocol_version:u32 trace_id journal_size:u32 journal_commands_size:u32
@@ -130,27 +144,27 @@ _WORDS = {
         suspended_waiting_future_json
     """,
     "sys_journal": """
-        partition_key:u64 id index:u32 entry_type name completed:bool invoked_id invoked_target sleep_wakeup_at:time
+        partition_key:key id index:u32 entry_type name completed:bool invoked_id invoked_target sleep_wakeup_at:time
         promise_name raw:bytes raw_length:u64 version:u32 entry_json entry_lite_json appended_at:time
     """,
     "sys_journal_events": """
-        partition_key:u64 id after_journal_entry_index:u32 appended_at:time event_type event_json
+        partition_key:key id after_journal_entry_index:u32 appended_at:time event_type event_json
     """,
     "sys_keyed_service_status": """
-        partition_key:u64 service_name service_key invocation_id target created_at:time waiting:u64 scope
+        partition_key:key service_name service_key invocation_id target created_at:time waiting:u64 scope
     """,
     "sys_locks": """
-        partition_key:u64 scope lock_name acquired_at:time acquired_by
+        partition_key:key scope lock_name acquired_at:time acquired_by
     """,
     "sys_promise": """
-        partition_key:u64 scope service_name service_key key completed:bool completion_success_value:bytes
+        partition_key:key scope service_name service_key key completed:bool completion_success_value:bytes
         completion_success_value_utf8 completion_failure
     """,
     "sys_rules": """
         pattern concurrency:u32 description disabled:bool version:u32 last_modified:time
     """,
     "sys_scheduler": """
-        partition_key:u64 id num_inbox:u64 status head_entry_id scheduled_at:time blocked_on blocked_on_json
+        partition_key:key id num_inbox:u64 status head_entry_id scheduled_at:time blocked_on blocked_on_json
         invoker_concurrency_block_duration:duration throttling_rules_block_duration:duration
         invoker_throttling_block_duration:duration invoker_memory_block_duration:duration
         concurrency_rules_block_duration:duration lock_block_duration:duration
@@ -160,11 +174,11 @@ _WORDS = {
         name revision:u64 public:bool ty deployment_id
     """,
     "sys_user_limits": """
-        partition_key:u64 scope l1 l2 level usage:u32 concurrency_limit:u32 rule_pattern available:u32
+        partition_key:key scope l1 l2 level usage:u32 concurrency_limit:u32 rule_pattern available:u32
         num_waiters:u64
     """,
     "sys_vqueue_entry_status": """
-        partition_key:u64 entry_id vqueue_id stage status has_lock:bool next_at:time sequence_number:u64 entry_kind
+        partition_key:key entry_id vqueue_id stage status has_lock:bool next_at:time sequence_number:u64 entry_kind
         created_at:time transitioned_at:time num_attempts:u32 num_errors:u32 num_pauses:u32 num_suspensions:u32
         num_yields:u32 first_attempt_at:time latest_attempt_at:time first_runnable_at:time deployment
         needed_memory:u64 retry_attempts:u32 retry_count_since_last_stored_command:u32
@@ -177,7 +191,7 @@ _WORDS = {
         total_blocked_on_lock:duration total_blocked_on_deployment_concurrency:duration canonical_id
     """,
     "sys_vqueue_meta": """
-        partition_key:u64 id is_active:bool queue_is_paused:bool service_name scope limit_key lock_name
+        partition_key:key id is_active:bool queue_is_paused:bool service_name scope limit_key lock_name
         created_at:time last_enqueued_at:time last_start_at:time last_attempt_at:time last_finish_at:time
         avg_queue_duration:duration avg_inbox_duration:duration avg_run_duration:duration
         avg_suspension_duration:duration avg_end_to_end_duration:duration avg_blocked_on_concurrency_rules:duration
@@ -185,7 +199,7 @@ _WORDS = {
         avg_blocked_on_lock:duration num_inbox:u64 num_running:u64 num_suspended:u64 num_paused:u64 num_finished:u64
     """,
     "sys_vqueues": """
-        partition_key:u64 id stage status has_lock:bool run_at:time sequence_number:u64 entry_id entry_kind
+        partition_key:key id stage status has_lock:bool run_at:time sequence_number:u64 entry_id entry_kind
         created_at:time transitioned_at:time num_attempts:u32 num_errors:u32 num_pauses:u32 num_suspensions:u32
         num_yields:u32 first_attempt_at:time latest_attempt_at:time first_runnable_at:time deployment canonical_id
     """,
@@ -217,6 +231,29 @@ INVOCATIONS = frozenset({"sys_invocation", "sys_invocation_status"})
 COLUMNS: dict[str, tuple[Column, ...]] = {
     table: tuple(Column.of(word) for word in words.split()) for table, words in _WORDS.items()
 }
+
+SCHEMA_TABLE = "information_schema.columns"
+SCHEMA_COLUMNS = tuple(
+    map(
+        Column.of,
+        (
+            "table_catalog",
+            "table_schema",
+            "table_name",
+            "column_name",
+            "ordinal_position:u64",
+            "data_type",
+            "is_nullable",
+        ),
+    )
+)
+
+NOT_NULL = frozenset(
+    {(table, name) for table in INVOCATIONS for name in ("id", "target", "created_at")}
+    | {(table, "id") for table in ("sys_invocation_state", "sys_inbox", "sys_journal", "sys_journal_events")}
+    | {("sys_attributes", "id"), ("sys_logs", "id")}
+)
+"""Tables and columns that are never NULL or an empty string. Sorting and look-ups by them have faster forms."""
 
 _OF_OBJECT = ("scope", "service_name", "service_key")
 KEYS: dict[str, tuple[str, ...]] = {

@@ -12,17 +12,16 @@ happens in a worker thread.
 
 from __future__ import annotations
 
-import json
-import re
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import chain, islice
 from typing import Any
 
 import apsw
 import msgspec
 
+from holdfast_cluster.sql import runtime
 from holdfast_cluster.sql.callers import OF_CALLER
 from holdfast_cluster.sql.columns import (
     ALIKE,
@@ -30,6 +29,8 @@ from holdfast_cluster.sql.columns import (
     COLUMNS,
     INVOCATIONS,
     KEYS,
+    SCHEMA_COLUMNS,
+    SCHEMA_TABLE,
     Column,
     QueryError,
     Result,
@@ -38,9 +39,8 @@ from holdfast_cluster.sql.columns import (
     Type,
     Value,
 )
-from holdfast_cluster.sql.dialect import asks_about_scope, for_sqlite, truths
-from holdfast_cluster.sql.pages import ID_COLUMNS, Filter, as_moment
-from holdfast_cluster.sql.sets import without_empty_sets
+from holdfast_cluster.sql.dialect import Translation, translate
+from holdfast_cluster.sql.pages import ID_COLUMNS, Filter
 
 STATEMENT_BYTES_MAX = 100_000
 ROWS_MAX = 100_000
@@ -77,10 +77,7 @@ _ENDS = (apsw.SQLITE_INDEX_CONSTRAINT_LIMIT, apsw.SQLITE_INDEX_CONSTRAINT_OFFSET
 _LOOKED_UP = {"id": 1.0, "canonical_id": 1.0, "service_key": 10.0, "value": 10.0, "service_name": 1_000.0}
 """How many rows a comparison with it leaves, roughly."""
 _MANY = 1_000_000.0
-_ALLOWED = frozenset({apsw.SQLITE_SELECT, apsw.SQLITE_READ, apsw.SQLITE_RECURSIVE})
-_ROW_VALUES = re.compile(r"(?:[<>]=?|between)\s*\(", re.IGNORECASE)
-"""Of ``(a, b) > (1, 2)`` SQLite tells a table ``a >= 1`` and the OFFSET, as if that were all."""
-_FORBIDDEN_FUNCTIONS = frozenset({"load_extension", "fts3_tokenizer"})
+_ALLOWED = frozenset({apsw.SQLITE_SELECT, apsw.SQLITE_READ, apsw.SQLITE_RECURSIVE, apsw.SQLITE_FUNCTION})
 
 
 apsw.hard_heap_limit(MEMORY_BYTES_MAX)
@@ -99,11 +96,11 @@ class _Way(msgspec.Struct):
 
     newest: Newest | None
     skips: bool
-    """Tables may apply the OFFSET."""
+    """Tables may apply the OFFSET. Of ``(a, b) > (1, 2)`` SQLite tells a table only ``a >= 1``, and the OFFSET."""
     about_scope: bool
     """A condition names the scope. Without one, a key that is looked up is taken to be in no scope."""
     whole_sets: bool
-    """Of ``IN``; else its values come one by one, see `sets`."""
+    """Of ``IN``; else its values come one by one, see `shortcuts.never_empty`."""
     with_rowids: set[str] = set()
     """Tables that read the key of each row, too."""
 
@@ -117,20 +114,19 @@ def run(
     deadline = time.monotonic() + seconds_max
     late = TooMuch(f"the query took more than {seconds_max:g} s; ask for less, for example by id or service")
 
-    said = for_sqlite(statement)
-    with_sets = without_empty_sets(said)
+    translation = translate(statement, time.time_ns() // 1_000_000)
     way = _Way(
-        newest if "limit" in statement.lower() else None,
-        skips=not _ROW_VALUES.search(statement),
-        about_scope=asks_about_scope(statement),
-        whole_sets=with_sets is not None,
+        newest if " LIMIT " in translation.sql else None,
+        skips=not translation.has_row_values,
+        about_scope=translation.names_scope,
+        whole_sets=not translation.sets_may_be_empty,
     )
 
     def read() -> Result:
-        connection = _connect(statement, fetch, way)
+        connection = _connect(translation.sql, fetch, way)
         connection.set_progress_handler(lambda: time.monotonic() > deadline, STEPS_PER_LOOK)
         try:
-            return _read(connection, statement, with_sets or said, rows_max)
+            return _read(connection, translation, rows_max)
         finally:
             connection.close(force=True)
 
@@ -146,81 +142,34 @@ def run(
         raise late from None
     except apsw.NoMemError:
         raise TooMuch(f"the query needs more than {MEMORY_BYTES_MAX >> 20} MiB; sort or group less") from None
-    except apsw.AuthError:
-        raise QueryError("only SELECT and EXPLAIN are possible: to change something use the commands") from None
     except (apsw.Error, UnicodeEncodeError, ValueError) as error:
-        raise QueryError(_in_words(error)) from None
+        raise QueryError(str(error)) from None
 
 
-def _in_words(error: Exception) -> str:
-    message = str(error)
-    if message.startswith("no such table"):
-        return f"{message}; there are {', '.join(sorted(COLUMNS))}"
-    return message
-
-
-def _read(connection: apsw.Connection, statement: str, said: str, rows_max: int) -> Result:
-    """``said`` is the statement as SQLite gets it."""
+def _read(connection: apsw.Connection, translation: Translation, rows_max: int) -> Result:
     cursor = connection.cursor()
-    columns: tuple[Column, ...] = ()
-    computed: tuple[bool, ...] = ()
-
-    def described(cursor: apsw.Cursor, _: str, bindings: Any) -> bool:
-        nonlocal columns, computed
-        if columns:
-            raise QueryError("one statement at a time")
-        about = list(_unique(cursor.get_description()))
-        types = dict.fromkeys(truths(statement), Type.BOOL)
-        columns = tuple(
-            Column(name, types.get(name) or _TYPES.get(declared or "", Type.TEXT)) for name, declared in about
-        )
-        computed = tuple(declared not in _TYPES and name not in types for name, declared in about)
-        return True
-
-    cursor.exec_trace = described
+    columns = translation.columns
     rows: list[Row] = []
     size = 0
-    for row in cursor.execute(said):
+    for row in cursor.execute(translation.sql):
+        columns = columns or tuple(Column(name, Type.SCALAR) for name, _ in cursor.get_description())
         rows.append(row)
         size += sum([len(value) for value in row if type(value) is str or type(value) is bytes])
         if len(rows) > rows_max:
             raise TooMuch(f"the answer has more than {rows_max:,} rows, the limit; add a LIMIT")
         if size > ANSWER_BYTES_MAX:
             raise TooMuch(f"the answer has more than {ANSWER_BYTES_MAX >> 20} MiB, the limit; add a LIMIT")
-    if not columns:
-        raise QueryError("the statement is empty")
-    if "union" in statement.lower():  # SQLite names the types of one part only
-        computed = tuple(
-            computed[place] or not all(_fits(row[place], column.type) for row in rows)
-            for place, column in enumerate(columns)
-        )
-    return Result(columns, computed, rows)
-
-
-def _fits(value: Value, of: Type) -> bool:
-    if of is Type.BOOL:
-        return value in (None, 0, 1)
-    return value is None or type(value) is _COMPARABLE.get(of, (int,))[0]
-
-
-def _unique(about: Iterable[tuple[str, str | None]]) -> Iterator[tuple[str, str | None]]:
-    """Two columns of one name would be one in JSON."""
-    seen: Counter[str] = Counter()
-    for name, declared in about:
-        seen[name] += 1
-        yield name if seen[name] == 1 else f"{name}:{seen[name] - 1}", declared
-
-
-_TYPES = {type.value: type for type in Type}
+    return Result(columns or (), rows)
 
 
 # ---------------------------------------------------------------- connection
 
 
-def _connect(statement: str, fetch: Fetch, way: _Way) -> apsw.Connection:
+def _connect(sql: str, fetch: Fetch, way: _Way) -> apsw.Connection:
     connection = apsw.Connection(":memory:")
     connection.execute("PRAGMA case_sensitive_like = ON; PRAGMA temp_store = MEMORY")  # as elsewhere
-    if any(word in statement.lower() for word in ("information_schema", "show", "describe")):
+    connection.config(apsw.SQLITE_DBCONFIG_DQS_DML, 0)  # a quoted name is never taken for a string
+    if SCHEMA_TABLE in sql:
         _describe_tables(connection)
     for table in COLUMNS:
         connection.create_module(
@@ -231,14 +180,10 @@ def _connect(statement: str, fetch: Fetch, way: _Way) -> apsw.Connection:
             eponymous_only=True,
             read_only=True,
         )
-    connection.create_scalar_function("match", _matches, 2, deterministic=True)
-    connection.create_scalar_function("date_trunc", _cut, 2, deterministic=True)
-    connection.create_scalar_function("date_part", _part, 2, deterministic=True)
-    connection.create_scalar_function("to_timestamp", as_moment, 1, deterministic=True)
-    connection.create_scalar_function("starts_with", _starts_with, 2, deterministic=True)
-    connection.create_scalar_function("split_part", _split, 3, deterministic=True)
-    connection.create_aggregate_function("first_value", _First, 1)
-    connection.create_aggregate_function("array_agg", _Listed, 1)
+    for name, function in runtime.SCALARS.items():
+        if name in sql:
+            connection.create_scalar_function(name, function, deterministic=True)
+    connection.create_aggregate_function(runtime.FirstValue.NAME, runtime.FirstValue, 1)
     connection.limit(apsw.SQLITE_LIMIT_LENGTH, ANSWER_BYTES_MAX)
     connection.limit(apsw.SQLITE_LIMIT_LIKE_PATTERN_LENGTH, 1_000)
     connection.limit(apsw.SQLITE_LIMIT_ATTACHED, 1)
@@ -247,19 +192,14 @@ def _connect(statement: str, fetch: Fetch, way: _Way) -> apsw.Connection:
 
 
 def _authorize(operation: int, first: str | None, second: str | None, database: str | None, by: str | None) -> int:
-    if operation == apsw.SQLITE_FUNCTION:
-        return int(apsw.SQLITE_DENY if second in _FORBIDDEN_FUNCTIONS else apsw.SQLITE_OK)
     return int(apsw.SQLITE_OK if operation in _ALLOWED else apsw.SQLITE_DENY)
 
 
 def _describe_tables(connection: apsw.Connection) -> None:
     connection.execute("ATTACH ':memory:' AS information_schema")
-    connection.execute(
-        "CREATE TABLE information_schema.columns "
-        "(table_catalog, table_schema, table_name, column_name, ordinal_position, data_type, is_nullable)"
-    )
+    connection.execute(f"CREATE TABLE {SCHEMA_TABLE} ({', '.join(column.name for column in SCHEMA_COLUMNS)})")
     connection.executemany(
-        "INSERT INTO information_schema.columns VALUES ('restate', 'public', ?, ?, ?, ?, 'YES')",
+        f"INSERT INTO {SCHEMA_TABLE} VALUES ('restate', 'public', ?, ?, ?, ?, 'YES')",
         [
             (table, column.name, place, ARROW[column.type])
             for table, columns in COLUMNS.items()
@@ -278,7 +218,7 @@ class _Module:
         self.way = way
 
     def Connect(self, connection: apsw.Connection, module: str, database: str, table: str) -> tuple[str, _Table]:
-        declared = ", ".join(f'"{column.name}" {column.type.value}' for column in COLUMNS[self.name])
+        declared = ", ".join(f'"{column.name}" {column.type.declared}' for column in COLUMNS[self.name])
         declared += f', "{ALIKE}" INT HIDDEN'
         return f"CREATE TABLE ignored ({declared})", _Table(self)
 
@@ -324,12 +264,14 @@ class _Table:
             unscoped |= column.name == "scope" and kind == apsw.SQLITE_INDEX_CONSTRAINT_ISNULL
             if operator is None or column.name in OF_CALLER or index.get_aConstraint_collation(number) != "BINARY":
                 continue
+            if column.type is Type.KEY:  # partitions hold it as a signed integer, which sorts differently
+                continue
             comparisons.append((column.name, operator))
             index.set_aConstraintUsage_argvIndex(number, len(comparisons))
             if index.get_aConstraintUsage_in(number):
                 index.set_aConstraintUsage_in(number, self.way.whole_sets)
             elif column.type is Type.TIME:
-                index.set_aConstraintUsage_omit(number, True)  # we know more forms of a time than SQLite does
+                index.set_aConstraintUsage_omit(number, True)
             rows = min(rows, _LOOKED_UP.get(column.name, _MANY / 2) if operator == "=" else _MANY / 2)
         used = tuple(self.columns[place].name for place in sorted(index.colUsed) if place < len(self.columns))
         used += tuple(name for name in self.key if name not in used)
@@ -398,6 +340,9 @@ class _Cursor:
             self._rows = _by_time(table, plan, told, max(0, arguments[-1]) if plan.skips else 0)
         else:
             self._rows = chain.from_iterable(table.fetch(table.name, plan.columns, told))
+        for name, place in placed.items():
+            if table.types[name] is Type.KEY:
+                self._rows = _with_key_text(self._rows, place)
         if table.key:
             self._rows = self._identified(self._rows, [placed[name] for name in table.key])
         self._row = next(self._rows, None)
@@ -431,6 +376,12 @@ class _Cursor:
         self._rows = iter(())
 
 
+def _with_key_text(rows: Iterator[Row], place: int) -> Iterator[Row]:
+    for row in rows:
+        key = row[place]
+        yield (*row[:place], runtime.key_text(key % (1 << 64)), *row[place + 1 :]) if isinstance(key, int) else row
+
+
 def _by_time(table: _Table, plan: _Plan, filters: tuple[Filter, ...], skipped: int) -> Iterator[Row]:
     """As many as SQLite wants. Raises TooFew."""
     assert table.newest is not None
@@ -452,98 +403,18 @@ def _by_time(table: _Table, plan: _Plan, filters: tuple[Filter, ...], skipped: i
 
 def _can_be_told(item: Filter, of: Type) -> bool:
     """Whether values of the column can be compared with these as they are; if not, SQLite alone does it; also when
-    there are very many, which would have to travel to each partition. Raises QueryError."""
-    if of is Type.TIME and any(type(value) is bytes for value in item.values):
-        raise QueryError(f"{item.column} is a time and can't be compared with a blob")
+    there are very many, which would have to travel to each partition."""
     kinds = _COMPARABLE.get(of, (int, float))
     is_few = len(item.values) <= TOLD_MAX or item.column in ID_COLUMNS
     return is_few and all(type(value) in kinds for value in item.values)
 
 
 _COMPARABLE: dict[Type, tuple[type, ...]] = {
-    **dict.fromkeys((Type.TEXT, Type.TEXTS, Type.U32S), (str,)),
+    **dict.fromkeys((Type.TEXT, Type.TEXTS, Type.U32S, Type.TIME), (str,)),
     Type.BYTES: (bytes,),
-    Type.TIME: (str, int, float),
 }
-"""First what the column holds. All other columns hold integers."""
+"""All other columns hold integers."""
 
 
 def _is_one_scope(item: Filter) -> bool:
     return item.column == "scope" and item.operator == "=" and len(item.values) == 1
-
-
-# ---------------------------------------------------------------- functions
-
-
-def _text(value: Any) -> str:
-    """A blob is read as text, as SQLite's own functions do."""
-    return value.decode(errors="replace") if type(value) is bytes else str(value)
-
-
-def _matches(pattern: Any, value: Any) -> bool | None:
-    """ILIKE: with the case of letters ignored."""
-    if pattern is None or value is None:
-        return None
-    return bool(apsw.strlike(_text(pattern), _text(value)) == 0)
-
-
-_KEPT = {"year": 4, "month": 7, "day": 10, "hour": 13, "minute": 16, "second": 19}
-_BEGINNING = "0001-01-01T00:00:00.000Z"
-
-
-def _cut(unit: Any, value: Any) -> str | None:
-    """``date_trunc('hour', created_at)``: the beginning of the hour in which that time is."""
-    size = _KEPT.get(str(unit).lower())
-    if size is None:
-        raise ValueError(f"date_trunc knows {', '.join(_KEPT)}")
-    moment = as_moment(value)
-    if moment is None:
-        return None
-    if moment is value:  # as it is when nobody can read it
-        raise ValueError(f"date_trunc: {value!r:.80} is not a time")
-    return str(moment)[:size] + _BEGINNING[size:]
-
-
-def _part(unit: Any, value: Any) -> int | None:
-    """``date_part('year', created_at)``."""
-    beginning = _cut(unit, value)
-    end = _KEPT[str(unit).lower()]
-    return None if beginning is None else int(beginning[end - 2 if end > _KEPT["year"] else 0 : end])
-
-
-def _starts_with(text: Any, beginning: Any) -> bool | None:
-    return None if text is None or beginning is None else _text(text).startswith(_text(beginning))
-
-
-def _split(text: Any, mark: Any, number: Any) -> str | None:
-    """``split_part('a/b', '/', 2)`` is b; beyond the last part there is nothing."""
-    if text is None or mark is None or number is None:
-        return None
-    parts = _text(text).split(_text(mark)) if mark else [_text(text)]
-    return parts[number - 1] if 0 < number <= len(parts) else ""
-
-
-class _First:
-    """``first_value(x ORDER BY y)``: SQLite sorts."""
-
-    def __init__(self) -> None:
-        self._value: Value = None
-        self._empty = True
-
-    def step(self, value: Value) -> None:
-        if self._empty:
-            self._value, self._empty = value, False
-
-    def final(self) -> Value:
-        return self._value
-
-
-class _Listed:
-    def __init__(self) -> None:
-        self._values: list[Value] = []
-
-    def step(self, value: Value) -> None:
-        self._values.append(value)
-
-    def final(self) -> str:
-        return json.dumps(self._values, ensure_ascii=False, default=repr)

@@ -18,13 +18,14 @@ from holdfast_cluster.admin.journal_view import describe, type_name
 from holdfast_cluster.admin.words import target_words
 from holdfast_cluster.sql.beginnings import Alike, enough_for
 from holdfast_cluster.sql.columns import Value
+from holdfast_cluster.sql.enumerations import INVOKED_BY, LIVE_STATUS, SERVICE_TYPES, STORED_STATUS
 from holdfast_cluster.sql.journal_json import documented, future_json, lite_json, waiting_json, whole_json
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.catalog.flow_rules import rate_words
 from holdfast_partition_processor.invoker.attempt import Attempt
 from holdfast_partition_processor.machine.records import callee_of
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.command import HandlerType, InvokedBy, Target
+from holdfast_partition_processor.model.command import InvokedBy, Target
 from holdfast_partition_processor.model.flow import SCOPE, LimitState
 from holdfast_partition_processor.model.ids import partition_key_of
 from holdfast_partition_processor.model.invocation import Invocation, Status
@@ -295,36 +296,6 @@ def _level(number: int) -> Read:
 
 # ---------------------------------------------------------------- invocations
 
-_SERVICE_TYPES = {
-    HandlerType.SERVICE: "service",
-    HandlerType.EXCLUSIVE: "virtual_object",
-    HandlerType.SHARED: "virtual_object",
-    HandlerType.WORKFLOW_RUN: "workflow",
-    HandlerType.WORKFLOW_SHARED: "workflow",
-}
-_INVOKED_BY = {
-    InvokedBy.INGRESS: "ingress",
-    InvokedBy.SERVICE: "service",
-    InvokedBy.RESTART: "restart_as_new",
-    InvokedBy.SCHEDULE: "schedule",
-}
-_STORED_STATUS = {
-    Status.SCHEDULED: "scheduled",
-    Status.INBOXED: "inboxed",
-    Status.LIMITED: "inboxed",
-    Status.INVOKED: "invoked",
-    Status.BACKING_OFF: "invoked",
-    Status.SUSPENDED: "suspended",
-    Status.PAUSED: "paused",
-    Status.COMPLETED: "completed",
-}
-_LIVE_STATUS = _STORED_STATUS | {
-    Status.INBOXED: "pending",
-    Status.LIMITED: "pending",
-    Status.INVOKED: "running",
-    Status.BACKING_OFF: "backing-off",
-}
-
 
 def _live_status(part: Part, row: Invocation) -> str:
     if row.status is Status.INVOKED:
@@ -332,7 +303,7 @@ def _live_status(part: Part, row: Invocation) -> str:
     return _LIVE_BY_NUMBER[row.status]
 
 
-_LIVE_BY_NUMBER = tuple(_LIVE_STATUS.get(Status(number), "") if number else "" for number in range(len(Status) + 1))
+_LIVE_BY_NUMBER = tuple(LIVE_STATUS.get(Status(number), "") if number else "" for number in range(len(Status) + 1))
 """An enum's hash is a call of Python; this is looked up for each row."""
 
 
@@ -468,9 +439,9 @@ _INVOCATION: dict[str, Read] = {
     "scope": _scope,
     "limit_key": lambda _, row: None if row.flow is None else row.flow.limit_key or None,
     "target_handler_name": lambda _, row: row.target.handler,
-    "target_service_ty": lambda _, row: _SERVICE_TYPES[row.target.type],
+    "target_service_ty": lambda _, row: SERVICE_TYPES[row.target.type],
     "idempotency_key": lambda _, row: row.idempotency_key,
-    "invoked_by": lambda _, row: _INVOKED_BY[row.by],
+    "invoked_by": lambda _, row: INVOKED_BY[row.by],
     "invoked_by_id": _invoked_by_id,
     "invoked_by_service_name": lambda part, row: None if (by := _caller(part, row)) is None else by.target.service,
     "invoked_by_target": _invoked_by_target,
@@ -594,7 +565,7 @@ def _event_type(_: Part, row: tuple[bytes, bytes, t.Event]) -> str:
 def _event_document(part: Part, row: tuple[bytes, bytes, t.Event]) -> str:
     """Of the latest failure also which command it is about."""
     event, failure = row[2], row[2].failure
-    about: dict[str, Any] = {"ty": _event_type(part, row), "attempt": event.attempt, "then": _LIVE_STATUS[event.then]}
+    about: dict[str, Any] = {"ty": _event_type(part, row), "attempt": event.attempt, "then": LIVE_STATUS[event.then]}
     if failure is not None:
         said = {"error_code": failure.code, "error_message": failure.message}
         said["restate_doc_error_code"] = documented(failure)
@@ -650,7 +621,7 @@ ROWS: dict[str, Rows] = {
     ),
     "sys_invocation_status": Rows(
         _invocations,
-        _INVOCATION | {"status": lambda _, row: _STORED_STATUS[row.status]},
+        _INVOCATION | {"status": lambda _, row: STORED_STATUS[row.status]},
         _many_invocations,
         Alike.of,
         _counted_invocations,

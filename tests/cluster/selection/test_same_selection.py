@@ -107,6 +107,7 @@ BAD_FILTERS = [
     [("attribute", "customer=")],
     [("where", "  ")],
     [("where", "status = 'paused') OR (true")],
+    [("where", "status = 'paused' --\r) OR (true")],
     [("key", "ada"), ("key", "bob")],
     [("kye", "ada")],
     [("status", "runing")],

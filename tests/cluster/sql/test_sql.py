@@ -7,10 +7,8 @@ import contextlib
 import http.client
 import json
 import random
-import sqlite3
+import re
 from collections import Counter
-from contextlib import suppress
-from functools import partial
 from types import SimpleNamespace
 
 import nanoarrow as na
@@ -20,13 +18,14 @@ from nanoarrow.ipc import InputStream
 
 from holdfast_cluster.routing.admin_error import Unavailable
 from holdfast_cluster.routing.router import Router
-from holdfast_cluster.sql.callers import with_callers
-from holdfast_cluster.sql.columns import ALIKE, COLUMNS, QueryError
-from holdfast_cluster.sql.dialect import for_sqlite, truths
+from holdfast_cluster.sql.columns import QueryError
+from holdfast_cluster.sql.dialect import translate
 from holdfast_cluster.sql.engine import TooFew, run
-from holdfast_cluster.sql.pages import Filter, Page, Scan, _test
+from holdfast_cluster.sql.pages import Filter, Page, Scan
 from holdfast_cluster.sql.query import Queries
 from holdfast_cluster.sql.rows import time_text
+from holdfast_partition_processor.model.ids import partition_key_of
+from tests.cluster.sql.twins import Twins
 from tests.waiting import eventually
 
 
@@ -137,22 +136,26 @@ def test_keys_that_look_like_numbers_or_hold_quotes_are_texts(real):
         ("create table t (a)", "only SELECT"),
         ("attach '/tmp/x' as x", "only SELECT"),
         ("pragma hard_heap_limit = 0", "only SELECT"),
-        ("select load_extension('x')", "not authorized"),
+        ("select load_extension('x')", "no such function"),
         ("select * from no_table", "there are limit_rules, limits, nodes, partitions"),
         ("select 1; select 2", "one statement"),
-        ("select zeroblob(1000000000)", "too big"),
+        (
+            "with recursive t(s) as (select 'x' union all select s || s from t) select max(s) from t",
+            "too big|MiB",
+        ),
         ("select nonsense", "nonsense"),
         ("", "empty"),
     ],
 )
 def test_what_is_no_question_is_refused_with_the_reason(real, statement, why):
-    assert why in refusal(real, statement)
+    assert re.search(why, refusal(real, statement))
 
 
 def test_arrow_has_the_types_that_restate_has(real, key, paused):
     statement = (
         "select id, created_at, retry_count, journal_size, journal_retention, suspended_waiting_for_completions, "
-        f"completed_at is null as open, count(*) as n from sys_invocation where id = '{paused}'"
+        "completed_at is null as open, count(*) as n "
+        f"from sys_invocation where id = '{paused}' group by id"
     )
     status, body = post(real, "/query", {"query": statement}, accept="*/*")
     assert status == 200
@@ -188,7 +191,7 @@ def test_invocations_are_selected_by_a_condition(real, key, paused):
         "select id from sys_invocation where retry_count > 9000 order by created_at desc limit 5",
         "select id from sys_invocation where id in (select id from sys_invocation where retry_count > 9000)",
         "select id from sys_invocation where target in (select name from sys_service where revision > 9000)",
-        "with none as (select id from sys_invocation where 0) select id from sys_invocation where id in none",
+        "with n as (select id from sys_logs where 0) select id from sys_invocation where id in (select * from n)",
         "select id from sys_invocation where id in (select value from json_each('[]'))",
         "select i.id from sys_invocation i where i.id in (select id from sys_attributes where name = 'none' limit 3)",
     ],
@@ -199,8 +202,42 @@ def test_a_set_in_which_nothing_is_gives_no_rows(real, statement):
 
 def test_values_keep_their_own_types_in_the_answer(real):
     assert rows(real, """select '{"a": "b"}' ->> 'a' as a""") == [{"a": "b"}]
-    united = "select public from sys_service where name = 'counter' union all select 5"
-    assert rows(real, united) == [{"public": 1}, {"public": 5}]
+    united = "select public from sys_service where name = 'counter' union all select "
+    assert rows(real, united + "false") == [{"public": True}, {"public": False}]
+    assert "needs boolean" in refusal(real, united + "5")
+
+
+def test_partition_keys_are_unsigned(real, key):
+    for number in range(24):
+        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", real.http, timeout=20)) as connection:
+            connection.request("POST", f"/counter/{key}-{number}/add", "1", {"content-type": "application/json"})
+            assert connection.getresponse().status == 200
+    of = f"from state where service_key like '{key}-%'"
+    keys = [row["partition_key"] for row in rows(real, f"select partition_key {of} order by 1")]
+    assert keys == sorted(partition_key_of("counter", f"{key}-{number}") for number in range(24))
+    assert rows(real, f"select count(*) as n, max(partition_key) as last {of} and partition_key >= {keys[1]}") == [
+        {"n": 23, "last": keys[-1]}
+    ]
+
+
+def test_a_condition_that_cannot_mean_what_it_says_ends_no_invocation(real, paused):
+    for condition in ("created_at < 'yesterday'", "\"target_service\" != 'greeter'", "status <> 'failed'"):
+        assert real.cli("invocations", "kill", "--where", f"id = '{paused}' AND {condition}", "--yes").code == 2
+    assert rows(real, f"select status from sys_invocation where id = '{paused}'") == [{"status": "paused"}]
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_the_command_reads_its_statement_from_a_file(real, tmp_path, encoding):
+    path = tmp_path / "query.sql"
+    path.write_bytes("-- a comment\r\nSELECT 'é\r\n' AS text;\r\n".encode(encoding))
+    assert real.json("sql", f"@{path}") == {"rows": [{"text": "é\n"}]}
+
+
+def test_the_command_names_a_file_that_it_cannot_read(real, tmp_path):
+    (tmp_path / "latin.sql").write_bytes("SELECT 'é'".encode("latin-1"))
+    for name, reason in (("latin.sql", "save it as UTF-8"), ("missing.sql", "No such file")):
+        done = real.cli("sql", f"@{tmp_path / name}")
+        assert (done.code, reason in done.err) == (2, True), done.err
 
 
 def test_a_page_of_another_origin_is_refused(real):
@@ -215,58 +252,16 @@ def test_questions_and_pages_travel_between_nodes():
     assert decode(encode(page), type=Page) == page
 
 
-# ---------------------------------------------------------------- dialect
-
-
-@pytest.mark.parametrize(
-    ("written", "said"),
-    [
-        ("select index from sys_journal", 'select "index" from sys_journal'),
-        ("select 'index', '--'", "select 'index', '--'"),
-        (
-            "SELECT COUNT(1) FROM (SELECT * FROM sys_invocation inv LIMIT 5) WHERE inv.id = ''",
-            "SELECT COUNT(1) FROM (SELECT * FROM sys_invocation inv LIMIT 5) AS inv WHERE inv.id = ''",
-        ),
-        ("select * from (select 1) x", "select * from (select 1) x"),
-        ("select a ilike 'b'", "select a MATCH 'b'"),
-        ("select 18446744073709551615", "select -1"),
-        ("select 1 from state where true and key = 'a'", "select 1 from state where   key = 'a'"),
-    ],
-)
-def test_what_sqlite_says_otherwise(written, said):
-    assert for_sqlite(written) == said
-
-
-def test_any_words_are_answered_or_refused():
-    text = """select from where sys_invocation created_at completed_at journal_retention now ( ) ( ) , - + * . < > =
-    and or not in is between interval timestamp as max count sum '1 '2026-01-31' '1' 'x' hour 1 1e999 limit ; ||"""
-    words = text.split()
-    drawn = random.Random(1)
-    for _ in range(3_000):
-        statement = drawn.choice(("", "select ", "select id from sys_invocation where "))
-        statement += " ".join(drawn.choices(words, k=drawn.randrange(7)))
-        with suppress(QueryError):
-            assert isinstance(for_sqlite(statement), str), statement
-        assert isinstance(truths(statement), set), statement
-
-
-def test_result_columns_that_are_true_or_false():
-    statement = "with a as (select x = 1 from b) select a.*, dp.id IS NOT NULL as there, n > 1, f(a = 1) g from a"
-    assert truths(statement) == {"there", "n > 1"}
-    assert truths("select distinct case when a = 1 then 'x' end c, a ->> 'b' as d, a << 1, a ->> 'b' > 1 e") == {"e"}
-    assert truths("select b, a = b, a = t.b") == {"a = b", "a = t.b"}
-
-
 # ---------------------------------------------------------------- shortcuts
 
 PLAIN = [
     "SELECT target_service_name, status, count(*) n, max(created_at) FROM sys_invocation GROUP BY 1, 2 ORDER BY 1, 2",
     "SELECT count(*) FROM sys_invocation WHERE target LIKE 'counter/%' AND completion_result = 'success'",
     "SELECT service_name||'/'||service_key AS object, count(*) FROM state GROUP BY 1 HAVING count(*) >= 1 ORDER BY 1",
-    "SELECT id, target||'!', attempt FROM sys_invocation i WHERE status<>'no' ORDER BY i.created_at DESC, id LIMIT 5",
+    "SELECT id, target||'!', attempt FROM sys_invocation i WHERE attempt<>9 ORDER BY i.created_at DESC, id LIMIT 5",
     "SELECT * FROM sys_invocation ORDER BY created_at, id LIMIT 2 OFFSET 1",
     "SELECT id FROM sys_invocation WHERE (target LIKE '%er/add%' OR target_service_name = 'counter' AND "
-    "target_handler_name = 'add') AND created_at < '2999' ORDER BY created_at DESC, id LIMIT 3",
+    "target_handler_name = 'add') AND created_at < '2999-01-01' ORDER BY created_at DESC, id LIMIT 3",
     "SELECT status, count(*) AS n FROM sys_invocation WHERE (target LIKE '%no such%' OR target = 'a') GROUP BY 1",
 ]
 
@@ -275,9 +270,9 @@ PLAIN = [
 def test_a_shortcut_answers_what_the_whole_statement_does(real, key, statement):
     for n in (1, 2, 3):
         real.done("call", f"counter/{key}/add", str(n))
-    said = for_sqlite(statement)
-    assert said != statement
-    whole = f"WITH whole AS (SELECT 1) {statement}"  # nothing is shortened then
+    whole = re.sub(r"FROM (sys_invocation|state)", r"FROM (SELECT * FROM \1)", statement)  # which has no shortcuts
+    assert re.search('"#"|UNION ALL', translate(statement, 0).sql)
+    assert not re.search('"#"|UNION ALL', translate(whole, 0).sql)
     assert rows(real, statement) == rows(real, whole)
 
 
@@ -386,38 +381,6 @@ def test_the_newest_are_found_without_reading_all():
     assert there.fetched <= 300
 
 
-class Twins:
-    """The same rows behind the engine and in plain SQLite."""
-
-    def __init__(self, **tables):
-        self.tables = tables
-        self.plain = sqlite3.connect(":memory:")
-        for table, found in tables.items():
-            names = [column.name for column in COLUMNS[table]]
-            declared = ", ".join(f'"{column.name}" {column.type.value}' for column in COLUMNS[table])
-            self.plain.execute(f"create table {table} ({declared})")
-            values = [[row.get(name) for name in names] for row in found]
-            self.plain.executemany(f"insert into {table} values ({', '.join('?' * len(names))})", values)
-
-    def passing(self, table, filters):
-        tests = [(item.column, _test(table, item)) for item in filters]
-        return [row for row in self.tables[table] if all(test(row.get(column)) for column, test in tests)]
-
-    def fetch(self, table, columns, filters):
-        found = [tuple(map(row.get, columns)) for row in self.passing(table, filters)]
-        if ALIKE in columns:
-            at = columns.index(ALIKE)
-            found = [(*row[:at], count, *row[at + 1 :]) for row, count in Counter(found).items()]
-        yield found
-
-    def newest(self, table, filters, skipped, oldest):
-        found = sorted(self.tables[table], key=lambda row: row["id"])
-        return 0, (row["id"] for row in sorted(found, key=lambda row: row["created_at"], reverse=not oldest))
-
-    def ask(self, statement):
-        return run(statement, partial(with_callers, self.fetch), 10, newest=self.newest).rows
-
-
 @pytest.fixture(scope="module")
 def twins():
     invocations = [
@@ -440,7 +403,7 @@ def twins():
         for key in range(3)
         for name in "ab"
     ]
-    logs = [{"id": f"inv_{number % 3:03}", "level": ("INFO", "ERROR")[number % 2]} for number in range(20)]
+    logs = [{"id": f"inv_{number % 3:03}", "level": ("info", "error")[number % 2]} for number in range(20)]
     attributes = [
         {"id": row["id"], "name": "n", "value": str(json.loads(row["attributes"])["n"])}
         for row in invocations
@@ -457,9 +420,10 @@ def twins():
         "select status from sys_invocation where id = 'inv_003' or status = 'paused' order by 1",
         "select count(*) from sys_invocation where id = 'inv_004' or attempt = 2",
         "select key from state where (service_name = 's1' and service_key = 'k1') or service_key = 'k0' order by 1",
-        "select level from sys_logs where id = 'inv_001' or level = 'ERROR' order by 1",
-        "select l.level, i.id from sys_logs l right join sys_invocation i using (id) order by 1, 2",
-        "select l.level, i.id from sys_invocation i full join sys_logs l on l.id = i.id and status < 'r' order by 1, 2",
+        "select level from sys_logs where id = 'inv_001' or level = 'error' order by 1",
+        "select l.level, i.id from sys_logs l right join sys_invocation i using (id) order by 1 nulls last, 2",
+        "select l.level, i.id from sys_invocation i full join sys_logs l on l.id = i.id and status < 'r' "
+        "order by 1 nulls last, 2 nulls last",
     ],
 )
 def test_rows_that_are_found_in_several_ways_come_once_each(twins, statement):
@@ -469,13 +433,10 @@ def test_rows_that_are_found_in_several_ways_come_once_each(twins, statement):
 @pytest.mark.parametrize(
     "condition",
     [
-        "status = 'PAUSED' collate nocase",
-        "status collate nocase in ('PAUSED', 'x')",
         "target_service_key = 2",
         "target_service_key in (1, '2')",
         "attempt = '3'",
         "attempt > '3'",
-        "attempt < x'00'",
         "created_at = null",
         "created_at = (select completed_at from sys_invocation where id = 'inv_000')",
         "created_at > '1970-01-01'",
@@ -484,8 +445,7 @@ def test_rows_that_are_found_in_several_ways_come_once_each(twins, statement):
         "attributes ->> '$.n' = 7",
         "1 + attributes ->> 'n' = 7",
         "(attributes ->> 'n' = 7) = 0",
-        "attempt between 0 and attributes ->> 'n' = 7",
-        "case when attempt and attributes ->> 'n' = 7 and 1 then 0 else 1 end",
+        "case when attempt > 0 and attributes ->> 'n' = 7 and 1 then false else true end",
         "(attempt = 1 or (attributes ->> 'n' = 7)) and status is not null",
     ],
 )
@@ -510,13 +470,9 @@ def test_a_shortcut_leaves_names_and_expressions_as_they_are(twins, statement):
     assert twins.ask(statement) == twins.plain.execute(statement).fetchall()
 
 
-def test_what_is_quick_stays_so_among_other_conditions():
-    said = for_sqlite("select id from sys_invocation i where scope is null and (a or i.attributes ->> 'n' = 7)")
-    assert "sys_attributes" in said
-    assert "sum(" not in for_sqlite("select count(*) from state where random() > 0")  # it is drawn for each row
-
-
-@pytest.mark.parametrize("moment", ["'1970-01-01 00:00:09'", "timestamp '1970-01-01T02:00:09+02:00'", "9000"])
+@pytest.mark.parametrize(
+    "moment", ["'1970-01-01 00:00:09'", "timestamp '1970-01-01T02:00:09+02:00'", "to_timestamp(9)"]
+)
 @pytest.mark.parametrize(
     "condition",
     [
@@ -524,7 +480,7 @@ def test_what_is_quick_stays_so_among_other_conditions():
         "not {} < i.created_at",
         "created_at <> {}",
         "created_at is not {}",
-        "created_at in ('2999', {})",
+        "created_at in ('2999-01-01', {})",
         "created_at not between {0} and {0}",
         "coalesce(completed_at, created_at) >= {}",
         "id in (select id from (select id, max(created_at) as last from sys_invocation group by 1) where last = {})",
@@ -545,11 +501,8 @@ def test_any_form_of_a_time_compares_wherever_it_stands(twins, condition, moment
         "avg(created_at)",
         "2 * completed_at - created_at",
         "completed_at - created_at / 60",
-        "created_at - now() - interval '1 hour'",
-        "created_at - lag(created_at) over ()",
-        "now() - interval '1 hour' * 2",
-        "now() - interval '01:30:00'",
-        "now() - interval '5 min'",
+        "1 + completed_at - created_at",
+        "now() - interval '5'",
         "created_at > interval '1 hour'",
     ],
 )
@@ -613,9 +566,9 @@ def test_drawn_questions_have_the_answers_of_plain_sqlite(twins):
         ("max(completed_at - created_at) - min(completed_at - created_at)", 0),
         ("completed_at - created_at > interval '5400 milliseconds'", 1),
         ("count(completed_at) - count(created_at)", 0),
-        ("length(completed_at) - attempt", 24),
-        ("(select b - a from (select i.created_at a, i.completed_at as b from state))", 5.5),
-        ("1 + completed_at - created_at - 2", 4.5),
+        ("(select b - a from (select i.created_at a, i.completed_at as b from state limit 1))", 5.5),
+        ("1 + (completed_at - created_at) - 2", 4.5),
+        ("completed_at - created_at - interval '1 second' * 2", 3.5),
         ("now() - (now() - interval '1 week')", 604_800),
         ("now() - interval '-500 milliseconds' - now()", 0.5),
         ("completion_retention between interval '59 minutes' and interval '61' minute", 1),
@@ -640,7 +593,5 @@ def test_what_restates_engine_has_besides():
     assert answer("select starts_with('S/echo', 'S/'), split_part('S/echo', '/', 2), split_part('S', '/', 2)") == [
         (1, "echo", "")
     ]
-    assert answer("select starts_with(x'6162', 'a'), x'6162' ilike 'A%', split_part(x'612f62', '/', 2)") == [
-        (1, 1, "b")
-    ]
+    assert answer("select starts_with(cast(x'6162' as text), 'a'), hex(x'6162')") == [(1, "6162")]
     assert answer("DESCRIBE state;")[0] == answer("show columns from state")[0] == ("partition_key", "UInt64", "YES")

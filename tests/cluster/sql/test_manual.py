@@ -1,0 +1,66 @@
+"""docs/sql.md lists exactly the tables, columns, values, functions and types that exist."""
+
+import os
+import re
+from pathlib import Path
+
+import pytest
+
+from holdfast_cluster.sql import functions
+from holdfast_cluster.sql.columns import COLUMNS, SCHEMA_COLUMNS, SCHEMA_TABLE
+from holdfast_cluster.sql.enumerations import ENUMERATIONS
+from holdfast_cluster.sql.operators import CAST_TYPES
+from holdfast_cluster.sql.query import _GLOBAL
+from holdfast_cluster.sql.rows import ROWS
+
+MANUAL = Path(__file__).parents[3] / "docs" / "sql.md"
+TABLES = {**dict(sorted(COLUMNS.items())), SCHEMA_TABLE: SCHEMA_COLUMNS}
+
+
+def code(words):
+    return " ".join(f"`{word}`" for word in words)
+
+
+def column_rows():
+    yield from ("| table | columns, by type |", "|---|---|")
+    for table, columns in TABLES.items():
+        by_type = {}
+        for column in columns:
+            is_null = table in ROWS and column.name not in ROWS[table].read
+            by_type.setdefault("always null" if is_null else column.type.label, []).append(column.name)
+        groups = sorted(by_type.items(), key=lambda group: group[0] == "always null")
+        note = "" if table in (*ROWS, *_GLOBAL, SCHEMA_TABLE) else " (always empty)"
+        yield f"| `{table}`{note} | {' '.join(f'**{label}:** {code(names)}' for label, names in groups)} |"
+
+
+def value_rows():
+    yield from ("| column | values |", "|---|---|")
+    for (table, column), values in sorted(ENUMERATIONS.items()):
+        yield f"| `{table}.{column}` | {code(values)} |"
+
+
+@pytest.mark.parametrize(("name", "rows"), [("columns", column_rows), ("values", value_rows)])
+def test_the_generated_tables_are_up_to_date(name, rows):
+    text, expected = MANUAL.read_text(), "".join(f"{row}\n" for row in rows())
+    found = re.search(rf"<!-- {name}: .* -->\n((?:\|.*\n)+)", text)
+    if os.environ.get("HOLDFAST_WRITE_DOCS"):
+        MANUAL.write_text(text[: found.start(1)] + expected + text[found.end(1) :])
+    else:
+        assert found[1] == expected, "run this test with HOLDFAST_WRITE_DOCS=1"
+
+
+def names_in(start, end):
+    text = MANUAL.read_text().partition(start)[2].partition(end)[0]
+    return set(re.findall(r"`([a-z0-9_.]+)`", text))
+
+
+def test_the_documented_functions_are_those_that_exist():
+    assert names_in("### Functions", "###") == {*functions.SCALARS, *functions.AGGREGATES, *functions.WINDOW_FUNCTIONS}
+
+
+def test_the_documented_types_are_those_that_exist():
+    assert names_in("`x::type` |", "\n") == set(CAST_TYPES)
+
+
+def test_every_table_with_rows_is_described():
+    assert names_in("## Tables", "###") >= {*ROWS, *_GLOBAL}

@@ -11,8 +11,11 @@ from typing import Any
 import click
 
 from holdfast_cluster.cli.connection import Connection, connect
+from holdfast_cluster.cli.failure import USAGE, CommandFailed
 from holdfast_cluster.cli.options import connected
 from holdfast_cluster.cli.output import print_json, print_table
+from holdfast_cluster.cli.target import read_argument
+from holdfast_proto.text import Unreadable, decode
 
 _FORMULA = tuple("=+-@\t\r＝＋－＠")
 """A text that begins so would be calculated by a spreadsheet."""
@@ -28,13 +31,16 @@ def sql(statement: str, as_csv: bool, address: str, as_json: bool) -> None:
     """Run one SELECT over the live cluster.
 
     Tables hold invocations, journals, state, promises, services, deployments, nodes and more; "SHOW TABLES" lists them.
+    As STATEMENT, "@path" reads a file and "-" reads stdin.
 
     \b
     Examples:
       holdfast sql "SHOW TABLES"
       holdfast sql "SELECT status, count(*) FROM sys_invocation GROUP BY status"
       holdfast sql "SELECT service_key, value_utf8 FROM state WHERE service_name = 'counter'" --csv > state.csv
+      holdfast sql @report.sql
     """
+    statement = _read_statement(statement)
     with connect(address) as node:
         columns, rows = run(node, statement)
     if as_json:
@@ -43,6 +49,16 @@ def sql(statement: str, as_csv: bool, address: str, as_json: bool) -> None:
         click.echo(_csv(columns, rows), nl=False)
     else:
         print_table(columns, [[_shown(value) for value in row] for row in rows], empty="no rows")
+
+
+def _read_statement(argument: str) -> str:
+    """Raises CommandFailed."""
+    try:
+        text = decode(read_argument(argument, "STATEMENT"))
+    except Unreadable as error:
+        raise CommandFailed(f"STATEMENT {error}", USAGE) from None
+    is_saved = argument == "-" or argument.startswith("@")
+    return text.replace("\r\n", "\n").replace("\r", "\n") if is_saved else text
 
 
 def run(node: Connection, statement: str) -> tuple[Sequence[str], list[list[Any]]]:

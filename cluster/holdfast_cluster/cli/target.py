@@ -47,7 +47,7 @@ def body_bytes(body: str | None, raw: bool | None, argument: str = "BODY") -> by
     """The bytes of BODY: "-" reads stdin, "@path" a file. Unless ``raw``, they must be JSON; None: the command has no
     --raw. ``argument`` is what the command calls it. Raises CommandFailed."""
     way_out = "" if raw is None else f"; --raw takes {argument} as it is"
-    content = _read(body, argument)
+    content = read_argument(body, argument)
     if content and not raw:
         try:
             content = json_bytes(content)
@@ -64,7 +64,8 @@ def body_bytes(body: str | None, raw: bool | None, argument: str = "BODY") -> by
     return content
 
 
-def _read(body: str | None, argument: str) -> bytes:
+def read_argument(body: str | None, argument: str) -> bytes:
+    """The bytes of an argument: "-" reads stdin, "@path" a file. Raises CommandFailed."""
     if body is None:
         return b""
     if body in ("-", "@-"):  # curl writes the latter

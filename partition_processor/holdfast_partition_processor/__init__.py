@@ -27,14 +27,14 @@ What the caller must do, in this order:
    earlier leaders owe the world (`leadership`).
 4. Check what endpoints send (`invoker.attempt`) and look up whom they call (`catalog`) before proposing it.
 
-The folders, lowest first; each imports only those before it, and the first three do no IO:
+The folders, lowest first; each imports only those before it, and the first four do no IO:
 
 ==============  =============================================================================================
 model           commands (all that may stand in the log), actions (all that comes out), rows, the life of one
                 invocation as a picture
 catalog         what is deployed, and who is meant by a call
+legacy          commands of earlier formats
 machine         `apply`
-lane            short calls that come together, and go through everything together
 tables          the rows on disk: LMDB, written behind
 endpoints       sessions with the processes that run handlers
 invoker         attempts to run an invocation

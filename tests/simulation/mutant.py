@@ -7,14 +7,13 @@ from dataclasses import dataclass, field
 
 @dataclass(frozen=True)
 class World:
-    """Runs of the whole world, of so many seeds. ``nodes``, ``faults`` and ``lane`` narrow what is drawn."""
+    """Runs of the whole world, of so many seeds. ``nodes`` and ``faults`` narrow what is drawn."""
 
     seeds: int = 40
     steps: int = 120
     nodes: tuple[int, ...] = (3,)
     faults: tuple[str, ...] | None = None
     seed: int = 7_000
-    lane: bool = False
 
 
 @dataclass(frozen=True)

@@ -83,7 +83,7 @@ def find_by_world(finder: World) -> str | None:
     from holdfast_partition_processor.simulation.drawing import Focus, draw_plan
     from holdfast_partition_processor.simulation.world import run
 
-    focus = Focus(nodes=finder.nodes, faults=finder.faults, lane=finder.lane)
+    focus = Focus(nodes=finder.nodes, faults=finder.faults)
     for seed in range(finder.seed, finder.seed + finder.seeds):
         verdict = run(draw_plan(seed, finder.steps, focus))
         if not verdict.ok:

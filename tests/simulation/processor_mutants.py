@@ -193,16 +193,6 @@ PROCESSOR_MUTANTS = (
         "            journal = self._host.read_journal(invocation.id, attempt.known_entries)",
         World(nodes=(1,)),
     ),
-    # ------------------------------------------------------------ the lane
-    mutant(
-        "lane-answers-early",
-        "calls in the lane are answered before their end is committed",
-        f"{PROCESSOR}.lane.leading",
-        "        for call in calls:\n            call.now = _END\n",
-        "        for call, value in zip(calls, values, strict=True):\n            call.now = _END\n"
-        "            call.client.all_completed([(call.client, value)])\n",
-        World(nodes=(1,), lane=True),
-    ),
     # ------------------------------------------------------------ streams and checkpoints
     mutant(
         "step-said-twice",

@@ -31,7 +31,6 @@ FRESH_RUNS = int(os.environ.get("HOLDFAST_FRESH_RUNS", "40"))
 
 SOMETIMES = {
     "another leader": 10,
-    "answered by the lane": 60,
     "a call waits for room under a limit": 90,
     "a step runs under a limit": 90,
     "commit without everybody": 10,

@@ -64,9 +64,7 @@ def _invoked_by_id(row: Invocation) -> str:
 
 
 def is_ready(attempt: Attempt | None) -> bool:
-    """Whether an invoked invocation is *ready* rather than *running*: its attempt has not reached an endpoint yet.
-
-    Calls that run in the lane have no attempt in the invoker, and are running."""
+    """Whether an invoked invocation is *ready* rather than *running*: its attempt has not reached an endpoint yet."""
     return attempt is not None and attempt.phase in (Phase.QUEUED, Phase.WAITING)
 
 

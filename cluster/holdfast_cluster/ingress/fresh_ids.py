@@ -33,13 +33,6 @@ class FreshIds:
         self._last = max(self._last + 1, self._clock_ms() << 16)
         return drawn[:8] + self._last.to_bytes(8, "big") + drawn[8:]
 
-    def together(self, count: int) -> tuple[bytes, list[bytes]]:
-        """A partition key, and so many endings."""
-        first = max(self._last + 1, self._clock_ms() << 16)
-        self._last = first + count - 1
-        drawn = self._draw(8 + 8 * count)
-        return drawn[:8], [(first + n).to_bytes(8, "big") + drawn[8 * n + 8 : 8 * n + 16] for n in range(count)]
-
     def _draw(self, size: int) -> bytes:
         start, end = self._used, self._used + size
         if end > len(self._pool):

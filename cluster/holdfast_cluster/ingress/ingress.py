@@ -14,17 +14,15 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable
 from contextlib import suppress
 from hashlib import sha256
-from itertools import islice
 from operator import attrgetter
 
 import msgspec
 from msgspec.structs import replace
 
 from holdfast_cluster.ingress.fresh_ids import UNIQUE, FreshIds
-from holdfast_cluster.ingress.gathering import Gathering
 from holdfast_cluster.ingress.ingress_latency import IngressLatency
 from holdfast_cluster.ingress.ingress_trace import IngressTracing
 from holdfast_cluster.ingress.payloads import (
@@ -35,7 +33,7 @@ from holdfast_cluster.ingress.payloads import (
     check_input,
     secrets_asked_for,
 )
-from holdfast_cluster.ingress.requests import CallRequest, IngressRequest, InvokeRequest, SendRequest, SignalRequest
+from holdfast_cluster.ingress.requests import CallRequest, IngressRequest, SendRequest, SignalRequest
 from holdfast_cluster.routing import ingress_error
 from holdfast_cluster.routing.ingress_error import RETRY_SECONDS, IngressError, Unregistered, bad_request
 from holdfast_cluster.routing.local_leader import refusal
@@ -54,8 +52,6 @@ from holdfast_log.types import LogError, LogFull, NotLeader
 from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError, ResolvedHandler, UnknownService
 from holdfast_partition_processor.catalog.flow_rules import CALL_HEADERS, Brought, headers_of
 from holdfast_partition_processor.endpoints.http_uri import is_http
-from holdfast_partition_processor.lane.lane_call import LaneCall, Plan
-from holdfast_partition_processor.lane.leading import Lane
 from holdfast_partition_processor.leader.outbox import Courier
 from holdfast_partition_processor.model.command import (
     Cancel,
@@ -65,12 +61,11 @@ from holdfast_partition_processor.model.command import (
     ResolvedCall,
     ServiceType,
 )
-from holdfast_partition_processor.model.counts import each_once
 from holdfast_partition_processor.model.flow import Flow
 from holdfast_partition_processor.model.frame_body import SIGNAL_NAME_BYTES_MAX
 from holdfast_partition_processor.model.ids import idempotent_id, invocation_id_of, near_its_limit, workflow_id
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.blocks import VALUE_BYTES_MAX, value_prefix
+from holdfast_proto.blocks import value_prefix
 from holdfast_proto.framing import FRAME_BYTES_MAX
 from holdfast_proto.identifiers import MalformedIdentifier, decode_awakeable_id, decode_invocation_id
 from holdfast_proto.quantity import DURATION_MS_MAX
@@ -93,7 +88,6 @@ BODY_HELD_BYTES_MAX = 256 * 1024
 forgotten here, so that memory is not full of bodies whose handlers take their time."""
 
 
-_client = attrgetter("client")
 _CALL_HEADERS = CALL_HEADERS.encode()
 _INPUT_OF_SIZE = [
     pb.InputCommandMessage(value=pb.Value(content=bytes(size))).SerializeToString()[: -size or None]
@@ -120,17 +114,6 @@ class Callee(msgspec.Struct, frozen=True):
     latency: LatencyCounts
     asked_for: tuple[bytes, ...] = ()  # see `input_headers.SECRETS`
     as_restate: bool = False  # it takes empty keys, and no content type without a body
-    plan: Plan | None = None  # for its calls in the lane, if that is for them
-
-
-class Joining:
-    """What a call that wants to take the lane has beside its body."""
-
-    __slots__ = ("callee", "headers")
-
-    def __init__(self, callee: Callee, headers: bytes) -> None:
-        self.callee = callee
-        self.headers = headers
 
 
 class Ingress:
@@ -147,14 +130,10 @@ class Ingress:
     ) -> None:
         """``catch_up`` calls back when ``catalog`` holds all that was registered before."""
         self._tracing = tracing
-        self.sampler = None if tracing is None else tracing.sampler
-        """Says whether a call without a trace begins one; None: nothing is traced."""
         self.options = options or IngressOptions()
         self.clock_ms = clock_ms
         self.closing = False
         self.latency = IngressLatency()
-        self.gathering: Gathering | None = None
-        """Takes short calls that come together, see `lane`. None: each goes alone."""
         self.router = router
         router.is_private = self.is_private
         self._catalog = catalog
@@ -165,11 +144,6 @@ class Ingress:
         self._outstanding: dict[IngressRequest, None] = {}  # in the order of their beginning, so of their deadlines
         self._loop = asyncio.get_running_loop()
         self._sweeper = self._loop.call_later(SWEEP_SECONDS, self._sweep)
-
-    def gather(self, lanes: Mapping[int, Lane]) -> None:
-        """From now on short calls that come together go together."""
-        self.gathering = Gathering(self.router, lanes, self._catalog, self.clock_ms)
-        self.router.gathers, self.router.make_way = self.gathering.take, self.gathering.make_way
 
     @property
     def ready(self) -> bool:
@@ -226,8 +200,7 @@ class Ingress:
         latency = self.latency.of(service, handler)
         asked_for = secrets_asked_for(resolved.service.metadata, resolved.handler.metadata)
         answer = answer_type(resolved.handler.output)
-        plan = None if self.gathering is None else self.gathering.plan(resolved, call, self.journal_retention_ms(call))
-        return Callee(resolved, call, answer, f"{service}/{handler}", must_ask, latency, asked_for, as_restate, plan)
+        return Callee(resolved, call, answer, f"{service}/{handler}", must_ask, latency, asked_for, as_restate)
 
     def look_again(self, again: Callable[[], None], error: Unregistered) -> None:
         """A client names what is not registered as far as this node knows, which may be late: call ``again`` when it
@@ -299,8 +272,6 @@ class Ingress:
         """Start the invocation; ``request`` hears of its result. ``headers``: `InputHeaders`. Raises IngressError."""
         if self._tracing is not None and (b"traceparent" in headers or self._tracing.sampler.samples()):
             request.span, headers = self._tracing.begin(headers, callee.call.target)
-        if idempotency_key is None and self._joins(request, callee, headers, content_type, body):
-            return
         request.answer_type = callee.answer_type
         request.latency = callee.latency
         command = self._invoke(request, callee, headers, content_type, body, idempotency_key, 0)
@@ -314,44 +285,6 @@ class Ingress:
         else:
             self._ask(request, Call(command))
 
-    def _joins(
-        self, request: InvokeRequest, callee: Callee, headers: bytes, content_type: str | None, body: bytes
-    ) -> bool:
-        """Whether the lane has taken it. Raises IngressError."""
-        if not _suits_lane(request.asks, callee, headers, body):
-            return False
-        check_input(callee.resolved.handler.input, callee.name, content_type, body)
-        self._check_size(len(body), len(headers) + len(body), "the headers")
-        return self.join([(Joining(callee, headers), request, body)]) == 1
-
-    def may_join(self, kind: type[InvokeRequest], callee: Callee, headers: bytes, body: bytes) -> bool:
-        """Whether all requests like this one, with a body as long, may be given to `join`, if `call` or `send` takes
-        it, and if the sampler lets them pass."""
-        return _suits_lane(kind.asks, callee, headers, body) and (self.sampler is None or b"traceparent" not in headers)
-
-    def join(self, asked: Iterable[tuple[Joining, InvokeRequest, bytes]]) -> int:
-        """Let calls with these bodies go together with others of this turn, up to the first that has to go alone.
-        Returns how many. If this raises, it has taken none."""
-        gathering, outstanding = self.gathering, self._outstanding
-        if gathering is None or self.closing:
-            return 0
-        catalog, now, started = self._catalog(), self._loop.time(), time.monotonic()
-        calls: list[LaneCall] = []
-        before = common = None
-        for head, request, body in islice(asked, max(0, self.options.requests_outstanding_max - len(outstanding))):
-            if head is not before:
-                before, callee, headers = head, head.callee, head.headers
-                common = callee.plan if callee.plan is not None and callee.plan.suits(catalog, now) else None
-            plan = common if common is None or common.under is None else gathering.limited(common, headers, body)
-            if plan is None:
-                break
-            request.answer_type, request.latency, request.started = callee.answer_type, callee.latency, started
-            calls.append(LaneCall(b"", plan, headers, body, request, request.asks is Send))
-        if calls:
-            outstanding.update(dict.fromkeys(map(_client, calls)))
-            gathering.add(calls)
-        return len(calls)
-
     def send(
         self, request: SendRequest, callee: Callee, headers: bytes, content_type: str | None, body: bytes,
         idempotency_key: str | None, delay_ms: int | None,
@@ -362,8 +295,6 @@ class Ingress:
         request.latency = callee.latency
         if self._tracing is not None:
             request.span, headers = self._tracing.begin(headers, callee.call.target)
-        if idempotency_key is None and not delay_ms and self._joins(request, callee, headers, content_type, body):
-            return
         at = self.clock_ms() + delay_ms if delay_ms else 0
         command = self._invoke(request, callee, headers, content_type, body, idempotency_key, at)
         self._ask(request, Send(replace(command, delay_ms=delay_ms) if delay_ms else command))
@@ -491,13 +422,8 @@ class Ingress:
 
     def finished(self, request: IngressRequest) -> None:
         """Called by ``request`` when it is settled."""
-        self.all_finished([request])
-
-    def all_finished(self, requests: Iterable[IngressRequest]) -> None:
-        outstanding, now = self._outstanding, time.monotonic()
-        over = [(request.latency, request.started) for request in requests if outstanding.pop(request, self) is None]
-        for (latency, started), times in each_once(over):
-            (latency or self.latency.other).observe(now - started, times)
+        if self._outstanding.pop(request, self) is None:
+            (request.latency or self.latency.other).observe(time.monotonic() - request.started)
 
     def _check_room(self) -> None:
         """Raises IngressError."""
@@ -547,7 +473,6 @@ class Ingress:
             callee, headers, content_type, body, idempotency_key, execute_at_ms, self._fresh_ids()
         )  # fmt: skip
         self._begin(request, command.id)
-        self.router.make_way(command)
         return command
 
     def _command(
@@ -611,13 +536,6 @@ class Ingress:
 
 
 # ---------------------------------------------------------------- helpers
-
-
-def _suits_lane(asks: type[Call | Send], callee: Callee, headers: bytes, body: bytes) -> bool:
-    """A send to an object is to be durable at once, and in the lane it would wait in memory while the key is busy."""
-    if callee.plan is None or (asks is Send and callee.call.target.type is HandlerType.EXCLUSIVE):
-        return False
-    return len(headers) + len(body) <= VALUE_BYTES_MAX and _CALL_HEADERS not in headers
 
 
 def _no_leader(partition: int) -> LogError:

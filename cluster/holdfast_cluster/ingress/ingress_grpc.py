@@ -384,7 +384,6 @@ async def _answer(
             await caught_up.wait()
             pending = start(future)
         if announce:
-            await asyncio.sleep(0)  # calls that go together get their ids at the end of the turn
             await context.send_initial_metadata(((INVOCATION_ID_METADATA, encode_invocation_id(pending.id)),))
         return await future
     except IngressError as error:

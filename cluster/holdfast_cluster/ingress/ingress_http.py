@@ -12,28 +12,24 @@ The source says who failed: the ingress (nothing was started, unless x-restate-i
 from __future__ import annotations
 
 import json
-import logging
 from datetime import UTC, datetime
 from email.utils import formatdate
 from typing import NamedTuple, assert_never
 
 import msgspec
-from msgspec.structs import replace
 
 from holdfast_cluster.http.http_message import (
     ANY_ORIGIN,
     CORS,
     ERROR_HEADERS,
-    INTERNAL_ERROR,
     JSON_TYPE,
     RESTATE_PATHS,
     Request,
     Responder,
     error_body,
 )
-from holdfast_cluster.http.http_server import Handler
 from holdfast_cluster.ingress import ingress_routes as routes
-from holdfast_cluster.ingress.ingress import CALLEES_MAX, Callee, Ingress, Joining, parse_invocation_id
+from holdfast_cluster.ingress.ingress import CALLEES_MAX, Callee, Ingress, parse_invocation_id
 from holdfast_cluster.ingress.payloads import (
     InputHeaders,
     are_plain,
@@ -49,15 +45,11 @@ from holdfast_cluster.routing.ingress_error import RETRY_SECONDS, IngressError, 
 from holdfast_cluster.routing.question import Accepted, Answer, Want
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.catalog.flow_rules import LIMIT_KEY_HEADER, SCOPE_HEADER
-from holdfast_partition_processor.lane.lane_call import Answers, report
 from holdfast_partition_processor.model import scope
-from holdfast_partition_processor.model.action import InvocationCompleted
 from holdfast_partition_processor.model.command import Failure
 from holdfast_partition_processor.model.ids import workflow_id
 from holdfast_proto.identifiers import encode_invocation_id, invocation_id_bytes
 from holdfast_proto.text import Unreadable, json_bytes
-
-logger = logging.getLogger(__name__)
 
 PREFLIGHT = (
     CORS + b"access-control-allow-methods: GET, POST, OPTIONS\r\n"
@@ -85,93 +77,35 @@ class Plan(NamedTuple):
     limit_key: str
 
 
-class SameCall(Joining):
+class SameCall:
     """Takes requests for a call or a send of which only the body is new, see `Head.remember`."""
 
-    def __init__(
-        self, ingress: Ingress, turn: CallsOfTurn, callee: Callee, headers: bytes, content_type: str | None,
-        first: Request, handler: Handler, kind: type[HttpCall | HttpSend],
-    ) -> None:  # fmt: skip
-        """``first`` was such a request, and ``handler`` takes them if this does not."""
-        super().__init__(callee, headers)
+    def __init__(self, ingress: Ingress, plan: Plan, headers: bytes, content_type: str | None) -> None:
         self._ingress = ingress
         self._catalog = ingress.catalog
+        self._plan = plan
+        self._headers = headers
         self._content_type = content_type
-        self._first = replace(first, body=b"")  # which may be large
-        self._handler = handler
-        self._kind = kind
-        self._turn = turn if ingress.may_join(kind, callee, headers, first.body) else None
 
     def take(self, body: bytes, responder: Responder) -> bool:
         """Implements `Again`."""
+        ingress, callee = self._ingress, self._plan.callee
         if body and not (0x20 <= body[0] < 0x7F and body[1:2] != b"\0"):
             return False  # as in `is_plain`
-        call, turn = self._kind(self._ingress, responder), self._turn
-        if turn is None:
-            return self._begins_alone(call, body)
-        if not turn.asked:
-            turn.begin_soon()
-        turn.asked.append((self, call, body))
-        return True
-
-    def begin_alone(self, call: HttpCall | HttpSend, body: bytes) -> None:
-        """One that was taken."""
-        first = self._first
-        try:
-            if not self._begins_alone(call, body):
-                self._handler(replace(first, headers=first.headers.copy(), body=body), call.responder)
-        except Exception:  # a bug met by one must not keep the others from an answer
-            logger.exception("a call of %s failed", self.callee.name)
-            call.refuse(IngressError(500, INTERNAL_ERROR))
-
-    def _begins_alone(self, call: HttpCall | HttpSend, body: bytes) -> bool:
-        if self._catalog is not self._ingress.catalog:
+        if self._catalog is not ingress.catalog:
             return False
+        call: HttpCall | HttpSend
         try:
-            if isinstance(call, HttpSend):
-                self._ingress.send(call, self.callee, self.headers, self._content_type, body, None, None)
+            if self._plan.send:
+                call = HttpSend(ingress, responder)
+                ingress.send(call, callee, self._headers, self._content_type, body, None, None)
             else:
-                self._ingress.call(call, self.callee, self.headers, self._content_type, body, None)
+                call = HttpCall(ingress, responder)
+                ingress.call(call, callee, self._headers, self._content_type, body, None)
         except IngressError:
-            return False  # and is told so the ordinary way
-        call.responder.on_disconnect = call.abandon
+            return False  # The handler of the listener reports the error.
+        responder.on_disconnect = call.abandon
         return True
-
-
-class CallsOfTurn:
-    """What each `SameCall` takes within one turn of the event loop begins together."""
-
-    def __init__(self, ingress: Ingress) -> None:
-        self.asked: list[tuple[SameCall, HttpCall | HttpSend, bytes]] = []
-        self._ingress = ingress
-
-    def begin_soon(self) -> None:
-        assert self._ingress.gathering is not None, "else no call may join"
-        self._ingress.gathering.ask_for_more(self._begin)
-
-    def _begin(self) -> None:
-        """In their order, which counts at an object."""
-        asked, self.asked = self.asked, []
-        sampler, start, count = self._ingress.sampler, 0, len(asked)
-        while start < count:
-            sampled = count if sampler is None else start + sampler.passed(count - start)
-            while start <= sampled and start < count:
-                start += self._join(asked, range(start, sampled))
-                if start < count:
-                    same, call, body = asked[start]
-                    same.begin_alone(call, body)
-                    start += 1
-
-    def _join(self, asked: list[tuple[SameCall, HttpCall | HttpSend, bytes]], places: range) -> int:
-        """See `Ingress.join`."""
-        try:
-            taken = self._ingress.join(map(asked.__getitem__, places))
-        except Exception:  # a bug met by one must not keep the others from their results
-            logger.exception("calls of %s failed to begin together", asked[places.start][0].callee.name)
-            return 0
-        for _, call, _ in asked[places.start : places.start + taken]:
-            call.responder.on_disconnect = call.abandon
-        return taken
 
 
 class IngressHttp:
@@ -180,7 +114,6 @@ class IngressHttp:
     def __init__(self, ingress: Ingress) -> None:
         self._ingress = ingress
         self._headers = InputHeaders()
-        self._turn = CallsOfTurn(ingress)
         self._plans: dict[bytes, Plan] = {}
         self._plans_of: Catalog | None = None
 
@@ -285,7 +218,7 @@ class IngressHttp:
         responder.on_disconnect = call.abandon
         is_plain_call = key is None and headers is request.headers and type(responder) is not ToBrowser
         if request.head is not None and is_plain_call and plan.delay_ms is None and are_plain(headers):
-            same = SameCall(self._ingress, self._turn, plan.callee, forwarded, content_type, request, self, type(call))
+            same = SameCall(self._ingress, plan, forwarded, content_type)
             request.head.remember(same.take, len(body))
 
     def _find(self, look: routes.Look, coordinates: routes.Coordinates, responder: Responder) -> None:
@@ -336,25 +269,6 @@ class HttpCall(CallRequest):
     def __init__(self, ingress: Ingress, responder: Responder) -> None:
         self.ingress = ingress  # as `IngressRequest` does
         self.responder = responder
-
-    @staticmethod
-    def all_completed(answers: Answers) -> None:
-        """Thousands come this way, so it says once more what `on_result` does with a plain value."""
-        done: list[HttpCall] = []
-        for call, value in answers:
-            try:
-                if value and call.span is None and not call.settled:
-                    call.settled = True
-                    done.append(call)
-                    content_type = call.answer_type.with_body
-                    head = b"x-restate-id: %b\r\n%b%b" % (invocation_id_bytes(call.id), content_type, CORS)
-                    call.responder.respond(200, head, value)
-                else:
-                    call.completed(InvocationCompleted(call.id, value, None))
-            except Exception as error:  # noqa: BLE001 - reported; the others must still be answered
-                report(error)
-        if done:
-            done[0].ingress.all_finished(done)
 
     def on_result(self, value: bytes | None, failure: Failure | None) -> None:
         head = b"x-restate-id: %b\r\n" % invocation_id_bytes(self.id)

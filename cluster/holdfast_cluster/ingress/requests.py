@@ -12,9 +12,8 @@ from holdfast_cluster.routing.question import Accepted, Answer, Call, Refused, R
 from holdfast_cluster.routing.request import Request
 from holdfast_log.runtime.latency import LatencyCounts
 from holdfast_log.types import LogError
-from holdfast_partition_processor.lane.lane_call import Answers, completed_each
-from holdfast_partition_processor.model.action import InvocationCompleted, Outcome, Reply
-from holdfast_partition_processor.model.command import Failure, Invoke
+from holdfast_partition_processor.model.action import InvocationCompleted, Outcome
+from holdfast_partition_processor.model.command import Failure
 
 if TYPE_CHECKING:
     from holdfast_cluster.ingress.ingress import Ingress
@@ -112,26 +111,10 @@ class IngressRequest(Request):
 
 
 class InvokeRequest(IngressRequest):
-    """Starts an invocation. Implements `Client` of the lane."""
+    """Starts an invocation."""
 
     asks: ClassVar[type[Call | Send]]
     answer_type = NO_TYPE
-
-    @staticmethod
-    def all_completed(answers: Answers) -> None:
-        completed_each(answers)
-
-    def stand_alone(self, command: Invoke) -> bool:
-        if self.settled:
-            return False
-        self.question = self.asks(command)
-        self.place, self.number = self.ingress.router.local(self.partition), 0
-        return True
-
-    def begin_alone(self, command: Invoke) -> None:
-        if not self.settled:
-            self.question = self.asks(command)
-            self.ingress.router.ask(self)
 
 
 class CallRequest(InvokeRequest):
@@ -172,12 +155,6 @@ class SendRequest(InvokeRequest):
     """Waits until the invocation is durable."""
 
     asks = Send
-
-    def replied(self, reply: Reply) -> None:
-        if self.place is None:  # by the lane
-            self.answered(Accepted(previously=False))
-        else:
-            super().replied(reply)
 
     def on_accepted(self, previously: bool, execute_at_ms: int) -> None:
         raise NotImplementedError

@@ -227,12 +227,6 @@ class LocalLeader(Place):
         self.processor.confirm(confirmed)
 
     def _attach(self, request: Request, want: Want, public_only: bool) -> None:
-        if want is Want.RESULT and (target := self.processor.lane.running(request.id)) is not None:
-            if public_only and self._refuse_if_private(request, target):
-                return
-            request.state = ("", target.service, target.handler)  # to ask for its row would send it out of the lane
-            self._wait(request)
-            return
         row = self.processor.invocation(request.id)
         if row is None:
             self._refuse(request, ingress_error.not_found(request.id))

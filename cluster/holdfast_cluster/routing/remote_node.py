@@ -19,12 +19,10 @@ import msgspec
 from holdfast_cluster.routing.catalog_keeper import CatalogKeeper
 from holdfast_cluster.routing.ingress_error import RETRY_SECONDS
 from holdfast_cluster.routing.links import Channel, Links
-from holdfast_cluster.routing.local_leader import LocalLeader
 from holdfast_cluster.routing.question import (
     Answer,
     Answered,
     Asked,
-    Call,
     Delivered,
     Delivery,
     Dropped,
@@ -32,17 +30,13 @@ from holdfast_cluster.routing.question import (
     Moved,
     Presence,
     Refused,
-    Result,
-    Send,
     decode,
     encode,
 )
 from holdfast_cluster.routing.request import Place, Request
 from holdfast_cluster.routing.router import Router
 from holdfast_log.types import LogError, LogFull, NotLeader
-from holdfast_partition_processor.lane.lane_call import Answers, completed_each
-from holdfast_partition_processor.model.action import InvocationCompleted
-from holdfast_partition_processor.model.command import Ingest, Invoke
+from holdfast_partition_processor.model.command import Ingest
 
 logger = logging.getLogger(__name__)
 
@@ -159,25 +153,12 @@ class RemoteNode(Place):
     # ------------------------------------------------------------ what it asks here
 
     def _serve(self, message: Asked) -> None:
-        leader, question = self._router.direct(message.partition), message.question
+        leader = self._router.direct(message.partition)
         if leader is None or leader is self:
             self.post(Moved(message.number, taken=False))
             return
         request = self._forwarded[message.number] = ForwardedRequest(self, message)
-        if not (
-            type(question) is Call
-            and type(leader) is LocalLeader
-            and self._router.gathers(request, question.command, message.partition)
-        ):
-            if type(question) is Call or type(question) is Send:
-                self._router.make_way(question.command)
-            leader.ask(request)
-
-    def led_here(self, request: ForwardedRequest) -> LocalLeader | None:
-        return self._router.local(request.partition)
-
-    def waits(self, number: int) -> bool:
-        return number in self._forwarded
+        leader.ask(request)
 
     def done(self, message: Answered | Moved) -> None:
         if self._forwarded.pop(message.number, None) is not None:
@@ -245,7 +226,7 @@ class RemoteNode(Place):
 
 
 class ForwardedRequest(Request):
-    """Somebody at the other node who asks here, or by way of this node. Implements `Client` of the lane."""
+    """Somebody at the other node who asks here, or by way of this node."""
 
     def __init__(self, node: RemoteNode, message: Asked) -> None:
         super().__init__()
@@ -258,32 +239,6 @@ class ForwardedRequest(Request):
 
     def moved(self, error: LogError, taken: bool) -> None:
         self._node.done(Moved(self._theirs, taken, str(error) if isinstance(error, LogFull) else ""))
-
-    # ------------------------------------------------------------ while its call goes together with others
-
-    @staticmethod
-    def all_completed(answers: Answers) -> None:
-        completed_each(answers)
-
-    def completed(self, result: InvocationCompleted) -> None:
-        if self.place is None:
-            self.answered(Result(result.value, result.failure))
-        else:
-            super().completed(result)
-
-    def stand_alone(self, command: Invoke) -> bool:
-        if not self._node.waits(self._theirs):
-            return False
-        self.place, self.number = self._node.led_here(self), 0
-        return True
-
-    def begin_alone(self, command: Invoke) -> None:
-        if self._node.waits(self._theirs):
-            leader = self._node.led_here(self)
-            if leader is None:
-                self.moved(NotLeader(self.partition, None), taken=False)
-            else:
-                leader.ask(self)
 
 
 class RemotePartitions:

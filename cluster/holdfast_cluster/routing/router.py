@@ -21,9 +21,8 @@ from holdfast_cluster.routing.ingress_error import RETRY_SECONDS, IngressError
 from holdfast_cluster.routing.local_leader import Administration, LocalLeader, refusal
 from holdfast_cluster.routing.request import Place, Request
 from holdfast_log.types import NotLeader
-from holdfast_partition_processor.lane.lane_call import Client
 from holdfast_partition_processor.leader.processor import PartitionProcessor
-from holdfast_partition_processor.model.command import Ingest, Invoke
+from holdfast_partition_processor.model.command import Ingest
 from holdfast_partition_processor.model.ids import partition_of_id
 
 ASK_AGAIN_SECONDS = 0.1
@@ -66,10 +65,6 @@ class Router(Place):
         """Of what this node leads, when it is asked for by way of `ask`."""
         self.is_private: Callable[[str, str], bool] = lambda service, handler: False
         """Whether clients are kept from the invocations of a handler."""
-        self.gathers: Callable[[Client, Invoke, int], bool] = lambda *_: False
-        """Lets a call that another node sends to this partition go together with others. False: it goes alone."""
-        self.make_way: Callable[[Invoke], None] = lambda _: None
-        """Called before one goes alone, so that it does not overtake those that go together."""
         self.on_looked: Callable[[], None] = lambda: None
         """Who leads what may have changed."""
         self.alone = alone

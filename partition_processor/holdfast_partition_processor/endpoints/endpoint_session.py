@@ -10,7 +10,6 @@ from collections.abc import Callable
 import msgspec
 
 from holdfast_partition_processor.endpoints.endpoint_address import KEEPALIVE_MS, MakeTls, Place, connect, why_not
-from holdfast_partition_processor.lane.blocks_at_endpoint import BlocksAtEndpoint
 from holdfast_proto.grpc_wire import Call, CallFailed, Code, begin_call, carry
 from holdfast_proto.session import STREAM_ID_MAX, Limits, Session, SessionViolation
 from holdfast_proto.text import one_line
@@ -46,12 +45,9 @@ class SessionOptions(msgspec.Struct, frozen=True):
 class EndpointSession:
     """One live session. `mux` has its streams."""
 
-    def __init__(
-        self, place: Place, call: Call, mux: Session, blocks: BlocksAtEndpoint, options: SessionOptions
-    ) -> None:
+    def __init__(self, place: Place, call: Call, mux: Session, options: SessionOptions) -> None:
         self.address = place.name
         self.mux = mux
-        self.blocks = blocks
         self._call = call
         self._loop = asyncio.get_running_loop()
         self._idle_timeout_s = options.idle_timeout_s
@@ -70,8 +66,6 @@ class EndpointSession:
         protocol = None
         greeted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         mux = Session(options.limits, node, on_room=on_room)
-        blocks = BlocksAtEndpoint(mux)
-        mux.take_blocks(blocks)
 
         def receive(flush: bytes) -> None:
             try:
@@ -104,12 +98,12 @@ class EndpointSession:
             if isinstance(error, SessionViolation | CallFailed | OSError):
                 raise SessionFailed(f"no session with endpoint {place.name}: {_reason(error)}") from error
             raise
-        return cls(place, call, mux, blocks, options)
+        return cls(place, call, mux, options)
 
     @property
     def load(self) -> int:
         """Attempts that are at the app."""
-        return len(self.mux.streams) + self.blocks.calls
+        return len(self.mux.streams)
 
     def start(self, on_over: Callable[[EndpointSession, str], None]) -> None:
         """Read and write until the session is over; then the streams are told first and ``on_over`` after them."""

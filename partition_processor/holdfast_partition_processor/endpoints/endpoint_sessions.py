@@ -35,7 +35,6 @@ from holdfast_partition_processor.endpoints.endpoint_address import (
 from holdfast_partition_processor.endpoints.endpoint_health import EndpointHealth
 from holdfast_partition_processor.endpoints.endpoint_process import EndpointProcess
 from holdfast_partition_processor.endpoints.endpoint_session import SessionOptions
-from holdfast_partition_processor.lane.blocks_at_endpoint import BlocksAtEndpoint
 from holdfast_proto.session import StreamUser
 
 logger = logging.getLogger(__name__)
@@ -93,13 +92,6 @@ class Endpoint:
                 process.unreachable = False  # each is tried for those who wait from now on, before they are told
         self.waiting.append(user)
         self._connect_missing()
-
-    def blocks(self, count: int) -> BlocksAtEndpoint | None:
-        """Where there is room for so many calls, if nobody waits for it."""
-        process = None if self.waiting else self._choose()
-        if process is None or process.session is None or not process.session.blocks.has_room(count):
-            return None
-        return process.session.blocks
 
     def when_up(self, call: Callable[[], None]) -> None:
         """``call`` when there is a session. Until then it is tried again and again."""
@@ -309,11 +301,6 @@ class EndpointSessions:
         """Ask for a stream. ``user`` is told `opened`, perhaps before this returns, or `lost`."""
         assert not self._closed, "attempts end before the sessions are closed"
         self._endpoint(address).open(user)
-
-    def blocks_at(self, address: str, count: int) -> BlocksAtEndpoint | None:
-        """A session that takes a block of so many calls now. None: ask for streams."""
-        endpoint = self._endpoints.get(address)
-        return None if endpoint is None else endpoint.blocks(count)
 
     def processes_at(self, address: str) -> int:
         """With how many there is a session."""

@@ -15,7 +15,6 @@ import msgspec
 from msgspec.structs import replace
 
 from holdfast_partition_processor.endpoints.aws_lambda import Aws
-from holdfast_partition_processor.endpoints.http_blocks import BlocksOverHttp
 from holdfast_partition_processor.endpoints.http_client import Connections, HttpOptions, LinkUser, Origin, Tls
 from holdfast_partition_processor.endpoints.http_stream import (
     HttpStream,
@@ -29,7 +28,7 @@ from holdfast_partition_processor.endpoints.request_identity import RequestIdent
 from holdfast_partition_processor.model.command import Deployment, HttpEndpoint
 from holdfast_partition_processor.model.trace import untraced
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.framing import PROTOCOL_VERSION, PROTOCOL_VERSION_MAX
+from holdfast_proto.framing import PROTOCOL_VERSION_MAX
 from holdfast_proto.http2 import Settings
 from holdfast_proto.identifiers import decode_invocation_id
 
@@ -53,7 +52,6 @@ class Surroundings(msgspec.Struct, frozen=True):
     attempt_memory_bytes: int = ATTEMPT_MEMORY_BYTES
     frame_memory_bytes: int = FRAME_MEMORY_BYTES
     protocol_max: int = PROTOCOL_VERSION_MAX
-    """Of calls that go together, see `http_blocks`."""
 
 
 class HttpTarget:
@@ -72,19 +70,12 @@ class HttpTarget:
         self.placed = owner.placed
         self.linger = owner.linger
         self.ended = owner.ended
-        version = min(deployment.max_protocol_version, owner.surroundings.protocol_max)
-        self.blocks = None if version < PROTOCOL_VERSION else BlocksOverHttp(self, version)
 
     def connect(self, user: LinkUser) -> None:
         self._connections.connect(user)
 
     def withdraw(self, user: LinkUser) -> None:
         self._connections.withdraw(user)
-
-    @property
-    def takes_many(self) -> bool:
-        """Requests at once, just now."""
-        return self._connections.takes_many
 
     def path(self, service: str, handler: str) -> bytes:
         path = self._paths.get((service, handler))
@@ -153,13 +144,6 @@ class HttpEndpoints:
             assert deployment.http is not None, "the others have sessions"
             target = self._targets[deployment.id] = HttpTarget(self, deployment, deployment.http)
         return target
-
-    def blocks_at(self, deployment: Deployment) -> BlocksOverHttp | None:
-        """None: ask for streams."""
-        if self._closed:
-            return None
-        target = self._target(deployment)
-        return target.blocks if target.blocks is not None and target.takes_many else None
 
     def withdraw(self, deployment: Deployment, user: HttpUser) -> None:
         """``user`` does not want the stream any more that it waits for."""

@@ -145,12 +145,6 @@ class AttemptTrace:
             self._events.append(SpanEvent(time.time_ns(), f"{_LIFECYCLE}{how}"))
             self._conclude(resolved, None, None, False)
 
-    def returned(self, resolved: ResolvedHandler) -> None:
-        """As `end`, of a call in a block, which has a value."""
-        if self.context.sampled:
-            self.stores(_RETURNED)
-            self._conclude(resolved, None, None, True)
-
     def stop(self, failure: Failure, resolved: ResolvedHandler | None) -> None:
         """Somebody has ended the invocation, whatever its attempt says."""
         if self.context.sampled:

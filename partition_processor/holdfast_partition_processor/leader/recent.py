@@ -7,8 +7,7 @@ from __future__ import annotations
 
 import heapq
 from collections import deque
-from collections.abc import Iterable
-from itertools import chain, islice, repeat
+from itertools import chain, islice
 
 from holdfast_partition_processor.model.invocation import Invocation
 
@@ -30,9 +29,6 @@ class RecentInvocations:
         """Whatever does not run yet may come again: only in the moment in which it was made it is new."""
         if row.created_ms == row.modified_ms:
             self._fresh.append((row.created_ms, row.id))
-
-    def began_together(self, created_ms: int, ids: Iterable[bytes]) -> None:
-        self._fresh.extend(zip(repeat(created_ms), ids))
 
     def found(self, row: Invocation) -> None:
         if len(self._older) < KEPT:

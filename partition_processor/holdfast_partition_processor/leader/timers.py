@@ -104,12 +104,6 @@ class TimerService:
         if not self._firing and (self._wake is None or due_ms < self._wake_ms):
             self._sleep()
 
-    def set_alike(self, due_ms: int, kind: bytes, ids: list[bytes], extra: bytes) -> None:
-        """A row was put for each of these invocations."""
-        if self._horizon is None or due_ms.to_bytes(DUE_BYTES, "big") + kind < self._horizon:
-            for invocation_id in ids:
-                self.set(due_ms, kind + invocation_id + extra)
-
     def close(self) -> None:
         self._closed = True
         if self._wake is not None:

@@ -10,7 +10,7 @@ the rest       every handler
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple, TypeAlias
 
 from google.protobuf.message import DecodeError, Message
@@ -56,19 +56,6 @@ def validate(code: int, body: bytes, handler: HandlerType) -> Message | Waiting:
     if rule.check is not None:
         rule.check(rule.name, message)
     return message
-
-
-def validate_all(code: int, bodies: Iterable[bytes], handler: HandlerType) -> list[Message] | None:
-    """The same for commands of one type. None: one of them is invalid."""
-    rule = RULES[code]
-    try:
-        messages = list(map(rule.message.FromString, bodies))
-        if rule.check is not None:
-            for message in messages:
-                rule.check(rule.name, message)
-    except (DecodeError, InvalidFrame):
-        return None
-    return messages if handler in rule.handlers else None
 
 
 # ------------------------------------------------------------ what must hold of a message; all raise InvalidFrame

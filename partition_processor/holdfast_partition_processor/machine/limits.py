@@ -20,7 +20,6 @@ nothing waiting joins the round that comes next, so it waits for one or two call
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
 from hashlib import blake2b
 
 from msgspec.structs import replace
@@ -31,7 +30,6 @@ from holdfast_partition_processor.machine.turn import Turn
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import LimitServed
-from holdfast_partition_processor.model.counts import each_once
 from holdfast_partition_processor.model.flow import (
     BEGUN,
     PRIORITY_FIRST,
@@ -124,100 +122,6 @@ def waits_for(row: Invocation, limit: bytes) -> bool:
         and row.room < len(flow.uses)
         and limit_id(flow.uses[row.room].name) == limit
     )
-
-
-# ------------------------------------------------------------ for calls in the lane
-
-
-def take_all(turn: Turn, flow: Flow) -> bool:
-    """A fresh call has room at once, and now it has it. False: it may have to wait, or ask another partition."""
-    taken = []
-    for use in flow.uses:
-        limit = limit_id(use.name)
-        if partition_of_id(limit, turn.partitions) != turn.partition:
-            return False
-        state = _state(turn, limit, use)
-        if not _admits(turn, state):
-            return False
-        taken.append((limit, _with_one_more(turn, state, counts=True)))
-    for limit, state in taken:
-        turn.storage.put(t.LIMITS, b"", limit, state)
-    return True
-
-
-def leave_all(turn: Turn, flow: Flow) -> None:
-    for use in flow.uses:
-        apply_leave(turn, c.LeaveLimit(limit_id(use.name)))
-
-
-def take_together(turn: Turn, rows: t.ManyRows, flows: Iterable[tuple[Flow, int]]) -> bool:
-    """So many fresh calls under each have room at once, as if they had come one after the other, and now they have it.
-    False: that can't be said in one go, and nothing was done."""
-    wanted: dict[bytes, tuple[Use, int]] = {}
-    for flow, count in flows:
-        for use in flow.uses:
-            limit = limit_id(use.name)
-            if limit in wanted:
-                first, others = wanted[limit]
-                if first.version != use.version:
-                    return False
-                wanted[limit] = first, others + count
-            else:
-                wanted[limit] = use, count
-    if wanted and not _are_here(turn, wanted):
-        return False
-    taken: dict[bytes, LimitState] = {}
-    states = rows.get_each(t.LIMITS, wanted)
-    for (limit, (use, count)), state in zip(wanted.items(), states, strict=True):
-        left = _after_many(turn, _current(turn, limit, _heard(state, use)), count)
-        if left is None:
-            return False
-        taken[limit] = left
-    rows.put_each(t.LIMITS, taken)
-    return True
-
-
-def _are_here(turn: Turn, limits: Collection[bytes]) -> bool:
-    """Of a partition's ids all that lie between two of them are, too."""
-    first, last = partition_of_id(min(limits), turn.partitions), partition_of_id(max(limits), turn.partitions)
-    return first == last == turn.partition
-
-
-def _after_many(turn: Turn, state: LimitState, count: int) -> LimitState | None:
-    """None: some of them would have to wait."""
-    limit = state.limit
-    if limit.rate:
-        for _ in range(count):
-            if not _admits(turn, state):
-                return None
-            state = _with_one_more(turn, state, counts=True)
-        return state
-    used = state.used + count
-    return None if state.waiting or (limit.at_once is not None and used > limit.at_once) else replace(state, used=used)
-
-
-def leave_together(turn: Turn, rows: t.ManyRows, flows: Sequence[Flow]) -> bool:
-    """Calls that end at the same time give back what they have. False: somebody waits for it, so it matters who was
-    first, and nothing was done."""
-    places = dict(each_once([limit_id(use.name) for flow in reversed(flows) for use in reversed(flow.uses)]))
-    limits = list(reversed(places))  # in the order of the last to leave each, as one after the other
-    unused: list[bytes] = []
-    used: list[tuple[bytes, LimitState]] = []
-    states = rows.get_each(t.LIMITS, limits)
-    for limit, state in zip(limits, states, strict=True):
-        if state is None:
-            continue
-        if state.waiting:
-            return False
-        rest = state.used - places[limit]
-        if rest > 0 or state.starts or state.wake_ms:
-            used.append((limit, replace(state, used=max(0, rest))))
-        else:
-            unused.append(limit)
-    rows.delete_each(t.LIMITS, unused)
-    for limit, left in used:
-        _keep(turn, limit, left)
-    return True
 
 
 # ------------------------------------------------------------ the limit

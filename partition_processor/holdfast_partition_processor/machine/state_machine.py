@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import Any, get_args
 
 from holdfast_partition_processor.catalog.rule_book import RuleBook
+from holdfast_partition_processor.legacy.columnar_commands import expand
 from holdfast_partition_processor.machine.calls import apply_attach, apply_invoke, apply_response
 from holdfast_partition_processor.machine.delivery import apply_ingest, apply_outbox_shipped
 from holdfast_partition_processor.machine.deployments import (
@@ -25,7 +26,6 @@ from holdfast_partition_processor.machine.effects import apply_attempt_failed, a
 from holdfast_partition_processor.machine.lifecycle import apply_limit_taken, apply_timer_fired, apply_withdraw
 from holdfast_partition_processor.machine.limit_rules import apply_update_rules, read_rules
 from holdfast_partition_processor.machine.limits import apply_change, apply_leave, apply_retain, apply_take, serve
-from holdfast_partition_processor.machine.many import Alone
 from holdfast_partition_processor.machine.operations import (
     apply_edit_state,
     apply_kill,
@@ -53,21 +53,13 @@ from holdfast_partition_processor.model.tables import Storage
 
 
 class StateMachine:
-    """One partition of ``partitions``. ``lane`` deals with commands that stand for many, and with messages to calls
-    that it has, or may have."""
+    """One partition of ``partitions``."""
 
-    def __init__(
-        self,
-        storage: Storage,
-        partition: int,
-        partitions: int,
-        lane: Alone | None = None,
-    ) -> None:
+    def __init__(self, storage: Storage, partition: int, partitions: int) -> None:
         assert 0 <= partition < partitions, (partition, partitions)
         self._storage = storage
         self._partition = partition
         self._partitions = partitions
-        self._lane = lane or Alone()
         self._format = c.FIRST_FORMAT  # the tables say this one, or a later one: it never goes back
         self._limit_rules: RuleBook | None = None  # a cache, checked for each entry: a snapshot may replace the tables
 
@@ -76,17 +68,14 @@ class StateMachine:
         next command, so that no other command sees it half done."""
         turn = Turn(self._storage, self._partition, self._partitions, index, batch.now_ms, batch.version)
         turn.limit_rules = self._limit_rules = read_rules(self._storage, self._limit_rules)
-        queue, lane = turn.queue, self._lane
+        queue = turn.queue
         if batch.version > self._format:
             if (self._storage.get(t.META, b"", t.FORMAT) or 0) < batch.version:
                 self._storage.put(t.META, b"", t.FORMAT, batch.version)
             self._format = batch.version
         for command in batch.commands:
-            if type(command) is c.Invoke and command.request and lane.take(turn, command):
-                continue  # a send, or a call with an idempotency key: others come to the lane together, or not at all
-            for single in lane.expand(turn, command) if isinstance(command, c.Many) else (command,):
-                if single is not None:
-                    _APPLY[type(single)](turn, single)
+            for single in expand(command) if isinstance(command, c.Many) else (command,):
+                _APPLY[type(single)](turn, single)
                 if queue:
                     self._deliver(turn)
         while turn.freed:
@@ -96,14 +85,12 @@ class StateMachine:
 
     def _deliver(self, turn: Turn) -> None:
         """What was sent to this same partition."""
-        queue, take = turn.queue, self._lane.take
+        queue = turn.queue
         while queue:
             sent = queue.popleft()
-            if not isinstance(sent, _FOR_LANE) or not take(turn, sent):
-                _APPLY[type(sent)](turn, sent)
+            _APPLY[type(sent)](turn, sent)
 
 
-_FOR_LANE = c.Invoke, c.InvocationResponse
 _APPLY: dict[type, Callable[[Turn, Any], None]] = {
     c.Effects: apply_effects,
     c.Invoke: apply_invoke,

@@ -5,15 +5,10 @@ The lock is held from the first attempt to the result, through suspension, back-
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from operator import attrgetter
-
 from holdfast_partition_processor.machine.turn import Turn
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import Failure, Target
 from holdfast_partition_processor.model.tables import Lock
-
-_waiting = attrgetter("waiting")
 
 
 def own_key(target: Target) -> Failure:
@@ -29,35 +24,6 @@ def own_key(target: Target) -> Failure:
 def holder(turn: Turn, target: Target) -> bytes | None:
     lock = turn.storage.get(t.LOCKS, b"", t.object_group(target.service, target.key or ""))
     return None if lock is None else lock.holder
-
-
-def take(turn: Turn, group: bytes, invocation_id: bytes) -> bool:
-    """Take the object, if it is free."""
-    if turn.storage.get(t.LOCKS, b"", group) is not None:
-        return False
-    turn.storage.put(t.LOCKS, b"", group, Lock(invocation_id))
-    return True
-
-
-def take_together(rows: t.ManyRows, groups: Sequence[bytes], ids: Sequence[bytes]) -> bool:
-    """As `take`, each for its invocation. False: one is not free, and nothing was done."""
-    locks = dict(zip(groups, map(Lock, ids), strict=True))
-    found = rows.get_each(t.LOCKS, groups)
-    if len(locks) < len(groups) or any(found):
-        return False
-    rows.put_each(t.LOCKS, locks)
-    return True
-
-
-def are_waited_for(rows: t.ManyRows, groups: Sequence[bytes]) -> bool:
-    """Any of these, which are held."""
-    locks = rows.get_each(t.LOCKS, groups)
-    return any(map(_waiting, locks))
-
-
-def leave_together(rows: t.ManyRows, groups: Sequence[bytes]) -> None:
-    """As `leave`, unless they `are_waited_for`."""
-    rows.delete_each(t.LOCKS, groups)
 
 
 def enter(turn: Turn, group: bytes, invocation_id: bytes) -> int | None:

@@ -11,7 +11,7 @@ from typing import TypeAlias
 
 import msgspec
 
-from holdfast_partition_processor.model.command import Failure, Invoke, Many, Message, Target
+from holdfast_partition_processor.model.command import Failure, Message, Target
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.model.schedule import Schedule
 
@@ -172,35 +172,6 @@ class StallChanged(msgspec.Struct, frozen=True, gc=False):
     invocation: Invocation
 
 
-class SetTimers(msgspec.Struct, frozen=True, gc=False):
-    """One of this kind for each of these invocations."""
-
-    due_ms: int
-    kind: bytes
-    ids: list[bytes]
-    extra: bytes
-
-
-class ManyApplied(msgspec.Struct, frozen=True, gc=False):
-    """``command`` is applied, which is about ``ids``. Those in ``apart`` went the ordinary way, and other actions say
-    what is to be done for them. For the rest the leader's lane knows what comes next."""
-
-    command: Many
-    ids: list[bytes]
-    index: int
-    now_ms: int
-    apart: frozenset[bytes] = frozenset()
-    timers: tuple[SetTimers, ...] = ()
-
-
-class CallHeld(msgspec.Struct, frozen=True, gc=False):
-    """An invocation that another one called has begun in the lane, and is to run."""
-
-    command: Invoke
-    index: int
-    now_ms: int
-
-
 class DeploymentsChanged(msgspec.Struct, frozen=True):
     """Partition 0: read the rows of deployments again. Followers carry this out as well: it is only a view."""
 
@@ -225,7 +196,5 @@ Action: TypeAlias = (
     | SetTimer
     | Ship
     | StallChanged
-    | ManyApplied
-    | CallHeld
     | DeploymentsChanged
 )

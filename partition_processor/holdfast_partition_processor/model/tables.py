@@ -46,7 +46,7 @@ that they sort.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Iterator
 from dataclasses import dataclass
 from enum import IntEnum
 from functools import lru_cache
@@ -210,14 +210,6 @@ class Storage(Reading, Protocol):
         """Deleting what is not there is allowed."""
 
     def delete_group(self, table: Table[Any], group: bytes) -> None: ...
-
-
-class ManyRows(Protocol):
-    """The same for many rows at once, of a table that has one group and nothing of single invocations."""
-
-    def get_each(self, table: Table[V], subs: Collection[bytes]) -> list[V | None]: ...
-    def put_each(self, table: Table[V], rows: Mapping[bytes, V]) -> None: ...
-    def delete_each(self, table: Table[Any], subs: Iterable[bytes]) -> None: ...
 
 
 def sortable_id(invocation_id: bytes) -> bytes:

@@ -9,5 +9,5 @@ needed for it. The way in is `drawing.draw_plan`, from a seed to a plan, and `wo
     clients ─▶ PartitionProcessor ─▶ LogNode ─▶ Journal ─▶ SimulatedDisk        production code is between the
                    │      ▲             └────▶ MemoryNetwork ─▶ other nodes     clients, the disk, the network
                    ▼      │                                                     and the endpoint
-            Invoker, Lane ─▶ endpoint (programs as data)
+            Invoker ─▶ endpoint (programs as data)
 """

@@ -21,7 +21,6 @@ from holdfast_log.simulation.process_io import ProcessDisk
 from holdfast_log.types import Entry, LogConsumer, PartitionLog, ReadableLog, SnapshotHooks, public_log_group
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.invoker.invoker import Invoker, InvokerOptions, Sessions
-from holdfast_partition_processor.lane.leading import Endpoints, Lane
 from holdfast_partition_processor.leader.leadership import Host, LeaderDuties
 from holdfast_partition_processor.leader.outbox import Courier
 from holdfast_partition_processor.leader.processor import PartitionProcessor, ProcessorOptions
@@ -75,7 +74,6 @@ class Ground:
     tables: list[TablesImage]
     transport: Transport | None
     sessions: Sessions
-    blocks: Endpoints
     catalog: Catalog
     courier: Courier
     clock_ms: Callable[[], int]
@@ -106,11 +104,8 @@ class Assembly:
             members=lambda group: everybody if founder else newcomer,
         )
         self.log.on_fatal = ground.failed
-        self.lanes: dict[int, Lane] = {}
-        """Of partitions that this process leads, or has led."""
 
         self._counts = AttemptCounts()
-        self._invokers: dict[int, Invoker] = {}
         self.processors = [self._processor(number) for number in range(settings.partitions)]
         group = WatchedLog(self.log.group(LOG_GROUP), ground.on_entries(LOG_GROUP))
         self.public_log = PublicLog(
@@ -162,22 +157,13 @@ class Assembly:
             invoker=partial(self._invoker, processor.partition),
             courier=ground.courier,
             catalog=lambda: ground.catalog,
-            lane=self._lane if ground.around.settings.lane else None,
         )
-
-    def _lane(self, processor: PartitionProcessor) -> Lane:
-        ground, invoker = self._ground, self._invokers[processor.partition]
-        lane = Lane(processor, invoker, ground.blocks, lambda: ground.catalog, self._counts)
-        self.lanes[processor.partition] = invoker.lane = lane
-        return lane
 
     def _invoker(self, partition: int, host: Host) -> Invoker:
         ground = self._ground
         options = InvokerOptions(concurrent_attempts_max=ground.around.settings.attempts_max, tick_seconds=0.1)
         dice = ground.around.dice("invoker", ground.name, partition)
-        invoker = Invoker(host, ground.sessions, lambda: ground.catalog, options, dice, counts=self._counts)
-        self._invokers[partition] = invoker
-        return invoker
+        return Invoker(host, ground.sessions, lambda: ground.catalog, options, dice, counts=self._counts)
 
 
 OnEntries = Callable[[Sequence[Entry], Callable[[Sequence[Entry]], None]], None]

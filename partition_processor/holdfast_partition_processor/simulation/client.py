@@ -11,8 +11,6 @@ from msgspec.structs import replace
 from holdfast_log.runtime.virtual_time import VirtualTime
 from holdfast_log.simulation.history import History, Milestones
 from holdfast_log.types import LogError
-from holdfast_partition_processor.lane.lane_call import Answers, LaneCall, Plan, completed_each
-from holdfast_partition_processor.lane.leading import Lane
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.machine.calls import SENT_AGAIN
 from holdfast_partition_processor.model.action import InvocationCompleted, Outcome, Reply
@@ -51,12 +49,6 @@ class Cluster(Protocol):
 
     def ask(self, partition: int, ask: Asked) -> None:
         """``ask`` runs in the process of a node, soon, or never; if possible of the one that leads."""
-
-    @property
-    def has_lanes(self) -> bool: ...
-
-    def lane(self, processor: PartitionProcessor, head: CallHead) -> tuple[Lane, Plan] | None:
-        """The one of that node, if it has room for such a call."""
 
 
 class Client:
@@ -116,26 +108,14 @@ class Client:
     def invoke(self, request: int) -> Invoke:
         return replace(self._invoke, request=request)
 
-    @property
-    def goes_with_others(self) -> bool:
-        """Every other short call begins as those do that come together, see `lane`."""
-        call = self.call
-        suits = call.key is None or (self._cluster.has_lanes and self._invoke.flow is None)
-        return suits and call.again is None and not call.delay_ms and call.number % 2 == 0
-
-    def begin_with_others(self, processor: PartitionProcessor, waiter: Asking) -> bool:
-        """False: it has to go alone. Raises LogError."""
-        single = self._invoke
+    def submit_in_format_2(self, processor: PartitionProcessor) -> bool:
+        """Submit every other plain call as the columnar command of format 2, and return whether this is one."""
+        call, single = self.call, self._invoke
+        if call.key is not None or call.again is not None or call.delay_ms or call.number % 2:
+            return False
         head = CallHead(single.target, single.completion_retention_ms, single.journal_retention_ms, single.flow)
-        if not self._cluster.has_lanes:
-            processor.submit(InvokeMany((head,), (0,), single.id, (single.input,)))
-            processor.wait_for(self.id, waiter)
-            return True
-        found = self._cluster.lane(processor, head)
-        if found is not None:
-            lane, plan = found
-            lane.begin([LaneCall(self.id, plan, b"", encode_program(self.call.program), waiter)])
-        return found is not None
+        processor.submit(InvokeMany((head,), (0,), single.id, (single.input,)))
+        return True
 
     def accepted(self, reply: Reply) -> None:
         self._history.note(f"call {self.call.number}: {reply.outcome.value}")
@@ -153,7 +133,7 @@ class Client:
 
 
 class Asking:
-    """One try. Implements `Waiter`, and `Client` of the lane."""
+    """One try. Implements `Waiter`."""
 
     def __init__(self, client: Client, number: int) -> None:
         self.number = number
@@ -171,9 +151,9 @@ class Asking:
             if client.may_be_paused:
                 processor.submit(ResumeInvocation(client.id))
                 client.milestones.reach("resumed after a pause")
-            if self.number > 1 or not client.goes_with_others or not client.begin_with_others(processor, self):
+            if self.number > 1 or not client.submit_in_format_2(processor):
                 processor.submit(client.invoke(processor.next_request(self)))
-                processor.wait_for(client.id, self)
+            processor.wait_for(client.id, self)
         except LogError:
             client.failed(self.number)
 
@@ -184,17 +164,6 @@ class Asking:
         self._client.finished(result)
 
     def lost(self, error: LogError) -> None:
-        self._client.failed(self.number)
-
-    @staticmethod
-    def all_completed(answers: Answers) -> None:
-        answers[0][0]._client.milestones.reach("answered by the lane")
-        completed_each(answers)
-
-    def stand_alone(self, command: Invoke) -> bool:
-        return self._client.result is None
-
-    def begin_alone(self, command: Invoke) -> None:
         self._client.failed(self.number)
 
 

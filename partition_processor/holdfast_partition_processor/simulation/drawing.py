@@ -55,9 +55,6 @@ class Focus:
     group_share: float | None = None
     """...and about the members and leaders of groups."""
 
-    lane: bool | None = None
-    """Whether leaders have one. None: in one world of four."""
-
 
 def draw_plan(seed: int, steps: int, focus: Focus | None = None) -> p.Plan:
     """A pure function of its arguments."""
@@ -67,16 +64,14 @@ def draw_plan(seed: int, steps: int, focus: Focus | None = None) -> p.Plan:
     work += draw_schedules(dice(seed, "schedules"), seconds)
     faults = draw_faults(dice(seed, "faults"), seconds, settings, focus)
     plan = p.Plan(seed, steps, settings, tuple(work), tuple(faults))
-    rng = dice(seed, "lane")
-    drawn = rng.random() < 0.25
-    has_lane = drawn if focus.lane is None else focus.lane
-    return draw_lane(rng, plan) if has_lane else plan
+    rng = dice(seed, "bursts")
+    return draw_bursts(rng, plan) if rng.random() < 0.25 else plan
 
 
-def draw_lane(rng: random.Random, plan: p.Plan) -> p.Plan:
-    """The same world, with calls that are short and come together, so that many stay in the lane."""
+def draw_bursts(rng: random.Random, plan: p.Plan) -> p.Plan:
+    """The same world, with calls that are short and come together."""
     settings = replace(
-        plan.settings, lane=True, attempts_max=1000, inactivity_timeout_ms=2_000, suspends=rng.choice((0.0, 0.0, 0.3))
+        plan.settings, attempts_max=1000, inactivity_timeout_ms=2_000, suspends=rng.choice((0.0, 0.0, 0.3))
     )
     apart = rng.choice((0.001, 0.2, 1.0))  # seconds
     work = [
@@ -89,7 +84,7 @@ def draw_lane(rng: random.Random, plan: p.Plan) -> p.Plan:
 
 
 def shortened(rng: random.Random, program: g.Program) -> g.Program:
-    """Most of what takes a call out of the lane is left out."""
+    """Leave out most sleeps, failures and stream items."""
     steps: list[g.Step] = []
     for step in program.steps:
         if isinstance(step, g.Call | g.Send):

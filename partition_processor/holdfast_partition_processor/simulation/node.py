@@ -30,7 +30,6 @@ from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.leader.clock import SteadyClock
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.simulation.assembly import CLUSTER, DIRECTORY, LOG_GROUP, Assembly, Ground, node_name
-from holdfast_partition_processor.simulation.block_endpoint import BlockSessions
 from holdfast_partition_processor.simulation.endpoint import Endpoint
 from holdfast_partition_processor.simulation.plan import Crash
 from holdfast_partition_processor.simulation.service_checks import DIGEST_EVERY
@@ -190,7 +189,6 @@ class SimulatedNode:
             self.tables,
             self._transport(process),
             self._endpoint.sessions(process),
-            BlockSessions(self._endpoint, process),
             self._catalog,
             Shipping(self, process, self._find_leader, self._shipping_delay),
             SteadyClock(self._wall_ms, lambda: process.now() * 1000),

@@ -55,8 +55,6 @@ class Settings(msgspec.Struct, frozen=True, omit_defaults=True):
     suspends: float = 0.5
     inactivity_timeout_ms: int = 60_000
     short_writes: bool = False
-    lane: bool = False
-    """Leaders have one, and clients use it."""
 
 
 class Call(msgspec.Struct, frozen=True, omit_defaults=True, tag="call"):

@@ -21,7 +21,7 @@ COUNTER = "counter"
 GREETER = "greeter"
 ADDRESS = "endpoint:9080"
 QUIET = "quiet "
-"""Steps whose names begin so emit nothing: only then they can be done in a block."""
+"""Steps whose names begin so emit nothing."""
 
 
 class Read(msgspec.Struct, frozen=True, omit_defaults=True, tag="read"):

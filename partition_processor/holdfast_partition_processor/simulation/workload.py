@@ -12,10 +12,6 @@ from holdfast_log.public.public_log import PublicLog
 from holdfast_log.public.reader import LogReader
 from holdfast_log.simulation.ledger import AskLog, Producer
 from holdfast_log.types import LogError
-from holdfast_partition_processor.lane.lane_call import Plan
-from holdfast_partition_processor.lane.leading import Lane
-from holdfast_partition_processor.leader.processor import PartitionProcessor
-from holdfast_partition_processor.model.command import CallHead
 from holdfast_partition_processor.simulation import plan as p
 from holdfast_partition_processor.simulation.assembly import LOG_GROUP, node_name
 from holdfast_partition_processor.simulation.client import Asked, Client, operate
@@ -38,7 +34,6 @@ class Workload:
         self._world = world
         self._around = world.around
         self._dice = world.around.dice("clients")
-        self._plans: dict[CallHead, Plan] = {}
 
     @property
     def finished(self) -> bool:
@@ -103,18 +98,6 @@ class Workload:
         node = self._choose(leading)
         if node is not None:
             self._visit(node, lambda: ask(node.processors[partition]))
-
-    @property
-    def has_lanes(self) -> bool:
-        return self._around.settings.lane
-
-    def lane(self, processor: PartitionProcessor, head: CallHead) -> tuple[Lane, Plan] | None:
-        lanes = next(node.parts.lanes for node in self._up() if node.parts and processor in node.processors)
-        lane, catalog = lanes.get(processor.partition), self._world.catalog
-        if head not in self._plans:
-            self._plans[head] = Plan(head, catalog.resolve(head.target.service, head.target.handler), catalog)
-        plan = self._plans[head]
-        return (lane, plan) if lane is not None and lane.has_room(plan.resolved.deployment, 1) else None
 
     def ask_log(self, ask: AskLog) -> None:
         leading = [node for node in self._up() if node.parts is not None and node.parts.public_log.serves]

@@ -11,10 +11,7 @@ from typing import Protocol
 import msgspec
 
 from holdfast_log.types import LogError, LogFull, Overloaded, PartitionLog
-from holdfast_partition_processor.lane.held_call import HeldCall
-from holdfast_partition_processor.machine.many import Alone
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.tables.store_errors import StoreError, StoreFailed, StoreFull
 from holdfast_partition_processor.tables.view import View
 
@@ -44,12 +41,6 @@ class Store(t.Storage, Protocol):
     on_error: Callable[[StoreFull | StoreFailed], None] | None
     failure: StoreFull | StoreFailed | None
     time_ms: int
-    on_let_out: Callable[[HeldCall, Invocation], None] | None
-    """Told of a call that is held no longer; see `holding`."""
-
-    @property
-    def lane(self) -> Alone:
-        """How calls that go together are applied to these tables."""
 
     @property
     def durable_index(self) -> int: ...

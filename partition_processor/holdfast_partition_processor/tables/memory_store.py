@@ -10,9 +10,6 @@ from typing import Any, Protocol, TypeVar
 
 import msgspec
 
-from holdfast_partition_processor.lane.held_call import HeldCall
-from holdfast_partition_processor.machine.many import Alone
-from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.model.tables import ALL_TABLES, Reading, Storage, Table, TablesDigest
 from holdfast_partition_processor.tables.kept_counts import Found
 from holdfast_partition_processor.tables.store_errors import StoreError, StoreFailed, StoreFull
@@ -178,8 +175,6 @@ class MemoryStore(MemoryStorage):
 
     def __init__(self, files: SnapshotFiles | None = None) -> None:
         super().__init__()
-        self.lane = Alone()
-        self.on_let_out: Callable[[HeldCall, Invocation], None] | None = None
         self.durable_index = 0
         self.on_durable: Callable[[int], None] | None = None
         self.on_error: Callable[[StoreFull | StoreFailed], None] | None = None

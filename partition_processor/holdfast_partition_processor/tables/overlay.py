@@ -14,11 +14,9 @@ may be read by the thread that writes it while the event loop reads it too.
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
-from holdfast_partition_processor.lane.held_call import HeldCall
-from holdfast_partition_processor.lane.recipe import Row
 from holdfast_partition_processor.model.command import Attach, Deployment, InvocationResponse, Invoke, NotifySignal
 from holdfast_partition_processor.model.flow import LimitState, Turns
 from holdfast_partition_processor.model.invocation import Invocation
@@ -49,7 +47,7 @@ Rows = dict[bytes, Any]
 class Overlay:
     """The changed rows of all tables, with an estimate of the memory that they take."""
 
-    __slots__ = ("_orders", "bytes", "calls", "dropped", "ended", "has_held", "last_invocation", "tables")
+    __slots__ = ("_orders", "bytes", "dropped", "last_invocation", "tables")
 
     def __init__(self, tables: tuple[str, ...], last_invocation: bytes) -> None:
         self.tables: dict[str, dict[bytes, Rows]] = {name: {} for name in tables}
@@ -60,12 +58,6 @@ class Overlay:
         """No row of INVOCATIONS stands behind it, here or below. Ids begin with their time, so a new one is not
         looked for in vain."""
         self._orders: dict[tuple[str, bytes], _Order] = {}  # of long groups that were scanned
-        self.has_held = False
-        """Something happened to calls that are held."""
-        self.calls: Collection[HeldCall] = ()
-        """Of a frozen one: those calls. What they say of their rows counts more than what stands here."""
-        self.ended: Collection[bytes] = ()
-        """Ids of those that are held no longer when it is written."""
 
     def put(self, table: Table[Any], group: bytes, sub: bytes, row: Any) -> None:
         """Each invocation comes here a dozen times: so there are no calls in it for the rows that all have."""
@@ -101,20 +93,6 @@ class Overlay:
     def delete(self, table: Table[Any], group: bytes, sub: bytes) -> None:
         self.put(table, group, sub, TOMBSTONE)
 
-    def put_each(self, table: Table[Any], rows: Mapping[bytes, Any]) -> None:
-        """Of a table with one group, whose rows count for as much as a tombstone (`_SIZE`)."""
-        mine = self.tables[table.name].setdefault(b"", {})
-        if (table.name, b"") in self._orders:
-            for sub, row in rows.items():
-                self.put(table, b"", sub, row)
-            return
-        before = len(mine)
-        mine.update(rows)
-        self.bytes += (len(mine) - before) * ROW_BYTES
-
-    def delete_each(self, table: Table[Any], subs: Iterable[bytes]) -> None:
-        self.put_each(table, dict.fromkeys(subs, TOMBSTONE))
-
     def delete_group(self, table: Table[Any], group: bytes) -> None:
         groups, dropped = self.tables[table.name], self.dropped[table.name]
         for row in groups.get(group, {}).values():
@@ -126,15 +104,13 @@ class Overlay:
         self._orders.pop((table.name, group), None)
 
     def is_empty(self) -> bool:
-        return not (self.has_held or any(self.tables.values()))
+        return not any(self.tables.values())
 
-    def changes(self, with_held: bool = True) -> Iterator[tuple[str, Mapping[bytes, Rows], set[bytes]]]:
+    def changes(self) -> Iterator[tuple[str, Mapping[bytes, Rows], set[bytes]]]:
         """To be written in this order: table, rows by group, and the groups of which nothing older counts."""
         for name, groups in self.tables.items():
             if groups:
                 yield name, groups, self.dropped[name]
-        for name, groups in gathered(row for call in self.calls if with_held for row in call.rows()).items():
-            yield name, groups, set()
 
     def page(self, table: str, group: bytes, start: bytes, count: int) -> tuple[list[bytes], bool]:
         """So many subs from ``start`` on, those of tombstones too, and whether there are more behind them."""
@@ -161,20 +137,6 @@ class Overlay:
         order = self._orders.get((table, group))
         if order is not None:
             order.floor = sub
-
-
-def gathered(rows: Iterable[Row]) -> dict[str, dict[bytes, Rows]]:
-    """By table and group, as an overlay has them."""
-    tables: dict[str, dict[bytes, Rows]] = {}
-    for table, group, sub, row in rows:
-        groups = tables.get(table.name)
-        if groups is None:
-            groups = tables[table.name] = {}
-        if group in groups:
-            groups[group][sub] = TOMBSTONE if row is None else row
-        else:
-            groups[group] = {sub: TOMBSTONE if row is None else row}
-    return tables
 
 
 class _Order:

@@ -10,7 +10,6 @@ from holdfast_log.types import LogError, Overloaded
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.leader.waiters import Waiter, Waiters
-from holdfast_partition_processor.machine.many import Alone
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import InvocationCompleted, Outcome, Reply
 from holdfast_partition_processor.model.command import (
@@ -55,8 +54,6 @@ CATALOG = Catalog.of([Deployment("dp_1", "x:1", 0, "sdk", 6, 6, (GREETER, COUNTE
 
 class FakePartition:
     """What `Ingress` uses of a PartitionProcessor."""
-
-    lane = Alone()
 
     def __init__(self) -> None:
         self.partition = 0

@@ -30,7 +30,6 @@ from holdfast_partition_processor.model.action import (
     InvocationTimed,
     LimitServed,
     LimitWaited,
-    ManyApplied,
     ScheduleChanged,
     StallChanged,
 )
@@ -103,9 +102,7 @@ class World:
         told = (
             action
             for action in actions
-            if not isinstance(
-                action, StallChanged | ScheduleChanged | InvocationTimed | LimitServed | LimitWaited | ManyApplied
-            )
+            if not isinstance(action, StallChanged | ScheduleChanged | InvocationTimed | LimitServed | LimitWaited)
         )  # for people, changes nothing
         shown = [self._shower.action(action) for action in told] + list(self._shower.changes(before, after))
         return shown or ["(nothing)"]

@@ -15,13 +15,11 @@ import lmdb
 import pytest
 
 from holdfast_partition_processor.model.command import FORMAT_VERSION, HandlerType, InvokedBy, Target
-from holdfast_partition_processor.model.flow import Limit, LimitState
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.tables import (
     INBOX,
     INVOCATIONS,
     JOURNAL,
-    LIMITS,
     META,
     OUTPUT,
     STATE,
@@ -354,35 +352,6 @@ async def test_many_rows_at_once_are_those_of_a_scan(store: LmdbStore) -> None:
             assert sorted(found) == wanted
         view.close()
         await store.flush(step)
-
-
-@pytest.mark.parametrize("scanned", [False, True])
-async def test_many_limits_at_once_are_as_one_by_one(tmp_path: Path, scanned: bool) -> None:
-    """Also after a scan, which remembers the order of a long group."""
-    one_by_one, at_once = (LmdbStore.open(tmp_path / name, partition=0) for name in "ab")
-    rng, names = random.Random(1), [b"%03d" % number for number in range(200)]
-    known: dict[bytes, LimitState] = {}
-    for turn in range(40):
-        some, others = (rng.sample(names, rng.randrange(80)) for _ in range(2))
-        rows = {name: LimitState(str(turn), Limit(), None, 0) for name in some}
-        for name, row in rows.items():
-            one_by_one.put(LIMITS, b"", name, row)
-        for name in others:
-            one_by_one.delete(LIMITS, b"", name)
-        at_once.put_each(LIMITS, rows)
-        at_once.delete_each(LIMITS, others)
-        known = {name: row for name, row in (known | rows).items() if name not in others}
-        if turn % 10 == 3:
-            one_by_one.checkpoint(turn)  # which is under way during the next turns
-            at_once.checkpoint(turn)
-        if turn % 10 == 9:
-            await asyncio.gather(one_by_one.flush(turn), at_once.flush(turn))
-        if scanned:
-            assert list(at_once.scan(LIMITS, b"")) == list(one_by_one.scan(LIMITS, b""))
-        assert at_once.get_each(LIMITS, names) == list(map(known.get, names))
-        assert at_once.pending_bytes == one_by_one.pending_bytes
-        assert [one_by_one.get(LIMITS, b"", name) for name in names] == list(map(known.get, names))
-    await asyncio.gather(one_by_one.close(), at_once.close())
 
 
 async def test_rows_that_are_not_in_the_file_yet_come_in_pieces_too(store: LmdbStore) -> None:

@@ -1,4 +1,4 @@
-"""State that is read for handlers that begin, in the lane or alone: of large objects only so much in one turn of the
+"""State that is read for handlers that begin: of large objects only so much in one turn of the
 event loop.
 
 An object with a thousand values takes milliseconds. Hundreds of them in one turn would hold up heartbeats and all other

@@ -1,0 +1,82 @@
+"""Commands of format 2 that hold one command for each of many invocations, column by column.
+
+No leader of this release proposes them. They are applied as the single commands that they stand for, in order.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TypeAlias
+
+from holdfast_partition_processor.model import command as c
+from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.framing import MessageType
+from holdfast_proto.identifiers import INVOCATION_ID_BYTES
+
+_OUTPUT, _RUN, _PROPOSE = int(MessageType.OUTPUT), int(MessageType.RUN), int(MessageType.PROPOSE_RUN_COMPLETION)
+_END = c.StoredFrame(int(MessageType.END), b"")
+Frames: TypeAlias = tuple[c.StoredFrame, ...]
+
+
+def _ids_of(command: c.Many) -> list[bytes]:
+    """Empty when its columns are not equally long: then it means nothing."""
+    match command:
+        case c.InvokeMany(heads=heads, head_of=head_of, inputs=inputs):
+            count = len(inputs)
+            fits = len(head_of) == count and (not count or 0 <= min(head_of) <= max(head_of) < len(heads))
+        case c.StepMany(incarnations=incarnations, numbers=numbers, runs=runs, outcomes=outcomes, did=did):
+            count = len(runs)
+            fits = len(incarnations) == len(numbers) == len(outcomes) == count and len(did) in (0, count)
+        case c.EndMany(incarnations=incarnations, values=values, did=did):
+            count = len(values)
+            fits = len(incarnations) == count and len(did) in (0, count)
+        case c.DoMany(incarnations=incarnations, did=did):
+            count = len(did)
+            fits = len(incarnations) == count
+    ids = command.ids
+    if not fits or len(ids) != INVOCATION_ID_BYTES * count:
+        return []
+    return [ids[start : start + INVOCATION_ID_BYTES] for start in range(0, len(ids), INVOCATION_ID_BYTES)]
+
+
+def expand(command: c.Many) -> Iterator[c.Command]:
+    for place, invocation_id in enumerate(_ids_of(command)):
+        yield _single(command, place, invocation_id)
+
+
+def _single(command: c.Many, place: int, invocation_id: bytes) -> c.Command:
+    """What it stands for, of the invocation at this place."""
+    if isinstance(command, c.InvokeMany):
+        return _invoke(command.heads[command.head_of[place]], invocation_id, command.inputs[place])
+    did = command.did[place] if command.did else ()
+    if isinstance(command, c.StepMany):
+        frames = _step_frames(command.numbers[place], command.runs[place], command.outcomes[place], did)
+    elif isinstance(command, c.EndMany):
+        frames = _end_frames(command.values[place], did)
+    else:
+        frames = did
+    return c.Effects(invocation_id, 1, frames, command.deployment, command.incarnations[place])
+
+
+def _invoke(head: c.CallHead, invocation_id: bytes, body: bytes) -> c.Invoke:
+    return c.Invoke(
+        id=invocation_id,
+        target=head.target,
+        input=body,
+        completion_retention_ms=head.completion_retention_ms,
+        journal_retention_ms=head.journal_retention_ms,
+        flow=head.flow,
+    )
+
+
+def _step_frames(number: int, run: bytes, outcome: bytes, did: Frames = ()) -> Frames:
+    proposal = pb.ProposeRunCompletionMessage(result_completion_id=number & 0xFFFF_FFFF, value=outcome)
+    return *did, c.StoredFrame(_RUN, run), c.StoredFrame(_PROPOSE, proposal.SerializeToString())
+
+
+def _end_frames(value: bytes, did: Frames = ()) -> Frames:
+    return (
+        *did,
+        c.StoredFrame(_OUTPUT, pb.OutputCommandMessage(value=pb.Value(content=value)).SerializeToString()),
+        _END,
+    )

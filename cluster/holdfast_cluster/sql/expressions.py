@@ -291,6 +291,9 @@ def _literal(node: s.Literal) -> Typed:
     match node.kind:
         case "text":
             return typed.text_literal(node.text)
+        case "number" if node.text.isdigit() and node.text != "0" and node.text.startswith("0"):
+            # A key or an attribute that is compared with 017 would match '17' instead of '017'.
+            raise QueryError(f"the number {node.text[:80]} has a leading zero; drop it, or put the digits in quotes")
         case "number":
             return typed.number_literal(literals.read_number(node.text))
         case "blob":

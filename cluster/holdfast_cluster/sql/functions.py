@@ -294,7 +294,7 @@ SCALARS: dict[str, Function] = {
     "json_type": _of_document("json_type", _TEXT),
     "json_valid": _of_document("json_valid", Type.BOOL, 1),
     "json_array_length": _of_document("json_array_length", _INTEGER),
-    **dict.fromkeys(("cardinality", "array_length"), Function(1, 1, _cardinality)),
+    "cardinality": Function(1, 1, _cardinality),
 }
 
 # ---------------------------------------------------------------- aggregates and window functions

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import islice
 
 from msgspec.structs import replace
 
@@ -11,7 +12,7 @@ from holdfast_cluster.sql import syntax as s
 from holdfast_cluster.sql.columns import COLUMNS, INVOCATIONS, KEYS, QueryError
 from holdfast_cluster.sql.expressions import Context, Expressions, not_a_position, order_by, sort_key
 from holdfast_cluster.sql.scope import Field, Relation, Scope
-from holdfast_cluster.sql.sources import alias_of, renamed, translate_from
+from holdfast_cluster.sql.sources import COLUMNS_MAX, alias_of, renamed, translate_from
 from holdfast_cluster.sql.typed import INTEGERS, Typed, unify
 
 CommonTables = Mapping[str, Relation]
@@ -98,7 +99,9 @@ class _Select:
         self._scope = scope
         self._expressions = Expressions(context, scope)
         self._from = translate_from(select.sources, context, scope)
-        self._items = list(self._expand_stars())
+        self._items = list(islice(self._expand_stars(), COLUMNS_MAX + 1))
+        if len(self._items) > COLUMNS_MAX:
+            raise QueryError(f"the result has more than {COLUMNS_MAX:,} columns")
         self._aliases = {
             item.name.lower(): item.value
             for item in reversed(select.items)

@@ -13,6 +13,9 @@ from holdfast_cluster.sql.operators import document
 from holdfast_cluster.sql.scope import Field, Relation, Scope
 from holdfast_cluster.sql.typed import Typed, comparable, convert, unify
 
+COLUMNS_MAX = 2_000
+"""Of a result, which is SQLite's own limit, and of all tables in one FROM. Each ``*`` can multiply the columns."""
+
 
 def alias_of(source: s.Source) -> str:
     """The alias in SQLite. It is unique in the statement, so SQLite's own name resolution has no choice to make."""
@@ -30,6 +33,9 @@ def translate_from(sources: Sequence[s.Source], context: Context, scope: Scope) 
         if source.join in ("right", "full") and any(each.join == "," for each in sources[1:place]):
             raise QueryError("a RIGHT or FULL JOIN after a comma is not supported; write CROSS JOIN for the comma")
         rows, fields = _rows(source, context, scope)
+        if len(scope.qualified) + len(fields) > COLUMNS_MAX:
+            raise QueryError(f"the tables in FROM have more than {COLUMNS_MAX:,} columns")
+        context.count(sum(len(field.value.sql) for field in fields))
         joiner = " FROM" if not place else "," if source.join == "," else f" {source.join.upper()} JOIN"
         sql += f"{joiner} {rows} AS {alias_of(source)}{_join(source, fields, context, scope)}"
     return sql

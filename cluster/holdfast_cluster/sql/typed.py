@@ -270,7 +270,7 @@ def _check_enumeration(origin: tuple[str, str], values: Sequence[Typed]) -> None
     if known is None:
         return
     for value in values:
-        if isinstance(value.literal, str) and re.sub(r"[0-9]+$", "N", value.literal) not in known:
+        if isinstance(value.literal, str) and re.sub(r" [0-9]{1,10}\Z", " N", value.literal) not in known:
             advice = _STATUS_ADVICE.get(value.literal) if origin[1] == "status" else None
             raise QueryError(
                 f"{origin[0]}.{origin[1]} is never {shown(value.literal)}; "

@@ -109,6 +109,7 @@ def test_json_each_returns_values_that_compare_like_those_of_the_arrow():
         ("SELECT 1 FROM state WHERE key = 'a' COLLATE NOCASE", "ILIKE"),
         ("SELECT 1 FROM state WHERE key = ?", "syntax error"),
         ("SELECT 1 FROM state WHERE key = ‘a’", "syntax error"),
+        ("SELECT 1 FROM state WHERE service_key = 017", "leading zero"),
         ("SELECT 0x10", "syntax error"),
         ("SELECT 1e999", "out of range"),
         ("SELECT 1 LIMIT 1, 2", "syntax error"),
@@ -131,11 +132,13 @@ def test_what_sqlite_would_misread_is_refused(statement, reason):
         "SELECT " + "greatest(1, 2, " * 30 + "3" + ")" * 30,
         "SELECT " + "(" * 30 + "true" + " BETWEEN false AND true)" * 30,
         "WITH RECURSIVE a AS (" * 30 + "SELECT 1" + ") SELECT 1 UNION SELECT 1" * 30,
+        "SELECT *, * FROM (" * 30 + "SELECT 1" + ")" * 30,
+        "SELECT 1 FROM " + ", ".join(f"sys_invocation i{number}" for number in range(3_000)),
     ],
-    ids=["parentheses", "sum", "greatest", "between", "recursive"],
+    ids=["parentheses", "sum", "greatest", "between", "recursive", "stars", "tables"],
 )
 def test_a_statement_whose_translation_would_be_huge_is_refused(statement):
-    with pytest.raises(QueryError, match=r"too deeply|too complex"):
+    with pytest.raises(QueryError, match=r"too deeply|too complex|more than 2,000 columns"):
         translate(statement, 0)
 
 

@@ -41,6 +41,14 @@ class Patient(admin_pb2_grpc.AdminServicer):
         return pb.SteerInvocationsResponse(invocations=[pb.SteeredInvocation(outcome=1) for _ in request.ids])
 
 
+class WithoutOnePartition(admin_pb2_grpc.AdminServicer):
+    """Answers queries without the rows of partition 1, and fails any request that would change something."""
+
+    def Query(self, request, context):
+        rows = json.dumps([["inv_1", "2026-01-01T00:00:00.000Z"]]).encode()
+        return pb.QueryResponse(rows=rows, missing=[pb.MissingPartition(partition=1, reason="it has no leader")])
+
+
 Run = Callable[..., dict[str, object]]
 
 
@@ -51,9 +59,12 @@ def run(request: pytest.FixtureRequest) -> Iterator[Run]:
         admin_pb2_grpc.add_AdminServicer_to_server(request.param(), server)
         port = server.add_insecure_port("127.0.0.1:0")
         server.start()
-        yield lambda *arguments: json.loads(
-            CliRunner().invoke(cli, ["invocations", *arguments, "--json", "--address", f"127.0.0.1:{port}"]).stdout
-        )
+
+        def document(*arguments: str) -> dict[str, object]:
+            ended = CliRunner().invoke(cli, ["invocations", *arguments, "--json", "--address", f"127.0.0.1:{port}"])
+            return json.loads(ended.stdout or ended.stderr)
+
+        yield document
         server.stop(None).wait()
 
 
@@ -72,3 +83,10 @@ def test_a_node_of_an_earlier_release_is_asked_for_each(run: Run) -> None:
 def test_a_partition_without_a_leader_is_waited_for(run: Run) -> None:
     """Else all that were asked for together would be told to be in doubt."""
     assert run("cancel", *IDS)["done"] == IDS
+
+
+@pytest.mark.parametrize("run", [WithoutOnePartition], indirect=True)
+def test_a_selection_that_lacks_a_partition_changes_nothing(run: Run) -> None:
+    error = run("kill", "--where", "attempt > 1", "--yes")["error"]
+    assert error["exit_code"] == 4
+    assert "partition 1" in error["message"]

@@ -211,13 +211,12 @@ class InvocationFilter:
             found.append(OneOf("id", self.ids))
         return found
 
-    def where_clause(self, *more: str) -> str:
-        """Return the WHERE clause for sys_invocation, with ``more`` conditions; empty if there is no condition."""
+    def where_clause(self) -> str:
+        """Return the WHERE clause for sys_invocation; it is empty if there is no condition."""
         parts = [condition.sql() for condition in self.conditions()]
         if self.search is not None:
             parts.append(_search_sql(self.search))
         parts += [f"({condition}\n)" for condition in self.where]  # The line break ends a trailing comment.
-        parts += more
         return f" WHERE {' AND '.join(parts)}" if parts else ""
 
 

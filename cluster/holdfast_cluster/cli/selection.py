@@ -1,18 +1,20 @@
 """The filter options of the `holdfast invocations` commands, and the query that finds the matching invocations.
 
-`list`, `check` and the commands that change invocations all select through `matching_ids`.
+In every command, the filter's SQL condition decides which invocations match: `newest` finds the first few, and
+`matching_ids` finds all.
 """
 
 from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
 from holdfast_cluster.admin.documents import enum_name
-from holdfast_cluster.admin.invocation_filter import STATUSES, InvalidFilter, InvocationFilter, quoted
+from holdfast_cluster.admin.invocation_filter import STATUSES, InvalidFilter, InvocationFilter
 from holdfast_cluster.cli.connection import Connection
 from holdfast_cluster.cli.durations import DurationType, now_ms
 from holdfast_cluster.cli.failure import UNAVAILABLE, USAGE, CommandFailed
@@ -25,8 +27,8 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 PAGE = 1_000
 """Invocations that are fetched in one request."""
-IDS_PER_QUERY = 50_000
-"""Ids that one query returns; an answer is limited to 100,000 rows."""
+ROWS_MAX = 100_000
+"""The most rows that a query can return."""
 
 _OPTIONS: dict[str, dict[str, Any]] = {
     "service": {"metavar": "NAME", "help": "Only those of this service."},
@@ -62,45 +64,64 @@ def filter_of(options: Mapping[str, Any]) -> InvocationFilter:
         raise CommandFailed(str(error), USAGE) from None
 
 
-def matching_ids(
-    node: Connection, selection: InvocationFilter, limit: int | None = None, *, partial: bool = False
-) -> Iterator[str]:
-    """Yield the ids of the matching invocations, the newest first. Raises CommandFailed.
+def matching_ids(node: Connection, selection: InvocationFilter) -> Iterator[str]:
+    """Yield the ids of all matching invocations. Raises CommandFailed, also if a partition does not answer.
 
-    A partition that does not answer is an error, unless ``partial`` is set: then it is reported on stderr."""
-    position: list[str] = []
-    found = 0
-    while limit is None or found < limit:
-        size = IDS_PER_QUERY if limit is None else min(IDS_PER_QUERY, limit - found)
-        where = selection.where_clause(*position)
-        statement = f"SELECT id, created_at FROM sys_invocation{where} ORDER BY created_at DESC, id LIMIT {size}"
-        rows = run(node, statement)[1] if partial else _all_rows(node, statement)
-        yield from (row[0] for row in rows)
-        if len(rows) < size:
+    One query is limited in rows and time, and a backlog is not. So the node lists candidates a page at a time, and a
+    query applies the filter to each page. ListInvocations can't narrow by an SQL condition, so that takes one query."""
+    if selection.where:
+        yield from _query_ids(node, selection)
+        return
+    request = _candidates(selection)
+    while True:
+        page = node.ask(node.admin.ListInvocations, request)
+        if page.invocations:
+            yield from _query_ids(node, replace(selection, ids=tuple(item.id for item in page.invocations)))
+        if not page.next_page_token:
             return
-        found += size
-        last_id, last_time = map(quoted, rows[-1])
-        position = [f"created_at <= {last_time}", f"(created_at < {last_time} OR id > {last_id})"]
+        request.page_token = page.next_page_token
 
 
-def _all_rows(node: Connection, statement: str) -> list[list[Any]]:
-    """Return the rows of all partitions. Raises CommandFailed if one does not answer."""
+def _candidates(selection: InvocationFilter) -> admin_pb2.ListInvocationsRequest:
+    """Return a request that lists at least the matching invocations, on nodes of any release."""
     from holdfast_proto import admin_pb2
 
+    wider = {"succeeded": "completed", "failed": "completed", "ready": "running"}
+    statuses = {wider.get(name, name).upper() for name in selection.statuses}
+    if "RUNNING" in statuses:
+        statuses.add("READY")  # Earlier releases list both as running.
+    return admin_pb2.ListInvocationsRequest(
+        service=selection.service,
+        handler=selection.handler,
+        key=selection.key if selection.scope is None else None,
+        deployment_id=selection.deployment,
+        statuses=sorted(statuses),
+        attributes=dict(selection.attributes),
+        created_after_ms=max(0, selection.created_after_ms or 0),
+        created_before_ms=max(0, selection.created_before_ms or 0),
+        page_size=PAGE,
+    )
+
+
+def _query_ids(node: Connection, selection: InvocationFilter) -> list[str]:
+    """Return the matching ids of all partitions. Raises CommandFailed if one does not answer."""
+    from holdfast_proto import admin_pb2
+
+    statement = f"SELECT id FROM sys_invocation{selection.where_clause()}"
     answer = node.ask(node.admin.Query, admin_pb2.QueryRequest(statement=statement))
     if answer.missing:
         first = answer.missing[0]
         problem = f"the invocations of partition {first.partition} can't be selected: {first.reason}"
         raise CommandFailed(f"{problem}; nothing was changed", UNAVAILABLE)
-    rows: list[list[Any]] = json.loads(answer.rows)
-    return rows
+    return [row[0] for row in json.loads(answer.rows)]
 
 
 def newest(node: Connection, selection: InvocationFilter, limit: int) -> tuple[list[admin_pb2.Invocation], bool]:
     """The newest ``limit`` that match, newest first, and whether there are more."""
     from holdfast_proto import admin_pb2
 
-    ids = list(matching_ids(node, selection, limit + 1, partial=True))
+    order = f"ORDER BY created_at DESC, id LIMIT {min(limit + 1, ROWS_MAX)}"
+    ids = [row[0] for row in run(node, f"SELECT id FROM sys_invocation{selection.where_clause()} {order}")[1]]
     found: dict[str, admin_pb2.Invocation] = {}
     for begin in range(0, min(limit, len(ids)), PAGE):
         some, token = set(ids[begin : min(begin + PAGE, limit)]), ""

@@ -60,11 +60,6 @@ CREDIT_BYTES_MAX = 1 << 62
 """A peer that grants absurd amounts is not believed beyond this."""
 PROTOCOL_VIOLATION = 571
 UNKNOWN_STREAM = 404
-BLOCKS_VERSION = BLOCKS_WITH_TRACES = 2
-"""Whoever takes blocks of version 1 overlooks to which traces their calls belong."""
-BLOCK_FRAMES = frozenset(
-    (MessageType.BLOCK_START, MessageType.BLOCK_RESULTS, MessageType.BLOCK_GO_ON, MessageType.BLOCK_LEAVE)
-)
 
 
 class SessionViolation(Exception):
@@ -98,16 +93,6 @@ class StreamUser(Protocol):
 
     def lost(self, code: int, message: str) -> None:
         """The stream is gone, or was never opened because the app can't be reached. Nothing more will come."""
-
-
-class BlockUser(Protocol):
-    """Whoever takes blocks on this side, see `blocks`."""
-
-    def received(self, code: int, body: bytes) -> None:
-        """One of the frames of type BLOCK_... Raises MalformedFrame."""
-
-    def lost(self) -> None:
-        """The session is lost. Calls that become streams now (`Session.branch`) hear of it as all streams do."""
 
 
 class _Gone:
@@ -328,36 +313,6 @@ class Session(Flow):
             watches_threads=own.watches_threads,
         )
         self._strays_seen = False
-        self._block_user: BlockUser | None = None
-        self._peer_takes_blocks = False
-        self.peer_takes_traces = False
-        """In blocks."""
-
-    # ------------------------------------------------------------ blocks: calls that share numbers of streams
-
-    def take_blocks(self, user: BlockUser) -> None:
-        """Before the hello leaves."""
-        assert self._hello is not None, "the peer is told in the hello"
-        self._block_user, self._hello.blocks = user, BLOCKS_VERSION
-
-    @property
-    def sends_blocks(self) -> bool:
-        return self._peer_takes_blocks and self._block_user is not None
-
-    def reserve(self, count: int) -> int:
-        """Numbers for the calls of a block; gives the first."""
-        assert self.last_id + count <= STREAM_ID_MAX, "the caller looks whether there are so many"
-        first = self.last_id + 1
-        self.last_id += count
-        return first
-
-    def branch(self, id: int, user: StreamUser | None = None) -> Stream:
-        """A call of a block is a stream of its own from here on. Both sides do this, so nothing is said. Without a
-        ``user`` it is to be given one at once."""
-        assert 0 < id <= self.last_id, "its number was reserved"
-        stream = self.streams[id] = Stream(self, id)
-        stream.user = user or _GONE
-        return stream
 
     # ------------------------------------------------------------ streams
 
@@ -392,8 +347,6 @@ class Session(Flow):
 
     def fail(self, code: int, message: str) -> None:
         """The session is lost, and all streams with it."""
-        if self._block_user is not None:
-            self._block_user.lost()
         streams, self.streams = self.streams, {}
         for stream in streams.values():
             stream.user.lost(code, message)
@@ -501,7 +454,6 @@ class Session(Flow):
             hello.watches_threads,
         )
         self.peer_name = hello.peer
-        self._peer_takes_blocks, self.peer_takes_traces = hello.blocks > 0, hello.blocks >= BLOCKS_WITH_TRACES
         self.piece_bytes_max = min(PIECE_BYTES_MAX, self.peer.frame_bytes_max)
         self.credit += self.peer.session_credit_bytes
         self.ready = True
@@ -522,16 +474,12 @@ class Session(Flow):
         return None
 
     def _session_frames(self, piece: bytes) -> None:
-        """Credit, and blocks."""
-        user = self._block_user if self._peer_takes_blocks else None
         try:
             for code, _, body in split_frames(piece):
                 if code == MessageType.CREDIT:
                     self.credit = min(self.credit + ep.Credit.FromString(body).bytes, CREDIT_BYTES_MAX)
-                elif user is not None and code in BLOCK_FRAMES:
-                    user.received(code, body)
                 else:
-                    self.stray(f"a frame of type 0x{code:04x} on stream 0, which carries Credit and blocks")
+                    self.stray(f"a frame of type 0x{code:04x} on stream 0, which carries only Credit")
         except (MalformedFrame, DecodeError) as error:
             raise SessionViolation(f"garbage on stream 0: {error}") from error
         if self._queue:
@@ -600,14 +548,11 @@ def _read_varint(data: bytes, position: int) -> tuple[int, int]:
 
 
 def _merged(pairs: Iterable[tuple[int, bytes]]) -> Iterable[tuple[int, bytes]]:
-    """One piece per stream: what came in one flush for one attempt becomes one command. What is for the session itself
-    stays where it is, as the numbers of streams that it names go up with the others."""
+    """Join the pieces of each stream, so that what one flush brought for an attempt becomes one command."""
     pieces: dict[int, list[bytes]] = {}
-    own = 0
     for id, piece in pairs:
-        own -= id == 0
-        pieces.setdefault(id or own, []).append(piece)
-    return [(max(id, 0), b"".join(parts)) for id, parts in pieces.items()]
+        pieces.setdefault(id, []).append(piece)
+    return [(id, b"".join(parts)) for id, parts in pieces.items()]
 
 
 def _pieces(frames: bytes, piece_bytes_max: int, frame_bytes_max: int) -> list[bytes]:

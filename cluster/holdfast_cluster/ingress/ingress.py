@@ -65,8 +65,7 @@ from holdfast_partition_processor.model.flow import Flow
 from holdfast_partition_processor.model.frame_body import SIGNAL_NAME_BYTES_MAX
 from holdfast_partition_processor.model.ids import idempotent_id, invocation_id_of, near_its_limit, workflow_id
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.blocks import value_prefix
-from holdfast_proto.framing import FRAME_BYTES_MAX
+from holdfast_proto.framing import FRAME_BYTES_MAX, value_prefix
 from holdfast_proto.identifiers import MalformedIdentifier, decode_awakeable_id, decode_invocation_id
 from holdfast_proto.quantity import DURATION_MS_MAX
 

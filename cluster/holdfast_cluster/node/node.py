@@ -132,7 +132,6 @@ class Node:
                 tls=tls,
                 attempt_memory_bytes=config.invoker.attempt_memory_max_bytes,
                 frame_memory_bytes=config.invoker.memory_max_bytes,
-                protocol_max=config.invoker.protocol_max,
             )
         )
         self.deployment_admin = DeploymentAdmin(

@@ -110,7 +110,6 @@ class Function:
     leaving = False
     closed = False
     has_room = True
-    takes_many = False
 
     def __init__(
         self, arn: FunctionArn, uri: Uri, origin: Connections, sign: Callable[[str, bytes], Mapping[str, str]],

@@ -146,10 +146,6 @@ class LinkUser(Protocol):
 class Connections(Protocol):
     """What leads to an endpoint."""
 
-    @property
-    def takes_many(self) -> bool:
-        """Requests at once, without waiting for a connection."""
-
     def connect(self, user: LinkUser) -> None: ...
     def withdraw(self, user: LinkUser) -> None: ...
 
@@ -180,10 +176,6 @@ class Origin:
     @property
     def connections(self) -> int:
         return len(self._links)
-
-    @property
-    def takes_many(self) -> bool:
-        return not self._one_each and not self._waiting and any(link.has_room for link in self._links)
 
     def connect(self, user: LinkUser) -> None:
         if not self._waiting:

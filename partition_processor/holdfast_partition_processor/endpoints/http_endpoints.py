@@ -28,7 +28,6 @@ from holdfast_partition_processor.endpoints.request_identity import RequestIdent
 from holdfast_partition_processor.model.command import Deployment, HttpEndpoint
 from holdfast_partition_processor.model.trace import untraced
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.framing import PROTOCOL_VERSION_MAX
 from holdfast_proto.http2 import Settings
 from holdfast_proto.identifiers import decode_invocation_id
 
@@ -51,7 +50,6 @@ class Surroundings(msgspec.Struct, frozen=True):
     options: HttpOptions = HttpOptions()
     attempt_memory_bytes: int = ATTEMPT_MEMORY_BYTES
     frame_memory_bytes: int = FRAME_MEMORY_BYTES
-    protocol_max: int = PROTOCOL_VERSION_MAX
 
 
 class HttpTarget:

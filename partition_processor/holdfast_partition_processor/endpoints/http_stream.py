@@ -23,7 +23,7 @@ from urllib.parse import quote
 from holdfast_partition_processor.endpoints.http_client import REOPENED_MAX, Declined, Exchange, Link, LinkUser
 from holdfast_partition_processor.endpoints.retry_after import retry_after_ms
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.framing import FRAME_BYTES_MAX, HEADER, HEADER_BYTES, MessageType, decode_frames
+from holdfast_proto.framing import FRAME_BYTES_MAX, HEADER, HEADER_BYTES, MessageType
 from holdfast_proto.http2 import Head, Receiver, StreamLost
 from holdfast_proto.session import PROTOCOL_VIOLATION
 
@@ -130,7 +130,7 @@ class HttpStream(Receiver):
     __slots__ = (
         "_ahead", "_answered", "_backlog", "_credited", "_delivering", "_ends", "_exchange", "_fields", "_held",
         "_link", "_missing", "_over", "_parts", "_path", "_pending", "_refusal", "_reopened", "_sent", "_target",
-        "_unstored", "_user", "acked_steps", "ended", "frames_at_once", "wants_room",
+        "_unstored", "_user", "ended", "wants_room",
     )  # fmt: skip
 
     def __init__(self, target: Target, user: HttpUser) -> None:
@@ -158,13 +158,6 @@ class HttpStream(Receiver):
         self.ended = False
         """The request is complete."""
         self.wants_room = False
-        self.frames_at_once = FRAMES_AT_ONCE
-        self.acked_steps: set[int] = set()
-        """Whose outcome is to be acknowledged to an attempt that takes it over."""
-
-    @property
-    def bidirectional(self) -> bool:
-        return self._target.bidirectional
 
     # ------------------------------------------------------------ for its user, as `session.Stream`
 
@@ -186,19 +179,6 @@ class HttpStream(Receiver):
         self._fields = self._target.fields(opening)
         self._sent.append(frames[start:])
         self.ended = not self._target.bidirectional
-
-    def begin(self, path: bytes, fields: list[tuple[bytes, bytes]], body: bytes) -> None:
-        """Instead of what `send` makes of Open, and before there is a connection."""
-        self._path, self._fields, self.ended = path, fields, not self._target.bidirectional
-        self._sent.append(body)
-
-    def hand_over(self, user: HttpUser, heard: bytes) -> None:
-        """``user`` hears from now on what comes, first of all ``heard``, which the one before was told."""
-        self._user, self.frames_at_once = user, FRAMES_AT_ONCE
-        if heard:
-            self._pending -= len(heard)
-            self._backlog.appendleft((heard, sum(1 for _ in decode_frames(heard, body_bytes_max=len(heard)))))
-            asyncio.get_running_loop().call_soon(self._deliver)
 
     def connected(self, link: Link) -> None:
         """There is room for its request."""
@@ -414,7 +394,7 @@ class HttpStream(Receiver):
             frames, count = self._backlog[0]
             if not self._pending:
                 self._unstored = 0
-            elif self._unstored + count > self.frames_at_once:
+            elif self._unstored + count > FRAMES_AT_ONCE:
                 break
             self._backlog.popleft()
             self._hand_on(frames, count)

@@ -43,8 +43,7 @@ from holdfast_partition_processor.model.scope import within
 from holdfast_partition_processor.model.tables import Promise, TimerKind
 from holdfast_partition_processor.model.trace import TRACEPARENT, TRACESTATE
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.blocks import value_prefix
-from holdfast_proto.framing import SIGNAL_CANCEL, completion_of
+from holdfast_proto.framing import SIGNAL_CANCEL, completion_of, value_prefix
 from holdfast_proto.framing import MessageType as M
 
 NEAR_MAX = 16

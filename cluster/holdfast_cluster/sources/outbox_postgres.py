@@ -42,7 +42,10 @@ _CONNECTION_DEFAULTS = {
 """Used unless the address sets them."""
 _TIMEOUTS = "SET LOCAL lock_timeout = '5s'; SET LOCAL statement_timeout = '15s';"
 """The server gives up before the reader does. Otherwise each attempt would leave a backend that waits for a lock."""
-_BEGIN = f"""BEGIN ISOLATION LEVEL READ COMMITTED; {_TIMEOUTS}
+_PLANNER = "SET LOCAL enable_seqscan = off; SET LOCAL enable_sort = off; SET LOCAL jit = off;"
+"""Use the primary key. Statistics are always stale for a table that is mostly empty, and with them the planner scans
+and sorts the whole backlog for each batch. The inflated cost of the remaining scans must not trigger compilation."""
+_BEGIN = f"""BEGIN ISOLATION LEVEL READ COMMITTED; {_TIMEOUTS} {_PLANNER}
     SET LOCAL idle_in_transaction_session_timeout = '10s'; SET LOCAL tcp_user_timeout = '10s';
     SELECT set_config('synchronous_commit', 'on', true) WHERE current_setting('synchronous_commit') = 'off';
     SELECT pg_try_advisory_xact_lock_shared({EARLIER_RELEASE_LOCK})"""
@@ -220,7 +223,7 @@ class PostgresDatabase:
     def _execute(self, statement: str, *values: object) -> psycopg.Cursor[Any]:
         """Send statements in one message, which outside a transaction is a transaction. Return the last result."""
         with self._failures():
-            text = statement if self._in_transaction else f"{_TIMEOUTS} {statement}"
+            text = statement if self._in_transaction else f"{_TIMEOUTS} {_PLANNER} {statement}"
             cursor = self._open().execute(text.encode(), values)
             while cursor.nextset():
                 pass

@@ -16,3 +16,8 @@ SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.json"))
 def test_what_was_once_broken_holds(scenario: Path) -> None:
     verdict = run(decode_plan(scenario.read_bytes()))
     assert verdict.ok, f"{verdict.rule}: {verdict.what}"
+
+
+def test_a_permit_holder_does_not_block_its_call_until_the_inactivity_timeout() -> None:
+    scenario = Path(__file__).parent / "scenarios" / "permit_holder_waits_for_a_queued_call.json"
+    assert run(decode_plan(scenario.read_bytes())).virtual_seconds < 30

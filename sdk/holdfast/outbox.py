@@ -18,6 +18,7 @@ from typing import Any, ParamSpec
 
 from holdfast._client.request import encode_body, headers_for
 from holdfast._values.target import checked_handler
+from holdfast.codec import CODED_HEADER, Codec, encode
 from holdfast.handler import Handler
 
 P = ParamSpec("P")
@@ -77,9 +78,7 @@ def send(connection: Any, handler: Handler[P, Any], /, *args: P.args, **kwargs: 
 
     ``connection``: from sqlite3, psycopg, SQLAlchemy (sessions, too) or Django, or their async counterparts, in which
     case await the call. Raises InvalidValue for an argument that can't be serialised."""
-    checked_handler(handler)
-    body = handler.encode_input(*args, **kwargs)
-    return _insert(connection, handler.service, handler.name, handler.key, body, headers_for({}, handler.content_type))
+    return _PLAIN.send(connection, handler, *args, **kwargs)
 
 
 def send_by_name(
@@ -93,15 +92,55 @@ def send_by_name(
 ) -> Any:
     """Like `send`, to a handler that this program can't import. ``body`` is sent as JSON, bytes unchanged, None as no
     body."""
-    encoded, content_type = encode_body(body)
-    return _insert(connection, service, handler, key, encoded, headers_for(headers or {}, content_type))
+    return _PLAIN.send_by_name(connection, service, handler, body, key=key, headers=headers)
+
+
+class Outbox:
+    """`send` and `send_by_name` for an app that uses a codec: ``Outbox(codec).send(db, place, order)``. The argument is
+    encoded before it is written, so neither the table nor the nodes hold it in plain text."""
+
+    def __init__(self, codec: Codec | None = None) -> None:
+        self._codec = codec
+
+    def send(self, connection: Any, handler: Handler[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> Any:
+        """See `send`."""
+        checked_handler(handler)
+        body, headers = handler.encode_input(*args, **kwargs), headers_for({}, handler.content_type)
+        return _insert(connection, handler.service, handler.name, handler.key, body, headers, self._codec)
+
+    def send_by_name(
+        self,
+        connection: Any,
+        service: str,
+        handler: str,
+        body: Any = None,
+        *,
+        key: str | None = None,
+        headers: Mapping[str, str] | None = None,
+    ) -> Any:
+        """See `send_by_name`."""
+        encoded, content_type = encode_body(body)
+        return _insert(
+            connection, service, handler, key, encoded, headers_for(headers or {}, content_type), self._codec
+        )
+
+
+_PLAIN = Outbox()
 
 
 def _insert(
-    connection: Any, service: str, handler: str, key: str | None, body: bytes, headers: Mapping[str, str]
+    connection: Any,
+    service: str,
+    handler: str,
+    key: str | None,
+    body: bytes,
+    headers: Mapping[str, str],
+    codec: Codec | None,
 ) -> Any:
     text, data = None, None
-    if headers.get("content-type") == "application/json":
+    if codec is not None:
+        data, headers = encode(codec, body) or None, {**headers, CODED_HEADER: "1"}
+    elif headers.get("content-type") == "application/json":
         text = body.decode()
     elif body:
         data = body

@@ -13,12 +13,14 @@ from typing import Any
 import pytest
 
 from holdfast import ObjectContext, Service, VirtualObject, outbox
+from holdfast.codec import CODED_HEADER, decode
 from holdfast.handler import Handler
 from holdfast_cluster.sources import outbox as reader
 from holdfast_cluster.sources.outbox import OutboxReader
 from holdfast_cluster.sources.outbox_table import table_of
 from holdfast_proto.text import Unreadable
 from tests.cluster.sources.node import Node
+from tests.sdk.testing.test_codec import Scrambled
 
 account = VirtualObject("account")
 files = Service("files")
@@ -124,6 +126,18 @@ def test_a_handler_without_its_key_is_refused_at_once(db: sqlite3.Connection) ->
     without: Handler[Any, Any] = deposit  # type: ignore[assignment]
     with pytest.raises(TypeError, match="key"):
         outbox.send(db, without, 500)
+
+
+async def test_a_codec_encodes_the_argument_as_it_does_for_a_client(path: Path, db: sqlite3.Connection) -> None:
+    node, coded = Cluster(), outbox.Outbox(Scrambled())
+    coded.send(db, deposit["ada"], 4711)
+    coded.send_by_name(db, "account", "deposit", 4711, key="bob")
+    db.commit()
+    async with reading(path, node):
+        await until(lambda: len(node.taken) == 2, "both are sent")
+    for record in node.taken:
+        assert b"4711" not in record.body
+        assert (decode(Scrambled(), record.body), record.headers[CODED_HEADER]) == (b"4711", "1")
 
 
 async def test_committed_rows_are_sent_and_forgotten(path: Path, db: sqlite3.Connection) -> None:

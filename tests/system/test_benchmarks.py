@@ -68,7 +68,7 @@ def test_log_recovery_prints_a_row_for_each_size_of_record() -> None:
 
 
 def test_sources_prints_its_rows() -> None:
-    pytest.importorskip("confluent_kafka", reason="pip install 'holdfast[kafka]'")
+    pytest.importorskip("confluent_kafka", reason="make install brings it")
     rows, _ = measured("sources --records 2000 --rounds 1")
     assert [row["what"] for row in rows] == ["sends", "kafka", "outbox"]
     assert all(row["value"] > 0 for row in rows)

@@ -61,7 +61,7 @@ def run_source(address: str, metrics: str | None, log_level: str, source_of: Cal
 
 
 def missing(extra: str) -> NoReturn:
-    raise CommandFailed(f"this needs more packages: pip install 'holdfast[{extra}]'", USAGE)
+    raise CommandFailed(f"this needs more packages: run pip install '.[{extra}]' in Holdfast's source folder", USAGE)
 
 
 @click.command()

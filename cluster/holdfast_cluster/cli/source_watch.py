@@ -15,7 +15,7 @@ from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
 from contextlib import aclosing
 from pathlib import Path
 
-try:  # pip install 'holdfast[watch]'
+try:  # the extra "watch"
     import watchfiles
 except ImportError:
     watchfiles = None  # type: ignore[assignment]

@@ -42,7 +42,7 @@ ANSWER_BYTES_MAX = 16 * 1024 * 1024
 COMPRESSED_FROM_BYTES = 4 * 1024 * 1024
 UNPACKED_BYTES_MAX = 256 * 1024 * 1024
 ROLE_SESSION = "holdfast"
-MISSING = "functions at AWS Lambda need more packages: pip install 'holdfast[aws]'"
+MISSING = "functions at AWS Lambda need more packages: run pip install '.[aws]' in Holdfast's source folder"
 NOT_READY = frozenset(
     {
         "EC2ThrottledException", "ENILimitReachedException", "ENINotReadyException", "ResourceConflictException",

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-pytest.importorskip("confluent_kafka", reason="pip install 'holdfast[kafka]'")
+pytest.importorskip("confluent_kafka", reason="make install brings it")
 from holdfast._client.credentials import Credentials
 from holdfast_cluster.metrics import metrics_catalog as m
 from holdfast_cluster.metrics.metrics_catalog import Reading

@@ -8,7 +8,7 @@ import time
 
 import pytest
 
-pytest.importorskip("confluent_kafka", reason="pip install 'holdfast[kafka]'")
+pytest.importorskip("confluent_kafka", reason="make install brings it")
 from holdfast_cluster.sources.feed import Trouble
 from holdfast_cluster.sources.kafka_group import GroupMember
 from holdfast_cluster.sources.subscription import subscription_of

@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-pytest.importorskip("confluent_kafka", reason="pip install 'holdfast[kafka]'")
+pytest.importorskip("confluent_kafka", reason="make install brings it")
 from confluent_kafka import KafkaError, Producer
 
 from holdfast.ingress_errors import IngressError

@@ -21,7 +21,7 @@ from holdfast_cluster.sources.outbox_table import table_of
 from tests.system.sources import postgres
 from tests.waiting import until
 
-psycopg = pytest.importorskip("psycopg", reason="pip install 'holdfast[postgres]'")
+psycopg = pytest.importorskip("psycopg", reason="make install brings it")
 
 EARLIER_RELEASE_LOCK = 0x686F6C64_66617374
 

@@ -19,7 +19,7 @@ SECONDS_MAX = 60.0
 
 
 def test_an_order_is_shipped_when_it_is_placed_and_paid(running: Site) -> None:
-    pytest.importorskip("confluent_kafka", reason="pip install 'holdfast[kafka]'")
+    pytest.importorskip("confluent_kafka", reason="make install brings it")
     directory = running.directory
     app = "from examples.orders.app import order\nfrom holdfast import serve\nserve([order])"
     (directory / "serve.py").write_text(app)

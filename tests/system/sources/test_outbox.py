@@ -37,7 +37,7 @@ async def append(ctx: ObjectContext, item: int) -> None:
 
 def connect(url: str) -> Any:
     if url.startswith("postgresql"):
-        psycopg = pytest.importorskip("psycopg", reason="pip install 'holdfast[postgres]'")
+        psycopg = pytest.importorskip("psycopg", reason="make install brings it")
         return psycopg.connect(url)
     return sqlite3.connect(url, timeout=30)
 

@@ -203,6 +203,7 @@ def apply_limit_taken(turn: Turn, command: LimitTaken) -> None:
         live.row = replace(live.row, flow=flow)
     row = live.row
     assert row.flow is not None
+    held = limits.keep_until_stopped(turn, row, held)
     counts = not row.has_begun or row.retry_count > 0  # what was at rest only goes on
     _begin_under(turn, live, row.flow, limits.take(turn, row, held, counts=counts))
 

@@ -60,7 +60,9 @@ def take(turn: Turn, row: Invocation, room: int, *, counts: bool = True) -> int:
     not all, it waits for the next. ``counts``: for the rate; what was suspended only goes on."""
     flow = row.flow
     assert flow is not None
-    priority = BEGUN if row.attempt else flow.priority
+    # Attempts that found the app down don't count, or an outage would put a whole backlog ahead of all priorities.
+    has_started = row.has_reached_app if turn.format >= 3 else row.has_begun
+    priority = BEGUN if has_started else flow.priority
     for use in flow.uses[room:]:
         if not ask(turn, c.TakeLimit(limit_id(use.name), row.id, use, priority, flow.key, counts)):
             return room
@@ -98,6 +100,21 @@ def keep_common(turn: Turn, row: Invocation, held: int, flow: Flow) -> int:
     for use in uses[kept:]:
         send(turn, c.LeaveLimit(limit_id(use.name)))
     return kept
+
+
+def keep_until_stopped(turn: Turn, row: Invocation, held: int) -> int:
+    """Of the first ``held`` permits of ``row``, keep those before the first limit that the current rules set to 0, and
+    release the others. Return how many are kept.
+
+    The last permit has just been granted, so it is not checked. The others may be as old as the wait for it."""
+    assert row.flow is not None
+    book, uses = turn.limit_rules, row.flow.uses[:held]
+    for kept, use in enumerate(uses[:-1]):
+        if book is not None and book.use(use.name).limit.at_once == 0:
+            for released in uses[kept:]:
+                send(turn, c.LeaveLimit(limit_id(released.name)))
+            return kept
+    return held
 
 
 def leave_step(turn: Turn, who: bytes, room: StepRoom) -> None:

@@ -86,6 +86,39 @@ async def test_a_limit_of_zero_stops_retries_until_it_is_reset(options, headers,
         assert len(tries) == 2
 
 
+async def test_a_limit_of_zero_stops_a_call_that_holds_its_permit_and_waits_for_another() -> None:
+    work = Work()
+    service, do = worker(work, limit=[Limit(1, "model"), Limit(1, "tenant:{input}")])
+    async with Engine([service]) as engine:
+        await engine.send(do, "ada")
+        await engine.send(do, "bob")
+        await until(lambda: work.begun == ["ada"])
+        set_rule(engine, "tenant:bob", flow.Limit(0))
+        await engine.send(do, "eve")
+        await drain(work, 2)
+        assert (work.begun, usage(engine, "tenant:bob")) == (["ada", "eve"], (0, 1))
+        set_rule(engine, "tenant:bob", None)
+        work.finish()
+        await until(lambda: work.begun == ["ada", "eve", "bob"])
+
+
+async def test_priorities_hold_for_calls_that_found_their_app_down(monkeypatch) -> None:
+    work = Work()
+    service, do = worker(work, limit=1, retry=EVERY_MINUTE)
+    async with Engine([service]) as engine:
+        with monkeypatch.context() as patch:
+            patch.setattr(engine._driver.app, "open", lambda address, user: user.lost(503, "connection refused"))
+            for _ in range(3):
+                await engine.send(do, "low", headers={"x-holdfast-priority": "low"})
+            await engine.settle()
+        set_rule(engine, "worker/do", flow.Limit(0))
+        await engine.advance("2m")
+        await engine.send(do, "high", headers={"x-holdfast-priority": "high"})
+        set_rule(engine, "worker/do", None)
+        await drain(work, 4)
+        assert work.begun == ["high", "low", "low", "low"]
+
+
 async def test_a_delayed_call_is_not_held_by_a_rule_that_was_reset() -> None:
     work = Work()
     service, do = worker(work)

@@ -540,7 +540,7 @@ Global___HandlerManifest: _TypeAlias = HandlerManifest  # noqa: Y015
 class SessionFlush(_message.Message):
     """frames[i] belongs to the stream stream_ids[i] and holds one or more whole frames in the common framing
     (framing.py). A stream is one attempt of one invocation. The node opens streams with ascending ids, starting
-    at 1; stream 0 is the session itself (Credit frames, and blocks if both sides take them). Frames of type OPEN, HALF_CLOSE, RESET and CREDIT
+    at 1; stream 0 is the session itself (Credit frames). Frames of type OPEN, HALF_CLOSE, RESET and CREDIT
     (below) steer the session and never enter a journal.
     """
 
@@ -599,7 +599,7 @@ class Hello(_message.Message):
     streams_max: _builtins.int
     """concurrent streams that the endpoint accepts; 0 when a node sends it"""
     blocks: _builtins.int
-    """version of the blocks that it takes on stream 0, see blocks.py; 0: none"""
+    """unused: earlier releases offer batched calls with it, and this one leaves it 0"""
     log_level: _builtins.int
     """node only: it keeps lines of handlers' logs from this level on; 0: none"""
     watches_threads: _builtins.bool
@@ -671,7 +671,8 @@ class Open(_message.Message):
     """the node traces, but not this invocation: nor should the endpoint"""
     features: _builtins.int
     """What the node can store beside the service protocol. 0: nothing more, it is of an older release. From 1 on: Items,
-    Checkpoint, and state with a time to live. From 2 on: StepLimit.thread_runs.
+    Checkpoint, and state with a time to live. From 2 on: StepLimit.thread_runs. From 3 on: a ProposeRunCompletion with
+    the flag REQUESTED_ACK is answered with ProposeRunCompletionAck in place of the step's outcome.
     """
     items: _builtins.int
     """of the handler itself that are stored: the first so many that it emits now are no news"""

@@ -34,6 +34,7 @@ from holdfast_proto.framing import (
     MessageType,
     decode_frames,
     encode_frame,
+    read_varint,
     split_frames,
     varint,
 )
@@ -517,7 +518,7 @@ def _split_flush(data: bytes) -> tuple[list[int], list[bytes]] | None:
     try:
         while position < size:
             tag = data[position]
-            length, position = _read_varint(data, position + 1)
+            length, position = read_varint(data, position + 1)
             end = position + length
             if end > size or tag not in (0x0A, 0x12):
                 return None
@@ -525,7 +526,7 @@ def _split_flush(data: bytes) -> tuple[list[int], list[bytes]] | None:
                 frames.append(data[position:end])
             else:
                 while position < end:
-                    number, position = _read_varint(data, position)
+                    number, position = read_varint(data, position)
                     ids.append(number)
                 if position != end:
                     return None
@@ -533,18 +534,6 @@ def _split_flush(data: bytes) -> tuple[list[int], list[bytes]] | None:
     except IndexError:
         return None
     return ids, frames
-
-
-def _read_varint(data: bytes, position: int) -> tuple[int, int]:
-    """The number, and where it ends. Raises IndexError."""
-    number = shift = 0
-    while (byte := data[position]) > 127 and shift < 28:
-        number |= (byte & 127) << shift
-        shift += 7
-        position += 1
-    if byte > (127 if shift < 28 else 15):
-        raise IndexError("more than 32 bits")
-    return number | byte << shift, position + 1
 
 
 def _merged(pairs: Iterable[tuple[int, bytes]]) -> Iterable[tuple[int, bytes]]:

@@ -12,8 +12,6 @@ An invocation keeps the version that its first attempt had: its journal is repla
 
 from __future__ import annotations
 
-from collections.abc import Collection
-
 from holdfast_partition_processor.catalog.catalog import CatalogError
 from holdfast_partition_processor.model.command import Deployment
 from holdfast_partition_processor.model.invocation import Invocation
@@ -22,7 +20,6 @@ from holdfast_proto.framing import (
     HEADER_BYTES,
     PROTOCOL_VERSION,
     PROTOCOL_VERSION_MIN,
-    MessageType,
     decode_frames,
     encode_frame,
     is_notification,
@@ -61,19 +58,5 @@ def without_metadata(frames: bytes) -> bytes:
             if message.failure.metadata:
                 del message.failure.metadata[:]
                 frame = encode_frame(code, message.SerializeToString(), flags)
-        parts.append(frame)
-    return b"".join(parts)
-
-
-def acknowledged(frames: bytes, numbers: Collection[int]) -> bytes:
-    """``numbers`` are the steps whose endpoint knows the outcome and wants to hear only that it is stored."""
-    parts: list[bytes] = []
-    for code, _, start, end in decode_frames(frames, body_bytes_max=len(frames)):
-        frame = frames[start - HEADER_BYTES : end]
-        if code == MessageType.RUN_COMPLETION:
-            number = pb.Notification.FromString(frames[start:end]).completion_id
-            if number in numbers:
-                ack = pb.ProposeRunCompletionAckMessage(completion_id=number)
-                frame = encode_frame(MessageType.PROPOSE_RUN_COMPLETION_ACK, ack.SerializeToString())
         parts.append(frame)
     return b"".join(parts)

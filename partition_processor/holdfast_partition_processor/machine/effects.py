@@ -71,7 +71,7 @@ def _apply_frame(turn: Turn, live: Live, frame: c.StoredFrame) -> bool:
     """True when the attempt is over with this frame. Raises InvalidFrame, and then nothing of the frame is stored."""
     if frame.type >= _OURS:
         return _apply_ours(turn, live, frame)
-    message = validate(frame.type, frame.body, live.row.target.type)
+    message = frame.message if type(frame) is c.ParsedFrame else validate(frame.type, frame.body, live.row.target.type)
     match message:
         case pb.EndMessage():
             if live.row.protocol and any(isinstance(sent, c.Cancel) for sent in turn.queue):
@@ -98,7 +98,7 @@ def _apply_ours(turn: Turn, live: Live, frame: c.StoredFrame) -> bool:
     if frame.type == MessageType.LOG:
         logged.keep(turn, live, frame.body)
         return False
-    message = validate(frame.type, frame.body, live.row.target.type)
+    message = frame.message if type(frame) is c.ParsedFrame else validate(frame.type, frame.body, live.row.target.type)
     match message:
         case ep.Items():
             streams.emit(turn, live, message)

@@ -18,8 +18,8 @@ from holdfast_log.simulation.history import History, require
 from holdfast_partition_processor.simulation import program as p
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.framing import REQUESTED_ACK, decode_frames, encode_frame, is_command, is_notification
 from holdfast_proto.framing import MessageType as M
-from holdfast_proto.framing import decode_frames, encode_frame, is_command, is_notification
 
 STATE_KEY = b"number"
 RETRYABLE = 500
@@ -63,6 +63,7 @@ class HandlerRun:
         self._position = 0
         self._last_id = 0
         self._completions: dict[int, pb.Notification] = {}
+        self._kept: dict[int, bytes] = {}  # outcomes of steps that wait for an acknowledgement
         self._waits_for = 0
         self._running = 0  # completion id of the step that is being run here and now
         self._admitted: Callable[[], None] | None = None  # begins it, if it waits for room under its limit
@@ -98,6 +99,10 @@ class HandlerRun:
             begin, self._admitted = self._admitted, None
             if begin is not None and ep.StepLimit.FromString(body).step == self._running:
                 begin()
+        elif code == M.PROPOSE_RUN_COMPLETION_ACK:
+            number = pb.ProposeRunCompletionAckMessage.FromString(body).completion_id
+            require(number in self._kept, "acknowledged once", f"{self._who}: step {number} awaits no acknowledgement")
+            self._notified(pb.Notification(completion_id=number, value=pb.Value(content=self._kept.pop(number))))
         elif is_notification(code):
             self._notified(pb.Notification.FromString(body))
         elif is_command(code):
@@ -161,8 +166,8 @@ class HandlerRun:
             self._answer(b"".join(self._out))
         self._out = []
 
-    def _put(self, code: int, message: Message) -> None:
-        self._out.append(encode_frame(code, message.SerializeToString()))
+    def _put(self, code: int, message: Message, flags: int = 0) -> None:
+        self._out.append(encode_frame(code, message.SerializeToString(), flags))
 
     # ------------------------------------------------------------ the program
 
@@ -245,7 +250,9 @@ class HandlerRun:
             if not name.startswith(p.QUIET):
                 self._put(M.ITEMS, ep.Items(step=number, values=[f"{name} ends".encode()]))
             outcome = pb.ProposeRunCompletionMessage(result_completion_id=number, value=name.encode())
-            self._put(M.PROPOSE_RUN_COMPLETION, outcome)
+            if (number + self._attempt) % 2:  # Both kinds of SDK are simulated: this one keeps the outcome.
+                self._kept[number] = outcome.value
+            self._put(M.PROPOSE_RUN_COMPLETION, outcome, REQUESTED_ACK if number in self._kept else 0)
             self._wait()
 
     def _emit(self, item: str) -> None:

@@ -27,6 +27,9 @@ from holdfast_partition_processor.model.command import (
     Service,
     ServiceType,
     Target,
+    decode_batch,
+    encode_command,
+    join_batch,
 )
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_proto.framing import HEADER_BYTES, MessageType, decode_frames, encode_frame
@@ -56,7 +59,7 @@ class RecordingHost:
         if self.refuse is not None:
             self.refused += 1
             raise self.refuse
-        self.submitted.append(command)
+        self.submitted.append(decode_batch(join_batch(0, [encode_command(command)[0]])).commands[0])
         self.changed.set()
 
     def has_other_limits(self, invocation: Invocation) -> bool:

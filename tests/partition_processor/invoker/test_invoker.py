@@ -12,8 +12,8 @@ from holdfast_partition_processor.model.action import ForwardNotifications, Susp
 from holdfast_partition_processor.model.command import AttemptFailed, Effects, HandlerOptions, HandlerType
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.framing import REQUESTED_ACK, encode_frame
 from holdfast_proto.framing import MessageType as M
-from holdfast_proto.framing import encode_frame
 
 from .conftest import INPUT, Bench
 from .fake_endpoint import Connection, Seen, end, frame, output, propose, run
@@ -240,3 +240,28 @@ async def test_a_step_at_work_is_no_silence_unless_the_invocation_is_to_be_pause
     assert attempt.awaited == pb.Future(waiting_signals=[17]), "what it waits for beside the step is still known"
     bench.invoker.suspend(SuspendAttempt(row.id, row.attempt))
     assert (await bench.failure(row.id)).failure.code == 504
+
+
+async def test_a_step_whose_outcome_the_app_keeps_is_acknowledged_in_the_place_of_its_notification(
+    bench: Bench,
+) -> None:
+    async def steps(connection: Connection, seen: Seen) -> None:
+        kept = [encode_frame(M.PROPOSE_RUN_COMPLETION, propose(number)[8:], REQUESTED_ACK) for number in (1, 300)]
+        await connection.send((seen.id, run(1) + run(2) + run(300) + propose(2) + b"".join(kept)))
+
+    def outcome(number: int) -> bytes:
+        return frame(M.RUN_COMPLETION, pb.Notification(completion_id=number, value=pb.Value(content=b"x" * 200)))
+
+    def ack(number: int) -> bytes:
+        return frame(M.PROPOSE_RUN_COMPLETION_ACK, pb.ProposeRunCompletionAckMessage(completion_id=number))
+
+    bench.endpoint.scripts["quiet"] = steps
+    row = bench.row("quiet")
+    bench.start(row, INPUT)
+    (command,) = await bench.commands(row.id)
+    bench.stored(command)
+    bench.invoker.forward(ForwardNotifications(row.id, 1, outcome(2) + outcome(300) + SIGNAL + outcome(1), 4))
+    (seen,) = bench.endpoint.opened
+    await bench.until(lambda: any(code == M.SIGNAL for code, _ in seen.frames))
+    assert seen.opening.features >= 3
+    assert [encode_frame(code, body) for code, body in seen.frames[-4:]] == [outcome(2), ack(300), SIGNAL, ack(1)]

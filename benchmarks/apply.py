@@ -1,6 +1,6 @@
 """CPU of the state machine per invocation: apply of whole greets, counter calls, steps, calls, sends and sleeps.
 
-    python benchmarks/apply.py [--json] [--invocations N] [--profile WORKLOAD]
+    python benchmarks/apply.py [--json] [--invocations N] [--workloads NAME...] [--profile WORKLOAD]
 
 No log or network. Each workload is applied as it would come from the log: batches of as many records as 64 callers
 make. First with tables in memory, then with those of a node, which writes them behind to a temporary directory.
@@ -12,6 +12,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import cProfile
+import hashlib
 import json
 import pstats
 import tempfile
@@ -97,7 +98,7 @@ def call(number: int) -> Records:
     who = fresh(number)
     yield (c.Invoke(who, GREET, INPUT, journal_retention_ms=DAY_MS, request=number + 1),)
     yield (c.Effects(who, 1, (CALL,), "dp_1"),)
-    yield (c.Effects(derived_fresh_id(who, 1, _index_of(number, 4)), 1, (OUTPUT, END), "dp_1"),)
+    yield (c.Effects(bytes(8) + derived_fresh_id(who, 1, _index_of(number, 4))[8:], 1, (OUTPUT, END), "dp_1"),)
     yield (c.Effects(who, 1, (OUTPUT, END), "dp_1"),)
 
 
@@ -126,6 +127,26 @@ def sleep(number: int) -> Records:
     yield (c.Effects(who, 2, (OUTPUT, END), "dp_1"),)
 
 
+def checkout(number: int) -> Records:
+    """A workflow with a random key: four steps of 1 kB, its status as state, and a call to one of 100 objects."""
+    key = hashlib.md5(b"%d" % number, usedforsecurity=False).hexdigest()
+    target = c.Target("checkout", "run", key, c.HandlerType.WORKFLOW_RUN)
+    who, order = invocation_id_of(target, None, b""), pb.Value(content=bytes(1_000))
+    stock = c.Target("inventory", "reserve", f"sku-{number % 100}", c.HandlerType.EXCLUSIVE)
+    body = pb.InputCommandMessage(value=order).SerializeToString()
+    yield (c.Invoke(who, target, body, completion_retention_ms=DAY_MS, journal_retention_ms=DAY_MS),)
+    for step in (3, 4, 5, 6):
+        run = pb.RunCommandMessage(result_completion_id=step, name="step").SerializeToString()
+        yield (c.Effects(who, 1, (SET, c.StoredFrame(M.RUN, run)), "dp_1"),)
+        proposal = pb.ProposeRunCompletionMessage(result_completion_id=step, value=order.content)
+        yield (c.Effects(who, 1, (c.StoredFrame(M.PROPOSE_RUN_COMPLETION, proposal.SerializeToString()),)),)
+    yield (c.Effects(who, 1, (c.StoredFrame(M.CALL, CALL.body, c.ResolvedCall(stock, 0, DAY_MS)),)),)
+    callee = invocation_id_of(stock, None, derived_fresh_id(who, 1, _index_of(number, 12)))
+    yield (c.Effects(callee, 1, (GET, SET, OUTPUT, END), "dp_1"),)
+    output = c.StoredFrame(M.OUTPUT, pb.OutputCommandMessage(value=order).SerializeToString())
+    yield (c.Effects(who, 1, (SET, output, END)),)
+
+
 def _index_of(number: int, records: int) -> int:
     """The log index at which `batches` begins invocation ``number`` of a workload with so many records."""
     return number // IN_FLIGHT * records + 1
@@ -138,13 +159,14 @@ WORKLOADS: dict[str, tuple[Callable[[int], Records], float | None]] = {
     "call": (call, None),
     "send": (send, None),
     "sleep": (sleep, None),
+    "checkout": (checkout, None),
 }
 
 
-def batches(workload: Callable[[int], Records], invocations: int) -> list[c.Batch]:
+def batches(workload: Callable[[int], Records], invocations: int, first: int = 0) -> list[c.Batch]:
     """As the log hands them over: decoded, each with the next record of all callers."""
     found = []
-    for start in range(0, invocations, IN_FLIGHT):
+    for start in range(first, invocations, IN_FLIGHT):
         callers = [workload(number) for number in range(start, min(start + IN_FLIGHT, invocations))]
         for records in zip(*callers, strict=True):
             commands = [command for record in records for command in record]
@@ -205,6 +227,7 @@ def main() -> None:
     parser.add_argument("--json", action="store_true", help="one JSON object per row")
     parser.add_argument("--invocations", type=int, default=64 * 100)
     parser.add_argument("--profile", choices=WORKLOADS, help="print where the time of one workload goes")
+    parser.add_argument("--workloads", nargs="+", choices=WORKLOADS, default=list(WORKLOADS))
     arguments = parser.parse_args()
     if arguments.profile:
         log = batches(WORKLOADS[arguments.profile][0], arguments.invocations)
@@ -214,7 +237,7 @@ def main() -> None:
         return
     if not arguments.json:
         print(f"{'workload':10} {'records':>8} {'µs/invocation':>14} {'target µs':>10} {'with store':>11}")
-    for name in WORKLOADS:
+    for name in arguments.workloads:
         row = measure(name, arguments.invocations)
         if arguments.json:
             print(json.dumps(row))

@@ -25,5 +25,6 @@ def code_of(commit: str, directory: Path) -> list[str]:
         pytest.skip(f"this checkout has no commit {commit[:7]}")
     code = directory / commit
     with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
-        files.extractall(code, filter="data")
+        files.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11.4 and later have it.
+        files.extractall(code)
     return [str(code / package) for package in PACKAGES]

@@ -194,7 +194,7 @@ def invocation_detail(
     invocation = invocation_message(row, partition, waiting_in_words(row, storage), attempt)
     detail = admin_pb2.InvocationDetail(invocation=invocation)
     if row.status is Status.COMPLETED and row.failure is None:
-        output = storage.get(t.OUTPUT, b"", t.sortable_id(row.id)) or b""
+        output = storage.get(t.OUTPUT, t.sortable_id(row.id), b"") or b""
         detail.output = output if len(output) <= OUTPUT_BYTES_MAX else b""
     if not request.journal_from:
         detail.events.extend(map(_event, events_of(storage, row.id)))

@@ -27,7 +27,7 @@ def result_of(storage: Reading, row: Invocation) -> InvocationCompleted | None:
         return None
     if row.failure is not None:
         return InvocationCompleted(row.id, None, row.failure)
-    value = storage.get(t.OUTPUT, b"", t.sortable_id(row.id))
+    value = storage.get(t.OUTPUT, t.sortable_id(row.id), b"")
     assert value is not None, "a completed invocation has a failure or a value"
     return InvocationCompleted(row.id, value, None)
 

@@ -45,7 +45,7 @@ def keep(turn: Turn, live: Live, value: bytes | None) -> None:
     """``live`` was just completed and is kept: store its result, and say when what is forgotten."""
     row = live.row
     if value is not None:
-        turn.storage.put(t.OUTPUT, b"", live.sub, value)
+        turn.storage.put(t.OUTPUT, live.sub, b"", value)
     turn.set_timer(purge_due_ms(row), t.timer(TimerKind.PURGE, row.id))
     if row.journal_retention_ms <= 0:
         purge_journal(turn, live)
@@ -137,7 +137,7 @@ def end(turn: Turn, live: Live, kept_ms: int) -> None:
         turn.drop_timer(_stream_due_ms(row), t.timer(TimerKind.PURGE_STREAM, row.id))
     if is_workflow(row) and 0 < row.completion_retention_ms < kept_ms:
         turn.drop_timer(completion_due_ms(row), t.timer(TimerKind.PURGE_OBJECT, row.id))
-    turn.storage.delete(t.OUTPUT, b"", live.sub)
+    turn.storage.delete_group(t.OUTPUT, live.sub)
     remove(turn, live)
 
 

@@ -13,7 +13,7 @@ COMPLETED_COMMANDS    sortable invocation id completion id u32, or signal    ind
 EVENTS                sortable invocation id number u8, a ring               Event
 LOGS                  sortable invocation id number u32                      LoggedLines
 ATTRIBUTES            attribute              sortable invocation id          empty
-OUTPUT                b""                    sortable invocation id          value bytes of a completed one
+OUTPUT                sortable invocation id b""                             value bytes of a completed one
 STREAMS               sortable invocation id offset u64 of the last item     Emitted
 STATE                 object                 state key                       value bytes, or Expiring
 EXPIRING              b""                    timer of the value              Named: which one it is
@@ -175,6 +175,9 @@ ALL_TABLES: tuple[Table[Any], ...] = (
     STREAMS, EXPIRING, DOCUMENTS,
     LIMIT_RULES, LIMITS, LIMIT_QUEUE, LIMIT_PLACES, LIMIT_TURNS, LIMIT_RULE_BOOK, STEP_DECLARATIONS, RETAINED_PERMITS,
 )  # fmt: skip
+
+CHUNKED_TABLES: tuple[Table[Any], ...] = (JOURNAL, COMPLETED_COMMANDS, OUTPUT)
+"""Stored in chunks. A group exists only while its invocation has a row, and is deleted only as a whole."""
 
 
 class TablesDigest(msgspec.Struct, frozen=True):

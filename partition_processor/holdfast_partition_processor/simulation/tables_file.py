@@ -15,7 +15,7 @@ import msgspec
 
 from holdfast_log.runtime.files import Disk, read_file, write_all
 from holdfast_log.simulation.process import Process
-from holdfast_partition_processor.model.tables import ALL_TABLES, Table
+from holdfast_partition_processor.model.tables import ALL_TABLES, INVOCATIONS, Table
 from holdfast_partition_processor.tables.overlay import TOMBSTONE, Overlay
 from holdfast_partition_processor.tables.overlay import Rows as Changes
 from holdfast_partition_processor.tables.store_errors import StoreCorrupted, StoreFull, WrongStore
@@ -57,6 +57,7 @@ class TablesFile:
         self.applied_index = image.applied_index
         self.time_ms = image.time_ms
         self.must_grow = False
+        self.rows_to_migrate = 0
         self.reader = image.content
         self.tables = {table.name: StoredRows(table) for table in ALL_TABLES}
         self._image = image
@@ -78,6 +79,9 @@ class TablesFile:
         assert applied_index >= image.applied_index, "tables never go back"
         image.content, image.applied_index, image.time_ms = content, applied_index, time_ms
         self._process.point("tables: after commit")
+
+    def last_invocation(self) -> bytes:
+        return max(self.reader[INVOCATIONS.name].get(b"", {}), default=b"")
 
     def renew_reader(self) -> None:
         self.reader = self._image.content
@@ -141,9 +145,6 @@ class StoredRows:
     def get(self, reader: Content, group: bytes, sub: bytes) -> Any | None:
         raw = reader[self._name].get(group, {}).get(sub)
         return None if raw is None else self._decode(raw)
-
-    def last_sub(self, reader: Content) -> bytes:
-        return max(reader[self._name].get(b"", {}), default=b"")
 
     def page(
         self, reader: Callable[[], Content], group: bytes, start: bytes, rows_max: int

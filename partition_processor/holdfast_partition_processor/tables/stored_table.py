@@ -59,6 +59,8 @@ class Kinds(Protocol):
 
 
 class StoredTable:
+    """Implements `FileTable`, with a key for each row."""
+
     def __init__(
         self,
         table: Table[Any],
@@ -302,33 +304,20 @@ class StoredTable:
         event loop wants it."""
         gone: list[bytes] = []
         prefix = rf.group_prefix(b"")
-        self.note_written(writer, (prefix + sub for sub in groups.get(b"", ())))
+        self._counts.writes(writer.id(), (prefix + sub for sub in groups.get(b"", ())))
         with writer.cursor(self._db) as cursor:
             for group in dropped:
                 begin = rf.group_prefix(group)
                 found = cursor.set_range(begin)
                 while found and cursor.key().startswith(begin):
                     found = cursor.delete()  # and stands on the next one
-        self.put_encoded(writer, self._encoded(groups, gone))
-        self.delete_encoded(writer, gone)
-
-    def put_encoded(self, writer: Any, rows: Iterable[tuple[bytes, bytes]]) -> None:
-        """Keys and values as they are to lie there. See `note_written`."""
-        with writer.cursor(self._db) as cursor:
-            cursor.putmulti(rows)
-
-    def delete_encoded(self, writer: Any, gone: list[bytes]) -> None:
-        """As above."""
+            cursor.putmulti(self._encoded(groups, gone))
         if len(gone) > writer.stat(self._db)["entries"]:
             # Rows that come and go within one checkpoint were never written: to look for each would take longer.
             with writer.cursor(self._db) as cursor:
                 gone = list(set(gone).intersection(cursor.iternext(values=False))) if cursor.first() else []
         for key in gone:
             writer.delete(key, db=self._db)
-
-    def note_written(self, writer: Any, keys: Iterable[bytes]) -> None:
-        """Of a table with one group, before the commit: what was `counted` there is so no longer."""
-        self._counts.writes(writer.id(), keys)
 
     def hash_rows(self, reader: Any, update: Callable[[bytes], object]) -> int:
         """All rows as this release writes them: an earlier one may have left out fields that are new. Returns how many.

@@ -115,7 +115,7 @@ class FakePartition:
         if row is None or row.status is not Status.COMPLETED:
             return None
         return InvocationCompleted(
-            invocation_id, self.storage.get(t.OUTPUT, b"", t.sortable_id(invocation_id)), row.failure
+            invocation_id, self.storage.get(t.OUTPUT, t.sortable_id(invocation_id), b""), row.failure
         )
 
     # ------------------------------------------------------------ as the test plays it
@@ -153,4 +153,4 @@ class FakePartition:
         frame = t.Frame(encode_frame(MessageType.INPUT, command.input), 0)
         self.storage.put(t.JOURNAL, t.sortable_id(command.id), b"\0\0\0\0", frame)
         if status is Status.COMPLETED:
-            self.storage.put(t.OUTPUT, b"", t.sortable_id(command.id), output)
+            self.storage.put(t.OUTPUT, t.sortable_id(command.id), b"", output)

@@ -106,7 +106,9 @@ class Shower:
 
     def _key(self, table: str, group: bytes, sub: bytes) -> str:
         match table:
-            case "invocations" | "output":
+            case "output":
+                return self._name(t.from_sortable_id(group))
+            case "invocations":
                 return self._name(t.from_sortable_id(sub))
             case "attributes":
                 return f"{_object(group).replace('/', '=')} of {self._name(t.from_sortable_id(sub))}"

@@ -17,11 +17,11 @@ import pytest
 from holdfast_partition_processor.model.command import FORMAT_VERSION, HandlerType, InvokedBy, Target
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.tables import (
+    DOCUMENTS,
     INBOX,
     INVOCATIONS,
     JOURNAL,
     META,
-    OUTPUT,
     STATE,
     TIMERS,
     Frame,
@@ -67,7 +67,7 @@ def names(rng: random.Random) -> list[bytes]:
 
 
 def change(rng: random.Random, storages: list[Storage], groups: list[bytes], subs: list[bytes]) -> None:
-    table = rng.choice((STATE, INBOX, OUTPUT))
+    table = rng.choice((STATE, INBOX, DOCUMENTS))
     group, sub = rng.choice(groups), rng.choice(subs)
     kind = rng.random()
     row = rng.randbytes(rng.randrange(200))
@@ -81,7 +81,7 @@ def change(rng: random.Random, storages: list[Storage], groups: list[bytes], sub
 
 
 def compare(rng: random.Random, store: Reading, twin: MemoryStorage, groups: list[bytes], subs: list[bytes]) -> None:
-    table = rng.choice((STATE, INBOX, OUTPUT))
+    table = rng.choice((STATE, INBOX, DOCUMENTS))
     group, sub, prefix = rng.choice(groups), rng.choice(subs), rng.choice([*groups, b""])
     assert store.get(table, group, sub) == twin.get(table, group, sub)
     limit = rng.choice((None, 0, 1, 1, 1, 3))
@@ -197,11 +197,11 @@ async def test_every_kind_of_row_comes_back_as_it_was(store: LmdbStore) -> None:
         6,
     )
     store.put(INVOCATIONS, b"", sortable_id(id), row)
-    store.put(JOURNAL, id, b"\0\0\0\0", Frame(b"raw", 17))
+    store.put(JOURNAL, sortable_id(id), b"\0\0\0\0", Frame(b"raw", 17))
     store.put(META, b"", b"inbox", 1 << 63)
     await store.flush(1)
     assert store.get(INVOCATIONS, b"", sortable_id(id)) == row
-    assert list(store.scan(JOURNAL, id)) == [(b"\0\0\0\0", Frame(b"raw", 17))]
+    assert list(store.scan(JOURNAL, sortable_id(id))) == [(b"\0\0\0\0", Frame(b"raw", 17))]
     assert store.get(META, b"", b"inbox") == 1 << 63
     assert not store.is_dirty
     assert store.pending_bytes == 0
@@ -255,15 +255,15 @@ async def test_a_long_group_is_read_in_order_from_all_layers(store: LmdbStore) -
 
 
 async def test_rows_that_come_and_go_between_checkpoints_take_none_of_the_others_along(store: LmdbStore) -> None:
-    store.put(OUTPUT, b"", b"old", b"stays")
-    store.put(OUTPUT, b"", b"old too", b"goes")
+    store.put(DOCUMENTS, b"", b"old", b"stays")
+    store.put(DOCUMENTS, b"", b"old too", b"goes")
     await store.flush(1)
-    store.delete(OUTPUT, b"", b"old too")
+    store.delete(DOCUMENTS, b"", b"old too")
     for number in range(50):
-        store.put(OUTPUT, b"", bytes((number,)), b"")
-        store.delete(OUTPUT, b"", bytes((number,)))
+        store.put(DOCUMENTS, b"", bytes((number,)), b"")
+        store.delete(DOCUMENTS, b"", bytes((number,)))
     await store.flush(2)
-    assert list(store.scan(OUTPUT, b"")) == [(b"old", b"stays")]
+    assert list(store.scan(DOCUMENTS, b"")) == [(b"old", b"stays")]
 
 
 async def test_pages_of_the_file_do_not_pile_up_in_the_memory_of_the_process(tmp_path: Path) -> None:
@@ -542,10 +542,10 @@ async def test_after_a_large_clean_up_the_disk_gets_its_room_back(tmp_path: Path
 async def test_large_rows_come_one_by_one(store: LmdbStore) -> None:
     """So that a page of them ends when it is full."""
     for number in range(20):
-        store.put(OUTPUT, b"", bytes((number,)), bytes((number,)) * 100_000)
+        store.put(DOCUMENTS, b"", bytes((number,)), bytes((number,)) * 100_000)
     await store.flush(1)
     view = await store.view()
-    found = list(view.bulk(OUTPUT, b"", b"\x02", bytes))
+    found = list(view.bulk(DOCUMENTS, b"", b"\x02", bytes))
     assert [(place, [row[:1] for row in rows]) for place, rows in found] == [
         (bytes((number, 0)), [bytes((number,))]) for number in range(2, 20)
     ]

@@ -1,0 +1,112 @@
+"""Journals, completions and results as formats 1 and 2 stored them, row by row, and their migration into chunks.
+
+While a partition's log has format 1 or 2, its file keeps that layout: nodes of the earlier release can install its
+snapshots, and the node can be rolled back. From the checkpoint that records format 3 on, each checkpoint moves some
+invocations into chunks, and also those that it writes to. A move is part of the checkpoint's transaction, and all rows
+that an invocation has in a table move together, so a crash leaves each group whole in one of the two layouts. The
+partition serves throughout.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from typing import Any, Protocol
+
+from holdfast_partition_processor.model.file_table import FileTable
+
+MOVED_ROWS_MAX = 4_000
+MOVED_BYTES_MAX = 4 * 1024 * 1024
+"""These two limits end what one checkpoint moves of one table, so that the checkpoint is not held up for long."""
+
+Groups = Mapping[bytes, dict[bytes, Any]]
+
+
+class UnchunkedTable(FileTable, Protocol):
+    def twin(self) -> UnchunkedTable: ...
+    def write(self, writer: Any, groups: Groups, dropped: Iterable[bytes]) -> None: ...
+
+
+class UnchunkedResults:
+    """Presents the results, which formats 1 and 2 stored in one group, as a group for each invocation."""
+
+    def __init__(self, table: UnchunkedTable, tombstone: object) -> None:
+        self._table = table
+        self._tombstone = tombstone
+
+    def twin(self) -> UnchunkedResults:
+        return UnchunkedResults(self._table.twin(), self._tombstone)
+
+    def get(self, reader: Any, group: bytes, sub: bytes) -> Any | None:
+        return None if sub else self._table.get(reader, b"", group)
+
+    def page(
+        self, reader: Callable[[], Any], group: bytes, start: bytes, rows_max: int
+    ) -> tuple[list[tuple[bytes, Any]], bool]:
+        return list(self.rows(reader(), group, start)), False
+
+    def rows(self, reader: Any, group: bytes, start: bytes, type: Any = None) -> Iterator[tuple[bytes, Any]]:
+        if (value := self.get(reader, group, start)) is not None:
+            yield b"", value
+
+    def groups(self, reader: Callable[[], Any], prefix: bytes, start: bytes) -> Iterator[bytes]:
+        start = max(start, prefix)
+        while (found := self._table.page(reader, b"", start, 1)[0]) and found[0][0].startswith(prefix):
+            yield found[0][0]
+            start = found[0][0] + b"\x00"
+
+    def write(self, writer: Any, groups: Groups, dropped: Iterable[bytes]) -> None:
+        values = dict.fromkeys(dropped, self._tombstone) | {group: rows[b""] for group, rows in groups.items() if rows}
+        self._table.write(writer, {b"": values}, ())
+
+
+class MigratingTable:
+    """Implements `FileTable` for a file in which some groups may still have the earlier layout."""
+
+    def __init__(self, old: FileTable, new: FileTable) -> None:
+        self._old = old
+        self._new = new
+
+    def twin(self) -> MigratingTable:
+        return MigratingTable(self._old.twin(), self._new.twin())
+
+    def get(self, reader: Any, group: bytes, sub: bytes) -> Any | None:
+        row = self._old.get(reader, group, sub)
+        return self._new.get(reader, group, sub) if row is None else row
+
+    def page(
+        self, reader: Callable[[], Any], group: bytes, start: bytes, rows_max: int
+    ) -> tuple[list[tuple[bytes, Any]], bool]:
+        found = self._old.page(reader, group, start, rows_max)
+        return found if found[0] else self._new.page(reader, group, start, rows_max)
+
+    def rows(self, reader: Any, group: bytes, start: bytes, type: Any = None) -> Iterator[tuple[bytes, Any]]:
+        yield from self._old.rows(reader, group, start)
+        yield from self._new.rows(reader, group, start)
+
+    def groups(self, reader: Callable[[], Any], prefix: bytes, start: bytes) -> Iterator[bytes]:
+        """A checkpoint between two steps may move a group, so both layouts are searched again after a checkpoint."""
+        transaction = reader()
+        while True:
+            for group in heapq.merge(self._old.groups(reader, prefix, start), self._new.groups(reader, prefix, start)):
+                yield group
+                if reader() is not transaction:
+                    transaction, start = reader(), group + b"\x00"
+                    break
+            else:
+                return
+
+
+def take_out(old: UnchunkedTable, writer: Any, changed: Groups, dropped: Collection[bytes]) -> Groups:
+    """Delete from ``old`` the groups that a checkpoint changes, and some more. Return all that is to be chunked."""
+    moved = {group: {} if group in dropped else dict(old.rows(writer, group, b"")) for group in changed}
+    count = size = 0
+    for group in old.groups(lambda: writer, b"", b""):
+        if group not in moved:
+            rows = moved[group] = dict(old.rows(writer, group, b""))
+            count += len(rows)
+            size += sum(len(getattr(row, "raw", row)) for row in rows.values() if type(row) is not int)
+            if count >= MOVED_ROWS_MAX or size >= MOVED_BYTES_MAX:
+                break
+    old.write(writer, {}, moved)
+    return {group: rows | changed.get(group, {}) for group, rows in moved.items()}

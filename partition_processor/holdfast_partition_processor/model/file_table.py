@@ -1,0 +1,27 @@
+"""What the store reads from a table in its file, however the rows are laid out there."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any, Protocol
+
+
+class FileTable(Protocol):
+    """Every method is given the transaction. A callable ``reader`` returns the current one, which may be replaced
+    between two steps of an iteration."""
+
+    def get(self, reader: Any, group: bytes, sub: bytes) -> Any | None: ...
+
+    def page(
+        self, reader: Callable[[], Any], group: bytes, start: bytes, rows_max: int
+    ) -> tuple[list[tuple[bytes, Any]], bool]:
+        """Return about ``rows_max`` rows from ``start`` on, perhaps still encoded, and whether more may follow."""
+
+    def rows(self, reader: Any, group: bytes, start: bytes, type: Any = None) -> Iterator[tuple[bytes, Any]]:
+        """Yield all rows from ``start`` on. ``type`` may have only the first fields of the table's rows."""
+
+    def groups(self, reader: Callable[[], Any], prefix: bytes, start: bytes) -> Iterator[bytes]:
+        """Yield the groups that begin with ``prefix`` and have rows, ascending, from ``start`` on."""
+
+    def twin(self) -> FileTable:
+        """Return the same table for another thread."""

@@ -1,0 +1,156 @@
+"""A table whose groups belong to invocations, stored in chunks under keys that grow with time.
+
+::
+
+    group = sortable invocation id      key  | created_ms u64 | sortable id | last sub in the chunk |
+                                        row  {sub: row, ...}
+
+A checkpoint writes all that an invocation added to the table as one chunk. The ids of workflows and of calls with an
+idempotency key are hashes; with the creation time in front, their chunks are appended side by side instead of touching
+a page of their own each. The invocation's row holds that time, so INVOCATIONS is the index by id, and a group exists
+only while its invocation does.
+
+The chunks of a group hold disjoint ranges of subs, so a look-up reads one chunk. Where a chunk ends depends on when a
+replica wrote its checkpoints; what is read, and what is hashed to compare replicas, does not.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator, Mapping
+from itertools import groupby
+from typing import Any
+
+import msgspec
+
+from holdfast_partition_processor.model.invocation import Invocation
+from holdfast_partition_processor.model.tables import Table, in_range
+from holdfast_partition_processor.tables.overlay import MISSING, TOMBSTONE, Rows
+from holdfast_partition_processor.tables.stored_table import StoredTable
+
+CHUNK_BYTES_MAX = 32 * 1024
+CHUNK_ROWS_MAX = 128
+"""These two limits bound the cost of a look-up, which decodes a whole chunk. A single row may be larger."""
+SUB_BYTES_IN_KEY = 200
+"""Longer subs are cut off in keys. Those that begin alike therefore share a chunk, whatever its size."""
+IDS_AT_ONCE = 64
+
+
+def chunks_of(table: Table[Any]) -> Table[Rows]:
+    """Return the table of the file that holds the chunks of ``table``."""
+    row: Any = table.row
+    return Table(f"{table.name}_chunks", dict[bytes, row])
+
+
+class ChunkedTable:
+    """Implements `FileTable`. The methods that read raise StoreCorrupted."""
+
+    def __init__(self, chunks: StoredTable, invocations: StoredTable) -> None:
+        self._chunks = chunks
+        self._invocations = invocations
+        self._encode = msgspec.msgpack.Encoder().encode
+
+    def twin(self) -> ChunkedTable:
+        return ChunkedTable(self._chunks.twin(), self._invocations.twin())
+
+    # ------------------------------------------------------------ reading
+
+    def get(self, reader: Any, group: bytes, sub: bytes) -> Any | None:
+        dated = self._stored_group(reader, group)
+        return None if dated is None else self._chunk_at(reader, dated, sub)[1].get(sub)
+
+    def page(
+        self, reader: Callable[[], Any], group: bytes, start: bytes, rows_max: int
+    ) -> tuple[list[tuple[bytes, Any]], bool]:
+        """Return the rows of whole chunks, until there are at least ``rows_max``, and whether more may follow."""
+        found: list[tuple[bytes, Any]] = []
+        for rows in self._chunks_from(reader(), group, start):
+            found += rows
+            if len(found) >= rows_max:
+                return found, True
+        return found, False
+
+    def rows(self, reader: Any, group: bytes, start: bytes, type: Any = None) -> Iterator[tuple[bytes, Any]]:
+        for rows in self._chunks_from(reader, group, start):
+            yield from rows
+
+    def groups(self, reader: Callable[[], Any], prefix: bytes, start: bytes) -> Iterator[bytes]:
+        start, more = max(start, prefix), True
+        while more:
+            invocations, more = self._invocations.page(reader, b"", start, IDS_AT_ONCE)
+            for group, row in invocations:
+                if not group.startswith(prefix):
+                    return
+                if self._chunks.page(reader, _dated(group, row.decode()), b"", 1)[0]:
+                    yield group
+                start = group + b"\x00"
+
+    def _stored_group(self, reader: Any, group: bytes) -> bytes | None:
+        """Return the group of the chunks of the invocation that the file has under this id, if it has one."""
+        row = self._invocations.get(reader, b"", group)
+        return None if row is None else _dated(group, row)
+
+    def _chunk_at(self, reader: Any, dated: bytes, sub: bytes) -> tuple[bytes | None, Rows]:
+        """Return the key and rows of the chunk whose range has ``sub``; None and no rows behind the last chunk."""
+        found, _ = self._chunks.page(lambda: reader, dated, sub[:SUB_BYTES_IN_KEY], 1)
+        return (found[0][0], found[0][1].decode()) if found else (None, {})
+
+    def _chunks_from(self, reader: Any, group: bytes, start: bytes) -> Iterator[list[tuple[bytes, Any]]]:
+        dated = self._stored_group(reader, group)
+        for _, chunk in () if dated is None else self._chunks.rows(reader, dated, start[:SUB_BYTES_IN_KEY]):
+            yield [(sub, chunk[sub]) for sub in sorted(chunk) if sub >= start]
+
+    # ------------------------------------------------------------ writing
+
+    def write(
+        self, writer: Any, groups: Mapping[bytes, Rows], dropped: Collection[bytes], invocations: Rows, since: int
+    ) -> None:
+        """Delete the groups that were ``dropped``, then add the rows of ``groups``.
+
+        Call it before the changed ``invocations`` are written. ``since`` is the last log entry that the file holds."""
+        gone = [dated for group in dropped if (dated := self._stored_group(writer, group)) is not None]
+        chunks: dict[bytes, Rows] = {}
+        for group, rows in groups.items():
+            if not rows:
+                continue
+            row = invocations.get(group, MISSING)
+            if row is MISSING:
+                row = self._invocations.get(writer, b"", group)
+            assert row is not None, "a group exists only while its invocation does"
+            assert row is not TOMBSTONE, "a group is deleted with its invocation"
+            dated = _dated(group, row)
+            is_new = group in dropped or (row.incarnation > since and not row.checkpoints)
+            chunks[dated] = self._split(rows) if is_new else self._merge(writer, dated, rows)
+        self._chunks.write(writer, chunks, gone)
+
+    def _merge(self, writer: Any, dated: bytes, rows: Rows) -> Rows:
+        """Return the chunks to write so that a stored group also has ``rows``. Most lie behind all that it has."""
+        chunks: Rows = {}
+        left = sorted(rows, reverse=True)
+        while left:
+            key, chunk = self._chunk_at(writer, dated, left[-1])
+            while left and (key is None or left[-1][:SUB_BYTES_IN_KEY] <= key):
+                sub = left.pop()
+                chunk[sub] = rows[sub]
+            chunks |= self._split(chunk)
+        return chunks
+
+    def _split(self, rows: Rows) -> Rows:
+        """Return ``rows`` as encoded chunks, by their keys."""
+        whole = self._encode(rows)
+        if len(rows) == 1 or (len(whole) <= CHUNK_BYTES_MAX and len(rows) <= CHUNK_ROWS_MAX):
+            return {max(rows)[:SUB_BYTES_IN_KEY]: msgspec.Raw(whole)}
+        parts: list[Rows] = [{}]
+        size = 0
+        for _, subs in groupby(sorted(rows), lambda sub: sub[:SUB_BYTES_IN_KEY]):
+            alike = {sub: msgspec.Raw(self._encode(rows[sub])) for sub in subs}
+            added = sum(map(len, alike.values()))
+            if parts[-1] and (size + added > CHUNK_BYTES_MAX or len(parts[-1]) >= CHUNK_ROWS_MAX):
+                parts.append({})
+                size = 0
+            parts[-1] |= alike
+            size += added
+        return {max(part)[:SUB_BYTES_IN_KEY]: part for part in parts}
+
+
+def _dated(group: bytes, row: Invocation) -> bytes:
+    return in_range(row.created_ms).to_bytes(8, "big") + group

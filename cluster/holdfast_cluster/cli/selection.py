@@ -95,7 +95,7 @@ def _candidates(selection: InvocationFilter) -> admin_pb2.ListInvocationsRequest
         handler=selection.handler,
         key=selection.key if selection.scope is None else None,
         deployment_id=selection.deployment,
-        statuses=sorted(statuses),
+        statuses=[admin_pb2.InvocationStatus.Value(name) for name in sorted(statuses)],
         attributes=dict(selection.attributes),
         created_after_ms=max(0, selection.created_after_ms or 0),
         created_before_ms=max(0, selection.created_before_ms or 0),

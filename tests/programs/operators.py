@@ -30,8 +30,9 @@ class Operator(Protocol):
         ...
 
 
-async def read_all(stream: ItemStream[Any]) -> list[Any]:
-    items: list[Any] = []
+async def read_all(stream: ItemStream[Any], items: list[Any] | None = None) -> list[Any]:
+    """Collect the valid items, in ``items`` if the caller wants them even when the invocation fails."""
+    items = [] if items is None else items
     async for item in stream:
         if isinstance(item, Rewind):
             assert item.keep < len(items), "there is something to take back"

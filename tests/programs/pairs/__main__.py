@@ -1,0 +1,63 @@
+"""``python -m tests.programs.pairs``: run random scenarios in which features meet, and check the manual's promises.
+
+Prints in how many calls each pair of features met. Fails if a promise is broken, or if a pair never met. To try another
+release, export its five source folders and put them first on PYTHONPATH.
+"""
+
+from __future__ import annotations
+
+import argparse
+import logging
+import sys
+import time
+from collections import Counter, defaultdict
+
+from tests.programs.pairs import coverage
+from tests.programs.pairs.drawing import draw
+from tests.programs.pairs.run import run
+from tests.programs.pairs.search import run_seed, violations_in
+
+SEEDS_SHOWN = 8
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m tests.programs.pairs", description=__doc__)
+    parser.add_argument("--seed", type=int, default=1, help="the first seed (default: 1)")
+    parser.add_argument("--scenarios", type=int, default=200, help="how many seeds to run (default: 200)")
+    parser.add_argument("--seconds", type=float, default=float("inf"), help="start no scenario after this time")
+    parser.add_argument("--keep-going", action="store_true", help="continue after failures, and group them by property")
+    parser.add_argument("--history", action="store_true", help="run only the first seed, and print all that happened")
+    options = parser.parse_args()
+    logging.disable(logging.ERROR)  # attempts fail all the time here
+    if options.history:
+        return print_history(options.seed)
+    deadline, count = time.monotonic() + options.seconds, 0
+    pairs: coverage.Pairs = Counter()
+    failures: dict[str, dict[int, str]] = defaultdict(dict)
+    while count < options.scenarios and time.monotonic() < deadline and (options.keep_going or not failures):
+        seed, count = options.seed + count, count + 1
+        verdict = run_seed(seed)
+        pairs += verdict.pairs
+        for violated, detail in verdict.violations:
+            failures[violated].setdefault(seed, detail)
+    print(f"{count:,} scenarios; the number of calls in which two features met:\n\n{coverage.matrix(pairs)}\n")
+    for violated, details in sorted(failures.items()):
+        seeds = list(details)
+        print(f"{violated} is violated by {len(seeds):,} of them, first by {', '.join(map(str, seeds[:SEEDS_SHOWN]))}")
+        print(f"    seed {seeds[0]}: {details[seeds[0]]}")
+    if never := coverage.missing(pairs):
+        print(f"{len(never)} of {len(coverage.PAIRS)} pairs never met")
+    return int(bool(failures or never))
+
+
+def print_history(seed: int) -> int:
+    history = run(draw(seed))
+    print(history.describe())
+    violations = violations_in(history)
+    for violated, detail in violations:
+        print(f"{violated}: {detail}")
+    return int(bool(violations))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,333 @@
+"""A node and an app on a `VirtualLoop`, with the controls of clients and operators.
+
+These are the parts of `holdfast.testing`, with what a scenario needs besides: several partitions, an app or a node
+that stays away, operators' commands, and the HTTP routes of scopes. This is the only module of the package that
+touches internals, and it works with earlier releases too, so that a scenario can be run against them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import math
+from collections import defaultdict
+from collections.abc import Callable, Coroutine, Iterator, Mapping
+from functools import partial
+from random import Random
+from typing import Any, NamedTuple
+
+from holdfast import Client, Codec
+from holdfast.testing._app import UNAVAILABLE, EngineApp
+from holdfast.testing._driver import EngineConnection, EngineFailed
+from holdfast.testing._node import DIRECTORY, NAME, SEGMENT_BYTES, EngineNode
+from holdfast_cluster.admin.limits import set_limit
+from holdfast_cluster.admin.schedules import ScheduleAdmin
+from holdfast_cluster.http.http_message import Request
+from holdfast_cluster.ingress.fresh_ids import FreshIds
+from holdfast_cluster.ingress.ingress import Ingress, IngressOptions
+from holdfast_cluster.ingress.ingress_grpc import GrpcIngress
+from holdfast_cluster.ingress.ingress_http import IngressHttp
+from holdfast_cluster.routing.router import Router
+from holdfast_log.journal.identity import NodeIdentity
+from holdfast_log.node.log_node import LogNode
+from holdfast_log.node.options import LogOptions
+from holdfast_log.simulated_disk import SimulatedDisk
+from holdfast_partition_processor.catalog.catalog import Catalog
+from holdfast_partition_processor.invoker.invoker import Invoker, InvokerOptions
+from holdfast_partition_processor.leader.comebacks import EndpointComebacks
+from holdfast_partition_processor.leader.leadership import LeaderDuties
+from holdfast_partition_processor.leader.processor import PartitionProcessor
+from holdfast_partition_processor.leader.stalled import StalledInvocations
+from holdfast_partition_processor.machine.deployments import CatalogRows
+from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.command import Deployment, Kill
+from holdfast_partition_processor.model.ids import partition_of_id
+from holdfast_partition_processor.model.invocation import Status
+from holdfast_partition_processor.tables.memory_store import MemoryStore
+from holdfast_proto import admin_pb2 as admin
+from holdfast_proto import protocol_pb2 as protocol
+from holdfast_proto.framing import HEADER_BYTES
+from holdfast_proto.identifiers import decode_invocation_id, encode_invocation_id
+from tests.programs.pairs.scenario import START_MS, Scenario
+from tests.programs.pairs.virtual_loop import LockstepThreads, VirtualLoop
+
+PERMIT_TABLES = ("limits", "limit_queue", "limit_places", "limit_turns", "retained_permits")
+
+
+class Listed(NamedTuple):
+    """An invocation as an operator sees it. Times are seconds since the start."""
+
+    id: str
+    headers: Mapping[str, str]
+    accepted: float
+    ended: float
+
+
+class Rig:
+    """Has what `EngineConnection` needs of a driver."""
+
+    def __init__(self, loop: VirtualLoop, scenario: Scenario, codec: Codec | None) -> None:
+        self._loop = loop
+        self._rng = Random(scenario.seed)
+        self._scenario = scenario
+        self._clock = _Clock(loop)
+        self._disk = SimulatedDisk()
+        self._is_woken = False
+        self._node_is_up = asyncio.Event()
+        self.failure: asyncio.Future[None] = loop.create_future()
+        """Raises when the node or the app meets an internal error."""
+        loop.set_exception_handler(lambda _, context: self._failed(context.get("exception") or Exception(context)))
+        self.app = _App(
+            self._clock, self._wake, replays=scenario.inactivity_seconds == 0, crash_rate=0.0, dice=self._rng,
+            resources={}, interceptors=(), codec=codec, on_failure=lambda *_: None,
+        )  # fmt: skip
+        self.threads = LockstepThreads(loop, self.app._threads[1])
+        self.client = Client(timeout=None, codec=codec, connection=EngineConnection(self))
+        self._start_node()
+        self._show_life()
+
+    def close(self) -> None:
+        self._node_is_up.clear()
+        self.threads.kill()
+        self.app.close()
+        self._node.process.end()
+
+    # ------------------------------------------------------------ node and app
+
+    def _start_node(self) -> None:
+        self._node = _Node(self._clock, self._disk, self.app, self._failed, self._scenario.partitions, self._rng)
+        self.app.connect(self._node.process)
+        assert self._clock.scheduler.run_until(lambda: self._node.leads), "the node does not start"
+        self._node_is_up.set()
+        self._wake()
+
+    def _wake(self) -> None:
+        if not self._is_woken:
+            self._is_woken = True
+            self._loop.call_soon(self._exchange)
+
+    def _exchange(self) -> None:
+        self._is_woken = False
+        self._clock.scheduler.run(0.0)
+        if self._node_is_up.is_set() and self.app.exchange():
+            self._wake()
+
+    def _show_life(self) -> None:
+        self.app.show_life()
+        self._loop.call_later(1.0, self._show_life)
+
+    def _failed(self, error: BaseException) -> None:
+        if not self.failure.done():
+            failed = EngineFailed(repr(error))
+            failed.__cause__ = error
+            self.failure.set_exception(failed)
+
+    def deploy(self, services: list[Any], take_over: bool) -> None:
+        manifest, address = self.app.serve(services)
+        self._node.register(manifest, address)
+        if take_over:
+            self.app.take_over(address)
+            self.threads.kill()
+        self._wake()
+
+    def kill_app(self) -> None:
+        self.app.crash()
+        self.threads.kill()
+
+    async def restart_node(self, seconds: float) -> None:
+        """The app's threads end too: the manual allows them to run beside their successors, so they prove nothing."""
+        self._node_is_up.clear()
+        self._node.end()
+        self.app.disconnect()
+        self.threads.kill()
+        await asyncio.sleep(seconds)
+        self._start_node()
+
+    # ------------------------------------------------------------ clients
+
+    async def ask(self, method: str, request: object) -> Any:
+        if isinstance(request, admin.PutScheduleRequest):
+            return await self._in_node(lambda: self._node.schedules.put(request))
+        while not self._node_is_up.is_set():
+            await self._node_is_up.wait()
+        self._wake()
+        return await self._node.ask(method, request)
+
+    wait = ask
+
+    async def post(self, path: str, headers: Mapping[str, str], body: bytes) -> Any:
+        """Send a request to the HTTP ingress, and return the JSON of its answer."""
+        responder = _Responder(self._loop.create_future())
+        request = Request(b"POST", path.encode(), {k.encode(): v.encode() for k, v in headers.items()}, body)
+        self._node.process.run(lambda: self._node.http(request, responder))
+        self._wake()
+        status, answer = await responder.answer
+        assert status < 300, f"{path}: {status} {answer}"
+        return json.loads(answer)
+
+    # ------------------------------------------------------------ operators
+
+    async def _in_node(self, work: Callable[[], Coroutine[Any, Any, Any]]) -> Any:
+        ended: asyncio.Future[asyncio.Task[Any]] = self._loop.create_future()
+        process = self._node.process
+        process.run(lambda: process.loop.create_task(work()).add_done_callback(ended.set_result))
+        self._wake()
+        return (await ended).result()
+
+    async def set_limit(self, pattern: str, at_once: int | None) -> None:
+        request = admin.SetLimitRequest(rule=admin.LimitRule(pattern=pattern, at_once=at_once), remove=at_once is None)
+        await self._in_node(lambda: self._node.set_limit(request))
+
+    async def backfill(self, schedule: str, start: float, end: float) -> None:
+        from_ms, until_ms = START_MS + int(start * 1000), START_MS + int(end * 1000)
+        request = admin.RunScheduleRequest(name=schedule, from_ms=from_ms, until_ms=until_ms)
+        await self._in_node(lambda: self._node.schedules.run(request))
+
+    async def kill(self, invocation_id: str) -> None:
+        raw_id, durable = decode_invocation_id(invocation_id), self._loop.create_future()
+        processor = self._node.processors[partition_of_id(raw_id, self._scenario.partitions)]
+        self._node.process.run(lambda: processor.submit(Kill(raw_id), partial(durable.set_result, None)))
+        self._wake()
+        await durable
+
+    def invocations(self) -> Iterator[Listed]:
+        for processor in self._node.processors.values():
+            for sub, row in list(processor.storage.scan(t.INVOCATIONS, b"")):
+                first = processor.storage.get(t.JOURNAL, sub, bytes(4))
+                headers = protocol.InputCommandMessage.FromString(first.raw[HEADER_BYTES:]).headers
+                yield Listed(
+                    encode_invocation_id(row.id),
+                    {header.key: header.value for header in headers},
+                    (row.created_ms - START_MS) / 1000,
+                    (row.completed_ms - START_MS) / 1000 if row.status is Status.COMPLETED else math.inf,
+                )
+
+    def limit_rows(self) -> list[str]:
+        """The rows that record permits and queues."""
+        return [
+            f"{table.name}: {row}"
+            for processor in self._node.processors.values()
+            for table in t.ALL_TABLES
+            if table.name in PERMIT_TABLES
+            for group in processor.storage.scan_groups(table, b"")
+            for _, row in processor.storage.scan(table, group)
+        ]
+
+    def disk_content(self) -> bytes:
+        return b"".join(self._disk.content(path) for path in self._disk.paths())
+
+
+class _Clock:
+    """Stands in for `EngineClock`."""
+
+    def __init__(self, loop: VirtualLoop) -> None:
+        self._loop = loop
+        self.scheduler = loop.scheduler
+
+    def now_ms(self) -> int:
+        return START_MS + round(self.scheduler.now() * 1000)
+
+    def call_later(self, delay_ms: int, callback: Callable[[], object]) -> asyncio.TimerHandle:
+        return self._loop.call_later(delay_ms / 1000, callback)
+
+
+class _App(EngineApp):
+    """Can be away. Also stands in for the node's `EndpointWatch`."""
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self.is_away = False
+        self.dispatched: dict[str, list[tuple[float, bool]]] = defaultdict(list)
+        """By invocation id: when the node sent an attempt, and whether the app was there."""
+        self._on_return: list[Callable[[], object]] = []
+
+    def come_back(self) -> None:
+        self.is_away = False
+        callbacks, self._on_return = self._on_return, []
+        for callback in callbacks:
+            callback()
+
+    def when_up(self, deployment: Deployment, call: Callable[[], None]) -> None:
+        self._on_return.append(partial(self._process.call_soon, call))
+        if not self.is_away:
+            self.come_back()
+
+    def open(self, address: str, user: Any) -> None:
+        self.dispatched[encode_invocation_id(user.invocation.id)].append((self._process.now(), not self.is_away))
+        if self.is_away:
+            self._process.call_soon(partial(user.lost, UNAVAILABLE, "connection refused"))
+        else:
+            super().open(address, user)
+
+
+class _Responder:
+    def __init__(self, answer: asyncio.Future[tuple[int, bytes]]) -> None:
+        self.answer = answer
+
+    def respond(self, status: int, headers: bytes, body: bytes = b"") -> None:
+        self.answer.set_result((status, body))
+
+
+class _Node(EngineNode):
+    """An `EngineNode` with several partitions, whose ids and retry delays come from ``rng``."""
+
+    def __init__(
+        self, clock: Any, disk: SimulatedDisk, app: _App, failed: Callable[..., None], partitions: int, rng: Random
+    ) -> None:
+        self._partitions = partitions
+        self._rng = rng
+        self.processors: dict[int, PartitionProcessor] = {}
+        super().__init__(clock, disk, app, failed)
+
+    def _start(self) -> None:
+        clock_ms = self._clock.now_ms
+        self._log = LogNode.recover(
+            DIRECTORY,
+            identity=NodeIdentity(NAME, NAME),
+            partitions=self._partitions,
+            options=LogOptions(segment_bytes=SEGMENT_BYTES, disk_reserve_bytes=0),
+            disk=self._disk,
+            scheduler=self.process,
+        )
+        self._log.on_fatal = self._failed
+        self._router = Router(self._partitions)
+        for partition in range(self._partitions):
+            self.processors[partition] = PartitionProcessor(
+                self._log.group(partition),
+                MemoryStore(),
+                partitions=self._partitions,
+                clock_ms=clock_ms,
+                duties=self._duties,
+                on_deployments=self._set_deployments,
+                on_fatal=self._failed,
+                on_leader=self._router.changed,
+            )
+            self._router.host(self.processors[partition])
+        self._processor = self.processors[0]
+        options, ids = IngressOptions(request_seconds_max=math.inf), FreshIds(clock_ms, self._rng.randbytes)
+        self._ingress = Ingress(self._router, lambda: self._catalog, clock_ms, options, ids)
+        self._servicer = GrpcIngress(self._ingress)
+        self.http = IngressHttp(self._ingress)
+        self.schedules = ScheduleAdmin(self.processors, self._partitions, lambda: self._catalog)
+        for processor in self.processors.values():
+            processor.start()
+        self._log.begin()
+
+    def _duties(self, processor: PartitionProcessor) -> LeaderDuties:
+        app, catalog = self._sessions, lambda: self._catalog
+        return LeaderDuties(
+            processor,
+            invoker=lambda host: Invoker(host, app, catalog, InvokerOptions(), self._rng),
+            courier=self._router.deliver,
+            stalled=lambda _: StalledInvocations(processor.storage, EndpointComebacks(processor, catalog, app)),
+            catalog=catalog,
+        )
+
+    def _set_deployments(self, rows: CatalogRows) -> None:
+        version = self._processor.deployments_index
+        self._catalog = Catalog.of(rows.deployments, self._catalog.defaults, rows.overrides, rows.limits, version)
+        for processor in self.processors.values():
+            processor.catalog_changed()
+
+    async def set_limit(self, request: admin.SetLimitRequest) -> None:
+        await set_limit(self._processor, lambda: self._catalog.flows.rules, request)

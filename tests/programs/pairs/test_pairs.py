@@ -1,0 +1,72 @@
+"""Fixed seeds in which every pair of features meets. `python -m tests.programs.pairs` searches further."""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+
+import pytest
+from msgspec.structs import replace
+
+from tests.programs.pairs import coverage
+from tests.programs.pairs import scenario as s
+from tests.programs.pairs.drawing import draw
+from tests.programs.pairs.run import run
+from tests.programs.pairs.search import run_seed, violations_in
+
+SEEDS = range(1, 81)
+
+
+@pytest.fixture(autouse=True)
+def without_logs_of_failed_attempts(caplog):
+    caplog.set_level(logging.CRITICAL, "holdfast")
+
+
+@pytest.mark.slow(40)
+@pytest.mark.timeout(600)
+def test_promises_hold_where_features_meet_and_every_pair_meets() -> None:
+    pairs, violations = Counter(), []
+    for seed in SEEDS:
+        verdict = run_seed(seed)
+        pairs += verdict.pairs
+        violations += [f"--seed {seed} --history: {name}: {detail}" for name, detail in verdict.violations]
+    print(coverage.matrix(pairs))
+    assert not violations, "\n".join(violations)
+    assert not coverage.missing(pairs), coverage.matrix(pairs)
+
+
+def test_a_seed_gives_the_same_history_each_time() -> None:
+    assert run(draw(6)).describe() == run(draw(6)).describe()
+
+
+def scenario_of(*timeline, schedules=()) -> s.Scenario:
+    planned = tuple(s.Planned(second, 0, action) for second, action in timeline)
+    return s.Scenario(0, 1, False, 60, 1, (s.Version(bank=2, own=1),), schedules, planned)
+
+
+def violated(history) -> set[str]:
+    return {violation.property for violation in violations_in(history)}
+
+
+@pytest.mark.parametrize(("size", "expected"), [(2, set()), (1, {"limit.at_once"}), (3, {"limit.uses_its_room"})])
+def test_the_model_accepts_only_the_limit_that_was_in_force(size, expected) -> None:
+    calls = [s.Call(f"call{number}", s.JOBS, "declares", (s.Work(8),), tenant="t0") for number in range(3)]
+    history = run(scenario_of(*[(1, s.Send(call)) for call in calls]))
+    history.scenario = replace(history.scenario, versions=(s.Version(bank=size, own=1),))
+    assert violated(history) == expected
+
+
+def test_the_model_notices_a_run_that_was_dropped() -> None:
+    schedule = s.Schedule(s.Call("plan", s.JOBS, "free", (s.Work(1),)), 5, 4, "skip", "none", in_code=True)
+    history = run(scenario_of((7, s.NodeDown(10)), schedules=(schedule,)))
+    assert violated(history) == set()
+    del history.invocations["plan@10"]
+    assert violated(history) == {"schedule.late_is_on_time"}
+
+
+@pytest.mark.parametrize(("ttl", "expected"), [(1, {("checkpoints", "state expiry")}), (8, set())])
+def test_a_pair_counts_only_if_both_features_took_effect(ttl, expected) -> None:
+    """The call is under a limit that has room, and with a long ``ttl`` nothing expires."""
+    operations = s.Set("a", ttl), s.Checkpoint(), s.Sleep(2), s.Get("a")
+    call = s.Call("call", s.ACCOUNTS, "declares", operations, key="ada", tenant="t0")
+    assert set(coverage.pairs_in(run(scenario_of((1, s.Send(call)))))) == expected

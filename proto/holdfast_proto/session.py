@@ -49,7 +49,9 @@ FLUSH_BYTES_MAX = 256 * 1024
 """A flush ends after this many bytes; what is left goes into the next, as the peer reads each in one turn of its event
 loop. One piece may be larger by itself, and takes the stream's end along: what came together is stored together."""
 LARGE_BYTES = 64 * 1024
-"""Flushes above this are written and read without protobuf, which copies all twice."""
+"""Pieces above this size are not joined with their neighbours, which would copy them."""
+UNCOPIED_BYTES = 2 * FLUSH_BYTES_MAX
+"""Only a flush with a large piece exceeds this. It is written and read without protobuf, which would copy it twice."""
 END_BYTES_MAX = 64
 """Of a stream's last frame if it says no more than that: so long is none that has something to tell."""
 PIECES_MAX = 32
@@ -398,7 +400,7 @@ class Session(Flow):
             ids, frames = ids[:count], frames[:count]
         else:
             self._ids, self._frames, self.outgoing_bytes = [], [], 0
-        if hello is None and size > LARGE_BYTES:
+        if hello is None and size > UNCOPIED_BYTES:
             return _join_flush(ids, frames)
         return ep.SessionFlush(stream_ids=ids, frames=frames, hello=hello).SerializeToString()
 
@@ -408,7 +410,7 @@ class Session(Flow):
         """Hand one message to the streams it is for. Raises SessionViolation."""
         ids: Sequence[int]
         frames: Sequence[bytes]
-        if len(data) > LARGE_BYTES and self.ready and (split := _split_flush(data)) is not None:
+        if len(data) > UNCOPIED_BYTES and self.ready and (split := _split_flush(data)) is not None:
             ids, frames = split
         else:
             try:
@@ -417,7 +419,7 @@ class Session(Flow):
                 raise SessionViolation(f"{len(data)} bytes that are not a SessionFlush: {error}") from error
             if not self.ready:
                 self._take_hello(flush)
-            ids, frames = flush.stream_ids, flush.frames
+            ids, frames = flush.stream_ids[:], flush.frames[:]  # Each pass over a repeated field would copy it.
         if len(ids) != len(frames):
             raise SessionViolation(f"a flush has {len(ids)} stream ids for {len(frames)} pieces of frames")
         self._outstanding += sum(map(len, frames))

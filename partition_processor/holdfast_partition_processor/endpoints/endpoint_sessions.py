@@ -66,6 +66,7 @@ class Endpoint:
         self._refresh: asyncio.TimerHandle | None = None
         self._look_up_not_before = 0.0  # loop time
         self._family = 0  # which of the families of numbers is used
+        self._admitting = False
         self._by_name = False
         self._stale = False  # nobody needed to know for a while where the processes are
         self._closed = False
@@ -140,9 +141,15 @@ class Endpoint:
 
     def on_room(self) -> None:
         """Let in who waits, in order, while there is room."""
-        while self.waiting and (process := self._choose()) is not None:
-            assert process.session is not None
-            process.session.mux.open(self.waiting.popleft())
+        if not self.waiting or self._admitting:
+            return  # A user that gives its stream back at once must not recurse into the loop below.
+        self._admitting = True
+        try:
+            while self.waiting and (process := self._choose()) is not None:
+                assert process.session is not None
+                process.session.mux.open(self.waiting.popleft())
+        finally:
+            self._admitting = False
         if self.waiting:
             self._connect_missing()
 

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from itertools import pairwise
 
 import pytest
 
 from holdfast_log.types import LogFull, NotLeader, Overloaded
+from holdfast_partition_processor.invoker.attempt import Phase
 from holdfast_partition_processor.invoker.invoker import InvokerOptions
+from holdfast_partition_processor.invoker.state_reads import TURN_BYTES_MAX, VALUE_BYTES
 from holdfast_partition_processor.model.action import ForwardNotifications, SuspendAttempt
 from holdfast_partition_processor.model.command import AttemptFailed, Effects, HandlerOptions, HandlerType
 from holdfast_proto import endpoint_pb2 as ep
@@ -265,3 +268,24 @@ async def test_a_step_whose_outcome_the_app_keeps_is_acknowledged_in_the_place_o
     await bench.until(lambda: any(code == M.SIGNAL for code, _ in seen.frames))
     assert seen.opening.features >= 3
     assert [encode_frame(code, body) for code, body in seen.frames[-4:]] == [outcome(2), ack(300), SIGNAL, ack(1)]
+
+
+@pytest.mark.parametrize("connected", [True, False])
+async def test_large_states_are_read_over_many_iterations_of_the_event_loop(bench: Bench, connected: bool) -> None:
+    if connected:
+        await bench.commands(bench.start(bench.row(), INPUT))
+    bench.endpoint.scripts["add"] = hangs
+    values = TURN_BYTES_MAX // VALUE_BYTES // 10
+    rows = [bench.row("add", "counter", str(number), HandlerType.EXCLUSIVE) for number in range(300)]
+    for row in rows:
+        bench.host.state["counter", row.target.key] = [(b"%d" % number, b"") for number in range(values)]
+        bench.start(row, INPUT)
+    opened = [0]
+    async with asyncio.timeout(30):
+        while opened[-1] < len(rows):
+            opened.append(sum(bench.invoker.attempt(row.id).phase is Phase.OPEN for row in rows))
+            await asyncio.sleep(0)
+    assert max(after - before for before, after in pairwise(opened)) <= 20
+    await bench.until(lambda: len(bench.endpoint.opened) == len(rows) + connected)
+    seen = bench.endpoint.opened[connected:]
+    assert [(each.start.key, len(each.start.state_map)) for each in seen] == [(row.target.key, values) for row in rows]

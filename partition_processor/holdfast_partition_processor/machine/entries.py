@@ -52,6 +52,7 @@ them to run at the same time: the others are spread over all."""
 CALLS = frozenset({int(M.CALL), int(M.ONE_WAY_CALL)})
 PROMISE_COMPLETED = Failure(409, "the promise was already completed")
 _PENDING = Promise()
+_RUN_COMPLETION = int(M.RUN_COMPLETION)
 
 
 def apply_command(turn: Turn, live: Live, frame: StoredFrame, message: Any) -> None:
@@ -92,11 +93,11 @@ def apply_proposal(turn: Turn, live: Live, proposal: pb.ProposeRunCompletionMess
     """The outcome of a durable step. The proposal itself is not stored, it becomes the step's completion; when a step
     ran twice, the first outcome that is stored counts."""
     number = proposal.result_completion_id
-    if proposal.WhichOneof("result") == "failure":
-        outcome = pb.Notification(completion_id=number, failure=proposal.failure)
+    if proposal.HasField("failure"):
+        outcome = pb.Notification(completion_id=number, failure=proposal.failure).SerializeToString()
     else:
-        outcome = pb.Notification(completion_id=number, value=pb.Value(content=proposal.value))
-    live.complete(turn, M.RUN_COMPLETION, number, outcome.SerializeToString())
+        outcome = completion(number, proposal.value, None)
+    live.complete(turn, _RUN_COMPLETION, number, outcome)
 
 
 def sleep(turn: Turn, live: Live, message: pb.SleepCommandMessage) -> None:
@@ -292,17 +293,13 @@ def _complete_awakeable(turn: Turn, live: Live, message: pb.CompleteAwakeableCom
 
 Effect: TypeAlias = Callable[[Turn, Live, Any], None]
 
-STATE_WRITES: Mapping[int, Effect] = {
-    M.SET_STATE: _set_state,
-    M.CLEAR_STATE: _clear_state,
-    M.CLEAR_ALL_STATE: _clear_all_state,
-}
-"""Of their invocation they need only `Live.object`."""
 _EFFECTS: Mapping[int, Effect] = {
     M.OUTPUT: _output,
     M.GET_LAZY_STATE: _get_state,
     M.GET_EAGER_STATE: _have_state,
-    **STATE_WRITES,
+    M.SET_STATE: _set_state,
+    M.CLEAR_STATE: _clear_state,
+    M.CLEAR_ALL_STATE: _clear_all_state,
     M.GET_LAZY_STATE_KEYS: _get_state_keys,
     M.GET_PROMISE: _get_promise,
     M.PEEK_PROMISE: _peek_promise,

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from holdfast_partition_processor.model.command import Failure
 from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.framing import value_prefix, varint
 
 UNKNOWN_FAILURE = 500
 COMPLETION_KEY_BYTES = 4
+_ID_TAG = pb.Notification(completion_id=1).SerializeToString()[:1]
+_VALUE_TAG = pb.Notification(value=pb.Value()).SerializeToString()[:1]
 
 
 def failure_of(message: pb.Failure) -> Failure:
@@ -23,12 +26,11 @@ def failure_message(failure: Failure) -> pb.Failure:
 def completion(completion_id: int, value: bytes | None, failure: Failure | None) -> bytes:
     """Neither value nor failure: void."""
     if failure is not None:
-        notification = pb.Notification(completion_id=completion_id, failure=failure_message(failure))
-    elif value is not None:
-        notification = pb.Notification(completion_id=completion_id, value=pb.Value(content=value))
-    else:
-        notification = pb.Notification(completion_id=completion_id, void=pb.Void())
-    return notification.SerializeToString()
+        return pb.Notification(completion_id=completion_id, failure=failure_message(failure)).SerializeToString()
+    if value is None:
+        return pb.Notification(completion_id=completion_id, void=pb.Void()).SerializeToString()
+    # Nearly every step and call ends here. Protobuf would copy the value four times.
+    return b"".join((_ID_TAG, varint(completion_id), _VALUE_TAG, value_prefix(len(value))[1:], value))
 
 
 def key_of(notification: pb.Notification) -> bytes:

@@ -23,8 +23,8 @@ from typing import Any
 import msgspec
 
 from holdfast_partition_processor.model.invocation import Invocation
-from holdfast_partition_processor.model.tables import Table, in_range
-from holdfast_partition_processor.tables.overlay import MISSING, TOMBSTONE, Rows
+from holdfast_partition_processor.model.tables import Table
+from holdfast_partition_processor.tables.overlay import TOMBSTONE, Rows
 from holdfast_partition_processor.tables.stored_table import StoredTable
 
 CHUNK_BYTES_MAX = 32 * 1024
@@ -39,6 +39,38 @@ def chunks_of(table: Table[Any]) -> Table[Rows]:
     """Return the table of the file that holds the chunks of ``table``."""
     row: Any = table.row
     return Table(f"{table.name}_chunks", dict[bytes, row])
+
+
+class Owners:
+    """Finds, for one checkpoint, the groups under which the chunks of invocations lie.
+
+    Use it before the ``changed`` rows of INVOCATIONS are written. ``since`` is the last log entry in the file."""
+
+    def __init__(self, writer: Any, invocations: StoredTable, changed: Rows, since: int) -> None:
+        self._writer = writer
+        self._invocations = invocations
+        self._stored: dict[bytes, bytes | None] = {}
+        self._changed = {
+            id: (_dated(id, row), row.incarnation > since and not row.checkpoints)
+            for id, row in changed.items()
+            if row is not TOMBSTONE
+        }
+
+    def stored(self, id: bytes) -> bytes | None:
+        """Return the group of the invocation that the file has under this sortable id, if it has one."""
+        if id not in self._stored:
+            row = self._invocations.get(self._writer, b"", id)
+            self._stored[id] = None if row is None else _dated(id, row)
+        return self._stored[id]
+
+    def current(self, id: bytes) -> tuple[bytes, bool]:
+        """Return the group of the invocation that has the id now, and whether it is too new to have any chunks."""
+        found = self._changed.get(id)
+        if found is not None:
+            return found
+        dated = self.stored(id)
+        assert dated is not None, "a group exists only while its invocation does"
+        return dated, False
 
 
 class ChunkedTable:
@@ -101,25 +133,14 @@ class ChunkedTable:
 
     # ------------------------------------------------------------ writing
 
-    def write(
-        self, writer: Any, groups: Mapping[bytes, Rows], dropped: Collection[bytes], invocations: Rows, since: int
-    ) -> None:
-        """Delete the groups that were ``dropped``, then add the rows of ``groups``.
-
-        Call it before the changed ``invocations`` are written. ``since`` is the last log entry that the file holds."""
-        gone = [dated for group in dropped if (dated := self._stored_group(writer, group)) is not None]
+    def write(self, writer: Any, groups: Mapping[bytes, Rows], dropped: Collection[bytes], owners: Owners) -> None:
+        """Delete the groups that were ``dropped``, then add the rows of ``groups``."""
+        gone = [dated for group in dropped if (dated := owners.stored(group)) is not None]
         chunks: dict[bytes, Rows] = {}
         for group, rows in groups.items():
-            if not rows:
-                continue
-            row = invocations.get(group, MISSING)
-            if row is MISSING:
-                row = self._invocations.get(writer, b"", group)
-            assert row is not None, "a group exists only while its invocation does"
-            assert row is not TOMBSTONE, "a group is deleted with its invocation"
-            dated = _dated(group, row)
-            is_new = group in dropped or (row.incarnation > since and not row.checkpoints)
-            chunks[dated] = self._split(rows) if is_new else self._merge(writer, dated, rows)
+            if rows:
+                dated, is_new = owners.current(group)
+                chunks[dated] = self._split(rows) if is_new or group in dropped else self._merge(writer, dated, rows)
         self._chunks.write(writer, chunks, gone)
 
     def _merge(self, writer: Any, dated: bytes, rows: Rows) -> Rows:
@@ -153,4 +174,4 @@ class ChunkedTable:
 
 
 def _dated(group: bytes, row: Invocation) -> bytes:
-    return in_range(row.created_ms).to_bytes(8, "big") + group
+    return row.created_ms.to_bytes(8, "big") + group

@@ -340,7 +340,7 @@ class StoredTable:
         encode, encode_value = self._encode, rf.encode_value
         for group, rows in groups.items():
             prefix = rf.group_prefix(group)
-            hashed = rf.group_is_hashed(group)
+            hashed = len(group) > rf.GROUP_BEGIN_BYTES and rf.group_is_hashed(group)
             for sub, row in rows.items():
                 is_long = len(sub) > rf.SUB_BYTES_MAX
                 key = prefix + (rf.sub_in_key(sub) if is_long else sub)

@@ -267,7 +267,7 @@ async def test_rows_that_come_and_go_between_checkpoints_take_none_of_the_others
 
 
 async def test_pages_of_the_file_do_not_pile_up_in_the_memory_of_the_process(tmp_path: Path) -> None:
-    store = LmdbStore.open(tmp_path, partition=0, options=StoreOptions(map_seconds=0))
+    store = LmdbStore.open(tmp_path, partition=0)
     for number in range(30):
         store.put(STATE, b"o", bytes((number,)), bytes(1_000_000))
     await store.flush(1)

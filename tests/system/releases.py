@@ -3,28 +3,36 @@
 from __future__ import annotations
 
 import io
+import os
 import subprocess
 import tarfile
 from pathlib import Path
 
-import pytest
-
 from examples.demo.processes import ROOT
+from tests.tools import missing
 
-RELEASES = ("bf1521d0aa55d069795eb20fd49ae384471f653e", "bd0094c", "03ae7f8")
-"""The first knows neither the lane nor schedules nor traces; with the others no call that is traced takes the lane."""
+FIRST = "bf1521d"
+"""The release that writes format 1. It has no schedules, limits or traces."""
+PREVIOUS = "f877f6e"
+"""The release that writes format 2."""
+RELEASES = (FIRST, PREVIOUS)
 PACKAGES = ("proto", "log", "partition_processor", "cluster", "sdk")
 
 
 def code_of(commit: str, directory: Path) -> list[str]:
-    """Where its packages are now, for ``sys.path``; they run with the dependencies of this release."""
+    """Extract the packages of a commit, and return their paths. They run with the dependencies of this release."""
     archive = subprocess.run(
         ["git", "archive", commit, *PACKAGES], cwd=ROOT, capture_output=True, check=False, timeout=60
     )
     if archive.returncode:
-        pytest.skip(f"this checkout has no commit {commit[:7]}")
+        missing(f"this checkout has no commit {commit}")
     code = directory / commit
     with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
-        files.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11.4 and later have it.
+        files.extraction_filter = getattr(tarfile, "data_filter", None)  # Python has it from 3.11.4 on
         files.extractall(code)
     return [str(code / package) for package in PACKAGES]
+
+
+def environment_of(commit: str, directory: Path) -> dict[str, str]:
+    """Return the environment variables that make a node or an app run the code of a commit."""
+    return {"PYTHONPATH": os.pathsep.join(code_of(commit, directory))}

@@ -1,14 +1,16 @@
-"""A cluster of earlier releases is upgraded node by node while clients go on, and all its nodes have the same tables.
-What the first release does not know waits until no node runs it."""
+"""A cluster of an earlier release is upgraded node by node under load, with real processes."""
 
 from __future__ import annotations
 
 import itertools
-import sys
+import json
+import signal
+import subprocess
 import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from pathlib import Path
 
 import grpc
@@ -17,28 +19,18 @@ import pytest
 pytest.importorskip("opentelemetry.exporter.otlp.proto.http", reason="make install brings it")
 
 from examples.demo.client import Client
-from examples.demo.cluster import Cluster, Machine, serving
+from examples.demo.cluster import Cluster
+from examples.demo.processes import Process, app_process, free_ports, register
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import admin_pb2_grpc
 from holdfast_proto import endpoint_pb2 as ep
-from tests.system.cluster.test_verify import verify
-from tests.system.releases import RELEASES, code_of
+from tests.system.cluster.test_verify import SCRIPT, verify
+from tests.system.cluster.upgrade_load import SECONDS_MAX, Load
+from tests.system.releases import FIRST, PREVIOUS, environment_of
 from tests.system.tracing.collector import collecting
 
-KEYS = 16
-PLAIN_CALLS = 300
-SECONDS_MAX = 100.0
-
-
-@pytest.fixture
-def releases(tmp_path: Path) -> list[tuple[str, ...]]:
-    """The ``holdfast`` commands of the first two."""
-    return [_command(code_of(commit, tmp_path)) for commit in RELEASES[:2]]
-
-
-def _command(paths: list[str]) -> tuple[str, ...]:
-    program = f"import sys; sys.path[:0] = {paths}; from holdfast_cluster.cli.main import main; main()"
-    return sys.executable, "-c", program
+KEYS = 8
+APP = "tests.system.cluster.upgrade_app"
 
 
 @pytest.fixture
@@ -51,70 +43,124 @@ def half_traced(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         yield
 
 
-def upgrade(cluster: Cluster, number: int) -> None:
+@pytest.fixture
+def cluster(tmp_path: Path, half_traced: None) -> Iterator[Cluster]:
+    """Three nodes that have not been started."""
+    cluster = Cluster(tmp_path)
+    try:
+        yield cluster
+    finally:
+        cluster.close()
+        print(cluster.logs())
+
+
+def start(cluster: Cluster, releases: list[dict[str, str]]) -> None:
+    for node, release in zip(cluster.nodes, releases, strict=True):
+        node.environment = release
+    cluster.start()
+
+
+def deploy(cluster: Cluster, stack: ExitStack, module: str, directory: Path, **environment: str) -> Process:
+    directory.mkdir()
+    port = free_ports(1)
+    app = app_process(module, directory, port, **environment)
+    stack.callback(app.kill)
+    app.start()
+    register(cluster.grpc[0], f"127.0.0.1:{port}")
+    return app
+
+
+def upgrade(cluster: Cluster, number: int, how: signal.Signals = signal.SIGTERM) -> None:
     node = cluster.nodes[number]
-    node.stop()
-    here = node.command.index("server")
-    node.command = [*Machine().program, *node.command[here:]]
+    node.end(how)
+    node.environment = {}
     node.start()
     cluster.wait_until_ready([number])
 
 
-def call_together(client: Client) -> None:
-    """Calls for the lane, which the second release has too."""
+def stored_tally(cluster: Cluster, app: str) -> dict[str, int]:
+    query = f"SELECT service_key, value_utf8 FROM state WHERE service_name = '{app}tally'"
+    command = [SCRIPT, "sql", "--json", "--address", cluster.grpc[0], query]
+    rows = json.loads(subprocess.run(command, capture_output=True, check=True, timeout=60).stdout)
+    return {row["service_key"]: int(row["value_utf8"]) for row in rows["rows"]}
 
-    def ask(number: int) -> None:
-        handler = ("greet", "call", "steps3")[number % 3]
-        answer = client.request("POST", f"/bench/{handler}", f"{number}")
-        assert answer.json() == (f"{number}" if handler == "steps3" else f"Hello {number}"), answer
 
-    with ThreadPoolExecutor(KEYS) as threads:
-        list(threads.map(ask, range(PLAIN_CALLS)))
+def check_replicas(cluster: Cluster) -> None:
+    code, partitions = verify(cluster)
+    assert code == 0, partitions
+    for node in cluster.nodes:
+        node.check_alive()
+        assert "Traceback" not in node.log.read_text(), node.log
+
+
+@pytest.mark.slow(40)
+@pytest.mark.timeout(SECONDS_MAX + 60)
+def test_an_upgrade_from_the_previous_release_loses_and_doubles_nothing(cluster: Cluster, tmp_path: Path) -> None:
+    previous = environment_of(PREVIOUS, tmp_path)
+    start(cluster, [previous] * 3)
+    loads = {name: Load(cluster.http, name) for name in ("old", "new")}
+
+    def wait_for_progress() -> None:
+        for load in loads.values():
+            load.wait_for_progress()
+
+    with ExitStack() as stack:
+        old_app = deploy(cluster, stack, APP, tmp_path / "old", APP="old", **previous)
+        deploy(cluster, stack, APP, tmp_path / "new", APP="new")
+        cluster.wait_until_ready(range(3))
+        for load in loads.values():
+            stack.callback(load.abort)
+            load.start()
+        wait_for_progress()
+        # The killed node leaves log entries of the old format that the new release must apply.
+        for number, how in enumerate((signal.SIGTERM, signal.SIGKILL, signal.SIGTERM)):
+            upgrade(cluster, number, how)
+            wait_for_progress()
+        # The new SDK replays the journals that the old one wrote.
+        old_app.stop()
+        old_app.environment = {name: value for name, value in old_app.environment.items() if name not in previous}
+        old_app.start()
+        wait_for_progress()
+        for load in loads.values():
+            load.finish()
+        for name, load in loads.items():
+            load.check_tally(stored_tally(cluster, name))
+        check_replicas(cluster)
 
 
 @pytest.mark.slow(20)
-def test_a_cluster_is_upgraded_node_by_node(tmp_path: Path, releases: list[tuple[str, ...]], half_traced: None) -> None:
-    first, second = (Machine(program=program) for program in releases)
-    with serving("benchmarks._app", tmp_path, [first, first, second]) as (cluster, _):
-        client = Client(cluster.http, time.monotonic() + SECONDS_MAX)
-        over = threading.Event()
-        counts = [0] * KEYS
-        problems: list[str] = []
+def test_new_features_wait_until_no_node_runs_the_first_release(cluster: Cluster, tmp_path: Path) -> None:
+    first = environment_of(FIRST, tmp_path)
+    start(cluster, [first, first, environment_of(PREVIOUS, tmp_path)])
+    client = Client(cluster.http, time.monotonic() + SECONDS_MAX)
+    over = threading.Event()
 
-        def count(key: int) -> None:
-            for number in itertools.count():
-                if over.is_set():
-                    return
-                answer = client.request("POST", f"/counter/{key}/add", 1, idempotency_key=f"{key}-{number}")
-                counts[key] += 1
-                if answer.status != 200 or answer.json() != counts[key]:
-                    problems.append(f"{key}, {counts[key]}: {answer}")
+    def count(key: int) -> None:
+        for number in itertools.count(1):
+            answer = client.request("POST", f"/counter/{key}/add", 1, idempotency_key=f"{key}-{number}")
+            assert (answer.status, answer.json()) == (200, number)
+            handler = ("greet", "call", "steps3")[number % 3]
+            answer = client.request("POST", f"/bench/{handler}", "Ada")
+            assert answer.json() == ("Ada" if handler == "steps3" else "Hello Ada"), answer
+            if over.wait(0.1):
+                return
 
-        threads = [threading.Thread(target=count, args=[key]) for key in range(KEYS)]
-        for thread in threads:
-            thread.start()
-        schedule = ep.Schedule(name="hourly", service="bench", handler="greet", input=b'"ada"', every_ms=3_600_000)
-        try:
-            upgrade(cluster, 0)
-            before = sum(counts)
-            with grpc.insecure_channel(cluster.grpc[0]) as channel:
-                admin = admin_pb2_grpc.AdminStub(channel)
-                with pytest.raises(grpc.RpcError) as refused:
-                    admin.PutSchedule(pb.PutScheduleRequest(schedule=schedule), timeout=30)
-                assert refused.value.code() is grpc.StatusCode.FAILED_PRECONDITION
-                assert "runs an earlier release" in str(refused.value.details())
-                upgrade(cluster, 1)
-                assert sum(counts) > before, "clients went on"
-                admin.PutSchedule(pb.PutScheduleRequest(schedule=schedule), timeout=30)
-            call_together(client)
-            code, partitions = verify(cluster)
-            assert code == 0, partitions
-            upgrade(cluster, 2)
-            call_together(client)
-        finally:
-            over.set()
-            for thread in threads:
-                thread.join()
-        assert problems == []
-        code, partitions = verify(cluster)
-        assert code == 0, partitions
+    schedule = ep.Schedule(name="hourly", service="bench", handler="greet", input=b'"ada"', every_ms=3_600_000)
+    with ExitStack() as stack:
+        deploy(cluster, stack, "benchmarks._app", tmp_path / "app")
+        threads = stack.enter_context(ThreadPoolExecutor(KEYS))
+        stack.callback(over.set)
+        clients = [threads.submit(count, key) for key in range(KEYS)]
+        upgrade(cluster, 0)
+        admin = admin_pb2_grpc.AdminStub(stack.enter_context(grpc.insecure_channel(cluster.grpc[0])))
+        with pytest.raises(grpc.RpcError) as refused:
+            admin.PutSchedule(pb.PutScheduleRequest(schedule=schedule), timeout=30)
+        assert refused.value.code() is grpc.StatusCode.FAILED_PRECONDITION
+        assert "runs an earlier release" in str(refused.value.details())
+        upgrade(cluster, 1)
+        admin.PutSchedule(pb.PutScheduleRequest(schedule=schedule), timeout=30)
+        upgrade(cluster, 2)
+        over.set()
+        for each in clients:
+            each.result()
+        check_replicas(cluster)

@@ -1,9 +1,7 @@
-"""Calls that go together have the same traces as those that go alone, also while nodes or apps are of an earlier
-release."""
+"""Concurrent calls each have a complete trace of their own, also while nodes or apps are of an earlier release."""
 
 from __future__ import annotations
 
-import os
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -11,7 +9,7 @@ import pytest
 
 pytest.importorskip("opentelemetry.exporter.otlp.proto.http", reason="make install brings it")
 
-from tests.system.releases import RELEASES, code_of
+from tests.system.releases import FIRST, RELEASES, environment_of
 from tests.system.site import create
 from tests.system.tracing.collector import collecting
 from tests.system.tracing.test_traces import CLIENT, QUICK, ask, complete
@@ -23,10 +21,10 @@ SPANS = {"plain": 7, "app": 9}
 """Of an order, by program: the second one traces too."""
 
 
-def traces(path: Path, node: dict[str, str], app: dict[str, str], program: str, *options: str) -> list[list[str]]:
+def traces(path: Path, node: dict[str, str], app: dict[str, str], program: str) -> list[list[str]]:
     """Of calls at the same time, of which every third is not sampled. ``node`` and ``app``: environments."""
     path.mkdir(parents=True)
-    with collecting() as collector, create(path, *options) as site:
+    with collecting() as collector, create(path) as site:
         where = {"OTEL_EXPORTER_OTLP_ENDPOINT": collector.url, **QUICK}
         site.node.environment = where | node
         site.start_node()
@@ -38,7 +36,7 @@ def traces(path: Path, node: dict[str, str], app: dict[str, str], program: str, 
 
         with ThreadPoolExecutor(CALLS) as threads:
             list(threads.map(order, range(1, CALLS + 1)))
-        if RELEASES[0] in f"{node}{app}":
+        if FIRST in f"{node}{app}":
             return []  # it traces in another way, or not at all
         sampled = [number for number in range(1, CALLS + 1) if number % 3]
         found = [sorted(complete(collector, f"{number:032x}", SPANS[program])) for number in sampled]
@@ -48,14 +46,14 @@ def traces(path: Path, node: dict[str, str], app: dict[str, str], program: str, 
 
 
 @pytest.mark.parametrize("program", SPANS)
-def test_calls_that_go_together_have_the_traces_of_those_that_go_alone(program: str, tmp_path: Path) -> None:
-    together = traces(tmp_path / "together", {}, {}, program)
-    assert together == traces(tmp_path / "alone", {}, {}, program, "--set", "invoker.blocks=false")
+def test_concurrent_calls_each_have_the_same_spans(program: str, tmp_path: Path) -> None:
+    first, *others = traces(tmp_path / "site", {}, {}, program)
+    assert all(spans == first for spans in others)
 
 
 @pytest.mark.parametrize("commit", RELEASES)
 def test_earlier_releases_work_with_this_one(commit: str, tmp_path: Path) -> None:
-    earlier = {"PYTHONPATH": os.pathsep.join(code_of(commit, tmp_path))}
+    earlier = environment_of(commit, tmp_path)
     start = "ingress shop/order > invocation-start shop/order"
     end = f"{start} > invocation-attempt shop/order > invocation-start stock/{{key}}/take > invocation-end"
     for path, node, app in ((tmp_path / "node", earlier, {}), (tmp_path / "app", {}, earlier)):

@@ -267,7 +267,12 @@ async def test_a_step_whose_outcome_the_app_keeps_is_acknowledged_in_the_place_o
     (seen,) = bench.endpoint.opened
     await bench.until(lambda: any(code == M.SIGNAL for code, _ in seen.frames))
     assert seen.opening.features >= 3
-    assert [encode_frame(code, body) for code, body in seen.frames[-4:]] == [outcome(2), ack(300), SIGNAL, ack(1)]
+    assert [encode_frame(code, body) for code, body in seen.frames[1:] if code != M.CREDIT] == [
+        outcome(2),
+        ack(300),
+        SIGNAL,
+        ack(1),
+    ]
 
 
 @pytest.mark.parametrize("connected", [True, False])

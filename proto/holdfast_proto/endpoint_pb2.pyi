@@ -587,6 +587,7 @@ class Hello(_message.Message):
     BLOCKS_FIELD_NUMBER: _builtins.int
     LOG_LEVEL_FIELD_NUMBER: _builtins.int
     WATCHES_THREADS_FIELD_NUMBER: _builtins.int
+    PIPELINES_FIELD_NUMBER: _builtins.int
     session_version: _builtins.int
     """1"""
     stream_credit_bytes: _builtins.int
@@ -604,6 +605,8 @@ class Hello(_message.Message):
     """node only: it keeps lines of handlers' logs from this level on; 0: none"""
     watches_threads: _builtins.bool
     """endpoint only: it answers WatchThreads"""
+    pipelines: _builtins.bool
+    """endpoint only: it understands Open.predecessor"""
     def __init__(
         self,
         *,
@@ -616,10 +619,11 @@ class Hello(_message.Message):
         blocks: _builtins.int = ...,
         log_level: _builtins.int = ...,
         watches_threads: _builtins.bool = ...,
+        pipelines: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "frame_bytes_max", b"frame_bytes_max", "log_level", b"log_level", "peer", b"peer", "session_credit_bytes", b"session_credit_bytes", "session_version", b"session_version", "stream_credit_bytes", b"stream_credit_bytes", "streams_max", b"streams_max", "watches_threads", b"watches_threads"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "frame_bytes_max", b"frame_bytes_max", "log_level", b"log_level", "peer", b"peer", "pipelines", b"pipelines", "session_credit_bytes", b"session_credit_bytes", "session_version", b"session_version", "stream_credit_bytes", b"stream_credit_bytes", "streams_max", b"streams_max", "watches_threads", b"watches_threads"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -648,6 +652,7 @@ class Open(_message.Message):
     STEP_ITEMS_FIELD_NUMBER: _builtins.int
     AWAKEABLES_FIELD_NUMBER: _builtins.int
     EXPIRING_STATE_FIELD_NUMBER: _builtins.int
+    PREDECESSOR_FIELD_NUMBER: _builtins.int
     service: _builtins.str
     handler: _builtins.str
     key: _builtins.str
@@ -680,6 +685,12 @@ class Open(_message.Message):
     """steps have emitted some: those of a step that runs again have to be taken back"""
     awakeables: _builtins.int
     """that were made before the last checkpoint: numbers go on behind theirs"""
+    predecessor: _builtins.int
+    """Set for a call that is still queued on its virtual object: the id of the stream that was opened directly before.
+    The start message has no state. Run the handler only after that stream has sent End, on the state that it left,
+    and start no step before CONFIRM arrives. If that stream ends in another way, the node resets this one. The
+    endpoint may reset this stream instead of running it; the call then starts in the ordinary way later.
+    """
     @_builtins.property
     def absent_state(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """names of eager_state that have no value"""
@@ -708,10 +719,11 @@ class Open(_message.Message):
         step_items: _builtins.bool = ...,
         awakeables: _builtins.int = ...,
         expiring_state: _abc.Iterable[Global___ExpiringState] | None = ...,
+        predecessor: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent_state", b"absent_state", "attempt", b"attempt", "awakeables", b"awakeables", "created_at_ms", b"created_at_ms", "expiring_state", b"expiring_state", "features", b"features", "handler", b"handler", "invocation_id", b"invocation_id", "items", b"items", "key", b"key", "node_time_ms", b"node_time_ms", "protocol_version", b"protocol_version", "service", b"service", "step_items", b"step_items", "traceparent", b"traceparent", "tracestate", b"tracestate", "untraced", b"untraced"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent_state", b"absent_state", "attempt", b"attempt", "awakeables", b"awakeables", "created_at_ms", b"created_at_ms", "expiring_state", b"expiring_state", "features", b"features", "handler", b"handler", "invocation_id", b"invocation_id", "items", b"items", "key", b"key", "node_time_ms", b"node_time_ms", "predecessor", b"predecessor", "protocol_version", b"protocol_version", "service", b"service", "step_items", b"step_items", "traceparent", b"traceparent", "tracestate", b"tracestate", "untraced", b"untraced"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -719,6 +731,8 @@ Global___Open: _TypeAlias = Open  # noqa: Y015
 
 @_typing.final
 class ExpiringState(_message.Message):
+    """0xFC1F CONFIRM, node to endpoint, empty: the calls ahead of this one are durable, and it holds its object now."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     NAME_FIELD_NUMBER: _builtins.int

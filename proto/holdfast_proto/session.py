@@ -83,6 +83,7 @@ class Limits(msgspec.Struct, frozen=True):
     streams_max: int = 0  # 0: as many as there are ids
     log_level: int = 0  # a node wants what handlers log from this level on; 0: nothing
     watches_threads: bool = False  # an app answers WatchThreads
+    pipelines: bool = False  # an app understands Open.predecessor
 
 
 class StreamUser(Protocol):
@@ -171,6 +172,19 @@ class Stream(Flow):
     @property
     def session(self) -> Session:
         return self._session
+
+    @property
+    def accepts_successor(self) -> bool:
+        """Whether a stream that names this one as its predecessor can be opened now.
+
+        Such streams may wait for long, so they leave half of the session to the calls that they may be waiting for."""
+        session = self._session
+        if not session.peer.pipelines or self._backlog or session.last_id != self.id or session.exhausted:
+            return False
+        return not session.peer.streams_max or 2 * len(session.streams) < session.peer.streams_max
+
+    def open_successor(self, user: StreamUser) -> None:
+        self._session.open(user)
 
     def send(self, frames: bytes) -> None:
         """Whole frames; they wait here while credit lacks. Raises FrameTooLarge."""
@@ -314,6 +328,7 @@ class Session(Flow):
             streams_max=own.streams_max,
             log_level=own.log_level,
             watches_threads=own.watches_threads,
+            pipelines=own.pipelines,
         )
         self._strays_seen = False
 
@@ -455,6 +470,7 @@ class Session(Flow):
             hello.streams_max,
             hello.log_level,
             hello.watches_threads,
+            hello.pipelines,
         )
         self.peer_name = hello.peer
         self.piece_bytes_max = min(PIECE_BYTES_MAX, self.peer.frame_bytes_max)

@@ -71,9 +71,10 @@ def opening_frames(
     protocol: int = 0,
     trace: TraceContext | None = None,
     untraced: bool = False,
+    predecessor: int = 0,
 ) -> bytes:
     """Open, Start and the journal, which has ``known_entries`` frames. ``protocol``: see `Attempt`. ``trace``: of the
-    attempt; ``untraced``: there is none, although this node traces."""
+    attempt; ``untraced``: there is none, although this node traces. ``predecessor``: see `Open`."""
     target = invocation.target
     debug_id = encode_invocation_id(invocation.id)
     _, key = split(target.key or "")
@@ -87,6 +88,8 @@ def opening_frames(
     open_.created_at_ms = invocation.created_ms
     open_.node_time_ms = now_ms
     open_.features = FEATURES
+    if predecessor:
+        open_.predecessor = predecessor
     if invocation.stream is not None:
         open_.items = invocation.stream.of_handler
         open_.step_items = bool(invocation.stream.begun)

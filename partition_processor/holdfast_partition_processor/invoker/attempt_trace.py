@@ -124,6 +124,14 @@ class AttemptTrace:
             else:
                 self._events.append(SpanEvent(time.time_ns(), f"{_LIFECYCLE}new_command", _command(frame)))
 
+    def restart(self) -> None:
+        """Start the span now: the attempt has waited in its app for the calls ahead of it."""
+        self._began_ns = time.time_ns()
+
+    def discard(self) -> None:
+        """Export no spans for the attempt, because its commands are ignored."""
+        self._told.clear()
+
     def tell(self) -> None:
         """The command that ends the attempt is applied."""
         told, self._told = self._told, []

@@ -44,6 +44,9 @@ class Freezer:
             for action in self._held.pop(invocation_id, ()):
                 action()
 
+    def is_frozen(self, invocation_id: bytes) -> bool:
+        return invocation_id in self._held
+
     def run(self, invocation_id: bytes, carry_out: Callable[[A], None], action: A) -> None:
         """Carry out an action for an invocation, or hold it back if the invocation is frozen."""
         if self._held and invocation_id in self._held:

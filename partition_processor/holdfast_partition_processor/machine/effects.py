@@ -8,7 +8,15 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from holdfast_partition_processor.machine import attributes, checkpoint, lifecycle, logged, step_limits, streams
+from holdfast_partition_processor.machine import (
+    attributes,
+    checkpoint,
+    lifecycle,
+    logged,
+    step_limits,
+    streams,
+    virtual_object,
+)
 from holdfast_partition_processor.machine.entries import apply_command, apply_proposal
 from holdfast_partition_processor.machine.frames import validate
 from holdfast_partition_processor.machine.live import Live, load
@@ -34,11 +42,13 @@ _AFTER = {c.Retry: Status.BACKING_OFF, c.Pause: Status.PAUSED, c.GiveUp: Status.
 
 
 def apply_effects(turn: Turn, command: c.Effects) -> None:
+    live = _current(turn, command)
+    if live is None and command.interruptions is not None:
+        return  # The attempt that replaces a speculative one has the same number, and must not get its credit.
     size = 0
     for frame in command.frames:
         size += HEADER_BYTES + len(frame.body)
     turn.actions.append(EffectsStored(command.id, command.attempt, size))
-    live = _current(turn, command)
     if live is None:
         return
     try:
@@ -56,6 +66,9 @@ def _current(turn: Turn, command: c.Effects | c.AttemptFailed) -> Live | None:
     if live is None:
         return None
     row = live.row
+    count = command.interruptions
+    if count is not None and not virtual_object.accepts_speculation(turn, live.object, live.id, count):
+        return None
     if row.status is not Status.INVOKED or row.attempt != command.attempt:
         return None
     if command.incarnation and command.incarnation != row.incarnation:
@@ -124,9 +137,9 @@ def _end(turn: Turn, live: Live) -> None:
         assert stored is not None, "a journal has no gaps"
         message = pb.OutputCommandMessage.FromString(stored.raw[HEADER_BYTES:])
     if message.WhichOneof("result") == "failure":
-        lifecycle.finish(turn, live, None, failure_of(message.failure))
+        lifecycle.finish(turn, live, None, failure_of(message.failure), by_end=True)
     else:
-        lifecycle.finish(turn, live, message.value.content, None)
+        lifecycle.finish(turn, live, message.value.content, None, by_end=True)
 
 
 def _refuse(turn: Turn, live: Live, problem: str) -> None:
@@ -134,6 +147,8 @@ def _refuse(turn: Turn, live: Live, problem: str) -> None:
     failure = c.Failure(PROTOCOL_VIOLATION, f"the endpoint sent a frame that can't be applied: {problem}")
     delay_ms = min(REFUSED_RETRY_MS << min(live.retry_count, 16), REFUSED_RETRY_MS_MAX)
     turn.actions.append(AbortAttempt(live.id))
+    if live.row.target.type is c.HandlerType.EXCLUSIVE:
+        virtual_object.interrupt(turn, live.object)
     live.record(turn, Status.BACKING_OFF, failure)
     lifecycle.back_off(turn, live, LastFailure(failure, turn.now_ms), turn.now_ms + delay_ms)
 

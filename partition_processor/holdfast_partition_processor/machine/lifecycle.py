@@ -150,6 +150,8 @@ def _acquire_permits(turn: Turn, live: Live, counts: bool, **changes: Any) -> No
     if row.flow is None:
         _start_attempt(turn, live, **changes)
     else:
+        if row.status is Status.INBOXED:  # A speculative attempt has run without permits.
+            virtual_object.interrupt(turn, live.object, including_holder=True)
         _begin_under(turn, live, row.flow, limits.take(turn, row, 0, counts=counts), **changes)
 
 
@@ -274,9 +276,14 @@ def pause(turn: Turn, live: Live, last: LastFailure) -> None:
         live.save(turn, Status.PAUSED, last_failure=last, retry_count=count)
 
 
-def finish(turn: Turn, live: Live, value: bytes | None, failure: Failure | None) -> None:
-    """It has its result: tell everybody who waits, free its object, start the retention."""
+def finish(turn: Turn, live: Live, value: bytes | None, failure: Failure | None, *, by_end: bool = False) -> None:
+    """It has its result: tell everybody who waits, free its object, start the retention.
+
+    ``by_end``: the result comes from the handler's own End."""
     row = live.row
+    is_exclusive = row.target.type is HandlerType.EXCLUSIVE
+    if is_exclusive and not (by_end and row.attempt == 1) and row.status is not Status.SCHEDULED:
+        virtual_object.interrupt(turn, live.object)
     if live.stream is not row.stream:  # what it emitted last came with its end
         live.row = row = replace(row, stream=live.stream)
     turn.actions.append(InvocationCompleted(row.id, value, failure))
@@ -300,7 +307,7 @@ def finish(turn: Turn, live: Live, value: bytes | None, failure: Failure | None)
         limits.leave(turn, row)
         live.leave_limits(turn)
         retention.remove(turn, live)
-    if row.target.type is HandlerType.EXCLUSIVE and row.status not in _BEFORE_ITS_OBJECT:
+    if is_exclusive and row.status not in _BEFORE_ITS_OBJECT:
         pass_on(turn, live.object, live.id)
 
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from typing import assert_never
 
-from holdfast_partition_processor.machine import lifecycle, retention
+from holdfast_partition_processor.machine import lifecycle, retention, virtual_object
 from holdfast_partition_processor.machine.live import Live, load
 from holdfast_partition_processor.machine.turn import Turn
 from holdfast_partition_processor.model import command as c
@@ -50,6 +50,7 @@ def apply_purge(turn: Turn, command: c.Purge) -> None:
 
 def apply_edit_state(turn: Turn, command: c.EditState) -> None:
     group = t.object_group(command.service, command.key)
+    virtual_object.interrupt(turn, group)
     if command.replace:
         turn.storage.delete_group(t.STATE, group)
     for name in command.clear:

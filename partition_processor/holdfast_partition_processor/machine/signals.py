@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from google.protobuf.message import DecodeError
 
-from holdfast_partition_processor.machine import lifecycle
+from holdfast_partition_processor.machine import lifecycle, virtual_object
 from holdfast_partition_processor.machine.live import Live, load
 from holdfast_partition_processor.machine.notification import named_signal_key, sent_key, signal_key
 from holdfast_partition_processor.machine.turn import Turn
@@ -65,6 +65,8 @@ def _notify_by_name(turn: Turn, command: c.NotifySignal, name: str) -> None:
     if live is None:
         return
     turn.reply(command.request, Outcome.APPENDED)
+    if live.row.status is Status.INBOXED:
+        virtual_object.interrupt(turn, live.object)
     if command.sent_id:
         turn.storage.put(t.COMPLETED_COMMANDS, sub, sent, live.length)
     live.notify(turn, named_signal_key(name), MessageType.SIGNAL, command.notification)

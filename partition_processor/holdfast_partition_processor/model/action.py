@@ -31,6 +31,12 @@ class AbortAttempt(msgspec.Struct, frozen=True):
     id: bytes
 
 
+class InboxInterrupted(msgspec.Struct, frozen=True, gc=False):
+    """Discard the speculative attempts of the calls that are queued on this object: `apply` will ignore them."""
+
+    group: bytes
+
+
 class SuspendAttempt(msgspec.Struct, frozen=True):
     """The invocation is to be paused: ask its attempt to leave as soon as it has to wait. Or, when it is not ``wanted``
     any more: the invocation was resumed before that."""
@@ -179,6 +185,7 @@ class DeploymentsChanged(msgspec.Struct, frozen=True):
 Action: TypeAlias = (
     StartAttempt
     | AbortAttempt
+    | InboxInterrupted
     | SuspendAttempt
     | ForwardNotifications
     | StepAdmitted

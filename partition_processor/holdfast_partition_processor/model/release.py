@@ -56,6 +56,8 @@ def needs(command: c.Command) -> int:
     match command:
         case c.Invoke(flow=flow, attributes=attributes):
             return 1 if flow is None and not attributes else 2
+        case c.Effects(interruptions=int()) | c.AttemptFailed(interruptions=int()):
+            return 3
         case c.Effects(frames=frames):
             return max(map(_frame_format, frames), default=1)
         case c.Ingest(message=message):

@@ -100,6 +100,8 @@ class Lock(msgspec.Struct, frozen=True, array_like=True, gc=False):
     waiting: int = 0  # rows in the inbox
     first: int = 1  # nobody waits at a smaller number
     last: int = 0  # number given out last
+    interruptions: int = 0  # events that have invalidated speculative attempts, see `machine.virtual_object`
+    holder_interruptions: int = 0  # value of `interruptions` when the holder got the object
 
 
 class Event(msgspec.Struct, frozen=True, array_like=True):

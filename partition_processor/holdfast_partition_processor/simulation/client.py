@@ -18,6 +18,7 @@ from holdfast_partition_processor.model.command import (
     CallHead,
     Cancel,
     Command,
+    EditState,
     Invoke,
     InvokeMany,
     Kill,
@@ -26,7 +27,8 @@ from holdfast_partition_processor.model.command import (
 )
 from holdfast_partition_processor.model.flow import Flow, Limit, Use
 from holdfast_partition_processor.model.ids import invocation_id_of, near_its_limit, partition_of_id
-from holdfast_partition_processor.simulation.plan import Call, Operate
+from holdfast_partition_processor.simulation.handler_run import EDITED_KEY
+from holdfast_partition_processor.simulation.plan import Call, Edit, Operate
 from holdfast_partition_processor.simulation.program import encode_program, target_of
 from holdfast_proto import protocol_pb2 as pb
 
@@ -34,6 +36,8 @@ PATIENCE_SECONDS = 2.0
 """Without an answer for this long the same is asked again, perhaps of another node."""
 RETRY_SECONDS = 0.05
 RETENTION_MS = 24 * 3600 * 1000
+EDIT_REQUEST = 1 << 60
+"""An edit's request is this plus its number. Nobody waits for the reply, which shows the checks when it was applied."""
 
 Asked = Callable[[PartitionProcessor], None]
 _OPERATIONS: dict[str, Callable[[bytes], Command]] = {"cancel": Cancel, "kill": Kill, "pause": PauseInvocation}
@@ -171,11 +175,20 @@ def operate(work: Operate, client: Client, cluster: Cluster) -> None:
     """Cancel, kill or pause, once, with luck. Whoever waits for the result resumes what was paused."""
     command: Command = _OPERATIONS[work.what](client.id)
     client.may_be_paused = client.may_be_paused or work.what == "pause"
+    _submit_once(command, client.partition, cluster)
 
+
+def edit_state(work: Edit, partitions: int, cluster: Cluster) -> None:
+    target, value = target_of(work.key), (EDITED_KEY, str(work.number).encode())
+    command = EditState(target.service, work.key, (value,), (), False, EDIT_REQUEST + work.number)
+    _submit_once(command, partition_of_id(invocation_id_of(target, None, bytes(24)), partitions), cluster)
+
+
+def _submit_once(command: Command, partition: int, cluster: Cluster) -> None:
     def submit(processor: PartitionProcessor) -> None:
         try:
             processor.submit(command)
         except LogError:
             return  # nobody promised that it would work
 
-    cluster.ask(client.partition, submit)
+    cluster.ask(partition, submit)

@@ -55,6 +55,9 @@ class Focus:
     group_share: float | None = None
     """...and about the members and leaders of groups."""
 
+    hot_key_share: float = 0.2
+    """The share of seeds in which calls queue up on one object."""
+
 
 def draw_plan(seed: int, steps: int, focus: Focus | None = None) -> p.Plan:
     """A pure function of its arguments."""
@@ -64,8 +67,31 @@ def draw_plan(seed: int, steps: int, focus: Focus | None = None) -> p.Plan:
     work += draw_schedules(dice(seed, "schedules"), seconds)
     faults = draw_faults(dice(seed, "faults"), seconds, settings, focus)
     plan = p.Plan(seed, steps, settings, tuple(work), tuple(faults))
+    rng = dice(seed, "hot key")
+    if rng.random() < focus.hot_key_share:
+        plan = draw_hot_key(rng, plan)
     rng = dice(seed, "bursts")
     return draw_bursts(rng, plan) if rng.random() < 0.25 else plan
+
+
+def draw_hot_key(rng: random.Random, plan: p.Plan) -> p.Plan:
+    """Add queues of calls on one object, often just before a fault, and operators who interfere with them."""
+    work, key = list(plan.work), rng.choice(KEYS)
+    moments = [max(0.0, fault.at - 0.02 * rng.random()) for fault in plan.faults]
+    moments += [plan.steps * p.STEP_SECONDS * rng.random() for _ in range(4)]
+    number = 8 * len(work)  # The calls below avoid the numbers of calls under the limit, except for a few.
+    for at in rng.sample(moments, 4):
+        span, numbers = rng.choice((0.003, 0.02, 0.1)), []
+        for _ in range(rng.randrange(3, 10)):
+            number += 4
+            numbers.append(number + 3 * (rng.random() < 0.05))
+            program = draw_program(rng, key, 1) if rng.random() < 0.3 else g.Program((g.Read(), g.Write(1)))
+            work.append(p.Call(at, numbers[-1], program, key))
+        for _ in range(rng.randrange(4)):
+            number += 4
+            what, when = rng.choice(("cancel", "kill", "pause", "edit")), at + span * rng.random()
+            work.append(p.Edit(when, key, number) if what == "edit" else p.Operate(when, what, rng.choice(numbers)))
+    return replace(plan, work=tuple(sorted(work, key=lambda each: each.at)))
 
 
 def draw_bursts(rng: random.Random, plan: p.Plan) -> p.Plan:

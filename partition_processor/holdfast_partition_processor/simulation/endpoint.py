@@ -97,15 +97,26 @@ class EndpointSessions:
 class EndpointStream:
     """One attempt's stream: what the node has of it, and the handler at the other end."""
 
-    def __init__(self, endpoint: Endpoint, process: Process, user: StreamUser) -> None:
+    id = 1
+    """The simulation links a stream to its predecessor directly, not by this number."""
+    accepts_successor = True
+
+    def __init__(
+        self, endpoint: Endpoint, process: Process, user: StreamUser, predecessor: HandlerRun | None = None
+    ) -> None:
         self._endpoint = endpoint
         self._process = process
         self._user: StreamUser | None = user
         self._to_endpoint = Pipe(endpoint.time, endpoint.latency)
         self._to_node = Pipe(endpoint.time, endpoint.latency)
-        self._handler: HandlerRun | None = HandlerRun(endpoint, self.answer)
+        self._handler: HandlerRun | None = HandlerRun(endpoint, self.answer, predecessor)
 
     # ------------------------------------------------------------ the node's end (`session.Stream`)
+
+    def open_successor(self, user: StreamUser) -> None:
+        stream = EndpointStream(self._endpoint, self._process, user, self._handler)
+        self._endpoint.accept(stream)
+        user.opened(cast(Stream, stream))
 
     def send(self, frames: bytes) -> None:
         self._to_endpoint.put(lambda: self._arrive(frames))
@@ -133,6 +144,8 @@ class EndpointStream:
 
     def break_off(self) -> None:
         """The endpoint's process ended."""
+        if self._handler is not None:
+            self._handler.successor = None
         self._handler = None
         self._to_node.put(lambda: self._process.run(self._lost))
 

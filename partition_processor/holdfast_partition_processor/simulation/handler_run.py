@@ -22,6 +22,8 @@ from holdfast_proto.framing import REQUESTED_ACK, decode_frames, encode_frame, i
 from holdfast_proto.framing import MessageType as M
 
 STATE_KEY = b"number"
+EDITED_KEY = b"edited"
+"""Only operators set this value."""
 RETRYABLE = 500
 STEP_LIMIT = "simulated steps"
 """One step at a time runs under it, of those whose completion id can be divided by three."""
@@ -51,7 +53,13 @@ Waits = Generator[int, pb.Notification, None]
 
 
 class HandlerRun:
-    def __init__(self, around: Surroundings, answer: Callable[[bytes], None]) -> None:
+    def __init__(self, around: Surroundings, answer: Callable[[bytes], None], predecessor: HandlerRun | None) -> None:
+        self.successor: HandlerRun | None = None
+        if predecessor is not None:
+            predecessor.successor = self
+        self._is_speculative = predecessor is not None
+        self._state: dict[bytes, bytes] | None = None  # None until the start message or the predecessor provides it
+        self._held_step: Callable[[], None] | None = None  # starts the step that waits for the confirmation
         self._around = around
         self._answer: Callable[[bytes], None] | None = answer
         self._attempt = 0
@@ -76,7 +84,10 @@ class HandlerRun:
     def receive(self, frames: bytes) -> None:
         for code, _, start, end in decode_frames(frames):
             self._take(code, frames[start:end])
-        if self._start is not None and self._missing == 0 and self._answer is not None:
+        self._go_on_if_ready()
+
+    def _go_on_if_ready(self) -> None:
+        if self._start is not None and self._state is not None and self._missing == 0 and self._answer is not None:
             self._go_on()
 
     def cancel(self) -> None:
@@ -93,6 +104,12 @@ class HandlerRun:
         elif code == M.START:
             self._start = pb.StartMessage.FromString(body)
             self._missing = self._start.known_entries
+            if not self._is_speculative:
+                self._state = {entry.key: entry.value for entry in self._start.state_map}
+        elif code == M.CONFIRM:
+            self._is_speculative = False
+            if self._held_step is not None:
+                self._held_step()
         elif code == M.HALF_CLOSE:
             self._half_closed = True
         elif code == M.STEP_LIMIT:
@@ -148,6 +165,9 @@ class HandlerRun:
         except StopIteration:
             self._flush()
             self._answer = None
+            if self.successor is not None and self._commands[-1][0] == M.OUTPUT:
+                self.successor._state = self._state
+                self.successor._go_on_if_ready()
             return
         self._waits_for = wanted
         self._wait()
@@ -172,15 +192,18 @@ class HandlerRun:
     # ------------------------------------------------------------ the program
 
     def _handle(self, program: p.Program) -> Waits:
+        assert self._state is not None
         before = after = None
+        edited = 0
         seen: list[str] = []
         for step in program.steps:
             match step:
                 case p.Read():
-                    before = self._read()
+                    before, edited = self._read(STATE_KEY), self._read(EDITED_KEY)
                 case p.Write():
                     after = (before or 0) + step.amount
                     value = pb.Value(content=str(after).encode())
+                    self._state[STATE_KEY] = value.content
                     self._command(M.SET_STATE, pb.SetStateCommandMessage(key=STATE_KEY, value=value))
                 case p.Run():
                     seen.append((yield from self._run(step)).value.content.decode())
@@ -194,7 +217,7 @@ class HandlerRun:
                 case p.Fail() if self._attempt <= step.times:
                     self._put(M.ERROR, pb.ErrorMessage(code=RETRYABLE, message=f"attempt {self._attempt} fails"))
                     return
-        output = p.Output(before, after, tuple(seen))
+        output = p.Output(before, after, tuple(seen), edited)
         self._command(M.OUTPUT, pb.OutputCommandMessage(value=pb.Value(content=p.encode_output(output))))
         self._put(M.END, pb.EndMessage())
 
@@ -210,12 +233,11 @@ class HandlerRun:
         self._position += 1
         return body
 
-    def _read(self) -> int:
-        assert self._start is not None
-        state = {entry.key: entry.value for entry in self._start.state_map}
-        message = pb.GetEagerStateCommandMessage(key=STATE_KEY)
-        if STATE_KEY in state:
-            message.value.content = state[STATE_KEY]
+    def _read(self, key: bytes) -> int:
+        assert self._state is not None
+        message = pb.GetEagerStateCommandMessage(key=key)
+        if key in self._state:
+            message.value.content = self._state[key]
         else:
             message.void.SetInParent()
         read = pb.GetEagerStateCommandMessage.FromString(self._command(M.GET_EAGER_STATE, message))
@@ -237,6 +259,9 @@ class HandlerRun:
         return (yield number)
 
     def _step_begins(self, number: int, name: str, again: bool) -> None:
+        if self._is_speculative:
+            self._held_step = lambda: self._step_begins(number, name, again)
+            return
         around = self._around
         around.checks.on_step(self._id, self._attempt, number)
         around.history.note(f"step {name} of {self._who} runs in attempt {self._attempt}")

@@ -77,6 +77,14 @@ class Operate(msgspec.Struct, frozen=True, omit_defaults=True, tag="operate"):
     call: int
 
 
+class Edit(msgspec.Struct, frozen=True, omit_defaults=True, tag="edit"):
+    """An operator stores ``number`` in the state of an object."""
+
+    at: float
+    key: str
+    number: int
+
+
 class Append(msgspec.Struct, frozen=True, omit_defaults=True, tag="append"):
     """A producer appends so many records to the public log, and sends them again until it knows where they are."""
 
@@ -128,7 +136,7 @@ class Tick(msgspec.Struct, frozen=True, omit_defaults=True, tag="tick"):
     missed: int = 1
 
 
-Work: TypeAlias = Call | Operate | Append | TrimLog | ReadLog | Members | MoveLeader | Tick
+Work: TypeAlias = Call | Operate | Edit | Append | TrimLog | ReadLog | Members | MoveLeader | Tick
 
 
 class Crash(msgspec.Struct, frozen=True, omit_defaults=True, tag="crash"):

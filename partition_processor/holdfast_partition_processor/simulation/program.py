@@ -79,6 +79,8 @@ class Output(msgspec.Struct, frozen=True):
     after: int | None = None
     seen: tuple[str, ...] = ()
     """What steps and calls returned, in order."""
+    edited: int = 0
+    """The number of the operator's edit that a program has read; 0: none."""
 
 
 encode_program = msgspec.json.Encoder().encode

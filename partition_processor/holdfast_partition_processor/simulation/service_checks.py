@@ -8,6 +8,8 @@ same state          tables at the same entry are equal on all nodes, and equal t
 one result          everybody who is given the result of an invocation is given the same one, which is the twin's
 message once        a message from another partition that comes again does nothing
 counted once        the numbers of an object follow each other: each program that adds to it has done so exactly once
+edit seen           a call reads the last edit of its object before it got the object, or a later one
+step after start    a step runs only after the log has started its attempt
 stream whole        what an invocation has emitted is there once, in order, without what a step said that ran again
 replay              an attempt is sent all that earlier attempts are known to have done, and nothing else
 completed once      each completion is handed to an attempt once
@@ -33,15 +35,32 @@ from holdfast_partition_processor.machine.notification import completion_key
 from holdfast_partition_processor.machine.records import read_stream
 from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.action import InvocationCompleted, LimitWaited, StartAttempt, StepAdmitted
-from holdfast_partition_processor.model.command import Batch, Command, HandlerType, Ingest, decode_batch
+from holdfast_partition_processor.model.action import (
+    InboxInterrupted,
+    InvocationCompleted,
+    LimitWaited,
+    Reply,
+    StartAttempt,
+    StepAdmitted,
+)
+from holdfast_partition_processor.model.command import (
+    Batch,
+    Command,
+    EditState,
+    Effects,
+    HandlerType,
+    Ingest,
+    decode_batch,
+)
 from holdfast_partition_processor.model.ids import partition_of_id
 from holdfast_partition_processor.model.invocation import Invocation, Status
-from holdfast_partition_processor.simulation.client import SIMULATED
+from holdfast_partition_processor.simulation.client import EDIT_REQUEST, SIMULATED
 from holdfast_partition_processor.simulation.handler_run import STATE_KEY
 from holdfast_partition_processor.simulation.program import COUNTER, GREETER, QUIET, decode_output
 from holdfast_partition_processor.simulation.schedules import check_runs, is_over
 from holdfast_partition_processor.tables.memory_store import MemoryStorage, digest
+from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.framing import MessageType, split_frames
 
 DIGEST_EVERY = 64
 """Entries between two comparisons of tables."""
@@ -60,6 +79,8 @@ class Twin:
     digests: dict[int, str] = field(default_factory=dict)
     ingested: dict[int | bytes, int] = field(default_factory=dict)
     """By source partition, the highest sequence that came."""
+    written: list[bytes] = field(default_factory=list)
+    """The objects on which the current entry has completed a call."""
 
 
 class ServiceChecks:
@@ -71,6 +92,8 @@ class ServiceChecks:
         self._partitions = partitions
         self._twins = [self._twin(partition) for partition in range(partitions)]
         self._numbers: dict[bytes, int] = {}  # of objects, by group
+        self._edits: dict[bytes, list[int]] = {}  # by group, the numbers of its edits in the order of the log
+        self._edits_before: dict[bytes, int] = {}  # by invocation, how many edits preceded its first attempt
         self._journals: dict[bytes, tuple[int, list[tuple[int, bytes]]]] = {}  # attempt and what it was sent
 
     def _twin(self, partition: int) -> Twin:
@@ -90,8 +113,13 @@ class ServiceChecks:
             batch = decode_batch(entry.payload)
             twin.now_ms = max(twin.now_ms, batch.now_ms)
             expected = self._without_repeated(twin, partition, entry.index, batch)
+            if any(type(command) is Effects and command.interruptions is not None for command in batch.commands):
+                self.milestones.reach("a queued call runs speculatively")
             for action in twin.machine.apply(entry.index, batch):
-                if type(action) is InvocationCompleted:
+                self._track_edits(batch, action)
+                if type(action) is InboxInterrupted:
+                    self.milestones.reach("an inbox is interrupted")
+                elif type(action) is InvocationCompleted:
                     self._completed(twin, action)
                 elif type(action) is StartAttempt and action.invocation.flow is not None:
                     self._check_limit()
@@ -99,6 +127,7 @@ class ServiceChecks:
                     self._check_limited_steps()
                 elif type(action) is LimitWaited:
                     self.milestones.reach("a call waits for room under a limit")
+            self._check_numbers(twin)
             same = expected is None or digest(twin.storage) == expected
             require(
                 same, "message once", f"a message that came again in entry {entry.index} of {partition} did something"
@@ -106,6 +135,23 @@ class ServiceChecks:
         if entry.index % DIGEST_EVERY == 0:
             twin.digests[entry.index] = digest(twin.storage)
             self._check_rows(partition)
+
+    def _track_edits(self, batch: Batch, action: object) -> None:
+        if type(action) is Reply and action.request > EDIT_REQUEST:
+            edit = next(each for each in batch.commands if type(each) is EditState and each.request == action.request)
+            self._edits.setdefault(t.object_group(edit.service, edit.key), []).append(action.request - EDIT_REQUEST)
+        elif type(action) is StartAttempt and action.invocation.target.type is HandlerType.EXCLUSIVE:
+            group = t.object_group(action.invocation.target.service, action.invocation.target.key or "")
+            self._edits_before.setdefault(action.invocation.id, len(self._edits.get(group, ())))
+
+    def _check_numbers(self, twin: Twin) -> None:
+        """Each object's number is what its completed calls, and perhaps its holder, have made it."""
+        for group in twin.written:
+            lock, known = twin.storage.get(t.LOCKS, b"", group), self._numbers[group]
+            expected = known if lock is None else _written(twin.storage, lock.holder, known)
+            stored = int(t.state_value(twin.storage.get(t.STATE, group, STATE_KEY)) or 0)
+            require(stored == expected, "counted once", f"{group!r} should be {expected}, but is {stored}")
+        twin.written.clear()
 
     def _without_repeated(self, twin: Twin, partition: int, index: int, batch: Batch) -> str | None:
         """What the tables should be after ``batch``, if it holds messages that came before."""
@@ -169,16 +215,15 @@ class ServiceChecks:
         if row.target.type is not HandlerType.EXCLUSIVE:
             return
         group = t.object_group(row.target.service, row.target.key or "")
-        value = t.state_value(twin.storage.get(t.STATE, group, STATE_KEY))
-        stored = 0 if value is None else int(value)
         known = self._numbers.get(group, 0)
         if action.value is not None:
             output = decode_output(action.value)
             if output.after is not None:
-                right = output.before == known and output.after == stored
-                require(right, "counted once", f"{row.target.key} was {known}, then {output}, now it is {stored}")
-        if row.attempt:  # one that was killed or cancelled may have written, but only when it had its turn
-            self._numbers[group] = stored
+                require(output.before == known, "counted once", f"{row.target.key} was {known}, then {output}")
+                possible = [0, *self._edits.get(group, ())][self._edits_before[row.id] :]
+                require(output.edited in possible, "edit seen", f"{output} has seen none of the edits {possible}")
+        self._numbers[group] = _written(twin.storage, row.id, known)  # A call that was killed may have written too.
+        twin.written.append(group)
 
     def _check_rows(self, partition: int) -> None:
         """What the tables of a partition say about each other."""
@@ -206,6 +251,8 @@ class ServiceChecks:
     def on_step(self, invocation: bytes, attempt: int, completion: int) -> None:
         storage = self._storage_of(invocation)
         row = self.row(invocation)
+        has_started = row is not None and row.attempt >= attempt
+        require(has_started, "step after start", f"{invocation.hex()} runs step {completion} while it is queued")
         index = storage.get(t.COMPLETED_COMMANDS, t.sortable_id(invocation), completion_key(completion))
         if row is not None and index is not None and row.attempt == attempt:
             fresh = index >= row.replayed
@@ -253,3 +300,12 @@ class ServiceChecks:
 
     def _storage_of(self, invocation: bytes) -> MemoryStorage:
         return self._twins[partition_of_id(invocation, self._partitions)].storage
+
+
+def _written(storage: t.Storage, invocation: bytes, default: int) -> int:
+    """Return the number that the invocation has stored in its object, or ``default`` if it has stored none."""
+    for _, frame in storage.scan(t.JOURNAL, t.sortable_id(invocation)):
+        for code, _, body in split_frames(frame.raw):
+            if code == MessageType.SET_STATE:
+                default = int(pb.SetStateCommandMessage.FromString(body).value.content)
+    return default

@@ -14,7 +14,7 @@ from holdfast_log.simulation.ledger import AskLog, Producer
 from holdfast_log.types import LogError
 from holdfast_partition_processor.simulation import plan as p
 from holdfast_partition_processor.simulation.assembly import LOG_GROUP, node_name
-from holdfast_partition_processor.simulation.client import Asked, Client, operate
+from holdfast_partition_processor.simulation.client import Asked, Client, edit_state, operate
 from holdfast_partition_processor.simulation.schedules import ScheduleMaker
 
 if TYPE_CHECKING:
@@ -52,6 +52,9 @@ class Workload:
                 if work.call in self.clients:
                     self._around.history.note(f"{work.what} call {work.call}")
                     operate(work, self.clients[work.call], self)
+            case p.Edit():
+                self._around.history.note(f"edit {work.number} of object {work.key}")
+                edit_state(work, self._around.settings.partitions, self)
             case p.Append():
                 self._producer(work.producer).append(work.records, work.bytes)
             case p.TrimLog():

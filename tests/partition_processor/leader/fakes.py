@@ -155,6 +155,11 @@ class FakeInvoker:
         if self._respond is not None:
             self._respond(self.host, action)
 
+    def confirm(self, action: StartAttempt) -> bool:
+        return False
+
+    def interrupted(self, action: object) -> None: ...
+
     def abort(self, invocation_id: bytes) -> None:
         self.aborted.append(invocation_id)
 

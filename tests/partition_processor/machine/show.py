@@ -73,6 +73,8 @@ class Shower:
                 at_hand = ", journal at hand" if journal is not None else ""
                 pinned = f" at {row.deployment}" if row.deployment else ""
                 return f"start {self._name(row.id)}#{row.attempt}{pinned}, {row.journal_length} entries{at_hand}"
+            case a.InboxInterrupted():
+                return "interrupt the inbox"
             case a.AbortAttempt(id=who):
                 return f"abort {self._name(who)}"
             case a.SuspendAttempt(id=who, attempt=attempt, wanted=wanted):

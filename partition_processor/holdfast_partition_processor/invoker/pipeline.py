@@ -1,0 +1,224 @@
+"""Pipelines the calls that are queued on one virtual object, so that they share a round trip and a flush of the log.
+
+When the holder's first attempt is opened, the calls in the inbox are opened behind it in the same session. The app runs
+each of them as soon as its predecessor has sent End, on the state that the predecessor left::
+
+    waiting ── predecessor's End is proposed ──▶ speculative ── StartAttempt ──▶ confirmed: an ordinary attempt
+       └──▶ dropped                                   └──▶ discarded, by InboxInterrupted
+
+Nothing is proposed for a waiting attempt, so it can be dropped at any time. A speculative attempt takes over its
+predecessor's slot, and its commands are proposed behind the predecessor's. The app starts its steps only after the
+confirmation; all its other effects happen in `apply`.
+
+The commands of a speculative attempt carry the object's count of interruptions, see `machine.virtual_object`. `apply`
+accepts all of them if no InboxInterrupted precedes the call's StartAttempt, and none of them otherwise. A call whose
+attempt was dropped or discarded is started in the ordinary way when it gets the object.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable
+from typing import Protocol, cast
+
+from msgspec.structs import replace
+
+from holdfast_partition_processor.catalog.catalog import Catalog
+from holdfast_partition_processor.invoker.attempt import OPEN, Attempt, AttemptOwner
+from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.invocation import Invocation, Status
+from holdfast_proto.framing import MessageType, encode_frame
+from holdfast_proto.session import MIB, FrameTooLarge, Stream
+
+DEPTH_MAX = 64
+"""Most calls sent behind one holder. The holder's answer may wait while the app runs them."""
+JOURNAL_BYTES_MAX = MIB
+"""Most bytes of input sent behind one holder; the app keeps them in memory until their turn."""
+DROPPED = 499
+_CONFIRM = encode_frame(MessageType.CONFIRM, b"")
+_RESET = MessageType.RESET.to_bytes(2, "big")
+
+
+class PipelineHost(Protocol):
+    """What pipelines ask of their partition."""
+
+    def read_inbox(self, holder: Invocation, count: int) -> tuple[int, Iterable[Invocation]] | None:
+        """See `machine.virtual_object.read_inbox`."""
+
+    def is_proposing(self, invocation_id: bytes) -> bool:
+        """Return whether parts of a submitted command are still held back, so that a later command would overtake."""
+
+
+class PipelineOwner(AttemptOwner, Protocol):
+    """What pipelines ask of their invoker."""
+
+    def may_follow(self, attempt: Attempt, predecessor: Attempt) -> bool: ...
+    def send_opening(self, attempt: Attempt, predecessor: int) -> None: ...
+    def place(self, attempt: Attempt) -> None: ...
+    def discard(self, attempt: Attempt) -> None: ...
+
+
+class Pipelines:
+    """The pipelines of one led partition, at most one for each object."""
+
+    def __init__(self, invoker: PipelineOwner, host: PipelineHost) -> None:
+        self.invoker = invoker
+        self.host = host
+        self.by_object: dict[bytes, Pipeline] = {}
+        self.speculative: dict[bytes, Pipeline] = {}
+        """The pipeline of each speculative attempt, by invocation id. The attempt may have ended already."""
+        self.depths: dict[str, int] = {}
+        """By service, how many calls are sent behind a holder. Handlers that suspend or fail lower it."""
+
+    def open(self, holder: Attempt) -> None:
+        """Send the queued calls behind the holder's attempt that was opened just now, if it is its first."""
+        row, stream = holder.invocation, cast(Stream, holder.stream)
+        is_first = row.attempt == row.commands == 1
+        if not is_first or holder.phase is not OPEN or holder.protocol or not stream.accepts_successor:
+            return
+        inbox = self.host.read_inbox(row, self.depths.get(row.target.service, DEPTH_MAX))
+        if inbox is not None:
+            Pipeline(self, holder).fill(*inbox)
+
+    def confirm(self, row: Invocation) -> bool:
+        """Handle a StartAttempt. Return True if the attempt was started speculatively, and so needs no start."""
+        pipeline = self.speculative.pop(row.id, None)
+        if pipeline is not None:
+            pipeline.confirm(row)
+        return pipeline is not None
+
+    def interrupt(self, group: bytes) -> None:
+        pipeline = self.by_object.get(group)
+        if pipeline is not None:
+            pipeline.interrupt()
+
+
+class Pipeline:
+    """The attempts behind one holder. It is the `AttemptOwner` of each until the invoker may read its frames."""
+
+    def __init__(self, pipelines: Pipelines, holder: Attempt) -> None:
+        target = holder.invocation.target
+        self._pipelines = pipelines
+        self._invoker = pipelines.invoker
+        self._group = t.object_group(target.service, target.key or "")
+        self._current = holder  # the latest attempt that got the slot
+        self._waiting: deque[Attempt] = deque()
+        self._speculative: deque[Attempt] = deque()
+        self._unread: dict[Attempt, list[bytes]] = {}  # what arrived for attempts that this pipeline owns
+        self._is_releasing = False
+        self._advanced = 0  # how many attempts have followed the holder
+
+    @property
+    def catalog(self) -> Callable[[], Catalog]:
+        return self._invoker.catalog
+
+    def fill(self, interruptions: int, queued: Iterable[Invocation]) -> None:
+        """Open a stream for each queued call, up to the first one that has to start in the ordinary way."""
+        holder = last = self._current
+        room = JOURNAL_BYTES_MAX
+        for row in queued:
+            stream = cast(Stream, last.stream)
+            room -= row.journal_bytes
+            if room < 0 or row.attempt or row.commands > 1 or not stream.accepts_successor:
+                break
+            started = replace(row, status=Status.INVOKED, attempt=1)
+            attempt = Attempt(self, started, None, row.journal_length, 1, False, interruptions=interruptions)
+            if not self._invoker.may_follow(attempt, last):
+                break
+            stream.open_successor(attempt)
+            try:
+                self._invoker.send_opening(attempt, stream.id)
+            except FrameTooLarge as error:  # The ordinary attempt will report it.
+                cast(Stream, attempt.stream).reset(DROPPED, str(error))
+                break
+            self._waiting.append(attempt)
+            last = attempt
+        if self._waiting:
+            self._pipelines.by_object[self._group] = self
+            holder.on_over = self._advance
+
+    def _advance(self, has_ended: bool) -> None:
+        """The current attempt is over. ``has_ended``: its End was proposed, so that its successor may follow."""
+        pipelines, previous = self._pipelines, self._current
+        service = previous.invocation.target.service
+        if not self._waiting:
+            return
+        if not has_ended:
+            pipelines.depths[service] = max(1, self._advanced)
+        if not has_ended or not self._invoker.may_follow(self._waiting[0], previous):
+            self._drop(self._waiting[0])
+            return
+        self._current = attempt = self._waiting.popleft()
+        self._advanced += 1
+        if not self._waiting and service in pipelines.depths:
+            pipelines.depths[service] = min(DEPTH_MAX, max(pipelines.depths[service], 2 * self._advanced))
+        attempt.on_over = self._advance
+        self._speculative.append(attempt)
+        pipelines.speculative[attempt.invocation.id] = self
+        self._invoker.place(attempt)
+        if not pipelines.host.is_proposing(previous.invocation.id):
+            attempt.owner = self._invoker
+            self._release()
+
+    def _release(self) -> None:
+        """Hand the invoker what has arrived for the current attempt, and for its successors if that ends it."""
+        if self._is_releasing:
+            return
+        self._is_releasing = True
+        try:
+            while (attempt := self._current).owner is not self and attempt in self._unread:
+                attempt.received(b"".join(self._unread.pop(attempt)))
+        finally:
+            self._is_releasing = False
+
+    def confirm(self, row: Invocation) -> None:
+        attempt = self._speculative.popleft()
+        assert (row.id, row.attempt) == (attempt.invocation.id, 1), "calls get the object in the order of its inbox"
+        attempt.invocation = row
+        if attempt.phase is OPEN:
+            cast(Stream, attempt.stream).send(_CONFIRM)
+            attempt.owner = self._invoker
+            self._release()
+        self._forget_if_empty()
+
+    def interrupt(self) -> None:
+        if self._waiting:
+            self._drop(self._waiting[0])
+        while self._speculative:
+            attempt = self._speculative.popleft()
+            del self._pipelines.speculative[attempt.invocation.id]
+            self._invoker.discard(attempt)
+        self._forget_if_empty()
+
+    def _drop(self, first: Attempt) -> None:
+        """Drop a waiting attempt and those behind it."""
+        while first in self._waiting:
+            attempt = self._waiting.pop()
+            self._unread.pop(attempt, None)
+            if attempt.stream is not None:
+                attempt.stream.reset(DROPPED, "the call stays in its object's inbox")
+        self._forget_if_empty()
+
+    def _forget_if_empty(self) -> None:
+        if not (self._waiting or self._speculative) and self._pipelines.by_object.get(self._group) is self:
+            del self._pipelines.by_object[self._group]
+
+    # ------------------------------------------------------------ AttemptOwner
+
+    def on_opened(self, attempt: Attempt) -> None:
+        attempt.phase = OPEN
+
+    def on_received(self, attempt: Attempt, data: bytes) -> None:
+        if data.startswith(_RESET) and attempt in self._waiting:
+            self._drop(attempt)
+        else:
+            self._unread.setdefault(attempt, []).append(data)
+
+    def on_lost(
+        self, attempt: Attempt, code: int, message: str, delay_ms: int | None, together: bool, declined: bool
+    ) -> None:
+        if attempt in self._waiting:
+            attempt.stream = None
+            self._drop(attempt)
+        elif attempt is self._current:
+            self._invoker.on_lost(attempt, code, message, delay_ms, together, declined)

@@ -15,7 +15,7 @@ import msgspec
 
 from holdfast_log.runtime.files import Disk, read_file, write_all
 from holdfast_log.simulation.process import Process
-from holdfast_partition_processor.model.tables import ALL_TABLES, INVOCATIONS, Table
+from holdfast_partition_processor.model.tables import ALL_TABLES, CHUNKED_TABLES, INVOCATIONS, Table
 from holdfast_partition_processor.tables.overlay import TOMBSTONE, Overlay
 from holdfast_partition_processor.tables.overlay import Rows as Changes
 from holdfast_partition_processor.tables.store_errors import StoreCorrupted, StoreFull, WrongStore
@@ -76,6 +76,9 @@ class TablesFile:
         content = dict(image.content)
         for name, groups, dropped in overlay.changes():
             content[name] = self.tables[name].merged(content[name], groups, dropped)
+        owners = content[INVOCATIONS.name].get(b"", {})
+        for table in CHUNKED_TABLES:
+            assert content[table.name].keys() <= owners.keys(), "a group exists only while its invocation does"
         assert applied_index >= image.applied_index, "tables never go back"
         image.content, image.applied_index, image.time_ms = content, applied_index, time_ms
         self._process.point("tables: after commit")

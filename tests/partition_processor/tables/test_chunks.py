@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from types import SimpleNamespace
 
 import pytest
 
@@ -12,9 +13,11 @@ from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.tables import chunked_table
+from holdfast_partition_processor.tables.checkpoints import CheckpointOptions, Checkpoints
 from holdfast_partition_processor.tables.memory_store import MemoryStorage, digest
 from holdfast_partition_processor.tables.store import LmdbStore
 from tests.partition_processor.machine.test_random_logs import PARTITIONS, World
+from tests.waiting import until
 
 TARGET = c.Target("greeter", "greet", None, c.HandlerType.SERVICE)
 
@@ -115,3 +118,19 @@ async def test_a_scan_of_groups_misses_none_that_a_checkpoint_migrates_meanwhile
     assert store.is_dirty, "so that an idle partition goes on writing checkpoints"
     assert [*found, *groups] == ids
     await store.close()
+
+
+async def test_an_idle_partition_migrates_by_itself_and_drops_rows_without_an_invocation(tmp_path):
+    store, ids = LmdbStore.open(tmp_path, partition=0), [bytes((number,)) * 24 for number in range(6)]
+    for id in ids:
+        store.put(t.JOURNAL, id, bytes(4), t.Frame(b"input", 1))
+    for id in ids[::2]:
+        store.put(t.INVOCATIONS, b"", id, invocation(id, 1, 1))
+    await store.flush(1)
+    log = SimpleNamespace(partition=0, trim=lambda index: None)
+    checkpoints = Checkpoints(store, log, CheckpointOptions(seconds=0.001), on_failed=pytest.fail)
+    store.put(t.META, b"", t.FORMAT, 3)
+    checkpoints.applied(2)
+    await until(lambda: stored_rows(store)["journal"] == 0)
+    assert list(store.scan_groups(t.JOURNAL, b"")) == ids[::2]
+    await checkpoints.finish()

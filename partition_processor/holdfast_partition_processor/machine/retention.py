@@ -44,20 +44,21 @@ def retention_ms(row: Invocation) -> int:
 def keep(turn: Turn, live: Live, value: bytes | None) -> None:
     """``live`` was just completed and is kept: store its result, and say when what is forgotten."""
     row = live.row
+    kept_ms = retention_ms(row)
     if value is not None:
         turn.storage.put(t.OUTPUT, live.sub, b"", value)
-    turn.set_timer(purge_due_ms(row), t.timer(TimerKind.PURGE, row.id))
+    turn.set_timer(row.completed_ms + kept_ms, t.timer(TimerKind.PURGE, row.id))
     if row.journal_retention_ms <= 0:
         purge_journal(turn, live)
-    elif row.journal_retention_ms < retention_ms(row):
+    elif row.journal_retention_ms < kept_ms:
         turn.set_timer(journal_due_ms(row), t.timer(TimerKind.PURGE_JOURNAL, row.id))
-    if row.stream is not None and row.stream.kept_ms < retention_ms(row):
+    if row.stream is not None and row.stream.kept_ms < kept_ms:
         turn.set_timer(_stream_due_ms(row), t.timer(TimerKind.PURGE_STREAM, row.id))
     if not is_workflow(row):
         return
     if row.completion_retention_ms <= 0:
         purge_object(turn, live)
-    elif row.completion_retention_ms < retention_ms(row):
+    elif row.completion_retention_ms < kept_ms:
         turn.set_timer(completion_due_ms(row), t.timer(TimerKind.PURGE_OBJECT, row.id))
 
 

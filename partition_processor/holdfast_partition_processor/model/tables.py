@@ -128,6 +128,8 @@ class Table(Generic[V]):
 
     name: str
     row: Any
+    is_chunked: bool = False
+    """Stored in chunks. A group exists only while its invocation has a row, and is deleted only as a whole."""
 
     def encoder(self) -> msgspec.msgpack.Encoder:
         return msgspec.msgpack.Encoder()
@@ -137,10 +139,10 @@ class Table(Generic[V]):
 
 
 INVOCATIONS: Table[Invocation] = Table("invocations", Invocation)
-JOURNAL: Table[Frame] = Table("journal", Frame)
-COMPLETED_COMMANDS: Table[int] = Table("completed_commands", int)
+JOURNAL: Table[Frame] = Table("journal", Frame, is_chunked=True)
+COMPLETED_COMMANDS: Table[int] = Table("completed_commands", int, is_chunked=True)
 EVENTS: Table[Event] = Table("events", Event)
-OUTPUT: Table[bytes] = Table("output", bytes)
+OUTPUT: Table[bytes] = Table("output", bytes, is_chunked=True)
 STATE: Table[bytes | Expiring] = Table("state", bytes | Expiring)
 PROMISES: Table[Promise] = Table("promises", Promise)
 RUNNING: Table[bytes] = Table("running", bytes)
@@ -178,8 +180,7 @@ ALL_TABLES: tuple[Table[Any], ...] = (
     LIMIT_RULES, LIMITS, LIMIT_QUEUE, LIMIT_PLACES, LIMIT_TURNS, LIMIT_RULE_BOOK, STEP_DECLARATIONS, RETAINED_PERMITS,
 )  # fmt: skip
 
-CHUNKED_TABLES: tuple[Table[Any], ...] = (JOURNAL, COMPLETED_COMMANDS, OUTPUT)
-"""Stored in chunks. A group exists only while its invocation has a row, and is deleted only as a whole."""
+CHUNKED_TABLES = tuple(table for table in ALL_TABLES if table.is_chunked)
 
 
 class TablesDigest(msgspec.Struct, frozen=True):

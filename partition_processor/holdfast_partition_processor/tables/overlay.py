@@ -73,15 +73,19 @@ class Overlay:
                 order.put(sub, row, is_new=before is MISSING)
         kind = type(row)
         if before is not MISSING:
-            if kind not in _STEADY or kind is not type(before):
+            if kind is not type(before):
                 self.bytes += approximate_bytes(row) - approximate_bytes(before)
                 if kind is Invocation and sub > self.last_invocation:
                     self.last_invocation = sub
+            elif kind is bytes:
+                self.bytes += len(row) - len(before)
+            elif kind not in _STEADY:
+                self.bytes += approximate_bytes(row) - approximate_bytes(before)
         elif kind is Frame:
             self.bytes += FRAME_BYTES + len(row.raw)
         elif kind is bytes:
             self.bytes += ROW_BYTES + len(row)
-        elif row is TOMBSTONE:
+        elif kind is int or row is TOMBSTONE:
             self.bytes += ROW_BYTES
         elif kind is Invocation:
             self.bytes += INVOCATION_BYTES
@@ -91,6 +95,7 @@ class Overlay:
             self.bytes += ROW_BYTES + approximate_bytes(row)
 
     def delete(self, table: Table[Any], group: bytes, sub: bytes) -> None:
+        assert not table.is_chunked, "its groups are deleted as a whole"
         self.put(table, group, sub, TOMBSTONE)
 
     def delete_group(self, table: Table[Any], group: bytes) -> None:
@@ -186,7 +191,7 @@ def _some(_: Any) -> int:
 _SIZE: dict[type, Callable[[Any], int]] = {
     _Tombstone: lambda _: 0,
     bytes: len,
-    int: lambda _: 32,
+    int: lambda _: 0,
     Frame: lambda row: 100 + len(row.raw),
     Invocation: lambda _: 800,
     Emitted: lambda row: 100 + size_of(row.values),

@@ -26,8 +26,6 @@ import google_crc32c
 _PLAIN = b"\x00\x01"
 _HASHED = b"\x00\x02"
 _HASH_BYTES = 16
-ONE_GROUP = _PLAIN
-"""What the keys of a table with one group begin with, and no others."""
 
 GROUP_BYTES_MAX = 240
 """Longest escaped group that stands in a key as it is."""

@@ -1,5 +1,7 @@
 """Who may import whom, and who may do IO: the table of docs/ARCHITECTURE.md, read from the imports themselves."""
 
+import asyncio
+import re
 from pathlib import Path
 
 import pytest
@@ -129,6 +131,18 @@ def test_pure_folders_do_no_io():
 def test_only_one_file_imports(library):
     users = [module.title for module in modules() if library in {top(name) for name in imports(module.path)}]
     assert len(users) <= 1, f"{library} is imported by {users}; keep it behind one module"
+
+
+def test_private_names_of_asyncio_stay_in_one_module():
+    instances = (asyncio.Task, asyncio.Future, asyncio.Handle)
+    members = {name for kind in instances for name in dir(kind) if re.match("_[a-z]", name)}
+    private = re.compile(
+        rf"\basyncio(\.\w+)*\._[a-z]|from asyncio\S* import .*\b_[a-z]"
+        rf"|\b(task|main|future|handle)\.({'|'.join(members)})\b"
+        r"|_fut_waiter|_must_cancel|_log_destroy_pending|anyio\._"
+    )
+    users = {module.title for module in modules() if private.search(module.path.read_text())}
+    assert users == {"holdfast_proto.asyncio_internals"}
 
 
 def test_the_reader_of_imports_sees_every_form(tmp_path: Path):

@@ -44,6 +44,9 @@ class Call:
         self.key = key
         self.state: dict[bytes, bytes] = {}
         self.body = body
+        self.journal: list[tuple[int, Any]] = []
+        """Recorded entries after the input."""
+        self.signs_of_life = 0
         self.raw_id = hashlib.sha256(f"{name} {number}".encode()).digest()[:24]
         self.answers = answers
         """Steps are recorded at once, and calls come to something."""
@@ -62,10 +65,10 @@ class Call:
             service=self.service, handler=self.handler, protocol_version=PROTOCOL_VERSION, invocation_id=id, attempt=1
         )
         opening.key, opening.features, opening.traceparent = self.key, FEATURES, f"00-{TRACE}-b7ad6b7169203331-01"
-        start = pb.StartMessage(id=self.raw_id, known_entries=1, random_seed=seed_of(self.raw_id))
+        start = pb.StartMessage(id=self.raw_id, known_entries=1 + len(self.journal), random_seed=seed_of(self.raw_id))
         start.state_map.extend([pb.StartMessage.StateEntry(key=key, value=value) for key, value in self.state.items()])
         command = pb.InputCommandMessage(value=pb.Value(content=self.body), headers=HEADERS)
-        self.say((M.OPEN, opening), (M.START, start), (M.INPUT, command))
+        self.say((M.OPEN, opening), (M.START, start), (M.INPUT, command), *self.journal)
 
     def say(self, *frames: tuple[int, Any]) -> None:
         self.stream.send(b"".join(encode_frame(code, message.SerializeToString()) for code, message in frames))
@@ -76,6 +79,8 @@ class Call:
                 self.proposed.append(body)
                 if self.answers:
                     self.answer()
+            elif code == M.AWAITING_ON:
+                self.signs_of_life += pb.AwaitingOnMessage.FromString(body).executing_side_effects
             elif code == M.LOG:
                 lines = ep.LogLines.FromString(body).lines
                 self.logged += [(line.level, line.logger, line.text) for line in lines]
@@ -145,10 +150,16 @@ class Bench:
         self.calls = 0
 
     def begin(
-        self, handler: Handler[..., Any], *args: Any, answers: bool = True, state: dict[bytes, bytes] | None = None
+        self,
+        handler: Handler[..., Any],
+        *args: Any,
+        answers: bool = True,
+        state: dict[bytes, bytes] | None = None,
+        journal: Iterable[tuple[int, Any]] = (),
     ) -> Call:
         self.calls += 1
         call = Call(handler.definition.path, handler.encode_input(*args), self.calls, answers, handler.key or "")
+        call.journal = list(journal)
         if state:
             call.state = state
         if not self.node.ready:

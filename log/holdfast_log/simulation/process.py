@@ -10,14 +10,13 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import inspect
-import sys
-from asyncio.tasks import _enter_task, _leave_task
 from collections import deque
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Executor, Future
 from typing import Any, TypeVar, TypeVarTuple
 
 from holdfast_log.runtime.virtual_time import Event, VirtualTime, VirtualWorker
+from holdfast_proto.asyncio_internals import abandon_task, enter_loop, leave_loop, running_loop
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
@@ -61,7 +60,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         """The process has ended, and with it what its tasks were doing. Those that never began would complain."""
         for task in self._tasks:
             coroutine = task.get_coro()
-            task._log_destroy_pending = False  # type: ignore[attr-defined]
+            abandon_task(task)
             if isinstance(coroutine, Coroutine) and inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED:
                 coroutine.close()
         self._tasks.clear()
@@ -185,13 +184,8 @@ class Process:
         if self._paused:
             self._waiting.append(work)
             return
-        outside = asyncio._get_running_loop()
-        task = None
-        if sys.version_info >= (3, 14) and outside is not None:
-            task = asyncio.current_task(outside)  # a thread has only one from that release on, whatever its loop
-            if task is not None:
-                _leave_task(outside, task)
-        asyncio._set_running_loop(self.loop)
+        outside = running_loop()
+        interrupted = enter_loop(self.loop)
         try:
             work()
             if self.alive:
@@ -201,9 +195,7 @@ class Process:
         except Exception as error:  # noqa: BLE001 - a mistake in what is simulated, which the world reports
             self._report(error)
         finally:
-            asyncio._set_running_loop(outside)
-            if task is not None:
-                _enter_task(outside, task)
+            leave_loop(outside, interrupted)
 
     def end(self) -> None:
         """Nothing of it runs from here on."""

@@ -9,20 +9,21 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Callable, Coroutine, Generator
+from collections.abc import Callable, Generator
 from contextvars import Context, copy_context
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from holdfast._handler.calls import Cancellation
 from holdfast._handler.clock import HandlerClock
 from holdfast._handler.invocation import Invocation
 from holdfast._handler.journal import Journal
 from holdfast._handler.location import awaiting
-from holdfast._handler.loop import RESTLESS_SECONDS_MAX, InvocationLoop, Restless, enter, leave
+from holdfast._handler.loop import RESTLESS_SECONDS_MAX, InvocationLoop, Restless
 from holdfast._handler.runner import DurableFuture, Outcome, SignalFuture, as_text, equals, is_true
 from holdfast._values.wire import VOID, Decode, decode_none, from_failure
 from holdfast.errors import Cancelled, NotDurable
 from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.asyncio_internals import awaited_future, has_callbacks
 
 T = TypeVar("T")
 
@@ -30,14 +31,12 @@ _ASYNCIO_MAY_HAVE_DONE_IT = (
     "; before Python 3.13 asyncio.timeout raises that instead of TimeoutError when a TaskGroup in its block has "
     "failed: run the group in a task of its own"
 )
-_CLOSE_TRIES_MAX = 10
-"""A coroutine that goes on awaiting while it is closed is asked so often, then left to itself."""
 
 
 class AsyncRunner:
     """See `Runner`."""
 
-    __slots__ = ("_cancellation", "_context", "_journal", "_loop", "_main", "_rested", "outcome")
+    __slots__ = ("_cancellation", "_journal", "_loop", "_main", "_must_yield", "_outer", "_rested", "outcome")
 
     wanted = False
 
@@ -49,13 +48,15 @@ class AsyncRunner:
         cancellation: Cancellation,
         outer: asyncio.AbstractEventLoop,
         rested: Callable[[], None],
+        must_yield: Callable[[], bool],
     ) -> None:
         self._journal = journal
         self._cancellation = cancellation
         self._rested = rested
-        self._loop = InvocationLoop(invocation, clock, outer)
+        self._must_yield = must_yield
+        self._outer = outer
+        self._loop = InvocationLoop(invocation, clock)
         self._main: asyncio.Task[Any] | None = None
-        self._context: Context | None = None  # of the main task
         self.outcome: Outcome | None = None
 
     @property
@@ -78,8 +79,7 @@ class AsyncRunner:
         return AsyncSignalFuture(decode, self._loop, self._loop.next_number())  # type: ignore[abstract]
 
     def start(self, function: Callable[..., Any], args: list[Any], kwargs: dict[str, Any], variables: Context) -> None:
-        self._context = variables
-        self._main = asyncio.Task(function(*args, **kwargs), loop=self._loop, name="handler", context=variables)
+        self._main = self._loop.start(function(*args, **kwargs), variables)
         self.advance()
 
     def advance(self) -> None:
@@ -87,12 +87,16 @@ class AsyncRunner:
         assert main is not None
         loop = self._loop
         loop.paused = False
-        hooks = enter(loop)
+        entered = loop.enter()
         journal.enter()
         try:
             loop.run()
-            while not main.done() and journal.failure is None and not loop.paused and journal.deliver_next():
-                self._loop.run()
+            while journal.notifications and not (main.done() or loop.paused) and journal.failure is None:
+                if journal.known_left and self._must_yield():
+                    loop.paused = True
+                    break
+                journal.deliver_next()
+                loop.run()
                 if journal.cancel_requested and self._cancellation.ready():
                     self._cancel(main)
         except (SystemExit, KeyboardInterrupt) as error:
@@ -103,7 +107,7 @@ class AsyncRunner:
             self.outcome = Outcome(error=_goes_round(main, restless))
         finally:
             journal.leave()
-            leave(self._loop.outer, hooks)
+            loop.leave(self._outer, entered)
         if self.outcome is None and not loop.paused:
             self.outcome = self._outcome(main)
         del main  # an error may hold this frame: see InvocationLoop.run
@@ -124,7 +128,7 @@ class AsyncRunner:
         if main.done():
             return self._ended(main)
         # Mostly it awaits one of our futures right away, and the journal need not be asked.
-        if type(main._fut_waiter) is AsyncFuture or self._journal.failure is not None:  # type: ignore[attr-defined]
+        if type(awaited_future(main)) is AsyncFuture or self._journal.failure is not None:
             return None
         return Outcome(error=_waits_for_nothing(main)) if next(self._journal.awaited(), None) is None else None
 
@@ -139,46 +143,12 @@ class AsyncRunner:
         return Outcome(value=main.result()) if error is None else Outcome(error=error)
 
     def close(self) -> None:
-        main = self._main
-        if main is None:
+        if self._main is None:
             return
-        self._main = None
-        loop, ended = self._loop, self.outcome is not None
+        ended = self.outcome is not None
+        self._main = self.outcome = None  # an error holds the handler's frames, which hold the context, and that this
         self._journal.close()
-        self.outcome = None  # an error holds the handler's frames, which hold the context, which holds this
-        loop.close(speaks=ended)
-        if not main.done() or loop.has_tasks:
-            hooks = enter(loop)
-            try:
-                for task in (*loop.tasks, main):
-                    if not task.done():
-                        # In its own context, where what it has set there can be taken back.
-                        context = self._context if task is main else copy_context()
-                        assert context is not None, "a task has begun"
-                        context.run(_close, task)
-            finally:
-                leave(loop.outer, hooks)
-
-
-def _close(task: asyncio.Task[Any]) -> None:
-    """Unwind a handler's code. It can't do anything durable any more; what it raises is of no interest."""
-    task._log_destroy_pending = False  # type: ignore[attr-defined]
-    awaited = cast("Any", task)._fut_waiter
-    for callback, _ in getattr(awaited, "_callbacks", None) or ():
-        awaited.remove_done_callback(callback)  # the task, which holds the future: see Journal.close
-    unwind(cast("Coroutine[Any, Any, Any]", task.get_coro()))
-
-
-def unwind(coroutine: Coroutine[Any, Any, Any]) -> None:
-    """End a handler's coroutine where it stands."""
-    for _ in range(_CLOSE_TRIES_MAX):
-        try:
-            coroutine.close()
-            return
-        except RuntimeError:
-            continue  # It awaits something in a `finally`: asked again, the await itself is ended.
-        except BaseException:  # noqa: BLE001 - what unwinding code raises concerns nobody; a TaskGroup wraps GeneratorExit
-            return
+        self._loop.close(speaks=ended)
 
 
 def _waits_for_nothing(main: asyncio.Task[Any]) -> NotDurable:
@@ -221,7 +191,7 @@ class AsyncFuture(_Future[T]):
 
     @property
     def awaited(self) -> bool:
-        return bool(self._callbacks)
+        return has_callbacks(self)
 
     def complete(self, notification: pb.Notification) -> None:
         if self.done():

@@ -39,6 +39,7 @@ from holdfast._handler.steps import Step, StepExecutor
 from holdfast._handler.telemetry import Telemetry
 from holdfast._handler.thread_runner import ThreadRunner
 from holdfast._handler.threads import WorkerThreads
+from holdfast._handler.time_slices import TimeSlices
 from holdfast._sdk_logger import SdkLogger
 from holdfast._values import wire
 from holdfast.codec import Codec, CodecFailed
@@ -126,6 +127,7 @@ class Surroundings:
     leaves_at_once: bool = False
     """Handlers that were asked to leave do so at each await, whatever it costs: for tests, where each is a replay."""
     held: HeldCommands = field(init=False)
+    slices: TimeSlices = field(init=False)
     failures: FailureLog = field(default_factory=FailureLog)
     context: Context = field(default_factory=copy_context)
     """Handlers begin with the context variables that the program had set when it began to serve them."""
@@ -135,11 +137,14 @@ class Surroundings:
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "held", HeldCommands(self.loop))
+        object.__setattr__(self, "slices", TimeSlices(self.loop, self.monotonic_ms))
         object.__setattr__(self, "clock", NodeClock(self.wall_ms, self.monotonic_ms))
 
     def for_node(self) -> Surroundings:
         """The same, for attempts of one node: each has a clock of its own."""
-        return replace(self)
+        surroundings = replace(self)
+        object.__setattr__(surroundings, "slices", self.slices)
+        return surroundings
 
 
 PATH_HEADER = "x-restate-ingress-path"
@@ -165,6 +170,7 @@ class Attempt:
         "_left",
         "_opening",
         "_payloads",
+        "_replayed",
         "_runner",
         "_start",
         "_steps",
@@ -196,6 +202,7 @@ class Attempt:
         )
         self._start: pb.StartMessage | None = None
         self._left = 0  # known entries that have not come yet
+        self._replayed = 0  # notifications that were replayed at the last sign of life
         self._leave_by_ms: int | None = None  # the node asked to leave
         self._told_signals: tuple[list[int], list[str]] = ([], [])  # that the handler waits for
         self._held: list[bytes] = []  # commands that wait for the result of a step
@@ -299,10 +306,16 @@ class Attempt:
         cancellation = Cancellation(journal)
         runner: AsyncRunner | ThreadRunner
         if definition.is_async:
-            runner = AsyncRunner(invocation, journal, clock, cancellation, around.loop, self._rested)
+            runner = AsyncRunner(invocation, journal, clock, cancellation, around.loop, self._rested, self._must_yield)
         else:
             runner = ThreadRunner(
-                invocation, journal, cancellation, around.handler_threads, self._rested, definition.function
+                invocation,
+                journal,
+                cancellation,
+                around.handler_threads,
+                self._rested,
+                self._must_yield,
+                definition.function,
             )
         context = HandlerContext(definition, invocation, journal, runner, clock, around.clock, cancellation)
         context.state_sent = (start, opening)
@@ -330,6 +343,9 @@ class Attempt:
         if invocation.trace is not None:
             variables.run(invocation.trace.enter)
         runner.start(function, args, kwargs, variables)
+
+    def _must_yield(self) -> bool:
+        return self._surroundings.slices.must_yield(self.advance)
 
     # ---------------------------------------------------------------- the handler rests
 
@@ -444,10 +460,13 @@ class Attempt:
         return [encode_frame(MessageType.STEP_LIMIT, report.SerializeToString()) for report in reports]
 
     def show_life(self) -> None:
-        """A step may take as long as it likes, in silence: the node must not take the handler for stuck. To be called
+        """A step or a replay may take long, in silence: the node must not take the handler for stuck. To be called
         each second, on the event loop, so that a process which does not go on says nothing."""
         if self._invocation.logged:
             self._send([])
+        if self._journal.known_left and self._journal.delivered > self._replayed:
+            self._replayed = self._journal.delivered
+            self._stream.send([EXECUTING])
         if self._steps:
             stuck = self._surroundings.steps.stuck
             message = pb.AwaitingOnMessage(executing_side_effects=True, note=stuck) if stuck else None

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections import deque
 from collections.abc import Mapping, Sequence
 from contextvars import ContextVar
@@ -11,6 +10,7 @@ from typing import TYPE_CHECKING, Protocol
 from holdfast._handler.journal import Journal
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.asyncio_internals import running_loop
 
 if TYPE_CHECKING:
     from holdfast._handler.emitter import Emitter
@@ -122,7 +122,7 @@ step, if it is one."""
 
 def current() -> tuple[Invocation | None, bool]:
     """The invocation that the caller works for, and whether the caller is its handler and not one of its steps."""
-    loop = asyncio._get_running_loop()
+    loop = running_loop()
     invocation = getattr(loop, "invocation", None)
     if isinstance(invocation, Invocation):
         return invocation, True

@@ -24,8 +24,8 @@ import os
 import sys
 from collections import deque
 from collections.abc import Iterator
+from functools import lru_cache
 from threading import get_ident
-from types import CodeType, FrameType
 from typing import Protocol
 
 from google.protobuf.message import Message
@@ -103,10 +103,8 @@ class Journal:
         "_completed",
         "_early_named",
         "_early_signals",
-        "_known_left",
         "_named",
         "_next_completion_id",
-        "_notifications",
         "_owner",
         "_patches",
         "_position",
@@ -122,6 +120,8 @@ class Journal:
         "delivered",
         "failure",
         "invocation_id",
+        "known_left",
+        "notifications",
         "out",
         "soon",
         "urgent",
@@ -150,9 +150,11 @@ class Journal:
         """Index in the journal of the last command issued, counting the input as 0."""
         self._recorded: list[tuple[int, bytes]] = []
         self._position: int = 0  # how many of them the handler has issued again
-        self._notifications: deque[pb.Notification] = deque()
+        self.notifications: deque[pb.Notification] = deque()
+        """Notifications that the handler has not seen yet, in journal order."""
         self._completed: set[int] = set()  # ids whose notification was known at the start
-        self._known_left = 0  # notifications known at the start that the handler has not seen yet
+        self.known_left = 0
+        """How many of `notifications` were recorded before this attempt started."""
         self._waiting: dict[int, Waiter] = {}
         self._signals: dict[int, Waiter] = {}
         self._early_signals: dict[int, pb.Notification] = {}
@@ -173,7 +175,7 @@ class Journal:
             self._pass_patches()
         else:
             notification = self.receive(code, body)
-            self._known_left += 1
+            self.known_left += 1
             if notification.HasField("completion_id"):
                 self._completed.add(notification.completion_id)
 
@@ -182,16 +184,14 @@ class Journal:
         notification = pb.Notification.FromString(body)
         if notification.WhichOneof("id") is None:
             raise ProtocolError(f"notification of type 0x{code:04x} says not what it is for")
-        self._notifications.append(notification)
+        self.notifications.append(notification)
         return notification
 
-    def deliver_next(self) -> bool:
-        """Hand the next notification to whoever waits for it. False when there is none."""
-        if not self._notifications:
-            return False
-        notification = self._notifications.popleft()
+    def deliver_next(self) -> None:
+        """Hand the first of `notifications` to its waiter."""
+        notification = self.notifications.popleft()
         self.delivered += 1
-        self._known_left -= self._known_left > 0
+        self.known_left -= self.known_left > 0
         if notification.HasField("completion_id"):
             self._deliver_completion(notification)
         elif notification.signal_id == SIGNAL_CANCEL:
@@ -205,7 +205,6 @@ class Journal:
                 waiter.complete(notification)
         else:
             self._deliver_named(notification)
-        return True
 
     def _deliver_named(self, notification: pb.Notification) -> None:
         """To the first who still wants one of that name; else it is kept."""
@@ -368,7 +367,7 @@ class Journal:
     @property
     def cancel_pending(self) -> bool:
         """Somebody has cancelled the invocation, and the handler does not know yet."""
-        return self.cancel_requested or any(each.signal_id == SIGNAL_CANCEL for each in self._notifications)
+        return self.cancel_requested or any(each.signal_id == SIGNAL_CANCEL for each in self.notifications)
 
     # ---------------------------------------------------------------- whose turn it is
 
@@ -396,14 +395,14 @@ class Journal:
         for waiters in (self._waiting, self._signals, self._early_signals, self._named, self._early_named):
             waiters.clear()
         self._taken_signals.clear()
-        self._notifications.clear()
+        self.notifications.clear()
 
     # ---------------------------------------------------------------- at rest
 
     @property
     def replaying(self) -> bool:
         """Whether an earlier attempt has been here before."""
-        return self._position < len(self._recorded) or self._known_left > 0
+        return self._position < len(self._recorded) or self.known_left > 0
 
     @property
     def is_new(self) -> bool:
@@ -485,32 +484,23 @@ def used_outside() -> NotDurable:
 
 FILE_CHARACTERS_MAX = 60
 """The end of a path says more than its beginning."""
-SITES_MAX = 10_000
-"""Calls in the user's code that are remembered; only a program that makes functions without end has more."""
-_sites: dict[tuple[int, int], tuple[CodeType, bytes]] = {}
-"""Fields by function and instruction, as each command asks. They hold their function, so its id stays its own."""
+PLACES_MAX = 10_000
+"""Most source lines whose encoded field is cached."""
 
 
 def issued_at() -> bytes:
-    """What to put behind the command that the handler issues right now."""
+    """Return the `IssuedAt` field for the command that the handler issues right now."""
     frame = innermost_frame(sys._getframe(1))  # pyright: ignore[reportPrivateUsage]
-    return b"" if frame is None else issued_in(frame)
-
-
-def issued_in(frame: FrameType) -> bytes:
-    """The same for a command that is issued there."""
-    site = (id(frame.f_code), frame.f_lasti)
-    _, field = _sites.get(site) or _write(site, frame)
-    return field
-
-
-def _write(site: tuple[int, int], frame: FrameType) -> tuple[CodeType, bytes]:
+    if frame is None:
+        return b""
     code = frame.f_code
-    place = f"{_imported_as(code.co_filename)}:{frame.f_lineno}, in {code.co_name}"
-    if len(_sites) >= SITES_MAX:
-        _sites.clear()
-    _sites[site] = written = (code, IssuedAt(place=place.encode(errors="replace").decode()).SerializeToString())
-    return written
+    return _place_field(code.co_filename, frame.f_lineno, code.co_name)
+
+
+@lru_cache(maxsize=PLACES_MAX)
+def _place_field(file: str, line: int, function: str) -> bytes:
+    place = f"{_imported_as(file)}:{line}, in {function}"
+    return IssuedAt(place=place.encode(errors="replace").decode()).SerializeToString()
 
 
 def _imported_as(file: str) -> str:

@@ -11,30 +11,38 @@ handler rests.
 from __future__ import annotations
 
 import asyncio
-import asyncio.futures
 import sys
 import time
-from asyncio.tasks import _enter_task, _leave_task  # pyright: ignore[reportPrivateUsage]
 from collections import deque
-from collections.abc import Callable, Coroutine, Generator
+from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
+from contextlib import suppress
 from contextvars import Context, copy_context
 from math import ceil
 from threading import get_ident
 from types import FrameType
 from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple, cast
+from weakref import WeakKeyDictionary
+
+import msgspec
 
 from holdfast._handler.clock import HandlerClock
 from holdfast._handler.location import awaiting, caller, innermost_frame, is_users
 from holdfast._sdk_logger import SdkLogger
 from holdfast.errors import NotDurable, Suspended
 from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.asyncio_internals import (
+    CustomLoop,
+    abandon_task,
+    as_current_task,
+    enter_loop,
+    leave_loop,
+    run_timer,
+    running_loop,
+    sleeping_future,
+)
 
 if TYPE_CHECKING:
     from holdfast._handler.invocation import Invocation
-
-    Base = asyncio.BaseEventLoop  # to the type checkers: nothing is abstract, see the end of the module
-else:
-    Base = asyncio.AbstractEventLoop
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
@@ -44,6 +52,10 @@ RESTLESS_SECONDS_MAX = 5.0
 everything else in its process. (One long computation is not: that is one callback.)"""
 CALLBACKS_BETWEEN_LOOKS = 16_384
 """The clock is asked this seldom: nearly every handler rests after a few."""
+UNWIND_AWAITS_MAX = 1_000
+"""Most awaits that are interrupted in one coroutine while it unwinds. Only one that catches BaseException in a loop has
+more."""
+_UNWINDING = "this attempt is over: what runs now is only unwinding, and nothing of it is recorded"
 
 
 class Restless(Exception):
@@ -57,48 +69,66 @@ class DurableTask(asyncio.Task[T]):
     """A task whose place in a set is the same on replay: asyncio keeps tasks in sets, and cancels in their order."""
 
     number = 0
+    """Assigned after the constructor has run. That registers the task in one weak set for the whole process, where the
+    numbers of different invocations would collide, and the set remembers the hash that it has seen."""
 
     def __hash__(self) -> int:
-        return self.number
+        return self.number or id(self) >> 4
 
 
-class _Handle:
+class _Handle(msgspec.Struct, eq=False):
     """What asyncio.Handle is, without what only asyncio's own loops need of it."""
 
-    __slots__ = ("_args", "_callback", "_cancelled", "_context")
-
-    def __init__(self, callback: Callable[..., object], args: tuple[Any, ...], context: Context | None) -> None:
-        self._callback = callback
-        self._args = args
-        self._context = copy_context() if context is None else context
-        self._cancelled = False
+    callback: Callable[..., object]
+    args: tuple[Any, ...]
+    context: Context
+    is_cancelled: bool = False
 
     def cancel(self) -> None:
-        self._cancelled = True
+        self.is_cancelled = True
 
     def cancelled(self) -> bool:
-        return self._cancelled
+        return self.is_cancelled
 
 
-class InvocationLoop(Base):
+class InvocationLoop(CustomLoop):
     """See the module."""
 
-    def __init__(self, invocation: Invocation, clock: HandlerClock, outer: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, invocation: Invocation, clock: HandlerClock) -> None:
         self.invocation = invocation
         """Whose loop this is, for log records."""
-        self.outer = outer
-        """The process's loop."""
         self.paused = False
         """Nothing more is run for now, but later, in the same order."""
         self._clock = clock
-        self._ready: deque[Any] = deque()
-        self._tasks: dict[asyncio.Task[Any], None] = {}
+        self._ready: deque[_Handle] = deque()
+        self._main: asyncio.Task[Any] | None = None
+        self._tasks: dict[asyncio.Task[Any], Context] = {}  # The main task, and all others that are not done.
+        self._generators: WeakKeyDictionary[AsyncGenerator[Any, Any], Context] | None = None
         self._numbers = 0
         self._thread = get_ident()
         self._closed = False
         self._speaks = True
 
     # ---------------------------------------------------------------- for the runner
+
+    def start(self, coroutine: Coroutine[Any, Any, T], context: Context) -> asyncio.Task[T]:
+        """Create the handler's main task."""
+        self._main = task = DurableTask(coroutine, loop=self, name="handler", context=context)
+        task.number = self.invocation.random_seed | 1
+        self._tasks[task] = context
+        return task
+
+    def enter(self) -> Any:
+        """Become the running loop of this thread. Pass the result to `leave`."""
+        hooks = sys.get_asyncgen_hooks()
+        sys.set_asyncgen_hooks(self._track_generator, _ignore_generator)
+        return hooks, enter_loop(self)
+
+    def leave(self, outer: asyncio.AbstractEventLoop | None, entered: Any) -> None:
+        """Make ``outer`` the running loop again. (To ask which it was would cost a system call in Python 3.11.)"""
+        hooks, interrupted = entered
+        sys.set_asyncgen_hooks(*hooks)
+        leave_loop(outer, interrupted)
 
     def run(self) -> None:
         """Run what is ready until nothing is, or the loop is `paused`. The caller has made this the running loop.
@@ -115,13 +145,13 @@ class InvocationLoop(Base):
                     return
                 handle = ready.popleft()
                 try:
-                    if handle._cancelled:
+                    if handle.is_cancelled:
                         continue
-                    handle._context.run(handle._callback, *handle._args)
+                    handle.context.run(handle.callback, *handle.args)
                 except (SystemExit, KeyboardInterrupt):
                     raise
                 except BaseException as error:  # noqa: BLE001 - as asyncio's own loop does
-                    words = f"Exception in callback {handle._callback!r}"
+                    words = f"Exception in callback {handle.callback!r}"
                     self.call_exception_handler({"message": words, "exception": error})
                 finally:
                     del handle  # it holds a task
@@ -136,21 +166,54 @@ class InvocationLoop(Base):
         self._numbers += 1
         return self._numbers
 
-    @property
-    def has_tasks(self) -> bool:
-        return bool(self._tasks)
+    def close(self, speaks: bool = False) -> None:
+        """Unwind all tasks and asynchronous generators of the handler. ``speaks``: the handler has ended, so an error
+        that nobody has looked at by now is one that nobody will look at."""
+        self._closed = True
+        self._speaks = speaks
+        main, self._main = self._main, None
+        if main is not None and (len(self._tasks) > 1 or not main.done() or self._generators):
+            outer, entered = running_loop(), self.enter()
+            try:
+                self._unwind(main)
+            finally:
+                self.leave(outer, entered)
+        self._tasks.clear()
+        self._ready.clear()
 
-    @property
-    def tasks(self) -> list[asyncio.Task[Any]]:
-        """Every task of the handler's that has not ended, without its own."""
-        return list(self._tasks)
+    def _unwind(self, main: asyncio.Task[Any]) -> None:
+        """Raise Suspended in each task, in the main task last. No callback runs, so no task sees another one end."""
+        tasks = self._tasks
+        tasks[main] = tasks.pop(main)
+        generators = list((self._generators or {}).items())  # They must stay alive until their turn.
+        while tasks:  # Code that unwinds may create further tasks.
+            for task, context in list(tasks.items()):
+                if not task.done():
+                    with as_current_task(task):
+                        context.run(_interrupt, task.get_coro())
+                        for generator, owner in generators:
+                            if owner is context:
+                                context.run(_close_generator, generator)
+                    abandon_task(task)
+                del tasks[task]
+            while generators:  # Those of tasks that are done remain.
+                generator, context = generators.pop()
+                context.run(_close_generator, generator)
+
+    def _track_generator(self, generator: AsyncGenerator[Any, Any]) -> None:
+        """Remember in which context an asynchronous generator has to be closed."""
+        task = asyncio.current_task(self)
+        if task is not None and task in self._tasks:
+            if self._generators is None:
+                self._generators = WeakKeyDictionary()
+            self._generators[generator] = self._tasks[task]
 
     # ---------------------------------------------------------------- scheduling
 
     def call_soon(
         self, callback: Callable[[*Ts], object], *args: *Ts, context: Context | None = None
     ) -> asyncio.Handle:
-        handle = _Handle(callback, args, context)
+        handle = _Handle(callback, args, copy_context() if context is None else context)
         self._ready.append(handle)
         return handle  # type: ignore[return-value]
 
@@ -172,13 +235,15 @@ class InvocationLoop(Base):
         handle = asyncio.TimerHandle(when, callback, args, self, context)
         delay_ms = ceil(round(when * 1000 - self._clock.time_ms(), 3))
         if delay_ms <= 0:
-            self._ready.append(handle)
+            self.call_soon(run_timer, handle)
         else:
-            timer = _Timer(handle, self._ready, self._clock)
+            timer = _Timer(handle, self, self._clock)
             timer.due_ms = self._clock.sleep(delay_ms, timer)
         return handle
 
     def time(self) -> float:
+        if "anyio" in sys.modules and _starts_anyio_thread(sys._getframe(1)):  # pyright: ignore[reportPrivateUsage]
+            raise _not_durable("work in another thread (anyio.to_thread)", self.asked_by())
         return self._clock.time_ms() / 1000
 
     def create_future(self) -> asyncio.Future[Any]:
@@ -192,21 +257,21 @@ class InvocationLoop(Base):
         context: Context | None = None,
         **options: Any,
     ) -> asyncio.Task[T]:
-        if self._closed:
-            if not isinstance(coro, asyncio.Future):
-                coro.close()
-            raise Suspended("this attempt is over: no task is begun by what is only unwinding")
         made_by = sys._getframe(1)  # pyright: ignore[reportPrivateUsage]
         if made_by.f_code.co_name in ("_ensure_future", "ensure_future"):
             _check_order(made_by)
         number = self.next_number()
         if isinstance(coro, asyncio.Future):  # create_task(ctx.run(f))
             coro = _awaited(cast("asyncio.Future[T]", coro))
+        if context is None:
+            context = copy_context()
+        if self._closed:
+            options = {}  # An eager task would run. This one is unwound before its first line.
         task: DurableTask[T] = DurableTask(
             coro, loop=self, name=str(name) if name else f"task-{number}", context=context, **options
         )
         task.number = number
-        self._tasks[task] = None
+        self._tasks[task] = context
         task.add_done_callback(self._tasks.pop)  # else nobody would hear of the error of one that nobody awaits
         return task
 
@@ -216,17 +281,10 @@ class InvocationLoop(Base):
         return False
 
     def is_running(self) -> bool:
-        return asyncio._get_running_loop() is self
+        return running_loop() is self
 
     def is_closed(self) -> bool:
         return self._closed
-
-    def close(self, speaks: bool = False) -> None:
-        """What still runs on it is unwinding, and begins nothing. ``speaks``: the handler has ended, so an error that
-        nobody has looked at by now is one that nobody will look at."""
-        self._closed = True
-        self._speaks = speaks
-        self._ready.clear()
 
     def get_task_factory(self) -> None:
         return None
@@ -249,18 +307,24 @@ class InvocationLoop(Base):
     async def shutdown_default_executor(self, timeout: float | None = None) -> None:
         """There is none."""
 
-    def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
-        """asyncio says so when a timer is cancelled; the durable sleep just finds nobody when it is over."""
+    def asked_by(self) -> str:
+        """Return where the user's code asks for IO. A library may do its IO in a task of its own, as httpx does: then
+        the code that waits for it is not on the stack."""
+        frame = innermost_frame(sys._getframe(1))  # pyright: ignore[reportPrivateUsage]
+        if self._main is not None and (frame is None or not is_users(frame.f_code.co_filename)):
+            coroutine: Any = self._main.get_coro()
+            return awaiting(coroutine)
+        return caller()
 
 
 class _Timer:
     """A callback that waits for a durable sleep."""
 
-    __slots__ = ("_clock", "_handle", "_ready", "due_ms")
+    __slots__ = ("_clock", "_handle", "_loop", "due_ms")
 
-    def __init__(self, handle: asyncio.TimerHandle, ready: deque[Any], clock: HandlerClock) -> None:
+    def __init__(self, handle: asyncio.TimerHandle, loop: InvocationLoop, clock: HandlerClock) -> None:
         self._handle = handle
-        self._ready = ready
+        self._loop = loop
         self._clock = clock
         self.due_ms = 0
 
@@ -271,20 +335,47 @@ class _Timer:
     def complete(self, notification: pb.Notification) -> None:
         self._clock.slept(self.due_ms)
         if not self._handle.cancelled():
-            self._ready.append(self._handle)
+            self._loop.call_soon(run_timer, self._handle)
 
     def fail(self, error: BaseException) -> None:
         """Only ``asyncio.sleep`` is somebody waiting; a timeout is not."""
-        handle: Any = self._handle
-        if handle._callback is asyncio.futures._set_result_unless_cancelled:  # type: ignore[attr-defined]
-            future: asyncio.Future[Any] = handle._args[0]
-            handle.cancel()
+        future = sleeping_future(self._handle)
+        if future is not None:
+            self._handle.cancel()
             if not future.done():
                 future.set_exception(error)
 
 
 async def _awaited(future: asyncio.Future[T]) -> T:
     return await future
+
+
+def _interrupt(coroutine: Any) -> None:
+    """Raise Suspended where the coroutine waits, and at each await of its cleanup code.
+
+    ``close()`` would not do: it leaves an inner coroutine that awaits in a ``finally`` to the garbage collector, which
+    finishes it in another context and prints a traceback."""
+    with suppress(BaseException):  # The result of an attempt that is over is of no interest, and neither is its error.
+        for _ in range(UNWIND_AWAITS_MAX):
+            coroutine.throw(Suspended(_UNWINDING))
+
+
+def _close_generator(generator: AsyncGenerator[Any, Any]) -> None:
+    closing: Any = generator.aclose()
+    with suppress(BaseException):  # As in `_interrupt`.
+        closing.send(None)
+        _interrupt(closing)
+
+
+def _ignore_generator(generator: object) -> None:
+    """The garbage collector must not close an asynchronous generator, as it runs at other times on replay."""
+
+
+def _starts_anyio_thread(frame: FrameType) -> bool:
+    """Return whether anyio asks for the time on behalf of a new worker thread. It starts its threads without
+    ``run_in_executor``, and this is its only call of the loop before their function runs."""
+    asker = frame.f_back
+    return asker is not None and asker.f_code.co_qualname == "WorkerThread.__init__"
 
 
 def _check_order(made_by: FrameType) -> None:
@@ -311,20 +402,9 @@ def _not_durable(what: str, where: str) -> NotDurable:
     )
 
 
-def _asked_by(loop: InvocationLoop) -> str:
-    """A library may do its IO in a task of its own, as httpx does: who waits for that is not on the stack."""
-    frame = innermost_frame(sys._getframe(1))  # pyright: ignore[reportPrivateUsage]
-    if frame is None or not is_users(frame.f_code.co_filename):
-        for task in asyncio.all_tasks(loop):
-            if task not in loop.tasks:  # then it is the handler's own
-                coroutine: Any = task.get_coro()
-                return awaiting(coroutine)
-    return caller()
-
-
 def _refuse(name: str) -> Callable[..., Any]:
     def refuse(self: InvocationLoop, *args: Any, **kwargs: Any) -> Any:
-        raise _not_durable(_IO[name], _asked_by(self))
+        raise _not_durable(_IO[name], self.asked_by())
 
     refuse.__name__ = name
     return refuse
@@ -358,28 +438,3 @@ _IO = {
 for _name in _IO:
     setattr(InvocationLoop, _name, _refuse(_name))
 InvocationLoop.__abstractmethods__ = frozenset()  # type: ignore[attr-defined]
-
-
-def ignore_async_generator(generator: object) -> None:
-    """Hook for asynchronous generators: they end with the handler, at no other time."""
-
-
-def enter(loop: object) -> Any:
-    """Make ``loop``, a handler's, the running loop of this thread. Give the result to `leave`."""
-    hooks, task = sys.get_asyncgen_hooks(), None
-    if sys.version_info >= (3, 14) and (outer := asyncio._get_running_loop()) is not None:
-        task = asyncio.current_task(outer)  # a thread has only one from that release on, whatever its loop
-        if task is not None:
-            _leave_task(outer, task)
-    asyncio._set_running_loop(loop)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
-    sys.set_asyncgen_hooks(firstiter=ignore_async_generator, finalizer=ignore_async_generator)
-    return hooks, task
-
-
-def leave(outer: asyncio.AbstractEventLoop, entered: Any) -> None:
-    """Make the process's loop the running one again. (To ask which it is costs a system call in Python 3.11.)"""
-    hooks, task = entered
-    asyncio._set_running_loop(outer)
-    sys.set_asyncgen_hooks(*hooks)
-    if task is not None:
-        _enter_task(outer, task)

@@ -7,9 +7,10 @@ import sys
 from abc import abstractmethod
 from collections.abc import Callable
 from contextvars import Context
-from dataclasses import dataclass
 from types import FrameType
 from typing import Any, Protocol, TypeVar
+
+import msgspec
 
 from holdfast._handler.location import innermost, is_installed
 from holdfast._sdk_logger import SdkLogger
@@ -23,8 +24,7 @@ T = TypeVar("T")
 logger = SdkLogger()
 
 
-@dataclass(frozen=True, slots=True)
-class Outcome:
+class Outcome(msgspec.Struct, frozen=True):
     """How the handler ended."""
 
     value: Any = None
@@ -64,8 +64,7 @@ class SignalFuture(DurableFuture[T]):
 
 
 _PLAIN = (str, bytes, int, float, list, tuple, dict, set)
-_warned: set[tuple[object, int]] = set()
-_kept: set[tuple[object, int]] = set()
+_warned_lines: set[tuple[str, int]] = set()
 _LOADS = ("LOAD_GLOBAL", "LOAD_NAME", "LOAD_ATTR", "LOAD_METHOD")
 _TELLING = ("print", "debug", "info", "warning", "warn", "error", "exception", "critical", "log", "trace")
 
@@ -74,12 +73,12 @@ def is_true(future: object, cure: str) -> bool:
     """What a condition sees in a result that nobody waited for: always a yes. Raises UsageError where that can't be
     meant, as in ``if ctx.run(check):``. Of a variable it may be: it may hold None as well. Then it is said once."""
     frame = sys._getframe(2)  # pyright: ignore[reportPrivateUsage]
-    place = (frame.f_code, frame.f_lasti)
-    if place not in _warned:
+    line, is_call = (frame.f_code.co_filename, frame.f_lineno), _is_made_there(frame)
+    if is_call or line not in _warned_lines:
         words = f"a condition asks for a result that was not waited for, and gets a yes, in {innermost(frame)}"
-        if _is_made_there(frame):
+        if is_call:
             raise UsageError(f"{words}: write `{cure}`")
-        _warned.add(place)
+        _warned_lines.add(line)
         logger.warning("%s: write `%s` if it is the result that is meant, `is not None` if not", words, cure)
     return True
 
@@ -119,24 +118,14 @@ def check_kept(cure: str) -> None:
     """Raises UsageError where the handler makes nothing of what ``ctx.sleep`` gives it: as a line of its own
     ``ctx.sleep("3d")`` would go on at once."""
     frame = sys._getframe(2)  # pyright: ignore[reportPrivateUsage]
-    place = (frame.f_code, frame.f_lasti)
-    if place not in _kept:
-        if _is_dropped(frame, "sleep"):
-            raise UsageError(f"nothing waits for this, in {innermost(frame)}: write `{cure}`")
-        _kept.add(place)
+    if _adjacent_operation(frame, 1) == "POP_TOP" and _is_call_of(frame, "sleep"):
+        raise UsageError(f"nothing waits for this, in {innermost(frame)}: write `{cure}`")
 
 
-def _is_dropped(frame: FrameType, method: str) -> bool:
-    """Whether the call that runs there is one of ``method``, and not of what calls that in its turn, as in
-    ``waits.extend(map(ctx.sleep, times))``; and whether its result is thrown away."""
-    before: list[dis.Instruction] = []  # and the call itself, which may have got as far as into its cache
-    for instruction in dis.get_instructions(frame.f_code):
-        if instruction.offset > frame.f_lasti:
-            begins = _begin(before[-1])
-            is_it = any(each.argval == method and _begin(each) == begins for each in before)
-            return is_it and instruction.opname == "POP_TOP"
-        before.append(instruction)
-    return False
+def _is_call_of(frame: FrameType, method: str) -> bool:
+    """Return whether the frame calls ``method`` directly, unlike ``waits.extend(map(ctx.sleep, times))``."""
+    before = [each for each in dis.get_instructions(frame.f_code) if each.offset <= frame.f_lasti]
+    return any(each.argval == method and _begin(each) == _begin(before[-1]) for each in before)
 
 
 def _begin(instruction: dis.Instruction) -> tuple[int | None, int | None]:
@@ -147,13 +136,16 @@ def _begin(instruction: dis.Instruction) -> tuple[int | None, int | None]:
 
 def _is_made_there(frame: FrameType) -> bool:
     """Whether the condition is a call and not a variable, by the instruction before the one that asks."""
-    before = None
-    for instruction in dis.get_instructions(frame.f_code):
-        if instruction.offset >= frame.f_lasti:
-            break
-        if instruction.opname not in _BETWEEN:
-            before = instruction.opname
-    return before is not None and before.startswith("CALL")
+    return _adjacent_operation(frame, -1).startswith("CALL")
+
+
+def _adjacent_operation(frame: FrameType, direction: int) -> str:
+    """Return the name of the operation after (1) or before (-1) the one that the frame executes."""
+    code, step = frame.f_code.co_code, 2 * direction
+    for offset in range(frame.f_lasti + step, len(code) if direction > 0 else -1, step):
+        if (name := dis.opname[code[offset]]) not in _BETWEEN:
+            return name
+    return ""
 
 
 _BETWEEN = ("CACHE", "COPY", "PRECALL", "TO_BOOL", "NOP", "EXTENDED_ARG")
@@ -183,7 +175,7 @@ class Runner(Protocol):
 
     def advance(self) -> None:
         """Hand over all notifications that are there. Calls `rested`, now or later, each time the handler rests and
-        there is none left, or it has ended."""
+        there is none left, or it has ended. A replay that has to yield returns early, and is not `resting`."""
         ...
 
     def close(self) -> None:

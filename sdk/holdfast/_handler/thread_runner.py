@@ -27,6 +27,7 @@ from holdfast._handler.threads import Job, WorkerThreads
 from holdfast._values.wire import VOID, Decode, decode_none, from_failure
 from holdfast.errors import AttemptStopped, NotDurable, Suspended
 from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.asyncio_internals import running_loop
 
 T = TypeVar("T")
 
@@ -46,10 +47,12 @@ class ThreadRunner:
         "_invocation",
         "_journal",
         "_known_as",
+        "_must_yield",
         "_rested",
         "_state",
         "_threads",
         "_wake",
+        "_yielded",
         "outcome",
     )
 
@@ -60,6 +63,7 @@ class ThreadRunner:
         cancellation: Cancellation,
         threads: WorkerThreads,
         rested: Callable[[], None],
+        must_yield: Callable[[], bool],
         known_as: Callable[..., Any],
     ) -> None:
         self._invocation = invocation
@@ -67,6 +71,8 @@ class ThreadRunner:
         self._cancellation = cancellation
         self._threads = threads
         self._rested = rested
+        self._must_yield = must_yield
+        self._yielded = False
         self._known_as = known_as
         self._state = _State.RUNNING
         self._awaits: BlockingFuture[Any] | None = None
@@ -76,7 +82,7 @@ class ThreadRunner:
 
     @property
     def resting(self) -> bool:
-        return self._state is not _State.RUNNING
+        return self._state is not _State.RUNNING and not self._yielded
 
     @property
     def wanted(self) -> bool:
@@ -109,7 +115,11 @@ class ThreadRunner:
         if self._state is _State.RUNNING:
             return  # What came waits in the journal until the handler rests.
         journal = self._journal
-        while self._state is _State.RESTING and journal.failure is None and journal.deliver_next():
+        while self._state is _State.RESTING and journal.failure is None and journal.notifications:
+            self._yielded = journal.known_left > 0 and self._must_yield()
+            if self._yielded:
+                return
+            journal.deliver_next()
             if journal.cancel_requested and self._cancellation.ready():
                 journal.enter()
                 self._cancellation.carry_out()
@@ -240,7 +250,7 @@ class BlockingFuture(DurableFuture[T]):
     # ---------------------------------------------------------------- not a coroutine
 
     def __await__(self) -> Generator[Any, Any, T]:
-        if asyncio._get_running_loop() is not None:
+        if running_loop() is not None:
             raise _not_async()
         return _blocked(self)  # awaited by an interceptor, in the handler's thread
 

@@ -1,12 +1,40 @@
-"""The endpoint that `invoke.py` drives: handlers that do as little as possible, so that the machinery is measured."""
+"""The app that the benchmarks drive: short handlers, which measure the machinery alone, and programs as people write
+them. `_restate_app.cjs` has the same in Restate's JavaScript SDK."""
 
 from __future__ import annotations
 
-from holdfast import Context, Limit, ObjectContext, Service, VirtualObject, serve
+import asyncio
+import os
+import random
+import socket
+from functools import cache
+from typing import Any
+
+from holdfast import (
+    Context,
+    Limit,
+    ObjectContext,
+    RetryPolicy,
+    Service,
+    VirtualObject,
+    Workflow,
+    WorkflowContext,
+    serve,
+)
+
+Json = dict[str, Any]
+STAGES = ("validate", "charge", "ship", "notify")
+SOON = RetryPolicy(initial_interval=0.05)
+TEXT = os.urandom(2_100).hex()
 
 bench = Service("bench")
 counter = VirtualObject("counter")
 vault = VirtualObject("vault")
+inventory = VirtualObject("inventory")
+checkout = Workflow("checkout")
+approval = Workflow("approval")
+agentflow = Workflow("agentflow")
+failed_stages: set[tuple[str, str]] = set()
 
 
 @bench.handler
@@ -55,5 +83,91 @@ async def step(name: str) -> str:
     return name
 
 
+# -------------------------------------------------------------------- programs as people write them
+
+
+@checkout.main(name="run")
+async def check_out(ctx: WorkflowContext, order: Json) -> Json:
+    for name in STAGES:
+        ctx.set("status", name)
+        order = await ctx.step(name=name, retry=SOON)(stage, name, order)
+        if name == "validate":
+            await ctx.call(reserve[order["sku"]], 1)
+    ctx.set("status", "done")
+    return order
+
+
+async def stage(name: str, order: Json) -> Json:
+    """Wait for 5 to 20 ms. One stage in fifty fails, once."""
+    await asyncio.sleep(random.uniform(0.005, 0.02))
+    if random.random() < 0.02 and (order["id"], name) not in failed_stages:
+        failed_stages.add((order["id"], name))
+        raise ConnectionError(f"{name} is not available")
+    return {**order, name: True}
+
+
+@inventory.handler
+async def reserve(ctx: ObjectContext, count: int) -> bool:
+    ctx.set("reserved", await ctx.get("reserved", int, 0) + count)
+    return True
+
+
+async def agent(ctx: Context, task: Json) -> int:
+    messages = [task]
+    for turn in range(20):
+        messages.append(await ctx.run(think, turn))
+    return sum(len(message["text"]) for message in messages)
+
+
+bench.handler(agent)
+agentflow.main(name="run")(agent)
+
+
+async def think(turn: int) -> Json:
+    await asyncio.sleep(0.01)
+    return {"turn": turn, "text": TEXT[turn : turn + 4_000]}
+
+
+@bench.handler
+async def fanout(ctx: Context, count: int) -> int:
+    return sum(await asyncio.gather(*[ctx.call(child, number) for number in range(count)]))
+
+
+@bench.handler
+async def child(ctx: Context, number: int) -> int:
+    return await ctx.run(square, number)
+
+
+async def square(number: int) -> int:
+    await asyncio.sleep(0.005)
+    return number * number
+
+
+@approval.main(name="run")
+async def approve(ctx: WorkflowContext, request: Json) -> bool:
+    answer = ctx.awakeable(bool)
+    await ctx.run(ask, answer.id)
+    approved = await answer
+    await ctx.sleep(0.2)
+    return approved
+
+
+async def ask(awakeable: str) -> None:
+    desk().sendall(f"{awakeable}\n".encode())
+
+
+@cache
+def desk() -> socket.socket:
+    """Connect to the benchmark's `Desk`, which resolves awakeables."""
+    connection = socket.create_connection(("127.0.0.1", int(os.environ["DESK_PORT"])))
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    return connection
+
+
+@bench.handler
+async def large(ctx: Context, document: Json) -> Json:
+    return document
+
+
 if __name__ == "__main__":
-    serve([bench, counter, vault])
+    serve([bench, counter, vault, inventory, checkout, approval, agentflow])

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import json
+import os
 import random
 import statistics
+import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -13,10 +16,15 @@ from pathlib import Path
 
 from benchmarks._accounting import cpu_seconds, resident_mib
 from benchmarks._load import ConnectingLoad, GrpcLoad, HttpLoad, LoadFailed, Samples
-from examples.demo.cluster import Machine, serving
+from examples.demo.cluster import Cluster, Machine
+from examples.demo.processes import Process, free_ports, register
 from holdfast_proto import ingress_pb2
 
 COUNTER_KEYS = 1_000
+RUN_ID = "#" * 16
+"""In a key or a body, this is replaced by an id that is new for each run."""
+SKU = "$" * 5
+"""In the body of a run with a RUN_ID, this is replaced by one of 100 keys."""
 
 
 @dataclass(frozen=True)
@@ -31,6 +39,14 @@ class Workload:
     """Each has an idempotency key of its own; over HTTP."""
     connecting: bool = False
     """Each has a connection of its own."""
+    key: str | None = None
+    """The key of all calls, unless there are several ``keys``."""
+    in_flight: int = 256
+    """The number of concurrent runs that `peers.py` uses by default."""
+
+
+def _json(**fields: object) -> bytes:
+    return json.dumps(fields).encode()
 
 
 WORKLOADS = {
@@ -41,11 +57,22 @@ WORKLOADS = {
 }
 OVER_HTTP = {
     "send": Workload("bench", "greet/send", b'"Ada"'),
-    "large": Workload("bench", "greet", b'"%b"' % (b"a" * 1_000_000)),
     "idempotent": Workload("bench", "greet", b'"Ada"', idempotent=True),
     "connecting": Workload("bench", "greet", b'"Ada"', connecting=True),
 }
 """Over HTTP. The answer to a send says only that it is durable, and the handler runs meanwhile."""
+_ITEMS = [{"name": os.urandom(30).hex(), "count": 1, "cents": 1_999} for _ in range(9)]
+_TASK = _json(text=os.urandom(500).hex())
+PROGRAMS = {
+    "checkout": Workload("checkout", "run", _json(id=RUN_ID, sku=SKU, items=_ITEMS), key=RUN_ID),
+    "agent": Workload("bench", "agent", _TASK, in_flight=128),
+    "agentflow": Workload("agentflow", "run", _TASK, key=RUN_ID, in_flight=128),
+    "fanout": Workload("bench", "fanout", b"100", in_flight=8),
+    "approval": Workload("approval", "run", _json(id=RUN_ID), key=RUN_ID, in_flight=512),
+    "hot": Workload("inventory", "reserve", b"1", key="hot", in_flight=64),
+    "large": Workload("bench", "large", _json(text=os.urandom(500_000).hex()), in_flight=8),
+}
+"""Programs as people write them, over HTTP. `peers.py` describes them."""
 Mix = tuple[Workload, ...]
 MIXED: dict[str, Mix] = {"varied": (*[WORKLOADS["greet"]] * 8, WORKLOADS["steps3"], WORKLOADS["counter"])}
 """Each call is drawn from these, with any of its keys, or with a name of 1 to 200 letters."""
@@ -55,6 +82,7 @@ LIMITED = {
     "scoped": Workload("restate/scope/acme/call/bench", "greet", b'"Ada"'),
 }
 """Under a limit that has room; the last one over HTTP, as clients of Restate do it."""
+ALL: dict[str, Workload | Mix] = {**PROGRAMS, **WORKLOADS, **OVER_HTTP, **MIXED, **LIMITED}
 
 
 @dataclass(frozen=True)
@@ -84,10 +112,25 @@ class Running:
 
 
 @contextmanager
-def holdfast(directory: Path, nodes: int) -> Iterator[Running]:
-    """Logs are in ``directory``."""
-    with serving("benchmarks._app", directory, [Machine()] * nodes) as (cluster, app):
+def holdfast(
+    directory: Path, nodes: int, python: Path = Path(sys.executable), restate_app: Process | None = None
+) -> Iterator[Running]:
+    """Start the Holdfast that is installed for ``python``, with logs in ``directory``. The app is `_app.py`, or one in
+    an SDK of Restate, whose last argument is its port."""
+    cluster = Cluster(directory, [Machine(program=(str(python.with_name("holdfast")),))] * nodes)
+    if restate_app is None:
+        address = f"127.0.0.1:{free_ports(1)}"
+        app = Process("app", [str(python), "-m", "benchmarks._app"], directory / "app.log", {"HOLDFAST_BIND": address})
+    else:
+        app, address = restate_app, f"http://127.0.0.1:{restate_app.command[-1]}"
+    try:
+        app.start()
+        cluster.start()
+        register(cluster.grpc[0], address)
         yield Running(cluster.ports, [node.pid for node in cluster.nodes], app.pid)
+    finally:
+        app.kill()
+        cluster.close()
 
 
 def calls_of(workload: Workload | Mix) -> list[tuple[Workload, str | None, bytes]]:
@@ -95,7 +138,7 @@ def calls_of(workload: Workload | Mix) -> list[tuple[Workload, str | None, bytes
     if isinstance(workload, Workload):
         keys: list[str | None] = [f"key-{number}" for number in range(workload.keys)]
         bodies = [workload.body % number for number in range(workload.bodies)] or [workload.body]
-        return [(workload, key, body) for key in keys or [None] for body in bodies]
+        return [(workload, key, body) for key in keys or [workload.key] for body in bodies]
     rng = random.Random(1)
     return [
         (kind, f"key-{rng.randrange(kind.keys)}", kind.body)
@@ -115,6 +158,10 @@ def http_requests(workload: Workload | Mix) -> Iterator[bytes]:
         line, _, rest = prepared[0].partition(b"\r\n")
         first = random.getrandbits(100)
         return (b"%b\r\nidempotency-key: %x\r\n%b" % (line, number, rest) for number in itertools.count(first))
+    if isinstance(workload, Workload) and workload.key == RUN_ID:
+        models = [prepared[0].replace(SKU.encode(), b"%05d" % sku) for sku in range(100)]
+        run_id = RUN_ID.encode()
+        return (random.choice(models).replace(run_id, b"%016x" % random.getrandbits(64)) for _ in itertools.count())
     return itertools.cycle(prepared)
 
 
@@ -145,33 +192,35 @@ SECONDS_MAX = 30.0
 
 
 async def measure(
-    running: Running, name: str, transport: str, in_flight: int, *, warm_up: float, seconds: float
+    running: Running, name: str, transport: str, in_flight: int, *, warm_up: float, seconds: float, rest: float = 0.0
 ) -> Row:
-    samples = Samples()
-    loads = generators(running, transport, (WORKLOADS | OVER_HTTP | LIMITED | MIXED)[name], in_flight, samples)
+    """Start runs for ``seconds``, and wait for the last one. The system is idle before and after, so the CPU time is
+    that of whole runs. It includes what the system writes behind within ``rest`` seconds."""
+    if warm_up:
+        await measure(running, name, transport, in_flight, warm_up=0, seconds=warm_up, rest=rest)
+    samples = Samples(recording=True)
+    loads = generators(running, transport, ALL[name], in_flight, samples)
     loop = asyncio.get_running_loop()
-    for load in loads:
-        await load.start()
-    await asyncio.sleep(warm_up)
     node_before, app_before = sum(map(cpu_seconds, running.node_pids)), cpu_seconds(running.app_pid)
     began = loop.time()
-    samples.recording = True
+    for load in loads:
+        await load.start()
     await asyncio.sleep(seconds)
     while len(samples.seconds) < 2 and not samples.failure and loop.time() < began + SECONDS_MAX:  # noqa: ASYNC110
         await asyncio.sleep(0.1)
-    samples.recording = False
-    took = loop.time() - began
-    node_used = sum(map(cpu_seconds, running.node_pids)) - node_before
-    app_used = cpu_seconds(running.app_pid) - app_before
     samples.stopping = True
     for load in loads:
         await load.finish()
+    took = loop.time() - began
+    await asyncio.sleep(rest)
+    node_used = sum(map(cpu_seconds, running.node_pids)) - node_before
+    app_used = cpu_seconds(running.app_pid) - app_before
     if samples.failure:
         raise LoadFailed(f"{name} over {transport} with {in_flight} in flight: {samples.failure}")
     calls = len(samples.seconds)
     if calls < 2:
         raise LoadFailed(f"{name} over {transport}: {calls} answers in {took:.1f} s")
-    cuts = statistics.quantiles(samples.seconds, n=100)
+    cuts = statistics.quantiles(samples.seconds, n=100, method="inclusive")
     return Row(
         workload=name,
         transport=transport,

@@ -11,13 +11,11 @@ import subprocess
 import time
 import urllib.error
 import urllib.request
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Mapping
 from pathlib import Path
 
 from benchmarks._invocations import Running
-from examples.demo.cluster import Cluster, Machine
-from examples.demo.processes import ROOT, Process, free_ports, register
+from examples.demo.processes import ROOT, Process, free_ports
 
 DIRECTORY = Path(os.environ.get("XDG_CACHE_HOME", "~/.cache")).expanduser() / "holdfast-peers"
 INSTALL = """Restate is not installed in {0}. To compare with it:
@@ -39,22 +37,9 @@ def sdk_app(installed: Path, sdk: str, port: int, directory: Path) -> Process | 
         own = modules / ".bin" / "node"
         program = [str(own) if own.exists() else "node", str(ROOT / "benchmarks" / "_restate_app.cjs")]
         is_installed = (modules / "@restatedev" / "restate-sdk").exists()
-    environment = {"NODE_PATH": str(modules)}
+    # Like Holdfast's SDK, they then log nothing for a call that succeeds.
+    environment = {"NODE_PATH": str(modules), "RESTATE_LOGGING": "WARN", "RESTATE_CORE_LOG": "warn"}
     return Process("app", [*program, str(port)], directory / "app.log", environment) if is_installed else None
-
-
-@contextmanager
-def holdfast_with(app: Process, directory: Path, nodes: int) -> Iterator[Running]:
-    """Holdfast's nodes with an app of Restate's SDKs."""
-    cluster = Cluster(directory, [Machine()] * nodes)
-    try:
-        app.start()
-        cluster.start()
-        register(cluster.grpc[0], f"http://127.0.0.1:{app.command[-1]}")
-        yield Running(cluster.ports, [node.pid for node in cluster.nodes], app.pid)
-    finally:
-        app.kill()
-        cluster.close()
 
 
 class Restate:

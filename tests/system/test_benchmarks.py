@@ -130,6 +130,16 @@ def test_failover_prints_its_row() -> None:
 
 def test_peers_says_how_to_install_what_it_compares_with(tmp_path: Path) -> None:
     (row,), said = measured(f"peers --peers {tmp_path} --workloads greet --seconds 0.3 --warm-up 0.1 --in-flight 1")
-    assert set(row) == {"system", *KEYS}
+    assert set(row) == {"system", "cpu_us", "times_by_cpu", "times_by_rate", *KEYS}
     assert row["system"] == "holdfast"
     assert f"npm install --prefix {tmp_path}" in said
+
+
+def test_peers_runs_each_program_and_compares_with_another_environment() -> None:
+    programs = ["checkout", "agent", "agentflow", "fanout", "approval", "hot", "large"]
+    options = f"--systems holdfast --also {sys.prefix} --rounds 1 --seconds 0.3 --warm-up 0 --in-flight 4"
+    rows, _ = measured(f"peers {options} --workloads {' '.join(programs)}")
+    assert [row["workload"] for row in rows[::2]] == programs
+    for ours, other in zip(rows[::2], rows[1::2], strict=True):
+        assert (ours["system"], other["system"]) == ("holdfast", sys.prefix)
+        assert other["times_by_cpu"] == pytest.approx(other["cpu_us"] / ours["cpu_us"], abs=0.001)

@@ -1,0 +1,130 @@
+"""Compares two recordings, after removing what differs between any two runs and what was changed on purpose."""
+
+from __future__ import annotations
+
+import difflib
+import json
+import re
+from collections import Counter, defaultdict
+from pathlib import Path
+from typing import Any
+
+from tests.system.oracle.recording import Recording, Row, record
+from tests.system.releases import PREVIOUS, environment_of
+
+PROGRAMS = 40
+"""Number of programs for each seed."""
+RANDOM_TEXTS = {
+    "ID": re.compile(r"\b(inv|sign|dp)_1[\w-]+"),
+    "UUID": re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"),
+    "TIME": re.compile(r"\d{4}-\d\d-\d\dT[\d:.]+Z|\b\d{13}\b"),
+}
+RANDOM_COLUMNS = ("partition", "partition_key")
+ENCODED_COLUMNS = ("raw", "value", "completion_success_value")
+"""Hexadecimal columns, which hide random texts. Other columns of their rows hold the same values decoded."""
+PAYLOAD_FIELDS = ("payload", "parameter", "value", "Success")
+CONCURRENT = re.compile(r'"(together|in_any_order)"')
+"""Matches the input of a program whose branches race for the positions in its journal."""
+POSITIONS = re.compile(r"index|completion_?id", re.IGNORECASE)
+"""Matches the columns and fields that depend on the order of a journal's commands."""
+DIFFERENCES_SHOWN_MAX = 5
+
+
+def compare_releases(directory: Path, seeds: range) -> list[str]:
+    previous = environment_of(PREVIOUS, directory)
+    # Without this setting, that release runs short calls on a second path, which stores them in another way.
+    before = record(directory / "before", previous, seeds, PROGRAMS, "--set", "invoker.blocks=false")
+    return differences(before, record(directory / "after", {}, seeds, PROGRAMS))
+
+
+def differences(before: Recording, after: Recording) -> list[str]:
+    """Return a readable description of each difference; none if the two releases did the same."""
+    found = [
+        f"program {number} gave {new} instead of {old}"
+        for number, (old, new) in enumerate(zip(before.results, after.results, strict=True))
+        if old != new
+    ]
+    old, new = _documents(before), _documents(after)
+    lost, gained = list((old - new).elements()), list((new - old).elements())
+    for document in lost[:DIFFERENCES_SHOWN_MAX]:
+        lines = document.splitlines()
+        closest = max(gained, key=lambda other: len(set(lines) & set(other.splitlines())), default="")
+        changes = difflib.unified_diff(lines, closest.splitlines(), "before", "after", n=1, lineterm="")
+        found.append("\n".join([lines[0], *changes]))
+    if lost or gained:
+        found.append(f"of {old.total()} invocations and other rows, {len(lost)} are missing and {len(gained)} are new")
+    return found
+
+
+def _documents(recording: Recording) -> Counter[str]:
+    """Return one text for each invocation with all its rows, and one for each row that belongs to no invocation."""
+    documents: Counter[str] = Counter()
+    invocations: dict[str, dict[str, list[Row]]] = defaultdict(lambda: defaultdict(list))
+    for table, rows in recording.tables.items():
+        for row in rows:
+            if "id" in row:
+                invocations[row["id"]][table].append(row)
+            else:
+                documents[f"{table} {json.dumps(_stable(row))}"] += 1
+    documents.update(map(_invocation_document, invocations.values()))
+    return documents
+
+
+def _invocation_document(tables: dict[str, list[Row]]) -> str:
+    stable = {table: [_stable(row) for row in rows] for table, rows in tables.items()}
+    journal = stable.pop("sys_journal")
+    assert [entry.pop("index") for entry in journal] == list(range(len(journal))), tables
+    title = f"{stable['sys_invocation'][0]['target']} {journal[0]['entry_json']}"
+    unread = _pop_clock_notifications(journal)
+    for table in ("sys_invocation", "sys_invocation_status"):
+        stable[table][0]["journal_size"] -= unread
+    if CONCURRENT.search(title):
+        journal = sorted((_without_positions(entry) for entry in journal), key=json.dumps)
+    # Commands keep their order. A notification is stored when it arrives, so its place among them varies.
+    lines = [json.dumps(entry) for entry in journal if entry["entry_type"].startswith("Command")]
+    lines += sorted(json.dumps(entry) for entry in journal if not entry["entry_type"].startswith("Command"))
+    for table, rows in stable.items():
+        lines += sorted(f"{table}.{name} {value}" for row in rows for name, value in _without_positions(row).items())
+    return "\n".join([title, *lines])
+
+
+def _pop_clock_notifications(journal: list[Row]) -> int:
+    """Remove the notifications of `ctx.now()`, and return their number.
+
+    That call is recorded as a sleep that the handler doesn't wait for, so its notification races with the end."""
+    size = len(journal)
+    for entry in [entry for entry in journal if (entry["entry_type"], entry["name"]) == ("Command: Sleep", "now")]:
+        if entry.pop("completed"):
+            completion = {"Sleep": {"completion_id": entry["entry_json"]["Command"]["Sleep"]["completion_id"]}}
+            journal[:] = [
+                each for each in journal if each["entry_json"] != {"Notification": {"Completion": completion}}
+            ]
+    return size - len(journal)
+
+
+def _stable(row: Row) -> Row:
+    return {name: _scrubbed(name, value) for name, value in row.items() if name not in ENCODED_COLUMNS}
+
+
+def _scrubbed(name: str, value: Any) -> Any:
+    """Decode nested JSON and payloads, and replace ids and times by placeholders."""
+    if name in RANDOM_COLUMNS:
+        return "RANDOM"
+    if isinstance(value, str) and name.endswith("_json"):
+        value = json.loads(value)
+    if isinstance(value, dict):
+        return {key: _scrubbed(key, each) for key, each in value.items()}
+    if isinstance(value, list) and name in PAYLOAD_FIELDS:
+        value = bytes(value).decode()
+    if isinstance(value, list):
+        return [_scrubbed("", each) for each in value]
+    if isinstance(value, str):
+        for placeholder, pattern in RANDOM_TEXTS.items():
+            value = pattern.sub(placeholder, value)
+    return "TIME" if isinstance(value, int) and RANDOM_TEXTS["TIME"].fullmatch(str(value)) else value
+
+
+def _without_positions(value: Any) -> Any:
+    if not isinstance(value, dict):
+        return value
+    return {name: _without_positions(each) for name, each in value.items() if not POSITIONS.search(name)}

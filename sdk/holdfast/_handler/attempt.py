@@ -35,6 +35,7 @@ from holdfast._handler.invocation import Invocation
 from holdfast._handler.journal import BegunAnew, Journal, ProtocolError
 from holdfast._handler.payloads import AttemptPayloads
 from holdfast._handler.runner import Outcome, Runner
+from holdfast._handler.state import StateSnapshot
 from holdfast._handler.steps import Step, StepExecutor
 from holdfast._handler.telemetry import Telemetry
 from holdfast._handler.thread_runner import ThreadRunner
@@ -44,7 +45,7 @@ from holdfast._sdk_logger import SdkLogger
 from holdfast._values import wire
 from holdfast.codec import Codec, CodecFailed
 from holdfast.errors import Cancelled, InvalidValue, RetryableError, TerminalError
-from holdfast.handler import HandlerDefinition
+from holdfast.handler import HandlerDefinition, HandlerType
 from holdfast.limit import for_nodes
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
@@ -164,7 +165,9 @@ class Attempt:
         "_definition",
         "_emitter",
         "_held",
+        "_inherited",
         "_invocation",
+        "_is_speculative",
         "_journal",
         "_leave_by_ms",
         "_left",
@@ -177,6 +180,8 @@ class Attempt:
         "_stream",
         "_surroundings",
         "_told_signals",
+        "final_state",
+        "is_queued",
         "phase",
     )
 
@@ -211,6 +216,11 @@ class Attempt:
         self._runner: Runner | None = None
         self._context: HandlerContext | None = None
         self.phase = Phase.LOADING
+        self.is_queued = self._is_speculative = opening.predecessor != 0
+        """A queued attempt waits for its predecessor's state. It stays speculative until the node confirms it."""
+        self._inherited: StateSnapshot | None = None
+        self.final_state: StateSnapshot | None = None
+        """Set when an exclusive handler has ended with End."""
         surroundings.clock.heard(opening.node_time_ms)
 
     # ---------------------------------------------------------------- from the node
@@ -225,10 +235,16 @@ class Attempt:
             elif code == MessageType.STEP_LIMIT:
                 if self._steps is not None:
                     self._steps.admitted(ep.StepLimit.FromString(body).step)
+            elif code == MessageType.CONFIRM:
+                self._is_speculative = False
             elif code != MessageType.COMMAND_ACK:
                 raise ProtocolError(f"message type 0x{code:04x} after the known entries")
         elif self.phase is Phase.LOADING:
             self._load(code, body)
+
+    def inherit(self, state: StateSnapshot) -> None:
+        """Let a queued attempt start with the next `advance`, on this state."""
+        self._inherited, self.is_queued = state, False
 
     def half_close(self) -> None:
         """The node asks to leave as soon as the handler must wait and no step runs."""
@@ -236,7 +252,7 @@ class Attempt:
 
     def advance(self) -> None:
         """Let the handler go on with what was received."""
-        if self.phase is Phase.RUNNING and not self._stream.congested:
+        if self.phase is Phase.RUNNING and not (self.is_queued or self._stream.congested):
             try:
                 if self._emitter is not None:
                     self._emitter.flush()
@@ -319,6 +335,8 @@ class Attempt:
             )
         context = HandlerContext(definition, invocation, journal, runner, clock, around.clock, cancellation)
         context.state_sent = (start, opening)
+        if self._inherited is not None:
+            context.inherit_state(self._inherited)
         context.retried = (start.retry_count_since_last_stored_entry, start.duration_since_last_stored_entry)
         self._runner, self._context, self._start = runner, context, None
         invocation.attempt_under_way = self
@@ -379,6 +397,8 @@ class Attempt:
             return
         steps: list[Step] = []
         if context.new_steps:
+            if self._is_speculative:
+                return  # No step starts before the calls ahead are durable; the confirmation leads here again.
             # What was recorded, and given up again by now (a timeout, a cancellation), is not begun once more.
             steps = [step for step in context.new_steps if not step.future.done()]
             context.new_steps = []
@@ -637,11 +657,14 @@ class Attempt:
             frames = self._thread_reports(self._steps.with_running_threads()) + frames
         if self._invocation.logged:
             frames = [self._log_lines(), *frames]
+        if last is END and self._context is not None and self._definition.type is HandlerType.EXCLUSIVE:
+            self.final_state = self._context.snapshot_state()
         self._over()
         if self._payloads is not None:
             try:
                 *frames, last = self._payloads.encode([*frames, last])
             except CodecFailed as error:
+                self.final_state = None
                 frames, last = [], encode_frame(MessageType.ERROR, error_message(error).SerializeToString())
         self._stream.end(frames, last)
 

@@ -9,13 +9,21 @@ still exists.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, NamedTuple
 
 from holdfast._handler.clock import NodeClock
 from holdfast._handler.journal import Journal, Waiter
 from holdfast._values.wire import STATE_NAME_BYTES_MAX, checked
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType
+
+
+class StateSnapshot(NamedTuple):
+    """What an attempt knew of its object's state when it ended; the fields are those of `State`."""
+
+    values: dict[bytes, bytes | None]
+    partial: bool
+    expires_at_ms: dict[bytes, int]
 
 
 class State:

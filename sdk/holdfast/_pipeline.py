@@ -1,0 +1,84 @@
+"""Runs the calls that a node sends behind the holder of a virtual object, each on its predecessor's state.
+
+The node opens their streams directly after each other, and each names the one before in `Open.predecessor`. An attempt
+waits here until its predecessor has sent End. If the predecessor ends in another way, the node resets the attempt.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+from typing import Protocol
+
+from holdfast._handler.attempt import Attempt
+from holdfast._handler.state import StateSnapshot
+
+DECLINED = 409
+
+
+class AttemptHolder(Protocol):
+    """The stream of an attempt."""
+
+    @property
+    def attempt(self) -> Attempt | None: ...
+    def refuse(self, code: int, message: str) -> None: ...
+
+
+class Link:
+    """Connects an attempt of an exclusive handler with its successor, whichever of the two comes first."""
+
+    __slots__ = ("state", "successor")
+
+    def __init__(self) -> None:
+        self.state: StateSnapshot | None = None
+        self.successor: AttemptHolder | None = None
+
+
+class Pipelines:
+    """The pipelines of one session."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, on_started: Callable[[], object]) -> None:
+        self.ready: deque[Attempt] = deque()
+        """Attempts that have their state, and are started when their predecessor's call stack has unwound."""
+        self._loop = loop
+        self._on_started = on_started
+        self._last_id = 0
+        self._last = Link()
+
+    def add(self, stream: AttemptHolder, stream_id: int, predecessor: int) -> Link:
+        """Register the new attempt of an exclusive handler. Pass the result to `ended`."""
+        if predecessor:
+            assert stream.attempt is not None
+            if predecessor != self._last_id:
+                stream.refuse(DECLINED, f"stream {predecessor} was not opened directly before")
+            elif self._last.state is not None:
+                stream.attempt.inherit(self._last.state)
+            else:
+                self._last.successor = stream
+        self._last_id, self._last = stream_id, Link()
+        return self._last
+
+    def ended(self, link: Link, state: StateSnapshot, *, is_sent: bool) -> None:
+        """The attempt has ended with End. ``is_sent``: none of its frames waits for credit."""
+        successor, link.successor = link.successor, None
+        if not is_sent:  # The frames of its successors could use up the credit that it waits for.
+            if successor is not None:
+                successor.refuse(DECLINED, "the predecessor waits for credit")
+            elif link is self._last:
+                self._last_id = 0
+        elif successor is None:
+            link.state = state
+        elif successor.attempt is not None:
+            successor.attempt.inherit(state)
+            if not self.ready:
+                self._loop.call_soon(self._start_ready)
+            self.ready.append(successor.attempt)
+
+    def _start_ready(self) -> None:
+        while self.ready:
+            try:
+                self.ready[0].advance()
+            finally:
+                self.ready.popleft()
+        self._on_started()

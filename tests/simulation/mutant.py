@@ -14,6 +14,7 @@ class World:
     nodes: tuple[int, ...] = (3,)
     faults: tuple[str, ...] | None = None
     seed: int = 7_000
+    hot_key_share: float = 0.0
 
 
 @dataclass(frozen=True)

@@ -83,7 +83,7 @@ def find_by_world(finder: World) -> str | None:
     from holdfast_partition_processor.simulation.drawing import Focus, draw_plan
     from holdfast_partition_processor.simulation.world import run
 
-    focus = Focus(nodes=finder.nodes, faults=finder.faults)
+    focus = Focus(nodes=finder.nodes, faults=finder.faults, hot_key_share=finder.hot_key_share)
     for seed in range(finder.seed, finder.seed + finder.seeds):
         verdict = run(draw_plan(seed, finder.steps, focus))
         if not verdict.ok:

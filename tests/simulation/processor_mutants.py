@@ -14,8 +14,51 @@ SNAPSHOTS = Tests("tests/partition_processor/tables/test_store_snapshots.py")
 STREAMS = Tests("tests/sdk/testing/test_streams.py")
 CHECKPOINTS = Tests("tests/sdk/testing/test_checkpoints.py")
 PUBLIC_LOG = Tests("tests/log/public")
+PIPELINING = Tests("tests/sdk/testing/test_pipelining.py")
+HOT_KEY = World(nodes=(1,), steps=40, hot_key_share=1.0)
 
 PROCESSOR_MUTANTS = (
+    # ------------------------------------------------------------ pipelined calls
+    mutant(
+        "speculation-always-counts",
+        "the commands of a speculative attempt count although its inbox was interrupted",
+        f"{PROCESSOR}.machine.virtual_object",
+        "        return lock.holder_interruptions == interruptions\n",
+        "        return True\n",
+        HOT_KEY,
+    ),
+    mutant(
+        "edit-does-not-interrupt",
+        "queued calls run on the state from before an operator's edit",
+        f"{PROCESSOR}.machine.operations",
+        "    virtual_object.interrupt(turn, group)\n",
+        "",
+        HOT_KEY,
+    ),
+    mutant(
+        "kill-does-not-interrupt",
+        "queued calls run on the state of a call that was killed or cancelled",
+        f"{PROCESSOR}.machine.lifecycle",
+        "    if is_exclusive and not (by_end and row.attempt == 1) and row.status is not Status.SCHEDULED:\n",
+        "    if False:\n",
+        HOT_KEY,
+    ),
+    mutant(
+        "confirmed-before-durable",
+        "the steps of a queued call start when its predecessor's End is proposed",
+        f"{PROCESSOR}.invoker.pipeline",
+        "        self._invoker.place(attempt)\n",
+        "        self._invoker.place(attempt)\n        attempt.stream.send(_CONFIRM)\n",
+        HOT_KEY,
+    ),
+    mutant(
+        "successor-overtakes",
+        "the commands of a queued call overtake the later parts of its predecessor's",
+        f"{PROCESSOR}.invoker.pipeline",
+        "        if not pipelines.host.is_proposing(previous.invocation.id):\n",
+        "        if True:\n",
+        PIPELINING,
+    ),
     # ------------------------------------------------------------ tables and processor
     mutant(
         "trimmed-too-far",

@@ -652,6 +652,8 @@ class Open(_message.Message):
     STEP_ITEMS_FIELD_NUMBER: _builtins.int
     AWAKEABLES_FIELD_NUMBER: _builtins.int
     EXPIRING_STATE_FIELD_NUMBER: _builtins.int
+    STEP_REPORTS_FIELD_NUMBER: _builtins.int
+    FAILED_STEPS_FIELD_NUMBER: _builtins.int
     PREDECESSOR_FIELD_NUMBER: _builtins.int
     service: _builtins.str
     handler: _builtins.str
@@ -685,6 +687,8 @@ class Open(_message.Message):
     """steps have emitted some: those of a step that runs again have to be taken back"""
     awakeables: _builtins.int
     """that were made before the last checkpoint: numbers go on behind theirs"""
+    step_reports: _builtins.bool
+    """the node accepts StepReport; false until all nodes can store it"""
     predecessor: _builtins.int
     """Set for a call that is still queued on its virtual object: the id of the stream that was opened directly before.
     The start message has no state. Run the handler only after that stream has sent End, on the state that it left,
@@ -698,6 +702,10 @@ class Open(_message.Message):
     @_builtins.property
     def expiring_state(self) -> _containers.RepeatedCompositeFieldContainer[Global___ExpiringState]:
         """The values in the start message that have a time to live. From that time on, the endpoint must read them lazily."""
+
+    @_builtins.property
+    def failed_steps(self) -> _containers.RepeatedCompositeFieldContainer[Global___StepReport]:
+        """step, failures and elapsed_ms of the steps that failed and have no result"""
 
     def __init__(
         self,
@@ -719,11 +727,13 @@ class Open(_message.Message):
         step_items: _builtins.bool = ...,
         awakeables: _builtins.int = ...,
         expiring_state: _abc.Iterable[Global___ExpiringState] | None = ...,
+        step_reports: _builtins.bool = ...,
+        failed_steps: _abc.Iterable[Global___StepReport] | None = ...,
         predecessor: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent_state", b"absent_state", "attempt", b"attempt", "awakeables", b"awakeables", "created_at_ms", b"created_at_ms", "expiring_state", b"expiring_state", "features", b"features", "handler", b"handler", "invocation_id", b"invocation_id", "items", b"items", "key", b"key", "node_time_ms", b"node_time_ms", "predecessor", b"predecessor", "protocol_version", b"protocol_version", "service", b"service", "step_items", b"step_items", "traceparent", b"traceparent", "tracestate", b"tracestate", "untraced", b"untraced"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent_state", b"absent_state", "attempt", b"attempt", "awakeables", b"awakeables", "created_at_ms", b"created_at_ms", "expiring_state", b"expiring_state", "failed_steps", b"failed_steps", "features", b"features", "handler", b"handler", "invocation_id", b"invocation_id", "items", b"items", "key", b"key", "node_time_ms", b"node_time_ms", "predecessor", b"predecessor", "protocol_version", b"protocol_version", "service", b"service", "step_items", b"step_items", "step_reports", b"step_reports", "traceparent", b"traceparent", "tracestate", b"tracestate", "untraced", b"untraced"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -948,22 +958,73 @@ class WatchThreads(_message.Message):
 
     INVOCATION_ID_FIELD_NUMBER: _builtins.int
     STEP_FIELD_NUMBER: _builtins.int
+    KILLED_CREATED_AT_MS_FIELD_NUMBER: _builtins.int
     invocation_id: _builtins.str
     step: _builtins.int
     """completion id; 0: all steps"""
+    killed_created_at_ms: _builtins.int
+    """If set, the invocation that was accepted at this time has been killed: first cancel its steps that have no attempt."""
     def __init__(
         self,
         *,
         invocation_id: _builtins.str = ...,
         step: _builtins.int = ...,
+        killed_created_at_ms: _builtins.int | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_killed_created_at_ms", b"_killed_created_at_ms", "killed_created_at_ms", b"killed_created_at_ms"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_killed_created_at_ms", b"_killed_created_at_ms", "invocation_id", b"invocation_id", "killed_created_at_ms", b"killed_created_at_ms", "step", b"step"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__killed_created_at_ms: _TypeAlias = _typing.Literal["killed_created_at_ms"]  # noqa: Y015
+    _WhichOneofArgType__killed_created_at_ms: _TypeAlias = _typing.Literal["_killed_created_at_ms", b"_killed_created_at_ms"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__killed_created_at_ms) -> _WhichOneofReturnType__killed_created_at_ms | None: ...
+
+Global___WatchThreads: _TypeAlias = WatchThreads  # noqa: Y015
+
+@_typing.final
+class StepReport(_message.Message):
+    """0xFC1F. Endpoint to node: a step has failed and waits. The node either ends the attempt with Reset, or records the
+    failure and sends this frame back, with only `step` set, when the step is to run again.
+    With no field set, the frame means that the last running step has ended while failed ones wait.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STEP_FIELD_NUMBER: _builtins.int
+    FAILURES_FIELD_NUMBER: _builtins.int
+    ELAPSED_MS_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    OTHERS_RUN_FIELD_NUMBER: _builtins.int
+    RESUMED_FIELD_NUMBER: _builtins.int
+    step: _builtins.int
+    """its completion id"""
+    failures: _builtins.int
+    """of this step, including this one"""
+    elapsed_ms: _builtins.int
+    """since its first execution began"""
+    error: _builtins.bytes
+    """an ErrorMessage of the service protocol"""
+    others_run: _builtins.bool
+    """other steps are running, so the attempt must not end"""
+    resumed: _builtins.bool
+    """set alone: this attempt has adopted steps of a lost one, which then counts as no failure"""
+    def __init__(
+        self,
+        *,
+        step: _builtins.int = ...,
+        failures: _builtins.int = ...,
+        elapsed_ms: _builtins.int = ...,
+        error: _builtins.bytes = ...,
+        others_run: _builtins.bool = ...,
+        resumed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["invocation_id", b"invocation_id", "step", b"step"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["elapsed_ms", b"elapsed_ms", "error", b"error", "failures", b"failures", "others_run", b"others_run", "resumed", b"resumed", "step", b"step"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___WatchThreads: _TypeAlias = WatchThreads  # noqa: Y015
+Global___StepReport: _TypeAlias = StepReport  # noqa: Y015
 
 @_typing.final
 class Credit(_message.Message):

@@ -35,12 +35,14 @@ from holdfast_partition_processor.endpoints.endpoint_address import (
 from holdfast_partition_processor.endpoints.endpoint_health import EndpointHealth
 from holdfast_partition_processor.endpoints.endpoint_process import EndpointProcess
 from holdfast_partition_processor.endpoints.endpoint_session import SessionOptions
-from holdfast_proto.session import StreamUser
+from holdfast_proto.session import Session, StreamUser
 
 logger = logging.getLogger(__name__)
 
 UNAVAILABLE = 503
 STOPPING = "this node is stopping"
+BROADCASTS_MAX = 1_000
+"""Most broadcasts that wait for new sessions with one address; further ones reach only the sessions that are up."""
 PROCESSES_MAX = 64
 """Of one address. A name that stands for more is a mistake, or wants a proxy in between."""
 
@@ -58,6 +60,7 @@ class Endpoint:
         self.waiting: deque[StreamUser] = deque()
         self.health = EndpointHealth()
         self._hoping: list[Callable[[], None]] = []  # to be called when it is back
+        self._broadcasts: deque[Callable[[Session], None]] = deque()  # to be called with each new session
         self._probed = False  # somebody wants to know whether it answers
         self.processes: dict[str, EndpointProcess] = {}  # by what is dialled, the unlisted ones included
         self._up: list[EndpointProcess] = []  # listed, with a session
@@ -73,7 +76,7 @@ class Endpoint:
 
     @property
     def in_use(self) -> bool:
-        wanted = self.waiting or self._hoping or self._probed
+        wanted = self.waiting or self._hoping or self._probed or self._broadcasts
         return bool(wanted) or any(process.streams for process in self._up)
 
     @property
@@ -101,6 +104,16 @@ class Endpoint:
         else:
             self._hoping.append(call)
             self._connect_missing()
+
+    def broadcast(self, call: Callable[[Session], None], seconds: float) -> None:
+        """Call ``call`` with each session that is up, or comes up within ``seconds``; meanwhile, keep connecting."""
+        for process in list(self.processes.values()):
+            if process.session is not None:
+                call(process.session.mux)
+        if len(self._broadcasts) < BROADCASTS_MAX:
+            self._broadcasts.append(call)
+            self._loop.call_later(seconds, self._broadcasts.remove, call)
+        self._connect_missing()
 
     def probe(self) -> None:
         """Try once to connect, unless there is a session: `health` tells how it went."""
@@ -134,6 +147,9 @@ class Endpoint:
             self._up.append(process)
         self.health.reached()
         self._probed = False
+        for broadcast in self._broadcasts:
+            assert process.session is not None
+            broadcast(process.session.mux)
         self.on_room()
         hoping, self._hoping = self._hoping, []
         for call in hoping:
@@ -308,6 +324,11 @@ class EndpointSessions:
         """Ask for a stream. ``user`` is told `opened`, perhaps before this returns, or `lost`."""
         assert not self._closed, "attempts end before the sessions are closed"
         self._endpoint(address).open(user)
+
+    def broadcast(self, address: str, call: Callable[[Session], None], seconds: float) -> None:
+        """Call ``call`` with the session of each process at ``address`` that can be reached within ``seconds``."""
+        if not self._closed:
+            self._endpoint(address).broadcast(call, seconds)
 
     def processes_at(self, address: str) -> int:
         """With how many there is a session."""

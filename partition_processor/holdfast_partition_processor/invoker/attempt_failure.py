@@ -38,7 +38,7 @@ class Failed(msgspec.Struct, frozen=True):
     message type."""
 
     failure: Failure
-    then: Pause | GiveUp | None = None
+    then: Retry | Pause | GiveUp | None = None
     delay_ms: int | None = None
     related: tuple[int, str, int] = (-1, "", -1)
     reached: bool = True
@@ -49,6 +49,8 @@ class Failed(msgspec.Struct, frozen=True):
     """Whether the invocation's policy may end the retries. The endpoint does it when a step has a policy of its own."""
     declined: bool = False
     """Whether the endpoint, or the platform in front of it, declined to start the handler, as when it throttles."""
+    detached: bool = False
+    """Whether the app keeps the attempt's steps running for the next attempt."""
 
 
 class FrameRefused(Exception):
@@ -140,6 +142,7 @@ def command(
         failed.reached,
         failed.limited,
         protocol,
+        detached=failed.detached,
     )
 
 

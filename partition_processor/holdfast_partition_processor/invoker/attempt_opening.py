@@ -72,6 +72,7 @@ def opening_frames(
     trace: TraceContext | None = None,
     untraced: bool = False,
     predecessor: int = 0,
+    step_reports: bool = False,
 ) -> bytes:
     """Open, Start and the journal, which has ``known_entries`` frames. ``protocol``: see `Attempt`. ``trace``: of the
     attempt; ``untraced``: there is none, although this node traces. ``predecessor``: see `Open`."""
@@ -93,6 +94,9 @@ def opening_frames(
     if invocation.stream is not None:
         open_.items = invocation.stream.of_handler
         open_.step_items = bool(invocation.stream.begun)
+    open_.step_reports = step_reports
+    for failed in invocation.failed_steps:
+        open_.failed_steps.add(step=failed.step, failures=failed.failures, elapsed_ms=max(0, now_ms - failed.since_ms))
     if invocation.awakeables:
         open_.awakeables = invocation.awakeables
     if state.absent:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from holdfast_partition_processor.model.flow import ALL_STEPS
+from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.framing import MessageType, encode_frame
 from holdfast_proto.identifiers import encode_invocation_id
@@ -39,10 +41,19 @@ class ThreadWatches:
         self._on_ended(watch.invocation_id, watch.step)
 
 
+def stop_detached_steps(invocation: Invocation, session: Session) -> None:
+    """Ask one process of an app to cancel the steps that it still runs for a killed invocation."""
+    if session.peer.watches_threads and session.has_room:
+        session.open(_Watch(invocation.id, ALL_STEPS, lambda watch: None, invocation.created_ms))
+
+
 class _Watch:
     """Implements `StreamUser`. Whatever the app sends ends the watch, and so does the loss of the session."""
 
-    def __init__(self, invocation_id: bytes, step: int, on_ended: Callable[[_Watch], None]) -> None:
+    def __init__(
+        self, invocation_id: bytes, step: int, on_ended: Callable[[_Watch], None], killed_created_ms: int | None = None
+    ) -> None:
+        self._killed_created_ms = killed_created_ms
         self.invocation_id = invocation_id
         self.step = step
         self.stream: Stream
@@ -50,7 +61,8 @@ class _Watch:
 
     def opened(self, stream: Stream) -> None:
         self.stream = stream
-        request = ep.WatchThreads(invocation_id=encode_invocation_id(self.invocation_id), step=self.step)
+        text = encode_invocation_id(self.invocation_id)
+        request = ep.WatchThreads(invocation_id=text, step=self.step, killed_created_at_ms=self._killed_created_ms)
         stream.send(encode_frame(MessageType.WATCH_THREADS, request.SerializeToString()))
 
     def received(self, data: bytes) -> None:

@@ -54,7 +54,8 @@ class HandlerStalls:
             self.paused.setdefault(row.id, row.status_ms)
             return
         self.paused.pop(row.id, None)
-        if row.status is Status.BACKING_OFF or (row.status in _UNDER_WAY and row.retry_count and began):
+        retried = began or row.failed_steps
+        if row.status is Status.BACKING_OFF or (row.status in _UNDER_WAY and row.retry_count and retried):
             own_failures = row.retry_count - row.unreached
             if not own_failures:
                 kept = self.cut_off

@@ -58,6 +58,7 @@ def begin_anew(turn: Turn, live: Live, message: ep.Checkpoint) -> None:
         checkpoints=live.row.checkpoints + 1,
         awakeables=message.awakeables,
         commands=1,
+        failed_steps=(),
     )
     live.length, live.bytes, live.commands = 1, len(raw), 1
     live.completed_max = live.output_index = 0

@@ -13,6 +13,7 @@ from holdfast_partition_processor.machine import (
     checkpoint,
     lifecycle,
     logged,
+    step_failures,
     step_limits,
     streams,
     virtual_object,
@@ -101,6 +102,8 @@ def _apply_frame(turn: Turn, live: Live, frame: c.StoredFrame) -> bool:
             apply_proposal(turn, live, message)
             if live.steps:
                 step_limits.leave(turn, live, message.result_completion_id)
+            if live.row.failed_steps:
+                step_failures.forget(turn, live, message.result_completion_id)
         case _:
             apply_command(turn, live, frame, message)
     return False
@@ -117,6 +120,8 @@ def _apply_ours(turn: Turn, live: Live, frame: c.StoredFrame) -> bool:
             streams.emit(turn, live, message)
         case ep.StepLimit():
             step_limits.ask(turn, live, message, None if frame.resolved is None else frame.resolved.flow)
+        case ep.StepReport():
+            step_failures.apply_report(turn, live, message)
         case ep.Checkpoint():
             checkpoint.begin_anew(turn, live, message)
             return True
@@ -164,7 +169,8 @@ def apply_attempt_failed(turn: Turn, command: c.AttemptFailed) -> None:
     live.record(turn, then, command.failure)
     match command.then:
         case c.Retry(at_ms=at_ms):
-            lifecycle.back_off(turn, live, last, at_ms, reached=command.reached, limited=command.limited)
+            reached, limited, detached = command.reached, command.limited, command.detached
+            lifecycle.back_off(turn, live, last, at_ms, reached=reached, limited=limited, detached=detached)
         case c.Pause():
             lifecycle.pause(turn, live, last)
         case c.GiveUp():

@@ -24,6 +24,7 @@ from holdfast_partition_processor.model.frame_body import (
     STATE_KEY_BYTES_MAX,
     InvalidFrame,
     check_length,
+    decode,
 )
 from holdfast_partition_processor.model.ids import idempotent_id, workflow_id
 from holdfast_partition_processor.model.invocation import Waiting
@@ -94,6 +95,12 @@ def _names_callee(name: str, message: CallMessage) -> None:
 def _names_step(name: str, message: ep.StepLimit) -> None:
     if not message.step:
         raise InvalidFrame(f"{name}: no step is named")
+
+
+def _reports_step(name: str, message: ep.StepReport) -> None:
+    if message.step and not message.failures:
+        raise InvalidFrame(f"{name}: step {message.step} has no failures")
+    decode(pb.ErrorMessage, name, message.error)
 
 
 def _emits(name: str, message: ep.Items) -> None:
@@ -212,5 +219,6 @@ RULES: Mapping[int, Rule] = {
     M.SET_ATTRIBUTES: Rule("SetAttributes", pb.SetAttributesCommandMessage, attributes.check),
     M.ITEMS: Rule("Items", ep.Items, _emits),
     M.STEP_LIMIT: Rule("StepLimit", ep.StepLimit, _names_step),
+    M.STEP_REPORT: Rule("StepReport", ep.StepReport, _reports_step),
     M.CHECKPOINT: Rule("Checkpoint", ep.Checkpoint),
 }

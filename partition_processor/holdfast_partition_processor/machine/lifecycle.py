@@ -25,6 +25,7 @@ from holdfast_partition_processor.machine.turn import Turn
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import (
     AbortAttempt,
+    DetachedStepsKilled,
     InvocationCompleted,
     InvocationStopped,
     InvocationTimed,
@@ -47,7 +48,7 @@ from holdfast_partition_processor.model.invocation import Invocation, LastFailur
 from holdfast_partition_processor.model.tables import Frame, TimerKind
 from holdfast_partition_processor.model.trace import context_of
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import HEADER, HEADER_BYTES, MessageType
+from holdfast_proto.framing import DETACHED_STEP_MS, HEADER, HEADER_BYTES, MessageType
 
 CANCELLED = Failure(409, "cancelled")
 KILLED = Failure(409, "killed")
@@ -136,7 +137,7 @@ def admit(turn: Turn, live: Live) -> None:
 
 def start_attempt(turn: Turn, live: Live, **changes: Any) -> None:
     """Unless a limit is in the way: then as soon as there is room."""
-    if live.row.status is Status.INVOKED:
+    if live.row.status is Status.INVOKED or live.row.detached_until_ms:  # It holds its permits.
         _start_attempt(turn, live, **changes)
     else:
         _acquire_permits(turn, live, live.row.status not in _AT_REST, **changes)
@@ -232,10 +233,17 @@ def settle(turn: Turn, live: Live, **changes: Any) -> None:
 
 
 def back_off(
-    turn: Turn, live: Live, last: LastFailure, retry_at_ms: int, *, reached: bool = True, limited: bool = True
+    turn: Turn,
+    live: Live,
+    last: LastFailure,
+    retry_at_ms: int,
+    *,
+    reached: bool = True,
+    limited: bool = True,
+    detached: bool = False,
 ) -> None:
-    """``reached`` and ``limited``: as in AttemptFailed. Without one of them the failure does not count for the end of
-    the retries."""
+    """The keywords are as in AttemptFailed. A failure that is not ``reached`` or not ``limited`` does not count for the
+    end of the retries. Detached steps keep their permits if the next attempt is due before their app cancels them."""
     due_ms = t.in_range(retry_at_ms)
     if not reached and live.row.may_expire and turn.format >= 3:
         turn.set_timer(_expiry_ms(live.row), _expiry(live.row))
@@ -251,6 +259,10 @@ def back_off(
     if suspension.is_cancelled_meanwhile(turn, live):
         start_attempt(turn, live, **failed)
         return
+    until_ms = 0 if reached else live.row.detached_until_ms
+    if detached and retained_permits.has_open_step(turn, live):
+        until_ms = turn.now_ms + DETACHED_STEP_MS
+    failed["detached_until_ms"] = until_ms if due_ms <= until_ms else 0
     live.save(turn, Status.BACKING_OFF, **failed, next_retry_ms=due_ms)
     turn.set_timer(due_ms, t.timer(TimerKind.RETRY, live.id, live.row.attempt))
 
@@ -326,10 +338,18 @@ def kill(turn: Turn, live: Live) -> None:
     if live.row.status is Status.INVOKED:
         retained_permits.retain_for_kill(turn, live)
         turn.actions.append(AbortAttempt(live.id))
+    elif live.row.retry_count and not live.row.protocol and _may_have_detached_steps(turn, live):
+        turn.actions.append(DetachedStepsKilled(live.row))
     if live.length > live.commands:  # each call comes with a notification
         for callee in callees(turn.storage, live.id):
             turn.send(Kill(callee, parent=live.id))
     finish(turn, live, None, KILLED)
+
+
+def _may_have_detached_steps(turn: Turn, live: Live) -> bool:
+    last = live.row.last_failure
+    is_recent = last is not None and last.related_index < 0 and turn.now_ms < last.at_ms + DETACHED_STEP_MS
+    return is_recent and retained_permits.has_open_step(turn, live)
 
 
 def tell_trace(turn: Turn, live: Live, failure: Failure) -> None:

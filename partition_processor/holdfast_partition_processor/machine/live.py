@@ -147,10 +147,15 @@ class Live:
             changes.setdefault("unreached", 0)
             changes.setdefault("failed_in_steps", 0)
             changes["last_progress_ms"] = turn.now_ms
-        if before.flow is not None and before.status in _UNDER_LIMITS and status not in _UNDER_LIMITS:
+        detached = changes.get("detached_until_ms", before.detached_until_ms)
+        if detached and not (status is Status.BACKING_OFF or status is Status.INVOKED):
+            detached = changes["detached_until_ms"] = 0
+        keeps_permits = detached and Status.BACKING_OFF in (before.status, status)
+        holds = before.flow is not None and (before.status in _UNDER_LIMITS or before.detached_until_ms)
+        if holds and status not in _UNDER_LIMITS and not keeps_permits:
             limits.leave(turn, before)
             changes["room"] = 0
-        if self.steps and (status is not Status.INVOKED or "attempt" in changes):
+        if self.steps and (status is not Status.INVOKED or "attempt" in changes) and not keeps_permits:
             self.leave_limits(turn)
         self.row = replace(
             before,
@@ -169,7 +174,7 @@ class Live:
             **changes,
         )
         turn.storage.put(t.INVOCATIONS, b"", self.sub, self.row)
-        if before.retry_count or status in STALLED or before.status is Status.PAUSED:
+        if before.retry_count or self.row.failed_steps or status in STALLED or before.status is Status.PAUSED:
             turn.actions.append(StallChanged(self.row))
         was_running, runs = before.status is Status.INVOKED, status is Status.INVOKED
         if runs and not was_running:

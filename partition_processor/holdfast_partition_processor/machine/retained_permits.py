@@ -36,7 +36,7 @@ def retain(turn: Turn, live: Live, step: int) -> None:
 
 def retain_for_kill(turn: Turn, live: Live) -> None:
     """A kill does not wait for the app, so any step without a result may turn out to be a thread."""
-    if turn.format >= 3 and _permits(live, ALL_STEPS) and _has_open_step(turn, live):
+    if turn.format >= 3 and _permits(live, ALL_STEPS) and has_open_step(turn, live):
         retain(turn, live, ALL_STEPS)
         turn.actions.append(PermitsRetained(live.id))
 
@@ -72,7 +72,8 @@ def _permits(live: Live, step: int) -> tuple[str, ...]:
     return (*(use.name for use in own), *of_steps)
 
 
-def _has_open_step(turn: Turn, live: Live) -> bool:
+def has_open_step(turn: Turn, live: Live) -> bool:
+    """Return whether the journal has a step without a result."""
     frames = [frame.raw for _, frame in turn.storage.scan(t.JOURNAL, live.sub)]
     runs = (raw[HEADER_BYTES:] for raw in frames if HEADER.unpack_from(raw)[0] == MessageType.RUN)
     return not all(live.is_completed(turn, pb.RunCommandMessage.FromString(run).result_completion_id) for run in runs)

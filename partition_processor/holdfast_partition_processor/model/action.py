@@ -136,6 +136,12 @@ class PermitsRetained(msgspec.Struct, frozen=True, gc=False):
     id: bytes
 
 
+class DetachedStepsKilled(msgspec.Struct, frozen=True, gc=False):
+    """An invocation was killed between two attempts, while its app may still be running its steps."""
+
+    invocation: Invocation
+
+
 class Outcome(Enum):
     ACCEPTED = "accepted"
     PREVIOUSLY_ACCEPTED = "previously accepted"
@@ -198,6 +204,7 @@ Action: TypeAlias = (
     | LimitWaited
     | YieldPermits
     | PermitsRetained
+    | DetachedStepsKilled
     | ScheduleChanged
     | Reply
     | SetTimer

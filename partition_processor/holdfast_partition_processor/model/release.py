@@ -45,6 +45,7 @@ FRAME_FORMATS: dict[int, int] = {
     MessageType.ITEMS: 2,
     MessageType.CHECKPOINT: 2,
     MessageType.STEP_LIMIT: 2,
+    MessageType.STEP_REPORT: 3,
 }
 """The format that introduced each frame type. Types that are not listed belong to the first format."""
 
@@ -60,6 +61,8 @@ def needs(command: c.Command) -> int:
             return 3
         case c.Effects(frames=frames):
             return max(map(_frame_format, frames), default=1)
+        case c.AttemptFailed(detached=True):
+            return 3
         case c.Ingest(message=message):
             return needs(message)
         case c.RestartInvocation(calls=calls):

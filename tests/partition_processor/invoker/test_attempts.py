@@ -58,6 +58,7 @@ async def test_opening_says_everything_about_the_attempt(bench: Bench) -> None:
         created_at_ms=row.created_ms,
         node_time_ms=bench.host.now_ms(),
         features=FEATURES,
+        step_reports=True,
     )
     start = seen.start
     assert (start.id, start.known_entries, start.key) == (row.id, 3, "k")

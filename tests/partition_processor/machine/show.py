@@ -97,6 +97,8 @@ class Shower:
                 return f"ship {sequence} to partition {target}: {self._value(message)}"
             case a.YieldPermits(id=who, attempt=attempt):
                 return f"ask {self._name(who)}#{attempt} to yield its permits"
+            case a.DetachedStepsKilled(invocation=row):
+                return f"stop the detached steps of {self._name(row.id)}"
             case a.PermitsRetained(id=who):
                 return f"watch the threads of {self._name(who)}"
             case a.DeploymentsChanged():

@@ -1,0 +1,61 @@
+"""The failures of steps that have no result yet; `invoker.step_retries` decides what follows a failure.
+
+Each such step has its own count and start time in the invocation's row, so that its retry policy continues exactly in
+a later attempt. The invocation's ``retry_count`` follows the step that has failed most often, rather than the sum: a
+hundred concurrent steps that each fail once must not use up the handler's attempts.
+"""
+
+from __future__ import annotations
+
+from holdfast_partition_processor.machine.live import Live
+from holdfast_partition_processor.machine.turn import Turn
+from holdfast_partition_processor.model.command import Failure
+from holdfast_partition_processor.model.invocation import FailedStep, LastFailure, Status
+from holdfast_proto import endpoint_pb2 as ep
+from holdfast_proto import protocol_pb2 as pb
+
+FAILED_STEPS_MAX = 1_000
+"""Most failed steps in one row. The one that failed longest ago is dropped; only its app then knows its count."""
+
+
+def apply_report(turn: Turn, live: Live, report: ep.StepReport) -> None:
+    """Store a validated report."""
+    if report.resumed:
+        _recount(turn, live, live.row.failed_steps)
+    if report.resumed or not report.step:
+        return
+    error = pb.ErrorMessage.FromString(report.error)
+    record = FailedStep(report.step, report.failures, max(0, turn.now_ms - report.elapsed_ms))
+    records = (*_without(live, report.step), record)[-FAILED_STEPS_MAX:]
+    counted, last = report.failures - 1, live.row.last_failure  # Without an error, AttemptFailed adds this failure.
+    if report.error:
+        failure = Failure(error.code, error.message, (("stacktrace", error.stacktrace),) if error.stacktrace else ())
+        related = (error.related_command_index, error.related_command_name, error.related_command_type)
+        counted, last = report.failures, LastFailure(failure, turn.now_ms, *related)
+        live.record(turn, Status.INVOKED, failure)
+    added = max(0, counted + live.unreached - live.retry_count)
+    live.save(
+        turn, Status.INVOKED,
+        failed_steps=records, last_failure=last, retry_count=live.retry_count + added, unreached=live.unreached,
+        failed_in_steps=live.failed_in_steps + (added if error.behavior == pb.KEEP_TRYING else 0),
+    )  # fmt: skip
+
+
+def forget(turn: Turn, live: Live, step: int) -> None:
+    """Drop the record of a step that has its result."""
+    records = _without(live, step)
+    if len(records) < len(live.row.failed_steps):
+        _recount(turn, live, records)
+
+
+def _recount(turn: Turn, live: Live, records: tuple[FailedStep, ...]) -> None:
+    """The invocation has made progress, so only the failures of the steps in ``records`` still count."""
+    count = min(live.retry_count, max((record.failures for record in records), default=0))
+    live.save(
+        turn, Status.INVOKED,
+        failed_steps=records, retry_count=count, unreached=0, failed_in_steps=min(count, live.failed_in_steps),
+    )  # fmt: skip
+
+
+def _without(live: Live, step: int) -> tuple[FailedStep, ...]:
+    return tuple(record for record in live.row.failed_steps if record.step != step)

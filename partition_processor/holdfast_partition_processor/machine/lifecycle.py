@@ -140,7 +140,13 @@ def start_attempt(turn: Turn, live: Live, **changes: Any) -> None:
     if live.row.status is Status.INVOKED or live.row.detached_until_ms:  # It holds its permits.
         _start_attempt(turn, live, **changes)
     else:
-        _acquire_permits(turn, live, live.row.status not in _AT_REST, **changes)
+        is_resumed_retry = live.row.status is Status.PAUSED and _is_resumed_retry(turn, live.row)
+        _acquire_permits(turn, live, live.row.status not in _AT_REST or is_resumed_retry, **changes)
+
+
+def _is_resumed_retry(turn: Turn, row: Invocation) -> bool:
+    """A rate counts the attempt that follows a failure also when an operator has resumed the invocation in between."""
+    return turn.format >= 3 and row.has_failed_since_progress
 
 
 def _acquire_permits(turn: Turn, live: Live, counts: bool, **changes: Any) -> None:
@@ -207,7 +213,8 @@ def apply_limit_taken(turn: Turn, command: LimitTaken) -> None:
     row = live.row
     assert row.flow is not None
     held = limits.keep_until_stopped(turn, row, held)
-    counts = not row.has_begun or row.retry_count > 0  # what was at rest only goes on
+    # An invocation that was at rest without having failed only continues.
+    counts = not row.has_begun or row.retry_count > 0 or _is_resumed_retry(turn, row)
     _begin_under(turn, live, row.flow, limits.take(turn, row, held, counts=counts))
 
 

@@ -117,7 +117,11 @@ def _resume(turn: Turn, live: Live, deployment: str) -> Outcome:
         case Status.PAUSED | Status.BACKING_OFF | Status.SUSPENDED:
             live.deployment = deployment or live.deployment
             live.record(turn, Status.INVOKED)
-            lifecycle.retry_now(turn, live, retry_count=0, unreached=0, failed_in_steps=0, failed_steps=())
+            if turn.format >= 3 and not live.row.has_reached_app:
+                # It has used up no attempts, and its counts are what shows that it may still expire.
+                lifecycle.retry_now(turn, live)
+            else:
+                lifecycle.retry_now(turn, live, retry_count=0, unreached=0, failed_in_steps=0, failed_steps=())
             return Outcome.DONE
         case _:
             assert_never(live.row.status)

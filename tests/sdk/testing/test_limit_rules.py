@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import threading
 from dataclasses import dataclass
+from datetime import timedelta
+from itertools import pairwise
 
 import pytest
 
@@ -15,6 +17,7 @@ from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import flow
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.ids import limit_id
+from holdfast_proto.identifiers import decode_invocation_id
 from tests.sdk.testing.test_limits import Work
 from tests.waiting import until
 
@@ -27,6 +30,13 @@ def set_rule(engine: Engine, pattern: str, limit: flow.Limit | None) -> None:
     command = c.SetLimitRule(pattern, None if limit is None else flow.LimitRule(limit))
     driver.node.process.run(lambda: driver.node._processor.submit(command))
     driver.clock.scheduler.run(0.0)
+    driver.wake()
+
+
+def resume(engine: Engine, invocation_id: str) -> None:
+    driver = engine._driver
+    command = c.ResumeInvocation(decode_invocation_id(invocation_id))
+    driver.node.process.run(lambda: driver.node._processor.submit(command))
     driver.wake()
 
 
@@ -117,6 +127,25 @@ async def test_priorities_hold_for_calls_that_found_their_app_down(monkeypatch) 
         set_rule(engine, "worker/do", None)
         await drain(work, 4)
         assert work.begun == ["high", "low", "low", "low"]
+
+
+@pytest.mark.parametrize("before", [[], [Limit(1, "narrow:one")]])
+async def test_a_rate_counts_calls_that_are_resumed_after_their_last_attempt(before) -> None:
+    starts, service = [], Service("worker")
+
+    @service.handler(limit=[*before, Limit(name="model", rate="1/m")], retry=RetryPolicy(max_attempts=1))
+    async def ask(ctx: Context) -> None:
+        starts.append(engine.now)
+        raise RetryableError("down")
+
+    async with Engine([service]) as engine:
+        calls = [await engine.send(ask) for _ in range(3)]
+        await engine.advance("10m")
+        for call in calls:
+            resume(engine, call.id)
+        await engine.advance("10m")
+    assert len(starts) == 6
+    assert min(later - earlier for earlier, later in pairwise(starts)) >= timedelta(minutes=1)
 
 
 async def test_a_delayed_call_is_not_held_by_a_rule_that_was_reset() -> None:
@@ -352,6 +381,21 @@ async def test_a_call_expires_while_its_app_is_down(monkeypatch, stopped) -> Non
         with pytest.raises(TerminalError, match="expired"):
             await sent.result()
         assert (work.begun, engine.now) == ([], began)
+
+
+async def test_a_call_that_is_resumed_while_its_app_is_down_still_expires(monkeypatch) -> None:
+    work = Work()
+    service, do = worker(work, expires="90s", retry=EVERY_MINUTE)
+    async with Engine([service]) as engine:
+        with monkeypatch.context() as patch:
+            patch.setattr(engine._driver.app, "open", lambda address, user: user.lost(503, "connection refused"))
+            sent = await engine.send(do, "code")
+            await engine.advance("10s")
+            resume(engine, sent.id)
+            await engine.advance("81s")
+        work.finish()
+        with pytest.raises(TerminalError, match="expired"):
+            await sent.result()
 
 
 async def test_a_call_expires_while_it_waits_for_a_session(monkeypatch) -> None:

@@ -39,6 +39,7 @@ TOO_DEEP = "the JSON is nested too deeply"
 _HALF_A_CHARACTER = re.compile(rb"\\u[dD][89abAB][0-9a-fA-F]{2}(?!\\u[dD][c-fC-F])")
 """JSON has two escapes for what is beyond U+FFFF, such as an emoji: this is the first one without the other."""
 _WHOLE_NEEDED = re.compile(r"\bint\b[^`]*`( [<>]=? .*)?, got `float`")
+_BINARY = (bytes, bytearray, memoryview)
 _COLLECTIONS = (list, tuple, set, frozenset)
 
 
@@ -165,9 +166,7 @@ def as_serde(type_or_serde: Any) -> Serde[Any]:
 
 def serde_of(value: object) -> Serde[Any]:
     """The serde for a value whose type nobody declared."""
-    if isinstance(value, bytes | bytearray | memoryview):
-        return _BYTES
-    return ANY
+    return _BYTES if isinstance(value, _BINARY) else ANY
 
 
 def type_name(serde: Serde[Any]) -> str:

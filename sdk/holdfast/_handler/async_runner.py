@@ -72,11 +72,14 @@ class AsyncRunner:
         self._loop.paused = True
 
     def future(self, decode: Decode[T]) -> AsyncFuture[T]:
-        number = self._loop.next_number()
-        return AsyncFuture(decode, self._loop, number)  # type: ignore[abstract]  # see `holdfast.context.Future`
+        future: AsyncFuture[T] = AsyncFuture(loop=self._loop)  # type: ignore[abstract]  # see `context.Future`
+        future.decode, future.number = decode, self._loop.next_number()
+        return future
 
     def signal_future(self, decode: Decode[T]) -> AsyncSignalFuture[T]:
-        return AsyncSignalFuture(decode, self._loop, self._loop.next_number())  # type: ignore[abstract]
+        future: AsyncSignalFuture[T] = AsyncSignalFuture(loop=self._loop)  # type: ignore[abstract]
+        future.decode, future.number = decode, self._loop.next_number()
+        return future
 
     def start(self, function: Callable[..., Any], args: list[Any], kwargs: dict[str, Any], variables: Context) -> None:
         self._main = self._loop.start(function(*args, **kwargs), variables)
@@ -109,7 +112,10 @@ class AsyncRunner:
             journal.leave()
             loop.leave(self._outer, entered)
         if self.outcome is None and not loop.paused:
-            self.outcome = self._outcome(main)
+            if main.done():
+                self.outcome = self._ended(main)
+            elif type(awaited_future(main)) is not AsyncFuture and self._is_stuck():
+                self.outcome = Outcome(error=_waits_for_nothing(main))
         del main  # an error may hold this frame: see InvocationLoop.run
         if self.outcome is not None or not loop.paused:
             self._rested()
@@ -124,13 +130,9 @@ class AsyncRunner:
             self._loop.run()
         del main  # as in `advance`
 
-    def _outcome(self, main: asyncio.Task[Any]) -> Outcome | None:
-        if main.done():
-            return self._ended(main)
-        # Mostly it awaits one of our futures right away, and the journal need not be asked.
-        if type(awaited_future(main)) is AsyncFuture or self._journal.failure is not None:
-            return None
-        return Outcome(error=_waits_for_nothing(main)) if next(self._journal.awaited(), None) is None else None
+    def _is_stuck(self) -> bool:
+        """Return whether the handler waits, but not for anything durable."""
+        return self._journal.failure is None and next(self._journal.awaited(), None) is None
 
     def _ended(self, main: asyncio.Task[Any]) -> Outcome:
         if main.cancelled():
@@ -182,10 +184,10 @@ else:
 class AsyncFuture(_Future[T]):
     """See the module."""
 
-    def __init__(self, decode: Decode[T], loop: asyncio.AbstractEventLoop, number: int) -> None:
-        super().__init__(loop=loop)
-        self._decode = decode
-        self._number = number
+    __slots__ = ("decode", "number")  # The runner sets them, which saves a constructor written in Python.
+
+    decode: Decode[T]
+    number: int
 
     # ---------------------------------------------------------------- as a waiter of the journal
 
@@ -200,16 +202,20 @@ class AsyncFuture(_Future[T]):
             self.set_exception(from_failure(notification.failure))
             return
         try:
-            self.set_result(self._decode(notification))
+            self.set_result(self.decode(notification))
         except Exception as error:  # noqa: BLE001 - a serde of the user's may raise anything; it belongs to the awaiter
             self.set_exception(error)
+
+    def resolve(self, value: T) -> None:
+        if not self.done():
+            self.set_result(value)
 
     def fail(self, error: BaseException) -> None:
         if not self.done():
             self.set_exception(error)
 
     def __hash__(self) -> int:
-        return self._number
+        return self.number
 
     # ---------------------------------------------------------------- not yet a value
 

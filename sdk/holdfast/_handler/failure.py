@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+import sys
 import time
 import traceback
 from difflib import get_close_matches
@@ -64,9 +65,16 @@ def final_cause(error: BaseException) -> TerminalError | None:
     each attempt. asyncio raises it from the cancellation by which it ends what took too long; others raise theirs from
     something else, or from nothing.
     """
-    if isinstance(error, TimeoutError) and isinstance(error.__cause__, asyncio.CancelledError):
+    if isinstance(error, TimeoutError) and isinstance(_timeout_cause(error), asyncio.CancelledError):
         return TerminalError(text_of(error) or "timed out: the handler's own timeout went off", code=TIMED_OUT)
     return terminal_cause(error)
+
+
+def _timeout_cause(error: TimeoutError) -> BaseException | None:
+    """Before Python 3.11.3, ``asyncio.timeout`` raises a bare TimeoutError without naming its cause."""
+    if sys.version_info < (3, 11, 3) and error.__cause__ is None and not error.args:
+        return error.__context__
+    return error.__cause__
 
 
 def is_mistake(error: BaseException) -> bool:

@@ -26,7 +26,7 @@ from collections import deque
 from collections.abc import Iterator
 from functools import lru_cache
 from threading import get_ident
-from typing import Protocol
+from typing import Any, Protocol, cast
 
 from google.protobuf.message import Message
 
@@ -55,7 +55,7 @@ _QUIET = frozenset(
     )
 )
 """Commands that are no news to anybody but the handler itself."""
-
+_RUN_COMPLETION = MessageType.RUN_COMPLETION
 
 LONG_COMMANDS = 10_000
 """A handler that has done so much is told of checkpoints."""
@@ -80,6 +80,12 @@ class Waiter(Protocol):
     def complete(self, notification: pb.Notification) -> None: ...
 
     def fail(self, error: BaseException) -> None: ...
+
+
+class StepWaiter(Waiter, Protocol):
+    def resolve(self, value: Any) -> None:
+        """Take a result that is decoded already."""
+        ...
 
 
 class SignalWaiter(Waiter, Protocol):
@@ -123,6 +129,7 @@ class Journal:
         "known_left",
         "notifications",
         "out",
+        "proposed",
         "soon",
         "urgent",
     )
@@ -136,6 +143,8 @@ class Journal:
         """Whether somebody waits for one of them: another handler, or a timer."""
         self.soon: set[int] = set()
         """Completions that depend on nobody but the node: it has what they need, and answers at once."""
+        self.proposed: dict[int, Any] = {}
+        """Decoded results of steps, by completion id, that the node will acknowledge instead of sending them back."""
         self.failure: AttemptStopped | None = None
         """Why this attempt can't go on. Once set, every command raises it."""
         self.closed = False
@@ -184,16 +193,28 @@ class Journal:
         notification = pb.Notification.FromString(body)
         if notification.WhichOneof("id") is None:
             raise ProtocolError(f"notification of type 0x{code:04x} says not what it is for")
+        if code == _RUN_COMPLETION:
+            self.proposed.pop(notification.completion_id, None)
         self.notifications.append(notification)
         return notification
+
+    def acknowledge(self, body: bytes) -> None:
+        """Queue the result that a ProposeRunCompletionAck stands for. Raises DecodeError and ProtocolError."""
+        notification = pb.Notification.FromString(body)  # Both messages have the completion id in field 1.
+        if notification.completion_id not in self.proposed:
+            raise ProtocolError(f"step {notification.completion_id} is acknowledged, but no result of it is pending")
+        self.notifications.append(notification)
 
     def deliver_next(self) -> None:
         """Hand the first of `notifications` to its waiter."""
         notification = self.notifications.popleft()
         self.delivered += 1
         self.known_left -= self.known_left > 0
-        if notification.HasField("completion_id"):
-            self._deliver_completion(notification)
+        number = notification.completion_id
+        if number in self.proposed:
+            cast("StepWaiter", self._waiting.pop(number)).resolve(self.proposed.pop(number))
+        elif number or notification.HasField("completion_id"):
+            self._deliver_completion(number, notification)
         elif notification.signal_id == SIGNAL_CANCEL:
             self.cancel_requested = True
             self.cancels += 1
@@ -216,8 +237,7 @@ class Journal:
                 return
         self._early_named.setdefault(notification.signal_name, deque()).append(notification)
 
-    def _deliver_completion(self, notification: pb.Notification) -> None:
-        number = notification.completion_id
+    def _deliver_completion(self, number: int, notification: pb.Notification) -> None:
         if number >= self._next_completion_id:
             self.check_all_issued(ends=False)  # finds the command that belongs to it, when that is recorded
             if self.failure is None:
@@ -395,6 +415,7 @@ class Journal:
         for waiters in (self._waiting, self._signals, self._early_signals, self._named, self._early_named):
             waiters.clear()
         self._taken_signals.clear()
+        self.proposed.clear()
         self.notifications.clear()
 
     # ---------------------------------------------------------------- at rest
@@ -490,7 +511,8 @@ PLACES_MAX = 10_000
 
 def issued_at() -> bytes:
     """Return the `IssuedAt` field for the command that the handler issues right now."""
-    frame = innermost_frame(sys._getframe(1))  # pyright: ignore[reportPrivateUsage]
+    # The caller is `Journal.command`, and its caller is ours too. Each frame that is looked at becomes an object.
+    frame = innermost_frame(sys._getframe(3))  # pyright: ignore[reportPrivateUsage]
     if frame is None:
         return b""
     code = frame.f_code

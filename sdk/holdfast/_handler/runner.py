@@ -54,6 +54,9 @@ class DurableFuture(CallFuture[T], Awakeable[T]):
     def complete(self, notification: pb.Notification) -> None: ...
 
     @abstractmethod
+    def resolve(self, value: T) -> None: ...
+
+    @abstractmethod
     def fail(self, error: BaseException) -> None: ...
 
 

@@ -11,11 +11,16 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 
+from holdfast._handler import commands
 from holdfast._handler.clock import NodeClock
 from holdfast._handler.journal import Journal, Waiter
-from holdfast._values.wire import STATE_NAME_BYTES_MAX, checked
+from holdfast._values.wire import STATE_NAME_BYTES_MAX, VOID, checked
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType
+
+# Looking up a member of an enum takes as long as a function call.
+_SET_STATE, _GET_EAGER_STATE = MessageType.SET_STATE, MessageType.GET_EAGER_STATE
+_GET_LAZY_STATE = MessageType.GET_LAZY_STATE
 
 
 class StateSnapshot(NamedTuple):
@@ -45,17 +50,18 @@ class State:
         journal, key = self._journal, _key(name)
         number = journal.completion_id()
         recorded = journal.peek()
-        if self._is_lazy(recorded, MessageType.GET_LAZY_STATE, key not in self.values, (key,)):
+        if self._is_lazy(recorded, _GET_LAZY_STATE, key not in self.values, (key,)):
             command = pb.GetLazyStateCommandMessage(key=key, result_completion_id=number)
             journal.command(MessageType.GET_LAZY_STATE, command)
             journal.wait(number, future)
             return
-        message = _recorded_read(recorded, key) or self._read(key)
-        journal.command(MessageType.GET_EAGER_STATE, message)
-        if message.HasField("value"):
-            future.complete(pb.Notification(value=message.value))
-        else:
-            future.complete(pb.Notification(void=pb.Void()))
+        content, body = self.values.get(key), None
+        if recorded is not None and recorded[0] == _GET_EAGER_STATE:
+            read = pb.GetEagerStateCommandMessage.FromString(recorded[1])
+            if read.key == key:
+                content, body = read.value.content if read.HasField("value") else None, recorded[1]
+        journal.command(_GET_EAGER_STATE, body or commands.get_eager_state(key, content))
+        future.complete(VOID if content is None else pb.Notification.FromString(commands.value_notification(content)))
 
     def keys(self, future: Waiter) -> None:
         """Complete ``future`` with the names, now or later."""
@@ -78,8 +84,10 @@ class State:
     def set(self, name: str, content: bytes, kept_ms: int = 0) -> None:
         """``kept_ms``: how long; 0: for good."""
         key = _key(name)
-        command = pb.SetStateCommandMessage(key=key, value=pb.Value(content=content), kept_ms=kept_ms)
-        recorded = self._journal.command(MessageType.SET_STATE, command)
+        command = commands.set_state(key, content)
+        if kept_ms:
+            command += pb.SetStateCommandMessage(kept_ms=kept_ms).SerializeToString()
+        recorded = self._journal.command(_SET_STATE, command)
         self.values[key] = content
         if not kept_ms:
             self.expires_at_ms.pop(key, None)
@@ -105,20 +113,6 @@ class State:
     def _may_have_expired(self, keys: Iterable[bytes]) -> bool:
         now_ms = self._clock.now_ms()
         return any(self.expires_at_ms.get(key, now_ms + 1) <= now_ms for key in keys)
-
-    def _read(self, key: bytes) -> pb.GetEagerStateCommandMessage:
-        value = self.values.get(key)
-        if value is None:
-            return pb.GetEagerStateCommandMessage(key=key, void=pb.Void())
-        return pb.GetEagerStateCommandMessage(key=key, value=pb.Value(content=value))
-
-
-def _recorded_read(recorded: tuple[int, bytes] | None, key: bytes) -> pb.GetEagerStateCommandMessage | None:
-    """What was read then, when it was the same key."""
-    if recorded is None or recorded[0] != MessageType.GET_EAGER_STATE:
-        return None
-    message = pb.GetEagerStateCommandMessage.FromString(recorded[1])
-    return message if message.key == key else None
 
 
 def _key(name: Any) -> bytes:

@@ -229,6 +229,10 @@ class BlockingFuture(DurableFuture[T]):
             self._error = error
         self._done = True
 
+    def resolve(self, value: T) -> None:
+        if not self._done:
+            self._value, self._done = value, True
+
     def fail(self, error: BaseException) -> None:
         if not self._done:
             self._error = error

@@ -226,7 +226,8 @@ def a_text(value: str | bytes, what: str) -> str:
 
 def checked(text: str, what: str, bytes_max: int) -> str:
     """``text``. Raises TerminalError (400) when it is too long, or no UTF-8; TypeError for what is none."""
-    text = a_text(text, what)
+    if type(text) is not str:
+        text = a_text(text, what)
     try:
         size = len(text) if text.isascii() else len(text.encode())
     except UnicodeEncodeError as error:

@@ -1,0 +1,40 @@
+"""Encoders for the commands that nearly every handler issues.
+
+They return the same bytes as the generated protobuf classes, which take about three times as long for a nested message
+and copy a payload several times.
+"""
+
+from __future__ import annotations
+
+from functools import lru_cache
+
+from holdfast_proto.framing import value_prefix, varint
+
+NAMES_MAX = 4_096
+"""Most encoded names of state that are cached."""
+_KEY_TAG, _STATE_VALUE_TAG, _VOID_FIELD, _NOTIFICATION_VALUE_TAG = b"\x0a", b"\x1a", b"\x6a\x00", b"\x2a"
+
+
+@lru_cache(maxsize=NAMES_MAX)
+def _key_field(key: bytes) -> bytes:
+    return _KEY_TAG + varint(len(key)) + key if key else b""
+
+
+def set_state(key: bytes, content: bytes) -> bytes:
+    """Encode a SetStateCommandMessage without a time to live."""
+    return b"".join((_key_field(key), _STATE_VALUE_TAG, value_prefix(len(content))[1:], content))
+
+
+def get_eager_state(key: bytes, content: bytes | None) -> bytes:
+    """Encode a GetEagerStateCommandMessage; ``content`` is None for a key without a value."""
+    return _key_field(key) + (_VOID_FIELD if content is None else output(content))
+
+
+def output(content: bytes) -> bytes:
+    """Encode an OutputCommandMessage with a value."""
+    return value_prefix(len(content)) + content
+
+
+def value_notification(content: bytes) -> bytes:
+    """Encode a Notification that has a value and no id."""
+    return b"".join((_NOTIFICATION_VALUE_TAG, value_prefix(len(content))[1:], content))

@@ -1,0 +1,24 @@
+"""The hand-written encoders give the same bytes as protobuf."""
+
+import pytest
+
+from holdfast._handler import commands
+from holdfast_proto import protocol_pb2 as pb
+
+SIZES = [0, 1, 125, 126, 127, 128, 16_380, 16_381, 16_384, 2_097_152]
+
+
+@pytest.mark.parametrize("size", SIZES)
+@pytest.mark.parametrize("key", [b"", b"status", b"k" * 200], ids=len)
+def test_commands_are_encoded_as_protobuf_does(key, size):
+    content = b"x" * size
+    value = pb.Value(content=content)
+    pairs = [
+        (commands.set_state(key, content), pb.SetStateCommandMessage(key=key, value=value)),
+        (commands.get_eager_state(key, content), pb.GetEagerStateCommandMessage(key=key, value=value)),
+        (commands.get_eager_state(key, None), pb.GetEagerStateCommandMessage(key=key, void=pb.Void())),
+        (commands.output(content), pb.OutputCommandMessage(value=value)),
+        (commands.value_notification(content), pb.Notification(value=value)),
+    ]
+    for encoded, message in pairs:
+        assert encoded == message.SerializeToString(), type(message)

@@ -6,6 +6,9 @@ still sends finds another number in the row.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from typing import Any
+
 from msgspec.structs import replace
 
 from holdfast_partition_processor.machine import (
@@ -33,8 +36,8 @@ from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import HEADER_BYTES, MessageType
 
 PROTOCOL_VIOLATION = 571
-_OURS = int(MessageType.SET_ATTRIBUTES)
-"""The first command that the service protocol does not know."""
+_LOG = int(MessageType.LOG)
+_INVOKED = Status.INVOKED
 REFUSED_RETRY_MS = 1_000
 REFUSED_RETRY_MS_MAX = 60_000
 """Apply can't ask the service's retry policy. It is asked for all that the leader finds wrong, which is nearly all."""
@@ -54,12 +57,16 @@ def apply_effects(turn: Turn, command: c.Effects) -> None:
         return
     try:
         for frame in command.frames:
-            if _apply_frame(turn, live, frame):
+            if type(frame) is c.ParsedFrame:
+                message = frame.message
+            else:
+                message = None if frame.type == _LOG else validate(frame.type, frame.body, live.row.target.type)
+            if _FRAMES.get(frame.type, apply_command)(turn, live, frame, message):
                 return
     except InvalidFrame as error:
         _refuse(turn, live, str(error))
         return
-    live.save(turn, Status.INVOKED)
+    live.save(turn, _INVOKED)
 
 
 def _current(turn: Turn, command: c.Effects | c.AttemptFailed) -> Live | None:
@@ -70,7 +77,7 @@ def _current(turn: Turn, command: c.Effects | c.AttemptFailed) -> Live | None:
     count = command.interruptions
     if count is not None and not virtual_object.accepts_speculation(turn, live.object, live.id, count):
         return None
-    if row.status is not Status.INVOKED or row.attempt != command.attempt:
+    if row.status is not _INVOKED or row.attempt != command.attempt:
         return None
     if command.incarnation and command.incarnation != row.incarnation:
         return None
@@ -81,55 +88,56 @@ def _current(turn: Turn, command: c.Effects | c.AttemptFailed) -> Live | None:
     return live
 
 
-def _apply_frame(turn: Turn, live: Live, frame: c.StoredFrame) -> bool:
-    """True when the attempt is over with this frame. Raises InvalidFrame, and then nothing of the frame is stored."""
-    if frame.type >= _OURS:
-        return _apply_ours(turn, live, frame)
-    message = frame.message if type(frame) is c.ParsedFrame else validate(frame.type, frame.body, live.row.target.type)
-    match message:
-        case pb.EndMessage():
-            if live.row.protocol and any(isinstance(sent, c.Cancel) for sent in turn.queue):
-                # Whom it cancelled may be the next for its object, and must not begin: that comes first.
-                live.save(turn, Status.INVOKED)
-                turn.queue.append(c.Effects(live.id, live.row.attempt, (frame,), incarnation=live.row.incarnation))
-            else:
-                _end(turn, live)
-            return True
-        case Waiting():
-            lifecycle.suspend(turn, live, message)
-            return True
-        case pb.ProposeRunCompletionMessage():
-            apply_proposal(turn, live, message)
-            if live.steps:
-                step_limits.leave(turn, live, message.result_completion_id)
-            if live.row.failed_steps:
-                step_failures.forget(turn, live, message.result_completion_id)
-        case _:
-            apply_command(turn, live, frame, message)
-    return False
+def _end_frame(turn: Turn, live: Live, frame: c.StoredFrame, message: pb.EndMessage) -> bool:
+    if live.row.protocol and any(isinstance(sent, c.Cancel) for sent in turn.queue):
+        # An invocation that it cancelled may be the next for its object, and must not start: cancel that one first.
+        live.save(turn, _INVOKED)
+        turn.queue.append(c.Effects(live.id, live.row.attempt, (frame,), incarnation=live.row.incarnation))
+    else:
+        _end(turn, live)
+    return True
 
 
-def _apply_ours(turn: Turn, live: Live, frame: c.StoredFrame) -> bool:
-    """What only native endpoints send. True when the attempt is over with it. Raises InvalidFrame."""
-    if frame.type == MessageType.LOG:
-        logged.keep(turn, live, frame.body)
-        return False
-    message = frame.message if type(frame) is c.ParsedFrame else validate(frame.type, frame.body, live.row.target.type)
-    match message:
-        case ep.Items():
-            streams.emit(turn, live, message)
-        case ep.StepLimit():
-            step_limits.ask(turn, live, message, None if frame.resolved is None else frame.resolved.flow)
-        case ep.StepReport():
-            step_failures.apply_report(turn, live, message)
-        case ep.Checkpoint():
-            checkpoint.begin_anew(turn, live, message)
-            return True
-        case _:
-            assert isinstance(message, pb.SetAttributesCommandMessage), frame.type
-            attributes.set_attributes(turn, live, message)
-            live.append_command(turn, frame.type, frame.body)
-    return False
+def _suspension(turn: Turn, live: Live, frame: c.StoredFrame, message: Waiting) -> bool:
+    lifecycle.suspend(turn, live, message)
+    return True
+
+
+def _checkpoint(turn: Turn, live: Live, frame: c.StoredFrame, message: ep.Checkpoint) -> bool:
+    checkpoint.begin_anew(turn, live, message)
+    return True
+
+
+def _proposal(turn: Turn, live: Live, frame: c.StoredFrame, message: pb.ProposeRunCompletionMessage) -> None:
+    apply_proposal(turn, live, message)
+    if live.steps:
+        step_limits.leave(turn, live, message.result_completion_id)
+    if live.row.failed_steps:
+        step_failures.forget(turn, live, message.result_completion_id)
+
+
+def _step_limit(turn: Turn, live: Live, frame: c.StoredFrame, message: ep.StepLimit) -> None:
+    step_limits.ask(turn, live, message, None if frame.resolved is None else frame.resolved.flow)
+
+
+def _attributes(turn: Turn, live: Live, frame: c.StoredFrame, message: pb.SetAttributesCommandMessage) -> None:
+    attributes.set_attributes(turn, live, message)
+    live.append_command(turn, frame.type, frame.body)
+
+
+_FRAMES: dict[int, Callable[[Turn, Live, c.StoredFrame, Any], bool | None]] = {
+    MessageType.END: _end_frame,
+    MessageType.SUSPENSION: _suspension,
+    MessageType.CHECKPOINT: _checkpoint,
+    MessageType.PROPOSE_RUN_COMPLETION: _proposal,
+    MessageType.STEP_LIMIT: _step_limit,
+    MessageType.SET_ATTRIBUTES: _attributes,
+    MessageType.STEP_REPORT: lambda turn, live, frame, message: step_failures.apply_report(turn, live, message),
+    MessageType.ITEMS: lambda turn, live, frame, message: streams.emit(turn, live, message),
+    MessageType.LOG: lambda turn, live, frame, message: logged.keep(turn, live, frame.body),
+}
+"""How frames other than plain commands are applied. A function returns True if its frame ends the attempt. If it raises
+InvalidFrame, it has stored nothing of the frame."""
 
 
 def _end(turn: Turn, live: Live) -> None:

@@ -30,6 +30,7 @@ EVENTS_MAX = 10
 """They lie in a ring: an invocation that fails for days keeps as much as one that failed ten times."""
 EVENT_CHARACTERS_MAX = 500
 """The last failure stands in the invocation's row as a whole."""
+_INVOKED, _PAUSED = Status.INVOKED, Status.PAUSED  # Reading a member of an enum is slow before Python 3.12.
 _UNDER_LIMITS = frozenset({Status.INVOKED, Status.LIMITED})
 """It has room under them, or wants it."""
 
@@ -142,11 +143,9 @@ class Live:
         assert status is before.status or status in MAY_FOLLOW[before.status], (before.status, status)
         if status is not before.status or "attempt" in changes:
             changes["status_ms"] = turn.now_ms
-        if self.commands != before.commands:
-            changes.setdefault("retry_count", 0)
-            changes.setdefault("unreached", 0)
-            changes.setdefault("failed_in_steps", 0)
-            changes["last_progress_ms"] = turn.now_ms
+        has_progressed = self.commands != before.commands
+        if has_progressed and (before.retry_count or before.unreached or before.failed_in_steps):
+            changes = {"retry_count": 0, "unreached": 0, "failed_in_steps": 0, **changes}
         detached = changes.get("detached_until_ms", before.detached_until_ms)
         if detached and not (status is Status.BACKING_OFF or status is Status.INVOKED):
             detached = changes["detached_until_ms"] = 0
@@ -171,12 +170,14 @@ class Live:
             sleeps=self.sleeps,
             stream=self.stream,
             steps=self.steps,
-            **changes,
+            last_progress_ms=turn.now_ms if has_progressed else before.last_progress_ms,
         )
+        if changes:  # Most commands have none, and a call with ** takes twice as long.
+            self.row = replace(self.row, **changes)
         turn.storage.put(t.INVOCATIONS, b"", self.sub, self.row)
-        if before.retry_count or self.row.failed_steps or status in STALLED or before.status is Status.PAUSED:
+        if before.retry_count or self.row.failed_steps or status in STALLED or before.status is _PAUSED:
             turn.actions.append(StallChanged(self.row))
-        was_running, runs = before.status is Status.INVOKED, status is Status.INVOKED
+        was_running, runs = before.status is _INVOKED, status is _INVOKED
         if runs and not was_running:
             turn.storage.put(t.RUNNING, b"", self.id, b"")
         elif was_running and not runs:

@@ -19,7 +19,7 @@ from holdfast_log.types import LogError
 from holdfast_partition_processor.model import command as c
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType
+from holdfast_proto.framing import MessageType as M
 
 _COMMANDS_BY_FORMAT: dict[int, tuple[type, ...]] = {
     1: (
@@ -39,15 +39,18 @@ COMMAND_FORMATS: dict[type, int] = {kind: number for number, kinds in _COMMANDS_
 """The format that introduced each command."""
 assert set(COMMAND_FORMATS) == set(get_args(c.Command)), "every command declares the format that introduced it"
 
-FRAME_FORMATS: dict[int, int] = {
-    MessageType.SET_ATTRIBUTES: 2,
-    MessageType.LOG: 2,
-    MessageType.ITEMS: 2,
-    MessageType.CHECKPOINT: 2,
-    MessageType.STEP_LIMIT: 2,
-    MessageType.STEP_REPORT: 3,
-}
-"""The format that introduced each frame type. Types that are not listed belong to the first format."""
+_FRAMES_BY_FORMAT: dict[int, tuple[M, ...]] = {
+    1: (
+        M.END, M.SUSPENSION, M.PROPOSE_RUN_COMPLETION, M.OUTPUT, M.GET_LAZY_STATE, M.SET_STATE, M.CLEAR_STATE,
+        M.CLEAR_ALL_STATE, M.GET_LAZY_STATE_KEYS, M.GET_EAGER_STATE, M.GET_EAGER_STATE_KEYS, M.GET_PROMISE,
+        M.PEEK_PROMISE, M.COMPLETE_PROMISE, M.SLEEP, M.CALL, M.ONE_WAY_CALL, M.SEND_SIGNAL, M.RUN, M.ATTACH_INVOCATION,
+        M.GET_INVOCATION_OUTPUT, M.COMPLETE_AWAKEABLE,
+    ),
+    2: (M.SET_ATTRIBUTES, M.LOG, M.ITEMS, M.CHECKPOINT, M.STEP_LIMIT),
+    3: (M.STEP_REPORT,),
+}  # fmt: skip
+FRAME_FORMATS: dict[int, int] = {code: number for number, codes in _FRAMES_BY_FORMAT.items() for code in codes}
+"""The format that introduced each type of frame that `apply` accepts in Effects."""
 
 _KEPT_MS_TAG = pb.SetStateCommandMessage(kept_ms=1).SerializeToString()[:2]
 
@@ -85,7 +88,7 @@ def _untraced(call: c.ResolvedCall | None) -> c.ResolvedCall | None:
 
 
 def _frame_format(frame: c.StoredFrame) -> int:
-    if frame.type == MessageType.CHECKPOINT and ep.Checkpoint.FromString(frame.body).unread_signals:
+    if frame.type == M.CHECKPOINT and ep.Checkpoint.FromString(frame.body).unread_signals:
         return 3
     call = frame.resolved
     has_new_field = (call is not None and (call.flow is not None or call.trace != b"")) or _sets_expiring_state(frame)
@@ -95,7 +98,7 @@ def _frame_format(frame: c.StoredFrame) -> int:
 def _sets_expiring_state(frame: c.StoredFrame) -> bool:
     """The frame is parsed only if it contains the bytes of the field's tag."""
     return (
-        frame.type == MessageType.SET_STATE
+        frame.type == M.SET_STATE
         and _KEPT_MS_TAG in frame.body
         and pb.SetStateCommandMessage.FromString(frame.body).kept_ms > 0
     )

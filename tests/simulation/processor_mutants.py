@@ -96,18 +96,15 @@ PROCESSOR_MUTANTS = (
         "zombie-attempt",
         "what an attempt that is over still sends counts",
         f"{PROCESSOR}.machine.effects",
-        "    if row.status is not Status.INVOKED or row.attempt != command.attempt:\n",
-        "    if row.status is not Status.INVOKED:\n",
+        "    if row.status is not _INVOKED or row.attempt != command.attempt:\n",
+        "    if row.status is not _INVOKED:\n",
         STATE_MACHINE,
     ),
     Mutant(
         "one-too-many",
         "a limit gives out one place more than it has",
         f"{PROCESSOR}.machine.limits",
-        (
-            ("or state.used < limit.at_once\n", "or state.used <= limit.at_once\n"),
-            ("and used > limit.at_once)", "and used > limit.at_once + 1)"),
-        ),
+        (("or state.used < limit.at_once\n", "or state.used <= limit.at_once\n"),),
         STATE_MACHINE,
     ),
     mutant(
@@ -257,8 +254,8 @@ PROCESSOR_MUTANTS = (
         "checkpoint-forgets-signals",
         "signals that a handler has not taken are gone after its checkpoint",
         f"{PROCESSOR}.machine.checkpoint",
-        "            if taken[signal.signal_name]:\n",
-        "            if True:\n",
+        "            if seen[name] >= message.signals.get(name, 0) or (name, seen[name]) in unread:\n",
+        "            if False:\n",
         CHECKPOINTS,
     ),
     # ------------------------------------------------------------ public log and snapshots
@@ -290,8 +287,8 @@ PROCESSOR_MUTANTS = (
         "snapshot-keeps-old-changes",
         "after a snapshot is installed, changes in memory from before it still count",
         f"{PROCESSOR}.tables.store",
-        "        self._frozen = None\n        self._begin_overlay(self._tables",
-        "        self._frozen = None\n        (lambda _: None)(self._tables",
+        "        self._frozen = None\n        self._begin_overlay(self._file",
+        "        self._frozen = None\n        (lambda _: None)(self._file",
         SNAPSHOTS,
     ),
     mutant(

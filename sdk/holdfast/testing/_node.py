@@ -102,7 +102,7 @@ class EngineNode:
         self._log.begin()
 
     def _duties(self, processor: PartitionProcessor) -> LeaderDuties:
-        options = InvokerOptions(hold_seconds=0.0)  # time would stand still while it waits for the log
+        options = InvokerOptions(hold_seconds=0.0, run_hold_seconds=0.0)  # Time stands still while they would wait.
         return LeaderDuties(
             processor,
             invoker=lambda host: Invoker(host, self._sessions, lambda: self._catalog, options),

@@ -124,6 +124,8 @@ async def test_a_queued_attempt_whose_invocation_was_purged_is_dropped(bench: Be
 async def test_while_the_log_refuses_nothing_is_lost_or_reordered_and_no_credit_is_given(
     bench: Bench, refusal: Overloaded | LogFull
 ) -> None:
+    bench.make_invoker(InvokerOptions(tick_seconds=0.02, hold_seconds=0.01, run_hold_seconds=0))
+
     async def steps(connection: Connection, seen: Seen) -> None:
         await connection.send((seen.id, run(1)))
         await connection.send((seen.id, propose(1)))

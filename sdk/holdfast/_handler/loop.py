@@ -234,7 +234,7 @@ class InvocationLoop(CustomLoop):
     ) -> asyncio.TimerHandle:
         handle = asyncio.TimerHandle(when, callback, args, self, context)
         delay_ms = ceil(round(when * 1000 - self._clock.time_ms(), 3))
-        if delay_ms <= 0:
+        if delay_ms <= 0 or self._closed:  # A closed loop runs nothing, and must not record a sleep.
             self.call_soon(run_timer, handle)
         else:
             timer = _Timer(handle, self, self._clock)

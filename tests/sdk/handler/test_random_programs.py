@@ -22,8 +22,6 @@ FIRST_SEED = int(os.environ.get("HOLDFAST_SEED", "1"))
 PROGRAMS = 40
 
 
-# A `finally` that is only unwound makes coroutines for a gather that begins none of them.
-@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited:RuntimeWarning")
 @pytest.mark.parametrize("replay", [False, True], ids=["live", "replayed"])
 async def test_every_prefix_of_a_drawn_programs_journal_is_continued_as_it_went(
     make_driver: MakeDriver, replay: bool

@@ -2,10 +2,11 @@
 
 ::
 
-    | random u64        | milliseconds u48 | count in the millisecond u16 | random u64 |
+    | u64               | milliseconds u48 | count in the millisecond u16 | random u64 |
       partition key       so that later ids sort behind earlier ones
 
-The random bytes come from the operating system, many at a time; nobody can guess one id from another.
+The random bytes come from the operating system, many at a time; nobody can guess one id from another. Consecutive
+calls may share their partition key, see `partition_rotation`.
 """
 
 from __future__ import annotations
@@ -13,10 +14,10 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 
-RANDOM_BYTES = 16
+RANDOM_BYTES = 8
 UNIQUE = slice(8, 24)
 """The part of a fresh id that no other has."""
-POOL_BYTES = 256 * RANDOM_BYTES
+POOL_BYTES = 512 * RANDOM_BYTES
 
 
 class FreshIds:
@@ -27,15 +28,16 @@ class FreshIds:
         self._used = 0
         self._last = 0  # milliseconds and count as one number
 
-    def __call__(self) -> bytes:
-        drawn = self._draw(RANDOM_BYTES)
+    def __call__(self, partition_key: bytes = b"") -> bytes:
+        """Return an id with this partition key, or with a random one."""
         # A clock that goes back, or more ids than fit into a millisecond, lets the time part run ahead of the clock.
-        self._last = max(self._last + 1, self._clock_ms() << 16)
-        return drawn[:8] + self._last.to_bytes(8, "big") + drawn[8:]
+        now = self._clock_ms() << 16
+        self._last = now if now > self._last else self._last + 1
+        return (partition_key or self._draw()) + self._last.to_bytes(8, "big") + self._draw()
 
-    def _draw(self, size: int) -> bytes:
-        start, end = self._used, self._used + size
-        if end > len(self._pool):
-            self._pool, start, end = self._random_bytes(max(POOL_BYTES, size)), 0, size
-        self._used = end
-        return self._pool[start:end]
+    def _draw(self) -> bytes:
+        start = self._used
+        if start == len(self._pool):
+            self._pool, start = self._random_bytes(POOL_BYTES), 0
+        self._used = start + RANDOM_BYTES
+        return self._pool[start : self._used]

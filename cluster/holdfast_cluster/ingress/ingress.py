@@ -25,6 +25,7 @@ from msgspec.structs import replace
 from holdfast_cluster.ingress.fresh_ids import UNIQUE, FreshIds
 from holdfast_cluster.ingress.ingress_latency import IngressLatency
 from holdfast_cluster.ingress.ingress_trace import IngressTracing
+from holdfast_cluster.ingress.partition_rotation import PartitionRotation
 from holdfast_cluster.ingress.payloads import (
     ATTRIBUTES_HEADER,
     AnswerType,
@@ -71,8 +72,8 @@ from holdfast_proto.quantity import DURATION_MS_MAX
 
 SWEEP_SECONDS = 1.0
 """Deadlines are looked at this often, all in one go."""
-CALLEES_MAX = 10_000
-"""Remembered look-ups; all are forgotten when there are more, or when a deployment changes."""
+LOCAL_REQUESTS_MAX = 512
+"""With this many requests outstanding, new calls use the partitions of all nodes, not only this one's."""
 
 SEND_AGAIN_SECONDS_MAX = 60.0
 """A call whose leader vanished is begun again until then, should it not have been: later its result may be forgotten,
@@ -122,7 +123,6 @@ class Ingress:
         catalog: Callable[[], Catalog],
         clock_ms: Callable[[], int],
         options: IngressOptions | None = None,
-        fresh_ids: Callable[[], bytes] | None = None,
         *,
         catch_up: Callable[[Callable[[], None]], None] = lambda done: done(),
         tracing: IngressTracing | None = None,
@@ -137,8 +137,10 @@ class Ingress:
         router.is_private = self.is_private
         self._catalog = catalog
         self._catch_up = catch_up
-        self._fresh_ids = fresh_ids or FreshIds(clock_ms)
-        self._callees: dict[tuple[str, str, str | None, bool], Callee] = {}
+        self._fresh_ids = FreshIds(clock_ms)
+        self._call_partitions = PartitionRotation(router, lambda: len(self._outstanding) < LOCAL_REQUESTS_MAX)
+        self._send_partitions = PartitionRotation(router)  # this node can't tell how many of its sends still run
+        self._callees: dict[tuple[str, str, bool], Callee] = {}
         self._callees_of: Catalog | None = None
         self._outstanding: dict[IngressRequest, None] = {}  # in the order of their beginning, so of their deadlines
         self._loop = asyncio.get_running_loop()
@@ -179,16 +181,18 @@ class Ingress:
     def callee(self, service: str, handler: str, key: str | None, as_restate: bool = False) -> Callee:
         """Raises IngressError 404, 400."""
         catalog = self._catalog()
-        if catalog is not self._callees_of or len(self._callees) >= CALLEES_MAX:
+        if catalog is not self._callees_of:
             self._callees.clear()
             self._callees_of = catalog
-        found = self._callees.get((service, handler, key, as_restate))
-        if found is None:
-            try:
+        found = self._callees.get((service, handler, as_restate))
+        try:
+            if found is None:
                 found = self._look_up(catalog, service, handler, key, as_restate)
-            except CatalogError as error:
-                raise self._unknown(error) from None
-            self._callees[service, handler, key, as_restate] = found
+                self._callees[service, handler, as_restate] = found
+            elif key != found.call.target.key:
+                found = replace(found, call=catalog.call(service, handler, key, None, as_restate))
+        except CatalogError as error:
+            raise self._unknown(error) from None
         return found
 
     def _look_up(self, catalog: Catalog, service: str, handler: str, key: str | None, as_restate: bool) -> Callee:
@@ -273,7 +277,9 @@ class Ingress:
             request.span, headers = self._tracing.begin(headers, callee.call.target)
         request.answer_type = callee.answer_type
         request.latency = callee.latency
-        command = self._invoke(request, callee, headers, content_type, body, idempotency_key, 0)
+        fresh = self._fresh_id(callee, body, idempotency_key, self._call_partitions)
+        command = self._command(callee, headers, content_type, body, idempotency_key, 0, fresh)
+        self._begin(request, command.id)
         keyed = idempotency_key is not None or callee.must_ask
         if len(body) > BODY_HELD_BYTES_MAX and not keyed and not self.router.alone:
             self._ask(request, Send(command))  # then it attaches, see `CallRequest`
@@ -295,7 +301,9 @@ class Ingress:
         if self._tracing is not None:
             request.span, headers = self._tracing.begin(headers, callee.call.target)
         at = self.clock_ms() + delay_ms if delay_ms else 0
-        command = self._invoke(request, callee, headers, content_type, body, idempotency_key, at)
+        fresh = self._fresh_id(callee, body, idempotency_key, self._send_partitions)
+        command = self._command(callee, headers, content_type, body, idempotency_key, at, fresh)
+        self._begin(request, command.id)
         self._ask(request, Send(replace(command, delay_ms=delay_ms) if delay_ms else command))
 
     def ingested(
@@ -304,7 +312,7 @@ class Ingress:
         """What begins an invocation for which nobody waits, and the partition that it belongs to: that of its key, else
         of ``routed``, a partition key. Not that of its limits: they change, and only one partition knows what comes
         again. Raises IngressError."""
-        fresh = routed + self._fresh_ids()[UNIQUE]
+        fresh = self._fresh_ids(routed)
         command = self._command(callee, headers, content_type, body, None, 0, fresh)
         if command.flow is not None:
             command = replace(command, id=invocation_id_of(command.target, None, fresh))
@@ -463,16 +471,10 @@ class Ingress:
             limit = f"{self.options.body_bytes_max} (ingress.body_max), with {what} {FRAME_BYTES_MAX}"
             raise IngressError(413, f"body of {body_bytes} bytes, the limit is {limit}")
 
-    def _invoke(
-        self, request: IngressRequest, callee: Callee, headers: bytes, content_type: str | None, body: bytes,
-        idempotency_key: str | None, execute_at_ms: int,
-    ) -> Invoke:  # fmt: skip
-        """Raises IngressError."""
-        command = self._command(
-            callee, headers, content_type, body, idempotency_key, execute_at_ms, self._fresh_ids()
-        )  # fmt: skip
-        self._begin(request, command.id)
-        return command
+    def _fresh_id(self, callee: Callee, body: bytes, idempotency_key: str | None, rotation: PartitionRotation) -> bytes:
+        if callee.call.target.key is not None or idempotency_key is not None:
+            return self._fresh_ids()  # the key decides the partition
+        return self._fresh_ids(rotation.partition_key(len(body), time.monotonic()))
 
     def _command(
         self, callee: Callee, headers: bytes, content_type: str | None, body: bytes, idempotency_key: str | None,

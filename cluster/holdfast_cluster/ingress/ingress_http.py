@@ -29,7 +29,7 @@ from holdfast_cluster.http.http_message import (
     error_body,
 )
 from holdfast_cluster.ingress import ingress_routes as routes
-from holdfast_cluster.ingress.ingress import CALLEES_MAX, Callee, Ingress, parse_invocation_id
+from holdfast_cluster.ingress.ingress import Callee, Ingress, parse_invocation_id
 from holdfast_cluster.ingress.payloads import (
     InputHeaders,
     are_plain,
@@ -51,6 +51,8 @@ from holdfast_partition_processor.model.ids import workflow_id
 from holdfast_proto.identifiers import encode_invocation_id, invocation_id_bytes
 from holdfast_proto.text import Unreadable, json_bytes
 
+PLANS_MAX = 10_000
+"""Maximum number of cached plans; the cache is cleared when it is full, or when a deployment changes."""
 PREFLIGHT = (
     CORS + b"access-control-allow-methods: GET, POST, OPTIONS\r\n"
     b"access-control-allow-headers: *, authorization\r\n"  # which browsers don't count among the headers of the *
@@ -139,7 +141,7 @@ class IngressHttp:
     def _handle(self, request: Request, responder: Responder) -> None:
         """Raises RouteError, IngressError."""
         catalog = self._ingress.catalog
-        if catalog is not self._plans_of or len(self._plans) >= CALLEES_MAX:
+        if catalog is not self._plans_of or len(self._plans) >= PLANS_MAX:
             self._plans.clear()
             self._plans_of = catalog
         plan = self._plans.get(request.target)
@@ -163,7 +165,8 @@ class IngressHttp:
                     responder.respond(200, CORS)
                     return
                 plan = Plan(callee, route.send, route.delay_ms, route.scope, route.limit_key)
-                self._plans[request.target] = plan
+                if not callee.must_ask:  # a workflow's run is called once for each key
+                    self._plans[request.target] = plan
                 self._start(plan, request, responder)
             case routes.Find(look=look, coordinates=coordinates):
                 self._find(look, coordinates or _coordinates(request.body), responder)

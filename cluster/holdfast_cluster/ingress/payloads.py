@@ -135,9 +135,10 @@ def sent_value(headers: Headers, body: bytes, bytes_max: int) -> bytes:
     declared = headers.get(b"content-type", b"").decode("latin-1")
     if not body or not (is_json(declared) or (_ESSENCE_OF_TEXT.match(declared) and _is_text(body))):
         return body
-    _, _, parameters = declared.partition(";")
-    as_said = headers | {b"content-type": f"{JSON};{parameters}".rstrip(";").encode("latin-1")}
-    _, body = as_json(as_said, body, JSON, bytes_max)
+    if declared != JSON or not (body.isascii() and b"\0" not in body and are_plain(headers)):
+        _, _, parameters = declared.partition(";")
+        as_said = headers | {b"content-type": f"{JSON};{parameters}".rstrip(";").encode("latin-1")}
+        _, body = as_json(as_said, body, JSON, bytes_max)
     try:
         check_json(body)
     except Unreadable as error:

@@ -1,0 +1,50 @@
+"""Chooses the partition of calls that may run in any: those without a key, an idempotency key or a limit.
+
+Consecutive calls go to the same partition, so that they share log entries, checkpoints and messages to the app. The
+partitions take turns, which spreads the load evenly. With a random partition for each call, every batch would be split
+among all of them.
+"""
+
+from __future__ import annotations
+
+import os
+import random
+from collections.abc import Callable
+
+from holdfast_cluster.routing.router import Router
+
+TURN_CALLS_MAX = 256
+"""Calls in one turn. It is well below the default number of attempts that a partition runs at once."""
+TURN_BYTES_MAX = 256 * 1024
+"""Bytes of the bodies in one turn. Large bodies gain nothing from a batch, and would fill one partition's queue."""
+TURN_SECONDS_MAX = 0.25
+"""Length of a turn, so that a few calls are spread too."""
+
+
+class PartitionRotation:
+    def __init__(self, router: Router, prefers_local: Callable[[], bool] = lambda: False) -> None:
+        """While ``prefers_local`` returns True, partitions that other nodes lead are skipped, which saves a hop."""
+        self._router = router
+        self._prefers_local = prefers_local
+        self._partition = random.randrange(router.partitions)  # nodes that start together take different turns
+        self._key = b""
+        self._calls_left = self._bytes_left = 0
+        self._ends_at = 0.0
+
+    def partition_key(self, body_bytes: int, now: float) -> bytes:
+        """Return the partition key for the next call. ``now`` is the monotonic time."""
+        if self._calls_left == 0 or self._bytes_left <= 0 or now >= self._ends_at:
+            self._start_turn(now)
+        self._calls_left -= 1
+        self._bytes_left -= body_bytes
+        return self._key
+
+    def _start_turn(self, now: float) -> None:
+        router, partitions = self._router, self._router.partitions
+        following = [(self._partition + step) % partitions for step in range(1, partitions + 1)]
+        local = [each for each in following if router.local(each)] if self._prefers_local() else []
+        self._partition = (local or [each for each in following if router.is_led(each)] or following)[0]
+        first = -(-(self._partition << 64) // partitions)  # rounded up, as `partition_of` rounds down
+        offset = int.from_bytes(os.urandom(8), "big") % (2**64 // partitions)
+        self._key = (first + offset).to_bytes(8, "big")
+        self._calls_left, self._bytes_left, self._ends_at = TURN_CALLS_MAX, TURN_BYTES_MAX, now + TURN_SECONDS_MAX

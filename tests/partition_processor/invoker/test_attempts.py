@@ -90,7 +90,7 @@ async def test_an_attempt_that_reaches_no_app_does_not_pin_the_deployment(bench:
 
 
 async def test_steps_that_do_not_say_where_they_ran_are_replayed_to_the_code_of_their_time(bench: Bench) -> None:
-    """As the lane stores them of endpoints over HTTP; then another node leads, and there is a newer deployment."""
+    """Format 2 stored such steps for HTTP endpoints. Then another node leads, and there is a newer deployment."""
     old = deployment(bench.endpoint.address)
     new = replace(old, id="dp_2", created_at_ms=NOW_MS - SPREAD_MS + 1, revisions=(2, 2, 2))
     bench.catalog = Catalog.of([old, new])

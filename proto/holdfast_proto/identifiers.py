@@ -35,14 +35,14 @@ class MalformedIdentifier(ValueError):
     """The text is not an identifier of the kind asked for."""
 
 
-@lru_cache(maxsize=4096)
 def encode_invocation_id(raw: bytes) -> str:
-    """``raw`` has 24 bytes. The latest are remembered: the endpoint and the client are told the same id."""
+    """``raw`` has 24 bytes."""
     return invocation_id_bytes(raw).decode()
 
 
+@lru_cache(maxsize=4096)
 def invocation_id_bytes(raw: bytes) -> bytes:
-    """The same, for headers, and without remembering it."""
+    """Return the id's text as bytes. Recent ids are cached, since the endpoint and the caller both receive them."""
     high, low = divmod(int.from_bytes(raw[8:], "big"), _TWELVE_DIGITS)
     return _key_digits(raw[:8]) + _high_digits(high) + _twelve_digits(low)
 

@@ -37,7 +37,7 @@ from holdfast_partition_processor.tables.view import View
 from holdfast_proto import admin_pb2
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import HEADER, HEADER_BYTES, PROTOCOL_VERSION_MAX, MessageType, is_command
-from holdfast_proto.identifiers import encode_invocation_id
+from holdfast_proto.identifiers import encode_invocation_id, invocation_id_bytes
 
 Place = tuple[bytes, bytes]
 """Group and sub of a row: where a page ended."""
@@ -107,8 +107,9 @@ def _second_text(seconds: int) -> str | None:
         return None
 
 
-id_text = encode_invocation_id.__wrapped__
-"""Without remembering: those of a whole table would drive out what calls need."""
+def id_text(raw: bytes) -> str:
+    """Return an id's text without caching it: the ids of a whole table would evict those of running calls."""
+    return invocation_id_bytes.__wrapped__(raw).decode()
 
 
 def signed(number: int) -> int:

@@ -21,15 +21,11 @@ from holdfast_partition_processor.endpoints.http_stream import (
     HttpUser,
     LargeFrames,
     key_field,
-    trace_fields,
 )
 from holdfast_partition_processor.endpoints.http_uri import Uri, is_arn, parse_arn, parse_uri
 from holdfast_partition_processor.endpoints.request_identity import RequestIdentity
 from holdfast_partition_processor.model.command import Deployment, HttpEndpoint
-from holdfast_partition_processor.model.trace import untraced
-from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.http2 import Settings
-from holdfast_proto.identifiers import decode_invocation_id
 
 INVOCATION_TYPE = "application/vnd.restate.invocation.v{}"
 LINGER_SECONDS = 5.0
@@ -63,8 +59,7 @@ class HttpTarget:
         self._identity = owner.surroundings.identity
         self._connections, self._prefix = owner.place(deployment.address, http)
         self._shared = common_fields(owner.surroundings.cluster, http.headers)
-        self._types: dict[int, list[tuple[bytes, bytes]]] = {}
-        self._paths: dict[tuple[str, str], bytes] = {}
+        self._heads: dict[tuple[str, str, int], tuple[bytes, list[tuple[bytes, bytes]]]] = {}
         self.placed = owner.placed
         self.linger = owner.linger
         self.ended = owner.ended
@@ -75,35 +70,19 @@ class HttpTarget:
     def withdraw(self, user: LinkUser) -> None:
         self._connections.withdraw(user)
 
-    def path(self, service: str, handler: str) -> bytes:
-        path = self._paths.get((service, handler))
-        if path is None:
-            path = self._paths[service, handler] = f"{self._prefix}/invoke/{service}/{handler}".encode()
-        return path
-
-    def fields(self, opening: ep.Open) -> list[tuple[bytes, bytes]]:
-        name = opening.invocation_id.encode()
-        fields = self.fields_of(opening.protocol_version, name, opening.service, opening.handler, opening.key)
-        if opening.traceparent:
-            fields += trace_fields(opening.traceparent, opening.tracestate)
-        elif opening.untraced:
-            fields += trace_fields(untraced(decode_invocation_id(opening.invocation_id)))
-        return fields
-
-    def fields_of(
-        self, version: int, invocation: bytes, service: str, handler: str, key: str
-    ) -> list[tuple[bytes, bytes]]:
-        """All but those of a trace."""
-        types = self._types.get(version)
-        if types is None:
+    def head(self, service: str, handler: str, key: str, version: int) -> tuple[bytes, list[tuple[bytes, bytes]]]:
+        head = self._heads.get((service, handler, version))
+        if head is None:
             kind = INVOCATION_TYPE.format(version).encode()
-            types = self._types[version] = [(b"content-type", kind), (b"accept", kind), *self._shared]
-        fields = [*types, (b"x-restate-invocation-id", invocation)]
+            common = [(b"content-type", kind), (b"accept", kind), *self._shared]
+            path = f"{self._prefix}/invoke/{service}/{handler}".encode()
+            head = self._heads[service, handler, version] = path, common
+        path, fields = head
         if key:
-            fields.append(key_field(key))
+            fields = [*fields, key_field(key)]
         if self._identity is not None:
-            fields += self._identity.fields(f"/invoke/{service}/{handler}", key)
-        return fields
+            fields = [*fields, *self._identity.fields(f"/invoke/{service}/{handler}", key)]
+        return path, fields
 
 
 class HttpEndpoints:

@@ -2,7 +2,7 @@
 
 ::
 
-    Open       ─▶  POST {uri}/invoke/{service}/{handler}, its headers
+    prepare    ─▶  POST {uri}/invoke/{service}/{handler}, its headers
     frames     ─▶  the request's body        HalfClose ─▶ its end: nothing can follow
     frames     ◀─  the answer's body         Reset     ◀─ whatever ends it before End, Suspension or Error
 
@@ -22,7 +22,6 @@ from urllib.parse import quote
 
 from holdfast_partition_processor.endpoints.http_client import REOPENED_MAX, Declined, Exchange, Link, LinkUser
 from holdfast_partition_processor.endpoints.retry_after import retry_after_ms
-from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.framing import FRAME_BYTES_MAX, HEADER, HEADER_BYTES, MessageType
 from holdfast_proto.http2 import Head, Receiver, StreamLost
 from holdfast_proto.session import PROTOCOL_VIOLATION
@@ -72,9 +71,8 @@ class Target(Protocol):
     def room(self) -> LargeFrames: ...
     def connect(self, user: LinkUser) -> None: ...
     def withdraw(self, user: LinkUser) -> None: ...
-    def path(self, service: str, handler: str) -> bytes: ...
-    def fields(self, opening: ep.Open) -> list[tuple[bytes, bytes]]:
-        """The first says which type of content is sent, and wanted."""
+    def head(self, service: str, handler: str, key: str, version: int) -> tuple[bytes, list[tuple[bytes, bytes]]]:
+        """Return the path and the fields of a request. The first field is the content type, of the answer too."""
 
     def placed(self, user: HttpUser) -> None:
         """Who waited for a connection has one, or can't get any."""
@@ -161,24 +159,22 @@ class HttpStream(Receiver):
 
     # ------------------------------------------------------------ for its user, as `session.Stream`
 
+    def prepare(self, service: str, handler: str, key: str, version: int, fields: list[tuple[bytes, bytes]]) -> None:
+        """Set the head of the request, with these further fields. Call it before the first `send`."""
+        self._path, common = self._target.head(service, handler, key, version)
+        self._fields = common + fields
+
     def send(self, frames: bytes) -> None:
-        """The first begin with Open."""
-        if self._path:
-            if self.ended:
-                return  # the next attempt has it in its journal
-            if frames[:2] == _HALF_CLOSE:
-                self.ended, frames = True, b""
-            if not self._answered:
-                self._sent.append(frames)
-            if self._exchange is not None:
-                self._exchange.send(frames, self.ended)
-            return
-        start = HEADER_BYTES + HEADER.unpack_from(frames)[2]
-        opening = ep.Open.FromString(frames[HEADER_BYTES:start])
-        self._path = self._target.path(opening.service, opening.handler)
-        self._fields = self._target.fields(opening)
-        self._sent.append(frames[start:])
-        self.ended = not self._target.bidirectional
+        if self.ended:
+            return  # the next attempt has it in its journal
+        if frames[:2] == _HALF_CLOSE:
+            self.ended, frames = True, b""
+        elif not self._target.bidirectional:
+            self.ended = True
+        if not self._answered:
+            self._sent.append(frames)
+        if self._exchange is not None:
+            self._exchange.send(frames, self.ended)
 
     def connected(self, link: Link) -> None:
         """There is room for its request."""

@@ -16,6 +16,7 @@ from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 
+SILENT = 504
 MESSAGE_CHARACTERS_MAX = 4_000
 """Of a failure's text: it is part of the invocation's row, which is written with each step."""
 STACKTRACE_CHARACTERS_MAX = 2_000
@@ -97,6 +98,19 @@ def has_fixed_delay(invocation: Invocation) -> bool:
     """Return whether the invocation must wait for its whole retry delay even though its endpoint is reachable."""
     last = invocation.last_failure
     return last is not None and FIXED_DELAY in dict(last.failure.metadata)
+
+
+def of_long_journal(journal_bytes: int, limit: int) -> Failed:
+    """The invocation is paused: the cause is mostly an endless loop, which a retry would not end."""
+    what = f"its journal has {journal_bytes:,} bytes, the limit is {limit:,} (invoker.journal_max)"
+    advice = "begin anew with ctx.checkpoint, or hand parts of the work to others"
+    return Failed(Failure(413, f"{what}; {advice}"), then=Pause())
+
+
+def of_silence(quiet_ms: int, settings: Settings) -> Failed:
+    limits = f"inactivity_timeout {settings.inactivity_timeout_ms} ms, abort_timeout {settings.abort_timeout_ms} ms"
+    what = f"the endpoint did not suspend: no frame for {quiet_ms / 1000:g} s after it was asked to ({limits})"
+    return Failed(Failure(SILENT, what))
 
 
 def of_reset(reset: ep.Reset) -> Failed:

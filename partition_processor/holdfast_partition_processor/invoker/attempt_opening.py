@@ -4,20 +4,32 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from itertools import islice
-from typing import NamedTuple
+from typing import Protocol
 
+import msgspec
+
+from holdfast_partition_processor.catalog.catalog import Catalog, ResolvedHandler, Settings, UnknownDeployment
+from holdfast_partition_processor.endpoints.http_stream import HttpStream, trace_fields
+from holdfast_partition_processor.invoker.attempt import Attempt
+from holdfast_partition_processor.invoker.attempt_trace import AttemptTrace
 from holdfast_partition_processor.invoker.protocol_versions import WITH_ACKS, WITHOUT_METADATA, without_metadata
+from holdfast_partition_processor.invoker.state_reads import StateReads, is_large
+from holdfast_partition_processor.model.command import Target
 from holdfast_partition_processor.model.invocation import Invocation
+from holdfast_partition_processor.model.release import FRAME_FORMATS
 from holdfast_partition_processor.model.scope import split
-from holdfast_partition_processor.model.tables import Expiring
-from holdfast_partition_processor.model.trace import TraceContext
+from holdfast_partition_processor.model.tables import Expiring, state_value
+from holdfast_partition_processor.model.trace import Spans, untraced
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import FEATURES, HEADER, PROTOCOL_VERSION, MessageType, decode_frames
 from holdfast_proto.identifiers import encode_invocation_id, seed_of
 
+STEP_REPORT_FORMAT = FRAME_FORMATS[MessageType.STEP_REPORT]
+_OPEN, _START = int(MessageType.OPEN), int(MessageType.START)
 
-class EagerState(NamedTuple):
+
+class EagerState(msgspec.Struct, frozen=True):
     """Of the object that the handler is for; ``NO_STATE`` for a service."""
 
     entries: Sequence[tuple[bytes, bytes]]
@@ -62,80 +74,143 @@ def eager_state(
     return EagerState(fitting, names is not None or left_out > 0, absent, expiring)
 
 
-def opening_frames(
-    invocation: Invocation,
-    journal: bytes,
-    known_entries: int,
-    state: EagerState,
-    now_ms: int,
-    protocol: int = 0,
-    trace: TraceContext | None = None,
-    untraced: bool = False,
-    predecessor: int = 0,
-    step_reports: bool = False,
-) -> bytes:
-    """Open, Start and the journal, which has ``known_entries`` frames. ``protocol``: see `Attempt`. ``trace``: of the
-    attempt; ``untraced``: there is none, although this node traces. ``predecessor``: see `Open`."""
-    target = invocation.target
-    debug_id = encode_invocation_id(invocation.id)
-    _, key = split(target.key or "")
-    open_ = ep.Open()  # field by field, which takes half as long as to name them when it is made
-    open_.service = target.service
-    open_.handler = target.handler
-    open_.key = key
-    open_.protocol_version = protocol or PROTOCOL_VERSION
-    open_.attempt = invocation.attempt
-    open_.invocation_id = debug_id
-    open_.created_at_ms = invocation.created_ms
-    open_.node_time_ms = now_ms
-    open_.features = FEATURES
-    if predecessor:
-        open_.predecessor = predecessor
-    if invocation.stream is not None:
-        open_.items = invocation.stream.of_handler
-        open_.step_items = bool(invocation.stream.begun)
-    open_.step_reports = step_reports
-    for failed in invocation.failed_steps:
-        open_.failed_steps.add(step=failed.step, failures=failed.failures, elapsed_ms=max(0, now_ms - failed.since_ms))
-    if invocation.awakeables:
-        open_.awakeables = invocation.awakeables
+class OpeningHost(Protocol):
+    """What opening an attempt needs of its partition."""
+
+    def now_ms(self) -> int: ...
+
+    def behind(self, format_needed: int) -> list[str]:
+        """Return the nodes that may be unable to read this format, see `release`."""
+
+    def read_state(
+        self, service: str, key: str, names: Sequence[bytes] | None
+    ) -> Iterable[tuple[bytes, bytes | Expiring]]: ...
+
+
+class Opener:
+    """Reads the state for the attempts of one partition, and builds their first frames."""
+
+    def __init__(self, host: OpeningHost, spans: Spans | None, eager_state_bytes_max: int) -> None:
+        self._host = host
+        self._spans = spans
+        self._eager_state_bytes_max = eager_state_bytes_max
+        self.state_reads = StateReads()
+
+    def has_large_state(self, target: Target, settings: Settings) -> bool:
+        """Return whether the state that is sent with the start counts towards `state_reads`."""
+        if target.key is None or settings.state_sent is not None:
+            return False
+        rows = self._host.read_state(target.service, target.key, None)
+        return is_large((name, state_value(row) or b"") for name, row in rows)
+
+    def read_state(self, target: Target, settings: Settings) -> EagerState:
+        if target.key is None:
+            return NO_STATE
+        names = None if settings.state_sent is None else [name.encode() for name in settings.state_sent]
+        rows = self._host.read_state(target.service, target.key, names)
+        state = eager_state(rows, names, self._eager_state_bytes_max)
+        if names is None and state.entries:
+            self.state_reads.count(len(state.entries), sum([len(value) for _, value in state.entries]))
+        return state
+
+    def frames(self, attempt: Attempt, journal: bytes, state: EagerState, predecessor: int = 0) -> bytes:
+        """Return Open, Start and the journal. Over HTTP, the head of the stream's request takes the place of Open."""
+        row, protocol, now_ms = attempt.invocation, attempt.protocol, self._host.now_ms()
+        text_id = encode_invocation_id(row.id)
+        key = split(row.target.key)[1] if row.target.key else ""
+        trace = None
+        if self._spans is not None:
+            attempt.trace = AttemptTrace.begin(self._spans, row, journal, attempt.earlier_output)
+            trace = None if attempt.trace is None else attempt.trace.context
+        start = _start_frame(attempt, text_id, key, state, now_ms)
+        if isinstance(attempt.stream, HttpStream):
+            fields = [(b"x-restate-invocation-id", text_id.encode())]
+            if trace is not None:
+                fields += trace_fields(trace.traceparent, trace.state)
+            elif self._spans is not None:
+                fields += trace_fields(untraced(row.id))
+            attempt.stream.prepare(row.target.service, row.target.handler, key, protocol, fields)
+            return start + (without_metadata(journal) if protocol == WITHOUT_METADATA else journal)
+        opening = _open_message(row, text_id, key, state, now_ms)
+        opening.step_reports = not self._host.behind(STEP_REPORT_FORMAT)
+        if predecessor:
+            opening.predecessor = predecessor
+        if trace is not None:
+            opening.traceparent, opening.tracestate = trace.traceparent, trace.state
+        elif self._spans is not None:
+            opening.untraced = True
+        body = opening.SerializeToString()
+        return b"".join((HEADER.pack(_OPEN, 0, len(body)), body, start, journal))
+
+
+def _open_message(row: Invocation, text_id: str, key: str, state: EagerState, now_ms: int) -> ep.Open:
+    opening = ep.Open()  # Setting the fields one by one takes half as long as passing them.
+    opening.service = row.target.service
+    opening.handler = row.target.handler
+    opening.protocol_version = PROTOCOL_VERSION
+    opening.attempt = row.attempt
+    opening.invocation_id = text_id
+    opening.created_at_ms = row.created_ms
+    opening.node_time_ms = now_ms
+    opening.features = FEATURES
+    if key:
+        opening.key = key
+    if row.stream is not None:
+        opening.items = row.stream.of_handler
+        opening.step_items = bool(row.stream.begun)
+    for failed in row.failed_steps:
+        elapsed_ms = max(0, now_ms - failed.since_ms)
+        opening.failed_steps.add(step=failed.step, failures=failed.failures, elapsed_ms=elapsed_ms)
+    if row.awakeables:
+        opening.awakeables = row.awakeables
     if state.absent:
-        open_.absent_state.extend(state.absent)
+        opening.absent_state.extend(state.absent)
     for name, expires_at_ms in state.expiring:
-        open_.expiring_state.add(name=name, expires_at_ms=expires_at_ms)
-    if trace is not None:
-        open_.traceparent = trace.traceparent
-        open_.tracestate = trace.state
-    elif untraced:
-        open_.untraced = True
-    opening = open_.SerializeToString()
+        opening.expiring_state.add(name=name, expires_at_ms=expires_at_ms)
+    return opening
+
+
+def _start_frame(attempt: Attempt, text_id: str, key: str, state: EagerState, now_ms: int) -> bytes:
+    row = attempt.invocation
     start = pb.StartMessage()
-    start.id = invocation.id
-    start.debug_id = debug_id
-    start.known_entries = known_entries
+    start.id = row.id
+    start.debug_id = text_id
+    start.known_entries = attempt.known_entries
     start.partial_state = state.partial
-    start.key = key
-    start.random_seed = invocation.random_seed or seed_of(invocation.id)
-    if invocation.retry_count > invocation.unreached:
-        start.retry_count_since_last_stored_entry = invocation.retry_count - invocation.unreached
-        start.duration_since_last_stored_entry = max(0, now_ms - invocation.last_progress_ms)
-    if protocol == WITHOUT_METADATA:
-        start.random_seed = 0
-        journal = without_metadata(journal)
-    elif protocol >= WITH_ACKS and invocation.idempotency_key is not None:
-        start.idempotency_key = split(invocation.idempotency_key)[1]
-    if protocol >= WITH_ACKS and invocation.flow is not None and invocation.flow.scope:
-        start.scope = invocation.flow.scope
-        if invocation.flow.limit_key:
-            start.limit_key = invocation.flow.limit_key
+    if key:
+        start.key = key
+    if attempt.protocol != WITHOUT_METADATA:
+        start.random_seed = row.random_seed or seed_of(row.id)
+    if row.retry_count > row.unreached:
+        start.retry_count_since_last_stored_entry = row.retry_count - row.unreached
+        start.duration_since_last_stored_entry = max(0, now_ms - row.last_progress_ms)
+    if attempt.protocol >= WITH_ACKS:
+        if row.idempotency_key is not None:
+            start.idempotency_key = split(row.idempotency_key)[1]
+        if row.flow is not None and row.flow.scope:
+            start.scope = row.flow.scope
+            if row.flow.limit_key:
+                start.limit_key = row.flow.limit_key
     for name, value in state.entries:
         start.state_map.add(key=name, value=value)
     body = start.SerializeToString()
-    open_header, start_header = (
-        HEADER.pack(MessageType.OPEN, 0, len(opening)),
-        HEADER.pack(MessageType.START, 0, len(body)),
-    )
-    return b"".join((open_header, opening, start_header, body, journal))
+    return HEADER.pack(_START, 0, len(body)) + body
+
+
+def resolve_handler(row: Invocation, catalog: Catalog) -> ResolvedHandler:
+    """Return the handler that the invocation's next attempt runs. Raises CatalogError."""
+    service, handler = row.target.service, row.target.handler
+    if not row.deployment:
+        if row.commands > 1:  # Format 2 could store the steps of an HTTP endpoint without recording their deployment.
+            return catalog.resolve_as_of(row.created_ms, service, handler)
+        return catalog.resolve(service, handler)
+    try:
+        return catalog.resolve_at(row.deployment, service, handler)
+    except UnknownDeployment:
+        # The deployment was removed just now. An invocation that did nothing there yet can start elsewhere.
+        if row.commands > 1 or service not in catalog.services:
+            raise
+        return catalog.resolve(service, handler)
 
 
 def frame_count(frames: bytes) -> int:

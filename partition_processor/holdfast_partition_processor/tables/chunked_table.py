@@ -17,7 +17,7 @@ replica wrote its checkpoints; what is read, and what is hashed to compare repli
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping
-from itertools import groupby
+from itertools import chain, groupby
 from typing import Any
 
 import msgspec
@@ -115,6 +115,12 @@ class ChunkedTable:
                 if self._chunks.page(reader, _dated(group, row.decode()), b"", 1)[0]:
                     yield group
                 start = group + b"\x00"
+
+    def rows_by_group(self, reader: Any) -> Iterator[tuple[bytes, Iterator[tuple[bytes, Any]]]]:
+        """Yield the group and the rows, perhaps none, of each invocation. It is faster than `groups` with `rows`."""
+        for group, row in self._invocations.rows(reader, b"", b""):
+            chunks = self._chunks.rows(reader, _dated(group, row), b"")
+            yield group, chain.from_iterable(sorted(chunk.items()) for _, chunk in chunks)
 
     def _stored_group(self, reader: Any, group: bytes) -> bytes | None:
         """Return the group of the chunks of the invocation that the file has under this id, if it has one."""

@@ -983,7 +983,7 @@ Global___WatchThreads: _TypeAlias = WatchThreads  # noqa: Y015
 
 @_typing.final
 class StepReport(_message.Message):
-    """0xFC1F. Endpoint to node: a step has failed and waits. The node either ends the attempt with Reset, or records the
+    """0xFC20. Endpoint to node: a step has failed and waits. The node either ends the attempt with Reset, or records the
     failure and sends this frame back, with only `step` set, when the step is to run again.
     With no field set, the frame means that the last running step has ended while failed ones wait.
     """

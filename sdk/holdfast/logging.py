@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import MutableMapping
 from typing import Any
 
-from holdfast._handler.invocation import Invocation, current
+from holdfast._handler.invocation import LINES_MAX, Invocation, current
 from holdfast._sdk_logger import speak
 from holdfast._values.wire import sendable
 from holdfast_proto.endpoint_pb2 import LogLine
@@ -66,8 +66,6 @@ def replaying() -> bool:
     return in_handler and invocation is not None and invocation.replaying
 
 
-LINES_MAX = 200
-"""That wait to be sent; of more the last ones are kept."""
 LINE_CHARACTERS_MAX = 4_000
 """Of a longer one its beginning and its end are kept."""
 _PLAIN = logging.Formatter()

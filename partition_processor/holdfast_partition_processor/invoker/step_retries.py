@@ -14,6 +14,7 @@ waits, or is retried under the permits that the invocation holds.
 from __future__ import annotations
 
 import asyncio
+import heapq
 from typing import Protocol
 
 from msgspec.structs import replace
@@ -32,6 +33,8 @@ from holdfast_proto.session import PROTOCOL_VIOLATION
 IN_PLACE_MS_MAX = 3_000
 """A back-off is long when its delay times the step's failures exceeds this. By default that is the third failure."""
 NAME_CHARACTERS_MAX = 1_000
+SLEEP_MS_MAX = 5_000
+"""Back-offs follow the partition's clock, which may jump, so it is read at least this often."""
 
 
 class RetryHost(Protocol):
@@ -59,7 +62,8 @@ class StepRetries:
         self._attempt = attempt
         self._stored_at: dict[int, int] = {}  # by step to retry, the `stored_bytes` at which its failure is durable
         self._unsubmitted: list[int] = []  # steps whose `_stored_at` is not known yet
-        self._timers: dict[int, asyncio.TimerHandle] = {}  # by step
+        self._backing_off: list[tuple[int, int]] = []  # heap of due time and step
+        self._timer: asyncio.TimerHandle | None = None
         self._due: list[int] = []  # steps whose back-off is over
         self._final: Failed | None = None  # ends the attempt as soon as no step runs
         self._is_idle = False  # no step runs
@@ -98,7 +102,8 @@ class StepRetries:
             self._final = self._final or replace(failed, then=command.then)
             return b""
         host.count_failure(FailureClass.HANDLER, invocation, command)
-        self._timers[report.step] = asyncio.get_running_loop().call_later(delay_ms / 1000, self._expire, report.step)
+        heapq.heappush(self._backing_off, (host.now_ms() + delay_ms, report.step))
+        self._set_timer()
         self._stored_at[report.step] = 0
         self._unsubmitted.append(report.step)
         error.message = error.message[: attempt_failure.MESSAGE_CHARACTERS_MAX]
@@ -111,9 +116,21 @@ class StepRetries:
         is_long = max(delay_ms, 1) * report.failures > IN_PLACE_MS_MAX
         return is_long or attempt.half_closed or attempt.must_leave or self._host.is_limited(attempt.invocation)
 
-    def _expire(self, step: int) -> None:
-        del self._timers[step]
-        self._due.append(step)
+    @property
+    def next_due_ms(self) -> int | None:
+        return self._backing_off[0][0] if self._backing_off else None
+
+    def _set_timer(self) -> None:
+        self.close()
+        if self.next_due_ms is not None:
+            sleep_ms = min(self.next_due_ms - self._host.now_ms(), SLEEP_MS_MAX)
+            self._timer = asyncio.get_running_loop().call_later(max(0, sleep_ms) / 1000, self._wake)
+
+    def _wake(self) -> None:
+        now_ms = self._host.now_ms()
+        while self._backing_off and self._backing_off[0][0] <= now_ms:
+            self._due.append(heapq.heappop(self._backing_off)[1])
+        self._set_timer()
         self.advance()
 
     def advance(self) -> None:
@@ -129,7 +146,7 @@ class StepRetries:
             if self._is_idle:
                 host.withdraw(attempt)
         elif self._due and self._is_idle and host.is_limited(attempt.invocation):
-            if not self._timers:  # The next attempt runs all failed steps at once.
+            if not self._backing_off:  # The next attempt runs all failed steps at once.
                 host.withdraw(attempt)
         elif ready := [step for step in self._due if self._stored_at[step] <= attempt.stored_bytes]:
             self._is_idle = False
@@ -140,5 +157,5 @@ class StepRetries:
             host.send(attempt, b"".join(encode_frame(MessageType.STEP_REPORT, report) for report in reports))
 
     def close(self) -> None:
-        while self._timers:
-            self._timers.popitem()[1].cancel()
+        if self._timer is not None:
+            self._timer.cancel()

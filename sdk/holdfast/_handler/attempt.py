@@ -24,7 +24,7 @@ from threading import Lock, get_ident
 from typing import Any, Protocol
 
 from holdfast._handler.async_runner import AsyncRunner
-from holdfast._handler.attempt_steps import AttemptSteps
+from holdfast._handler.attempt_steps import AttemptSteps, restore_failures
 from holdfast._handler.calls import Cancellation
 from holdfast._handler.clock import HandlerClock, NodeClock, monotonic_ms, wall_ms
 from holdfast._handler.context import HandlerContext
@@ -171,6 +171,7 @@ class Attempt:
         "_journal",
         "_leave_by_ms",
         "_left",
+        "_may_adopt",
         "_opening",
         "_payloads",
         "_replayed",
@@ -212,6 +213,7 @@ class Attempt:
         self._told_signals: tuple[list[int], list[str]] = ([], [])  # that the handler waits for
         self._held: list[bytes] = []  # commands that wait for the result of a step
         self._steps: AttemptSteps | None = None  # made with the first one
+        self._may_adopt = not opening.predecessor  # until the handler rests for the first time
         self._emitter: Emitter | None = None  # made with the first item
         self._runner: Runner | None = None
         self._context: HandlerContext | None = None
@@ -237,6 +239,9 @@ class Attempt:
                     self._steps.admitted(ep.StepLimit.FromString(body).step)
             elif code == MessageType.CONFIRM:
                 self._is_speculative = False
+            elif code == MessageType.STEP_REPORT:
+                if self._steps is not None:
+                    self._steps.retry(ep.StepReport.FromString(body).step)
             elif code != MessageType.COMMAND_ACK:
                 raise ProtocolError(f"message type 0x{code:04x} after the known entries")
         elif self.phase is Phase.LOADING:
@@ -263,10 +268,20 @@ class Attempt:
             except Exception as error:  # noqa: BLE001 - it is reported
                 self._break(error)
 
-    def abort(self) -> None:
-        """End without a word: the stream is gone."""
+    def abort(self, detach: bool = False) -> None:
+        """End without sending anything, as the stream is gone. With ``detach``, steps run on for the next attempt."""
         if self.phase is not Phase.OVER:
-            self._over()
+            self._over(detach)
+
+    def stop_detached_steps(self) -> None:
+        self._surroundings.steps.detached.stop(self._invocation.id, self._invocation.created_ms)
+
+    def supersede(self, session: object) -> None:
+        if session is self._surroundings:
+            return  # Within one session, the node ends an attempt itself.
+        error = pb.ErrorMessage(code=503, message="another attempt of the invocation has reached this process")
+        self._over(detach=True)
+        self._stream.end([], encode_frame(MessageType.ERROR, error.SerializeToString()))
 
     @property
     def resting(self) -> bool:
@@ -306,6 +321,7 @@ class Attempt:
         invocation.raw_headers = message.headers
         opening = self._opening
         assert opening is not None
+        invocation.created_ms = opening.created_at_ms
         if opening.traceparent:
             invocation.trace_id = opening.traceparent.split("-")[1]
         if self._surroundings.telemetry is not None:
@@ -380,6 +396,7 @@ class Attempt:
         assert runner is not None
         assert context is not None
         outcome = runner.outcome
+        adopts = self._may_adopt and self._adopt_steps(context)
         if self._emitter is not None:
             self._emitter.flush()
         if journal.failure is not None:
@@ -400,25 +417,52 @@ class Attempt:
             if self._is_speculative:
                 return  # No step starts before the calls ahead are durable; the confirmation leads here again.
             # What was recorded, and given up again by now (a timeout, a cancellation), is not begun once more.
-            steps = [step for step in context.new_steps if not step.future.done()]
+            steps = [step for step in context.new_steps if not step.is_settled]
             context.new_steps = []
         if journal.out:
-            if steps and not journal.urgent:
+            if steps and not journal.urgent and not adopts:
                 self._hold(journal.take_out())
             else:
                 self._send(journal.take_out())
-        if steps:
-            if self._steps is None:
-                around = self._surroundings
-                self._steps = AttemptSteps(
-                    self, around.steps, self._invocation, around.failures, journal.command_bytes_max
-                )
-            self._steps.start(steps)
+        if steps and self._runner is not None:  # Sending fails the attempt if the codec raises.
+            self._create_steps().start(steps)
+        if adopts and self._steps is not None:
+            self._steps.resume_adopted()
         if self._leave_by_ms is not None or runner.wanted:
             self._leave_if_wished()
             if self.phase is not Phase.RUNNING:
                 return
         self._tell_signals()
+
+    def _create_steps(self) -> AttemptSteps:
+        if self._steps is None:
+            around, size_max = self._surroundings, self._journal.command_bytes_max
+            self._steps = AttemptSteps(self, around.steps, self._invocation, size_max)
+        return self._steps
+
+    def _adopt_steps(self, context: HandlerContext) -> bool:
+        """After the replay, continue the steps that earlier attempts left. Return whether any were in this process."""
+        assert self._opening is not None
+        self._may_adopt = False
+        if self._opening.failed_steps:
+            restore_failures(context.new_steps, self._opening.failed_steps)
+        detached = self._surroundings.steps.detached.take(self._invocation, self._surroundings)
+        if detached:
+            context.new_steps = self._create_steps().adopt(detached, context.new_steps)
+        return bool(detached)
+
+    @property
+    def node_retries_steps(self) -> bool:
+        return self._opening is not None and self._opening.step_reports
+
+    def send_report(self, report: ep.StepReport) -> None:
+        if self._emitter is not None:
+            self._emitter.flush()
+        self._send([encode_frame(MessageType.STEP_REPORT, report.SerializeToString())])
+
+    def step_dropped(self) -> None:
+        if self._runner is not None and (self._leave_by_ms is not None or self._runner.wanted):
+            self._leave_if_wished()
 
     def propose(self, number: int, frame: bytes) -> None:
         """Send the result of a step; it reaches the handler when it comes back, recorded."""
@@ -487,6 +531,8 @@ class Attempt:
         if self._journal.known_left and self._journal.delivered > self._replayed:
             self._replayed = self._journal.delivered
             self._stream.send([EXECUTING])
+        if self._steps is not None:
+            self._steps.release_recorded()
         if self._steps:
             stuck = self._surroundings.steps.stuck
             message = pb.AwaitingOnMessage(executing_side_effects=True, note=stuck) if stuck else None
@@ -553,7 +599,7 @@ class Attempt:
         error = outcome.error
         assert self._context is not None
         left = self._context.new_steps
-        if left and error is None and (names := ", ".join(step.name for step in left if not step.future.done())):
+        if left and error is None and (names := ", ".join(step.name for step in left if not step.is_settled)):
             logger.warning(
                 "%s has ended without waiting for %s: it did not run. Write %s",
                 self._invocation.path,
@@ -625,14 +671,17 @@ class Attempt:
 
     def fail(self, error: BaseException, step: Step | None = None, retry_ms: int | None = None) -> None:
         """End this attempt; the node tries again, or waits for somebody, see `error_message`."""
-        error = advised(error)
+        message = self.describe_failure(advised(error), step, retry_ms)
+        self._end(encode_frame(MessageType.ERROR, message.SerializeToString()))
+
+    def describe_failure(self, error: BaseException, step: Step | None, retry_ms: int | None) -> pb.ErrorMessage:
         invocation, definition = self._invocation, self._definition
         message = error_message(error, step, retry_ms, gives_up=definition.gives_up)
         where = definition.path if step is None else f"step {step.name} of {definition.path}"
         what = invocation.path if step is None else f"step {step.name} of {invocation.path}"
         self._surroundings.failures.report(where, f"{what} ({invocation.id})", error, what_follows(message))
         self._surroundings.on_failure(invocation, error, step)
-        self._end(encode_frame(MessageType.ERROR, message.SerializeToString()))
+        return message
 
     def _break(self, error: Exception) -> None:
         """Something was raised where nobody expects it: nobody would hear of this attempt any more."""
@@ -668,7 +717,7 @@ class Attempt:
                 frames, last = [], encode_frame(MessageType.ERROR, error_message(error).SerializeToString())
         self._stream.end(frames, last)
 
-    def _over(self) -> None:
+    def _over(self, detach: bool = False) -> None:
         self.phase = Phase.OVER
         runner, steps = self._runner, self._steps
         self._invocation.attempt_under_way = None
@@ -678,7 +727,7 @@ class Attempt:
         self._runner = self._context = self._start = self._opening = self._steps = None
         self._held = []
         if steps is not None:
-            steps.cancel()
+            steps.close(detach)
         if runner is not None:
             runner.close()
 

@@ -1,22 +1,27 @@
-"""The durable steps that one attempt has under way: starting, proposing results, trying again."""
+"""The durable steps that one attempt has under way: starting or adopting them, proposing results, retrying."""
 
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Sequence
+from functools import partial
 from typing import Any, Protocol
 
-from holdfast._handler.failure import FailureLog, advised, is_mistake
-from holdfast._handler.invocation import Invocation
+from holdfast._handler.detached_steps import is_same_step
+from holdfast._handler.emitter import move_items
+from holdfast._handler.failure import advised, is_mistake
+from holdfast._handler.invocation import Emitting, Invocation
 from holdfast._handler.steps import PROPOSAL_OVERHEAD_BYTES, Step, StepExecutor
 from holdfast._values import wire
 from holdfast.errors import RetryableError, TerminalError, UsageError
 from holdfast.retry_policy import RetryPolicy
 from holdfast.serde import type_name
+from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType, encode_frame
 
 
-class StepsOwner(Protocol):
+class StepsOwner(Emitting, Protocol):
     """The attempt."""
 
     def propose(self, number: int, frame: bytes) -> None: ...
@@ -35,6 +40,25 @@ class StepsOwner(Protocol):
 
     def fail(self, error: BaseException, step: Step | None = None, retry_ms: int | None = None) -> None: ...
 
+    def describe_failure(self, error: BaseException, step: Step | None, retry_ms: int | None) -> pb.ErrorMessage:
+        """Log a failure, and return its message for the node."""
+        ...
+
+    def send_report(self, report: ep.StepReport) -> None: ...
+
+    def step_dropped(self) -> None:
+        """A step has ended without a result, so the attempt may be able to suspend."""
+        ...
+
+    def supersede(self, session: object) -> None:
+        """End the attempt and detach its steps, as another attempt has arrived over ``session``."""
+        ...
+
+    @property
+    def node_retries_steps(self) -> bool:
+        """Whether the node accepts StepReport frames."""
+        ...
+
     @property
     def hides_values(self) -> bool:
         """Whether a codec keeps them from those who read the words of errors."""
@@ -49,8 +73,8 @@ class AttemptSteps:
     """See the module. A cancelled step never calls back, so nothing happens here once the attempt is over."""
 
     __slots__ = (
-        "_asked", "_executing", "_executor", "_failures", "_held", "_invocation", "_owner", "_unasked",
-        "_value_bytes_max",
+        "_adopted", "_asked", "_detached", "_executing", "_executor", "_held", "_invocation", "_owner", "_proposed",
+        "_resting", "_unasked", "_value_bytes_max",
     )  # fmt: skip
 
     def __init__(
@@ -58,24 +82,60 @@ class AttemptSteps:
         owner: StepsOwner,
         executor: StepExecutor,
         invocation: Invocation,
-        failures: FailureLog,
         frame_bytes_max: int,
     ) -> None:
         self._owner = owner
         self._executor = executor
         self._invocation = invocation
-        self._failures = failures
+        self._detached = executor.detached
+        self._detached.owners[invocation.id] = owner.supersede
         self._value_bytes_max = min(frame_bytes_max - PROPOSAL_OVERHEAD_BYTES, executor.result_bytes_max)
         self._executing: set[Step] = set()
         self._held: list[Step] = []  # until others have ended
         self._asked: dict[int, Step | None] = {}  # by completion id; None: it has room under its limit
         self._unasked: deque[Step] = deque()  # for that there are too many of those
+        self._proposed: deque[Step] = deque()  # whose results were sent, and may not be recorded yet
+        self._resting: dict[int, Step] = {}  # failed steps that wait for the node's permission to run again
+        self._adopted: list[Step] = []
 
     def __bool__(self) -> bool:
         """Whether a step runs, or waits to run again."""
         return bool(self._executing)
 
+    def adopt(self, detached: list[Step], issued: list[Step]) -> list[Step]:
+        """Let detached steps stand in for the same steps among ``issued``, and cancel the other detached steps.
+
+        Return the issued steps that still have to be started."""
+        unmatched = {step.completion_id: step for step in issued}
+        same = [old for old in detached if (new := unmatched.get(old.completion_id)) and is_same_step(old, new)]
+        self._adopted = move_items(same, self._owner)
+        for step in set(detached).difference(self._adopted):
+            self._executor.cancel(step)
+        for step in self._adopted:
+            new = unmatched.pop(step.completion_id)
+            step.future, step.command_index, step.on_end = new.future, new.command_index, self._done
+            self._invocation.share_log(step.invocation)
+            self._executing.add(step)
+        return list(unmatched.values())
+
+    def resume_adopted(self) -> None:
+        """Report the adopted steps, and deliver the outcomes that they have by now. Their commands must be sent."""
+        if self._adopted and self._owner.node_retries_steps:
+            self._owner.send_report(ep.StepReport(resumed=True))
+        for step in self._adopted:
+            if step not in self._executing:
+                return  # The failure of another step has ended the attempt.
+            if step.proposal:
+                self._propose(step)
+            elif step.outcome is not None:
+                outcome, step.outcome = step.outcome, None
+                self._done(step, *outcome)
+            elif step.limit is not None and step.limit.name:
+                self._asked[step.completion_id] = None
+                self._owner.tell_limit(step, wanted=True)  # The node has kept the permit, or counts the step again.
+
     def start(self, steps: list[Step]) -> None:
+        self.release_recorded()
         steps = [step for step in steps if not (step.after and self._must_wait(step))]
         self._executing.update(steps)
         for step in steps:
@@ -87,7 +147,7 @@ class AttemptSteps:
 
     def _start(self, step: Step) -> None:
         if step.limit is None or not step.limit.name:
-            self._executor.start(step, self._done)
+            self._execute(step)
         elif len(self._asked) < ASKED_MAX:
             self._asked[step.completion_id] = step
             self._owner.tell_limit(step, wanted=True)
@@ -100,7 +160,11 @@ class AttemptSteps:
         if step is not None:
             self._asked[number] = None
             if not step.cancelled:
-                self._executor.start(step, self._done)
+                self._execute(step)
+
+    def _execute(self, step: Step) -> None:
+        step.on_end = self._done
+        self._executor.start(step, _deliver)
 
     def _leaves(self, step: Step) -> None:
         """It has ended, or rests: one that was not asked for has its turn."""
@@ -126,6 +190,7 @@ class AttemptSteps:
             if other.rests:
                 self._executor.cancel(other)
                 self._executing.discard(other)
+                self._resting.pop(other.completion_id, None)
                 self._gives_back(other)
         if all(other.rests for other in others):
             return False
@@ -144,13 +209,28 @@ class AttemptSteps:
         running = [step for step in self._executing if step.job and step.thread_runs and not step.job.unwanted]
         return sorted(running, key=lambda step: step.completion_id)
 
-    def cancel(self) -> None:
+    def close(self, detach: bool) -> None:
+        """End with the attempt. Cancel all steps or, with ``detach``, only those that have not begun."""
+        if self._detached.owners.get(self._invocation.id) == self._owner.supersede:
+            del self._detached.owners[self._invocation.id]
+        for step in self._adopted:
+            step.invocation.attempt_under_way = None
+        kept = [step for step in self._proposed if not step.is_settled] if detach else []
         for step in self._executing:
-            self._executor.cancel(step)
-        self._executing.clear()
-        self._held.clear()
-        self._asked.clear()
-        self._unasked.clear()
+            if detach and step.has_begun and not step.rests:
+                kept.append(step)
+            else:
+                self._executor.cancel(step)
+        if kept:
+            self._detached.keep(self._invocation, kept)
+        for steps in (self._executing, self._held, self._asked, self._unasked, self._proposed, self._resting):
+            steps.clear()
+
+    def release_recorded(self) -> None:
+        """Forget the results that the handler has received. They are recorded in the order of their proposals."""
+        proposed = self._proposed
+        while proposed and proposed[0].is_settled:
+            _forget_items(proposed.popleft())
 
     def _done(self, step: Step, value: Any, error: BaseException | None) -> None:
         """A serde or an exception of the user's may fail where nobody expects it; then the step has failed with that.
@@ -182,9 +262,15 @@ class AttemptSteps:
                 return
         if failure is not None:
             proposal.failure.CopyFrom(wire.to_failure(failure))
+        step.proposal = encode_frame(MessageType.PROPOSE_RUN_COMPLETION, proposal.SerializeToString())
+        self._propose(step)
+
+    def _propose(self, step: Step) -> None:
+        self._proposed.append(step)
         self._ended(step)
-        frame = encode_frame(MessageType.PROPOSE_RUN_COMPLETION, proposal.SerializeToString())
-        self._owner.propose(step.completion_id, frame)
+        self._owner.propose(step.completion_id, step.proposal)
+        if self._resting:
+            self._report_if_idle()
 
     def _serialized(self, step: Step, value: Any) -> bytes:
         what = f"result of step {step.name!r}"
@@ -208,26 +294,109 @@ class AttemptSteps:
     def _exhausted(self, step: Step, error: BaseException) -> TerminalError | None:
         """What the step fails with, when its policy allows no more executions, or nobody waits for its result."""
         step.failures += 1
-        elapsed_ms = step.elapsed_ms + self._executor.now_ms() - step.started_ms
+        elapsed_ms = self._elapsed_ms(step)
         if not step.is_last_try and (step.retry is None or not step.retry.exhausted(step.failures, elapsed_ms)):
             return None
         words = wire.named(error)
         return TerminalError(f"step {step.name!r} failed {step.failures} times, the last time with {words}")
 
     def _try_again(self, step: Step, error: BaseException) -> None:
-        """When is up to the node, which counts attempts durably: so this attempt ends. Unless other steps run: they are
-        not to be repeated for a sibling's failure, so then the step is repeated here."""
+        """Report the failure. The node records it, and either calls `retry` when that is due or ends the attempt."""
+        if not self._owner.node_retries_steps:
+            self._try_again_unrecorded(step, error)
+            return
+        if step.is_settled:  # A replay would not start it again either.
+            self._gives_back(step)
+            self._ended(step)
+            self._report_if_idle()
+            self._owner.step_dropped()
+            return
+        step.rests = True
+        self._resting[step.completion_id] = step
+        self._gives_back(step)
+        message = self._owner.describe_failure(error, step, _own_delay_ms(step))
+        report = ep.StepReport(
+            step=step.completion_id,
+            failures=step.failures,
+            elapsed_ms=self._elapsed_ms(step),
+            error=message.SerializeToString(),
+            others_run=len(self._executing) > len(self._resting),
+        )
+        self._owner.send_report(report)
+
+    def retry(self, number: int) -> None:
+        """Run a failed step again, as the node allows it."""
+        step = self._resting.pop(number, None)
+        if step is None:
+            return
+        if step.is_settled:
+            self._ended(step)
+            self._report_if_idle()
+            return
+        self._restart(step)
+        self._start(step)
+
+    def _report_if_idle(self) -> None:
+        """Let the node know that only failed steps are left, so that ending the attempt would disturb nothing."""
+        if len(self._resting) < len(self._executing):
+            return
+        for step in [step for step in self._resting.values() if step.is_settled]:
+            del self._resting[step.completion_id]
+            self._ended(step)
+        if self._resting and len(self._resting) == len(self._executing):
+            self._owner.send_report(ep.StepReport())
+
+    def _restart(self, step: Step) -> None:
+        step.rests = step.has_begun = False
+        _forget_items(step)
+        self._owner.run_again(step)
+
+    def _try_again_unrecorded(self, step: Step, error: BaseException) -> None:
+        """Retry for a node that records only failed attempts.
+
+        The attempt ends, unless other steps run: they must not be repeated, so the step is retried here."""
         if len(self._executing) == 1:
-            self._owner.fail(error, step, None if step.retry is None else step.retry.delay_ms(step.failures))
+            self._owner.fail(error, step, _own_delay_ms(step))
             return
         delay_ms = (step.retry or RetryPolicy()).delay_ms(step.failures)
         if isinstance(error, RetryableError) and error.after_ms is not None:
             delay_ms = error.after_ms
-        path, name = self._invocation.path, f"{self._invocation.service}/{self._invocation.handler}"
-        self._failures.report(
-            f"step {step.name} of {name}", f"step {step.name} of {path}", error, f"runs again in {delay_ms} ms"
-        )
+        self._owner.describe_failure(error, step, delay_ms)
+        self._restart(step)
         step.rests = True
-        self._owner.run_again(step)
         self._gives_back(step)
-        self._executor.later(step, delay_ms, self._start)
+        step.task = self._executor.call_later(delay_ms, partial(self._start, step))
+
+    def _elapsed_ms(self, step: Step) -> int:
+        return max(0, step.elapsed_ms + self._executor.now_ms() - step.started_ms)
+
+
+def restore_failures(steps: list[Step], recorded: Sequence[ep.StepReport]) -> None:
+    """Replace the invocation's failure count, which steps start with, by the counts that were recorded for each step.
+
+    Any failures beyond the highest recorded count were crashes, and count for every step that is run again."""
+    by_step = {report.step: report for report in recorded}
+    highest = max(report.failures for report in recorded)
+    for step in steps:
+        crashes = max(0, step.failures - highest)
+        report = by_step.get(step.completion_id)
+        if report is not None:
+            step.failures, step.elapsed_ms = report.failures + crashes, report.elapsed_ms
+        else:
+            step.failures, step.elapsed_ms = crashes, step.elapsed_ms if crashes else 0
+
+
+def _own_delay_ms(step: Step) -> int | None:
+    return None if step.retry is None else step.retry.delay_ms(step.failures)
+
+
+def _forget_items(step: Step) -> None:
+    if step.invocation.emitted is not None:
+        step.invocation.emitted.pop(step.completion_id, None)
+
+
+def _deliver(step: Step, value: Any, error: BaseException | None) -> None:
+    """Hand the outcome to the step's current owner, which may have changed since the step started."""
+    on_end, step.on_end = step.on_end, None
+    assert on_end is not None, "a running step has an owner"
+    on_end(step, value, error)

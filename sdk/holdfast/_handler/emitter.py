@@ -6,7 +6,8 @@
                         └── full: the handler stands still, steps wait ──┘
 
 The handler emits the same in each attempt. The node says how many of those items it has, and they are left out. A step
-may emit something else when it is run again: then the node is told that, and takes back what it has of it.
+may emit something else when it is run again: then the node is told that, and takes back what it has of it. An attempt
+that adopts a detached step can't know which of the step's items were stored, so it retracts them and sends all again.
 """
 
 from __future__ import annotations
@@ -16,9 +17,9 @@ from collections.abc import Awaitable, Generator
 from threading import Condition, Lock, get_ident
 from typing import Any, Protocol, cast
 
-from holdfast._handler.invocation import CURRENT, current
+from holdfast._handler.invocation import CURRENT, EmittedItems, Emitting, current
 from holdfast._handler.location import caller
-from holdfast._handler.steps import step_cancelled
+from holdfast._handler.steps import Step, step_cancelled
 from holdfast._values import wire
 from holdfast.errors import TerminalError, UsageError
 from holdfast.serde import Serde, serde_of
@@ -35,6 +36,10 @@ ITEM_BYTES_MAX = 1024 * 1024
 ITEM_OVERHEAD_BYTES = 32
 HANDLER = 0
 """In place of a step's number."""
+RESENT_BYTES_MAX = 4 * 1024 * 1024
+"""A step's items are kept up to this size until its result is recorded. A step with more is not adopted, but rerun."""
+_ADOPTION = Lock()
+"""Keeps a step's thread from emitting while the step moves to another attempt."""
 
 
 class EmitterOwner(Protocol):
@@ -211,20 +216,47 @@ def emit(item: Any, /, *, serde: Serde[Any] | None = None) -> Awaitable[None]:
         invocation, is_handler = current()
         cure = "a handler emits by ctx.emit" if is_handler else "whatever else runs has no stream"
         raise UsageError(f"emit is for functions given to ctx.run, {cure}, in {caller()}")
-    content, attempt = written(item, serde), invocation.attempt_under_way
-    if attempt is None:
+    content = written(item, serde)
+    if step_cancelled():
         return _TAKEN
-    emitter = attempt.emitter
-    is_in_thread = get_ident() != emitter.thread
-    if is_in_thread and step_cancelled():
-        return _TAKEN
-    emitter.add(step, content)
+    with _ADOPTION:
+        if invocation.emitted is None:
+            invocation.emitted = {}
+        kept = invocation.emitted.get(step) or invocation.emitted.setdefault(step, EmittedItems())
+        kept.size += len(content) + ITEM_OVERHEAD_BYTES
+        if kept.size <= RESENT_BYTES_MAX:
+            kept.values.append(content)
+        else:
+            kept.values.clear()
+        attempt = invocation.attempt_under_way
+        if attempt is None:
+            return _TAKEN
+        emitter = attempt.emitter
+        emitter.add(step, content)
     if not emitter.is_full:
         return _TAKEN
-    if is_in_thread:
+    if get_ident() != emitter.thread:
         emitter.wait_in_thread()
         return _TAKEN
     return _TakenLater(emitter)
+
+
+def move_items(steps: list[Step], attempt: Emitting) -> list[Step]:
+    """Send everything that detached steps have emitted, and will emit, through ``attempt``.
+
+    Return the steps for which that is possible. The others have emitted more than was kept."""
+    moved: list[Step] = []
+    with _ADOPTION:
+        for step in steps:
+            kept = (step.invocation.emitted or {}).get(step.completion_id)
+            if kept is not None:
+                if kept.size > RESENT_BYTES_MAX:
+                    continue
+                for value in (None, *kept.values):
+                    attempt.emitter.add(step.completion_id, value)
+            step.invocation.attempt_under_way = attempt
+            moved.append(step)
+    return moved
 
 
 class _Taken:

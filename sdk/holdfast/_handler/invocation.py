@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Mapping, Sequence
 from contextvars import ContextVar
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Protocol
 
 from holdfast._handler.journal import Journal
@@ -16,6 +17,8 @@ if TYPE_CHECKING:
     from holdfast._handler.emitter import Emitter
     from holdfast._handler.telemetry import Trace
 
+LINES_MAX = 200
+"""Most log lines that wait to be sent; the latest are kept."""
 LOGGED_BYTES_MAX = 48 * 1024
 """Of what is logged, at once: with one more line it fits into what a node takes."""
 
@@ -31,6 +34,14 @@ class Emitting(Protocol):
         ...
 
 
+@dataclass(slots=True)
+class EmittedItems:
+    """The items of one execution of a step."""
+
+    values: list[bytes] = field(default_factory=list)  # empty if they became too many to keep
+    size: int = 0  # in bytes
+
+
 class Invocation:
     """One attempt's view of its invocation."""
 
@@ -41,6 +52,8 @@ class Invocation:
         "attempt",
         "attempt_under_way",
         "body",
+        "created_ms",
+        "emitted",
         "handler",
         "id",
         "key",
@@ -66,9 +79,12 @@ class Invocation:
         """From which the node wants to hear what is logged; 0: it wants nothing."""
         self.logged: deque[ep.LogLine] | None = None
         """For the node; None: there was nothing yet."""
-        # The next four come with the first frames.
+        self.emitted: dict[int, EmittedItems] | None = None
+        """By completion id, what its steps without a recorded result have emitted; None until one emits."""
+        # The next five come with the first frames.
         self.raw_id = b""
         self.random_seed = 0
+        self.created_ms = 0
         self.raw_headers: Sequence[pb.Header] = ()
         self._headers: Mapping[str, str] | None = None
         self.body = b""
@@ -101,6 +117,14 @@ class Invocation:
     @property
     def replaying(self) -> bool:
         return self._journal.replaying
+
+    def share_log(self, earlier: Invocation) -> None:
+        """Take over what the steps of an earlier attempt have logged since it ended, and what they will log."""
+        if self.logged is None:
+            self.logged = deque(maxlen=LINES_MAX)
+        lines, earlier.logged = earlier.logged, self.logged
+        while lines and lines is not self.logged:
+            self.logged.append(lines.popleft())
 
     def take_lines(self) -> bytes:
         """What was logged since the last time, the end of it if that is much, as the body of a LOG frame. Steps in

@@ -22,6 +22,7 @@ from weakref import WeakKeyDictionary
 import msgspec
 
 from holdfast._handler.abandoned_threads import AbandonedThreads
+from holdfast._handler.detached_steps import DetachedSteps
 from holdfast._handler.interception import AroundStep
 from holdfast._handler.invocation import CURRENT, Invocation
 from holdfast._handler.resources import OpenResources, needed_by, needs_resources
@@ -112,13 +113,14 @@ class Step(msgspec.Struct, eq=False):
     is_async: bool | None  # None: not known yet
     is_plain: bool  # it surely needs no resources
     context: Context
-    future: Future[Any]
+    future: Future[Any] | None  # None while it is detached
+    invocation: Invocation  # as seen by the attempt that created it
     retry: RetryPolicy | None = None
     timeout_seconds: float | None = None
     limit: Limit | None = None
     command_index: int = 0
     failures: int = 0  # executions that failed before
-    elapsed_ms: int = 0  # since the first execution, at the start of this attempt
+    elapsed_ms: int = 0  # from its first execution until `started_ms`
     around: AroundStep | None = None
     after: frozenset[int] = frozenset()  # completion ids of steps that must have ended before it begins
     is_last_try: bool = False  # only its end is waited for
@@ -129,6 +131,15 @@ class Step(msgspec.Struct, eq=False):
     job: Job | None = None  # in that thread
     cancelled: bool = False
     again: bool = False  # an earlier attempt may have begun it
+    has_begun: bool = False  # its execution no longer waits for a permit or a thread
+    on_end: StepDone | None = None  # of its current owner: an attempt, or the detached steps
+    outcome: tuple[Any, BaseException | None] | None = None  # result or error, if it ended while it was detached
+    proposal: bytes = b""  # the frame with its result, once that was sent
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether the handler has received its result, or has stopped waiting for it."""
+        return self.future is not None and self.future.done()
 
     @property
     def thread_runs(self) -> bool:
@@ -149,9 +160,8 @@ def new_step(
     """As the handler asks for it right now: it gets a copy of the handler's context variables."""
     context = copy_context()
     context.run(CURRENT.set, (invocation, False, completion_id))
-    step = Step(
-        completion_id, kind.name, function, args, kwargs, kind.serde, kind.is_async, kind.is_plain, context, future
-    )
+    name, serde, _, is_async, is_plain, _ = kind
+    step = Step(completion_id, name, function, args, kwargs, serde, is_async, is_plain, context, future, invocation)
     if options:
         step.retry, step.timeout_seconds = options.get("retry"), kind.timeout_seconds
         step.limit = _limit_of(options)
@@ -191,7 +201,7 @@ _here = local()
 
 def step_cancelled() -> bool:
     """For long-running plain ``def`` steps: whether the result is no longer needed, because the step timed out, or its
-    invocation was cancelled or continues elsewhere. A thread can't be stopped from outside::
+    invocation was cancelled or continues in another process. A thread can't be stopped from outside::
 
         def export(rows: list[Row]) -> None:
             for row in rows:
@@ -201,7 +211,7 @@ def step_cancelled() -> bool:
 
     An ``async def`` step is cancelled like any asyncio task."""
     step: Step | None = getattr(_here, "step", None)
-    return step is not None and (_here.job.unwanted or step.future.done())
+    return step is not None and (_here.job.unwanted or step.is_settled)
 
 
 class StepExecutor:
@@ -220,6 +230,7 @@ class StepExecutor:
         self.resources = resources or OpenResources(loop)
         self.watch: StepWatch | None = None
         self.abandoned = AbandonedThreads()
+        self.detached = DetachedSteps(self)
         self._places: WeakKeyDictionary[Limit, asyncio.Semaphore] = WeakKeyDictionary()
 
     @property
@@ -234,7 +245,7 @@ class StepExecutor:
     def start(self, step: Step, done: StepDone) -> None:
         if not step.started_ms:
             step.started_ms = self.now_ms()
-        step.rests = False
+        step.rests = step.has_begun = False
         step.thread = None
         if self.watch is not None:
             done = self.watch.step(step, done)
@@ -267,6 +278,7 @@ class StepExecutor:
         if not (inspect.iscoroutinefunction(step.function) if step.is_async is None else step.is_async):
             self._run_in_thread(step, done)
             return
+        step.has_begun = True
         try:
             awaitable = step.context.run(step.function, *step.args, **step.kwargs)
         except TypeError as error:
@@ -301,6 +313,7 @@ class StepExecutor:
         resources = await self.resources.of(needed_by(step.function, step.args, step.kwargs))
         step.kwargs = {**step.kwargs, **resources}
         if inspect.iscoroutinefunction(step.function):
+            step.has_begun = True
             return await step.function(*step.args, **step.kwargs)
         step.thread = ended = self._loop.create_future()
         # In a copy: this task is in the step's own context, and so may be a thread that was given up.
@@ -320,8 +333,8 @@ class StepExecutor:
             places = self._places[limit] = asyncio.Semaphore(limit.at_once or 1)
         return places
 
-    def later(self, step: Step, delay_ms: int, start: Callable[[Step], None]) -> None:
-        step.task = self._loop.call_later(delay_ms / 1000, start, step)
+    def call_later(self, delay_ms: int, callback: Callable[[], None]) -> Cancellable:
+        return self._loop.call_later(delay_ms / 1000, callback)
 
     def cancel(self, step: Step) -> None:
         """A step that is a task is cancelled; a thread can't be, so its result is dropped."""
@@ -333,9 +346,7 @@ class StepExecutor:
     def _abandon_thread(self, step: Step) -> None:
         if step.job is not None:
             step.job.unwanted = True
-            invocation, _, _ = step.context.get(CURRENT, (None, False, 0))
-            if invocation is not None:
-                self.abandoned.add(invocation.id, step.completion_id, step.job)
+            self.abandoned.add(step.invocation.id, step.completion_id, step.job)
 
     def _run_async(self, step: Step, awaitable: Awaitable[Any], done: StepDone) -> None:
         def finished(task: asyncio.Task[Any]) -> None:
@@ -366,7 +377,7 @@ class StepExecutor:
             nonlocal value, error
             if step.cancelled:
                 return
-            _here.step, _here.job = step, job
+            _here.step, _here.job, step.has_begun = step, job, True
             process = getpid()
             try:
                 value = context.run(step.function, *step.args, **step.kwargs)

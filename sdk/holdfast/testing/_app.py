@@ -13,10 +13,10 @@ from functools import partial
 from typing import Any
 
 from holdfast._handler.attempt import Surroundings
-from holdfast._handler.invocation import CURRENT, Invocation
+from holdfast._handler.invocation import Invocation
 from holdfast._handler.registration import ServiceBase
 from holdfast._handler.resources import OpenResources
-from holdfast._handler.steps import Step, StepDone, StepExecutor
+from holdfast._handler.steps import Cancellable, Step, StepDone, StepExecutor
 from holdfast._handler.telemetry import Telemetry
 from holdfast._handler.threads import WorkerThreads
 from holdfast._schedule_inputs import with_encoded_inputs
@@ -143,12 +143,18 @@ class EngineApp:
         return not self.steps.running and all(served.session.resting for served in self._served.values())
 
     def disconnect(self) -> None:
-        """Leave what was begun for the node: handlers unwind, steps are cancelled."""
+        """Leave what was begun for the node: handlers unwind, and running steps wait for the next attempt."""
         for served in self._served.values():
             served.session.close()
 
     def crash(self) -> None:
         """What handlers and steps were doing is lost, and the node notices."""
+        self.disconnect()
+        self._surroundings.steps.detached.stop_all()
+        self.cut_sessions()
+
+    def cut_sessions(self) -> None:
+        """Replace the sessions, as after a proxy has cut them."""
         self.disconnect()
         process, lost = self._process, [served.node for served in self._served.values()]
         self.connect(process)
@@ -158,14 +164,13 @@ class EngineApp:
 
     def close(self) -> None:
         self.disconnect()
+        self._surroundings.steps.detached.stop_all()
         for threads in self._threads:
             threads.close()
 
     def _dies(self, step: Step) -> bool:
         """Whether the app crashes now that ``step`` has run, before anybody knows; at most once for each."""
-        invocation = step.context[CURRENT][0]
-        assert invocation is not None, "a step belongs to an invocation"
-        which = (invocation.id, step.completion_id)
+        which = (step.invocation.id, step.completion_id)
         if which in self._died_at or self._dice.random() >= self._crash_rate:
             return False
         self._died_at.add(which)
@@ -176,6 +181,9 @@ class EngineApp:
 
     def open(self, address: str, user: StreamUser) -> None:
         self._served[address].node.open(user)
+
+    def broadcast(self, address: str, call: Callable[[NodeSession], None], seconds: float) -> None:
+        call(self._served[address].node)
 
     def withdraw(self, address: str, user: StreamUser) -> None:
         """Nobody waits here."""
@@ -225,8 +233,8 @@ class EngineSteps(StepExecutor):
         self.running[step] = None
         super().start(step, finished)
 
-    def later(self, step: Step, delay_ms: int, start: Callable[[Step], None]) -> None:
-        step.task = self._clock.call_later(delay_ms, lambda: start(step))
+    def call_later(self, delay_ms: int, callback: Callable[[], None]) -> Cancellable:
+        return self._clock.call_later(delay_ms, callback)
 
     def cancel(self, step: Step) -> None:
         self.running.pop(step, None)

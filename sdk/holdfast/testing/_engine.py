@@ -90,8 +90,8 @@ class Engine(Client):
         await self._unwind()
 
     async def crash(self, part: Literal["app", "node"] = "app") -> None:
-        """Kill the app or the node as kill -9 does, and restart it. Steps that the app was running are cancelled and
-        run again; what was recorded stays."""
+        """Kill the app or the node as kill -9 does, and restart it. Running steps are lost with the app and run again,
+        but they outlive the node. What was recorded stays."""
         if part == "app":
             self._driver.app.crash()
         else:

@@ -29,7 +29,7 @@ from holdfast_log.simulation.process import Process
 from holdfast_partition_processor.catalog.catalog import Catalog, Settings
 from holdfast_partition_processor.catalog.registration import RegistrationOutcome, plan_registration
 from holdfast_partition_processor.endpoints.discovery import validate
-from holdfast_partition_processor.invoker.invoker import Invoker, InvokerOptions, Sessions
+from holdfast_partition_processor.invoker.invoker import Invoker, InvokerHost, InvokerOptions, Sessions
 from holdfast_partition_processor.leader.leadership import LeaderDuties
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.leader.timers import DUE_BYTES
@@ -70,6 +70,7 @@ class EngineNode:
         self._sessions = sessions
         self._failed = failed
         self._catalog = Catalog.of((), Settings(retry_max_attempts=ATTEMPTS_MAX))
+        self._invoker: Invoker | None = None
         self.process.run(self._start)
 
     def _start(self) -> None:
@@ -103,9 +104,14 @@ class EngineNode:
 
     def _duties(self, processor: PartitionProcessor) -> LeaderDuties:
         options = InvokerOptions(hold_seconds=0.0, run_hold_seconds=0.0)  # Time stands still while they would wait.
+
+        def invoker(host: InvokerHost) -> Invoker:
+            self._invoker = Invoker(host, self._sessions, lambda: self._catalog, options)
+            return self._invoker
+
         return LeaderDuties(
             processor,
-            invoker=lambda host: Invoker(host, self._sessions, lambda: self._catalog, options),
+            invoker=invoker,
             courier=self._router.deliver,
             catalog=lambda: self._catalog,
         )
@@ -127,9 +133,9 @@ class EngineNode:
         return self._processor.storage
 
     def next_ms(self) -> int | None:
-        """When the next durable timer is due."""
-        first = next(iter(self.storage.scan(t.TIMERS, b"", limit=1)), None)
-        return None if first is None else int.from_bytes(first[0][:DUE_BYTES], "big")
+        """When the next durable timer, or the next retry of a step, is due."""
+        due = [int.from_bytes(key[:DUE_BYTES], "big") for key, _ in self.storage.scan(t.TIMERS, b"", limit=1)]
+        return min(due + ([] if self._invoker is None else self._invoker.retries_due_ms()), default=None)
 
     def paused(self) -> list[str]:
         """Invocations that used up their attempts, each with its last error."""

@@ -176,19 +176,20 @@ def test_a_limit_may_be_named_by_a_number_and_be_a_quotient() -> None:
 
 def test_a_step_that_is_given_up_before_its_turn_leaves_its_limit() -> None:
     """Else what undoes it could wait for ever for the place that it holds."""
-    owner, executor = Mock(), Mock(result_bytes_max=1_000, now_ms=lambda: 0)
-    steps = AttemptSteps(owner, executor, Mock(), Mock(), 1_000)
+    owner, executor = Mock(node_retries_steps=False), Mock(result_bytes_max=1_000, now_ms=lambda: 0)
+    executor.detached.owners = {}
+    steps = AttemptSteps(owner, executor, Mock(), 1_000)
 
     def step(number: int, **more: Any) -> Step:
-        return Step(number, "s", print, (), {}, Mock(), False, True, copy_context(), Mock(), **more)
+        return Step(number, "s", print, (), {}, Mock(), False, True, copy_context(), Mock(), Mock(), **more)
 
     limited, beside = step(1, limit=Limit(1, "bank")), step(2)
     steps.start([limited, beside])
     steps.admitted(1)
     _, done = executor.start.call_args.args
     done(limited, None, OSError("busy"))
-    _, _, again = executor.later.call_args.args
-    again(limited)
+    _, again = executor.call_later.call_args.args
+    again()
     assert [call.kwargs["wanted"] for call in owner.tell_limit.call_args_list] == [True, False, True]
     undo = step(3, after=frozenset({1}))
     steps.start([undo])

@@ -1,0 +1,34 @@
+"""What tests of steps do to an engine beyond its public methods."""
+
+from __future__ import annotations
+
+import asyncio
+
+from holdfast.testing import Engine
+from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.invocation import Invocation
+from holdfast_proto.identifiers import decode_invocation_id
+
+
+async def pass_time(engine: Engine, seconds: float) -> None:
+    """Let time pass although steps run, which `Engine.advance` would wait for."""
+    driver = engine._driver
+    end_ms = driver.clock.now_ms() + int(seconds * 1000)
+    while True:
+        for _ in range(20):
+            await asyncio.sleep(0)
+        if driver.clock.now_ms() >= end_ms:
+            return
+        driver._go_to(min(driver._next_ms() or end_ms, end_ms, driver.clock.now_ms() + 1000))
+
+
+def submit(engine: Engine, command: type, invocation_id: str) -> None:
+    """Propose an operator's command for one invocation."""
+    driver = engine._driver
+    driver.node.process.run(lambda: driver.node._processor.submit(command(decode_invocation_id(invocation_id))))
+    driver.clock.scheduler.run(0.0)
+    driver.wake()
+
+
+def row_of(engine: Engine, invocation_id: str) -> Invocation:
+    return engine._driver.node.storage.get(t.INVOCATIONS, b"", t.sortable_id(decode_invocation_id(invocation_id)))

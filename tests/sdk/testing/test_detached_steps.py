@@ -1,0 +1,256 @@
+"""A running step outlives its attempt."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from datetime import timedelta
+
+import pytest
+
+from holdfast import Context, Limit, RetryPolicy, Service, TerminalError, emit, step_cancelled
+from holdfast._handler import emitter
+from holdfast.testing import Engine
+from holdfast_partition_processor.model import command as c
+from tests.sdk.testing.step_tools import pass_time, submit
+from tests.sdk.testing.test_limit_rules import usage
+from tests.waiting import until
+
+
+class Gate:
+    """Steps that run until the test lets them end."""
+
+    def __init__(self) -> None:
+        self.begun = self.ended = self.stopped = 0
+        self.open = threading.Event()
+
+    async def waits(self) -> str:
+        self.begun += 1
+        try:
+            await until(self.open.is_set)
+        except asyncio.CancelledError:
+            self.stopped += 1
+            raise
+        self.ended += 1
+        return "done"
+
+    def blocks(self) -> str:
+        self.begun += 1
+        while not self.open.wait(0.001):
+            if step_cancelled():
+                self.stopped += 1
+                return "stopped"
+        self.ended += 1
+        return "done"
+
+
+def serving(function, step=None, **options):
+    service = Service("worker")
+
+    @service.handler(**options)
+    async def do(ctx: Context) -> str:
+        return await ctx.step(**(step or {}))(function)
+
+    return service, do
+
+
+async def start(engine: Engine, handler, gate: Gate):
+    """Send a call, and wait until its step runs and the step's command is stored."""
+    handle = await engine.send(handler)
+    await until(lambda: gate.begun == 1)
+    await flush(engine)
+    return handle
+
+
+async def flush(engine: Engine) -> None:
+    for served in engine._driver.app._served.values():
+        for attempt in served.session._attempts:
+            attempt.let_go()
+    await pass_time(engine, 0)
+
+
+async def interrupt(engine: Engine, how: str) -> None:
+    if how == "node":
+        await engine.crash("node")
+    elif how == "session":
+        engine._driver.app.cut_sessions()
+    else:  # The node is gone, and the app has not noticed.
+        engine._driver.node.end()
+        engine._driver._start_node()
+        engine._driver.wake()
+    await pass_time(engine, 0)
+
+
+@pytest.mark.parametrize("kind", ["waits", "blocks"])
+@pytest.mark.parametrize("how", ["node", "session", "unnoticed"])
+@pytest.mark.parametrize("replay", ["always", "never"])
+async def test_a_running_step_is_not_run_again(kind, how, replay) -> None:
+    gate = Gate()
+    service, do = serving(getattr(gate, kind))
+    async with Engine([service], replay=replay) as engine:
+        handle = await start(engine, do, gate)
+        for _ in range(3):
+            await interrupt(engine, how)
+            await pass_time(engine, 5)
+        gate.open.set()
+        assert await handle.result() == "done"
+        assert (gate.begun, gate.stopped) == (1, 0)
+
+
+async def test_a_step_is_lost_with_its_app() -> None:
+    gate = Gate()
+    service, do = serving(gate.waits)
+    async with Engine([service]) as engine:
+        handle = await start(engine, do, gate)
+        await engine.crash("app")
+        gate.open.set()
+        assert await handle.result() == "done"
+        assert (gate.begun, gate.stopped) == (2, 1)
+
+
+async def test_a_result_waits_for_a_late_attempt() -> None:
+    gate = Gate()
+    service, do = serving(gate.waits, retry=RetryPolicy(initial_interval=300, max_interval=300))
+    async with Engine([service]) as engine:
+        handle = await start(engine, do, gate)
+        await interrupt(engine, "session")
+        gate.open.set()
+        assert await handle.result() == "done"
+        assert gate.begun == 1
+
+
+@pytest.mark.parametrize(("argument", "executions"), [(lambda run: 7, [7]), (lambda run: run, [1, 2])])
+async def test_a_result_that_never_reached_the_node_is_used_only_for_the_same_arguments(argument, executions) -> None:
+    service, runs, seen = Service("worker"), [], []
+
+    async def double(number: int) -> int:
+        seen.append(number)
+        return 2 * number
+
+    @service.handler
+    async def do(ctx: Context) -> int:
+        runs.append(None)
+        if len(runs) == 1:
+            engine._driver.app._served["127.0.0.1:9080"].node.receive = lambda flush: None
+        return await ctx.run(double, argument(len(runs)))
+
+    async with Engine([service], replay="never") as engine:
+        handle = await engine.send(do)
+        await until(lambda: seen)
+        await pass_time(engine, 0)
+        await engine.crash("node")
+        assert await handle.result() == 2 * executions[-1]
+        assert (len(runs), seen) == (2, executions)
+
+
+async def test_a_step_is_not_adopted_across_a_checkpoint() -> None:
+    service, gate, seen = Service("worker"), Gate(), []
+
+    async def work(round: int) -> int:
+        seen.append(round)
+        if round == 0:
+            await gate.waits()
+        return round
+
+    @service.handler
+    async def do(ctx: Context, round: int = 0) -> int:
+        return await ctx.run(work, round)
+
+    async with Engine([service], replay="never") as engine:
+        handle = await start(engine, do, gate)
+        await interrupt(engine, "session")
+        # As if another process had reached a checkpoint meanwhile, which gives the invocation a new seed.
+        engine._driver.app.steps.detached._entries[handle.id].invocation.random_seed += 1
+        await pass_time(engine, 5)
+        await until(lambda: (gate.stopped, gate.begun) == (1, 2))
+
+
+@pytest.mark.parametrize("kind", ["waits", "blocks"])
+async def test_a_step_without_an_attempt_is_cancelled_after_a_minute(kind) -> None:
+    gate = Gate()
+    service, do = serving(getattr(gate, kind), retry=RetryPolicy(initial_interval=300, max_interval=300))
+    async with Engine([service]) as engine:
+        await start(engine, do, gate)
+        await interrupt(engine, "session")
+        await pass_time(engine, 59)
+        assert gate.stopped == 0
+        await pass_time(engine, 2)
+        await until(lambda: gate.stopped == 1)
+
+
+@pytest.mark.parametrize("kind", ["waits", "blocks"])
+@pytest.mark.parametrize("command", [c.Cancel, c.Kill])
+@pytest.mark.parametrize("seconds", [0, 5], ids=["detached", "adopted"])
+async def test_cancel_and_kill_reach_the_step(kind, command, seconds) -> None:
+    gate = Gate()
+    service, do = serving(getattr(gate, kind), {"limit": Limit(1, "bank")}, journal_retention=timedelta(1))
+    async with Engine([service], replay="never") as engine:
+        handle = await start(engine, do, gate)
+        await interrupt(engine, "session")
+        await pass_time(engine, seconds)
+        submit(engine, command, handle.id)
+        await until(lambda: gate.stopped == 1)
+        with pytest.raises(TerminalError, match=r"cancelled|killed"):
+            await handle.result()
+        await until(lambda: usage(engine, "bank") == (0, 0))
+        assert gate.begun == 1
+
+
+@pytest.mark.parametrize("how", ["node", "session"])
+@pytest.mark.parametrize(
+    ("step", "handler"),
+    [({"limit": Limit(1, "bank")}, {}), ({"limit": Limit(1)}, {}), ({}, {"limit": Limit(1, "bank")})],
+)
+async def test_the_step_keeps_its_permit(how, step, handler) -> None:
+    gate = Gate()
+    service, do = serving(gate.waits, step, **handler)
+    async with Engine([service], replay="never") as engine:
+        first = await start(engine, do, gate)
+        second = await engine.send(do)
+        await flush(engine)
+        await interrupt(engine, how)
+        await pass_time(engine, 90)
+        assert (gate.begun, gate.stopped) == (1, 0)
+        gate.open.set()
+        assert [await first.result(), await second.result()] == ["done", "done"]
+        await engine.settle()
+        assert (gate.begun, usage(engine, "bank")) == (2, (0, 0))
+
+
+async def test_cut_sessions_do_not_use_up_the_attempts_of_a_long_step() -> None:
+    gate = Gate()
+    service, do = serving(gate.waits, retry=RetryPolicy(max_attempts=2), on_max_attempts="kill")
+    async with Engine([service], replay="never") as engine:
+        handle = await start(engine, do, gate)
+        for _ in range(5):
+            await interrupt(engine, "session")
+            await pass_time(engine, 1)
+        gate.open.set()
+        assert await handle.result() == "done"
+        assert gate.begun == 1
+
+
+@pytest.mark.parametrize(("kept_bytes", "executions"), [(emitter.RESENT_BYTES_MAX, 1), (40, 2)])
+async def test_readers_get_each_item_of_the_step_once(kept_bytes, executions, monkeypatch) -> None:
+    monkeypatch.setattr(emitter, "RESENT_BYTES_MAX", kept_bytes)
+    gate, detached, adopted = Gate(), asyncio.Event(), asyncio.Event()
+
+    async def tell() -> str:
+        gate.begun += 1
+        await emit("before")
+        await detached.wait()
+        await emit("between")
+        await adopted.wait()
+        await emit("after")
+        return "done"
+
+    service, do = serving(tell)
+    async with Engine([service], replay="never") as engine:
+        handle = await start(engine, do, gate)
+        await interrupt(engine, "session")
+        detached.set()
+        await pass_time(engine, 5)
+        adopted.set()
+        assert await handle.result() == "done"
+        assert [item async for item in handle.stream(str)] == ["before", "between", "after"]
+        assert gate.begun == executions

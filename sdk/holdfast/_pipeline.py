@@ -2,16 +2,16 @@
 
 The node opens their streams directly after each other, and each names the one before in `Open.predecessor`. An attempt
 waits here until its predecessor has sent End. If the predecessor ends in another way, the node resets the attempt.
+Pipelines run in the process's time slices, so that slow handlers hold up neither the answers ahead nor other calls.
 """
 
 from __future__ import annotations
 
-import asyncio
 from collections import deque
 from collections.abc import Callable
 from typing import Protocol
 
-from holdfast._handler.attempt import Attempt
+from holdfast._handler.attempt import Attempt, Surroundings
 from holdfast._handler.state import StateSnapshot
 
 DECLINED = 409
@@ -38,10 +38,11 @@ class Link:
 class Pipelines:
     """The pipelines of one session."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, on_started: Callable[[], object]) -> None:
-        self.ready: deque[Attempt] = deque()
-        """Attempts that have their state, and are started when their predecessor's call stack has unwound."""
-        self._loop = loop
+    def __init__(self, surroundings: Surroundings, on_started: Callable[[], object]) -> None:
+        self.ready: deque[tuple[Attempt, StateSnapshot]] = deque()
+        """Attempts whose predecessor has ended, with its state. They wait for a later iteration of the loop."""
+        self._loop = surroundings.loop
+        self._slices = surroundings.slices
         self._on_started = on_started
         self._last_id = 0
         self._last = Link()
@@ -52,10 +53,12 @@ class Pipelines:
             assert stream.attempt is not None
             if predecessor != self._last_id:
                 stream.refuse(DECLINED, f"stream {predecessor} was not opened directly before")
-            elif self._last.state is not None:
-                stream.attempt.inherit(self._last.state)
-            else:
+            elif self._last.state is None:
                 self._last.successor = stream
+            elif self._slices.must_yield(self._start_ready):
+                self.ready.append((stream.attempt, self._last.state))
+            else:
+                stream.attempt.inherit(self._last.state)
         self._last_id, self._last = stream_id, Link()
         return self._last
 
@@ -70,15 +73,14 @@ class Pipelines:
         elif successor is None:
             link.state = state
         elif successor.attempt is not None:
-            successor.attempt.inherit(state)
             if not self.ready:
                 self._loop.call_soon(self._start_ready)
-            self.ready.append(successor.attempt)
+            self.ready.append((successor.attempt, state))
 
     def _start_ready(self) -> None:
-        while self.ready:
-            try:
-                self.ready[0].advance()
-            finally:
-                self.ready.popleft()
+        while self.ready and not self._slices.must_yield(self._start_ready):
+            attempt, state = self.ready[0]  # It stays in the queue, so that `ended` schedules no second callback.
+            attempt.inherit(state)
+            attempt.advance()
+            self.ready.popleft()
         self._on_started()

@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+import asyncio
+from functools import partial
+from types import SimpleNamespace
+
 import pytest
 from msgspec.structs import replace
 
-from holdfast import ObjectContext, TerminalError, VirtualObject, _session
+from holdfast import Interceptor, ObjectContext, TerminalError, VirtualObject, _session
 from holdfast.testing import Engine
-from holdfast_partition_processor.invoker.invoker import InvokerOptions
+from holdfast_partition_processor.invoker.invoker import Invoker, InvokerOptions
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import flow
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.invocation import Status
+from holdfast_partition_processor.model.trace import TraceContext, context_headers
 from holdfast_proto.identifiers import decode_invocation_id
+from tests.sdk.testing.test_codec import Scrambled
 
 
 class Account:
@@ -118,6 +124,25 @@ async def test_queued_calls_share_log_entries_and_each_body_runs_once():
         assert account.bodies == names
 
 
+async def test_slow_handlers_do_not_hold_up_the_answers_ahead_of_them():
+    account = Account()
+    async with Engine([account.service], replay="never") as engine:
+        calls = await account.queue(engine, "a", "b", "c", "d")
+        (served,) = engine._driver.app._served.values()
+        served.session.surroundings.slices._monotonic_ms = lambda: 1_000 * len(account.bodies)
+        loop, iterations = asyncio.get_running_loop(), []
+
+        def watch():
+            iterations.append(len(account.bodies))
+            if len(account.bodies) < 4:
+                loop.call_soon(watch)
+
+        watch()
+        await account.release()
+        assert await results(calls) == ["a", "ab", "abc", "abcd"]
+        assert {2, 3} <= set(iterations)
+
+
 async def test_an_app_that_does_not_offer_pipelining_gets_one_call_at_a_time(monkeypatch):
     monkeypatch.setattr(_session, "LIMITS", replace(_session.LIMITS, pipelines=False))
     account = Account()
@@ -133,11 +158,11 @@ async def test_an_app_that_does_not_offer_pipelining_gets_one_call_at_a_time(mon
 @pytest.mark.parametrize("lazy_state", [False, True])
 @pytest.mark.parametrize("kind", ["step", "sleep", "refuse", "many", "large"])
 async def test_every_kind_of_handler_runs_once_and_in_order(kind, lazy_state):
-    account, names = Account(lazy_state=lazy_state), ["a", f"b {kind}", "C", f"d {kind}", "e"]
+    account, names = Account(lazy_state=lazy_state), ["a", f"b {kind}", "c", "D", f"e {kind}"]
     async with Engine([account.service], replay="never") as engine:
         calls = await account.queue(engine, *names)
         await account.release()
-        assert [each.lstrip("!") for each in await results(calls)] == ["a", "ab", "abC", "abCd", "abCde"]
+        assert [each.lstrip("!") for each in await results(calls)] == ["a", "ab", "abc", "abcD", "abcDe"]
         assert account.bodies == names
 
 
@@ -291,3 +316,38 @@ async def test_a_pipeline_counts_as_one_attempt(monkeypatch):
         await engine.settle()
         assert account.bodies == ["a wait", "b step", "c", "z"]
         assert node._processor._duties._invoker.in_flight == 0
+
+
+async def test_interceptors_and_a_codec_apply_to_each_call():
+    class Shouting(Interceptor):
+        async def handler(self, ctx, call, proceed):
+            result = await proceed()
+            return result and result.upper()
+
+    account = Account()
+    async with Engine([account.service], replay="never", codec=Scrambled(), interceptors=[Shouting()]) as engine:
+        calls = await account.queue(engine, "a", "b step", "c")
+        await account.release()
+        assert await results(calls) == ["A", "AB", "ABC"]
+        assert await engine.call(account.add, "d") == "ABCD"
+
+
+@pytest.mark.parametrize("is_interrupted", [False, True])
+async def test_each_call_has_its_spans_once(monkeypatch, is_interrupted):
+    spans = []
+    monkeypatch.setattr("holdfast.testing._node.Invoker", partial(Invoker, spans=SimpleNamespace(add=spans.append)))
+    account, target = Account(), c.Target("account", "add", "k", c.HandlerType.EXCLUSIVE)
+    async with Engine([account.service], replay="never") as engine:
+        await account.queue(engine)
+        node = engine._driver.node
+        for name in b"abc":
+            context = TraceContext(bytes([name] * 16), bytes([name] * 8), 1, "")
+            body = context_headers(context) + b'\x72\x05\x0a\x03"%c"' % name
+            node.process.run(partial(node._processor.submit, c.Invoke(bytes([name] * 24), target, body)))
+        if is_interrupted:
+            account.submit_after_body("c", c.EditState("account", "k", (), (), False))
+        await account.release()
+        assert account.bodies == ["a", "b", "c", "b", "c"][: 5 if is_interrupted else 3]
+        found = sorted((span.context.trace_id[:1], span.name.split()[0]) for span in spans)
+        kinds = ("invocation-attempt", "invocation-end", "invocation-start")
+        assert found == [(name, kind) for name in (b"a", b"b", b"c") for kind in kinds]

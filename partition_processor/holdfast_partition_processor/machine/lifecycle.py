@@ -137,6 +137,9 @@ def admit(turn: Turn, live: Live) -> None:
 
 def start_attempt(turn: Turn, live: Live, **changes: Any) -> None:
     """Unless a limit is in the way: then as soon as there is room."""
+    row = live.row
+    if row.status is Status.BACKING_OFF and row.detached_until_ms and limits.holds_stopped_limit(turn, row):
+        live.save(turn, Status.BACKING_OFF, detached_until_ms=0)  # This releases the permits, so the retry queues.
     if live.row.status is Status.INVOKED or live.row.detached_until_ms:  # It holds its permits.
         _start_attempt(turn, live, **changes)
     else:

@@ -108,13 +108,24 @@ def keep_until_stopped(turn: Turn, row: Invocation, held: int) -> int:
 
     The last permit has just been granted, so it is not checked. The others may be as old as the wait for it."""
     assert row.flow is not None
-    book, uses = turn.limit_rules, row.flow.uses[:held]
+    uses = row.flow.uses[:held]
     for kept, use in enumerate(uses[:-1]):
-        if book is not None and book.use(use.name).limit.at_once == 0:
+        if _is_stopped(turn, use.name):
             for released in uses[kept:]:
                 send(turn, c.LeaveLimit(limit_id(released.name)))
             return kept
     return held
+
+
+def holds_stopped_limit(turn: Turn, row: Invocation) -> bool:
+    """Return whether ``row``, or one of its steps, holds a permit of a limit that the current rules set to 0."""
+    uses = () if row.flow is None else row.flow.uses[: row.room]
+    names = [use.name for use in uses] + [room.name for room in row.steps if not room.waits_since_ms]
+    return any(_is_stopped(turn, name) for name in names)
+
+
+def _is_stopped(turn: Turn, name: str) -> bool:
+    return turn.limit_rules is not None and turn.limit_rules.use(name).limit.at_once == 0
 
 
 def leave_step(turn: Turn, who: bytes, room: StepRoom) -> None:

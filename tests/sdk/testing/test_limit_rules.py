@@ -112,6 +112,32 @@ async def test_a_limit_of_zero_stops_a_call_that_holds_its_permit_and_waits_for_
         await until(lambda: work.begun == ["ada", "eve", "bob"])
 
 
+@pytest.mark.parametrize(("of_handler", "of_step"), [(Limit(5, "model"), None), ([], Limit(5, "model"))])
+async def test_a_limit_of_zero_stops_the_retry_after_a_crash_of_the_app(of_handler, of_step) -> None:
+    work, service = Work(), Service("worker")
+
+    @service.handler(limit=of_handler)
+    async def do(ctx: Context) -> None:
+        await ctx.step(limit=of_step)(work.do, "step")
+
+    async with Engine([service]) as engine:
+        sent = await engine.send(do)
+
+        def is_step_stored() -> bool:
+            engine._driver.clock.scheduler.run(0.1)  # App and node hold a step's command back for a moment.
+            [(_, row)] = engine._driver.node.storage.scan(t.INVOCATIONS, b"")
+            return row.commands > 1 and work.begun == ["step"]
+
+        await until(is_step_stored)
+        set_rule(engine, "model", flow.Limit(0))
+        await engine.crash()
+        work.finish()
+        await engine.advance("10m")
+        assert work.begun == ["step"]
+        set_rule(engine, "model", None)
+        await sent.result()
+
+
 async def test_priorities_hold_for_calls_that_found_their_app_down(monkeypatch) -> None:
     work = Work()
     service, do = worker(work, limit=1, retry=EVERY_MINUTE)

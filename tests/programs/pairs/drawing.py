@@ -15,7 +15,7 @@ from tests.programs.pairs import scenario as s
 INGREDIENTS = (
     "by_name", "tenant", "paced", "own", "step_limits", "rules", "backlog", "expires", "threads", "calls", "schedules",
     "backfill", "streams", "checkpoints", "signals", "state", "scopes", "retries", "cancel", "deploy", "app_away",
-    "node_down", "concurrency", "delays",
+    "node_down", "concurrency", "delays", "pause",
 )  # fmt: skip
 SECONDS = 60
 """The timeline's length."""
@@ -49,6 +49,7 @@ class _Drawing:
         return s.Scenario(
             seed=self._seed,
             partitions=rng.choice((1, 4)),
+            sync_seconds=rng.choice((0.0, 0.0001)),
             has_codec=rng.random() < 0.5,
             inactivity_seconds=rng.choice((0, 3, 60)),
             scope_at_once=rng.randint(1, 2),
@@ -212,6 +213,16 @@ class _Drawing:
             self._plan(self._second(), s.AppAway(rng.choice((0, 3, 10, 10, 45))))
         for _ in range(self._count("node_down", 2)):
             self._plan(self._second(), s.NodeDown(rng.choice((0, 0, 7, 23, 87))))
+        for _ in range(self._count("cancel", 3)):
+            self._plan(self._second(), s.CancelAny(rng.random()))
+        for _ in range(self._count("pause", 1)):
+            second = self._second()
+            self._plan(second, s.PauseAll(True))
+            self._plan(second + rng.randint(1, 15), s.PauseAll(False))
         for schedule in schedules:
+            if self._sometimes("pause", 0.4):
+                second = self._second()
+                self._plan(second, s.PauseSchedule(schedule.call.name, True))
+                self._plan(second + rng.randint(1, 25), s.PauseSchedule(schedule.call.name, False))
             if self._sometimes("backfill", 0.5):
                 self._plan(self._second(), s.Backfill(schedule.call.name, rng.randint(1, 4), rng.random() < 0.3))

@@ -121,8 +121,18 @@ class History:
         """Whether the app or the node was killed, or was down, at some time in this period."""
         return any(crash.touches(start, end) for crash in self.crashes)
 
+    def lost_its_app(self, span: Span) -> bool:
+        """Whether an attempt or a step ended because the app was killed."""
+        return any(abs(absence.start - span.end) < INSTANT for absence in self.app_absences)
+
     def done(self, kind: type[Any]) -> list[tuple[float, Any]]:
         return [(time, action) for time, action in self.actions if isinstance(action, kind)]
+
+    def pauses(self, schedule: str = "") -> list[Span]:
+        """When a schedule was paused, or without a name, all invocations."""
+        actions = self.done(s.PauseSchedule if schedule else s.PauseAll)
+        times = [time for time, action in actions if not schedule or action.schedule == schedule]
+        return [Span(start, end) for start, end in zip(times[::2], times[1::2], strict=True)]
 
     def call(self, name: str) -> s.Call:
         """The call and program that an invocation's name stands for."""

@@ -18,7 +18,7 @@ JITTER = 0.5
 
 def check(history: History) -> Iterator[Violation]:
     for name, call, invocation in history.calls():
-        for each in (_outcome, _expiry, _cancellation, _results, _signals, _stream, _retries, _versions):
+        for each in (_outcome, _pause, _expiry, _cancellation, _results, _signals, _stream, _retries, _versions):
             for violated, detail in each(history, name, call, invocation):
                 yield Violation(violated, f"{name}: {detail}")
     if history.scenario.has_codec:
@@ -39,16 +39,31 @@ def _outcome(history: History, name: str, call: s.Call, invocation: Invocation) 
     elif invocation.ended == math.inf:
         yield "call.ends", f"accepted at {invocation.accepted:g}, with {len(invocation.attempts)} attempts"
     elif invocation.failure is not None:
-        is_superseded = any(
-            name.startswith(f"{each.call.name}@") and each.overlap == "cancel" for each in history.scenario.schedules
-        )
         has_reason = (
-            (invocation.failure == CANCELLED and (root.cancelled is not None or is_superseded))
+            (invocation.failure == CANCELLED and _cancellations(history, name) > 0)
             or (invocation.failure == KILLED and root.killed is not None)
             or (invocation.failure[0] == EXPIRED and call.expires_seconds is not None)
         )
         if not has_reason:
             yield "call.succeeds", f"it failed with {invocation.failure}"
+
+
+def _cancellations(history: History, name: str) -> int:
+    """How many cancellations may reach a call: from its caller, as the failure of a callee, or from its schedule."""
+    root = root_of(name)
+    ordered = sum(root_of(other) == root and each.cancelled is not None for other, each in history.invocations.items())
+    schedules = history.scenario.schedules
+    return ordered + any(root.startswith(f"{each.call.name}@") and each.overlap == "cancel" for each in schedules)
+
+
+def _pause(history: History, name: str, call: s.Call, invocation: Invocation) -> Findings:
+    """A paused call starts no attempt, unless it is cancelled, or its running attempt is restarted after a crash."""
+    for pause in history.pauses():
+        if invocation.began < pause.start - INSTANT and not _cancellations(history, name):
+            for attempt in invocation.attempts:
+                is_restarted = any(outage.touches(attempt.start, attempt.start) for outage in history.node_outages)
+                if pause.start + INSTANT < attempt.start < pause.end - INSTANT and not is_restarted:
+                    yield "pause.holds", f"paused at {pause}, it ran at {attempt}"
 
 
 def _expiry(history: History, name: str, call: s.Call, invocation: Invocation) -> Findings:
@@ -66,7 +81,8 @@ def _expiry(history: History, name: str, call: s.Call, invocation: Invocation) -
 
 
 def _cancellation(history: History, name: str, call: s.Call, invocation: Invocation) -> Findings:
-    """A cancelled call compensates and gets no further; a killed one runs no more code."""
+    """A cancelled call compensates and gets no further; a killed one runs no more code. A second
+    cancellation may interrupt the compensation."""
     root = history.invocations[root_of(name)]
     killed = root.killed
     if killed is not None and invocation.ended > killed + INSTANT and not history.is_disturbed(killed, killed):
@@ -75,7 +91,7 @@ def _cancellation(history: History, name: str, call: s.Call, invocation: Invocat
         each.start < invocation.ended - INSTANT and not history.is_disturbed(each.start, each.start)
         for each in invocation.attempts
     )
-    if invocation.failure == CANCELLED and has_run and not invocation.undone:
+    if invocation.failure == CANCELLED and has_run and not invocation.undone and _cancellations(history, name) == 1:
         yield "cancel.compensates", f"it ran from {invocation.began:g} and was cancelled without its compensation"
     if invocation.undone and invocation.failure not in (CANCELLED, KILLED) and invocation.ended < math.inf:
         yield "cancel.is_the_outcome", f"it compensated, and then ended with {invocation.results or invocation.failure}"
@@ -159,7 +175,8 @@ def _stream(history: History, name: str, call: s.Call, invocation: Invocation) -
 
 
 def _retries(history: History, name: str, call: s.Call, invocation: Invocation) -> Findings:
-    """A failed step backs off, and runs as often as its policy says. An absent app uses up no attempts."""
+    """A failed step backs off, and runs as often as its policy says. An absent app uses up no attempts.
+    Resuming an invocation retries it at once, and starts its count again."""
     is_cancelled = any(attempt.saw_cancellation for attempt in invocation.attempts)
     for earlier, later in pairwise(sorted(invocation.executions, key=lambda each: each.index)):
         if earlier.index != later.index or earlier.work.times_out or is_cancelled:
@@ -167,14 +184,21 @@ def _retries(history: History, name: str, call: s.Call, invocation: Invocation) 
         is_lost = history.is_disturbed(earlier.end, earlier.end)
         if earlier.outcome == "succeeded" and not history.is_disturbed(earlier.start, earlier.end):
             yield "step.runs_once", f"it succeeded at {earlier} and ran again at {later}, without a crash"
-        if earlier.outcome == "failed" and not is_lost and later.start < earlier.end + BACKOFF_SECONDS * JITTER:
+        is_resumed = any(pause.touches(later.start, later.start) for pause in history.pauses())
+        if (
+            earlier.outcome == "failed"
+            and not is_lost
+            and not is_resumed
+            and later.start < earlier.end + BACKOFF_SECONDS * JITTER
+        ):
             yield "retry.backs_off", f"it failed at {earlier} and ran again at {later}"
     for index, work in enumerate(call.operations):
         if invocation.results is not None and isinstance(work, s.Work) and work.attempts_max is not None:
             visits = [visit for visit in invocation.visits if visit.index == index]
             crashes = sum(history.is_disturbed(visit.end, visit.end) for visit in visits)
             executions = sum(each.index == index for each in invocation.executions)
-            if abs(executions - work.attempts_max) > crashes:
+            is_resumed = any(pause.touches(visits[0].start, visits[-1].end) for pause in history.pauses())
+            if abs(executions - work.attempts_max) > crashes and not is_resumed:
                 yield "retry.max_attempts", f"{executions} executions and {crashes} crashes for {work}"
 
 

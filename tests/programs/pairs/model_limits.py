@@ -14,10 +14,21 @@ from itertools import pairwise
 from typing import Literal
 
 from tests.programs.pairs import scenario as s
-from tests.programs.pairs.history import INSTANT, Attempt, History, Invocation, Span, Violation, values_during
+from tests.programs.pairs.history import (
+    INSTANT,
+    Attempt,
+    Execution,
+    History,
+    Invocation,
+    Span,
+    Violation,
+    values_during,
+)
 
 IDLE_SECONDS_MAX = 5
 """How long a call may wait although its limit has room. A call that backs off needs about 2 s to notice."""
+KEPT_SECONDS = 60
+"""For so long a call keeps its permits after its app was lost, since its steps might still be running."""
 PRIORITIES = {"high": 2, "normal": 3, "low": 4}
 LOWER_PRIORITY_EVERY = 10
 """One permit in ten goes to lower priorities."""
@@ -58,7 +69,7 @@ class Usage:
         self.blocked_callers: list[tuple[str, Span]] = []
         """Holders that only wait for a call, which in turn waits for this limit."""
         self.possible_holders: list[tuple[str, Span]] = []
-        """Calls with several limits, which may hold this one while they wait for another."""
+        """Calls that may hold a permit without running: while they wait for another limit, or have lost their app."""
 
     def sizes(self, start: float, end: float) -> list[int]:
         return values_during(self._sizes, start, end)
@@ -124,7 +135,8 @@ def _never_idle(history: History, usage: Usage) -> Findings:
             each.name for each in usage.at(time) if each.kind == "attempt"
         }
         size = min(usage.sizes(time, time))
-        if len(holders) + len(possible) >= size or history.is_disturbed(period.start, period.end):
+        is_paused = any(pause.touches(period.start, period.end) for pause in history.pauses())
+        if len(holders) + len(possible) >= size or history.is_disturbed(period.start, period.end) or is_paused:
             idle.clear()
             continue
         for waiter in usage.waiters:
@@ -139,8 +151,12 @@ def _never_idle(history: History, usage: Usage) -> Findings:
 def _in_order(history: History, usage: Usage) -> Findings:
     """Calls and steps are served by priority, and in turns by fairness key."""
     for waiter in usage.waiters:
-        # After a crash the order is promised once all calls have finished backing off.
-        recovered = [crash.end + IDLE_SECONDS_MAX for crash in history.crashes if crash.start <= waiter.end + INSTANT]
+        # After a crash or a pause the order is promised once all calls have finished backing off.
+        recovered = [
+            crash.end + IDLE_SECONDS_MAX
+            for crash in history.crashes + history.pauses()
+            if crash.start <= waiter.end + INSTANT
+        ]
         during = Span(max([waiter.start, *recovered]) + INSTANT, waiter.end - INSTANT)
         exceptions = 1 + math.ceil(sum(during.covers(each.start) for each in usage.holders) / LOWER_PRIORITY_EVERY)
         peers = [each for each in usage.waiters if each is not waiter]
@@ -225,7 +241,12 @@ def usages(history: History) -> list[Usage]:
                 ready[name], until, name=name, call=call, is_step=False, is_served=bool(invocation.attempts)
             )
             usage_of(call.limits[0]).waiters.append(waiter)
-        _add_steps(usage_of, name, call, invocation)
+        _add_steps(history, usage_of, name, call, invocation)
+        for before, after in pairwise([*invocation.attempts, Span(invocation.ended)]):
+            if history.lost_its_app(before):
+                kept = Span(before.end, min(after.start, before.end + KEPT_SECONDS))
+                for limit in {*call.limits, *(each.work.limit for each in invocation.executions)} - {""}:
+                    usage_of(limit).possible_holders.append((name, kept))
     for usage in found.values():
         usage.blocked_callers = list(_blocked_callers(history, usage))
     return list(found.values())
@@ -251,7 +272,7 @@ def _ready_times(history: History) -> dict[str, float]:
 
 def _attempts_as_holders(history: History, name: str, call: s.Call, invocation: Invocation) -> Iterator[Holder]:
     """An attempt may have got its permit before it started: from the attempt that ended in the same instant, before
-    the node was restarted, or while it waited for another limit."""
+    the node was restarted or the app was killed, or while it waited for another limit."""
     granted = math.inf
     for before, attempt in zip([None, *invocation.attempts], invocation.attempts, strict=False):
         start = attempt.start
@@ -259,7 +280,8 @@ def _attempts_as_holders(history: History, name: str, call: s.Call, invocation: 
             if outage.touches(start, start):
                 start = outage.start
         continues = before is not None and before.end > start - INSTANT
-        if not continues:
+        was_kept = before is not None and history.lost_its_app(before) and start < before.end + KEPT_SECONDS
+        if not continues and not was_kept:
             is_one_of_several = len(call.limits) > 1
             granted = (invocation.accepted if before is None else before.end) if is_one_of_several else start
         yield Holder(
@@ -287,12 +309,15 @@ def _abandoned_threads(name: str, invocation: Invocation, attempts: list[Holder]
             yield Holder(abandoned, execution.end, name=name, granted=granted, kind="thread", in_thread=True)
 
 
-def _add_steps(usage_of: Callable[[str], Usage], name: str, call: s.Call, invocation: Invocation) -> None:
+def _add_steps(
+    history: History, usage_of: Callable[[str], Usage], name: str, call: s.Call, invocation: Invocation
+) -> None:
     """A step needs no permit of a limit that its handler holds."""
     for each in invocation.executions:
         if each.work.limit and each.work.limit not in call.limits:
+            granted = _step_granted(history, invocation, each)
             holder = Holder(
-                each.start, each.end, name=name, granted=each.start, kind="step", in_thread=each.work.in_thread
+                each.start, each.end, name=name, granted=granted, kind="step", in_thread=each.work.in_thread
             )
             usage_of(each.work.limit).holders.append(holder)
     for visit in invocation.visits:
@@ -304,6 +329,17 @@ def _add_steps(usage_of: Callable[[str], Usage], name: str, call: s.Call, invoca
                 visit.start, min([*served, visit.end]), name=name, call=call, is_step=True, is_served=bool(served)
             )
             usage_of(work.limit).waiters.append(waiter)
+
+
+def _step_granted(history: History, invocation: Invocation, execution: Execution) -> float:
+    """A step keeps its permit, or its place in the queue, when its app is killed."""
+    visits = [each for each in invocation.visits if each.index == execution.index and each.start <= execution.start]
+    granted = execution.start
+    for later, earlier in pairwise(reversed(visits)):
+        if not history.lost_its_app(earlier) or later.start > earlier.end + KEPT_SECONDS:
+            break
+        granted = earlier.start
+    return granted
 
 
 def _blocked_callers(history: History, usage: Usage) -> Iterator[tuple[str, Span]]:

@@ -66,6 +66,11 @@ def _check_due(
     history: History, schedule: s.Schedule, due: int, runs: dict[int, Invocation]
 ) -> Iterator[tuple[str, str]]:
     noticed = _noticed(history, due)
+    pauses = history.pauses(schedule.call.name)
+    if due in runs and any(pause.start + INSTANT < due < pause.end - INSTANT for pause in pauses):
+        yield "schedule.pause_holds", f"it ran for {due}, when it was paused"
+    if any(pause.touches(due, noticed) for pause in pauses):
+        return
     is_missed = noticed - due >= ON_TIME_SECONDS
     is_latest = due == schedule.due[-1] or due + schedule.every > noticed
     if due in runs:

@@ -40,7 +40,7 @@ from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.leader.stalled import StalledInvocations
 from holdfast_partition_processor.machine.deployments import CatalogRows
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.command import Deployment, Kill
+from holdfast_partition_processor.model.command import Deployment, Kill, PauseInvocation, ResumeInvocation
 from holdfast_partition_processor.model.ids import partition_of_id
 from holdfast_partition_processor.model.invocation import Status
 from holdfast_partition_processor.tables.memory_store import MemoryStore
@@ -95,7 +95,7 @@ class Rig:
     # ------------------------------------------------------------ node and app
 
     def _start_node(self) -> None:
-        self._node = _Node(self._clock, self._disk, self.app, self._failed, self._scenario.partitions, self._rng)
+        self._node = _Node(self._clock, self._disk, self.app, self._failed, self._scenario, self._rng)
         self.app.connect(self._node.process)
         assert self._clock.scheduler.run_until(lambda: self._node.leads), "the node does not start"
         self._node_is_up.set()
@@ -122,9 +122,11 @@ class Rig:
             failed.__cause__ = error
             self.failure.set_exception(failed)
 
-    def deploy(self, services: list[Any], take_over: bool) -> None:
+    async def deploy(self, services: list[Any], take_over: bool) -> None:
         manifest, address = self.app.serve(services)
+        self._node.catalog_changed = changed = asyncio.Event()
         self._node.register(manifest, address)
+        await changed.wait()
         if take_over:
             self.app.take_over(address)
             self.threads.kill()
@@ -183,10 +185,19 @@ class Rig:
         request = admin.RunScheduleRequest(name=schedule, from_ms=from_ms, until_ms=until_ms)
         await self._in_node(lambda: self._node.schedules.run(request))
 
+    async def pause_schedule(self, schedule: str, paused: bool) -> None:
+        await self._in_node(lambda: self._node.schedules.pause(schedule, paused))
+
     async def kill(self, invocation_id: str) -> None:
+        await self._submit(Kill, invocation_id)
+
+    async def pause(self, invocation_id: str, paused: bool) -> None:
+        await self._submit(PauseInvocation if paused else ResumeInvocation, invocation_id)
+
+    async def _submit(self, command: Callable[[bytes], Any], invocation_id: str) -> None:
         raw_id, durable = decode_invocation_id(invocation_id), self._loop.create_future()
         processor = self._node.processors[partition_of_id(raw_id, self._scenario.partitions)]
-        self._node.process.run(lambda: processor.submit(Kill(raw_id), partial(durable.set_result, None)))
+        self._node.process.run(lambda: processor.submit(command(raw_id), partial(durable.set_result, None)))
         self._wake()
         await durable
 
@@ -272,14 +283,17 @@ class _Node(EngineNode):
     """An `EngineNode` with several partitions, whose ids and retry delays come from ``rng``."""
 
     def __init__(
-        self, clock: Any, disk: SimulatedDisk, app: _App, failed: Callable[..., None], partitions: int, rng: Random
+        self, clock: Any, disk: SimulatedDisk, app: _App, failed: Callable[..., None], scenario: Scenario, rng: Random
     ) -> None:
-        self._partitions = partitions
+        self._partitions = scenario.partitions
+        self._sync_seconds = scenario.sync_seconds
         self._rng = rng
+        self.catalog_changed = asyncio.Event()
         self.processors: dict[int, PartitionProcessor] = {}
         super().__init__(clock, disk, app, failed)
 
     def _start(self) -> None:
+        self.process._job_seconds = lambda worker: self._sync_seconds
         clock_ms = self._clock.now_ms
         self._log = LogNode.recover(
             DIRECTORY,
@@ -328,6 +342,7 @@ class _Node(EngineNode):
         self._catalog = Catalog.of(rows.deployments, self._catalog.defaults, rows.overrides, rows.limits, version)
         for processor in self.processors.values():
             processor.catalog_changed()
+        self.catalog_changed.set()
 
     async def set_limit(self, request: admin.SetLimitRequest) -> None:
         await set_limit(self._processor, lambda: self._catalog.flows.rules, request)

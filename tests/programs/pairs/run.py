@@ -15,13 +15,14 @@ from tests.programs.operators import read_all
 from tests.programs.pairs import scenario as s
 from tests.programs.pairs.handlers import App, headers_of, name_in, schedule_options
 from tests.programs.pairs.history import History, Span
-from tests.programs.pairs.rig import Rig
+from tests.programs.pairs.rig import Listed, Rig
 from tests.programs.pairs.virtual_loop import VirtualLoop
 
 PATIENCE_SECONDS = 2_000
 """After the timeline, for all calls to end. The work of a scenario takes a few hundred seconds under a limit of 1."""
 QUIET_SECONDS = 20
 """Longer than any thread runs, and than the period of any rate."""
+TURNS_PER_SYNC = 4
 ALREADY_ENDED = 409
 _SECRET = re.compile(rb"secret-([a-z]+):")
 _FLIPPED = bytes(byte ^ 0x5A for byte in range(256))
@@ -71,7 +72,7 @@ class _Director:
         self._app_returns: asyncio.TimerHandle | None = None
 
     def _now(self) -> float:
-        return round(self._loop.time(), 3)
+        return round(self._loop.time(), 6)
 
     async def play(self) -> None:
         await self._set_up()
@@ -80,14 +81,14 @@ class _Director:
             if second + delay > self._now():
                 await asyncio.sleep(second + delay - self._loop.time())
             for _ in range(turns):
-                await asyncio.sleep(0)
+                await asyncio.sleep(self._scenario.sync_seconds / TURNS_PER_SYNC)
             await self._do(action)
             delay += action.seconds if isinstance(action, s.NodeDown) else 0
         await self._wind_down()
         await self._collect()
 
     async def _set_up(self) -> None:
-        self._deploy(0, take_over=False)
+        await self._deploy(0, take_over=False)
         await self._do(s.SetLimit(f"{s.SCOPE}*", self._scenario.scope_at_once))
         for schedule in self._scenario.schedules:
             if not schedule.in_code:
@@ -104,7 +105,7 @@ class _Director:
         last_due = max((schedule.due[-1] for schedule in self._scenario.schedules), default=0)
         deadline = self._now() + PATIENCE_SECONDS
         while self._now() < deadline:
-            is_over = self._now() > last_due and all(each.ended < math.inf for each in self.rig.invocations())
+            is_over = self._now() > last_due and not self._unfinished()
             await asyncio.sleep(QUIET_SECONDS)
             if is_over:
                 break
@@ -154,21 +155,44 @@ class _Director:
             case s.Cancel(name):
                 self.history.invocations[name].cancelled = self._now()
                 await self.rig.client.cancel(self._ids[name])
+            case s.CancelAny(share):
+                await self._cancel_any(share)
+            case s.PauseAll(paused):
+                await asyncio.gather(*(self.rig.pause(each.id, paused) for each in self._unfinished()))
+            case s.PauseSchedule(name, paused):
+                await self.rig.pause_schedule(self._schedule(name)[0], paused)
             case s.SetLimit(pattern, at_once):
                 (self._rules.discard if at_once is None else self._rules.add)(pattern)
                 await self.rig.set_limit(pattern, at_once)
             case s.Deploy(version, take_over):
                 self._bring_app_back()
-                self._deploy(version, take_over)
+                await self._deploy(version, take_over)
             case s.AppAway(seconds):
                 self._take_app_away(seconds)
             case s.NodeDown(seconds):
                 self.history.node_outages.append(Span(self._now(), self._now() + seconds))
                 await self.rig.restart_node(seconds)
             case s.Backfill(name, count, until_now):
-                [schedule] = [each for each in self._scenario.schedules if each.call.name == name]
-                full_name = f"{schedule.call.service}/{name}" if schedule.in_code else name
+                full_name, schedule = self._schedule(name)
                 await self.rig.backfill(full_name, -count * schedule.every, self._now() if until_now else -1)
+
+    def _schedule(self, name: str) -> tuple[str, s.Schedule]:
+        """The schedule, with the name by which operators know it."""
+        [schedule] = [each for each in self._scenario.schedules if each.call.name == name]
+        return f"{schedule.call.service}/{name}" if schedule.in_code else name, schedule
+
+    def _unfinished(self) -> list[Listed]:
+        return [each for each in self.rig.invocations() if each.ended == math.inf]
+
+    async def _cancel_any(self, share: float) -> None:
+        ids = {name_in(each.headers): each.id for each in self._unfinished()}
+        names = sorted(
+            name for name in ids.keys() - self._ids.keys() if self.history.invocations[name].cancelled is None
+        )
+        if names:
+            name = names[int(share * len(names))]
+            self.history.invocations[name].cancelled = self._now()
+            await self.rig.client.cancel(ids[name])
 
     async def _send(self, call: s.Call) -> None:
         headers, handler = headers_of(call.name, call), self._app.handler(call)
@@ -199,11 +223,11 @@ class _Director:
             if error.code != ALREADY_ENDED:
                 raise
 
-    def _deploy(self, version: int, take_over: bool) -> None:
+    async def _deploy(self, version: int, take_over: bool) -> None:
         self._app = App(self.history, version, self._now, self.rig.threads.sleep)
         if take_over:
             self.history.app_absences.append(Span(self._now(), self._now()))
-        self.rig.deploy(self._app.services, take_over)
+        await self.rig.deploy(self._app.services, take_over)
 
     def _take_app_away(self, seconds: int) -> None:
         self._bring_app_back()

@@ -186,6 +186,23 @@ class Cancel(Struct, frozen=True):
     kill: bool = False
 
 
+class CancelAny(Struct, frozen=True):
+    """Cancel one of the callees and scheduled runs that are unfinished then; ``share`` picks it."""
+
+    share: float
+
+
+class PauseAll(Struct, frozen=True):
+    """Pause all invocations, or resume them."""
+
+    paused: bool
+
+
+class PauseSchedule(Struct, frozen=True):
+    schedule: str
+    paused: bool
+
+
 class SetLimit(Struct, frozen=True):
     """``holdfast limits set PATTERN --at-once N``, or with None ``holdfast limits reset PATTERN``."""
 
@@ -220,7 +237,9 @@ class Backfill(Struct, frozen=True):
     until_now: bool
 
 
-Action = Send | Signal | Cancel | SetLimit | Deploy | AppAway | NodeDown | Backfill
+Action = (
+    Send | Signal | Cancel | CancelAny | PauseAll | PauseSchedule | SetLimit | Deploy | AppAway | NodeDown | Backfill
+)
 
 
 class Planned(Struct, frozen=True):
@@ -232,6 +251,7 @@ class Planned(Struct, frozen=True):
 class Scenario(Struct, frozen=True):
     seed: int
     partitions: int
+    sync_seconds: float  # for a write to reach the disk; until then a crash loses it
     has_codec: bool
     inactivity_seconds: int  # 0: every await is a replay
     scope_at_once: int

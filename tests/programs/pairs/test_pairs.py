@@ -41,7 +41,7 @@ def test_a_seed_gives_the_same_history_each_time() -> None:
 
 def scenario_of(*timeline, schedules=()) -> s.Scenario:
     planned = tuple(s.Planned(second, 0, action) for second, action in timeline)
-    return s.Scenario(0, 1, False, 60, 1, (s.Version(bank=2, own=1),), schedules, planned)
+    return s.Scenario(0, 1, 0.0, False, 60, 1, (s.Version(bank=2, own=1),), schedules, planned)
 
 
 def violated(history) -> set[str]:

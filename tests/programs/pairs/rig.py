@@ -97,7 +97,10 @@ class Rig:
     def _start_node(self) -> None:
         self._node = _Node(self._clock, self._disk, self.app, self._failed, self._scenario, self._rng)
         self.app.connect(self._node.process)
-        assert self._clock.scheduler.run_until(lambda: self._node.leads), "the node does not start"
+        self._clock.scheduler.run_until(lambda: self.failure.done() or self._node.leads)
+        if self.failure.done():
+            self.failure.result()
+        assert self._node.leads, "the node does not start"
         self._node_is_up.set()
         self._wake()
 
@@ -318,8 +321,9 @@ class _Node(EngineNode):
             )
             self._router.host(self.processors[partition])
         self._processor = self.processors[0]
-        options, ids = IngressOptions(request_seconds_max=math.inf), FreshIds(clock_ms, self._rng.randbytes)
-        self._ingress = Ingress(self._router, lambda: self._catalog, clock_ms, options, ids)
+        options = IngressOptions(request_seconds_max=math.inf)
+        self._ingress = Ingress(self._router, lambda: self._catalog, clock_ms, options)
+        self._ingress._fresh_ids = FreshIds(clock_ms, self._rng.randbytes)
         self._servicer = GrpcIngress(self._ingress)
         self.http = IngressHttp(self._ingress)
         self.schedules = ScheduleAdmin(self.processors, self._partitions, lambda: self._catalog)

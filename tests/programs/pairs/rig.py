@@ -10,11 +10,14 @@ from __future__ import annotations
 import asyncio
 import json
 import math
+import random
 from collections import defaultdict
 from collections.abc import Callable, Coroutine, Iterator, Mapping
+from contextlib import contextmanager
 from functools import partial
 from random import Random
 from typing import Any, NamedTuple
+from unittest import mock
 
 from holdfast import Client, Codec
 from holdfast.testing._app import UNAVAILABLE, EngineApp
@@ -61,6 +64,18 @@ class Listed(NamedTuple):
     headers: Mapping[str, str]
     accepted: float
     ended: float
+
+
+@contextmanager
+def seeded(seed: int) -> Iterator[None]:
+    """Seed the process-wide sources of randomness, from which the node chooses partitions."""
+    state = random.getstate()
+    random.seed(seed)
+    try:
+        with mock.patch("os.urandom", random.randbytes):
+            yield
+    finally:
+        random.setstate(state)
 
 
 class Rig:

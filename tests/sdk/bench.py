@@ -47,6 +47,7 @@ class Call:
         self.journal: list[tuple[int, Any]] = []
         """Recorded entries after the input."""
         self.signs_of_life = 0
+        self.proposal_flags = 0
         self.raw_id = hashlib.sha256(f"{name} {number}".encode()).digest()[:24]
         self.answers = answers
         """Steps are recorded at once, and calls come to something."""
@@ -74,9 +75,10 @@ class Call:
         self.stream.send(b"".join(encode_frame(code, message.SerializeToString()) for code, message in frames))
 
     def received(self, data: bytes) -> None:
-        for code, _, body in split_frames(data):
+        for code, flags, body in split_frames(data):
             if code == M.PROPOSE_RUN_COMPLETION:
                 self.proposed.append(body)
+                self.proposal_flags = flags
                 if self.answers:
                     self.answer()
             elif code == M.AWAITING_ON:

@@ -23,8 +23,9 @@ from enum import Enum, auto
 from threading import Lock, get_ident
 from typing import Any, Protocol
 
+from holdfast._handler import commands
 from holdfast._handler.async_runner import AsyncRunner
-from holdfast._handler.attempt_steps import AttemptSteps, restore_failures
+from holdfast._handler.attempt_steps import NO_VALUE, AttemptSteps, restore_failures
 from holdfast._handler.calls import Cancellation
 from holdfast._handler.clock import HandlerClock, NodeClock, monotonic_ms, wall_ms
 from holdfast._handler.context import HandlerContext
@@ -49,19 +50,25 @@ from holdfast.handler import HandlerDefinition, HandlerType
 from holdfast.limit import for_nodes
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import FRAME_BYTES_MAX, MessageType, encode_frame, is_command, is_notification
+from holdfast_proto.framing import (
+    FRAME_BYTES_MAX,
+    REQUESTED_ACK,
+    MessageType,
+    encode_frame,
+    is_command,
+    is_notification,
+)
 
 logger = SdkLogger()
 
 END = encode_frame(MessageType.END, b"")
 EXECUTING = encode_frame(MessageType.AWAITING_ON, pb.AwaitingOnMessage(executing_side_effects=True).SerializeToString())
-_OUTPUT_OF_SIZE = [
-    encode_frame(MessageType.OUTPUT, pb.OutputCommandMessage(value=pb.Value(content=body)).SerializeToString())[
-        : -len(body) or None
-    ]
-    for body in map(bytes, range(1_024))
-]
-"""What stands before a short result in its frame: of the result only the length is in there."""
+ACK_FEATURES = 3
+"""From this level of `Open.features` on, a node can acknowledge a step's result instead of sending it back."""
+_ACK_FLAGS = REQUESTED_ACK.to_bytes(2)
+# Looking up a member of an enum takes as long as a function call, so those of every call have names here.
+_START, _INPUT, _OUTPUT = MessageType.START, MessageType.INPUT, MessageType.OUTPUT
+_STEP_ACK = MessageType.PROPOSE_RUN_COMPLETION_ACK
 KNOWN_ENTRIES_MAX = 10_000_000
 LEAVE_MS_MAX = 5_000
 """So long after it was asked to leave an attempt may go on that never waits for anything but the node's own answers: to
@@ -157,6 +164,9 @@ class Phase(Enum):
     OVER = auto()
 
 
+LOADING, RUNNING, OVER = Phase.LOADING, Phase.RUNNING, Phase.OVER
+
+
 class Attempt:
     """See the module. Everything is called on the process's event loop."""
 
@@ -217,7 +227,7 @@ class Attempt:
         self._emitter: Emitter | None = None  # made with the first item
         self._runner: Runner | None = None
         self._context: HandlerContext | None = None
-        self.phase = Phase.LOADING
+        self.phase = LOADING
         self.is_queued = self._is_speculative = opening.predecessor != 0
         """A queued attempt waits for its predecessor's state. It stays speculative until the node confirms it."""
         self._inherited: StateSnapshot | None = None
@@ -231,8 +241,10 @@ class Attempt:
         """Take a frame. Raises ProtocolError and DecodeError for one that makes no sense here, CodecFailed."""
         if self._payloads is not None:
             body = self._payloads.decode(code, body)
-        if self.phase is Phase.RUNNING:
-            if is_notification(code):
+        if self.phase is RUNNING:
+            if code == _STEP_ACK:
+                self._journal.acknowledge(body)
+            elif is_notification(code):
                 self._journal.receive(code, body)
             elif code == MessageType.STEP_LIMIT:
                 if self._steps is not None:
@@ -244,7 +256,7 @@ class Attempt:
                     self._steps.retry(ep.StepReport.FromString(body).step)
             elif code != MessageType.COMMAND_ACK:
                 raise ProtocolError(f"message type 0x{code:04x} after the known entries")
-        elif self.phase is Phase.LOADING:
+        elif self.phase is LOADING:
             self._load(code, body)
 
     def inherit(self, state: StateSnapshot) -> None:
@@ -257,7 +269,7 @@ class Attempt:
 
     def advance(self) -> None:
         """Let the handler go on with what was received."""
-        if self.phase is Phase.RUNNING and not (self.is_queued or self._stream.congested):
+        if self.phase is RUNNING and not (self.is_queued or self._stream.congested):
             try:
                 if self._emitter is not None:
                     self._emitter.flush()
@@ -270,7 +282,7 @@ class Attempt:
 
     def abort(self, detach: bool = False) -> None:
         """End without sending anything, as the stream is gone. With ``detach``, steps run on for the next attempt."""
-        if self.phase is not Phase.OVER:
+        if self.phase is not OVER:
             self._over(detach)
 
     def stop_detached_steps(self) -> None:
@@ -292,7 +304,7 @@ class Attempt:
 
     def _load(self, code: int, body: bytes) -> None:
         if self._start is None:
-            if code != MessageType.START:
+            if code != _START:
                 raise ProtocolError(f"message type 0x{code:04x} instead of the start message")
             self._start = pb.StartMessage.FromString(body)
             self._left = self._start.known_entries
@@ -300,7 +312,7 @@ class Attempt:
                 raise ProtocolError(f"{self._left} known entries; at least the input must be there")
             return
         if not self._invocation.raw_id:
-            if code != MessageType.INPUT:
+            if code != _INPUT:
                 raise ProtocolError(f"message type 0x{code:04x} instead of the input as the first entry")
             self._take_input(self._start, pb.InputCommandMessage.FromString(body))
         elif is_command(code) or is_notification(code):
@@ -309,7 +321,7 @@ class Attempt:
             raise ProtocolError(f"message type 0x{code:04x} among the known entries")
         self._left -= 1
         if self._left == 0:
-            self.phase = Phase.RUNNING
+            self.phase = RUNNING
 
     def _take_input(self, start: pb.StartMessage, message: pb.InputCommandMessage) -> None:
         invocation = self._invocation
@@ -385,7 +397,7 @@ class Attempt:
 
     def _rested(self) -> None:
         """The runner calls this: the handler has seen everything there is, or has ended."""
-        if self.phase is not Phase.OVER:
+        if self.phase is not OVER:
             try:
                 self._rest()
             except Exception as error:  # noqa: BLE001 - it is reported
@@ -430,7 +442,7 @@ class Attempt:
             self._steps.resume_adopted()
         if self._leave_by_ms is not None or runner.wanted:
             self._leave_if_wished()
-            if self.phase is not Phase.RUNNING:
+            if self.phase is not RUNNING:
                 return
         self._tell_signals()
 
@@ -464,8 +476,12 @@ class Attempt:
         if self._runner is not None and (self._leave_by_ms is not None or self._runner.wanted):
             self._leave_if_wished()
 
-    def propose(self, number: int, frame: bytes) -> None:
-        """Send the result of a step; it reaches the handler when it comes back, recorded."""
+    def propose(self, number: int, frame: bytes, value: Any) -> None:
+        """Send the result of a step; it reaches the handler once it is recorded. ``value`` is that result as decoded
+        from the frame, so that the node need not send it back."""
+        if value is not NO_VALUE and self._opening is not None and self._opening.features >= ACK_FEATURES:
+            self._journal.proposed[number] = value
+            frame = b"".join((frame[:2], _ACK_FLAGS, memoryview(frame)[4:]))
         self._journal.soon.add(number)
         if self._emitter is not None:
             self._emitter.flush()
@@ -606,16 +622,9 @@ class Attempt:
                 names,
                 "`await` before ctx.run" if self._definition.is_async else "`.result()` behind ctx.run(...)",
             )
-        content = None
-        if error is None and self._journal.is_new and self._surroundings.telemetry is None:
-            content = self._written(outcome.value)
-            if content is not None and len(content) < len(_OUTPUT_OF_SIZE):
-                self._journal.out.append(_OUTPUT_OF_SIZE[len(content)] + content)
-                self._end(END)
-                return
         output: pb.OutputCommandMessage | bytes | None
         try:
-            output = self._answer(outcome.value, content) if error is None else self._failure(error)
+            output = self._answer(outcome.value) if error is None else self._failure(error)
         except TerminalError as problem:
             output, error = pb.OutputCommandMessage(failure=wire.to_failure(problem)), problem
         if output is None:
@@ -627,20 +636,10 @@ class Attempt:
         except TerminalError as problem:  # it is too large
             self._output(pb.OutputCommandMessage(failure=wire.to_failure(problem)), problem)
 
-    def _written(self, value: Any) -> bytes | None:
-        """Nearly all results can be. None: see `_answer`."""
-        try:
-            content = self._definition.resolved()[1].serialize(value)
-        except Exception:  # noqa: BLE001 - it is said there what is wrong
-            return None
-        return content if type(content) is bytes else None
-
-    def _answer(self, value: Any, content: bytes | None) -> bytes:
-        """The Output command, with ``content`` if that is written already. Raises TerminalError."""
-        if content is None:
-            serde = self._definition.resolved()[1]
-            content = wire.write_value(serde, value, f"result of {self._definition.path}")
-        return pb.OutputCommandMessage(value=pb.Value(content=content)).SerializeToString()
+    def _answer(self, value: Any) -> bytes:
+        """Encode the Output command. Raises TerminalError."""
+        definition = self._definition
+        return commands.output(wire.write_value(definition.output, value, f"result of {definition.path}"))
 
     def _failure(self, error: BaseException) -> pb.OutputCommandMessage | None:
         """None: it is no final one."""
@@ -654,7 +653,7 @@ class Attempt:
         journal = self._journal
         journal.enter()
         try:
-            journal.command(MessageType.OUTPUT, output, b"" if error is None else raised_at(error))
+            journal.command(_OUTPUT, output, b"" if error is None else raised_at(error))
         except BaseException as mismatch:
             if mismatch is not journal.failure:
                 raise
@@ -685,7 +684,7 @@ class Attempt:
 
     def _break(self, error: Exception) -> None:
         """Something was raised where nobody expects it: nobody would hear of this attempt any more."""
-        if self.phase is Phase.OVER:
+        if self.phase is OVER:
             logger.error("%s (%s) raised at its end", self._invocation.path, self._invocation.id, exc_info=error)
             return
         try:
@@ -718,7 +717,7 @@ class Attempt:
         self._stream.end(frames, last)
 
     def _over(self, detach: bool = False) -> None:
-        self.phase = Phase.OVER
+        self.phase = OVER
         runner, steps = self._runner, self._steps
         self._invocation.attempt_under_way = None
         if self._emitter is not None:

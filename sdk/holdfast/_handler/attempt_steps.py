@@ -20,11 +20,14 @@ from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType, encode_frame
 
+NO_VALUE: Any = object()
+"""Stands for the decoded result of a step that has failed, or whose result is proposed a second time."""
+
 
 class StepsOwner(Emitting, Protocol):
     """The attempt."""
 
-    def propose(self, number: int, frame: bytes) -> None: ...
+    def propose(self, number: int, frame: bytes, value: Any) -> None: ...
 
     def run_again(self, step: Step) -> None:
         """What it emitted before does not hold."""
@@ -244,12 +247,13 @@ class AttemptSteps:
 
     def _settle(self, step: Step, value: Any, error: BaseException | None) -> None:
         proposal = pb.ProposeRunCompletionMessage(result_completion_id=step.completion_id)
+        decoded = NO_VALUE
         if error is not None:
             error = advised(error)
         failure = wire.terminal_cause(error) if error is not None else None
         if error is None:
             try:
-                proposal.value = self._serialized(step, value)
+                proposal.value, decoded = self._serialized(step, value)
             except TerminalError as problem:
                 failure = problem
         elif (is_mistake(error) or (isinstance(error, RetryableError) and error.pause)) and not step.is_last_try:
@@ -263,16 +267,17 @@ class AttemptSteps:
         if failure is not None:
             proposal.failure.CopyFrom(wire.to_failure(failure))
         step.proposal = encode_frame(MessageType.PROPOSE_RUN_COMPLETION, proposal.SerializeToString())
-        self._propose(step)
+        self._propose(step, decoded)
 
-    def _propose(self, step: Step) -> None:
+    def _propose(self, step: Step, decoded: Any = NO_VALUE) -> None:
         self._proposed.append(step)
         self._ended(step)
-        self._owner.propose(step.completion_id, step.proposal)
+        self._owner.propose(step.completion_id, step.proposal, decoded)
         if self._resting:
             self._report_if_idle()
 
-    def _serialized(self, step: Step, value: Any) -> bytes:
+    def _serialized(self, step: Step, value: Any) -> tuple[bytes, Any]:
+        """Return the result's bytes, and the value that a replay would decode from them."""
         what = f"result of step {step.name!r}"
         content = wire.write_value(step.serde, value, what)
         if len(content) > self._value_bytes_max:
@@ -281,7 +286,7 @@ class AttemptSteps:
                 "the endpoint): store it elsewhere, and return where",
                 code=413,
             )
-        problem = wire.misfit(step.serde, value, content)
+        decoded, problem = wire.read_back(step.serde, content)
         if problem:
             kind = type(value).__name__
             shown = kind if self._owner.hides_values else f"{repr(value)[: wire.SHOWN_CHARACTERS_MAX]} ({kind})"
@@ -289,7 +294,7 @@ class AttemptSteps:
                 f"step {step.name!r} returned {shown}, but declares {type_name(step.serde)}: {problem}. Nothing is "
                 "recorded: mend the function or its type hint, then it runs again"
             )
-        return content
+        return content, decoded
 
     def _exhausted(self, step: Step, error: BaseException) -> TerminalError | None:
         """What the step fails with, when its policy allows no more executions, or nobody waits for its result."""

@@ -426,16 +426,6 @@ class Journal:
         return self._position < len(self._recorded) or self.known_left > 0
 
     @property
-    def is_new(self) -> bool:
-        """Whether nothing is wrong, and what the handler does now was done by none before."""
-        return (
-            type(self) is Journal  # others look at each command
-            and self._position >= len(self._recorded)
-            and self.failure is None
-            and not self.closed
-        )
-
-    @property
     def has_commands(self) -> bool:
         """Whether an earlier attempt has recorded any: the handler has begun."""
         return bool(self._recorded)

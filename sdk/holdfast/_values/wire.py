@@ -139,22 +139,15 @@ def write_value(serde: Serde[Any], value: Any, what: str) -> bytes:
         raise TerminalError(f"{what} can't be serialised: {named(error)}") from error
 
 
-_SURE = (bool, int, float, str, bytes)
-
-
-def misfit(serde: Serde[Any], value: Any, content: bytes) -> str:
-    """Why ``content``, which ``serde`` has made of ``value``, can't be read again; empty: it can. Serialisers
-    write what they get, whatever the type says."""
-    hint = getattr(serde, "type_hint", None)
-    if hint is Any or (hint is type(value) and hint in _SURE):
-        return ""
+def read_back(serde: Serde[Any], content: bytes) -> tuple[Any, str]:
+    """Decode what ``serde`` has just written. Return the value and "", or None and the reason why it can't be read:
+    serialisers write what they get, whatever the type says."""
     try:
-        serde.deserialize(content)
+        return serde.deserialize(content), ""
     except (ValueError, TypeError) as error:
-        return str(error)
+        return None, str(error) or named(error)
     except Exception as error:  # noqa: BLE001 - a serde or a validator of the user's may raise anything
-        return named(error)
-    return ""
+        return None, named(error)
 
 
 VOID = pb.Notification(void=pb.Void())

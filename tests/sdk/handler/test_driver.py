@@ -15,8 +15,10 @@ import pytest
 
 from holdfast import Context, ObjectContext, Service, SharedContext, TerminalError, VirtualObject
 from holdfast._handler.time_slices import SLICE_MS
+from holdfast.serde import JsonSerde
 from holdfast.testing import Engine, HandlerFailed
 from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.framing import REQUESTED_ACK
 from holdfast_proto.framing import MessageType as M
 from tests.sdk.bench import Bench
 from tests.sdk.made import service
@@ -281,3 +283,60 @@ async def test_state_set_before_a_step_is_visible_while_the_step_runs():
             await asyncio.sleep(0.005)
         may_end.set()
         await working
+
+
+class Counting(JsonSerde):
+    reads = 0
+
+    def deserialize(self, data):
+        self.reads += 1
+        return super().deserialize(data)
+
+
+@pytest.mark.parametrize("is_async", [True, False])
+async def test_an_acknowledged_result_is_decoded_once_and_is_what_a_replay_would_see(is_async):
+    serde, original = Counting(), {"z": (1, 2), "a": None}
+
+    async def coroutine(ctx: Context) -> str:
+        return repr(await ctx.step(type=serde)(lambda: original))
+
+    def thread(ctx: Context) -> str:
+        return repr(ctx.step(type=serde)(lambda: original).result())
+
+    made, target = service(coroutine if is_async else thread)
+    async with Engine([made], replay="never") as engine:
+        assert await engine.call(target) == "{'a': None, 'z': [1, 2]}"
+    assert serde.reads == 1
+
+
+@pytest.mark.parametrize(("features", "flags"), [(2, 0), (3, REQUESTED_ACK)])
+async def test_a_result_is_withheld_until_it_is_recorded_and_the_node_may_send_it_back(features, flags, monkeypatch):
+    async def handler(ctx: Context) -> int:
+        return await ctx.run(int, 7)
+
+    monkeypatch.setattr("tests.sdk.bench.FEATURES", features)
+    made, target = service(handler)
+    bench = Bench([made])
+    call = bench.begin(target, answers=False)
+    async with asyncio.timeout(10):
+        while not call.proposed:
+            await bench.settle()
+    await bench.settle()
+    assert (call.proposal_flags, call.last) == (flags, None)
+    call.answer()
+    await bench.settle(call)
+    assert call.output == b"7"
+    bench.close()
+
+
+async def test_an_acknowledgement_without_a_proposal_resets_the_stream():
+    async def handler(ctx: Context) -> None:
+        await ctx.awakeable(bool)
+
+    made, target = service(handler)
+    bench = Bench([made])
+    call = bench.begin(target)
+    call.say((M.PROPOSE_RUN_COMPLETION_ACK, pb.ProposeRunCompletionAckMessage(completion_id=1)))
+    await bench.settle(call)
+    assert call.last[0] == M.RESET
+    bench.close()

@@ -67,12 +67,12 @@ class Listed(NamedTuple):
 
 
 @contextmanager
-def seeded(seed: int) -> Iterator[None]:
-    """Seed the process-wide sources of randomness, from which the node chooses partitions."""
+def reproducible(seed: int, loop: VirtualLoop) -> Iterator[None]:
+    """Replace the process-wide clock and sources of randomness, by which the node chooses partitions."""
     state = random.getstate()
     random.seed(seed)
     try:
-        with mock.patch("os.urandom", random.randbytes):
+        with mock.patch("os.urandom", random.randbytes), mock.patch("time.monotonic", loop.time):
             yield
     finally:
         random.setstate(state)

@@ -15,7 +15,7 @@ from tests.programs.operators import read_all
 from tests.programs.pairs import scenario as s
 from tests.programs.pairs.handlers import App, headers_of, name_in, schedule_options
 from tests.programs.pairs.history import History, Span
-from tests.programs.pairs.rig import Listed, Rig, seeded
+from tests.programs.pairs.rig import Listed, Rig, reproducible
 from tests.programs.pairs.virtual_loop import VirtualLoop
 
 PATIENCE_SECONDS = 2_000
@@ -29,7 +29,7 @@ _FLIPPED = bytes(byte ^ 0x5A for byte in range(256))
 
 
 def run(scenario: s.Scenario) -> History:
-    with seeded(scenario.seed), asyncio.Runner(loop_factory=VirtualLoop) as runner:
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner, reproducible(scenario.seed, runner.get_loop()):
         return runner.run(_run(scenario))
 
 

@@ -1,8 +1,8 @@
 """Holds back the Run command of a step for a moment, so that a short step is proposed together with its outcome.
 
-An endpoint starts a step without waiting for its Run command to be stored, and nothing else depends on that command. To
-the rest of the node, a held command is therefore one that the network has delayed. Only operators notice: the step
-appears in the journal up to two intervals late.
+An endpoint starts a step without waiting for its Run command, or the state commands before it, to be stored. To the
+rest of the node, held commands are therefore commands that the network has delayed: while a longer step runs, the step
+and the state that was set before it become visible up to two intervals later.
 """
 
 from __future__ import annotations
@@ -11,25 +11,37 @@ import asyncio
 from collections.abc import Callable
 
 from holdfast_partition_processor.invoker.attempt import Attempt, Received
-from holdfast_partition_processor.model.command import StoredFrame
+from holdfast_proto.framing import MessageType as M
+
+HELD_FRAMES_MAX = 16
+HELD_BYTES_MAX = 16 * 1024
+"""Held frames get no credit, so they must stay far below any window."""
+_RUN = int(M.RUN)
+_HOLDABLE = frozenset(map(int, (M.RUN, M.SET_STATE, M.CLEAR_STATE, M.GET_EAGER_STATE)))
 
 
 class HeldRuns:
-    """Calls ``release`` for each attempt that still holds its command after one to two intervals."""
+    """Calls ``release`` for each attempt that still holds its commands after one to two intervals."""
 
     def __init__(self, interval_seconds: float, release: Callable[[Attempt], None]) -> None:
         self._interval_seconds = interval_seconds
         self._release = release
-        self._recent: list[tuple[Attempt, StoredFrame]] = []
-        self._older: list[tuple[Attempt, StoredFrame]] = []
+        self._recent: list[tuple[Attempt, Received]] = []
+        self._older: list[tuple[Attempt, Received]] = []
         self._timer: asyncio.TimerHandle | None = None
 
     def hold(self, attempt: Attempt, received: Received) -> bool:
-        """Hold the Run command that is all there is to store of ``received``. Return False if it can't wait."""
+        """Hold what a flush brought if it only leads up to a step, and return whether it is held."""
+        frames = received.stored
+        if not 0 < len(frames) <= HELD_FRAMES_MAX or frames[-1].type != _RUN or received.size > HELD_BYTES_MAX:
+            return False
         if received.acks or received.logged or attempt.trace is not None or not self._interval_seconds:
-            return False  # A trace takes the step's start from the time of this command.
-        attempt.held_run = run = received.stored[0]
-        self._recent.append((attempt, run))
+            return False  # A trace takes the step's start from the time of its command.
+        for frame in frames:
+            if frame.type not in _HOLDABLE:
+                return False
+        attempt.held = received
+        self._recent.append((attempt, received))
         if self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(self._interval_seconds, self._expire)
         return True
@@ -42,6 +54,6 @@ class HeldRuns:
         expired, self._older, self._recent, self._timer = self._older, self._recent, [], None
         if self._older:
             self._timer = asyncio.get_running_loop().call_later(self._interval_seconds, self._expire)
-        for attempt, run in expired:
-            if attempt.held_run is run:
+        for attempt, received in expired:
+            if attempt.held is received:
                 self._release(attempt)

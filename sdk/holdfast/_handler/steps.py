@@ -15,7 +15,7 @@ from contextvars import Context, ContextVar, copy_context
 from functools import partial
 from os import getpid
 from threading import local
-from types import FunctionType
+from types import FunctionType, MethodType
 from typing import Any, NamedTuple, Protocol
 from weakref import WeakKeyDictionary
 
@@ -34,7 +34,8 @@ from holdfast.errors import UsageError
 from holdfast.limit import Limit
 from holdfast.retry_policy import RetryPolicy, to_ms
 from holdfast.serde import Serde, as_serde
-from holdfast_proto.framing import FRAME_BYTES_MAX
+from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.framing import FRAME_BYTES_MAX, varint
 
 PROPOSAL_OVERHEAD_BYTES = 64
 """What a proposal holds besides the value."""
@@ -46,53 +47,56 @@ BEGUN: ContextVar[list[int] | None] = ContextVar("holdfast_begun_steps", default
 
 
 class StepKind(NamedTuple):
-    """What a function says of itself as a step."""
+    """Everything about a step that follows from its function, its name and its result type."""
 
     name: str
     serde: Serde[Any]
     decode: Decode[Any]
-    is_async: bool | None
-    """None: not known yet."""
-    is_plain: bool
-    """It surely needs no resources, and is an ``async def`` or a ``def`` itself."""
-    timeout_seconds: float | None = None
+    is_async: bool
+    is_plain: bool  # it needs no resources, and is an `async def` or a `def` itself
+    name_field: bytes  # the encoded name, as in a Run command
+
+    def run_command(self, completion_id: int) -> bytes:
+        return _COMPLETION_ID_TAG + varint(completion_id) + self.name_field
 
 
+_COMPLETION_ID_TAG = pb.RunCommandMessage(result_completion_id=1).SerializeToString()[:-1]
 KINDS_MAX = 10_000
-_kinds: dict[Any, StepKind] = {}
+"""Most cached kinds; the cache is cleared when it is full."""
+_kinds: dict[tuple[FunctionType, str | None], StepKind] = {}
 
 
-def kind_of(function: Any) -> StepKind:
-    """Looked at once; but for functions that are made anew for each call, which are not remembered."""
-    known = known_kind(function)
-    if known is None:
-        name = checked(describe(function), "the name of a step", FRAME_BYTES_MAX)
-        serde = result_serde(function)
-        decode = value_decoder(serde, f"the result of step {name!r}")
-        is_async = inspect.iscoroutinefunction(function)
-        code = getattr(function, "__code__", None)
-        is_what_it_says = code is not None and is_async == bool(code.co_flags & inspect.CO_COROUTINE)
-        known = StepKind(name, serde, decode, is_async, is_what_it_says and not needs_resources(function))
-        if type(function) is FunctionType and "<locals>" not in function.__qualname__:
-            if len(_kinds) >= KINDS_MAX:
-                _kinds.clear()
-            _kinds[function] = known
-    return known
+def kind_of(function: Any, options: StepOptions) -> StepKind:
+    """Inspect a step's function; ``options`` take precedence. Functions that each call creates anew are not cached."""
+    given, hint = options.get("name"), options.get("type")
+    plain = function.__func__ if type(function) is MethodType else function
+    cached = type(plain) is FunctionType and hint is None and (given is None or type(given) is str)
+    if cached and (kind := _kinds.get((plain, given))) is not None:
+        return kind
+    name = checked(describe(function) if given is None else given, "the name of a step", FRAME_BYTES_MAX)
+    serde = result_serde(function) if hint is None else as_serde(hint)
+    is_async = inspect.iscoroutinefunction(function)
+    code = getattr(function, "__code__", None)
+    is_what_it_says = code is not None and is_async == bool(code.co_flags & inspect.CO_COROUTINE)
+    kind = StepKind(
+        name,
+        serde,
+        value_decoder(serde, f"the result of step {name!r}"),
+        is_async,
+        is_what_it_says and not needs_resources(function),
+        pb.RunCommandMessage(name=name).SerializeToString(),
+    )
+    if cached and "<locals>" not in plain.__qualname__:
+        if len(_kinds) >= KINDS_MAX:
+            _kinds.clear()
+        _kinds[plain, given] = kind
+    return kind
 
 
-def known_kind(function: Any) -> StepKind | None:
-    """What `kind_of` remembers."""
-    return _kinds.get(function) if type(function) is FunctionType else None
-
-
-def kind_with(options: StepOptions, function: Any) -> StepKind:
-    """What the options say goes before what the function says."""
-    given, type = options.get("name"), options.get("type")
-    name = checked(given if given is not None else describe(function), "the name of a step", FRAME_BYTES_MAX)
-    serde = result_serde(function) if type is None else as_serde(type)
+def timeout_of(options: StepOptions) -> float | None:
+    """Return the step's timeout in seconds. Raises TypeError, ValueError."""
     timeout = options.get("timeout")
-    seconds = None if timeout is None else to_ms(timeout, "timeout") / 1000
-    return StepKind(name, serde, value_decoder(serde, f"the result of step {name!r}"), None, False, seconds)
+    return None if timeout is None else to_ms(timeout, "timeout") / 1000
 
 
 class Cancellable(Protocol):
@@ -110,7 +114,7 @@ class Step(msgspec.Struct, eq=False):
     args: tuple[Any, ...]
     kwargs: Mapping[str, Any]
     serde: Serde[Any]
-    is_async: bool | None  # None: not known yet
+    is_async: bool
     is_plain: bool  # it surely needs no resources
     context: Context
     future: Future[Any] | None  # None while it is detached
@@ -163,9 +167,10 @@ def new_step(
     name, serde, _, is_async, is_plain, _ = kind
     step = Step(completion_id, name, function, args, kwargs, serde, is_async, is_plain, context, future, invocation)
     if options:
-        step.retry, step.timeout_seconds = options.get("retry"), kind.timeout_seconds
-        step.limit = _limit_of(options)
-        if not isinstance(step.retry, RetryPolicy | None):  # pyright: ignore[reportUnnecessaryIsInstance]
+        step.retry = options.get("retry")
+        if "limit" in options:
+            step.limit = _limit_of(options)
+        if not (step.retry is None or isinstance(step.retry, RetryPolicy)):  # pyright: ignore[reportUnnecessaryIsInstance]
             raise TypeError(f"retry is a RetryPolicy, such as RetryPolicy(max_attempts=3), not {step.retry!r}")
     return step
 
@@ -275,7 +280,7 @@ class StepExecutor:
         self._run_async(step, self.resources.of(needed), opened)
 
     def _execute(self, step: Step, done: StepDone) -> None:
-        if not (inspect.iscoroutinefunction(step.function) if step.is_async is None else step.is_async):
+        if not step.is_async:
             self._run_in_thread(step, done)
             return
         step.has_begun = True
@@ -350,9 +355,16 @@ class StepExecutor:
 
     def _run_async(self, step: Step, awaitable: Awaitable[Any], done: StepDone) -> None:
         def finished(task: asyncio.Task[Any]) -> None:
-            if task.cancelled() and inspect.iscoroutine(awaitable):
-                awaitable.close()  # it may never have begun
-            _finished(step, done, task)
+            step.task = None
+            error: BaseException | None
+            if task.cancelled():
+                error = asyncio.CancelledError("the step was cancelled by its own code")
+                if inspect.iscoroutine(awaitable):
+                    awaitable.close()  # it may never have begun
+            else:
+                error = task.exception()
+            if not step.cancelled:
+                done(step, task.result() if error is None else None, error)
 
         step.task = task = self._loop.create_task(_awaited(awaitable), context=step.context)
         task.add_done_callback(finished)
@@ -401,17 +413,6 @@ def _misfit(step: Step, error: BaseException) -> BaseException:
     misfit = UsageError(f"step {step.name!r} can't be called like this: {error}{where}")
     misfit.__cause__ = error
     return misfit
-
-
-_CANCELLED = "the step was cancelled by its own code"
-
-
-def _finished(step: Step, done: StepDone, task: asyncio.Task[Any]) -> None:
-    """The step's task is."""
-    step.task = None
-    error = asyncio.CancelledError(_CANCELLED) if task.cancelled() else task.exception()
-    if not step.cancelled:
-        done(step, None if error is not None else task.result(), error)
 
 
 def _ends_programs(error: BaseException) -> RuntimeError:

@@ -29,7 +29,7 @@ from holdfast_partition_processor.machine.records import callee_of
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.flow import LimitState
 from holdfast_partition_processor.model.ids import limit_id, partition_of_id
-from holdfast_partition_processor.model.invocation import Invocation, Status, Waiting
+from holdfast_partition_processor.model.invocation import FailedStep, Invocation, Status, Waiting
 from holdfast_partition_processor.model.tables import Reading
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import protocol_pb2
@@ -245,12 +245,22 @@ def _handler(row: Invocation, storage: Reading, signals: protocol_pb2.Future | N
         text = f"its handler runs{where}, attempt {row.attempt}"
         yield Cause(text, row.status_ms, "nothing to do; if it hangs, its abort_timeout ends the attempt")
     waits = {step.step: step for step in row.steps if step.waits_since_ms}
+    failures = {step.step: step for step in row.failed_steps}
     for number, command in awaited.items():
+        if number in failures:
+            yield _failed_step(row, command.shown.name, failures[number])
         if number in waits:
             whom, step = f"its step {command.shown.name!r}", waits[number]
             yield _limit(step.name, whom, step.waits_since_ms, limit)
-        else:
+        elif number not in failures:
             yield _command(row, storage, command)
+
+
+def _failed_step(row: Invocation, name: str, step: FailedStep) -> Cause:
+    text = f"its step {name!r} is retried after {step.failures} {'failure' if step.failures == 1 else 'failures'}"
+    if row.last_failure is not None and row.last_failure.related_name == name:
+        text += f"; it last {shortened(failure_words(row.last_failure.failure), FAILURE_CHARACTERS_MAX)}"
+    return Cause(text, step.since_ms, "see the app's log for the error; retries follow the retry policy")
 
 
 # ---------------------------------------------------------------- what handlers wait for

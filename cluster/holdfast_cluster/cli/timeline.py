@@ -100,7 +100,7 @@ def _event_row(event: admin_pb2.InvocationEvent, began_ms: int) -> list[str]:
     from holdfast_proto import admin_pb2
 
     if event.HasField("failure"):
-        what = f"attempt {event.attempt} failed"
+        what = "a step failed" if event.then == admin_pb2.RUNNING else f"attempt {event.attempt} failed"
         detail = f"{event.failure.code}: {one_line(event.failure.message, DETAIL_CHARACTERS_MAX)}"
     else:
         what = "paused" if event.then == admin_pb2.PAUSED else "resumed"

@@ -114,7 +114,7 @@ class EndpointProcess:
     def _over(self, session: EndpointSession, message: str) -> None:
         if session.proxy_suspected and self._loop.time() >= self._warn_not_before:
             self._warn_not_before = self._loop.time() + PROXY_WARNING_INTERVAL_SECONDS
-            logger.warning("%s; steps that were running will run again", message)
+            logger.warning("%s; its attempts will be retried", message)
         else:
             logger.info("%s", message)
         if _PINGED_TOO_OFTEN in message.lower().replace("_", " ") and self._keepalive_ms < PATIENT_KEEPALIVE_MS:

@@ -958,26 +958,26 @@ class WatchThreads(_message.Message):
 
     INVOCATION_ID_FIELD_NUMBER: _builtins.int
     STEP_FIELD_NUMBER: _builtins.int
-    KILLED_CREATED_AT_MS_FIELD_NUMBER: _builtins.int
+    STOP_CREATED_AT_MS_FIELD_NUMBER: _builtins.int
     invocation_id: _builtins.str
     step: _builtins.int
     """completion id; 0: all steps"""
-    killed_created_at_ms: _builtins.int
-    """If set, the invocation that was accepted at this time has been killed: first cancel its steps that have no attempt."""
+    stop_created_at_ms: _builtins.int
+    """If set, the invocation that was accepted at this time was killed or runs elsewhere: first cancel its detached steps."""
     def __init__(
         self,
         *,
         invocation_id: _builtins.str = ...,
         step: _builtins.int = ...,
-        killed_created_at_ms: _builtins.int | None = ...,
+        stop_created_at_ms: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_killed_created_at_ms", b"_killed_created_at_ms", "killed_created_at_ms", b"killed_created_at_ms"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_stop_created_at_ms", b"_stop_created_at_ms", "stop_created_at_ms", b"stop_created_at_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_killed_created_at_ms", b"_killed_created_at_ms", "invocation_id", b"invocation_id", "killed_created_at_ms", b"killed_created_at_ms", "step", b"step"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_stop_created_at_ms", b"_stop_created_at_ms", "invocation_id", b"invocation_id", "step", b"step", "stop_created_at_ms", b"stop_created_at_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType__killed_created_at_ms: _TypeAlias = _typing.Literal["killed_created_at_ms"]  # noqa: Y015
-    _WhichOneofArgType__killed_created_at_ms: _TypeAlias = _typing.Literal["_killed_created_at_ms", b"_killed_created_at_ms"]  # noqa: Y015
-    def WhichOneof(self, oneof_group: _WhichOneofArgType__killed_created_at_ms) -> _WhichOneofReturnType__killed_created_at_ms | None: ...
+    _WhichOneofReturnType__stop_created_at_ms: _TypeAlias = _typing.Literal["stop_created_at_ms"]  # noqa: Y015
+    _WhichOneofArgType__stop_created_at_ms: _TypeAlias = _typing.Literal["_stop_created_at_ms", b"_stop_created_at_ms"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__stop_created_at_ms) -> _WhichOneofReturnType__stop_created_at_ms | None: ...
 
 Global___WatchThreads: _TypeAlias = WatchThreads  # noqa: Y015
 

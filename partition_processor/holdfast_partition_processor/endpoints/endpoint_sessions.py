@@ -60,7 +60,7 @@ class Endpoint:
         self.waiting: deque[StreamUser] = deque()
         self.health = EndpointHealth()
         self._hoping: list[Callable[[], None]] = []  # to be called when it is back
-        self._broadcasts: deque[Callable[[Session], None]] = deque()  # to be called with each new session
+        self._broadcasts: deque[Callable[[EndpointProcess], None]] = deque()  # called for each new session
         self._probed = False  # somebody wants to know whether it answers
         self.processes: dict[str, EndpointProcess] = {}  # by what is dialled, the unlisted ones included
         self._up: list[EndpointProcess] = []  # listed, with a session
@@ -105,14 +105,22 @@ class Endpoint:
             self._hoping.append(call)
             self._connect_missing()
 
-    def broadcast(self, call: Callable[[Session], None], seconds: float) -> None:
+    def broadcast(self, call: Callable[[Session], None], seconds: float, skip: Session | None) -> None:
         """Call ``call`` with each session that is up, or comes up within ``seconds``; meanwhile, keep connecting."""
-        for process in list(self.processes.values()):
-            if process.session is not None:
+        processes = list(self.processes.values())
+        skipped = [each for each in processes if each.session is not None and each.session.mux is skip]
+        if skip is not None and (len(processes) == 1 or not skipped):
+            return
+
+        def reach(process: EndpointProcess) -> None:
+            if process.session is not None and process not in skipped:
                 call(process.session.mux)
+
+        for process in processes:
+            reach(process)
         if len(self._broadcasts) < BROADCASTS_MAX:
-            self._broadcasts.append(call)
-            self._loop.call_later(seconds, self._broadcasts.remove, call)
+            self._broadcasts.append(reach)
+            self._loop.call_later(seconds, self._broadcasts.remove, reach)
         self._connect_missing()
 
     def probe(self) -> None:
@@ -148,8 +156,7 @@ class Endpoint:
         self.health.reached()
         self._probed = False
         for broadcast in self._broadcasts:
-            assert process.session is not None
-            broadcast(process.session.mux)
+            broadcast(process)
         self.on_room()
         hoping, self._hoping = self._hoping, []
         for call in hoping:
@@ -325,10 +332,11 @@ class EndpointSessions:
         assert not self._closed, "attempts end before the sessions are closed"
         self._endpoint(address).open(user)
 
-    def broadcast(self, address: str, call: Callable[[Session], None], seconds: float) -> None:
-        """Call ``call`` with the session of each process at ``address`` that can be reached within ``seconds``."""
+    def broadcast(self, address: str, call: Callable[[Session], None], seconds: float, skip: Session | None) -> None:
+        """Call ``call`` with the session of each process at ``address`` that can be reached within ``seconds``, except
+        for the process at the other end of ``skip``."""
         if not self._closed:
-            self._endpoint(address).broadcast(call, seconds)
+            self._endpoint(address).broadcast(call, seconds, skip)
 
     def processes_at(self, address: str) -> int:
         """With how many there is a session."""

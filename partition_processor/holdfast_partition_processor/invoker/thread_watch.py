@@ -42,7 +42,7 @@ class ThreadWatches:
 
 
 def stop_detached_steps(invocation: Invocation, session: Session) -> None:
-    """Ask one process of an app to cancel the steps that it still runs for a killed invocation."""
+    """Ask one process of an app to cancel the steps that it runs for an invocation without an attempt."""
     if session.peer.watches_threads and session.has_room:
         session.open(_Watch(invocation.id, ALL_STEPS, lambda watch: None, invocation.created_ms))
 
@@ -51,9 +51,9 @@ class _Watch:
     """Implements `StreamUser`. Whatever the app sends ends the watch, and so does the loss of the session."""
 
     def __init__(
-        self, invocation_id: bytes, step: int, on_ended: Callable[[_Watch], None], killed_created_ms: int | None = None
+        self, invocation_id: bytes, step: int, on_ended: Callable[[_Watch], None], stop_created_ms: int | None = None
     ) -> None:
-        self._killed_created_ms = killed_created_ms
+        self._stop_created_ms = stop_created_ms
         self.invocation_id = invocation_id
         self.step = step
         self.stream: Stream
@@ -62,7 +62,7 @@ class _Watch:
     def opened(self, stream: Stream) -> None:
         self.stream = stream
         text = encode_invocation_id(self.invocation_id)
-        request = ep.WatchThreads(invocation_id=text, step=self.step, killed_created_at_ms=self._killed_created_ms)
+        request = ep.WatchThreads(invocation_id=text, step=self.step, stop_created_at_ms=self._stop_created_ms)
         stream.send(encode_frame(MessageType.WATCH_THREADS, request.SerializeToString()))
 
     def received(self, data: bytes) -> None:

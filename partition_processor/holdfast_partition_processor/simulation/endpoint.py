@@ -77,7 +77,7 @@ class EndpointSessions:
         self._opening[id(user)] = user
         self._process.call_later(self._endpoint.latency(), lambda: self._dialled(user))
 
-    def broadcast(self, address: str, call: object, seconds: float) -> None:
+    def broadcast(self, address: str, call: object, seconds: float, skip: object) -> None:
         """The simulated endpoint loses its steps with their attempt, so there is nothing to tell it."""
 
     def withdraw(self, address: str, user: StreamUser) -> None:

@@ -182,8 +182,9 @@ class EngineApp:
     def open(self, address: str, user: StreamUser) -> None:
         self._served[address].node.open(user)
 
-    def broadcast(self, address: str, call: Callable[[NodeSession], None], seconds: float) -> None:
-        call(self._served[address].node)
+    def broadcast(self, address: str, call: Callable[[NodeSession], None], seconds: float, skip: object) -> None:
+        if skip is None:
+            call(self._served[address].node)
 
     def withdraw(self, address: str, user: StreamUser) -> None:
         """Nobody waits here."""

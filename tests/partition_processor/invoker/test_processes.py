@@ -286,3 +286,15 @@ async def test_a_real_lookup_gives_one_family_at_a_time() -> None:
     assert all(len({":" in number for number in family}) == 1 for family in families)
     with pytest.raises(OSError, match=r"[Nn]ame|[Nn]ode"):
         await resolve("there-is-no-such-host.invalid", 80)
+
+
+async def test_a_broadcast_reaches_the_other_processes_also_if_they_connect_later(pool: Pool) -> None:
+    await pool.processes["127.0.0.3"].stop()
+    await pool.opened(1)
+    await pool.all_up(2)
+    reached: list[object] = []
+    pool.sessions.broadcast(pool.address, reached.append, 30, _mux_of(pool, "127.0.0.1"))
+    assert reached == [_mux_of(pool, "127.0.0.2")]
+    await pool.processes["127.0.0.3"].start(pool.port, "127.0.0.3")
+    await pool.all_up(3)
+    assert reached == [_mux_of(pool, "127.0.0.2"), _mux_of(pool, "127.0.0.3")]

@@ -34,9 +34,7 @@ def stations() -> list[str]:
 
 async def trace(data_dir: Path) -> list[str]:
     """The files of the node that each warm call enters, in the order in which it first does."""
-    node = await Node.start(
-        load(None, {}, {"node.data_dir": str(data_dir), "listen.port_base": 0, "invoker.blocks": False})
-    )
+    node = await Node.start(load(None, {}, {"node.data_dir": str(data_dir), "listen.port_base": 0}))
     calls: list[dict[str, None]] = []  # several, as what happens by the clock is seen too
 
     def note(frame: FrameType, event: str, _: object) -> None:

@@ -49,7 +49,7 @@ HTTP2_PREFACE = b"PRI * HTTP/2"
 CONTINUE = b"HTTP/1.1 100 Continue\r\n\r\n"
 CLOSE = b"connection: close\r\n"
 KEEP_ALIVE = b"connection: keep-alive\r\n"
-_WHOLE = b"%b%b%bcontent-length: %d\r\n\r\n%b"
+_HEAD = b"%b%b%bcontent-length: %d\r\n\r\n"
 _SPECIAL_HEADERS = frozenset({b"transfer-encoding", b"upgrade", b"expect", b"trailer"})
 
 
@@ -86,12 +86,8 @@ class OrderedResponder(Responder):
         self.on_disconnect = None
         server = connection.server
         server.answers[status] += 1
-        start, size = server.starts[status], len(body)
-        if connection.alone is self and size <= JOINED_BODY_BYTES_MAX:
-            connection.answer_alone(_WHOLE % (start, headers, self.connection_header, size, body))
-            return
-        head = _WHOLE % (start, headers, self.connection_header, size, b"")
-        if self.head_only or not body:
+        head = _HEAD % (server.starts[status], headers, self.connection_header, len(body))
+        if self.head_only:
             self.response = [head]
         elif len(body) <= JOINED_BODY_BYTES_MAX:
             self.response = [head + body]
@@ -140,8 +136,6 @@ class HttpConnection(asyncio.Protocol):
         self._received_at = self._phase_since = self._loop.time()
         self._parsed: deque[tuple[Request, OrderedResponder]] = deque()
         self._outstanding: deque[OrderedResponder] = deque()
-        self.alone: OrderedResponder | None = None
-        """The only one among them, and since then nothing has happened here: most clients wait for their answer."""
         self._out: list[bytes] = []
         self._flush_due = False
         self._continue_due = False
@@ -187,7 +181,7 @@ class HttpConnection(asyncio.Protocol):
                 transport.close()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._transport = self.alone = None
+        self._transport = None
         self._deaf = True
         self._parsed.clear()
         self._out.clear()
@@ -200,7 +194,7 @@ class HttpConnection(asyncio.Protocol):
 
     def eof_received(self) -> bool:
         """A client that goes away looks like one that closed its side and still reads. It gets a little time."""
-        self._deaf, self.alone = True, None
+        self._deaf = True
         if self._outstanding or self._parsed or self._out:
             self._closes = True
             self._half_closed_since = self._loop.time()
@@ -216,7 +210,6 @@ class HttpConnection(asyncio.Protocol):
                 if known.again is not None and not (self._outstanding or self._out or self._blocked_since):
                     responder = OrderedResponder(self, known.connection_header, False)
                     self._outstanding.append(responder)
-                    self.alone = responder
                     try:
                         taken = known.again(data[end:], responder)
                     except Exception:  # noqa: BLE001 - as in `_handle`
@@ -228,7 +221,6 @@ class HttpConnection(asyncio.Protocol):
                     self._outstanding.clear()
                 self._take_again(known, data[end:])
                 return
-        self.alone = None
         self._received_at = self._loop.time()
         if self._deaf:
             return
@@ -261,7 +253,6 @@ class HttpConnection(asyncio.Protocol):
 
     def _take_again(self, head: Head, body: bytes) -> None:
         """A whole request whose head is known, byte by byte: the parser would only say the same."""
-        self.alone = None
         self._phase_since = self._received_at = self._loop.time()
         self.server.requests += 1
         responder = OrderedResponder(self, head.connection_header, head.method == b"HEAD")
@@ -287,7 +278,6 @@ class HttpConnection(asyncio.Protocol):
             request.head = heads[start] = Head(request, responder.connection_header)
 
     def pause_writing(self) -> None:
-        self.alone = None
         self._blocked_since = self._loop.time()
         self._pause_reading()
 
@@ -479,15 +469,6 @@ class HttpConnection(asyncio.Protocol):
             self._flush_due = True
             self.server.flush_soon(self)
 
-    def answer_alone(self, response: bytes) -> None:
-        """What `answered` and `flush` do, when there is nothing else to look at."""
-        self.alone = None
-        self._outstanding.clear()
-        self._phase_since = self._loop.time()
-        transport = self._transport
-        if transport is not None and not transport.is_closing():
-            transport.write(response)
-
     def ends_with(self, responder: OrderedResponder) -> None:
         """Nothing that comes behind this request is answered."""
         self._deaf = self._closes = True
@@ -613,7 +594,6 @@ class HttpConnection(asyncio.Protocol):
         """The server is stopping: answer what was asked, then close. A request that is half here is still taken."""
         if self._phase is not Phase.IDLE:
             return
-        self.alone = None
         self._deaf = self._closes = True
         for responder in self._outstanding:
             responder.connection_header = CLOSE

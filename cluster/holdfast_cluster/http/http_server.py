@@ -177,6 +177,8 @@ class HttpServer:
             self._emptied.set()
 
     def flush_soon(self, connection: Connection) -> None:
+        """Write all responses of one loop iteration in a row. Writing each at once, between the steps that apply a
+        batch, measured slower under load."""
         if not self._dirty:
             asyncio.get_running_loop().call_soon(self._flush)
         self._dirty.append(connection)

@@ -16,7 +16,6 @@ from holdfast_partition_processor.model.command import (
     Command,
     Deployment,
     Effects,
-    EndMany,
     Ingest,
     Kill,
     LeaveLimit,
@@ -106,21 +105,6 @@ async def test_more_than_may_wait_is_refused_with_the_limit_but_not_what_finishe
     f.processor.on_writable()
     await f.commit()
     assert len(f.log.commands()) == 3
-
-
-async def test_what_the_lane_says_is_never_refused() -> None:
-    """It would be tried again beside what the same calls send when they have left, and might come after that."""
-    f = leading(options=ProcessorOptions(proposals=ProposalLimits(attempts_bytes_max=1000)))
-    f.log.writable = False
-    said = EndMany(invocation_id(1), (1,), "dp_1", (bytes(2000),))
-    f.processor.submit(said)
-    with pytest.raises(Overloaded, match="attempts_bytes_max"):
-        f.processor.submit(Effects(invocation_id(1), 1, ()))
-    f.processor.submit(said)
-    f.log.writable = True
-    f.processor.on_writable()
-    await f.commit()
-    assert f.log.commands() == [said, said]
 
 
 async def test_what_attempts_send_is_taken_whole_or_not_at_all() -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import json
+import re
 import signal
 import subprocess
 import threading
@@ -30,6 +31,9 @@ from tests.system.releases import FIRST, PREVIOUS, environment_of
 from tests.system.tracing.collector import collecting
 
 KEYS = 8
+LOG_TAIL_BYTES = 64 * 2**20
+"""What the log keeps for a late follower; one that is further behind gets a snapshot."""
+BALLAST_BYTES = 8 * 2**20
 APP = "tests.system.cluster.upgrade_app"
 
 
@@ -78,6 +82,23 @@ def upgrade(cluster: Cluster, number: int, how: signal.Signals = signal.SIGTERM)
     cluster.wait_until_ready([number])
 
 
+def restart_from_a_snapshot(cluster: Cluster, number: int, release: dict[str, str]) -> None:
+    """Keep a node down until one partition's log has been trimmed beyond what the node has."""
+    node = cluster.nodes[number]
+    node.stop()
+    deadline = time.monotonic() + SECONDS_MAX / 2
+    client = Client(cluster.http, deadline, attempt_seconds=60)
+    for _ in range(LOG_TAIL_BYTES // BALLAST_BYTES + 3):
+        assert client.request("POST", "/newtally/ballast/measure", "x" * BALLAST_BYTES).json() == BALLAST_BYTES
+    node.environment = release
+    node.start()
+    while not re.search(r"snapshot \d+ is installed", node.log.read_text()):
+        node.check_alive()
+        assert time.monotonic() < deadline, f"{node.name} installed no snapshot"
+        time.sleep(0.1)
+    cluster.wait_until_ready([number])
+
+
 def stored_tally(cluster: Cluster, app: str) -> dict[str, int]:
     query = f"SELECT service_key, value_utf8 FROM state WHERE service_name = '{app}tally'"
     command = [SCRIPT, "sql", "--json", "--address", cluster.grpc[0], query]
@@ -110,6 +131,7 @@ def test_an_upgrade_from_the_previous_release_loses_and_doubles_nothing(cluster:
         cluster.wait_until_ready(range(3))
         for load in loads.values():
             stack.callback(load.abort)
+            load.park()
             load.start()
         wait_for_progress()
         # The killed node leaves log entries of the old format that the new release must apply.
@@ -125,6 +147,24 @@ def test_an_upgrade_from_the_previous_release_loses_and_doubles_nothing(cluster:
             load.finish()
         for name, load in loads.items():
             load.check_tally(stored_tally(cluster, name))
+        check_replicas(cluster)
+
+
+@pytest.mark.slow(30)
+@pytest.mark.timeout(SECONDS_MAX + 60)
+def test_both_releases_install_each_others_snapshots(cluster: Cluster, tmp_path: Path) -> None:
+    previous = environment_of(PREVIOUS, tmp_path)
+    start(cluster, [previous] * 3)
+    load = Load(cluster.http, "new")
+    with ExitStack() as stack:
+        deploy(cluster, stack, APP, tmp_path / "app", APP="new")
+        stack.callback(load.abort)
+        load.park()
+        restart_from_a_snapshot(cluster, 0, {})
+        upgrade(cluster, 1)
+        restart_from_a_snapshot(cluster, 2, previous)
+        upgrade(cluster, 2)
+        load.finish()
         check_replicas(cluster)
 
 

@@ -35,6 +35,11 @@ async def add(ctx: ObjectContext, n: int) -> int:
     return value
 
 
+@tally.handler
+async def measure(ctx: ObjectContext, text: str) -> int:
+    return len(text)
+
+
 @short.handler
 async def greet(ctx: Context, name: str) -> str:
     return f"Hello {name}"

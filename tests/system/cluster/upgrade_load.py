@@ -13,7 +13,7 @@ from typing import Any
 
 from examples.demo.client import Client
 
-SECONDS_MAX = 240.0
+SECONDS_MAX = 400.0
 PAUSE_SECONDS = 0.2
 """Pause of a client between two operations, which leaves the CPU to the nodes that are starting."""
 PARKED = 8
@@ -39,10 +39,13 @@ class Load:
         self._unkeyed_client = Client(addresses, self._deadline)
         self._unkeyed_results = [0]
 
-    def start(self) -> None:
+    def park(self) -> None:
+        """Start the orders and queued calls that wait until `finish`."""
         for number in range(PARKED):
             key = f"parked-{number}"
             self._parked.append((key, self._begin_order(key), self._send("gate/one/enter", key, key)))
+
+    def start(self) -> None:
         self._running = [self._threads.submit(self._repeat, number) for number in range(len(self._operations))]
 
     def wait_for_progress(self, operations: int = 2) -> None:

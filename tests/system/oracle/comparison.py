@@ -72,6 +72,7 @@ def _documents(recording: Recording) -> Counter[str]:
 
 def _invocation_document(tables: dict[str, list[Row]]) -> str:
     stable = {table: [_stable(row) for row in rows] for table, rows in tables.items()}
+    _allow_retries_in_place(stable)
     journal = stable.pop("sys_journal")
     assert [entry.pop("index") for entry in journal] == list(range(len(journal))), tables
     title = f"{stable['sys_invocation'][0]['target']} {journal[0]['entry_json']}"
@@ -86,6 +87,16 @@ def _invocation_document(tables: dict[str, list[Row]]) -> str:
     for table, rows in stable.items():
         lines += sorted(f"{table}.{name} {value}" for row in rows for name, value in _without_positions(row).items())
     return "\n".join([title, *lines])
+
+
+def _allow_retries_in_place(tables: dict[str, list[Row]]) -> None:
+    """An intended difference: a failed step is retried within its attempt, which the previous release ended.
+
+    Each failure must still be recorded, and all other attempts must still be counted alike."""
+    for event in (row["event_json"] for row in tables.get("sys_journal_events", ())):
+        if event["ty"] == "TransientError" and event["then"] in ("backing-off", "running"):
+            tables["sys_invocation"][0]["attempt"] -= event.pop("then") == "backing-off"
+            del event["attempt"]
 
 
 def _pop_clock_notifications(journal: list[Row]) -> int:

@@ -116,11 +116,8 @@ class Feed:
         assert record.offset >= self._next, f"offset {record.offset} comes after {self._next - 1}"
         if unfit:
             self._unfit[record.offset] = IngressError(unfit, BAD_REQUEST)
-        elif len(record.body) > FRAME_BYTES_MAX:
-            size = f"{len(record.body):,}"
-            self._unfit[record.offset] = IngressError(
-                f"it has {size} bytes, the limit is {FRAME_BYTES_MAX:,}", TOO_LARGE
-            )
+        else:
+            self._check_size(record)
         if not self._window.bytes:
             self._moved_at = time.monotonic()
         self._window.add(record)
@@ -156,6 +153,15 @@ class Feed:
                 pause = PAUSE_SECONDS_MIN if self.position > before else min(2 * pause, PAUSE_SECONDS_MAX)
                 await asyncio.sleep(pause)
 
+    def _check_size(self, record: pb.IngestRecord) -> None:
+        """Mark a record as unfit if gRPC would refuse it, because that error does not name the record."""
+        size = len(record.body)
+        if size <= FRAME_BYTES_MAX:
+            size += sum(len(name) + len(value.encode()) for name, value in record.headers.items())
+        if size > FRAME_BYTES_MAX:
+            message = f"it has {size:,} bytes, the limit is {FRAME_BYTES_MAX:,}"
+            self._unfit[record.offset] = IngressError(message, TOO_LARGE)
+
     def _refuse_unfit(self) -> str:
         """As `_refused_by_node`, of all that come next."""
         while (first := self._window.first) is not None and first.offset in self._unfit:
@@ -177,6 +183,8 @@ class Feed:
             return f"record at offset {record.offset} is refused: {error.message}"
         assert instead is None or instead.offset == record.offset, "it takes the place of the other"
         self._unfit.pop(record.offset, None)
+        if instead is not None:
+            self._check_size(instead)
         self._window.replace_first(instead)
         self._move()
         return ""

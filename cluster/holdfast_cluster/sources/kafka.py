@@ -22,6 +22,7 @@ from holdfast_cluster.metrics.metrics_catalog import Reading
 from holdfast_cluster.sources.feed import BAD_REQUEST, TOO_LARGE, Connection, Feed, Trouble
 from holdfast_cluster.sources.kafka_bookmarks import Bookmarks
 from holdfast_cluster.sources.kafka_broker import Place
+from holdfast_cluster.sources.kafka_dead_letter import OMITTED_HEADER, REFUSED_HEADER, dead_letter, reduced
 from holdfast_cluster.sources.kafka_group import RETRY_SECONDS, GroupMember, Reached, Started, Stopped, is_timeout
 from holdfast_cluster.sources.progress import Progress
 from holdfast_cluster.sources.subscription import SKIP, WAIT, Subscription, with_variables
@@ -39,9 +40,9 @@ AGAIN_SECONDS = 5.0
 LAST_SAVE_SECONDS_MAX = 2.0
 RECORD_TO_BLAME = frozenset((BAD_REQUEST, TOO_LARGE))
 """What a node answers when the record itself can't be taken; else the app may not be there yet."""
-REFUSED_HEADER = "holdfast.refused"
-HEADER_CHARACTERS_MAX = 1_000
-OPTIONAL_HEADERS = frozenset(("kafka.key", "kafka.key.base64", "kafka.timestamp", "kafka.tombstone", REFUSED_HEADER))
+OPTIONAL_HEADERS = frozenset(
+    ("kafka.key", "kafka.key.base64", "kafka.timestamp", "kafka.tombstone", REFUSED_HEADER, OMITTED_HEADER)
+)
 """Headers that only some records get. A record's own headers of these names are dropped: a handler that republishes
 records to Kafka copies them, and they would be untrue."""
 
@@ -227,19 +228,15 @@ class TopicReader:
             logger.warning("%s is passed over: %s", where, one_line(why))
             self._refusals += 1
             return None
-        headers = dict(record.headers)
-        if REFUSED_HEADER not in headers:
+        if REFUSED_HEADER not in record.headers:
             logger.warning("%s goes to %s: %s", where, then, one_line(why))
             self._refusals += 1
-            headers[REFUSED_HEADER] = one_line(why, HEADER_CHARACTERS_MAX)
-            headers.pop("content-type", None)  # of the value; this handler takes whatever it is
-        elif record.body:
-            logger.warning("%s goes to %s without its value: %s", where, then, one_line(why))
-            record = pb.IngestRecord(offset=record.offset)
-        else:
+            return dead_letter(record, then, why)
+        letter = reduced(record, error)
+        if letter is None:
             return record
-        target = pb.Target(service=then.service, handler=then.name)
-        return pb.IngestRecord(offset=record.offset, target=target, body=record.body, headers=headers)
+        logger.warning("%s goes to %s without its %s: %s", where, then, letter.headers[OMITTED_HEADER], one_line(why))
+        return letter
 
     # ------------------------------------------------------------ room
 

@@ -90,3 +90,16 @@ async def test_it_says_when_it_is_full() -> None:
     assert 0.5 < feed.load < 1
     feed.add(pb.IngestRecord(offset=1, body=bytes(feeds.OPEN_BYTES_MAX // 2)))
     assert feed.load > 1
+
+
+async def test_a_replacement_that_is_too_large_for_grpc_is_refused_without_being_sent(monkeypatch) -> None:
+    monkeypatch.setattr(feeds, "FRAME_BYTES_MAX", 50)
+
+    def replace(record: pb.IngestRecord, error: IngressError) -> pb.IngestRecord:
+        if error.code == feeds.TOO_LARGE:
+            return pb.IngestRecord(offset=record.offset, body=b"small")
+        return pb.IngestRecord(offset=record.offset, body=b"large", headers={"own": "x" * 50})
+
+    node = Node()
+    await fed(node, replace, range(2), 2, unfit=[0])
+    assert [record.body for record in node.taken] == [b"small", b"1"]

@@ -121,6 +121,13 @@ groups:
           summary: "{{ $labels.source }} makes no progress; `holdfast status` says why"
           runbook: docs/runbook.md#a-source-makes-no-progress
 
+      - alert: HoldfastScheduleFails
+        expr: sum by (service, handler) (increase(holdfast_schedule_runs_total{outcome="failed"}[1h])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "A scheduled run of {{ $labels.service }}/{{ $labels.handler }} failed within the last hour"
+          runbook: docs/runbook.md#a-schedule-fails
+
       - alert: HoldfastCertificateExpires
         expr: holdfast_certificate_expires_timestamp_seconds - time() < 7 * 86400
         labels: {severity: warning}

@@ -46,3 +46,20 @@ tests:
             exp_annotations:
               summary: sqlite:///shop.db makes no progress; `holdfast status` says why
               runbook: docs/runbook.md#a-source-makes-no-progress
+  - name: a failed run of a schedule raises an alert for an hour, a skipped one does not
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_schedule_runs_total{instance="a",service="reports",handler="daily",outcome="failed"}', values: "0x5 1x80"}
+      - {series: 'holdfast_schedule_runs_total{instance="a",service="cache",handler="refresh",outcome="failed"}', values: "0x85"}
+      - {series: 'holdfast_schedule_runs_total{instance="a",service="cache",handler="refresh",outcome="skipped"}', values: "0+1x85"}
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: HoldfastScheduleFails
+        exp_alerts:
+          - exp_labels: {service: reports, handler: daily, severity: warning}
+            exp_annotations:
+              summary: A scheduled run of reports/daily failed within the last hour
+              runbook: docs/runbook.md#a-schedule-fails
+      - eval_time: 80m
+        alertname: HoldfastScheduleFails
+        exp_alerts: []

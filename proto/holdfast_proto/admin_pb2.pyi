@@ -2233,12 +2233,17 @@ Global___MissingPartition: _TypeAlias = MissingPartition  # noqa: Y015
 class GetStatusRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    WITH_FINDINGS_FIELD_NUMBER: _builtins.int
+    with_findings: _builtins.bool
+    """also ask the other nodes, which may take seconds while some are down"""
     def __init__(
         self,
+        *,
+        with_findings: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["with_findings", b"with_findings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2295,6 +2300,7 @@ class StatusResponse(_message.Message):
     PARTITIONS_FIELD_NUMBER: _builtins.int
     STARTED_AT_MS_FIELD_NUMBER: _builtins.int
     TROUBLES_FIELD_NUMBER: _builtins.int
+    FINDINGS_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     node: _builtins.str
     cluster: _builtins.str
@@ -2305,6 +2311,10 @@ class StatusResponse(_message.Message):
     def troubles(self) -> _containers.RepeatedCompositeFieldContainer[Global___Trouble]:
         """of the whole cluster"""
 
+    @_builtins.property
+    def findings(self) -> _containers.RepeatedCompositeFieldContainer[Global___Finding]:
+        """warnings and errors about nodes and partitions, if the request asks for them"""
+
     def __init__(
         self,
         *,
@@ -2314,10 +2324,11 @@ class StatusResponse(_message.Message):
         partitions: _abc.Iterable[Global___PartitionStatus] | None = ...,
         started_at_ms: _builtins.int = ...,
         troubles: _abc.Iterable[Global___Trouble] | None = ...,
+        findings: _abc.Iterable[Global___Finding] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "node", b"node", "partitions", b"partitions", "started_at_ms", b"started_at_ms", "troubles", b"troubles", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "findings", b"findings", "node", b"node", "partitions", b"partitions", "started_at_ms", b"started_at_ms", "troubles", b"troubles", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -490,13 +490,18 @@ class AdminServicer(admin_pb2_grpc.AdminServicer):
     @_answers
     async def GetStatus(self, request: pb.GetStatusRequest) -> pb.StatusResponse:
         node = self._node
+        if request.with_findings:
+            troubled, findings = await asyncio.gather(self._troubles(), self.cluster.problems())
+        else:
+            troubled, findings = await self._troubles(), []
         return pb.StatusResponse(
             version=release(),
             node=node.name,
             cluster=node.cluster,
             partitions=[_partition_status(number, found) for number, found in sorted(node.processors.items())],
             started_at_ms=node.started_at_ms,
-            troubles=(await self._troubles()).troubles,
+            troubles=troubled.troubles,
+            findings=findings,
         )
 
     @_answers

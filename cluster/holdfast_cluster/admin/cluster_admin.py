@@ -79,6 +79,14 @@ class ClusterAdmin:
         )
         return status
 
+    async def problems(self) -> list[pb.Finding]:
+        """Return the warnings and errors about nodes and partitions, the worst first."""
+        try:
+            status = await self.status()
+        except Unavailable as error:
+            return [pb.Finding(severity=pb.Finding.ERROR, message=str(error))]
+        return [finding for finding in status.findings if finding.severity != pb.Finding.NOTE]
+
     async def _ask(self, number: int) -> pb.Partition:
         """What its leader says; nothing but the number when none does."""
         router, request = self._node.router, pb.PartitionRequest(partition=number)

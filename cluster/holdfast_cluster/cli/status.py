@@ -17,9 +17,9 @@ def status(address: str, as_json: bool) -> None:
     """Show the node and its partitions.
 
     "Not applied" counts log entries that are committed but not yet in the tables, "not in checkpoint" those that would
-    be applied again after a restart. Below that is what needs attention in the whole cluster: invocations that are
-    paused or keep failing, endpoints that don't respond, and sources that make no progress. Exit code 4 when the node
-    does not respond.
+    be applied again after a restart. Below that is what needs attention in the whole cluster: silent nodes, partitions
+    without a leader, invocations that are paused or keep failing, endpoints that don't respond, failing schedules, and
+    sources that make no progress. Exit code 4 when the node does not respond.
 
     \b
     Example:
@@ -29,7 +29,7 @@ def status(address: str, as_json: bool) -> None:
     from holdfast_proto import admin_pb2
 
     with connect(address) as node:
-        answer = node.ask(node.admin.GetStatus, admin_pb2.GetStatusRequest())
+        answer = node.ask(node.admin.GetStatus, admin_pb2.GetStatusRequest(with_findings=True))
     if as_json:
         print_json(document_of(answer))
         return
@@ -45,8 +45,12 @@ def status(address: str, as_json: bool) -> None:
         [_row(partition) for partition in answer.partitions],
         empty="this node has no partitions",
     )
-    if answer.troubles:
+    if answer.findings or answer.troubles:
         click.echo("\nneeds attention:")
+    for finding in answer.findings:
+        click.echo(printable(f"  {advice(finding.message)}"))
+    if answer.findings:
+        click.echo(f"    → {advice('`holdfast cluster status` shows all nodes')}")
     for trouble in answer.troubles:
         click.echo(printable(f"  {trouble_words(trouble)}"))
         click.echo(printable(f"    → {advice(remedy(trouble))}"))

@@ -1,0 +1,26 @@
+"""``holdfast status`` names a node that has died."""
+
+from __future__ import annotations
+
+import pytest
+from click.testing import CliRunner
+
+from examples.demo.cluster import Cluster
+from holdfast_cluster.cli.main import cli
+from tests.waiting import eventually
+
+
+@pytest.mark.slow
+def test_a_dead_node_needs_attention(tmp_path):
+    cluster = Cluster(tmp_path)
+
+    def holdfast(*arguments):
+        return CliRunner().invoke(cli, [*arguments, "--address", cluster.grpc[0]]).stdout
+
+    try:
+        cluster.start()
+        eventually(lambda: "all is well" in holdfast("cluster", "status"), "the cluster has formed", 60)
+        cluster.nodes[2].kill()
+        eventually(lambda: "node-3 has been silent" in holdfast("status"), "the status names the node", 60)
+    finally:
+        cluster.close()

@@ -48,7 +48,7 @@ def plain_digits(text: str) -> str:
 
 
 def parse_duration(text: str) -> int:
-    """Milliseconds, a fraction of one rounded. Raises BadQuantity."""
+    """Return rounded milliseconds. Only zero gives 0, which often means "off". Raises BadQuantity."""
     _check_length(text, "duration")
     if text[:1] in ("P", "p"):
         total = _iso_ms(text)
@@ -60,7 +60,7 @@ def parse_duration(text: str) -> int:
         )
     if total > DURATION_MS_MAX:
         raise BadQuantity(f"{text[:80]!r} is longer than a hundred years")
-    return round(total)
+    return max(round(total), 1) if total else 0
 
 
 def parse_size(text: str) -> int:

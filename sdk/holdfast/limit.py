@@ -45,6 +45,10 @@ class Limit:
             raise ValueError(f"{rate!r} is not a rate, as in '10/s', '300/m' or '5/10s'")
         if burst < 0 or (burst and not rate):
             raise ValueError("burst says how many of a rate may begin in one go; it needs a rate")
+        if isinstance(name, str) and name:  # pyright: ignore[reportUnnecessaryIsInstance]
+            if name.isspace():
+                raise ValueError(f"the name of a limit must not be blank, got {name!r}")
+            name = name.strip()
         self.at_once = at_once
         self.name = name
         self.rate = rate

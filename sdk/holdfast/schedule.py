@@ -48,7 +48,7 @@ class ScheduleOptions(TypedDict, total=False):
     missed: Literal["once", "all", "none"]
     """Which runs to catch up when no node could start them in time: the latest, all, or none. Default: once."""
     missed_age: Duration
-    """Runs that are later than this are not caught up. Default: no limit."""
+    """Runs that are later than this are not caught up. It must be above zero. Default: no limit."""
     jitter: Duration
     """Delay runs by up to this much, so that not all schedules run at once. Each schedule's delay is constant."""
     start: datetime
@@ -93,11 +93,16 @@ class ScheduleDefinition:
             raise TypeError(f"a cron line is a text, not {cron!r}; an interval is every={cron!r}")
         options = self._options
         start = point_ms(options["start"]) if "start" in options else 0
-        end = point_ms(options["end"]) if "end" in options else 0
+        end = max(1, point_ms(options["end"])) if "end" in options else 0  # 0 means no end.
         every_ms = 0 if every is None else to_ms(every, "every")
         zone = options.get("time_zone", "")
         if not isinstance(zone, str):  # pyright: ignore[reportUnnecessaryIsInstance]
             raise TypeError(f'time_zone must be a name such as "Europe/Berlin", got {zone!r}')
+        if "time_zone" in options and not zone.strip():
+            raise ValueError('time_zone is empty; give it a name such as "Europe/Berlin", or leave it out for UTC')
+        missed_age_ms = to_ms(options.get("missed_age", 0), "missed_age")
+        if "missed_age" in options and missed_age_ms == 0:
+            raise ValueError('missed_age must be above zero; missed="none" catches up no runs')
         when = read_recurrence(cron or "", every_ms, zone, start, end)
         if self._handler.type in (HandlerType.EXCLUSIVE, HandlerType.SHARED) and key is None:
             raise ValueError(f"say for which key, as in {self._handler.name}['key']")
@@ -113,7 +118,7 @@ class ScheduleDefinition:
             jitter_ms=to_ms(options.get("jitter", 0), "jitter"),
             overlap=_one_of(_OVERLAPS, "overlap", options.get("overlap", "skip")),
             missed=_one_of(_MISSED, "missed", options.get("missed", "once")),
-            missed_age_ms=to_ms(options.get("missed_age", 0), "missed_age"),
+            missed_age_ms=missed_age_ms,
         )
 
     def message(self) -> ep.Schedule:

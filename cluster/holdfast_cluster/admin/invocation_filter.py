@@ -254,7 +254,8 @@ def _attribute(text: str) -> tuple[str, str]:
     name, equals, value = text.partition("=")
     if not name.strip() or not equals:
         raise InvalidFilter(f"the filter 'attribute' is {text[:80]!r}; write NAME=VALUE, such as customer=c-7")
-    return name.strip(), value
+    is_spaced = name[-1].isspace()  # In "customer = ada", the blanks are not part of the value.
+    return name.strip(), value.strip() if is_spaced else value
 
 
 def _check_condition(condition: str) -> None:

@@ -23,7 +23,7 @@ async def set_limit(
 ) -> pb.SetLimitResponse:
     """``partition`` is the one that keeps what all nodes know, and ``rules`` are there. Raises AdminError."""
     given = request.rule
-    if not request.remove:
+    if not request.remove or given.pattern not in rules():  # Earlier releases stored patterns untrimmed.
         given.pattern = given.pattern.strip()
     rule = None if request.remove else _read(given)
     expected = request.expected_version if request.HasField("expected_version") else None

@@ -47,6 +47,12 @@ def schedule_of(wish: NewSchedule) -> ep.Schedule:
     parts = wish.target.strip("/").split("/")
     if len(parts) < 2 or not all((parts[0], parts[-1])):
         raise BadSchedule(f"target {wish.target[:80]!r} is neither SERVICE/HANDLER nor SERVICE/KEY/HANDLER")
+    for field in ("time_zone", "start", "end", "jitter", "overlap", "missed", "missed_age"):
+        if (text := getattr(wish, field)) is not None and not text.strip():
+            raise BadSchedule(f"{field} is empty; give it a value, or leave it out")
+    missed_age_ms = _duration("missed_age", wish.missed_age)
+    if wish.missed_age is not None and missed_age_ms == 0:
+        raise BadSchedule("missed_age must be above zero; to catch up no runs, set missed to none")
     try:
         zone = (wish.time_zone or "").strip() or (cron_time_zone(wish.cron) if wish.cron else "")
     except BadRecurrence as error:
@@ -65,7 +71,7 @@ def schedule_of(wish: NewSchedule) -> ep.Schedule:
         jitter_ms=_duration("jitter", wish.jitter),
         overlap=ep.Schedule.Overlap.Value(_one_of("overlap", wish.overlap, OVERLAPS)),
         missed=ep.Schedule.Missed.Value(_one_of("missed", wish.missed, MISSED)),
-        missed_age_ms=_duration("missed_age", wish.missed_age),
+        missed_age_ms=missed_age_ms,
     )
 
 
@@ -75,11 +81,12 @@ def moment_ms(field: str, text: str, time_zone: str) -> int:
     text = text.strip()
     try:
         moment = datetime.fromisoformat(text)
-        if field.strip("-") in ("until", "end") and len(text) <= len("2026-12-24"):
+        is_end = field.strip("-") in ("until", "end")
+        if is_end and len(text) <= len("2026-12-24"):
             moment += timedelta(days=1, milliseconds=-1)
         if moment.tzinfo is None:
             moment = moment.replace(tzinfo=load_time_zone(canonical_time_zone(time_zone)) if time_zone else UTC)
-        return max(0, round(moment.timestamp() * 1000))
+        return max(1 if is_end else 0, round(moment.timestamp() * 1000))  # An end of 0 means that there is none.
     except UnknownTimeZone as error:
         raise BadSchedule(str(error)) from None
     except (ValueError, OverflowError):

@@ -6,7 +6,7 @@ import click
 
 from holdfast_cluster.cli.connection import connect
 from holdfast_cluster.cli.failure import USAGE, CommandFailed
-from holdfast_cluster.cli.options import connected, is_preview, previewed
+from holdfast_cluster.cli.options import MAY_BE_EMPTY, connected, is_preview, previewed
 from holdfast_cluster.cli.output import print_json
 from holdfast_cluster.cli.preview import would_tell
 from holdfast_cluster.cli.target import body_bytes
@@ -28,7 +28,7 @@ def awakeables() -> None:
 
 @awakeables.command(short_help="Resolve an awakeable with a value.")
 @click.argument("awakeable_id", metavar="ID")
-@click.argument("body", required=False)
+@click.argument("body", type=MAY_BE_EMPTY, required=False)
 @click.option("--raw", is_flag=True, help="Send BODY as it is, it need not be JSON.")
 @previewed
 @connected
@@ -53,7 +53,7 @@ def resolve(awakeable_id: str, body: str | None, raw: bool, address: str, as_jso
 
 @awakeables.command(short_help="Reject an awakeable: its handler gets an error.")
 @click.argument("awakeable_id", metavar="ID")
-@click.argument("message")
+@click.argument("message", type=MAY_BE_EMPTY)
 @previewed
 @connected
 def reject(awakeable_id: str, message: str, address: str, as_json: bool) -> None:

@@ -13,7 +13,7 @@ from holdfast_cluster.admin.documents import value_of
 from holdfast_cluster.cli.connection import Connection, connect, failure_of
 from holdfast_cluster.cli.durations import WhenType, local_time, now_ms
 from holdfast_cluster.cli.failure import UNAVAILABLE, CommandFailed
-from holdfast_cluster.cli.options import connected, idempotent, is_preview, previewed, timeout_option
+from holdfast_cluster.cli.options import MAY_BE_EMPTY, connected, idempotent, is_preview, previewed, timeout_option
 from holdfast_cluster.cli.output import print_json
 from holdfast_cluster.cli.preview import would_start
 from holdfast_cluster.cli.target import request_of
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 @click.command()
 @click.argument("target")
-@click.argument("body", required=False)
+@click.argument("body", type=MAY_BE_EMPTY, required=False)
 @click.option("--stream", "streams", is_flag=True, help="Print emitted items, one per line, before the result.")
 @idempotent
 @previewed
@@ -124,7 +124,7 @@ def _show(part: Any, as_json: bool) -> None:
 
 @click.command()
 @click.argument("target")
-@click.argument("body", required=False)
+@click.argument("body", type=MAY_BE_EMPTY, required=False)
 @click.option(
     "--delay", type=WhenType(), default="0s", help="Start after a delay, like 2h 30m, or at 2030-01-31T08:00Z."
 )

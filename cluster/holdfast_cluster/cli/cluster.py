@@ -13,7 +13,7 @@ from holdfast_cluster.cli.cluster_upkeep import snapshot, trim, verify
 from holdfast_cluster.cli.cluster_view import NODE_COLUMNS, finding_lines, node_row, state_words, summary
 from holdfast_cluster.cli.connection import Connection, connect
 from holdfast_cluster.cli.failure import FAILED, UNAVAILABLE, CommandFailed
-from holdfast_cluster.cli.options import NOT_EMPTY, confirmed, connected, is_preview, previewed, timeout_option
+from holdfast_cluster.cli.options import confirmed, connected, is_preview, previewed, timeout_option
 from holdfast_cluster.cli.output import Progress, advice, print_fields, print_json, print_table
 from holdfast_cluster.cli.preview import found_node, found_partition, would
 
@@ -208,7 +208,7 @@ def _change_state(address: str, node: str, state: int, as_json: bool, done: str,
 
 @cluster.command()
 @click.argument("partition", type=int)
-@click.argument("node", type=NOT_EMPTY, required=False)
+@click.argument("node", required=False)
 @previewed
 @connected
 @waiting

@@ -12,7 +12,7 @@ import click
 from holdfast_cluster.admin.documents import document_of
 from holdfast_cluster.cli.connection import Connection, connect
 from holdfast_cluster.cli.failure import FAILED, NOT_FOUND, CommandFailed
-from holdfast_cluster.cli.options import NOT_EMPTY, connected, is_preview, previewed
+from holdfast_cluster.cli.options import connected, is_preview, previewed
 from holdfast_cluster.cli.output import Progress, print_json, print_table
 from holdfast_cluster.cli.preview import would
 from holdfast_proto.quantity import size_words
@@ -34,9 +34,7 @@ some = click.option(
 def selected(function: F) -> F:
     """Which replicas: ``partitions`` and ``name``."""
     return some(
-        click.option("--node", "name", type=NOT_EMPTY, metavar="NAME", help="Only on this node, not on all replicas.")(
-            function
-        )
+        click.option("--node", "name", metavar="NAME", help="Only on this node, not on all replicas.")(function)
     )
 
 

@@ -11,7 +11,7 @@ from holdfast_cluster.admin.documents import document_of, enum_name
 from holdfast_cluster.cli.connection import Connection, connect
 from holdfast_cluster.cli.durations import local_time, now_ms, span_words
 from holdfast_cluster.cli.failure import FAILED, USAGE, CommandFailed
-from holdfast_cluster.cli.options import NOT_EMPTY, confirmed, connected, is_preview, previewed
+from holdfast_cluster.cli.options import confirmed, connected, is_preview, previewed
 from holdfast_cluster.cli.output import advice, print_fields, print_json, print_table, printable
 from holdfast_cluster.cli.preview import would
 from holdfast_cluster.cli.target import pair
@@ -50,7 +50,7 @@ def deployments() -> None:
     help="Sent with each request over HTTP; @FILE holds a VALUE.",
 )
 @click.option("--http1", is_flag=True, help="Use HTTP/1.1 instead of HTTP/2.")
-@click.option("--assume-role", default="", metavar="ARN", help="Role to assume when invoking a Lambda function.")
+@click.option("--assume-role", metavar="ARN", help="Role to assume when invoking a Lambda function.")
 @connected
 def register(
     endpoint: str,
@@ -60,7 +60,7 @@ def register(
     metadata: tuple[str, ...],
     header: tuple[str, ...],
     http1: bool,
-    assume_role: str,
+    assume_role: str | None,
     address: str,
     as_json: bool,
 ) -> None:
@@ -85,7 +85,7 @@ def register(
     )
     if header or http1 or assume_role:
         request.http.MergeFrom(
-            admin_pb2.HttpEndpoint(headers=dict(map(_header, header)), http_1=http1, assume_role=assume_role)
+            admin_pb2.HttpEndpoint(headers=dict(map(_header, header)), http_1=http1, assume_role=assume_role or "")
         )
     with connect(address) as node:
         answer = node.ask(node.admin.RegisterDeployment, request)
@@ -211,7 +211,7 @@ def move(deployment_id: str, endpoint: str, force: bool, dry_run: bool, address:
 
 
 @deployments.command(short_help="Remove a deployment, or all drained ones.")
-@click.argument("deployment_id", metavar="[ID]", type=NOT_EMPTY, required=False)
+@click.argument("deployment_id", metavar="[ID]", required=False)
 @click.option("--drained", is_flag=True, help="All that are no longer in use.")
 @click.option("--force", is_flag=True, help="Even if it is in use; invocations pinned to it can't continue.")
 @confirmed

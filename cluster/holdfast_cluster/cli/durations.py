@@ -15,7 +15,12 @@ _NUMBER = re.compile(r"[0-9]+(\.[0-9]+)?")
 
 def duration_ms(text: str) -> int:
     """A mere number is one of seconds. Raises BadQuantity."""
-    return parse_duration(f"{text}s" if _NUMBER.fullmatch(text.strip()) else text)
+    return parse_duration(with_unit(text))
+
+
+def with_unit(text: str) -> str:
+    """Return a duration with its unit: on the command line, a bare number is in seconds."""
+    return f"{text}s" if _NUMBER.fullmatch(text.strip()) else text
 
 
 class DurationType(click.ParamType):  # type: ignore[type-arg]  # generic since click 8.2 only

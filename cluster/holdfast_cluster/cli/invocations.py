@@ -14,11 +14,11 @@ from holdfast_cluster.cli import steering
 from holdfast_cluster.cli.connection import Metadata, connect
 from holdfast_cluster.cli.durations import now_ms, span_words
 from holdfast_cluster.cli.failure import USAGE, CommandFailed
-from holdfast_cluster.cli.options import NOT_EMPTY, confirmed, connected, is_preview, previewed, timeout_option
+from holdfast_cluster.cli.options import MAY_BE_EMPTY, confirmed, connected, is_preview, previewed, timeout_option
 from holdfast_cluster.cli.output import advice, one_line, print_json, print_table, printable
 from holdfast_cluster.cli.preview import would_tell
 from holdfast_cluster.cli.replaying import check_in_app, replay_in_app, show_check
-from holdfast_cluster.cli.selection import filter_of, filtered, newest, status_name, target_text
+from holdfast_cluster.cli.selection import check_names, filter_of, filtered, newest, status_name, target_text
 from holdfast_cluster.cli.target import body_bytes
 from holdfast_cluster.cli.timeline import read_detail, show_detail, show_logs
 from holdfast_cluster.cli.waiting import finish
@@ -59,6 +59,11 @@ def list_invocations(limit: int, address: str, as_json: bool, **filters: object)
     selection = filter_of(filters)
     with connect(address) as node:
         found, more = newest(node, selection, limit)
+        if not found:
+            try:
+                check_names(node, selection)
+            except CommandFailed as error:  # Scripts list invocations while they wait for a service to be registered.
+                click.echo(printable(f"warning: {error.message}"), err=True)
     if as_json:
         print_json({"invocations": [document_of(item) for item in found], "more": more})
         return
@@ -195,9 +200,11 @@ def attach(invocation_id: str, timeout_s: float | None, address: str, as_json: b
 @invocations.command(short_help="Send a value that a handler waits for.")
 @click.argument("invocation_id", metavar="ID")
 @click.argument("name", metavar="NAME")
-@click.argument("body", required=False)
+@click.argument("body", type=MAY_BE_EMPTY, required=False)
 @click.option("--raw", is_flag=True, help="Send BODY as it is, it need not be JSON.")
-@click.option("--reject", metavar="MESSAGE", help="Instead of a value: the handler gets a terminal error.")
+@click.option(
+    "--reject", type=MAY_BE_EMPTY, metavar="MESSAGE", help="Instead of a value: the handler gets a terminal error."
+)
 @previewed
 @connected
 def signal(
@@ -320,7 +327,7 @@ def pause(ids: tuple[str, ...], yes: bool, address: str, as_json: bool, **filter
 @invocations.command(short_help="Start another attempt now.")
 @click.argument("ids", metavar="[ID]...", nargs=-1)
 @click.option(
-    "--on", "where", type=NOT_EMPTY, default="keep", show_default=True, metavar="DEPLOYMENT",
+    "--on", "where", default="keep", show_default=True, metavar="DEPLOYMENT",
     help="The deployment on which they continue: an id, latest, or keep (where they are).",
 )  # fmt: skip
 @filtered
@@ -350,7 +357,7 @@ def resume(ids: tuple[str, ...], where: str, yes: bool, address: str, as_json: b
     help="Continue after this entry of the journal, as `describe` numbers them; by default from the start.",
 )  # fmt: skip
 @click.option(
-    "--on", "where", type=NOT_EMPTY, metavar="DEPLOYMENT",
+    "--on", "where", metavar="DEPLOYMENT",
     help="Where it runs: an id, latest, or keep (where they are). Default: latest; with --keep-through, keep.",
 )  # fmt: skip
 @filtered

@@ -8,7 +8,7 @@ import click
 
 from holdfast_cluster.cli.connection import Connection, connect
 from holdfast_cluster.cli.failure import NOT_FOUND, USAGE, CommandFailed
-from holdfast_cluster.cli.options import connected, is_preview, previewed
+from holdfast_cluster.cli.options import MAY_BE_EMPTY, connected, is_preview, previewed
 from holdfast_cluster.cli.output import print_json, print_table
 from holdfast_cluster.cli.sql import run
 from holdfast_partition_processor.model.flow import UNLIMITED, UNLIMITED_AT_ONCE
@@ -81,7 +81,7 @@ def _parse_at_once(_context: click.Context, _option: click.Parameter, text: str 
 )
 @click.option("--rate", metavar="RATE", help="How many may start per period: 10/s, 300/m, 5/10s, or unlimited.")
 @click.option("--burst", type=click.IntRange(0), default=0, metavar="N", help="Largest burst within --rate.")
-@click.option("--description", default="", metavar="TEXT", help="The reason, for other operators.")
+@click.option("--description", type=MAY_BE_EMPTY, default="", metavar="TEXT", help="The reason, for other operators.")
 @previewed
 @connected
 def set_limit(
@@ -100,8 +100,8 @@ def set_limit(
     """
     if at_once is None and not rate:
         raise CommandFailed("say how many: --at-once, --rate or both", USAGE)
-    if rate == "" or (burst and not rate):
-        raise CommandFailed(f"--rate needs a value, such as 300/m or {UNLIMITED}; --burst needs --rate", USAGE)
+    if burst and not rate:
+        raise CommandFailed("--burst needs --rate", USAGE)
     from holdfast_proto import admin_pb2
 
     with connect(address) as node:

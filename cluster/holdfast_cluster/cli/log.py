@@ -14,7 +14,7 @@ import click
 from holdfast_cluster.admin.documents import value_of
 from holdfast_cluster.cli.connection import ANSWER_SECONDS_MAX, connect, failure_of
 from holdfast_cluster.cli.failure import FAILED, UNAVAILABLE, USAGE, CommandFailed
-from holdfast_cluster.cli.options import NOT_EMPTY, confirmed, connected, is_preview, previewed
+from holdfast_cluster.cli.options import MAY_BE_EMPTY, confirmed, connected, is_preview, previewed
 from holdfast_cluster.cli.output import print_fields, print_json, print_value
 from holdfast_cluster.cli.preview import would
 from holdfast_proto.text import printable_json
@@ -51,9 +51,9 @@ def numbered(function: F) -> F:
 
 
 @log.command()
-@click.argument("records", nargs=-1)
+@click.argument("records", type=MAY_BE_EMPTY, nargs=-1)
 @numbered
-@click.option("--producer", type=NOT_EMPTY, metavar="ID", help="Append as this producer; needs --sequence.")
+@click.option("--producer", metavar="ID", help="Append as this producer; needs --sequence.")
 @click.option("--sequence", type=click.IntRange(0), metavar="N", help="Sequence number of the first record, from 0.")
 @previewed
 @connected
@@ -239,7 +239,7 @@ def _print_record(offset: int, record: bytes, with_offset: bool) -> None:
 @log.command("find-tail")
 @numbered
 @click.option("--local", is_flag=True, help="Use the contacted node's view, which may be stale.")
-@click.option("--producer", type=NOT_EMPTY, metavar="ID", help="Also show this producer's next sequence number.")
+@click.option("--producer", metavar="ID", help="Also show this producer's next sequence number.")
 @connected
 def find_tail(number: int, local: bool, producer: str | None, address: str, as_json: bool) -> None:
     """Show a log's first and tail offsets, and its leader.

@@ -17,6 +17,7 @@ from typing import Any
 import click
 
 from holdfast_cluster.cli.failure import AS_JSON, USAGE, CommandFailed
+from holdfast_cluster.cli.options import refuse_empty_values
 
 COMMANDS: dict[str, str] = {
     "dev": "Run a node and your app for development; reloads on change.",
@@ -73,6 +74,7 @@ class LazyCommands(click.Group):
             return None
         command = getattr(import_module(f"holdfast_cluster.cli.{HOMES.get(cmd_name, cmd_name)}"), cmd_name)
         assert isinstance(command, click.Command), cmd_name
+        refuse_empty_values(command)
         return command
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:

@@ -17,20 +17,33 @@ CA, TOKEN_FILE = "HOLDFAST_CA", "HOLDFAST_TOKEN_FILE"
 DRY_RUN = "dry run"
 
 
-class NotEmpty(click.ParamType):  # type: ignore[type-arg]  # generic since click 8.2 only
-    """The text of an option or argument that narrows what a command applies to.
+class _NotEmpty(click.ParamType):  # type: ignore[type-arg]  # generic since click 8.2 only
+    """Refuses an empty value, and leaves any other to the parameter's own type."""
 
-    An empty value usually comes from an unset shell variable, and must not be taken for an absent option."""
+    def __init__(self, inner: click.ParamType) -> None:  # type: ignore[type-arg]
+        self.name = inner.name
+        self._inner = inner
 
-    name = "text"
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         if value == "":
             self.fail("it is empty; give it a value, or leave it out", param, ctx)
-        return str(value)
+        return self._inner.convert(value, param, ctx)
 
 
-NOT_EMPTY = NotEmpty()
+MAY_BE_EMPTY = click.types.StringParamType()
+"""The type of a parameter whose empty value has a meaning, such as a request without a body."""
+
+
+def refuse_empty_values(command: click.Command) -> None:
+    """Make an empty value an error in each parameter of a command and its subcommands, unless it is `MAY_BE_EMPTY`.
+
+    An empty value usually comes from an unset shell variable, and must not be taken for an absent option. Types other
+    than text and paths refuse it by themselves."""
+    for parameter in command.params:
+        if parameter.type is click.STRING or isinstance(parameter.type, click.Path):
+            parameter.type = _NotEmpty(parameter.type)
+    for subcommand in command.commands.values() if isinstance(command, click.Group) else ():
+        refuse_empty_values(subcommand)
 
 
 def connected(function: F) -> F:

@@ -9,9 +9,9 @@ import click
 import msgspec
 
 from holdfast_cluster.cli.connection import Connection, connect
-from holdfast_cluster.cli.durations import local_time
+from holdfast_cluster.cli.durations import local_time, with_unit
 from holdfast_cluster.cli.failure import FAILED, USAGE, CommandFailed
-from holdfast_cluster.cli.options import NOT_EMPTY, confirmed, connected, is_preview, previewed
+from holdfast_cluster.cli.options import MAY_BE_EMPTY, confirmed, connected, is_preview, previewed
 from holdfast_cluster.cli.output import advice, one_line, print_fields, print_json, print_table, shown_value
 from holdfast_cluster.cli.target import body_bytes
 
@@ -42,7 +42,7 @@ def schedules() -> None:
 @schedules.command(short_help="Create a schedule.")
 @click.argument("name")
 @click.argument("target")
-@click.argument("input", required=False, metavar="[INPUT]")
+@click.argument("input", type=MAY_BE_EMPTY, required=False, metavar="[INPUT]")
 @click.option("--cron", metavar="LINE", help='Minute, hour, day, month, day of the week: "0 7 * * 1-5"; or @daily.')
 @click.option("--every", metavar="DURATION", help="Instead of --cron: 30s, 5 min, 1d.")
 @click.option("--time-zone", metavar="NAME", help="For --cron, such as Europe/Berlin.  [default: UTC]")
@@ -80,6 +80,9 @@ def create(
     from holdfast_partition_processor.model.schedule import DUE
     from holdfast_proto import admin_pb2
 
+    for option in ("every", "jitter", "missed_age"):
+        if text := options[option]:
+            options[option] = with_unit(text)
     content = msgspec.Raw(body_bytes(input, None, "INPUT"))
     try:
         schedule = schedule_of(NewSchedule(name=name, target=target, input=content, **options))
@@ -101,7 +104,7 @@ def create(
 
 
 @schedules.command("list", short_help="List schedules, and when they run next.")
-@click.option("--service", type=NOT_EMPTY, metavar="NAME", help="Only those that call this service.")
+@click.option("--service", metavar="NAME", help="Only those that call this service.")
 @click.option("--limit", type=click.IntRange(1), default=1_000, show_default=True, help="Maximum number to list.")
 @connected
 def list_schedules(service: str | None, limit: int, address: str, as_json: bool) -> None:

@@ -17,7 +17,7 @@ from holdfast_cluster.admin.documents import enum_name
 from holdfast_cluster.admin.invocation_filter import STATUSES, InvalidFilter, InvocationFilter
 from holdfast_cluster.cli.connection import Connection
 from holdfast_cluster.cli.durations import DurationType, now_ms
-from holdfast_cluster.cli.failure import UNAVAILABLE, USAGE, CommandFailed
+from holdfast_cluster.cli.failure import NOT_FOUND, UNAVAILABLE, USAGE, CommandFailed
 from holdfast_cluster.cli.sql import run
 
 if TYPE_CHECKING:
@@ -80,6 +80,34 @@ def matching_ids(node: Connection, selection: InvocationFilter) -> Iterator[str]
         if not page.next_page_token:
             return
         request.page_token = page.next_page_token
+
+
+def check_names(node: Connection, selection: InvocationFilter) -> None:
+    """Explain an empty selection: raise CommandFailed if it names a service, handler or deployment that does not exist.
+
+    One that was removed exists for as long as an invocation has it."""
+    from holdfast_proto import admin_pb2
+
+    def is_unused(names: InvocationFilter) -> bool:
+        return not run(node, f"SELECT id FROM sys_invocation{names.where_clause()} LIMIT 1")[1]
+
+    service, handler, deployment = selection.service, selection.handler, selection.deployment
+    if service is not None or handler is not None:
+        registered = node.ask(node.admin.ListServices, admin_pb2.ListServicesRequest()).services
+        manifests = [each.manifest for each in registered if service in (None, each.manifest.name)]
+        if service is not None and not manifests and is_unused(InvocationFilter(service=service)):
+            raise CommandFailed(f"there is no service {service!r}; `holdfast services list` shows them", NOT_FOUND)
+        handlers = {each.name for manifest in manifests for each in manifest.handlers}
+        if handler not in {None, *handlers} and is_unused(InvocationFilter(service=service, handler=handler)):
+            owner = "no service has a" if service is None else f"service {service!r} has no"
+            raise CommandFailed(f"{owner} handler {handler!r}", NOT_FOUND)
+    if deployment is not None:
+        deployments = node.ask(node.admin.ListDeployments, admin_pb2.ListDeploymentsRequest()).deployments
+        if all(each.id != deployment for each in deployments) and is_unused(InvocationFilter(deployment=deployment)):
+            raise CommandFailed(f"there is no deployment {deployment!r}", NOT_FOUND)
+    for name, value in selection.attributes:
+        if value != value.strip():
+            click.echo(f"warning: the attribute {name!r} is compared with {value!r}, including its blanks", err=True)
 
 
 def _candidates(selection: InvocationFilter) -> admin_pb2.ListInvocationsRequest:

@@ -9,7 +9,7 @@ import click
 from holdfast_cluster.admin.documents import value_of
 from holdfast_cluster.cli.connection import Connection, connect
 from holdfast_cluster.cli.failure import FAILED, NOT_FOUND, USAGE, CommandFailed
-from holdfast_cluster.cli.options import NOT_EMPTY, confirmed, connected, is_preview, previewed
+from holdfast_cluster.cli.options import MAY_BE_EMPTY, confirmed, connected, is_preview, previewed
 from holdfast_cluster.cli.output import one_line, print_json, print_table, print_value, printable, shown_value
 from holdfast_cluster.cli.preview import would
 from holdfast_cluster.cli.target import body_bytes
@@ -34,7 +34,7 @@ def _checked(context: click.Context, option: click.Parameter, scope: str | None)
     return scope
 
 
-scoped = click.option("--scope", type=NOT_EMPTY, metavar="NAME", callback=_checked, help="The scope of KEY.")
+scoped = click.option("--scope", metavar="NAME", callback=_checked, help="The scope of KEY.")
 
 
 @click.group()
@@ -54,7 +54,7 @@ def state() -> None:
 
 @state.command(short_help="Show the state of a key, or which keys have any.")
 @click.argument("service")
-@click.argument("key", type=NOT_EMPTY, required=False)
+@click.argument("key", required=False)
 @click.argument("name", required=False)
 @click.option(
     "--limit", type=click.IntRange(1), default=1_000, show_default=True, help="Keys (or names) shown at most."
@@ -93,7 +93,7 @@ def get(service: str, key: str | None, name: str | None, limit: int, scope: str,
 @click.argument("service")
 @click.argument("key")
 @click.argument("name")
-@click.argument("value")
+@click.argument("value", type=MAY_BE_EMPTY)
 @click.option("--raw", is_flag=True, help="Store VALUE as it is, it need not be JSON.")
 @scoped
 @previewed
@@ -125,7 +125,7 @@ def set_state(
 
 @state.command(short_help="Clear some or all of a key's state.")
 @click.argument("service")
-@click.argument("key", type=NOT_EMPTY)
+@click.argument("key")
 @click.argument("names", nargs=-1)
 @scoped
 @confirmed

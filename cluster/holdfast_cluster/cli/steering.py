@@ -17,7 +17,7 @@ from holdfast_cluster.cli.connection import ANSWER_SECONDS_MAX, Connection, conn
 from holdfast_cluster.cli.failure import FAILED, NOT_FOUND, USAGE, CommandFailed
 from holdfast_cluster.cli.options import is_preview
 from holdfast_cluster.cli.output import Progress, print_json, printable
-from holdfast_cluster.cli.selection import matching_ids
+from holdfast_cluster.cli.selection import check_names, matching_ids
 from holdfast_cluster.cli.sql import run as query
 
 AT_ONCE = 400
@@ -77,8 +77,6 @@ def run(
     """Raises CommandFailed, also when some could not be done."""
     if bool(ids) == (selection != InvocationFilter()):
         raise CommandFailed(f"name the invocations to {operation.verb} by ID, or select them with filters", USAGE)
-    if "" in ids:
-        raise CommandFailed(f"an ID is empty; nothing was {operation.done}", USAGE)
     with connect(address) as node:
         preview = is_preview()
         chosen = list(dict.fromkeys(ids)) or _select(node, operation, selection, yes or preview, as_json)
@@ -128,6 +126,8 @@ def _select(node: Connection, operation: Operation, selection: InvocationFilter,
         for invocation_id in matching_ids(node, selection):
             chosen.append(invocation_id)
             progress.show(f"selecting invocations: {len(chosen):,}")
+    if not chosen:
+        check_names(node, selection)
     if not chosen or yes:
         return chosen
     if as_json:

@@ -57,6 +57,15 @@ def conflict_notes(catalog: Catalog, planned: Deployment) -> Iterator[str]:
                 )
 
 
+def expiry_notes(planned: Deployment) -> Iterator[str]:
+    """Describe expiries of zero, which switch expiry off. They are accepted because registered apps may have them."""
+    for service in planned.services:
+        handlers = [(f"{service.name}/{handler.name}", handler.metadata) for handler in service.handlers]
+        for owner, metadata in [(service.name, service.metadata), *handlers]:
+            if stored_declared(metadata).expires_ms == 0:
+                yield f"{owner}: expires is 0, so its calls never expire; give it a duration above zero"
+
+
 def _why_never_found(path: tuple[str, ...], handler: Handler) -> str:
     """Return why no valid call has a value at ``path``, or an empty string if one may have."""
     if path[0] == "key":

@@ -24,7 +24,7 @@ from msgspec.structs import replace
 
 from holdfast_partition_processor.catalog.catalog import Catalog, revisions_of
 from holdfast_partition_processor.catalog.flow_rules import BadFlow
-from holdfast_partition_processor.catalog.limit_checks import check_limits, conflict_notes
+from holdfast_partition_processor.catalog.limit_checks import check_limits, conflict_notes, expiry_notes
 from holdfast_partition_processor.catalog.schedule_options import (
     ScheduleRefused,
     colliding,
@@ -236,6 +236,7 @@ def _notes(catalog: Catalog, known: Deployment | None, planned: Deployment) -> I
         if gone:
             yield f"service {service.name!r} no longer has: {', '.join(sorted(gone))}"
     yield from conflict_notes(catalog, planned)
+    yield from expiry_notes(planned)
     offered = {service.name for service in planned.services}
     for service in known.services if known is not None else ():
         if service.name not in offered:

@@ -152,6 +152,17 @@ def test_what_is_pinned_to_a_removed_deployment_says_so_and_can_be_killed(real: 
     assert real.cli("invocations", "attach", begun).code == 1
 
 
+def test_invocations_of_a_removed_service_stay_selectable(real: RealNode, deploy: Deploy) -> None:
+    name, address = deploy("one")
+    _, deployment = register(real, address)
+    begun = real.done("send", f"{name}/wait")
+    awakeable_of(real, begun)
+    real.done("deployments", "remove", deployment, "--force", "--yes")
+    kill = ("invocations", "kill", "--service", name, "--handler", "wait", "--deployment", deployment, "--yes")
+    assert real.json(*kill)["done"] == [begun]
+    assert real.json(*kill)["done"] == []
+
+
 def test_removing_the_latest_by_force_brings_the_one_before_back(real: RealNode, deploy: Deploy) -> None:
     name, first = deploy("one")
     register(real, first)
@@ -253,7 +264,6 @@ def test_services_are_listed_and_described(real: RealNode) -> None:
         (("deployments", "register", "here"), 2, "'here' is not of the form host:port"),
         (("deployments", "register", "ftp://127.0.0.1:9080"), 2, "is not of the form"),
         (("deployments", "register", "127.0.0.1:0"), 2, "is not of the form"),
-        (("deployments", "register", ""), 2, "address is empty"),
         (("deployments", "register", "unix:/nowhere.sock"), 1, "unix:/nowhere.sock can't be reached"),
         (("deployments", "register", "nowhere.invalid:9080"), 1, "nowhere.invalid:9080 can't be reached"),
         (("deployments", "register", "127.0.0.1:9080", "-m", "commit"), 2, "'commit' is not of the form NAME=VALUE"),

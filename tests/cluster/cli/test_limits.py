@@ -144,3 +144,9 @@ def test_a_rule_limits_a_scope(real: RealNode) -> None:
         assert found == [{"scope": "acme", "l1": "ada", "usage": 1, "num_waiters": 2}]
         end(real, ids)
         assert admin.post("/limits/rules/bulk-delete", json=[{"pattern": "acme/*"}]).json() == ["acme/*"]
+
+
+def test_reset_trims_a_name_as_set_does(real: RealNode) -> None:
+    real.done("limits", "set", "padded ", "--at-once", "0")
+    real.done("limits", "reset", "padded ")
+    assert "padded" not in [rule["pattern"] for rule in real.json("limits", "list")["rules"]]

@@ -140,3 +140,9 @@ def test_start_is_a_time_in_the_zone_that_the_cron_line_names(real: RealNode, ke
     when = ("--cron", "CRON_TZ=Asia/Tokyo 0 7 * * *", "--start", "2100-01-02")
     made = real.json("schedules", "create", key, "greeter/greet", '"Ada"', *when, "--dry-run")
     assert made["next"][0] == "2100-01-01T22:00:00Z"
+
+
+def test_a_bare_number_is_seconds_and_an_end_before_1970_is_still_an_end(real: RealNode) -> None:
+    create = ("schedules", "create", "bare", "greeter/greet", '"Ada"', "--every", "90", "--dry-run")
+    assert real.json(*create)["every"] == "90s"
+    assert "never due" in real.cli(*create, "--end", "1969-01-01").err

@@ -126,8 +126,6 @@ def test_names_are_cleared_one_by_one_or_all(real: RealNode, key: str) -> None:
         (("set", "counter", "k", "value", "seven"), 2, "VALUE is not JSON"),
         (("set", "counter", "k", "value", "@/nowhere"), 2, "can't read VALUE from /nowhere"),
         (("set", "counter", "k", "value"), 2, "Missing argument 'VALUE'"),
-        (("set", "counter", "", "value", "7"), 2, "key is empty"),
-        (("set", "counter", "k", "", "7"), 2, "0 bytes"),
         (("set", "countr", "k", "value", "7"), 3, "service 'countr' is not registered"),
         (("set", "greeter", "k", "value", "7"), 1, "'greeter' is a plain service"),
         (("clear", "countr", "k", "value"), 3, "service 'countr' is not registered"),

@@ -94,8 +94,32 @@ def test_all_interfaces_select_the_same_invocations(site, labels, query, monkeyp
         "restart": labels["failed"],
     }
     for verb, default in without_status.items():
+        if query in ("service=car", "deployment=dp_unknown"):
+            assert site.node.cli("invocations", verb, "--dry-run", *options).code == 3
+            continue
         wanted = expected if "--status" in options else expected & default
         assert sorted(site.node.json("invocations", verb, "--dry-run", *options)["ids"]) == sorted(wanted), verb
+
+
+@pytest.mark.parametrize(
+    "options", [("--service", "Cart"), ("--service", "cart", "--handler", "nope"), ("--handler", "nope")]
+)
+def test_an_unknown_name_is_an_error_when_changing_and_a_warning_when_listing(site, labels, options):
+    killed = site.node.cli("invocations", "kill", *options, "--yes")
+    listed = site.node.cli("invocations", "list", *options)
+    assert (killed.code, listed.code) == (3, 0)
+    assert repr(options[-1]) in killed.err
+    assert repr(options[-1]) in listed.err
+
+
+def test_a_known_service_without_matches_is_no_error(site, labels):
+    assert site.node.json("invocations", "kill", "--service", "cart", "--key", "nobody", "--yes")["done"] == []
+
+
+def test_blanks_around_the_equals_sign_of_an_attribute_are_ignored(site, labels):
+    listed = site.node.json("invocations", "list", "--limit", "1000", "--attribute", "customer = 4711")["invocations"]
+    assert sorted(item["id"] for item in listed) == sorted(selected_by(labels, "attribute=customer=4711")) != []
+    assert "' 4711'" in site.node.cli("invocations", "list", "--attribute", "customer= 4711").err
 
 
 BAD_FILTERS = [

@@ -19,6 +19,7 @@ from holdfast_partition_processor.catalog.flow_rules import (
     parse_rate,
     read_declared,
 )
+from holdfast_partition_processor.catalog.limit_checks import expiry_notes
 from holdfast_partition_processor.machine import pace
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model.flow import Flow, Limit, LimitRule, LimitState
@@ -212,3 +213,38 @@ def test_nearly_all_of_a_rate_can_be_used() -> None:
             state = LimitState("x", limit, None, 0, starts=starts)
             begun += 1
         assert begun >= 0.95 * rate * 20
+
+
+@pytest.mark.parametrize("text", ["0", "0s", "0.0004s", "PT0S"])
+def test_a_call_without_time_left_gets_the_shortest_expiry(text: str) -> None:
+    assert flow_of(catalog(expires="5s"), expires=text).expires_ms == 1
+
+
+def test_a_declared_expiry_is_not_rounded_to_never_and_zero_is_noted() -> None:
+    assert flow_of(catalog(expires="0.4ms")).expires_ms == 1
+    [note] = expiry_notes(catalog(expires="0ms").deployments["dp_1"])
+    assert "greeter/greet" in note
+
+
+def test_blanks_around_a_name_do_not_bypass_its_limit() -> None:
+    bank = rules(bank=1)
+    flows = (
+        flow_of(catalog([{"name": "bank "}], bank)),
+        flow_of(catalog(rules=bank), limit=" bank "),
+        catalog(rules=bank).flows.of_step('{"name": "bank "}'),
+    )
+    assert [[(use.name, use.limit.at_once) for use in flow.uses] for flow in flows] == [[("bank", 1)]] * 3
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [("limit", ""), ("limit", " "), ("fair", ""), ("scope", ""), ("limit", "bank,x"), ("limit", "tenant:a, bank")],
+)
+def test_a_header_that_is_empty_or_lists_limits_is_refused(name: str, value: str) -> None:
+    with pytest.raises(FlowRefused, match=f"x-holdfast-{name}"):
+        flow_of(catalog(rules=rules(**{"bank": 1, "tenant:*": 2})), **{name: value})
+
+
+def test_a_name_that_has_numbers_may_contain_a_comma() -> None:
+    [use] = flow_of(catalog(rules=rules(**{"tenant:*": 2})), limit="tenant:Smith, Ada").uses
+    assert (use.name, use.limit.at_once) == ("tenant:Smith, Ada", 2)

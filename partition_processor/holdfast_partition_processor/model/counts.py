@@ -3,26 +3,12 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Hashable, Iterable, Sequence
+from collections.abc import Callable
 from enum import StrEnum
-from typing import TypeVar
 
 from holdfast_log.runtime.latency import LatencyCounts
 from holdfast_partition_processor.model.command import AttemptFailed, Target
 from holdfast_partition_processor.model.invocation import Invocation
-
-T = TypeVar("T", bound=Hashable)
-
-
-def each_once(things: Sequence[T]) -> Iterable[tuple[T, int]]:
-    """With how often it is there, in the order in which they come. (Mostly all are the same, or none comes twice, and a
-    `Counter` takes longer than most things that follow.)"""
-    size = len(things)
-    if size and things.count(things[0]) == size:
-        return [(things[0], size)]
-    if len(set(things)) == size:
-        return [(thing, 1) for thing in things]
-    return Counter(things).items()
 
 
 class FailureClass(StrEnum):

@@ -48,5 +48,5 @@ def test_few_are_all():
     recent = RecentInvocations()
     recent.found(row(1, 5))
     recent.is_read = True
-    recent.began_together(7, [b"x"])
-    assert sorted(recent.after(-1)) == [row(1, 5).id, b"x"]
+    recent.began(row(2, 7))
+    assert sorted(recent.after(-1)) == [row(1, 5).id, row(2, 7).id]

@@ -1,0 +1,77 @@
+"""Watches open attempts for silence: asks an inactive one to suspend, and fails one that does not.
+
+Time is counted in ticks, not read from a clock, so that a period in which this process did not run (paused, overloaded)
+is not held against the endpoints.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+
+from holdfast_partition_processor.invoker.attempt import OPEN, Attempt
+from holdfast_partition_processor.invoker.attempt_failure import Failed, of_silence
+
+SEARCH_AFTER_MS = 1_000
+"""After this much silence of a permit holder, and whenever the silence has doubled, look for a queued callee."""
+
+
+class SilenceWatch:
+    """Checks ``attempts`` at each tick, and then calls ``on_tick``.
+
+    ``find_queued_call`` is for a permit holder that may be waiting for a queued call; see `machine.queued_calls`."""
+
+    def __init__(
+        self,
+        attempts: Mapping[bytes, Attempt],
+        tick_seconds: float,
+        half_close: Callable[[Attempt], None],
+        fail: Callable[[Attempt, Failed], None],
+        find_queued_call: Callable[[Attempt], None],
+        on_tick: Callable[[], None],
+    ) -> None:
+        self.now_ms = 0
+        """The clock of `Attempt.quiet_since_ms`."""
+        self._attempts = attempts
+        self._tick_seconds = tick_seconds
+        self._half_close = half_close
+        self._fail = fail
+        self._find_queued_call = find_queued_call
+        self._on_tick = on_tick
+        self._loop = asyncio.get_running_loop()
+        self._ticker = self._loop.call_later(tick_seconds, self._tick)
+
+    def close(self) -> None:
+        self._ticker.cancel()
+
+    def _tick(self) -> None:
+        late = self._loop.time() - self._ticker.when()
+        self._ticker = self._loop.call_later(self._tick_seconds, self._tick)
+        if late >= self._tick_seconds:
+            return  # This process did not run; what the endpoints sent meanwhile is still to be read.
+        self.now_ms += int(self._tick_seconds * 1000)
+        for attempt in list(self._attempts.values()):
+            if attempt.phase is OPEN and attempt.stream is not None:
+                attempt.stream.settle()
+                attempt.awaits = 0
+                self._check(attempt)
+        self._on_tick()
+
+    def _check(self, attempt: Attempt) -> None:
+        assert attempt.resolved is not None
+        if attempt.stored_bytes < attempt.submitted_bytes:
+            attempt.quiet_since_ms = self.now_ms  # The endpoint is waiting for the node.
+            return
+        settings = attempt.resolved.settings
+        quiet_ms = self.now_ms - attempt.quiet_since_ms
+        if attempt.half_closed:
+            if quiet_ms >= settings.abort_timeout_ms:
+                self._fail(attempt, of_silence(quiet_ms, settings))
+        elif quiet_ms >= settings.inactivity_timeout_ms:
+            self._half_close(attempt)
+        elif attempt.invocation.room and attempt.may_await_call and not attempt.has_open_step:
+            if 2 * quiet_ms < attempt.next_search_ms:
+                attempt.next_search_ms = 0  # The silence of the previous search has ended.
+            if quiet_ms >= max(SEARCH_AFTER_MS, attempt.next_search_ms):
+                attempt.next_search_ms = 2 * quiet_ms
+                self._find_queued_call(attempt)

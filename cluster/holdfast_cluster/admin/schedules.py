@@ -23,12 +23,14 @@ from holdfast_partition_processor.catalog.schedule_options import (
     succeed,
 )
 from holdfast_partition_processor.leader.calendar import call_of
+from holdfast_partition_processor.leader.outbox import IN_FLIGHT_MAX, REPORT_SECONDS
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome, Reply
 from holdfast_partition_processor.model.command import (
     Command,
     DropSchedule,
+    Invoke,
     PauseSchedule,
     PutSchedule,
     ResolvedCall,
@@ -40,11 +42,13 @@ from holdfast_partition_processor.model.schedule import WAITING_MAX, Schedule, r
 from holdfast_partition_processor.model.tables import Reading
 from holdfast_partition_processor.tables.view import read_aside
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.identifiers import encode_invocation_id
+from holdfast_proto.identifiers import decode_invocation_id, encode_invocation_id
 from holdfast_proto.recurrence import BadRecurrence, Recurrence, misleading
 
 NEXT, NEXT_MAX = 10, 100
 """Due times in an answer: each takes a twentieth of a millisecond."""
+
+DELIVERY_SECONDS_MAX = 5.0
 
 
 class ScheduleAdmin:
@@ -131,8 +135,23 @@ class ScheduleAdmin:
         if reply.outcome is Outcome.INVALID:
             raise Refused(f"schedule {request.name!r}: {reply.detail}")
         started = reply.outcome is Outcome.DONE
+        if started:
+            await self._delivered(request.name, decode_invocation_id(reply.detail))
         outcome = pb.RunScheduleResponse.STARTED if started else pb.RunScheduleResponse.WAITS
         return pb.RunScheduleResponse(outcome=outcome, invocation_id=reply.detail, due_ms=due)
+
+    async def _delivered(self, name: str, invocation_id: bytes) -> None:
+        """Wait until a run has reached its partition, so that the id that the caller gets can be looked up at once.
+
+        The run is durable either way, so the wait ends without an error when that partition is unavailable."""
+        storage = self._partition(name).storage
+        target = partition_of_id(invocation_id, self._count).to_bytes(2, "big")
+        deadline = asyncio.get_running_loop().time() + DELIVERY_SECONDS_MAX
+        while asyncio.get_running_loop().time() < deadline and any(  # noqa: ASYNC110 - the outbox has no event for this
+            type(message) is Invoke and message.id == invocation_id
+            for _, message in storage.scan(t.OUTBOX, target, limit=IN_FLIGHT_MAX)
+        ):
+            await asyncio.sleep(REPORT_SECONDS)
 
     def _spec(self, request: pb.PutScheduleRequest) -> ScheduleSpec:
         """Raises InvalidRequest, NotFound."""

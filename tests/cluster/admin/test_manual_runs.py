@@ -1,0 +1,41 @@
+"""The id that `schedules run-now` prints can be used at once."""
+
+import asyncio
+
+from holdfast import Context, Endpoint, Service
+from holdfast_cluster.admin.schedules import ScheduleAdmin
+from holdfast_cluster.config.loading import load
+from holdfast_cluster.node.node import Node
+from holdfast_partition_processor.model.command import Ingest
+from holdfast_partition_processor.model.ids import partition_of_id
+from holdfast_proto import admin_pb2 as pb
+from holdfast_proto import endpoint_pb2 as ep
+from holdfast_proto.identifiers import decode_invocation_id
+
+reports = Service("reports")
+
+
+@reports.handler
+async def daily(ctx: Context) -> None: ...
+
+
+async def test_a_manual_run_exists_when_its_id_is_returned(tmp_path, monkeypatch):
+    node = await Node.start(load(None, {}, {"node.data_dir": str(tmp_path), "listen.port_base": 0}))
+    try:
+        for processor in node.processors.values():
+            submit = processor.submit
+
+            def slow_delivery(command, *receipt, submit=submit):
+                asyncio.get_running_loop().call_later(0.2 if type(command) is Ingest else 0, submit, command, *receipt)
+
+            monkeypatch.setattr(processor, "submit", slow_delivery)
+        async with Endpoint([reports]).running("127.0.0.1:0") as port:
+            await node.deployment_admin.register(f"127.0.0.1:{port}")
+            schedules = ScheduleAdmin(node.processors, len(node.processors), lambda: node.catalog)
+            for name in "abcdef":
+                schedule = ep.Schedule(name=name, service="reports", handler="daily", cron="0 0 29 2 *")
+                await schedules.put(pb.PutScheduleRequest(schedule=schedule))
+                run = decode_invocation_id((await schedules.run(pb.RunScheduleRequest(name=name))).invocation_id)
+                assert node.processors[partition_of_id(run, len(node.processors))].invocation(run) is not None
+    finally:
+        await node.stop()

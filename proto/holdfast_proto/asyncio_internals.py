@@ -13,12 +13,9 @@ import asyncio
 import asyncio.futures
 import sys
 from asyncio.tasks import _enter_task, _leave_task
-from collections.abc import Callable, Coroutine, Generator
+from collections.abc import Callable, Generator
 from contextlib import contextmanager
-from contextvars import Context
-from typing import TYPE_CHECKING, Any, TypeVar
-
-T = TypeVar("T")
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     _AbstractLoop = asyncio.BaseEventLoop  # In the type stubs, only this class has no abstract methods.
@@ -62,33 +59,6 @@ def as_current_task(task: asyncio.Task[Any]) -> Generator[None]:
         yield
     finally:
         _leave_task(task.get_loop(), task)
-
-
-def start_task(loop: asyncio.AbstractEventLoop, coroutine: Coroutine[Any, Any, T], context: Context) -> asyncio.Task[T]:
-    """Create a task and run it until it first waits, so it may be done on return. Ignores the loop's task factory."""
-    if sys.version_info >= (3, 12):
-        return asyncio.Task(coroutine, loop=loop, context=context, eager_start=True)
-    # A new task asks its loop to call it soon. In Python 3.11 that request is intercepted and carried out here.
-    first: list[Callable[[], object]] = []
-
-    def call_soon(callback: Callable[[], object], context: Context) -> None:
-        first.append(callback)
-
-    patched: Any = loop
-    patched.call_soon = call_soon
-    try:
-        task = asyncio.Task(coroutine, loop=loop, context=context)
-    finally:
-        del patched.call_soon
-    outer = asyncio.current_task(loop)
-    if outer is not None:
-        _leave_task(loop, outer)
-    try:
-        context.run(first[0])
-    finally:
-        if outer is not None:
-            _enter_task(loop, outer)
-    return task
 
 
 def awaited_future(task: Any) -> asyncio.Future[Any] | None:

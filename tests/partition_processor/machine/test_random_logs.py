@@ -114,7 +114,7 @@ class World:
         used: Counter[str] = Counter()
         for partition in self.partitions:
             for _, row in partition.storage.scan(t.INVOCATIONS, b""):
-                if row.status is Status.INVOKED and row.flow is not None:
+                if (row.status is Status.INVOKED or row.detached_until_ms) and row.flow is not None:
                     used.update(use.name for use in row.flow.uses)
                 used.update(step.name for step in row.steps if not step.waits_since_ms)
         assert all(used[name] <= (limit.at_once or 0) for name, limit in LIMITS.items()), used
@@ -197,11 +197,19 @@ class World:
         frames = tuple(frame_of(frame, self.passed) for frame in words)
         if self.rng.random() < 0.3:
             frames = (self.limited_step(row), *frames)
+        if self.rng.random() < 0.2:
+            frames = (self.step_report(), *frames)
         command = c.Effects(who, self.attempts[who], frames, "dp_1" if self.rng.random() < 0.5 else "")
         self.old_effects.append(command)
         if words[-1][0] in ("end", "suspend"):
             self.attempts.pop(who)  # the endpoint has closed the stream; a new attempt is a new start
         return partition_of_id(who, PARTITIONS), command
+
+    def step_report(self) -> c.StoredFrame:
+        error = self.rng.choice([b"", pb.ErrorMessage(code=500, message="down").SerializeToString()])
+        failed = ep.StepReport(step=self.rng.randrange(1, 4), failures=self.rng.randrange(1, 4), error=error)
+        report = self.rng.choice([failed, failed, ep.StepReport(resumed=True), ep.StepReport()])
+        return c.StoredFrame(MessageType.STEP_REPORT, report.SerializeToString())
 
     def limited_step(self, row: Invocation) -> c.StoredFrame:
         """One asks for room, or gives it back."""
@@ -256,7 +264,8 @@ class World:
         who = self.rng.choice(sorted(self.attempts))
         decisions: list[c.Retry | c.Pause | c.GiveUp] = [c.Retry(self.now_ms + 100), c.Retry(0), c.Pause(), c.GiveUp()]
         then = self.rng.choice(decisions)
-        failed = c.AttemptFailed(who, self.attempts.pop(who), c.Failure(500, "broken"), then, "dp_1")
+        how = self.rng.choice([{}, {"reached": False}, {"detached": True}, {"detached": True}])
+        failed = c.AttemptFailed(who, self.attempts.pop(who), c.Failure(500, "broken"), then, "dp_1", **how)
         return partition_of_id(who, PARTITIONS), failed
 
     def old(self) -> tuple[int, c.Command] | None:

@@ -128,7 +128,7 @@ def test_a_half_open_connection_is_found_and_its_attempts_run_again(frozen: Site
         proxy.fall_silent()
         assert_others_are_fine(frozen)
         began = time.monotonic()
-        assert result(frozen, invocation, CUT_OFF_SECONDS_MAX) == 2
+        assert result(frozen, invocation, CUT_OFF_SECONDS_MAX) == 1, "the next attempt adopts the step"
         assert time.monotonic() - began < CUT_OFF_SECONDS_MAX
         assert_others_are_fine(frozen)
         assert "is lost" in frozen.node.log.read_text()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import threading
 from datetime import timedelta
 
@@ -10,9 +11,11 @@ import pytest
 
 from holdfast import Context, Limit, RetryPolicy, Service, TerminalError, emit, step_cancelled
 from holdfast._handler import emitter
+from holdfast.logging import InvocationFilter
 from holdfast.testing import Engine
 from holdfast_partition_processor.model import command as c
-from tests.sdk.testing.step_tools import pass_time, submit
+from holdfast_partition_processor.model import tables as t
+from tests.sdk.testing.step_tools import pass_time, row_of, submit
 from tests.sdk.testing.test_limit_rules import usage
 from tests.waiting import until
 
@@ -143,7 +146,7 @@ async def test_a_result_that_never_reached_the_node_is_used_only_for_the_same_ar
         assert (len(runs), seen) == (2, executions)
 
 
-async def test_a_step_is_not_adopted_across_a_checkpoint() -> None:
+async def test_a_step_is_not_adopted_under_another_random_seed() -> None:
     service, gate, seen = Service("worker"), Gate(), []
 
     async def work(round: int) -> int:
@@ -254,3 +257,35 @@ async def test_readers_get_each_item_of_the_step_once(kept_bytes, executions, mo
         assert await handle.result() == "done"
         assert [item async for item in handle.stream(str)] == ["before", "between", "after"]
         assert gate.begun == executions
+
+
+class Reversed:
+    """A codec."""
+
+    def encode(self, data: bytes) -> bytes:
+        return data[::-1]
+
+    decode = encode
+
+
+async def test_log_lines_and_an_encoded_result_reach_the_next_attempt(monkeypatch) -> None:
+    gate, detached, log = Gate(), asyncio.Event(), logging.getLogger("bank")
+    monkeypatch.setattr(log, "filters", [InvocationFilter()])
+
+    async def pay() -> str:
+        gate.begun += 1
+        await detached.wait()
+        log.warning("while detached")
+        return "paid"
+
+    service, do = serving(pay, journal_retention=timedelta(1))
+    for codec in (None, Reversed()):
+        gate.begun = 0
+        detached.clear()
+        async with Engine([service], replay="never", codec=codec) as engine:
+            handle = await start(engine, do, gate)
+            await interrupt(engine, "session")
+            detached.set()
+            assert (await handle.result(), gate.begun) == ("paid", 1)
+            logged = repr(list(engine._driver.node.storage.scan(t.LOGS, t.sortable_id(row_of(engine, handle.id).id))))
+            assert ("while detached" in logged) == (codec is None), "an app with a codec sends no log lines"

@@ -89,7 +89,7 @@ def restart_from_a_snapshot(cluster: Cluster, number: int, release: dict[str, st
     deadline = time.monotonic() + SECONDS_MAX / 2
     client = Client(cluster.http, deadline, attempt_seconds=60)
     for _ in range(LOG_TAIL_BYTES // BALLAST_BYTES + 3):
-        assert client.request("POST", "/newtally/ballast/measure", "x" * BALLAST_BYTES).json() == BALLAST_BYTES
+        assert client.request("POST", "/newtally/filler/fill_log", BALLAST_BYTES).status == 200
     node.environment = release
     node.start()
     while not re.search(r"snapshot \d+ is installed", node.log.read_text()):

@@ -28,6 +28,7 @@ def verify(cluster: Cluster) -> tuple[int, dict[int, list[dict[str, str]]]]:
     deadline = time.monotonic() + LOOKING_SECONDS_MAX
     while True:
         done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
+        assert done.stdout, done.stderr
         rows = json.loads(done.stdout)
         if not any(row.get("failure") for row in rows) or time.monotonic() > deadline:
             break

@@ -63,7 +63,7 @@ class StepKind(NamedTuple):
 _COMPLETION_ID_TAG = pb.RunCommandMessage(result_completion_id=1).SerializeToString()[:-1]
 KINDS_MAX = 10_000
 """Most cached kinds; the cache is cleared when it is full."""
-_kinds: dict[tuple[FunctionType, str | None], StepKind] = {}
+_kinds: dict[tuple[Callable[..., Any], str | None], StepKind] = {}
 
 
 def kind_of(function: Any, options: StepOptions) -> StepKind:

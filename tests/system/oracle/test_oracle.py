@@ -24,7 +24,7 @@ def test_results_journals_and_rows_are_those_of_the_previous_release(tmp_path: P
 def test_the_comparison_notices_a_change_in_each_table(tmp_path: Path) -> None:
     recording = record(tmp_path / "node", {}, range(1, 2), 15)
     assert differences(recording, recording) == []
-    columns = {"sys_invocation": "journal_size", "sys_journal": "name", "state": "value_utf8", "sys_service": "public"}
+    columns = {"sys_invocation": "invoked_by", "sys_journal": "name", "state": "value_utf8", "sys_service": "public"}
     for table, column in columns.items():
         changed = copy.deepcopy(recording)
         changed.tables[table][-1][column] = "changed"

@@ -80,6 +80,7 @@ def _invocation_document(tables: dict[str, list[Row]]) -> str:
     for table in ("sys_invocation", "sys_invocation_status"):
         stable[table][0]["journal_size"] -= unread
     if CONCURRENT.search(title):
+        _allow_more_recorded_failures(stable)
         journal = sorted((_without_positions(entry) for entry in journal), key=json.dumps)
     # Commands keep their order. A notification is stored when it arrives, so its place among them varies.
     lines = [json.dumps(entry) for entry in journal if entry["entry_type"].startswith("Command")]
@@ -97,6 +98,13 @@ def _allow_retries_in_place(tables: dict[str, list[Row]]) -> None:
         if event["ty"] == "TransientError" and event["then"] in ("backing-off", "running"):
             tables["sys_invocation"][0]["attempt"] -= event.pop("then") == "backing-off"
             del event["attempt"]
+
+
+def _allow_more_recorded_failures(tables: dict[str, list[Row]]) -> None:
+    """An intended difference: each failure of a step is recorded. The previous release omits some in a handler with
+    concurrent branches, depending on timing, so the failures of such a handler can't be compared."""
+    events = tables.get("sys_journal_events", [])
+    tables["sys_journal_events"] = [row for row in events if row["event_type"] != "TransientError"]
 
 
 def _pop_clock_notifications(journal: list[Row]) -> int:

@@ -13,8 +13,8 @@ from pathlib import Path
 
 from tests.system.oracle.comparison import PROGRAMS, compare_releases
 
-SEEDS_PER_NODE = 10
-"""A node runs only this many seeds, because a query returns at most 100,000 rows."""
+SEEDS_PER_NODE = 3
+"""A node runs only this many seeds, so that reading a table stays within the time and size limits of a query."""
 
 
 def main() -> int:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import json
+import urllib.error
 import urllib.request
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -94,5 +95,8 @@ def _query(site: Site, query: str) -> list[Row]:
     headers = {"content-type": "application/json", "accept": "application/json"}
     url = f"http://127.0.0.1:{site.port + 2}/query"
     request = urllib.request.Request(url, json.dumps({"query": query}).encode(), headers)
-    with urllib.request.urlopen(request, timeout=SECONDS_MAX) as response:
-        return json.load(response)["rows"]
+    try:
+        with urllib.request.urlopen(request, timeout=SECONDS_MAX) as response:
+            return json.load(response)["rows"]
+    except urllib.error.HTTPError as error:
+        raise RuntimeError(f"{query} was refused: {error.read().decode()}") from error

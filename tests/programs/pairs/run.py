@@ -186,9 +186,8 @@ class _Director:
 
     async def _cancel_any(self, share: float) -> None:
         ids = {name_in(each.headers): each.id for each in self._unfinished()}
-        names = sorted(
-            name for name in ids.keys() - self._ids.keys() if self.history.invocations[name].cancelled is None
-        )
+        others = sorted(ids.keys() - self._ids.keys())
+        names = [name for name in others if self.history.invocations[name].cancelled is None]
         if names:
             name = names[int(share * len(names))]
             self.history.invocations[name].cancelled = self._now()

@@ -35,8 +35,8 @@ def retain(turn: Turn, live: Live, step: int) -> None:
 
 
 def retain_for_kill(turn: Turn, live: Live) -> None:
-    """A kill does not wait for the app, so any step without a result may turn out to be a thread."""
-    if turn.format >= 3 and _permits(live, ALL_STEPS) and has_open_step(turn, live):
+    """A kill does not wait for the app, which may be running a thread, even for a step whose command is not stored."""
+    if turn.format >= 3 and _permits(live, ALL_STEPS):
         retain(turn, live, ALL_STEPS)
         turn.actions.append(PermitsRetained(live.id))
 

@@ -10,7 +10,7 @@ from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model import action as a
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.flow import BEGUN, Flow, Limit, Use
+from holdfast_partition_processor.model.flow import ALL_STEPS, BEGUN, Flow, Limit, Use
 from holdfast_partition_processor.model.ids import limit_id, partition_of_id
 from holdfast_partition_processor.model.invocation import Status
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
@@ -70,6 +70,7 @@ def test_no_more_run_than_may_and_nobody_is_forgotten(seed: int) -> None:
             case 3 if begun and rng.random() < 0.1:
                 who = rng.choice(begun)
                 world.apply(partition_of_id(who, 2), c.Kill(who))
+                world.under_way[partition_of_id(who, 2)].append(c.ReleasePermits(who, ALL_STEPS))  # no thread runs
             case _:
                 world.deliver(rng.randrange(2))
         assert len(world.those(Status.INVOKED)) <= 3

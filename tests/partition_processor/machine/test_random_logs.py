@@ -12,6 +12,7 @@ from collections.abc import Callable
 
 import pytest
 
+from holdfast_partition_processor.machine.retained_permits import all_releases
 from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model import action as a
 from holdfast_partition_processor.model import command as c
@@ -367,6 +368,9 @@ class World:
             self.apply(ingest.source, [c.OutboxShipped(target, ingest.sequence)])
             return True
         for number, partition in enumerate(self.partitions):
+            if releases := all_releases(partition.storage):  # No thread of a killed invocation runs any more.
+                self.apply(number, [*releases])
+                return True
             for who, _ in partition.storage.scan(t.RUNNING, b"", limit=1):
                 row = self.row(who)
                 assert row is not None

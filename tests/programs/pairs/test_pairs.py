@@ -56,6 +56,13 @@ def test_the_model_accepts_only_the_limit_that_was_in_force(size, expected) -> N
     assert violated(history) == expected
 
 
+def test_a_thread_keeps_its_permit_if_its_call_is_killed_before_the_step_is_stored() -> None:
+    first = s.Call("first", s.JOBS, "own", (s.Work(3, in_thread=True),), tenant="t0")
+    sends = [s.Planned(1, 0, s.Send(call)) for call in (first, replace(first, name="second"))]
+    history = run(replace(scenario_of(), timeline=(*sends, s.Planned(1, 10, s.Cancel("first", kill=True)))))
+    assert [str(history.invocations[name].executions[0]) for name in ("first", "second")] == ["1..4", "4..7"]
+
+
 def test_the_model_notices_a_run_that_was_dropped() -> None:
     schedule = s.Schedule(s.Call("plan", s.JOBS, "free", (s.Work(1),)), 5, 4, "skip", "none", in_code=True)
     history = run(scenario_of((7, s.NodeDown(10)), schedules=(schedule,)))

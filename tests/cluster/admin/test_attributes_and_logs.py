@@ -90,7 +90,7 @@ def test_what_it_logged_is_shown_with_it(real, key, sold):
         ("warning", "shop", f"packs\nfor {key}"),
     ]
     shown = real.done("invocations", "describe", sold, "--logs")
-    assert f"WARNING shop packs\n    for {key}" in shown
+    assert f"WARNING shop packs\n  | for {key}" in shown
     assert "packs" not in real.done("invocations", "describe", sold)
     found = rows(real, f"SELECT level, text, attempt FROM sys_logs WHERE id = '{sold}' AND level = 'warning'")
     assert found == [{"level": "warning", "text": f"packs\nfor {key}", "attempt": 1}]

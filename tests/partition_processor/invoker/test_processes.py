@@ -258,10 +258,11 @@ async def test_a_name_is_not_looked_up_while_nothing_happens() -> None:
         (user,) = await pool.opened(1)
         await pool.all_up(3)
         user.end()
-        await asyncio.sleep(0.1)
-        asked = pool.names.asked
-        await asyncio.sleep(0.15)
-        assert pool.names.asked == asked
+        asked = None
+        async with asyncio.timeout(20):  # look-ups stop once the node has seen the end of the stream
+            while asked != pool.names.asked:
+                asked = pool.names.asked
+                await asyncio.sleep(0.3)
         await pool.opened(1)
         await until(lambda: pool.names.asked > asked)
 

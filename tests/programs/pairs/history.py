@@ -98,7 +98,8 @@ class Invocation:
 
     @property
     def reached_app(self) -> float:
-        return min(self.sent, default=math.inf)
+        """A call that is pipelined behind another one of its object starts without an entry in ``sent``."""
+        return min([*self.sent, self.began])
 
 
 @dataclass

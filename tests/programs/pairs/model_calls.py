@@ -97,7 +97,7 @@ def _cancellation(history: History, name: str, call: s.Call, invocation: Invocat
         yield "cancel.is_the_outcome", f"it compensated, and then ended with {invocation.results or invocation.failure}"
     if invocation.cancelled is None:
         return
-    if invocation.cancelled + INSTANT < min(invocation.sent + invocation.turned_away, default=math.inf):
+    if invocation.cancelled + INSTANT < min([invocation.reached_app, *invocation.turned_away]):
         if invocation.ended > invocation.cancelled + INSTANT:
             yield "cancel.ends_waiting_calls", f"cancelled at {invocation.cancelled:g}, ended at {invocation.ended:g}"
     elif invocation.cancelled + INSTANT < invocation.reached_app and invocation.executions:

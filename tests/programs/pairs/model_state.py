@@ -11,6 +11,9 @@ from typing import NamedTuple
 from tests.programs.pairs import scenario as s
 from tests.programs.pairs.history import INSTANT, History, Invocation, Span, Violation, Visit
 
+STORE_SECONDS = 0.1
+"""State that is set just before a step may be stored this much later, and its time to live counts from then."""
+
 
 class Write(NamedTuple):
     value: str | None
@@ -62,7 +65,9 @@ def reads(history: History) -> Iterator[Read]:
                 when, is_certain = _took_effect(history, invocation, visits)
                 if isinstance(operation, s.Set):
                     ttl = operation.ttl or math.inf
-                    write = Write(s.secret("state", f"{name}#{index}"), Span(when.start + ttl, when.end + ttl))
+                    write = Write(
+                        s.secret("state", f"{name}#{index}"), Span(when.start + ttl, when.end + STORE_SECONDS + ttl)
+                    )
                     stored[operation.state] = [write] if is_certain else [*stored[operation.state], write]
                 elif visits[-1].is_complete:
                     yield Read(name, key, when, visits[-1].result, stored[operation.state])

@@ -151,6 +151,8 @@ class ChunkedTable:
 
     def _merge(self, writer: Any, dated: bytes, rows: Rows) -> Rows:
         """Return the chunks to write so that a stored group also has ``rows``. Most lie behind all that it has."""
+        if not self._chunks.has_rows(writer, dated, min(rows)[:SUB_BYTES_IN_KEY]):
+            return self._split(rows)
         chunks: Rows = {}
         left = sorted(rows, reverse=True)
         while left:

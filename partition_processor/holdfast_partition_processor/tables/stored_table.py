@@ -94,6 +94,16 @@ class StoredTable:
             body = rf.split_long(body)[2]
         return self._row(key, body)
 
+    def has_rows(self, reader: Any, group: bytes, start: bytes) -> bool:
+        """Return whether the group has a row at or after ``start``, which is short enough to be in a key as it is."""
+        prefix = rf.group_prefix(group)
+        if reader is not self._reader:
+            self._reader, self._cursor = reader, reader.cursor(self._db)
+        try:
+            return bool(self._cursor.set_range(prefix + start) and self._cursor.key().startswith(prefix))
+        except self._library_error as error:
+            raise StoreCorrupted(self._path, str(error), self.name, prefix) from error
+
     def page(
         self, reader: Callable[[], Any], group: bytes, start: bytes, rows_max: int
     ) -> tuple[list[tuple[bytes, StoredRow]], bool]:

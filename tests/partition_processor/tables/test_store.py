@@ -29,7 +29,7 @@ from holdfast_partition_processor.model.tables import (
     Storage,
     sortable_id,
 )
-from holdfast_partition_processor.tables import recent_state
+from holdfast_partition_processor.tables import recent_rows, recent_state
 from holdfast_partition_processor.tables.memory_store import MemoryStorage, digest
 from holdfast_partition_processor.tables.store import (
     LmdbStore,
@@ -550,3 +550,27 @@ async def test_large_rows_come_one_by_one(store: LmdbStore) -> None:
         (bytes((number, 0)), [bytes((number,))]) for number in range(2, 20)
     ]
     view.close()
+
+
+@pytest.mark.parametrize("seed", range(3))
+async def test_cached_invocations_are_never_stale(seed: int, store: LmdbStore, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(recent_rows.ROWS_MAX, INVOCATIONS.name, 6)
+    rng, twin = random.Random(seed), MemoryStorage()
+    ids = [bytes([number]) * 24 for number in range(20)]
+    target = Target("s", "h", None, HandlerType.SERVICE)
+    cached = 0
+    for step in range(1, 400):
+        id, status = rng.choice(ids), rng.choice((Status.INVOKED, Status.INVOKED, Status.COMPLETED, None))
+        for storage in (store, twin):
+            if status is None:
+                storage.delete(INVOCATIONS, b"", id)
+            else:
+                row = Invocation(id, target, status, 1, step, InvokedBy.INGRESS, b"", (), None, 0, 0, 0)
+                storage.put(INVOCATIONS, b"", id, row)
+        if rng.random() < 0.03:
+            await store.flush(step)
+        elif rng.random() < 0.1:
+            store.checkpoint(step)
+        assert [store.get(INVOCATIONS, b"", id) for id in ids] == [twin.get(INVOCATIONS, b"", id) for id in ids]
+        cached = max(cached, len(store._recent.tables[INVOCATIONS.name]))
+    assert 0 < cached <= 6

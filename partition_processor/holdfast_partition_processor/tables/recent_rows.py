@@ -1,0 +1,34 @@
+"""Rows that a checkpoint has written and that the next commands are likely to read, kept in memory.
+
+Reading a row from the file costs as much as applying a command. A cached row is the row as of the latest checkpoint
+that has begun, so it counts only where no overlay has the key.
+"""
+
+from __future__ import annotations
+
+from holdfast_partition_processor.model.invocation import Status
+from holdfast_partition_processor.model.tables import DEDUP, INVOCATIONS, LIMITS, LOCKS, META
+from holdfast_partition_processor.tables.overlay import TOMBSTONE, Overlay, Rows
+
+ROWS_MAX = {LIMITS.name: 10_000, LOCKS.name: 10_000, INVOCATIONS.name: 2_000, DEDUP.name: 1_000, META.name: 100}
+"""The cached tables, which all have one group. A table's cache is emptied when it would exceed its size."""
+_ACTIVE = frozenset({Status.INVOKED, Status.INBOXED})
+
+
+class RecentRows:
+    def __init__(self) -> None:
+        self.tables: dict[str, Rows] = {name: {} for name in ROWS_MAX}
+        """By table and sub, a row or TOMBSTONE."""
+
+    def take_in(self, frozen: Overlay) -> None:
+        """Update the cache from an overlay whose checkpoint begins."""
+        for name, cached in self.tables.items():
+            rows = frozen.tables[name].get(b"", {})
+            if name == INVOCATIONS.name:
+                for sub in cached.keys() & rows.keys():
+                    del cached[sub]
+                rows = {sub: row for sub, row in rows.items() if row is not TOMBSTONE and row.status in _ACTIVE}
+            if len(cached) + len(rows) > ROWS_MAX[name]:
+                cached.clear()
+            if len(rows) <= ROWS_MAX[name]:
+                cached.update(rows)

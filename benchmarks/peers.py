@@ -55,7 +55,7 @@ from examples.demo import processes
 
 SYSTEMS = ("holdfast", "restate-javascript", "holdfast+javascript", "restate-python", "holdfast+python")
 """With a plus: Holdfast with the app in that SDK of Restate. The app in Python has only the short calls."""
-REST_SECONDS = 0.8
+REST_SECONDS = 1.2
 """Time after each round for what the system writes behind."""
 COLUMNS = {
     "calls_per_s": "runs/s", "p50_ms": "p50 ms", "p99_ms": "p99 ms", "node_cpu_us": "node us", "app_cpu_us": "app us",

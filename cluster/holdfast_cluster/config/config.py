@@ -233,7 +233,7 @@ class TablesConfig(Section, frozen=True):
     checkpoint_interval_ms: Annotated[
         int,
         Meta(ge=10, le=MINUTE, description="How long a change may be in the log only: what a restart has to replay."),
-    ] = 500
+    ] = 2_000
     pending_max_bytes: Annotated[
         int,
         Meta(ge=MIB, le=1024 * MIB, description="Unwritten changes per partition; beyond this, work is refused."),

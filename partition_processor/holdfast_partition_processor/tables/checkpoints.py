@@ -19,7 +19,7 @@ logger = logging.getLogger(__name__)
 
 
 class CheckpointOptions(msgspec.Struct, frozen=True):
-    seconds: float = 0.5
+    seconds: float = 2.0
     """How long a change may be only in memory and in the log: what a restart has to replay."""
     pending_bytes: int = 16 * 1024 * 1024
     """Of changes in memory: then a checkpoint begins at once."""
@@ -30,6 +30,9 @@ class CheckpointOptions(msgspec.Struct, frozen=True):
     bytes."""
 
 
+TICKS = 4
+TICK_SECONDS_MIN = 0.5
+"""Within `CheckpointOptions.seconds` there are so many chances for an earlier checkpoint, at least this far apart."""
 EXACT_SECONDS_MAX = 2.0
 """For an entry at which the tables of all replicas are to be compared: so long they are written no further."""
 
@@ -73,8 +76,12 @@ class Checkpoints:
         self._on_failed = on_failed
         self._applied_index = store.durable_index
         self._timer: asyncio.TimerHandle | None = None
+        self._tick_seconds = max(TICK_SECONDS_MIN, options.seconds / TICKS)
+        self._due_at = self._applied_at = 0.0  # in the loop's time
         self._ended = False
         self._too_much: str | None = None
+        self.is_behind = False
+        """New work is to be refused, see `refusal`."""
         self._unsaved_since: float | None = None
         self._writing_since: float | None = None
         self._wanted: list[tuple[int, asyncio.Future[None]]] = []  # who waits until which entry is durable
@@ -83,11 +90,6 @@ class Checkpoints:
         self._exact: asyncio.Future[Awaitable[t.TablesDigest]] | None = None
         store.on_durable = self._durable
         store.on_error = self._failed
-
-    @property
-    def is_behind(self) -> bool:
-        """New work is to be refused, see `refusal`."""
-        return self._too_much is not None
 
     @property
     def unsaved_seconds(self) -> float:
@@ -100,15 +102,18 @@ class Checkpoints:
 
     def applied(self, index: int) -> None:
         """The tables are those after entry ``index``, and no entry is half applied."""
-        self._applied_index = index
+        now = asyncio.get_running_loop().time()
+        if index != self._applied_index:
+            self._applied_index, self._applied_at = index, now
         pending = self._store.pending_bytes
         if self._unsaved_since is None and pending:
-            self._unsaved_since = asyncio.get_running_loop().time()
+            self._unsaved_since = now
         self._gauge(pending)
         if pending >= self._options.pending_bytes:
             self._begin()
         elif self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(self._options.seconds, self._begin)
+            self._due_at = now + self._options.seconds
+            self._tick_later(self._options.seconds)
 
     def replaced(self, index: int) -> None:
         """The tables are those of a snapshot, the state after entry ``index``."""
@@ -167,6 +172,22 @@ class Checkpoints:
                                extra={"partition": self._log.partition})  # fmt: skip
         await self._store.close()
 
+    def _tick_later(self, seconds_left: float) -> None:
+        then = self._tick if seconds_left > self._tick_seconds else self._begin
+        self._timer = asyncio.get_running_loop().call_later(min(self._tick_seconds, seconds_left), then)
+
+    def _tick(self) -> None:
+        """Begin the checkpoint before it is due, unless the partition is busy and little memory is at stake.
+
+        A busy partition would mostly write rows of running invocations, which the next checkpoint writes again."""
+        now, store = asyncio.get_running_loop().time(), self._store
+        is_busy = now - self._applied_at < self._tick_seconds / 2
+        is_small = TICKS * store.pending_bytes < min(self._options.pending_bytes, store.pending_bytes_max)
+        if is_busy and is_small and now < self._due_at:
+            self._tick_later(self._due_at - now)
+        else:
+            self._begin()
+
     def _begin(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
@@ -214,7 +235,8 @@ class Checkpoints:
 
     def _gauge(self, pending: int) -> None:
         limit = self._store.pending_bytes_max
-        if pending <= limit:
+        self.is_behind = pending > limit
+        if not self.is_behind:
             self._too_much = None
         elif self._store.failure is None:
             self._too_much = (

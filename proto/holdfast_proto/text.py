@@ -109,7 +109,7 @@ def as_sent(plain: bytes, how: str) -> bytes:
 def check_json(data: bytes) -> None:
     """Of what `json_bytes` gave. Raises Unreadable, with no more than the reason."""
     try:
-        value = json.loads(data, parse_constant=_refuse_constant)
+        value = _STRICT_JSON.decode(data.decode(json.detect_encoding(data), "surrogatepass"))
         if b"\\u" in data:
             json.dumps(value, ensure_ascii=False).encode()
     except RecursionError:
@@ -125,6 +125,10 @@ def check_json(data: bytes) -> None:
 
 def _refuse_constant(name: str) -> NoReturn:
     raise Unreadable(f"{name} is no JSON value: a number must be finite, or null")
+
+
+_STRICT_JSON = json.JSONDecoder(parse_constant=_refuse_constant)
+"""`json.loads` with options would make a decoder for each call."""
 
 
 # ---------------------------------------------------------------- typed

@@ -63,7 +63,7 @@ class Phase(Enum):
     BODY = "the body"
 
 
-_IDLE = Phase.IDLE  # an enum's members are slow to reach
+_IDLE, _IN_HEAD, _IN_BODY = Phase.IDLE, Phase.HEAD, Phase.BODY  # an enum's members are slow to reach
 
 
 class OrderedResponder(Responder):
@@ -131,7 +131,7 @@ class HttpConnection(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         self._loop = asyncio.get_running_loop()
         self._parser = httptools.HttpRequestParser(self)
-        self._phase = Phase.IDLE
+        self._phase = _IDLE
         self._limits = server.limits
         self._received_at = self._phase_since = self._loop.time()
         self._parsed: deque[tuple[Request, OrderedResponder]] = deque()
@@ -226,15 +226,15 @@ class HttpConnection(asyncio.Protocol):
             return
         try:
             self._feed(data)
-            if self._phase is Phase.BODY:
+            if self._phase is _IN_BODY:
                 self._screen()
         except Refused as refused:
             self._refuse(refused)
-        if end > 4 and len(self._parsed) == 1 and self._phase is Phase.IDLE:
+        if end > 4 and len(self._parsed) == 1 and self._phase is _IDLE:
             self._remember(data, end)
-        if self._phase is not Phase.IDLE:
+        if self._phase is not _IDLE:
             self._watch_unfinished_head(len(data))
-        if self._phase is Phase.BODY and not self.server.bodies.hold(self, self._body_bytes):
+        if self._phase is _IN_BODY and not self.server.bodies.hold(self, self._body_bytes):
             self._pause_reading()
         if self._continue_due:
             self._send_continue()
@@ -310,7 +310,7 @@ class HttpConnection(asyncio.Protocol):
     def _speak_http2(self, data: bytes) -> None:
         """A client that knows that we can begins with a request that HTTP/1.1 does not have."""
         transport, self._transport = self._transport, None
-        self._deaf, self._phase = True, Phase.IDLE
+        self._deaf, self._phase = True, _IDLE
         if transport is not None:
             connection = Http2Connection(self.server)
             self.server.connections.add(connection)
@@ -335,7 +335,7 @@ class HttpConnection(asyncio.Protocol):
     def on_message_begin(self) -> None:
         if not self._resuming:
             self._new_message()
-            self._enter(Phase.HEAD)
+            self._enter(_IN_HEAD)
 
     def on_url(self, url: bytes) -> None:
         if not self._resuming:
@@ -354,14 +354,14 @@ class HttpConnection(asyncio.Protocol):
             raise Refused(431, self._limits.head_too_large())
         if self._header_count > limits.header_count_max:
             raise Refused(431, limits.too_many_headers())
-        if self._phase is Phase.BODY:
+        if self._phase is _IN_BODY:
             return  # a trailer: whoever checked the headers on the way here has not seen it
         name = name.lower()
         headers = self._headers
         headers[name] = headers[name] + BETWEEN.get(name, b", ") + value if name in headers else value
 
     def on_headers_complete(self) -> None:
-        self._enter(Phase.BODY)
+        self._enter(_IN_BODY)
         self._unfinished_head_bytes = 0
         if self._resuming:
             return
@@ -405,7 +405,7 @@ class HttpConnection(asyncio.Protocol):
         self.server.requests += 1
         self._body = []
         self._resuming = self._continue_due = False
-        self._enter(Phase.IDLE)
+        self._enter(_IDLE)
 
     def _enter(self, phase: Phase) -> None:
         self._phase = phase
@@ -490,7 +490,7 @@ class HttpConnection(asyncio.Protocol):
         self.server.bodies.release(self)
         self._deaf = True
         self._continue_due = False
-        self._phase = Phase.IDLE
+        self._phase = _IDLE
         self._refusal = refused
         self._dispatch()
 
@@ -501,7 +501,7 @@ class HttpConnection(asyncio.Protocol):
         transport = self._transport
         if transport is None or transport.is_closing():
             return
-        if self._phase is Phase.IDLE:
+        if self._phase is _IDLE:
             self._phase_since = self._loop.time()
         out, self._out = self._out, []
         if len(out) == 1:
@@ -577,10 +577,10 @@ class HttpConnection(asyncio.Protocol):
             self._resume_reading()
         elif self._reading_paused or self._deaf:
             return  # that nothing comes is our doing
-        elif self._phase is Phase.HEAD:
+        elif self._phase is _IN_HEAD:
             if waited > limits.head_seconds_max:
                 self._too_slow(limits.head_seconds_max, "head_seconds_max")
-        elif self._phase is Phase.BODY:
+        elif self._phase is _IN_BODY:
             allowed = limits.body_seconds(self._body_bytes)
             if waited > allowed:
                 self._too_slow(allowed, "body_seconds_max")
@@ -592,7 +592,7 @@ class HttpConnection(asyncio.Protocol):
 
     def finish(self) -> None:
         """The server is stopping: answer what was asked, then close. A request that is half here is still taken."""
-        if self._phase is not Phase.IDLE:
+        if self._phase is not _IDLE:
             return
         self._deaf = self._closes = True
         for responder in self._outstanding:

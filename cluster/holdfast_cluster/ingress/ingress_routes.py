@@ -122,17 +122,16 @@ def parse_route(method: bytes, target: bytes, is_keyed: IsKeyed) -> Route:
     """Raises RouteError."""
     path, _, query = target.partition(b"?")
     path = path.lstrip(b"/").removesuffix(b"/")  # clients with an address that ends with one begin with two
-    segments = [_decode(segment) for segment in path.split(b"/")] if path else []
-    if not segments:
+    if not path:
         raise RouteError(404, "there is nothing at /; call a handler as /service/handler or /object/key/handler")
+    is_plain = b"%" not in path and path.isascii()
+    segments = path.decode().split("/") if is_plain else [_decode(segment) for segment in path.split(b"/")]
     if segments[0] in PREFIXES:
         return _own_route(method, segments[1:], query)
     return _short_call(method, segments, query, is_keyed)
 
 
 def _decode(segment: bytes) -> str:
-    if b"%" not in segment and segment.isascii():
-        return segment.decode()
     try:
         return unquote_to_bytes(segment).decode()
     except UnicodeDecodeError:

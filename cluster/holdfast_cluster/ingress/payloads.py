@@ -235,7 +235,10 @@ def secrets_asked_for(*metadata: Iterable[tuple[str, str]]) -> tuple[bytes, ...]
 
 
 def encode_header(name: str, value: str) -> bytes:
-    return pb.InputCommandMessage(headers=[pb.Header(key=name, value=value)]).SerializeToString()
+    message = pb.InputCommandMessage()
+    header = message.headers.add()  # Setting fields is much faster than passing them, and each path is a new header.
+    header.key, header.value = name, value
+    return message.SerializeToString()
 
 
 def _text(raw: bytes) -> str:

@@ -140,22 +140,11 @@ class Live:
         """Write the row. What is fresh goes to the attempt that is under way, if it is the same as before; another one
         is sent the whole journal."""
         before = self.row
-        assert status is before.status or status in MAY_FOLLOW[before.status], (before.status, status)
-        if status is not before.status or "attempt" in changes:
-            changes["status_ms"] = turn.now_ms
         has_progressed = self.commands != before.commands
         if has_progressed and (before.retry_count or before.unreached or before.failed_in_steps):
             changes = {"retry_count": 0, "unreached": 0, "failed_in_steps": 0, **changes}
-        detached = changes.get("detached_until_ms", before.detached_until_ms)
-        if detached and not (status is Status.BACKING_OFF or status is Status.INVOKED):
-            detached = changes["detached_until_ms"] = 0
-        keeps_permits = detached and Status.BACKING_OFF in (before.status, status)
-        holds = before.flow is not None and (before.status in _UNDER_LIMITS or before.detached_until_ms)
-        if holds and status not in _UNDER_LIMITS and not keeps_permits:
-            limits.leave(turn, before)
-            changes["room"] = 0
-        if self.steps and (status is not Status.INVOKED or "attempt" in changes) and not keeps_permits:
-            self.leave_limits(turn)
+        if changes or status is not _INVOKED or before.status is not _INVOKED:
+            self._change_status(turn, status, changes)
         self.row = replace(
             before,
             status=status,
@@ -177,13 +166,30 @@ class Live:
         turn.storage.put(t.INVOCATIONS, b"", self.sub, self.row)
         if before.retry_count or self.row.failed_steps or status in STALLED or before.status is _PAUSED:
             turn.actions.append(StallChanged(self.row))
+        if self.fresh:
+            if status is before.status is _INVOKED and self.row.attempt == before.attempt:
+                frames = b"".join(self.fresh)
+                turn.actions.append(ForwardNotifications(self.id, before.attempt, frames, self.fresh_index))
+            self.fresh, self.fresh_keys = [], []
+
+    def _change_status(self, turn: Turn, status: Status, changes: dict[str, Any]) -> None:
+        """Do what follows from a new status or attempt, and add what that means for the row to ``changes``."""
+        before = self.row
+        assert status is before.status or status in MAY_FOLLOW[before.status], (before.status, status)
+        if status is not before.status or "attempt" in changes:
+            changes["status_ms"] = turn.now_ms
+        detached = changes.get("detached_until_ms", before.detached_until_ms)
+        if detached and not (status is Status.BACKING_OFF or status is _INVOKED):
+            detached = changes["detached_until_ms"] = 0
+        keeps_permits = detached and Status.BACKING_OFF in (before.status, status)
+        holds = before.flow is not None and (before.status in _UNDER_LIMITS or before.detached_until_ms)
+        if holds and status not in _UNDER_LIMITS and not keeps_permits:
+            limits.leave(turn, before)
+            changes["room"] = 0
+        if self.steps and (status is not _INVOKED or "attempt" in changes) and not keeps_permits:
+            self.leave_limits(turn)
         was_running, runs = before.status is _INVOKED, status is _INVOKED
         if runs and not was_running:
             turn.storage.put(t.RUNNING, b"", self.id, b"")
         elif was_running and not runs:
             turn.storage.delete(t.RUNNING, b"", self.id)
-        if self.fresh:
-            if was_running and runs and self.row.attempt == before.attempt:
-                frames = b"".join(self.fresh)
-                turn.actions.append(ForwardNotifications(self.id, before.attempt, frames, self.fresh_index))
-            self.fresh, self.fresh_keys = [], []

@@ -9,6 +9,7 @@ from holdfast_proto.framing import value_prefix, varint
 UNKNOWN_FAILURE = 500
 COMPLETION_KEY_BYTES = 4
 _ID_TAG = pb.Notification(completion_id=1).SerializeToString()[:1]
+_VOID = pb.Notification(void=pb.Void()).SerializeToString()
 _VALUE_TAG = pb.Notification(value=pb.Value()).SerializeToString()[:1]
 
 
@@ -28,7 +29,7 @@ def completion(completion_id: int, value: bytes | None, failure: Failure | None)
     if failure is not None:
         return pb.Notification(completion_id=completion_id, failure=failure_message(failure)).SerializeToString()
     if value is None:
-        return pb.Notification(completion_id=completion_id, void=pb.Void()).SerializeToString()
+        return _ID_TAG + varint(completion_id) + _VOID
     # Nearly every step and call ends here. Protobuf would copy the value four times.
     return b"".join((_ID_TAG, varint(completion_id), _VALUE_TAG, value_prefix(len(value))[1:], value))
 

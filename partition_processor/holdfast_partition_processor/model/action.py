@@ -46,7 +46,7 @@ class SuspendAttempt(msgspec.Struct, frozen=True):
     wanted: bool = True
 
 
-class ForwardNotifications(msgspec.Struct, frozen=True):
+class ForwardNotifications(msgspec.Struct, frozen=True, gc=False):
     """These frames were appended to the journal: hand them to the attempt, if it is under way. ``first_index`` is the
     place of the first of them in the journal: an attempt that was sent that many frames at its start or more has it."""
 

@@ -97,9 +97,8 @@ def derived_fresh_id(caller: bytes, completion_id: int, incarnation: int = 0) ->
 
 
 def _hash(size: int, domain: bytes, *parts: str) -> bytes:
-    digest = hashlib.blake2b(domain, digest_size=size)
+    data = domain
     for part in parts:
         raw = part.encode()
-        digest.update(len(raw).to_bytes(4, "big"))
-        digest.update(raw)
-    return digest.digest()
+        data += len(raw).to_bytes(4, "big") + raw
+    return hashlib.blake2b(data, digest_size=size).digest()

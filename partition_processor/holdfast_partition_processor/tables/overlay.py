@@ -181,29 +181,26 @@ class _Order:
 
 def approximate_bytes(row: Any) -> int:
     """Memory of a row's payload, roughly: what grows with what users send is counted, the rest is a constant."""
-    return _SIZE.get(type(row), _some)(row)
+    size = _SIZE.get(type(row), 100)
+    return size if isinstance(size, int) else size(row)
 
 
-def _some(_: Any) -> int:
-    return 100
-
-
-_SIZE: dict[type, Callable[[Any], int]] = {
-    _Tombstone: lambda _: 0,
+_SIZE: dict[type, int | Callable[[Any], int]] = {
+    _Tombstone: 0,
     bytes: len,
-    int: lambda _: 0,
+    int: 0,
     Frame: lambda row: 100 + len(row.raw),
-    Invocation: lambda _: 800,
+    Invocation: 800,
     Emitted: lambda row: 100 + size_of(row.values),
     Expiring: lambda row: 100 + len(row.value),
     Promise: lambda row: 100 + len(row.value or b"") + 200 * len(row.waiting),
     Invoke: lambda row: 600 + len(row.input),
     InvocationResponse: lambda row: 200 + len(row.notification),
     NotifySignal: lambda row: 200 + len(row.notification),
-    Attach: lambda _: 200,
+    Attach: 200,
     Deployment: lambda row: 10_000 * (1 + len(row.services)),
-    LimitState: lambda _: 0,
-    Lock: lambda _: 0,
+    LimitState: 0,
+    Lock: 0,
 }
 
 _STEADY = frozenset({Invocation, LimitState, Lock, Turns, int})

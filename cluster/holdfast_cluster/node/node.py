@@ -68,7 +68,8 @@ from holdfast_partition_processor.endpoints.endpoint_session import SessionOptio
 from holdfast_partition_processor.endpoints.endpoint_sessions import EndpointSessions
 from holdfast_partition_processor.endpoints.endpoint_watch import EndpointWatch
 from holdfast_partition_processor.endpoints.http_endpoints import HttpEndpoints, Surroundings
-from holdfast_partition_processor.invoker.invoker import Invoker, InvokerOptions
+from holdfast_partition_processor.invoker.invoker import Invoker
+from holdfast_partition_processor.invoker.options import InvokerOptions
 from holdfast_partition_processor.leader.clock import SteadyClock
 from holdfast_partition_processor.leader.comebacks import EndpointComebacks
 from holdfast_partition_processor.leader.leadership import Host, LeaderDuties

@@ -22,9 +22,9 @@ from msgspec.structs import replace
 from holdfast_partition_processor.invoker import attempt_failure
 from holdfast_partition_processor.invoker.attempt import OPEN, Attempt, Received
 from holdfast_partition_processor.invoker.attempt_failure import Failed, FrameRefused
-from holdfast_partition_processor.model.command import AttemptFailed, ParsedFrame, Retry
+from holdfast_partition_processor.invoker.failure_policy import FailurePolicy
+from holdfast_partition_processor.model.command import ParsedFrame, Retry
 from holdfast_partition_processor.model.counts import FailureClass
-from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType, encode_frame
@@ -40,13 +40,6 @@ SLEEP_MS_MAX = 5_000
 class RetryHost(Protocol):
     """The operations of the invoker that retries need."""
 
-    def now_ms(self) -> int: ...
-
-    def decide(self, attempt: Attempt, failed: Failed, invocation: Invocation, progressed: bool) -> AttemptFailed:
-        """Apply the handler's retry policy to a failure, with the counts in ``invocation``."""
-
-    def count_failure(self, reason: FailureClass, invocation: Invocation, command: AttemptFailed) -> None: ...
-    def is_limited(self, invocation: Invocation) -> bool: ...
     def send(self, attempt: Attempt, frames: bytes) -> None: ...
     def fail_in_step(self, attempt: Attempt, failed: Failed) -> None: ...
 
@@ -57,8 +50,9 @@ class RetryHost(Protocol):
 class StepRetries:
     """The failed steps of one attempt."""
 
-    def __init__(self, host: RetryHost, attempt: Attempt) -> None:
+    def __init__(self, host: RetryHost, policy: FailurePolicy, attempt: Attempt) -> None:
         self._host = host
+        self._policy = policy
         self._attempt = attempt
         self._stored_at: dict[int, int] = {}  # by step to retry, the `stored_bytes` at which its failure is durable
         self._unsubmitted: list[int] = []  # steps whose `_stored_at` is not known yet
@@ -92,17 +86,17 @@ class StepRetries:
 
     def _decide(self, report: ep.StepReport) -> bytes:
         """Schedule what follows a failure. Return the error to store, which is empty if it ends the attempt."""
-        attempt, host = self._attempt, self._host
+        attempt, policy = self._attempt, self._policy
         error = pb.ErrorMessage.FromString(report.error)
         failed = attempt_failure.of_error(error, over_http=False)
         invocation = replace(attempt.invocation, retry_count=report.failures - 1, unreached=0, failed_in_steps=0)
-        command = host.decide(attempt, failed, invocation, progressed=False)
-        delay_ms = command.then.at_ms - host.now_ms() if isinstance(command.then, Retry) else None
+        command = policy.decide(attempt, failed, invocation, progressed=False)
+        delay_ms = command.then.at_ms - policy.now_ms() if isinstance(command.then, Retry) else None
         if delay_ms is None or (not (report.others_run or self._stored_at) and self._must_end(report, delay_ms)):
             self._final = self._final or replace(failed, then=command.then)
             return b""
-        host.count_failure(FailureClass.HANDLER, invocation, command)
-        heapq.heappush(self._backing_off, (host.now_ms() + delay_ms, report.step))
+        policy.count_failure(FailureClass.HANDLER, invocation, command)
+        heapq.heappush(self._backing_off, (policy.now_ms() + delay_ms, report.step))
         self._set_timer()
         self._stored_at[report.step] = 0
         self._unsubmitted.append(report.step)
@@ -114,7 +108,7 @@ class StepRetries:
     def _must_end(self, report: ep.StepReport, delay_ms: int) -> bool:
         attempt = self._attempt
         is_long = max(delay_ms, 1) * report.failures > IN_PLACE_MS_MAX
-        return is_long or attempt.half_closed or attempt.must_leave or self._host.is_limited(attempt.invocation)
+        return is_long or attempt.half_closed or attempt.must_leave or self._policy.is_limited(attempt.invocation)
 
     @property
     def next_due_ms(self) -> int | None:
@@ -123,11 +117,11 @@ class StepRetries:
     def _set_timer(self) -> None:
         self.close()
         if self.next_due_ms is not None:
-            sleep_ms = min(self.next_due_ms - self._host.now_ms(), SLEEP_MS_MAX)
+            sleep_ms = min(self.next_due_ms - self._policy.now_ms(), SLEEP_MS_MAX)
             self._timer = asyncio.get_running_loop().call_later(max(0, sleep_ms) / 1000, self._wake)
 
     def _wake(self) -> None:
-        now_ms = self._host.now_ms()
+        now_ms = self._policy.now_ms()
         while self._backing_off and self._backing_off[0][0] <= now_ms:
             self._due.append(heapq.heappop(self._backing_off)[1])
         self._set_timer()
@@ -145,7 +139,7 @@ class StepRetries:
         elif attempt.must_leave:
             if self._is_idle:
                 host.withdraw(attempt)
-        elif self._due and self._is_idle and host.is_limited(attempt.invocation):
+        elif self._due and self._is_idle and self._policy.is_limited(attempt.invocation):
             if not self._backing_off:  # The next attempt runs all failed steps at once.
                 host.withdraw(attempt)
         elif ready := [step for step in self._due if self._stored_at[step] <= attempt.stored_bytes]:

@@ -20,7 +20,9 @@ from holdfast_log.simulation.process import Process, VirtualExecutor
 from holdfast_log.simulation.process_io import ProcessDisk
 from holdfast_log.types import Entry, LogConsumer, PartitionLog, ReadableLog, SnapshotHooks, public_log_group
 from holdfast_partition_processor.catalog.catalog import Catalog
-from holdfast_partition_processor.invoker.invoker import Invoker, InvokerOptions, Sessions
+from holdfast_partition_processor.invoker.host import Sessions
+from holdfast_partition_processor.invoker.invoker import Invoker
+from holdfast_partition_processor.invoker.options import InvokerOptions
 from holdfast_partition_processor.leader.leadership import Host, LeaderDuties
 from holdfast_partition_processor.leader.outbox import Courier
 from holdfast_partition_processor.leader.processor import PartitionProcessor, ProcessorOptions

@@ -29,7 +29,9 @@ from holdfast_log.simulation.process import Process
 from holdfast_partition_processor.catalog.catalog import Catalog, Settings
 from holdfast_partition_processor.catalog.registration import RegistrationOutcome, plan_registration
 from holdfast_partition_processor.endpoints.discovery import validate
-from holdfast_partition_processor.invoker.invoker import Invoker, InvokerHost, InvokerOptions, Sessions
+from holdfast_partition_processor.invoker.host import InvokerHost, Sessions
+from holdfast_partition_processor.invoker.invoker import Invoker
+from holdfast_partition_processor.invoker.options import InvokerOptions
 from holdfast_partition_processor.leader.leadership import LeaderDuties
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.leader.timers import DUE_BYTES

@@ -14,7 +14,7 @@ from holdfast_cluster.ingress.ingress import IngressOptions
 from holdfast_cluster.placement.reconciler import ReconcilerOptions
 from holdfast_log.node.options import LogOptions
 from holdfast_log.public.options import PublicLogOptions
-from holdfast_partition_processor.invoker.invoker import InvokerOptions
+from holdfast_partition_processor.invoker.options import InvokerOptions
 from holdfast_partition_processor.tables.checkpoints import CheckpointOptions
 from holdfast_partition_processor.tables.store import StoreOptions
 

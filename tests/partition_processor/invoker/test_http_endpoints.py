@@ -19,7 +19,8 @@ from holdfast_partition_processor.endpoints import http_endpoints, http_stream
 from holdfast_partition_processor.endpoints.http_client import HttpOptions
 from holdfast_partition_processor.endpoints.http_endpoints import HttpEndpoints, Surroundings
 from holdfast_partition_processor.endpoints.http_stream import HttpStream
-from holdfast_partition_processor.invoker.invoker import Invoker, InvokerOptions
+from holdfast_partition_processor.invoker.invoker import Invoker
+from holdfast_partition_processor.invoker.options import InvokerOptions
 from holdfast_partition_processor.model.action import ForwardNotifications
 from holdfast_partition_processor.model.command import (
     AttemptFailed,

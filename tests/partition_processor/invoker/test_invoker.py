@@ -9,7 +9,7 @@ import pytest
 
 from holdfast_log.types import LogFull, NotLeader, Overloaded
 from holdfast_partition_processor.invoker.attempt import Phase
-from holdfast_partition_processor.invoker.invoker import InvokerOptions
+from holdfast_partition_processor.invoker.options import InvokerOptions
 from holdfast_partition_processor.invoker.state_reads import TURN_BYTES_MAX, VALUE_BYTES
 from holdfast_partition_processor.model.action import ForwardNotifications, SuspendAttempt
 from holdfast_partition_processor.model.command import AttemptFailed, Effects, HandlerOptions, HandlerType

@@ -36,7 +36,8 @@ from holdfast_log.node.log_node import LogNode
 from holdfast_log.node.options import LogOptions
 from holdfast_log.simulated_disk import SimulatedDisk
 from holdfast_partition_processor.catalog.catalog import Catalog
-from holdfast_partition_processor.invoker.invoker import Invoker, InvokerOptions
+from holdfast_partition_processor.invoker.invoker import Invoker
+from holdfast_partition_processor.invoker.options import InvokerOptions
 from holdfast_partition_processor.leader.comebacks import EndpointComebacks
 from holdfast_partition_processor.leader.leadership import LeaderDuties
 from holdfast_partition_processor.leader.processor import PartitionProcessor

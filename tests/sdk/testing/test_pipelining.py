@@ -11,7 +11,8 @@ from msgspec.structs import replace
 
 from holdfast import Interceptor, ObjectContext, TerminalError, VirtualObject, _session
 from holdfast.testing import Engine
-from holdfast_partition_processor.invoker.invoker import Invoker, InvokerOptions
+from holdfast_partition_processor.invoker.invoker import Invoker
+from holdfast_partition_processor.invoker.options import InvokerOptions
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import flow
 from holdfast_partition_processor.model import tables as t

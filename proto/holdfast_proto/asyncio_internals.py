@@ -24,6 +24,8 @@ else:
 
 running_loop: Callable[[], asyncio.AbstractEventLoop | None] = asyncio._get_running_loop
 """Return the running event loop of this thread, or None."""
+set_running_loop: Callable[[asyncio.AbstractEventLoop | None], None] = asyncio._set_running_loop
+"""Change the running event loop of this thread. Call `interrupt_task` first."""
 
 
 class CustomLoop(_AbstractLoop):
@@ -33,13 +35,19 @@ class CustomLoop(_AbstractLoop):
         """A cancelled timer stays scheduled, and `run_timer` skips it."""
 
 
-def enter_loop(loop: asyncio.AbstractEventLoop) -> asyncio.Task[Any] | None:
-    """Make ``loop`` the running loop of this thread. Return the interrupted task, to be passed to `leave_loop`."""
+def interrupt_task() -> asyncio.Task[Any] | None:
+    """Let tasks of other loops run in this thread. Return the interrupted task, to be passed to `leave_loop`."""
     task = None
     if sys.version_info >= (3, 14) and (outer := running_loop()) is not None:
         task = asyncio.current_task(outer)  # From this release on a thread has one current task, whatever its loop.
         if task is not None:
             _leave_task(outer, task)
+    return task
+
+
+def enter_loop(loop: asyncio.AbstractEventLoop) -> asyncio.Task[Any] | None:
+    """Make ``loop`` the running loop of this thread. Return the interrupted task, to be passed to `leave_loop`."""
+    task = interrupt_task()
     asyncio._set_running_loop(loop)
     return task
 

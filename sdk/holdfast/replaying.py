@@ -309,7 +309,7 @@ class _TracedJournal(Journal):
         for line, waiter in self._awaited_signals:
             line.result = "came" if waiter.done() else ""
 
-    def command(self, code: int, message: Message | bytes, place: bytes | None = None) -> bytes | None:
+    def command(self, code: int, message: Message | bytes, place: bytes | None = None, depth: int = 1) -> bytes | None:
         is_output = code == MessageType.OUTPUT  # which the handler's code does not issue
         body = message if isinstance(message, bytes) else message.SerializeToString()
         line = Line(describe(code, body), "" if is_output else caller())

@@ -11,6 +11,7 @@ import asyncio
 import sys
 from collections.abc import Callable, Generator
 from contextvars import Context, copy_context
+from threading import get_ident
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from holdfast._handler.calls import Cancellation
@@ -23,7 +24,7 @@ from holdfast._handler.runner import DurableFuture, Outcome, SignalFuture, as_te
 from holdfast._values.wire import VOID, Decode, decode_none, from_failure
 from holdfast.errors import Cancelled, NotDurable
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.asyncio_internals import awaited_future, has_callbacks
+from holdfast_proto.asyncio_internals import awaited_future, has_callbacks, set_running_loop
 
 T = TypeVar("T")
 
@@ -36,7 +37,7 @@ _ASYNCIO_MAY_HAVE_DONE_IT = (
 class AsyncRunner:
     """See `Runner`."""
 
-    __slots__ = ("_cancellation", "_journal", "_loop", "_main", "_must_yield", "_outer", "_rested", "outcome")
+    __slots__ = ("_cancellation", "_journal", "_loop", "_main", "_must_yield", "outcome")
 
     wanted = False
 
@@ -46,15 +47,11 @@ class AsyncRunner:
         journal: Journal,
         clock: HandlerClock,
         cancellation: Cancellation,
-        outer: asyncio.AbstractEventLoop,
-        rested: Callable[[], None],
         must_yield: Callable[[], bool],
     ) -> None:
         self._journal = journal
         self._cancellation = cancellation
-        self._rested = rested
         self._must_yield = must_yield
-        self._outer = outer
         self._loop = InvocationLoop(invocation, clock)
         self._main: asyncio.Task[Any] | None = None
         self.outcome: Outcome | None = None
@@ -72,28 +69,34 @@ class AsyncRunner:
         self._loop.paused = True
 
     def future(self, decode: Decode[T]) -> AsyncFuture[T]:
-        future: AsyncFuture[T] = AsyncFuture(loop=self._loop)  # type: ignore[abstract]  # see `context.Future`
-        future.decode, future.number = decode, self._loop.next_number()
+        loop = self._loop
+        future: AsyncFuture[T] = AsyncFuture(loop=loop)  # type: ignore[abstract]  # see `context.Future`
+        future.decode = decode
+        future.number = loop.last_number = loop.last_number + 1
         return future
 
     def signal_future(self, decode: Decode[T]) -> AsyncSignalFuture[T]:
-        future: AsyncSignalFuture[T] = AsyncSignalFuture(loop=self._loop)  # type: ignore[abstract]
-        future.decode, future.number = decode, self._loop.next_number()
+        loop = self._loop
+        future: AsyncSignalFuture[T] = AsyncSignalFuture(loop=loop)  # type: ignore[abstract]
+        future.decode = decode
+        future.number = loop.last_number = loop.last_number + 1
         return future
 
     def start(self, function: Callable[..., Any], args: list[Any], kwargs: dict[str, Any], variables: Context) -> None:
         self._main = self._loop.start(function(*args, **kwargs), variables)
-        self.advance()
 
-    def advance(self) -> None:
+    def run(self) -> bool:
+        """Hand over all notifications, and return whether the handler rests or has ended. Otherwise it is paused, as a
+        replay that has to yield is. Call this between `enter_handlers` and `leave_handlers`."""
         journal, main = self._journal, self._main
         assert main is not None
         loop = self._loop
         loop.paused = False
-        entered = loop.enter()
-        journal.enter()
+        set_running_loop(loop)
+        journal.owner = get_ident()
         try:
-            loop.run()
+            if loop.ready:
+                loop.run()
             while journal.notifications and not (main.done() or loop.paused) and journal.failure is None:
                 if journal.known_left and self._must_yield():
                     loop.paused = True
@@ -109,16 +112,14 @@ class AsyncRunner:
         except Restless as restless:
             self.outcome = Outcome(error=_goes_round(main, restless))
         finally:
-            journal.leave()
-            loop.leave(self._outer, entered)
+            journal.owner = 0
         if self.outcome is None and not loop.paused:
             if main.done():
                 self.outcome = self._ended(main)
             elif type(awaited_future(main)) is not AsyncFuture and self._is_stuck():
                 self.outcome = Outcome(error=_waits_for_nothing(main))
         del main  # an error may hold this frame: see InvocationLoop.run
-        if self.outcome is not None or not loop.paused:
-            self._rested()
+        return self.outcome is not None or not loop.paused
 
     def _cancel(self, main: asyncio.Task[Any]) -> None:
         """Raise Cancelled at what is awaited. A handler that waits for a task of its own, which swallowed it, or for
@@ -128,7 +129,7 @@ class AsyncRunner:
         if not main.done() and (not cancelled or next(self._journal.awaited(), None) is None):
             main.cancel()
             self._loop.run()
-        del main  # as in `advance`
+        del main  # as in `run`
 
     def _is_stuck(self) -> bool:
         """Return whether the handler waits, but not for anything durable."""
@@ -142,7 +143,7 @@ class AsyncRunner:
             words = f"the handler was cancelled by its own code (asyncio.CancelledError){advice}"
             return Outcome(error=RuntimeError(words))
         error = main.exception()
-        return Outcome(value=main.result()) if error is None else Outcome(error=error)
+        return Outcome(main.result()) if error is None else Outcome(error=error)
 
     def close(self) -> None:
         if self._main is None:

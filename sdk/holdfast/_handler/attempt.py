@@ -25,7 +25,7 @@ from typing import Any, Protocol
 
 from holdfast._handler import commands
 from holdfast._handler.async_runner import AsyncRunner
-from holdfast._handler.attempt_steps import NO_VALUE, AttemptSteps, restore_failures
+from holdfast._handler.attempt_steps import AttemptSteps, restore_failures
 from holdfast._handler.calls import Cancellation
 from holdfast._handler.clock import HandlerClock, NodeClock, monotonic_ms, wall_ms
 from holdfast._handler.context import HandlerContext
@@ -34,6 +34,7 @@ from holdfast._handler.failure import FailureLog, advised, error_message, final_
 from holdfast._handler.interception import Interception
 from holdfast._handler.invocation import Invocation
 from holdfast._handler.journal import BegunAnew, Journal, ProtocolError
+from holdfast._handler.loop import enter_handlers, leave_handlers
 from holdfast._handler.payloads import AttemptPayloads
 from holdfast._handler.runner import Outcome, Runner
 from holdfast._handler.state import StateSnapshot
@@ -52,7 +53,6 @@ from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import (
     FRAME_BYTES_MAX,
-    REQUESTED_ACK,
     MessageType,
     encode_frame,
     is_command,
@@ -65,18 +65,19 @@ END = encode_frame(MessageType.END, b"")
 EXECUTING = encode_frame(MessageType.AWAITING_ON, pb.AwaitingOnMessage(executing_side_effects=True).SerializeToString())
 ACK_FEATURES = 3
 """From this level of `Open.features` on, a node can acknowledge a step's result instead of sending it back."""
-_ACK_FLAGS = REQUESTED_ACK.to_bytes(2)
 # Looking up a member of an enum takes as long as a function call, so those of every call have names here.
 _START, _INPUT, _OUTPUT = MessageType.START, MessageType.INPUT, MessageType.OUTPUT
+_EXCLUSIVE = HandlerType.EXCLUSIVE
 _STEP_ACK = MessageType.PROPOSE_RUN_COMPLETION_ACK
 KNOWN_ENTRIES_MAX = 10_000_000
 LEAVE_MS_MAX = 5_000
 """So long after it was asked to leave an attempt may go on that never waits for anything but the node's own answers: to
 leave would cost more than to stay."""
-HOLD_SECONDS = 0.01
-"""A step that takes longer is seen under way, by its command."""
+HOLD_SECONDS = 0.02
+"""A step that takes longer than one to two of these intervals is seen under way, by its command."""
 HOLD_TURNS = 4
 """Of the event loop, which a step takes that waits for nothing: on a busy loop time alone does not tell."""
+_NO_SIGNALS: tuple[list[int], list[str]] = ([], [])
 _FIRST_ITEM = Lock()
 """Steps in several threads may begin to emit at the same time."""
 
@@ -102,19 +103,32 @@ class HeldCommands:
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
-        self._attempts: list[Attempt] = []
+        self._recent: dict[Attempt, None] = {}
+        self._older: dict[Attempt, None] = {}  # These go on when the current interval ends.
+        self._is_scheduled = False
 
-    def add(self, attempt: Attempt) -> None:
-        if not self._attempts:
-            self._loop.call_later(HOLD_SECONDS, self._let_go, HOLD_TURNS)
-        self._attempts.append(attempt)
+    def add(self, attempt: Attempt, is_traced: bool) -> None:
+        """A traced attempt waits for less than one interval, because a step's span starts with its command."""
+        (self._older if is_traced else self._recent)[attempt] = None
+        if not self._is_scheduled:
+            self._schedule()
+
+    def discard(self, attempt: Attempt) -> None:
+        self._recent.pop(attempt, None)
+        self._older.pop(attempt, None)
+
+    def _schedule(self) -> None:
+        self._is_scheduled = True
+        self._loop.call_later(HOLD_SECONDS, self._let_go, HOLD_TURNS)
 
     def _let_go(self, turns: int) -> None:
-        if turns:
+        if turns and self._older:
             self._loop.call_soon(self._let_go, turns - 1)
             return
-        attempts, self._attempts = self._attempts, []
-        for attempt in attempts:
+        expired, self._older, self._recent, self._is_scheduled = self._older, self._recent, {}, False
+        if self._older:
+            self._schedule()
+        for attempt in expired:
             attempt.let_go()
 
 
@@ -178,6 +192,7 @@ class Attempt:
         "_inherited",
         "_invocation",
         "_is_speculative",
+        "_is_traced",
         "_journal",
         "_leave_by_ms",
         "_left",
@@ -209,27 +224,29 @@ class Attempt:
         self._opening: ep.Open | None = opening
         self._stream = stream
         self._surroundings = surroundings
-        self._journal = journal = surroundings.journal(opening.invocation_id, frame_bytes_max)
+        invocation_id, is_queued = opening.invocation_id, opening.predecessor != 0
+        self._journal = journal = surroundings.journal(invocation_id, frame_bytes_max)
         self._payloads = None if surroundings.codec is None else AttemptPayloads(surroundings.codec)
         if self._payloads is not None:
             log_level = 0  # what a codec hides may stand in the log
         self._invocation = Invocation(
-            definition.service, definition.name, opening.key, opening.invocation_id, opening.attempt, journal, log_level
+            definition.service, definition.name, opening.key, invocation_id, opening.attempt, journal, log_level
         )
         self._start: pb.StartMessage | None = None
         self._left = 0  # known entries that have not come yet
         self._replayed = 0  # notifications that were replayed at the last sign of life
         self._leave_by_ms: int | None = None  # the node asked to leave
-        self._told_signals: tuple[list[int], list[str]] = ([], [])  # that the handler waits for
+        self._told_signals = _NO_SIGNALS  # that the handler waits for
         self._held: list[bytes] = []  # commands that wait for the result of a step
         self._steps: AttemptSteps | None = None  # made with the first one
-        self._may_adopt = not opening.predecessor  # until the handler rests for the first time
+        self._may_adopt = not is_queued  # until the handler rests for the first time
         self._emitter: Emitter | None = None  # made with the first item
         self._runner: Runner | None = None
         self._context: HandlerContext | None = None
         self.phase = LOADING
-        self.is_queued = self._is_speculative = opening.predecessor != 0
+        self.is_queued = self._is_speculative = is_queued
         """A queued attempt waits for its predecessor's state. It stays speculative until the node confirms it."""
+        self._is_traced = False
         self._inherited: StateSnapshot | None = None
         self.final_state: StateSnapshot | None = None
         """Set when an exclusive handler has ended with End."""
@@ -269,16 +286,47 @@ class Attempt:
 
     def advance(self) -> None:
         """Let the handler go on with what was received."""
-        if self.phase is RUNNING and not (self.is_queued or self._stream.congested):
-            try:
-                if self._emitter is not None:
-                    self._emitter.flush()
-                if self._runner is None:
-                    self._begin()
-                else:
-                    self._runner.advance()
-            except Exception as error:  # noqa: BLE001 - it is reported
-                self._break(error)
+        self.advance_all((self,), self._surroundings.loop)
+
+    @staticmethod
+    def advance_all(attempts: Sequence[Attempt], loop: asyncio.AbstractEventLoop) -> None:
+        """Advance attempts in stages: prepare all, run all handlers, then send what each did.
+
+        Repeating one short stage keeps its code in the processor's caches, which saves a fifth of the time."""
+        prepared = [(attempt, runner) for attempt in attempts if (runner := attempt._prepare()) is not None]
+        if not prepared:
+            return
+        rested: list[Attempt] = []
+        broken: list[tuple[Attempt, Exception]] = []
+        entered = enter_handlers()
+        try:
+            for attempt, runner in prepared:
+                try:
+                    if attempt.phase is RUNNING and runner.run():
+                        rested.append(attempt)
+                except Exception as error:  # noqa: BLE001 - it is reported
+                    broken.append((attempt, error))
+        finally:
+            leave_handlers(loop, entered)
+        for attempt, problem in broken:
+            attempt._break(problem)
+        for attempt in rested:
+            attempt._rested()
+
+    def _prepare(self) -> AsyncRunner | None:
+        """Return the runner of an ``async def`` handler that can go on. One in a thread goes on by itself."""
+        if self.phase is not RUNNING or self.is_queued or self._stream.congested:
+            return None
+        try:
+            if self._emitter is not None:
+                self._emitter.flush()
+            if self._runner is None:
+                self._begin()
+            elif type(self._runner) is ThreadRunner:
+                self._runner.advance()
+        except Exception as error:  # noqa: BLE001 - it is reported
+            self._break(error)
+        return self._runner if type(self._runner) is AsyncRunner else None
 
     def abort(self, detach: bool = False) -> None:
         """End without sending anything, as the stream is gone. With ``detach``, steps run on for the next attempt."""
@@ -325,16 +373,17 @@ class Attempt:
 
     def _take_input(self, start: pb.StartMessage, message: pb.InputCommandMessage) -> None:
         invocation = self._invocation
-        if not start.id:
-            raise ProtocolError("the start message has no invocation id")
         invocation.raw_id = start.id
+        if not invocation.raw_id:
+            raise ProtocolError("the start message has no invocation id")
         invocation.random_seed = start.random_seed
         invocation.body = message.value.content
-        invocation.raw_headers = message.headers
+        invocation.input = message
         opening = self._opening
         assert opening is not None
         invocation.created_ms = opening.created_at_ms
-        if opening.traceparent:
+        self._is_traced = opening.traceparent != ""
+        if self._is_traced:
             invocation.trace_id = opening.traceparent.split("-")[1]
         if self._surroundings.telemetry is not None:
             self._surroundings.telemetry.begin(invocation, opening)
@@ -350,7 +399,7 @@ class Attempt:
         cancellation = Cancellation(journal)
         runner: AsyncRunner | ThreadRunner
         if definition.is_async:
-            runner = AsyncRunner(invocation, journal, clock, cancellation, around.loop, self._rested, self._must_yield)
+            runner = AsyncRunner(invocation, journal, clock, cancellation, self._must_yield)
         else:
             runner = ThreadRunner(
                 invocation,
@@ -396,7 +445,7 @@ class Attempt:
     # ---------------------------------------------------------------- the handler rests
 
     def _rested(self) -> None:
-        """The runner calls this: the handler has seen everything there is, or has ended."""
+        """The handler has seen everything there is, or has ended."""
         if self.phase is not OVER:
             try:
                 self._rest()
@@ -411,6 +460,8 @@ class Attempt:
         adopts = self._may_adopt and self._adopt_steps(context)
         if self._emitter is not None:
             self._emitter.flush()
+        if outcome is None:
+            journal.check_all_issued(ends=False)
         if journal.failure is not None:
             if isinstance(journal.failure, BegunAnew):
                 self._end(encode_frame(MessageType.CHECKPOINT, journal.failure.checkpoint.SerializeToString()))
@@ -419,10 +470,6 @@ class Attempt:
             return
         if outcome is not None:
             self._finish(outcome)
-            return
-        journal.check_all_issued(ends=False)
-        if journal.failure is not None:
-            self.fail(journal.failure)
             return
         steps: list[Step] = []
         if context.new_steps:
@@ -444,19 +491,22 @@ class Attempt:
             self._leave_if_wished()
             if self.phase is not RUNNING:
                 return
-        self._tell_signals()
+        if journal.signals is not None:
+            self._tell_signals(journal.signals.awaited_ids())
 
     def _create_steps(self) -> AttemptSteps:
         if self._steps is None:
-            around, size_max = self._surroundings, self._journal.command_bytes_max
-            self._steps = AttemptSteps(self, around.steps, self._invocation, size_max)
+            executor, journal = self._surroundings.steps, self._journal
+            is_acknowledged = self._opening is not None and self._opening.features >= ACK_FEATURES
+            results = journal.proposed if is_acknowledged else None
+            self._steps = AttemptSteps(self, executor, self._invocation, journal.command_bytes_max, results)
         return self._steps
 
     def _adopt_steps(self, context: HandlerContext) -> bool:
         """After the replay, continue the steps that earlier attempts left. Return whether any were in this process."""
         assert self._opening is not None
         self._may_adopt = False
-        if self._opening.failed_steps:
+        if context.new_steps and self._opening.failed_steps:
             restore_failures(context.new_steps, self._opening.failed_steps)
         detached = self._surroundings.steps.detached.take(self._invocation, self._surroundings)
         if detached:
@@ -476,12 +526,8 @@ class Attempt:
         if self._runner is not None and (self._leave_by_ms is not None or self._runner.wanted):
             self._leave_if_wished()
 
-    def propose(self, number: int, frame: bytes, value: Any) -> None:
-        """Send the result of a step; it reaches the handler once it is recorded. ``value`` is that result as decoded
-        from the frame, so that the node need not send it back."""
-        if value is not NO_VALUE and self._opening is not None and self._opening.features >= ACK_FEATURES:
-            self._journal.proposed[number] = value
-            frame = b"".join((frame[:2], _ACK_FLAGS, memoryview(frame)[4:]))
+    def propose(self, number: int, frame: bytes) -> None:
+        """Send the result of a step; it reaches the handler once it is recorded."""
         self._journal.soon.add(number)
         if self._emitter is not None:
             self._emitter.flush()
@@ -556,9 +602,8 @@ class Attempt:
                 [EXECUTING if message is None else encode_frame(MessageType.AWAITING_ON, message.SerializeToString())]
             )
 
-    def _tell_signals(self) -> None:
+    def _tell_signals(self, signals: tuple[list[int], list[str]]) -> None:
         """For operators who ask what it waits for: of signals the journal does not say it."""
-        signals = self._journal.awaited_signals()
         if signals != self._told_signals:
             self._told_signals = signals
             future = pb.Future(waiting_signals=signals[0], waiting_named_signals=signals[1])
@@ -568,9 +613,16 @@ class Attempt:
     # ---------------------------------------------------------------- to the node
 
     def _hold(self, frames: list[bytes]) -> None:
-        if not self._held:
-            self._surroundings.held.add(self)
-        self._held += frames
+        if self._held:
+            self._held += frames
+        else:
+            self._held = frames
+            self._surroundings.held.add(self, self._is_traced)
+
+    def _take_held(self) -> list[bytes]:
+        held, self._held = self._held, []
+        self._surroundings.held.discard(self)
+        return held
 
     def let_go(self) -> None:
         """Send what was held, if it is still here."""
@@ -579,7 +631,7 @@ class Attempt:
 
     def _send(self, frames: list[bytes]) -> None:
         if self._held:
-            frames, self._held = self._held + frames, []
+            frames = self._take_held() + frames
         if self._invocation.logged:
             frames = [self._log_lines(), *frames]
         if self._payloads is not None:
@@ -700,12 +752,12 @@ class Attempt:
         if self._emitter is not None:
             frames += self._emitter.take()
         if self._held:
-            frames, self._held = self._held + frames, []
+            frames = self._take_held() + frames
         if self._steps:
             frames = self._thread_reports(self._steps.with_running_threads()) + frames
         if self._invocation.logged:
             frames = [self._log_lines(), *frames]
-        if last is END and self._context is not None and self._definition.type is HandlerType.EXCLUSIVE:
+        if last is END and self._context is not None and self._definition.type is _EXCLUSIVE:
             self.final_state = self._context.snapshot_state()
         self._over()
         if self._payloads is not None:
@@ -724,7 +776,8 @@ class Attempt:
             self._emitter.close()
             self._emitter = None
         self._runner = self._context = self._start = self._opening = self._steps = None
-        self._held = []
+        if self._held:
+            self._take_held()
         if steps is not None:
             steps.close(detach)
         if runner is not None:

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any, Protocol
 
+from holdfast._handler import commands
 from holdfast._handler.detached_steps import is_same_step
 from holdfast._handler.emitter import move_items
 from holdfast._handler.failure import advised, is_mistake
@@ -18,16 +19,13 @@ from holdfast.retry_policy import RetryPolicy
 from holdfast.serde import type_name
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType, encode_frame
-
-NO_VALUE: Any = object()
-"""Stands for the decoded result of a step that has failed, or whose result is proposed a second time."""
+from holdfast_proto.framing import HEADER_BYTES, REQUESTED_ACK, MessageType, encode_frame
 
 
 class StepsOwner(Emitting, Protocol):
     """The attempt."""
 
-    def propose(self, number: int, frame: bytes, value: Any) -> None: ...
+    def propose(self, number: int, frame: bytes) -> None: ...
 
     def run_again(self, step: Step) -> None:
         """What it emitted before does not hold."""
@@ -77,7 +75,7 @@ class AttemptSteps:
 
     __slots__ = (
         "_adopted", "_asked", "_detached", "_executing", "_executor", "_held", "_invocation", "_owner", "_proposed",
-        "_resting", "_unasked", "_value_bytes_max",
+        "_resting", "_results", "_unasked", "_value_bytes_max",
     )  # fmt: skip
 
     def __init__(
@@ -86,7 +84,10 @@ class AttemptSteps:
         executor: StepExecutor,
         invocation: Invocation,
         frame_bytes_max: int,
+        results: dict[int, Any] | None = None,
     ) -> None:
+        """``results`` takes the decoded results by completion id, if the node acknowledges instead of returning them."""
+        self._results = results
         self._owner = owner
         self._executor = executor
         self._invocation = invocation
@@ -128,7 +129,8 @@ class AttemptSteps:
         for step in self._adopted:
             if step not in self._executing:
                 return  # The failure of another step has ended the attempt.
-            if step.proposal:
+            if step.proposal:  # Its decoded value is gone, so the node has to send it back.
+                step.proposal = encode_frame(MessageType.PROPOSE_RUN_COMPLETION, step.proposal[HEADER_BYTES:])
                 self._propose(step)
             elif step.outcome is not None:
                 outcome, step.outcome = step.outcome, None
@@ -202,7 +204,8 @@ class AttemptSteps:
 
     def _ended(self, step: Step) -> None:
         self._executing.discard(step)
-        self._leaves(step)
+        if self._asked:
+            self._leaves(step)
         if self._held:
             held, self._held = self._held, []
             self.start(held)
@@ -241,51 +244,28 @@ class AttemptSteps:
         if step.thread_runs:  # It has timed out.
             self._owner.report_thread(step)
         try:
-            self._settle(step, value, error)
+            if error is None:
+                self._succeeded(step, value)
+            else:
+                self._failed(step, advised(error))
         except Exception as problem:  # noqa: BLE001 - it is reported
-            self._settle(step, None, problem)
+            self._failed(step, advised(problem))
 
-    def _settle(self, step: Step, value: Any, error: BaseException | None) -> None:
-        proposal = pb.ProposeRunCompletionMessage(result_completion_id=step.completion_id)
-        decoded = NO_VALUE
-        if error is not None:
-            error = advised(error)
-        failure = wire.terminal_cause(error) if error is not None else None
-        if error is None:
-            try:
-                proposal.value, decoded = self._serialized(step, value)
-            except TerminalError as problem:
-                failure = problem
-        elif (is_mistake(error) or (isinstance(error, RetryableError) and error.pause)) and not step.is_last_try:
-            self._owner.fail(error, step)
-            return
-        elif failure is None:
-            failure = self._exhausted(step, error)
-            if failure is None:
-                self._try_again(step, error)
-                return
-        if failure is not None:
-            proposal.failure.CopyFrom(wire.to_failure(failure))
-        step.proposal = encode_frame(MessageType.PROPOSE_RUN_COMPLETION, proposal.SerializeToString())
-        self._propose(step, decoded)
-
-    def _propose(self, step: Step, decoded: Any = NO_VALUE) -> None:
-        self._proposed.append(step)
-        self._ended(step)
-        self._owner.propose(step.completion_id, step.proposal, decoded)
-        if self._resting:
-            self._report_if_idle()
-
-    def _serialized(self, step: Step, value: Any) -> tuple[bytes, Any]:
-        """Return the result's bytes, and the value that a replay would decode from them."""
+    def _succeeded(self, step: Step, value: Any) -> None:
+        """Propose the result's bytes. The handler gets the value that a replay would decode from them."""
         what = f"result of step {step.name!r}"
-        content = wire.write_value(step.serde, value, what)
+        try:
+            content = wire.write_value(step.serde, value, what)
+        except TerminalError as failure:
+            self._propose_failure(step, failure)
+            return
         if len(content) > self._value_bytes_max:
-            raise TerminalError(
+            words = (
                 f"{what} has {len(content):,} bytes, the limit is {self._value_bytes_max:,} (step_result_bytes_max of "
-                "the endpoint): store it elsewhere, and return where",
-                code=413,
+                "the endpoint): store it elsewhere, and return where"
             )
+            self._propose_failure(step, TerminalError(words, code=413))
+            return
         decoded, problem = wire.read_back(step.serde, content)
         if problem:
             kind = type(value).__name__
@@ -294,7 +274,37 @@ class AttemptSteps:
                 f"step {step.name!r} returned {shown}, but declares {type_name(step.serde)}: {problem}. Nothing is "
                 "recorded: mend the function or its type hint, then it runs again"
             )
-        return content, decoded
+        flags = 0
+        if self._results is not None:
+            self._results[step.completion_id], flags = decoded, REQUESTED_ACK
+        step.proposal = commands.proposal_frame(step.completion_id, content, flags)
+        self._propose(step)
+
+    def _failed(self, step: Step, error: BaseException) -> None:
+        if (is_mistake(error) or (isinstance(error, RetryableError) and error.pause)) and not step.is_last_try:
+            self._owner.fail(error, step)
+            return
+        failure = wire.terminal_cause(error)
+        if failure is None:
+            failure = self._exhausted(step, error)
+        if failure is None:
+            self._try_again(step, error)
+        else:
+            self._propose_failure(step, failure)
+
+    def _propose_failure(self, step: Step, failure: TerminalError) -> None:
+        proposal = pb.ProposeRunCompletionMessage(
+            result_completion_id=step.completion_id, failure=wire.to_failure(failure)
+        )
+        step.proposal = encode_frame(MessageType.PROPOSE_RUN_COMPLETION, proposal.SerializeToString())
+        self._propose(step)
+
+    def _propose(self, step: Step) -> None:
+        self._proposed.append(step)
+        self._ended(step)
+        self._owner.propose(step.completion_id, step.proposal)
+        if self._resting:
+            self._report_if_idle()
 
     def _exhausted(self, step: Step, error: BaseException) -> TerminalError | None:
         """What the step fails with, when its policy allows no more executions, or nobody waits for its result."""

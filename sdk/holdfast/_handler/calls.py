@@ -103,7 +103,7 @@ class Calls:
             invocation_id_notification_idx=id_number,
             result_completion_id=number,
         )
-        journal.command(MessageType.CALL, message)
+        journal.command(MessageType.CALL, message, depth=2)
         invocation_id = self._runner.future(wire.decode_invocation_id)
         future = self._runner.future(wire.value_decoder(definition.output, f"the result of {definition.path}"))
         future.invocation_id_future = invocation_id

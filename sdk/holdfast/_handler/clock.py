@@ -19,6 +19,7 @@ from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType
 
 NOW = "now"
+_SLEEP = MessageType.SLEEP
 
 
 FRESH_MS = 10_000
@@ -104,7 +105,7 @@ class HandlerClock:
         journal.check()
         number = journal.completion_id()
         message = pb.SleepCommandMessage(wake_up_time=wake_up_ms, result_completion_id=number, name=name)
-        recorded = journal.command(MessageType.SLEEP, message)
+        recorded = journal.command(_SLEEP, message, depth=3)
         if waiter is not None:
             journal.wait(number, waiter)
         return wake_up_ms if recorded is None else pb.SleepCommandMessage.FromString(recorded).wake_up_time

@@ -8,16 +8,32 @@ from __future__ import annotations
 
 from functools import lru_cache
 
-from holdfast_proto.framing import value_prefix, varint
+from holdfast_proto.framing import HEADER, MessageType, value_prefix, varint
 
 NAMES_MAX = 4_096
 """Most encoded names of state that are cached."""
 _KEY_TAG, _STATE_VALUE_TAG, _VOID_FIELD, _NOTIFICATION_VALUE_TAG = b"\x0a", b"\x1a", b"\x6a\x00", b"\x2a"
+_RUN_ID_TAG, _PROPOSAL_ID_TAG, _PROPOSAL_VALUE_TAG = b"\x58", b"\x08", b"\x72"
+_PROPOSAL = MessageType.PROPOSE_RUN_COMPLETION
+
+_number = lru_cache(maxsize=4_096)(varint)
 
 
 @lru_cache(maxsize=NAMES_MAX)
 def _key_field(key: bytes) -> bytes:
     return _KEY_TAG + varint(len(key)) + key if key else b""
+
+
+def run(completion_id: int, name_field: bytes) -> bytes:
+    """Encode a RunCommandMessage from the encoded field with its name."""
+    return _RUN_ID_TAG + _number(completion_id) + name_field
+
+
+def proposal_frame(completion_id: int, content: bytes, flags: int) -> bytes:
+    """Encode a whole frame with a ProposeRunCompletionMessage that has a value."""
+    size = len(content)
+    prefix = b"".join((_PROPOSAL_ID_TAG, _number(completion_id), _PROPOSAL_VALUE_TAG, _number(size)))
+    return HEADER.pack(_PROPOSAL, flags, len(prefix) + size) + prefix + content
 
 
 def set_state(key: bytes, content: bytes) -> bytes:

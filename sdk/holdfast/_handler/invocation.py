@@ -56,11 +56,11 @@ class Invocation:
         "emitted",
         "handler",
         "id",
+        "input",
         "key",
         "log_level",
         "logged",
         "random_seed",
-        "raw_headers",
         "raw_id",
         "service",
         "trace",
@@ -85,7 +85,7 @@ class Invocation:
         self.raw_id = b""
         self.random_seed = 0
         self.created_ms = 0
-        self.raw_headers: Sequence[pb.Header] = ()
+        self.input: pb.InputCommandMessage | None = None
         self._headers: Mapping[str, str] | None = None
         self.body = b""
         self.attempt_under_way: Emitting | None = None
@@ -93,6 +93,10 @@ class Invocation:
         self._trace_id = ""
         self.trace: Trace | None = None
         """Where OpenTelemetry is in use."""
+
+    @property
+    def raw_headers(self) -> Sequence[pb.Header]:
+        return () if self.input is None else self.input.headers
 
     @property
     def headers(self) -> Mapping[str, str]:

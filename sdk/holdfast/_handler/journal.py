@@ -30,8 +30,9 @@ from typing import Any, Protocol, cast
 
 from google.protobuf.message import Message
 
-from holdfast._handler.location import caller, innermost_frame
+from holdfast._handler.location import OWNERS, caller, innermost_frame
 from holdfast._handler.mismatch import PATCHED, describe, explain_mismatch, explain_missing, is_same, place_words, same
+from holdfast._handler.signals import Signals
 from holdfast._sdk_logger import SdkLogger
 from holdfast.errors import AttemptStopped, JournalMismatch, NotDurable, Suspended, TerminalError
 from holdfast_proto import endpoint_pb2 as ep
@@ -107,16 +108,10 @@ class Journal:
     __slots__ = (
         "_awakeables",
         "_completed",
-        "_early_named",
-        "_early_signals",
-        "_named",
         "_next_completion_id",
-        "_owner",
         "_patches",
         "_position",
         "_recorded",
-        "_signals",
-        "_taken_signals",
         "_waiting",
         "cancel_requested",
         "cancels",
@@ -129,7 +124,9 @@ class Journal:
         "known_left",
         "notifications",
         "out",
+        "owner",
         "proposed",
+        "signals",
         "soon",
         "urgent",
     )
@@ -159,21 +156,19 @@ class Journal:
         """Index in the journal of the last command issued, counting the input as 0."""
         self._recorded: list[tuple[int, bytes]] = []
         self._position: int = 0  # how many of them the handler has issued again
-        self.notifications: deque[pb.Notification] = deque()
-        """Notifications that the handler has not seen yet, in journal order."""
+        self.notifications: deque[pb.Notification | tuple[int, Any]] = deque()
+        """Notifications that the handler has not seen yet, in journal order. A pair is an item of `proposed`."""
         self._completed: set[int] = set()  # ids whose notification was known at the start
         self.known_left = 0
         """How many of `notifications` were recorded before this attempt started."""
         self._waiting: dict[int, Waiter] = {}
-        self._signals: dict[int, Waiter] = {}
-        self._early_signals: dict[int, pb.Notification] = {}
-        self._named: dict[str, deque[SignalWaiter]] = {}
-        self._early_named: dict[str, deque[pb.Notification]] = {}
-        self._taken_signals: dict[str, list[SignalWaiter]] = {}  # by name, the futures that got one, in order
+        self.signals: Signals | None = None
+        """None until a signal arrives, or the handler asks for one."""
         self._next_completion_id = 1
         self._awakeables = SIGNAL_FIRST_AWAKEABLE
         self._patches: dict[str, bool] = {}  # changes of the code: whether they count here
-        self._owner = 0  # thread that may issue commands now; 0 is none
+        self.owner = 0
+        """The thread that may issue commands now; 0 while the handler rests."""
 
     # ---------------------------------------------------------------- from the server
 
@@ -200,42 +195,32 @@ class Journal:
 
     def acknowledge(self, body: bytes) -> None:
         """Queue the result that a ProposeRunCompletionAck stands for. Raises DecodeError and ProtocolError."""
-        notification = pb.Notification.FromString(body)  # Both messages have the completion id in field 1.
-        if notification.completion_id not in self.proposed:
-            raise ProtocolError(f"step {notification.completion_id} is acknowledged, but no result of it is pending")
-        self.notifications.append(notification)
+        number = pb.Notification.FromString(body).completion_id  # Both messages have it in field 1.
+        if number not in self.proposed:
+            raise ProtocolError(f"step {number} is acknowledged, but no result of it is pending")
+        self.notifications.append((number, self.proposed.pop(number)))
 
     def deliver_next(self) -> None:
         """Hand the first of `notifications` to its waiter."""
         notification = self.notifications.popleft()
         self.delivered += 1
-        self.known_left -= self.known_left > 0
-        number = notification.completion_id
-        if number in self.proposed:
-            cast("StepWaiter", self._waiting.pop(number)).resolve(self.proposed.pop(number))
-        elif number or notification.HasField("completion_id"):
+        if self.known_left:
+            self.known_left -= 1
+        if isinstance(notification, tuple):
+            number, value = notification
+            cast("StepWaiter", self._waiting.pop(number)).resolve(value)
+        elif (number := notification.completion_id) or notification.HasField("completion_id"):
             self._deliver_completion(number, notification)
         elif notification.signal_id == SIGNAL_CANCEL:
             self.cancel_requested = True
             self.cancels += 1
-        elif notification.HasField("signal_id"):
-            waiter = self._signals.pop(notification.signal_id, None)
-            if waiter is None:
-                self._early_signals.setdefault(notification.signal_id, notification)
-            else:
-                waiter.complete(notification)
         else:
-            self._deliver_named(notification)
+            self._create_signals().deliver(notification)
 
-    def _deliver_named(self, notification: pb.Notification) -> None:
-        """To the first who still wants one of that name; else it is kept."""
-        waiters = self._named.get(notification.signal_name)
-        while waiters:
-            waiter = waiters.popleft()
-            if not waiter.done():
-                self._hand_over(notification, waiter)
-                return
-        self._early_named.setdefault(notification.signal_name, deque()).append(notification)
+    def _create_signals(self) -> Signals:
+        if self.signals is None:
+            self.signals = Signals()
+        return self.signals
 
     def _deliver_completion(self, number: int, notification: pb.Notification) -> None:
         if number >= self._next_completion_id:
@@ -255,10 +240,12 @@ class Journal:
         self._next_completion_id = number + 1
         return number
 
-    def command(self, code: int, message: Message | bytes, place: bytes | None = None) -> bytes | None:
+    def command(self, code: int, message: Message | bytes, place: bytes | None = None, depth: int = 1) -> bytes | None:
         """Issue a command, which may be encoded already. Gives the recorded body when it was issued in an earlier
-        attempt, None when it is new. ``place`` is where, unless it is the line of the handler that runs now."""
-        self.check()
+        attempt, None when it is new. ``place`` is where, unless it is the line of the handler that runs now.
+        The search for that line skips ``depth`` callers, which must be ours."""
+        if self.owner != get_ident() or self.failure is not None or self.closed:
+            self.check()
         body = message if isinstance(message, bytes) else message.SerializeToString()
         position = self._position
         if position < len(self._recorded):
@@ -272,7 +259,8 @@ class Journal:
                 raise self._stop(text, (position, code, now))
             self._pass_patches()
             return recorded
-        place = issued_at() if place is None else place
+        if place is None:
+            place = issued_at(depth + 2)
         size = len(place) + len(body)
         if size > self.command_bytes_max:
             raise TerminalError(
@@ -308,26 +296,13 @@ class Journal:
         self.check()
         index = self._awakeables
         self._awakeables = index + 1
-        early = self._early_signals.pop(index, None)
-        if early is None:
-            self._signals[index] = waiter
-        else:
-            waiter.complete(early)
+        self._create_signals().wait_for_awakeable(index, waiter)
         return index
 
     def signal(self, name: str, waiter: SignalWaiter) -> None:
         """Give ``waiter`` the next signal of that name."""
         self.check()
-        early = self._early_named.get(name)
-        if early:
-            self._hand_over(early.popleft(), waiter)
-        else:
-            self._named.setdefault(name, deque()).append(waiter)
-
-    def _hand_over(self, signal: pb.Notification, waiter: SignalWaiter) -> None:
-        self._taken_signals.setdefault(signal.signal_name, []).append(waiter)
-        waiter.noticed = waiter.awaited
-        waiter.complete(signal)
+        self._create_signals().wait_for_name(name, waiter)
 
     def begin_anew(self, content: bytes) -> None:
         """Nothing more is issued in this attempt; the next one has ``content`` as its input, and no other entries."""
@@ -338,12 +313,8 @@ class Journal:
             awakeables=self._awakeables - SIGNAL_FIRST_AWAKEABLE,
             cancels=self.cancels - self.cancel_requested,
         )
-        for name, waiters in self._taken_signals.items():
-            taken = max((position + 1 for position, waiter in enumerate(waiters) if waiter.noticed), default=0)
-            checkpoint.signals[name] = taken
-            for position in range(taken):
-                if not waiters[position].noticed:
-                    checkpoint.unread_signals.add(name=name, position=position)
+        if self.signals is not None:
+            self.signals.record_taken(checkpoint)
         self.failure = BegunAnew(checkpoint)
 
     def skip_awakeables(self, count: int) -> None:
@@ -387,17 +358,19 @@ class Journal:
     @property
     def cancel_pending(self) -> bool:
         """Somebody has cancelled the invocation, and the handler does not know yet."""
-        return self.cancel_requested or any(each.signal_id == SIGNAL_CANCEL for each in self.notifications)
+        return self.cancel_requested or any(
+            not isinstance(each, tuple) and each.signal_id == SIGNAL_CANCEL for each in self.notifications
+        )
 
     # ---------------------------------------------------------------- whose turn it is
 
     def enter(self) -> None:
         """The handler runs now, in this thread. Only it may issue commands."""
-        self._owner = get_ident()
+        self.owner = get_ident()
 
     def leave(self) -> None:
         """The handler rests."""
-        self._owner = 0
+        self.owner = 0
 
     def check(self) -> None:
         """Raise what keeps the handler from doing anything through its context now."""
@@ -405,16 +378,15 @@ class Journal:
             raise Suspended("this attempt is over: what runs now is only unwinding, and nothing of it is recorded")
         if self.failure is not None:
             raise self.failure
-        if self._owner != get_ident():
+        if self.owner != get_ident():
             raise used_outside()
 
     def close(self) -> None:
         """The attempt is over. What waited here holds what the handler held, and that this: without a cycle all of it
         goes now, and not when Python looks for such, which may be a hundred large bodies later."""
         self.closed = True
-        for waiters in (self._waiting, self._signals, self._early_signals, self._named, self._early_named):
-            waiters.clear()
-        self._taken_signals.clear()
+        self.signals = None
+        self._waiting.clear()
         self.proposed.clear()
         self.notifications.clear()
 
@@ -445,29 +417,17 @@ class Journal:
         for waiter in self._waiting.values():
             if waiter.awaited:
                 yield waiter
-        for waiter in self._signals.values():
-            if waiter.awaited:
-                yield waiter
-        for waiters in self._named.values():
-            yield from (waiter for waiter in waiters if waiter.awaited)
+        if self.signals is not None:
+            yield from self.signals.awaited()
 
     @property
     def awaits_soon(self) -> bool:
         """Whether the handler waits for an answer that the node is about to give."""
         return any(self._waiting[number].awaited for number in self.soon & self._waiting.keys())
 
-    def awaited_signals(self) -> tuple[list[int], list[str]]:
-        """Awakeables by their index, and signals by their name, that the handler waits for."""
-        if not self._signals and not self._named:
-            return [], []
-        return (
-            [index for index, waiter in self._signals.items() if waiter.awaited],
-            [name for name, waiters in self._named.items() if any(waiter.awaited for waiter in waiters)],
-        )
-
     def suspension(self) -> pb.SuspensionMessage:
         """What must happen before the handler can go on. A cancellation always wakes it."""
-        awakeables, names = self.awaited_signals()
+        awakeables, names = self._create_signals().awaited_ids()
         return pb.SuspensionMessage(
             waiting_completions=[number for number, waiter in self._waiting.items() if waiter.awaited],
             waiting_signals=[SIGNAL_CANCEL, *awakeables],
@@ -499,13 +459,16 @@ PLACES_MAX = 10_000
 """Most source lines whose encoded field is cached."""
 
 
-def issued_at() -> bytes:
-    """Return the `IssuedAt` field for the command that the handler issues right now."""
-    # The caller is `Journal.command`, and its caller is ours too. Each frame that is looked at becomes an object.
-    frame = innermost_frame(sys._getframe(3))  # pyright: ignore[reportPrivateUsage]
-    if frame is None:
-        return b""
+def issued_at(depth: int) -> bytes:
+    """Return the `IssuedAt` field for the command that the handler issues right now. The innermost ``depth`` frames
+    are not looked at, which would make an object of each."""
+    frame = sys._getframe(depth)  # pyright: ignore[reportPrivateUsage]
     code = frame.f_code
+    if not OWNERS[code.co_filename]:
+        found = innermost_frame(frame)
+        if found is None:
+            return b""
+        frame, code = found, found.f_code
     return _place_field(code.co_filename, frame.f_lineno, code.co_name)
 
 

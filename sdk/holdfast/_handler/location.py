@@ -31,12 +31,12 @@ class _Owners(dict[str, bool | None]):
         return found
 
 
-_users = _Owners()
+OWNERS = _Owners()
 
 
 def is_installed(frame: FrameType) -> bool:
     """Whether its code is that of an installed package, or of Python's own."""
-    return _users[frame.f_code.co_filename] is False
+    return OWNERS[frame.f_code.co_filename] is False
 
 
 def caller() -> str:
@@ -53,10 +53,9 @@ def innermost_frame(frame: FrameType | None) -> FrameType | None:
     """The user's innermost frame on the stack that ``frame`` is the end of. Every command asks for it, so this is
     `_first` of `_outwards`, written out."""
     library: FrameType | None = None
-    owners = _users
     while frame is not None:
         file = frame.f_code.co_filename
-        users = owners[file]
+        users = OWNERS[file]
         if users:
             return frame
         if users is False:
@@ -69,7 +68,7 @@ def innermost_frame(frame: FrameType | None) -> FrameType | None:
 
 def is_users(file: str) -> bool:
     """Whether a source file is the user's own."""
-    return _users[file] is True
+    return OWNERS[file] is True
 
 
 def awaiting(coroutine: Coroutine[Any, Any, Any]) -> str:
@@ -122,7 +121,7 @@ def _first(frames: Iterable[FrameType]) -> FrameType | None:
     library: FrameType | None = None
     for frame in frames:
         file = frame.f_code.co_filename
-        users = _users[file]
+        users = OWNERS[file]
         if users:
             return frame
         if users is False:

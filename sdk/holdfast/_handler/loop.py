@@ -34,10 +34,11 @@ from holdfast_proto.asyncio_internals import (
     CustomLoop,
     abandon_task,
     as_current_task,
-    enter_loop,
+    interrupt_task,
     leave_loop,
     run_timer,
     running_loop,
+    set_running_loop,
     sleeping_future,
 )
 
@@ -79,8 +80,7 @@ class DurableTask(asyncio.Task[T]):
 class _Handle(msgspec.Struct, eq=False):
     """What asyncio.Handle is, without what only asyncio's own loops need of it."""
 
-    callback: Callable[..., object]
-    args: tuple[Any, ...]
+    call: tuple[Any, ...]  # the callback and its arguments
     context: Context
     is_cancelled: bool = False
 
@@ -99,12 +99,13 @@ class InvocationLoop(CustomLoop):
         """Whose loop this is, for log records."""
         self.paused = False
         """Nothing more is run for now, but later, in the same order."""
+        self.ready: deque[_Handle] = deque()
+        self.last_number = 0
+        """Of the latest task or future. They are numbered in program order."""
         self._clock = clock
-        self._ready: deque[_Handle] = deque()
         self._main: asyncio.Task[Any] | None = None
         self._tasks: dict[asyncio.Task[Any], Context] = {}  # The main task, and all others that are not done.
         self._generators: WeakKeyDictionary[AsyncGenerator[Any, Any], Context] | None = None
-        self._numbers = 0
         self._thread = get_ident()
         self._closed = False
         self._speaks = True
@@ -118,18 +119,6 @@ class InvocationLoop(CustomLoop):
         self._tasks[task] = context
         return task
 
-    def enter(self) -> Any:
-        """Become the running loop of this thread. Pass the result to `leave`."""
-        hooks = sys.get_asyncgen_hooks()
-        sys.set_asyncgen_hooks(self._track_generator, _ignore_generator)
-        return hooks, enter_loop(self)
-
-    def leave(self, outer: asyncio.AbstractEventLoop | None, entered: Any) -> None:
-        """Make ``outer`` the running loop again. (To ask which it was would cost a system call in Python 3.11.)"""
-        hooks, interrupted = entered
-        sys.set_asyncgen_hooks(*hooks)
-        leave_loop(outer, interrupted)
-
     def run(self) -> None:
         """Run what is ready until nothing is, or the loop is `paused`. The caller has made this the running loop.
         Raises Restless.
@@ -138,33 +127,25 @@ class InvocationLoop(CustomLoop):
         variables that they had when they returned. So the error of a task holds this frame and those of the callers,
         and none of them may return with a task in a variable: that would be a cycle, in which the handler's memory and
         the report of an error that nobody retrieved wait for the collector."""
-        ready, deadline = self._ready, 0.0
-        while True:
-            for _ in range(CALLBACKS_BETWEEN_LOOKS):
-                if not ready:
-                    return
-                handle = ready.popleft()
-                try:
-                    if handle.is_cancelled:
-                        continue
-                    handle.context.run(handle.callback, *handle.args)
-                except (SystemExit, KeyboardInterrupt):
-                    raise
-                except BaseException as error:  # noqa: BLE001 - as asyncio's own loop does
-                    words = f"Exception in callback {handle.callback!r}"
-                    self.call_exception_handler({"message": words, "exception": error})
-                finally:
-                    del handle  # it holds a task
-                if self.paused:
-                    return
-            now = time.monotonic()
-            deadline = deadline or now + RESTLESS_SECONDS_MAX
-            if now > deadline:
-                raise Restless
-
-    def next_number(self) -> int:
-        self._numbers += 1
-        return self._numbers
+        ready, left, deadline = self.ready, CALLBACKS_BETWEEN_LOOKS, 0.0
+        while ready and not self.paused:
+            handle = ready.popleft()
+            try:
+                if not handle.is_cancelled:
+                    handle.context.run(*handle.call)
+            except (SystemExit, KeyboardInterrupt):
+                raise
+            except BaseException as error:  # noqa: BLE001 - as asyncio's own loop does
+                words = f"Exception in callback {handle.call[0]!r}"
+                self.call_exception_handler({"message": words, "exception": error})
+            finally:
+                del handle  # it holds a task
+            left -= 1
+            if not left:
+                left, now = CALLBACKS_BETWEEN_LOOKS, time.monotonic()
+                deadline = deadline or now + RESTLESS_SECONDS_MAX
+                if now > deadline:
+                    raise Restless
 
     def close(self, speaks: bool = False) -> None:
         """Unwind all tasks and asynchronous generators of the handler. ``speaks``: the handler has ended, so an error
@@ -173,13 +154,14 @@ class InvocationLoop(CustomLoop):
         self._speaks = speaks
         main, self._main = self._main, None
         if main is not None and (len(self._tasks) > 1 or not main.done() or self._generators):
-            outer, entered = running_loop(), self.enter()
+            outer, entered = running_loop(), enter_handlers()
             try:
+                set_running_loop(self)
                 self._unwind(main)
             finally:
-                self.leave(outer, entered)
+                leave_handlers(outer, entered)
         self._tasks.clear()
-        self._ready.clear()
+        self.ready.clear()
 
     def _unwind(self, main: asyncio.Task[Any]) -> None:
         """Raise Suspended in each task, in the main task last. No callback runs, so no task sees another one end."""
@@ -200,7 +182,7 @@ class InvocationLoop(CustomLoop):
                 generator, context = generators.pop()
                 context.run(_close_generator, generator)
 
-    def _track_generator(self, generator: AsyncGenerator[Any, Any]) -> None:
+    def track_generator(self, generator: AsyncGenerator[Any, Any]) -> None:
         """Remember in which context an asynchronous generator has to be closed."""
         task = asyncio.current_task(self)
         if task is not None and task in self._tasks:
@@ -213,8 +195,8 @@ class InvocationLoop(CustomLoop):
     def call_soon(
         self, callback: Callable[[*Ts], object], *args: *Ts, context: Context | None = None
     ) -> asyncio.Handle:
-        handle = _Handle(callback, args, copy_context() if context is None else context)
-        self._ready.append(handle)
+        handle = _Handle((callback, *args), copy_context() if context is None else context)
+        self.ready.append(handle)
         return handle  # type: ignore[return-value]
 
     def call_soon_threadsafe(
@@ -260,7 +242,7 @@ class InvocationLoop(CustomLoop):
         made_by = sys._getframe(1)  # pyright: ignore[reportPrivateUsage]
         if made_by.f_code.co_name in ("_ensure_future", "ensure_future"):
             _check_order(made_by)
-        number = self.next_number()
+        self.last_number = number = self.last_number + 1
         if isinstance(coro, asyncio.Future):  # create_task(ctx.run(f))
             coro = _awaited(cast("asyncio.Future[T]", coro))
         if context is None:
@@ -277,8 +259,7 @@ class InvocationLoop(CustomLoop):
 
     # ---------------------------------------------------------------- about the loop
 
-    def get_debug(self) -> bool:
-        return False
+    get_debug = staticmethod(bool)  # Always False. Each new future asks, and this is no call into Python.
 
     def is_running(self) -> bool:
         return running_loop() is self
@@ -315,6 +296,21 @@ class InvocationLoop(CustomLoop):
             coroutine: Any = self._main.get_coro()
             return awaiting(coroutine)
         return caller()
+
+
+def enter_handlers() -> Any:
+    """Prepare this thread for running the loops of handlers, each after `set_running_loop`. Pass the result to
+    `leave_handlers`."""
+    hooks = sys.get_asyncgen_hooks()
+    sys.set_asyncgen_hooks(_track_generator, _ignore_generator)
+    return hooks, interrupt_task()
+
+
+def leave_handlers(outer: asyncio.AbstractEventLoop | None, entered: Any) -> None:
+    """Make ``outer`` the running loop again. (To ask which it was would cost a system call in Python 3.11.)"""
+    hooks, interrupted = entered
+    sys.set_asyncgen_hooks(*hooks)
+    leave_loop(outer, interrupted)
 
 
 class _Timer:
@@ -365,6 +361,12 @@ def _close_generator(generator: AsyncGenerator[Any, Any]) -> None:
     with suppress(BaseException):  # As in `_interrupt`.
         closing.send(None)
         _interrupt(closing)
+
+
+def _track_generator(generator: AsyncGenerator[Any, Any]) -> None:
+    loop = running_loop()
+    if isinstance(loop, InvocationLoop):
+        loop.track_generator(generator)
 
 
 def _ignore_generator(generator: object) -> None:

@@ -176,11 +176,6 @@ class Runner(Protocol):
         self, function: Callable[..., Any], args: list[Any], kwargs: dict[str, Any], variables: Context
     ) -> None: ...
 
-    def advance(self) -> None:
-        """Hand over all notifications that are there. Calls `rested`, now or later, each time the handler rests and
-        there is none left, or it has ended. A replay that has to yield returns early, and is not `resting`."""
-        ...
-
     def close(self) -> None:
         """End the handler without letting it do anything more."""
         ...
@@ -196,5 +191,5 @@ class Runner(Protocol):
         ...
 
     def pause(self) -> None:
-        """Run nothing more of the handler until `advance` is called. One in a thread waits there."""
+        """Run nothing more of the handler until the attempt advances. One in a thread waits there."""
         ...

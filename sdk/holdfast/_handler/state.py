@@ -9,6 +9,7 @@ still exists.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 from holdfast._handler import commands
@@ -60,7 +61,7 @@ class State:
             read = pb.GetEagerStateCommandMessage.FromString(recorded[1])
             if read.key == key:
                 content, body = read.value.content if read.HasField("value") else None, recorded[1]
-        journal.command(_GET_EAGER_STATE, body or commands.get_eager_state(key, content))
+        journal.command(_GET_EAGER_STATE, body or commands.get_eager_state(key, content), depth=2)
         future.complete(VOID if content is None else pb.Notification.FromString(commands.value_notification(content)))
 
     def keys(self, future: Waiter) -> None:
@@ -87,12 +88,12 @@ class State:
         command = commands.set_state(key, content)
         if kept_ms:
             command += pb.SetStateCommandMessage(kept_ms=kept_ms).SerializeToString()
-        recorded = self._journal.command(_SET_STATE, command)
+        recorded = self._journal.command(_SET_STATE, command, depth=2)
         self.values[key] = content
-        if not kept_ms:
-            self.expires_at_ms.pop(key, None)
-        else:  # a replayed write was stored at an unknown earlier time
+        if kept_ms:  # a replayed write was stored at an unknown earlier time
             self.expires_at_ms[key] = self._clock.now_ms() + kept_ms if recorded is None else 0
+        elif self.expires_at_ms:
+            self.expires_at_ms.pop(key, None)
 
     def clear(self, name: str) -> None:
         key = _key(name)
@@ -118,4 +119,9 @@ class State:
 def _key(name: Any) -> bytes:
     if not isinstance(name, str):
         raise TypeError(f"the name of a state entry must be a str, not {type(name).__name__}")
+    return _encoded_name(name)
+
+
+@lru_cache(maxsize=commands.NAMES_MAX)
+def _encoded_name(name: str) -> bytes:
     return checked(name, "the name of a state entry", STATE_NAME_BYTES_MAX).encode()

@@ -16,7 +16,7 @@ from functools import partial
 from os import getpid
 from threading import local
 from types import FunctionType, MethodType
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Protocol
 from weakref import WeakKeyDictionary
 
 import msgspec
@@ -35,7 +35,7 @@ from holdfast.limit import Limit
 from holdfast.retry_policy import RetryPolicy, to_ms
 from holdfast.serde import Serde, as_serde
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import FRAME_BYTES_MAX, varint
+from holdfast_proto.framing import FRAME_BYTES_MAX
 
 PROPOSAL_OVERHEAD_BYTES = 64
 """What a proposal holds besides the value."""
@@ -46,7 +46,7 @@ BEGUN: ContextVar[list[int] | None] = ContextVar("holdfast_begun_steps", default
 """Where a `saga` wants the completion ids of the steps that its block begins."""
 
 
-class StepKind(NamedTuple):
+class StepKind(msgspec.Struct, frozen=True):
     """Everything about a step that follows from its function, its name and its result type."""
 
     name: str
@@ -56,11 +56,7 @@ class StepKind(NamedTuple):
     is_plain: bool  # it needs no resources, and is an `async def` or a `def` itself
     name_field: bytes  # the encoded name, as in a Run command
 
-    def run_command(self, completion_id: int) -> bytes:
-        return _COMPLETION_ID_TAG + varint(completion_id) + self.name_field
 
-
-_COMPLETION_ID_TAG = pb.RunCommandMessage(result_completion_id=1).SerializeToString()[:-1]
 KINDS_MAX = 10_000
 """Most cached kinds; the cache is cleared when it is full."""
 _kinds: dict[tuple[Callable[..., Any], str | None], StepKind] = {}
@@ -164,8 +160,10 @@ def new_step(
     """As the handler asks for it right now: it gets a copy of the handler's context variables."""
     context = copy_context()
     context.run(CURRENT.set, (invocation, False, completion_id))
-    name, serde, _, is_async, is_plain, _ = kind
-    step = Step(completion_id, name, function, args, kwargs, serde, is_async, is_plain, context, future, invocation)
+    step = Step(
+        completion_id, kind.name, function, args, kwargs, kind.serde, kind.is_async, kind.is_plain, context, future,
+        invocation,
+    )  # fmt: skip
     if options:
         step.retry = options.get("retry")
         if "limit" in options:

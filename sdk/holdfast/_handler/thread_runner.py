@@ -112,6 +112,8 @@ class ThreadRunner:
         self._threads.submit(work, self._ended, self._known_as)
 
     def advance(self) -> None:
+        """Hand over all notifications. Calls ``rested``, now or later, each time the handler rests and none is left, or
+        it has ended. A replay that has to yield returns early, and is not `resting`."""
         if self._state is _State.RUNNING:
             return  # What came waits in the journal until the handler rests.
         journal = self._journal

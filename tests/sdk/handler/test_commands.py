@@ -4,6 +4,7 @@ import pytest
 
 from holdfast._handler import commands
 from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.framing import REQUESTED_ACK, MessageType, encode_frame
 
 SIZES = [0, 1, 125, 126, 127, 128, 16_380, 16_381, 16_384, 2_097_152]
 
@@ -22,3 +23,14 @@ def test_commands_are_encoded_as_protobuf_does(key, size):
     ]
     for encoded, message in pairs:
         assert encoded == message.SerializeToString(), type(message)
+
+
+@pytest.mark.parametrize("size", SIZES)
+@pytest.mark.parametrize("number", [1, 127, 128, 70_000])
+def test_steps_are_encoded_as_protobuf_does(number, size):
+    name_field = pb.RunCommandMessage(name="charge").SerializeToString()
+    command = pb.RunCommandMessage(result_completion_id=number, name="charge")
+    assert commands.run(number, name_field) == command.SerializeToString()
+    proposal = pb.ProposeRunCompletionMessage(result_completion_id=number, value=b"x" * size)
+    frame = encode_frame(MessageType.PROPOSE_RUN_COMPLETION, proposal.SerializeToString(), REQUESTED_ACK)
+    assert commands.proposal_frame(number, proposal.value, REQUESTED_ACK) == frame

@@ -21,6 +21,7 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
+from functools import lru_cache
 from typing import Protocol
 
 import msgspec
@@ -51,7 +52,9 @@ loop. One piece may be larger by itself, and takes the stream's end along: what 
 LARGE_BYTES = 64 * 1024
 """Pieces above this size are not joined with their neighbours, which would copy them."""
 UNCOPIED_BYTES = 2 * FLUSH_BYTES_MAX
-"""Only a flush with a large piece exceeds this. It is written and read without protobuf, which would copy it twice."""
+"""Only a flush with a large piece exceeds this. It is read without protobuf, which would copy it twice."""
+JOINED_PIECE_BYTES = 1_024
+"""If the pieces of a flush are larger than this on average, it is written without protobuf, for the same reason."""
 END_BYTES_MAX = 64
 """Of a stream's last frame if it says no more than that: so long is none that has something to tell."""
 PIECES_MAX = 32
@@ -415,7 +418,7 @@ class Session(Flow):
             ids, frames = ids[:count], frames[:count]
         else:
             self._ids, self._frames, self.outgoing_bytes = [], [], 0
-        if hello is None and size > UNCOPIED_BYTES:
+        if hello is None and size > JOINED_PIECE_BYTES * len(ids):
             return _join_flush(ids, frames)
         return ep.SessionFlush(stream_ids=ids, frames=frames, hello=hello).SerializeToString()
 
@@ -514,18 +517,24 @@ def _join_flush(ids: Sequence[int], frames: Sequence[bytes]) -> bytes:
     """What protobuf makes of a `SessionFlush`, with each byte copied once instead of twice. Neighbours of one stream
     are put together: the peer would have to."""
     numbers: list[int] = []
-    pieces: list[list[bytes]] = []
+    parts = [b""]  # The ids come first.
+    previous, size, head = -1, 0, 0
     for id, piece in zip(ids, frames, strict=True):
-        if numbers and numbers[-1] == id:
-            pieces[-1].append(piece)
+        if id == previous:
+            size += len(piece)
+            parts[head] = _piece_prefix(size)
         else:
+            previous, size, head = id, len(piece), len(parts)
             numbers.append(id)
-            pieces.append([piece])
-    packed = b"".join(map(varint, numbers))
-    parts = [b"\x0a", varint(len(packed)), packed]
-    for together in pieces:
-        parts += (b"\x12", varint(sum(map(len, together))), *together)
+            parts.append(_piece_prefix(size))
+        parts.append(piece)
+    parts[0] = ep.SessionFlush(stream_ids=numbers).SerializeToString()
     return b"".join(parts)
+
+
+@lru_cache(maxsize=4_096)
+def _piece_prefix(size: int) -> bytes:
+    return b"\x12" + varint(size)
 
 
 def _split_flush(data: bytes) -> tuple[list[int], list[bytes]] | None:

@@ -40,7 +40,7 @@ class Pipelines:
 
     def __init__(self, surroundings: Surroundings, on_started: Callable[[], object]) -> None:
         self.ready: deque[tuple[Attempt, StateSnapshot]] = deque()
-        """Attempts whose predecessor has ended, with its state. They wait for a later iteration of the loop."""
+        """Attempts whose predecessor has ended, with its state. They wait for `start_ready`."""
         self._loop = surroundings.loop
         self._slices = surroundings.slices
         self._on_started = on_started
@@ -55,7 +55,7 @@ class Pipelines:
                 stream.refuse(DECLINED, f"stream {predecessor} was not opened directly before")
             elif self._last.state is None:
                 self._last.successor = stream
-            elif self._slices.must_yield(self._start_ready):
+            elif self._slices.must_yield(self.start_ready):
                 self.ready.append((stream.attempt, self._last.state))
             else:
                 stream.attempt.inherit(self._last.state)
@@ -74,11 +74,11 @@ class Pipelines:
             link.state = state
         elif successor.attempt is not None:
             if not self.ready:
-                self._loop.call_soon(self._start_ready)
+                self._loop.call_soon(self.start_ready)
             self.ready.append((successor.attempt, state))
 
-    def _start_ready(self) -> None:
-        while self.ready and not self._slices.must_yield(self._start_ready):
+    def start_ready(self) -> None:
+        while self.ready and not self._slices.must_yield(self.start_ready):
             attempt, state = self.ready[0]  # It stays in the queue, so that `ended` schedules no second callback.
             attempt.inherit(state)
             attempt.advance()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from contextlib import suppress
 from dataclasses import dataclass
 from datetime import date, datetime, timedelta
 
@@ -57,8 +56,10 @@ def _seconds(duration: Duration, what: str) -> float:
         except ValueError:
             return parse_duration(duration) / 1000
     if duration is not True:  # False is in order: `delay=is_early and 5`
-        with suppress(TypeError):  # of what can't be compared with a number, such as numpy's own lengths of time
+        try:
             return float(duration) if duration < SECONDS_END else math.inf  # Decimal, too
+        except TypeError:
+            pass  # It can't be compared with a number, such as numpy's own lengths of time.
     advice = ", not a point in time" if isinstance(duration, date) else ""
     raise TypeError(f"{what} is a length of time{advice}: seconds, a timedelta or a text as '90s', not {duration!r}")
 

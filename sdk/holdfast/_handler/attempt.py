@@ -526,9 +526,8 @@ class Attempt:
         if self._runner is not None and (self._leave_by_ms is not None or self._runner.wanted):
             self._leave_if_wished()
 
-    def propose(self, number: int, frame: bytes) -> None:
+    def propose(self, frame: bytes) -> None:
         """Send the result of a step; it reaches the handler once it is recorded."""
-        self._journal.soon.add(number)
         if self._emitter is not None:
             self._emitter.flush()
         self._send([frame])
@@ -653,8 +652,13 @@ class Attempt:
         if runner.resting and not self._steps:
             around = self._surroundings
             in_time = self._leave_by_ms is None or around.monotonic_ms() < self._leave_by_ms
-            if around.leaves_at_once or not in_time or not self._journal.awaits_soon:
+            if around.leaves_at_once or not in_time or not self._awaits_proposal():
                 self.suspend()
+
+    def _awaits_proposal(self) -> bool:
+        """Return whether the handler waits for a step's result, which the node is about to record."""
+        waiters = map(self._journal.waiter, [] if self._steps is None else self._steps.proposed)
+        return any(waiter is not None and waiter.awaited for waiter in waiters)
 
     def suspend(self) -> None:
         """Leave memory; the node starts the next attempt when what the handler waits for is there."""

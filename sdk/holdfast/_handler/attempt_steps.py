@@ -25,7 +25,7 @@ from holdfast_proto.framing import HEADER_BYTES, REQUESTED_ACK, MessageType, enc
 class StepsOwner(Emitting, Protocol):
     """The attempt."""
 
-    def propose(self, number: int, frame: bytes) -> None: ...
+    def propose(self, frame: bytes) -> None: ...
 
     def run_again(self, step: Step) -> None:
         """What it emitted before does not hold."""
@@ -86,7 +86,7 @@ class AttemptSteps:
         frame_bytes_max: int,
         results: dict[int, Any] | None = None,
     ) -> None:
-        """``results`` takes the decoded results by completion id, if the node acknowledges instead of returning them."""
+        """``results`` takes the decoded results by completion id, if the node only acknowledges them."""
         self._results = results
         self._owner = owner
         self._executor = executor
@@ -97,7 +97,7 @@ class AttemptSteps:
         self._executing: set[Step] = set()
         self._held: list[Step] = []  # until others have ended
         self._asked: dict[int, Step | None] = {}  # by completion id; None: it has room under its limit
-        self._unasked: deque[Step] = deque()  # for that there are too many of those
+        self._unasked: deque[Step] | None = None  # for that there are too many of those
         self._proposed: deque[Step] = deque()  # whose results were sent, and may not be recorded yet
         self._resting: dict[int, Step] = {}  # failed steps that wait for the node's permission to run again
         self._adopted: list[Step] = []
@@ -156,6 +156,8 @@ class AttemptSteps:
         elif len(self._asked) < ASKED_MAX:
             self._asked[step.completion_id] = step
             self._owner.tell_limit(step, wanted=True)
+        elif self._unasked is None:
+            self._unasked = deque([step])
         else:
             self._unasked.append(step)
 
@@ -229,8 +231,14 @@ class AttemptSteps:
                 self._executor.cancel(step)
         if kept:
             self._detached.keep(self._invocation, kept)
-        for steps in (self._executing, self._held, self._asked, self._unasked, self._proposed, self._resting):
+        self._unasked = None
+        for steps in (self._executing, self._held, self._asked, self._proposed, self._resting):
             steps.clear()
+
+    @property
+    def proposed(self) -> list[int]:
+        """The completion ids of the results that were sent, and may not be recorded yet."""
+        return [step.completion_id for step in self._proposed]
 
     def release_recorded(self) -> None:
         """Forget the results that the handler has received. They are recorded in the order of their proposals."""
@@ -302,7 +310,7 @@ class AttemptSteps:
     def _propose(self, step: Step) -> None:
         self._proposed.append(step)
         self._ended(step)
-        self._owner.propose(step.completion_id, step.proposal)
+        self._owner.propose(step.proposal)
         if self._resting:
             self._report_if_idle()
 

@@ -26,7 +26,7 @@ from collections import deque
 from collections.abc import Iterator
 from functools import lru_cache
 from threading import get_ident
-from typing import Any, Protocol, cast
+from typing import Any, Protocol
 
 from google.protobuf.message import Message
 
@@ -83,12 +83,6 @@ class Waiter(Protocol):
     def fail(self, error: BaseException) -> None: ...
 
 
-class StepWaiter(Waiter, Protocol):
-    def resolve(self, value: Any) -> None:
-        """Take a result that is decoded already."""
-        ...
-
-
 class SignalWaiter(Waiter, Protocol):
     noticed: bool
     """Whether the handler has waited for the signal or looked at it since it arrived."""
@@ -127,7 +121,6 @@ class Journal:
         "owner",
         "proposed",
         "signals",
-        "soon",
         "urgent",
     )
 
@@ -138,8 +131,6 @@ class Journal:
         """Frames to send: the caller takes them away."""
         self.urgent = False
         """Whether somebody waits for one of them: another handler, or a timer."""
-        self.soon: set[int] = set()
-        """Completions that depend on nobody but the node: it has what they need, and answers at once."""
         self.proposed: dict[int, Any] = {}
         """Decoded results of steps, by completion id, that the node will acknowledge instead of sending them back."""
         self.failure: AttemptStopped | None = None
@@ -208,7 +199,8 @@ class Journal:
             self.known_left -= 1
         if isinstance(notification, tuple):
             number, value = notification
-            cast("StepWaiter", self._waiting.pop(number)).resolve(value)
+            future: Any = self._waiting.pop(number)  # A step's waiter is always a `DurableFuture`.
+            future.resolve(value)
         elif (number := notification.completion_id) or notification.HasField("completion_id"):
             self._deliver_completion(number, notification)
         elif notification.signal_id == SIGNAL_CANCEL:
@@ -419,11 +411,6 @@ class Journal:
                 yield waiter
         if self.signals is not None:
             yield from self.signals.awaited()
-
-    @property
-    def awaits_soon(self) -> bool:
-        """Whether the handler waits for an answer that the node is about to give."""
-        return any(self._waiting[number].awaited for number in self.soon & self._waiting.keys())
 
     def suspension(self) -> pb.SuspensionMessage:
         """What must happen before the handler can go on. A cancellation always wakes it."""

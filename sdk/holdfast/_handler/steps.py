@@ -126,6 +126,7 @@ class Step(msgspec.Struct, eq=False):
     is_last_try: bool = False  # only its end is waited for
     rests: bool = False  # until it is tried again
     started_ms: int = 0  # when this attempt first executed it, on the executor's clock
+    first_context: Context | None = None  # `context` as it was before the first execution
     task: Cancellable | None = None
     thread: asyncio.Future[tuple[Any, BaseException | None]] | None = None  # done when a plain `def` is through
     job: Job | None = None  # in that thread
@@ -250,6 +251,10 @@ class StepExecutor:
             step.started_ms = self.now_ms()
         step.rests = step.has_begun = False
         step.thread = None
+        if step.first_context is None:
+            step.first_context = step.context.copy()
+        else:  # A retry must not see the variables that a failed execution has set.
+            step.context = step.first_context.copy()
         if self.watch is not None:
             done = self.watch.step(step, done)
         has_places = step.limit is not None and not step.limit.name

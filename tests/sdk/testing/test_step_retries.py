@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from contextvars import ContextVar
 
 import pytest
 
@@ -213,3 +214,27 @@ async def test_a_step_that_the_handler_gave_up_is_not_retried() -> None:
     async with Engine([service], replay="never") as engine:
         assert await engine.call(do) == "gave up"
         assert len(executions) == 1
+
+
+@pytest.mark.parametrize("options", [{}, {"timeout": 60}])
+@pytest.mark.parametrize("in_thread", [False, True])
+async def test_a_retry_starts_with_the_handlers_context_variables(in_thread, options) -> None:
+    service, variable, seen = Service("worker"), ContextVar("variable"), []
+
+    def fails() -> None:
+        seen.append(variable.get())
+        variable.set("step")
+        if len(seen) < 3:
+            raise ConnectionError
+
+    async def fails_async() -> None:
+        fails()
+
+    @service.handler
+    async def do(ctx: Context) -> None:
+        variable.set("handler")
+        await ctx.step(**options)(fails if in_thread else fails_async)
+
+    async with Engine([service], replay="never") as engine:
+        await engine.call(do)
+    assert seen == ["handler"] * 3

@@ -705,7 +705,7 @@ class Open(_message.Message):
 
     @_builtins.property
     def failed_steps(self) -> _containers.RepeatedCompositeFieldContainer[Global___StepReport]:
-        """step, failures and elapsed_ms of the steps that failed and have no result"""
+        """Step, failures and elapsed_ms of the steps that failed and have no result. Step 0 has the count for all other steps."""
 
     def __init__(
         self,

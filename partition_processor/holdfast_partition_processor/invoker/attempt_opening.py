@@ -160,7 +160,10 @@ def _open_message(row: Invocation, text_id: str, key: str, state: EagerState, no
         opening.step_items = bool(row.stream.begun)
     for failed in row.failed_steps:
         elapsed_ms = max(0, now_ms - failed.since_ms)
-        opening.failed_steps.add(step=failed.step, failures=failed.failures, elapsed_ms=elapsed_ms)
+        opening.failed_steps.add(step=failed.step, failures=failed.failures + failed.crashes, elapsed_ms=elapsed_ms)
+    if row.failed_steps:  # Step 0 stands for all other steps: for them, only the crashes count.
+        reported = max(failed.failures for failed in row.failed_steps)
+        opening.failed_steps.add(step=0, failures=max(0, row.retry_count - row.unreached - reported))
     if row.awakeables:
         opening.awakeables = row.awakeables
     if state.absent:

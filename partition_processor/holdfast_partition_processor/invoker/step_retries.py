@@ -60,6 +60,7 @@ class StepRetries:
         self._timer: asyncio.TimerHandle | None = None
         self._due: list[int] = []  # steps whose back-off is over
         self._final: Failed | None = None  # ends the attempt as soon as no step runs
+        self._not_retried: set[int] = set()  # steps whose failure ends the attempt
         self._is_idle = False  # no step runs
 
     def read(self, received: Received) -> None:
@@ -94,6 +95,7 @@ class StepRetries:
         delay_ms = command.then.at_ms - policy.now_ms() if isinstance(command.then, Retry) else None
         if delay_ms is None or (not (report.others_run or self._stored_at) and self._must_end(report, delay_ms)):
             self._final = self._final or replace(failed, then=command.then)
+            self._not_retried.add(report.step)
             return b""
         policy.count_failure(FailureClass.HANDLER, invocation, command)
         heapq.heappush(self._backing_off, (policy.now_ms() + delay_ms, report.step))
@@ -109,6 +111,11 @@ class StepRetries:
         attempt = self._attempt
         is_long = max(delay_ms, 1) * report.failures > IN_PLACE_MS_MAX
         return is_long or attempt.half_closed or attempt.must_leave or self._policy.is_limited(attempt.invocation)
+
+    @property
+    def waiting_steps(self) -> tuple[int, ...]:
+        """The failed steps that have not been told to run again."""
+        return tuple(sorted(self._not_retried.union(self._stored_at)))
 
     @property
     def next_due_ms(self) -> int | None:

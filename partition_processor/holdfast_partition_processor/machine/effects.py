@@ -178,6 +178,8 @@ def apply_attempt_failed(turn: Turn, command: c.AttemptFailed) -> None:
     match command.then:
         case c.Retry(at_ms=at_ms):
             reached, limited, detached = command.reached, command.limited, command.detached
+            if reached and live.row.failed_steps:
+                step_failures.count_crash(live, command.waiting_steps)
             lifecycle.back_off(turn, live, last, at_ms, reached=reached, limited=limited, detached=detached)
         case c.Pause():
             lifecycle.pause(turn, live, last)

@@ -7,6 +7,8 @@ hundred concurrent steps that each fail once must not use up the handler's attem
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from holdfast_partition_processor.machine.live import Live
 from holdfast_partition_processor.machine.turn import Turn
 from holdfast_partition_processor.model.command import Failure
@@ -21,7 +23,7 @@ FAILED_STEPS_MAX = 1_000
 def apply_report(turn: Turn, live: Live, report: ep.StepReport) -> None:
     """Store a validated report."""
     if report.resumed:
-        _recount(turn, live, live.row.failed_steps)
+        _recount(turn, live, tuple(replace(record, crashes=0) for record in live.row.failed_steps))
     if report.resumed or not report.step:
         return
     error = pb.ErrorMessage.FromString(report.error)
@@ -39,6 +41,15 @@ def apply_report(turn: Turn, live: Live, report: ep.StepReport) -> None:
         failed_steps=records, last_failure=last, retry_count=live.retry_count + added, unreached=live.unreached,
         failed_in_steps=live.failed_in_steps + (added if error.behavior == pb.KEEP_TRYING else 0),
     )  # fmt: skip
+
+
+def count_crash(live: Live, waiting: tuple[int, ...]) -> None:
+    """Count a failed attempt as an execution of each failed step that was running again. The caller saves the row."""
+    spared = set(waiting)
+    records = (
+        each if each.step in spared else replace(each, crashes=each.crashes + 1) for each in live.row.failed_steps
+    )
+    live.row = replace(live.row, failed_steps=tuple(records))
 
 
 def forget(turn: Turn, live: Live, step: int) -> None:

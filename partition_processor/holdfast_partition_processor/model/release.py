@@ -64,7 +64,7 @@ def needs(command: c.Command) -> int:
             return 3
         case c.Effects(frames=frames):
             return max(map(_frame_format, frames), default=1)
-        case c.AttemptFailed(detached=True):
+        case c.AttemptFailed(detached=True) | c.AttemptFailed(waiting_steps=[_, *_]):
             return 3
         case c.Ingest(message=message):
             return needs(message)

@@ -397,15 +397,14 @@ class AttemptSteps:
 def restore_failures(steps: list[Step], recorded: Sequence[ep.StepReport]) -> None:
     """Replace the invocation's failure count, which steps start with, by the counts that were recorded for each step.
 
-    Any failures beyond the highest recorded count were crashes, and count for every step that is run again."""
+    The entry for step 0 has the number of crashes, which count for every other step that is run again."""
     by_step = {report.step: report for report in recorded}
-    highest = max(report.failures for report in recorded)
+    crashes = by_step[0].failures if 0 in by_step else 0
     for step in steps:
-        crashes = max(0, step.failures - highest)
         report = by_step.get(step.completion_id)
         if report is not None:
-            step.failures, step.elapsed_ms = report.failures + crashes, report.elapsed_ms
-        else:
+            step.failures, step.elapsed_ms = report.failures, report.elapsed_ms
+        elif step.again:
             step.failures, step.elapsed_ms = crashes, step.elapsed_ms if crashes else 0
 
 

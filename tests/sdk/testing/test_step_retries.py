@@ -107,6 +107,46 @@ async def test_each_steps_own_attempts_survive_a_crash() -> None:
         assert program.executions == {"a": 6, "b": 3, "c": 2}
 
 
+@pytest.mark.parametrize("crashes", [1, 2])
+@pytest.mark.parametrize("names", ["a", "ab"])
+async def test_a_crash_between_retries_is_not_an_execution(names, crashes) -> None:
+    program = Program(dict.fromkeys(names, 99), {"retry": RetryPolicy(initial_interval=0.7, factor=1, max_attempts=7)})
+    async with program.engine() as engine:
+        handle = await engine.send(program.do)
+        for _ in range(crashes):
+            await engine.advance(0.3)
+            await engine.crash("app")
+        with pytest.raises(TerminalError, match="failed 7 times"):
+            await handle.result()
+        assert program.executions["a"] == 7
+
+
+async def test_a_crash_counts_only_for_the_steps_that_were_running() -> None:
+    service, executions, hanging = Service("worker"), Counter(), set()
+
+    async def fails(name: str, hangs_at: int) -> None:
+        executions[name] += 1
+        if executions[name] == hangs_at:
+            hanging.add(name)
+            await asyncio.Event().wait()
+        raise ConnectionError(name)
+
+    @service.handler
+    async def do(ctx: Context) -> None:
+        soon = ctx.step(retry=RetryPolicy(**SOON, max_attempts=4))
+        late = ctx.step(retry=RetryPolicy(initial_interval=30, max_attempts=4))
+        steps = soon(fails, "first", 1), soon(fails, "retried", 2), late(fails, "waiting", 0)
+        await asyncio.gather(*steps, return_exceptions=True)
+
+    async with Engine([service], replay="never") as engine:
+        handle = await engine.send(do)
+        await pass_time(engine, 1)
+        assert hanging == {"first", "retried"}
+        await engine.crash("app")
+        await handle.result()
+        assert executions == {"first": 4, "retried": 4, "waiting": 4}
+
+
 async def test_a_steps_elapsed_time_survives_a_crash() -> None:
     program = Program({"a": 99}, {"retry": RetryPolicy(**SOON, max_duration=1)})
     async with program.engine() as engine:

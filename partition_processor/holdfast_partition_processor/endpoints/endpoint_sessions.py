@@ -265,7 +265,9 @@ class Endpoint:
             self._list([place_at(self._address, number) for number in numbers])
         elif not self.processes:
             self._turn_away(f"endpoint {self._address} can't be reached: {host}: {problem}")
-        if self.in_use and (self.processes or self._hoping):
+        if not self.in_use:
+            self._stale = True  # no timer is set, so the next stream has to start the next look-up
+        elif self.processes or self._hoping:
             self._connect_missing()
 
     def _list(self, places: list[Place]) -> None:

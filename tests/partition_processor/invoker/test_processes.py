@@ -60,10 +60,15 @@ class Names:
     families: Numbers = field(default_factory=list)
     error: Exception | None = None
     asked: int = 0
+    during: Any = None
+    """Called once, in the next look-up."""
 
     async def __call__(self, host: str, port: int) -> Numbers:
         assert host == "pool.test"
         self.asked += 1
+        during, self.during = self.during, None
+        if during is not None:
+            during()
         if self.error is not None:
             raise self.error
         return self.families
@@ -263,6 +268,17 @@ async def test_a_name_is_not_looked_up_while_nothing_happens() -> None:
             while asked != pool.names.asked:
                 asked = pool.names.asked
                 await asyncio.sleep(0.3)
+        await pool.opened(1)
+        await until(lambda: pool.names.asked > asked)
+
+
+async def test_look_ups_resume_after_the_last_stream_ended_during_one() -> None:
+    async with make_pool() as pool:
+        (user,) = await pool.opened(1)
+        await pool.all_up(3)
+        pool.names.during = user.end
+        await until(lambda: pool.names.during is None)
+        asked = pool.names.asked
         await pool.opened(1)
         await until(lambda: pool.names.asked > asked)
 

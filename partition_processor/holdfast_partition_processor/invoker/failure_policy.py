@@ -49,3 +49,6 @@ class FailurePolicy:
 
     def is_limited(self, invocation: Invocation) -> bool:
         return invocation.room > 0 or self._host.has_other_limits(invocation)
+
+    def is_stopped(self, invocation: Invocation) -> bool:
+        return self._host.is_stopped(invocation)

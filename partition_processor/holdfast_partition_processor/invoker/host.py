@@ -23,6 +23,9 @@ class InvokerHost(OpeningHost, PipelineHost, Protocol):
     def has_other_limits(self, invocation: Invocation) -> bool:
         """Return whether the partition's rules put the invocation under other limits than its row names."""
 
+    def is_stopped(self, invocation: Invocation) -> bool:
+        """Return whether the partition's rules set one of the invocation's limits to 0."""
+
     def read_journal(self, invocation_id: bytes, entries: int) -> bytes | None:
         """The first so many frames; None when there are fewer."""
 

@@ -8,7 +8,7 @@
 
 The attempt ends instead if the policy is exhausted, if the back-off is long, or if the invocation is paused or runs
 under limits, whose permits each retry must acquire again. It never ends while another step runs: then the failed step
-waits, or is retried under the permits that the invocation holds.
+waits, or is retried under the permits that the invocation holds, unless one of its limits is set to 0.
 """
 
 from __future__ import annotations
@@ -35,6 +35,8 @@ IN_PLACE_MS_MAX = 3_000
 NAME_CHARACTERS_MAX = 1_000
 SLEEP_MS_MAX = 5_000
 """Back-offs follow the partition's clock, which may jump, so it is read at least this often."""
+STOPPED_POLL_MS = 1_000
+"""A retry that a limit of 0 holds back reads the rules again this often."""
 
 
 class RetryHost(Protocol):
@@ -149,6 +151,10 @@ class StepRetries:
         elif self._due and self._is_idle and self._policy.is_limited(attempt.invocation):
             if not self._backing_off:  # The next attempt runs all failed steps at once.
                 host.withdraw(attempt)
+        elif self._due and self._policy.is_stopped(attempt.invocation):
+            while self._due:
+                heapq.heappush(self._backing_off, (self._policy.now_ms() + STOPPED_POLL_MS, self._due.pop()))
+            self._set_timer()
         elif ready := [step for step in self._due if self._stored_at[step] <= attempt.stored_bytes]:
             self._is_idle = False
             for step in ready:

@@ -66,6 +66,9 @@ class RecordingHost:
         self.submitted.append(decode_batch(join_batch(0, [encode_command(command)[0]])).commands[0])
         self.changed.set()
 
+    def is_stopped(self, invocation: Invocation) -> bool:
+        return False
+
     def has_other_limits(self, invocation: Invocation) -> bool:
         return False
 

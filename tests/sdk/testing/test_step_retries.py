@@ -225,6 +225,27 @@ async def test_a_limit_of_zero_stops_the_retries(names, step, handler, rule) -> 
         assert await handle.result() == list(names)
 
 
+@pytest.mark.parametrize("sibling_ends", [False, True])
+@pytest.mark.parametrize(("handler", "rule"), [({"limit": Limit(5, "bank")}, "bank"), ({}, "worker/do")])
+async def test_a_limit_of_zero_stops_the_retries_beside_a_running_step(handler, rule, sibling_ends) -> None:
+    program = Program({"a": 3, "slow": 0}, **handler)
+    async with program.engine() as engine:
+        handle = await engine.send(program.do)
+        await pass_time(engine, 0.05)
+        set_rule(engine, rule, flow.Limit(at_once=0))
+        await pass_time(engine, 10)
+        if sibling_ends:
+            program.slow.set()
+            await pass_time(engine, 5)
+            assert row_of(engine, handle.id).status is Status.LIMITED
+        assert program.executions == {"a": 1, "slow": 1}
+        set_rule(engine, rule, None)
+        await pass_time(engine, 5)
+        assert program.executions == {"a": 4, "slow": 1}
+        program.slow.set()
+        assert await handle.result() == ["a", "slow"]
+
+
 @pytest.mark.parametrize("on", ["step", "handler"])
 async def test_each_retry_counts_for_a_rate(on) -> None:
     limit = {"limit": Limit(rate="2/min", name="bank")}

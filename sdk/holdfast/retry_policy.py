@@ -71,7 +71,8 @@ class RetryPolicy:
 
     It ends after ``max_attempts`` executions (the first one counts) or when ``max_duration`` has passed, whichever
     comes first; None means no limit. Then a step fails with a TerminalError, and an invocation is paused or killed,
-    according to its handler's ``on_max_attempts``.
+    according to its handler's ``on_max_attempts``. The last interval is shortened so that it ends with
+    ``max_duration``.
 
     For a handler, None leaves ``max_attempts`` to the node, whose default is 70; ``math.inf`` retries forever.
     """

@@ -15,7 +15,7 @@ from holdfast._handler.invocation import Emitting, Invocation
 from holdfast._handler.steps import PROPOSAL_OVERHEAD_BYTES, Step, StepExecutor
 from holdfast._values import wire
 from holdfast.errors import RetryableError, TerminalError, UsageError
-from holdfast.retry_policy import RetryPolicy
+from holdfast.retry_policy import RetryPolicy, to_ms
 from holdfast.serde import type_name
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
@@ -317,8 +317,7 @@ class AttemptSteps:
     def _exhausted(self, step: Step, error: BaseException) -> TerminalError | None:
         """What the step fails with, when its policy allows no more executions, or nobody waits for its result."""
         step.failures += 1
-        elapsed_ms = self._elapsed_ms(step)
-        if not step.is_last_try and (step.retry is None or not step.retry.exhausted(step.failures, elapsed_ms)):
+        if not step.is_last_try and _may_retry(step, error, self._elapsed_ms(step)):
             return None
         words = wire.named(error)
         return TerminalError(f"step {step.name!r} failed {step.failures} times, the last time with {words}")
@@ -337,7 +336,7 @@ class AttemptSteps:
         step.rests = True
         self._resting[step.completion_id] = step
         self._gives_back(step)
-        message = self._owner.describe_failure(error, step, _own_delay_ms(step))
+        message = self._owner.describe_failure(error, step, self._own_delay_ms(step))
         report = ep.StepReport(
             step=step.completion_id,
             failures=step.failures,
@@ -379,9 +378,11 @@ class AttemptSteps:
 
         The attempt ends, unless other steps run: they must not be repeated, so the step is retried here."""
         if len(self._executing) == 1:
-            self._owner.fail(error, step, _own_delay_ms(step))
+            self._owner.fail(error, step, self._own_delay_ms(step))
             return
-        delay_ms = (step.retry or RetryPolicy()).delay_ms(step.failures)
+        delay_ms = self._own_delay_ms(step)
+        if delay_ms is None:
+            delay_ms = RetryPolicy().delay_ms(step.failures)
         if isinstance(error, RetryableError) and error.after_ms is not None:
             delay_ms = error.after_ms
         self._owner.describe_failure(error, step, delay_ms)
@@ -389,6 +390,15 @@ class AttemptSteps:
         step.rests = True
         self._gives_back(step)
         step.task = self._executor.call_later(delay_ms, partial(self._start, step))
+
+    def _own_delay_ms(self, step: Step) -> int | None:
+        """Return the back-off by the step's own policy, if it has one. It ends no later than ``max_duration``."""
+        if step.retry is None:
+            return None
+        delay_ms = step.retry.delay_ms(step.failures)
+        if step.retry.max_duration is None:
+            return delay_ms
+        return max(0, min(delay_ms, to_ms(step.retry.max_duration) - self._elapsed_ms(step)))
 
     def _elapsed_ms(self, step: Step) -> int:
         return max(0, step.elapsed_ms + self._executor.now_ms() - step.started_ms)
@@ -408,8 +418,10 @@ def restore_failures(steps: list[Step], recorded: Sequence[ep.StepReport]) -> No
             step.failures, step.elapsed_ms = crashes, step.elapsed_ms if crashes else 0
 
 
-def _own_delay_ms(step: Step) -> int | None:
-    return None if step.retry is None else step.retry.delay_ms(step.failures)
+def _may_retry(step: Step, error: BaseException, elapsed_ms: int) -> bool:
+    """A delay that the error asks for can't be shortened, so it must end within the policy's ``max_duration``."""
+    asked_ms = (error.after_ms or 0) if isinstance(error, RetryableError) else 0
+    return step.retry is None or not step.retry.exhausted(step.failures, elapsed_ms + asked_ms)
 
 
 def _forget_items(step: Step) -> None:

@@ -158,6 +158,34 @@ async def test_a_steps_elapsed_time_survives_a_crash() -> None:
         assert 1 <= (engine.now - began).total_seconds() < 1.2
 
 
+@pytest.mark.parametrize(("interval", "limit", "executions"), [(15, 2, 2), (10, 35, 5), (0.4, 1, 4)])
+async def test_the_last_back_off_ends_with_max_duration(interval, limit, executions) -> None:
+    program = Program({"a": 99}, {"retry": RetryPolicy(initial_interval=interval, factor=1, max_duration=limit)})
+    async with program.engine() as engine:
+        began = engine.now
+        with pytest.raises(TerminalError, match=f"failed {executions} times"):
+            await engine.call(program.do)
+        assert (engine.now - began).total_seconds() == pytest.approx(limit, abs=0.05)
+
+
+@pytest.mark.parametrize(("after", "executions"), [(4, 3), (3600, 1)])
+async def test_a_step_gives_up_if_the_delay_that_it_asks_for_exceeds_max_duration(after, executions) -> None:
+    service = Service("worker")
+
+    async def busy() -> None:
+        raise RetryableError("busy", after=after)
+
+    @service.handler
+    async def do(ctx: Context) -> None:
+        await ctx.step(retry=RetryPolicy(max_duration=10))(busy)
+
+    async with Engine([service]) as engine:
+        began = engine.now
+        with pytest.raises(TerminalError, match=f"failed {executions} times"):
+            await engine.call(do)
+        assert (engine.now - began).total_seconds() < 10
+
+
 async def test_many_steps_that_fail_once_do_not_use_up_the_attempts() -> None:
     program = Program(dict.fromkeys(map(str, range(50)), 1), retry=RetryPolicy(**SOON, max_attempts=3))
     async with program.engine() as engine:

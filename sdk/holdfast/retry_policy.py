@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import warnings
 from dataclasses import dataclass
 from datetime import date, datetime, timedelta
 
@@ -64,10 +65,17 @@ def _seconds(duration: Duration, what: str) -> float:
     raise TypeError(f"{what} is a length of time{advice}: seconds, a timedelta or a text as '90s', not {duration!r}")
 
 
+class _Default(float):
+    """A default value that can be told from an argument with the same value."""
+
+
+DEFAULT_MAX_INTERVAL = _Default(60.0)
+
+
 @dataclass(frozen=True, slots=True)
 class RetryPolicy:
     """Exponential backoff: the first retry after ``initial_interval``, each later interval ``factor`` times longer, up
-    to ``max_interval``.
+    to ``max_interval``. That defaults to 60 seconds, or to ``initial_interval`` if that is longer.
 
     It ends after ``max_attempts`` executions (the first one counts) or when ``max_duration`` has passed, whichever
     comes first; None means no limit. Then a step fails with a TerminalError, and an invocation is paused or killed,
@@ -79,13 +87,14 @@ class RetryPolicy:
 
     initial_interval: Duration = 0.5
     factor: float = 2.0
-    max_interval: Duration = 60.0
+    max_interval: Duration = DEFAULT_MAX_INTERVAL
     max_attempts: float | None = None
     max_duration: Duration | None = None
 
     def __post_init__(self) -> None:
-        to_ms(self.initial_interval, "initial_interval")
-        to_ms(self.max_interval, "max_interval")
+        is_capped = to_ms(self.initial_interval, "initial_interval") > to_ms(self.max_interval, "max_interval")
+        if isinstance(self.max_interval, _Default):
+            object.__setattr__(self, "max_interval", self.initial_interval if is_capped else float(self.max_interval))
         for name, number in (("factor", self.factor), ("max_attempts", self.max_attempts)):
             if isinstance(number, str):  # pyright: ignore[reportUnnecessaryIsInstance]
                 raise TypeError(f"{name} is a number, not the text {number!r}")
@@ -93,6 +102,10 @@ class RetryPolicy:
             raise ValueError(f"factor must be from 1 to a million, not {self.factor!r}")
         if self.max_attempts is not None and not self.max_attempts >= 1:
             raise ValueError(f"max_attempts counts the first execution too: at least 1, not {self.max_attempts!r}")
+        if self.max_attempts is not None and self.max_attempts != math.inf and self.max_attempts % 1:
+            whole = int(self.max_attempts)
+            warnings.warn(f"max_attempts={self.max_attempts} is not a whole number; {whole} is used", stacklevel=3)
+            object.__setattr__(self, "max_attempts", whole)
         if self.max_duration is not None:
             to_ms(self.max_duration, "max_duration")
 

@@ -25,6 +25,7 @@ from weakref import WeakKeyDictionary
 
 import msgspec
 
+from holdfast._handler.abandoned_generators import report_abandoned
 from holdfast._handler.clock import HandlerClock
 from holdfast._handler.location import awaiting, caller, innermost_frame, is_users
 from holdfast._sdk_logger import SdkLogger
@@ -302,7 +303,7 @@ def enter_handlers() -> Any:
     """Prepare this thread for running the loops of handlers, each after `set_running_loop`. Pass the result to
     `leave_handlers`."""
     hooks = sys.get_asyncgen_hooks()
-    sys.set_asyncgen_hooks(_track_generator, _ignore_generator)
+    sys.set_asyncgen_hooks(_track_generator, report_abandoned)
     return hooks, interrupt_task()
 
 
@@ -367,10 +368,6 @@ def _track_generator(generator: AsyncGenerator[Any, Any]) -> None:
     loop = running_loop()
     if isinstance(loop, InvocationLoop):
         loop.track_generator(generator)
-
-
-def _ignore_generator(generator: object) -> None:
-    """The garbage collector must not close an asynchronous generator, as it runs at other times on replay."""
 
 
 def _starts_anyio_thread(frame: FrameType) -> bool:

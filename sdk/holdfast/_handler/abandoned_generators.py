@@ -1,0 +1,43 @@
+"""Reports asynchronous generators that a handler drops before their end.
+
+asyncio closes such a generator when it is collected. A handler's loop must not, because the garbage collector runs at
+other times on replay. So the generator's cleanup code never runs.
+"""
+
+from __future__ import annotations
+
+import dis
+from functools import lru_cache
+from types import CodeType
+from typing import Any
+
+from holdfast._sdk_logger import SdkLogger
+
+logger = SdkLogger()
+
+
+def report_abandoned(generator: Any) -> None:
+    """The finalizer hook of a handler's loop. It leaves the generator open."""
+    frame = generator.ag_frame
+    if frame is not None:
+        _report_once(frame.f_code, frame.f_lasti, frame.f_lineno)
+
+
+@lru_cache(maxsize=1_000)
+def _report_once(code: CodeType, offset: int, line: int) -> None:
+    if _is_in_try_or_with(code, offset):
+        logger.warning(
+            "a handler has left an async generator unfinished at %s:%s, in %s, so its `finally` blocks and the exits "
+            "of its `with` blocks never run: iterate inside `async with contextlib.aclosing(%s(...)) as items`",
+            code.co_filename,
+            line,
+            code.co_name,
+            code.co_name,
+        )
+
+
+def _is_in_try_or_with(code: CodeType, offset: int) -> bool:
+    """Since Python 3.12, every generator also has an implicit exception handler, which calls an intrinsic."""
+    bytecode: Any = dis.Bytecode(code)
+    targets = [entry.target for entry in bytecode.exception_entries if entry.start <= offset < entry.end]
+    return any(dis.opname[code.co_code[target]] != "CALL_INTRINSIC_1" for target in targets)

@@ -17,7 +17,7 @@ replica wrote its checkpoints; what is read, and what is hashed to compare repli
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping
-from itertools import chain, groupby
+from itertools import chain
 from typing import Any
 
 import msgspec
@@ -168,17 +168,18 @@ class ChunkedTable:
         whole = self._encode(rows)
         if len(rows) == 1 or (len(whole) <= CHUNK_BYTES_MAX and len(rows) <= CHUNK_ROWS_MAX):
             return {max(rows)[:SUB_BYTES_IN_KEY]: msgspec.Raw(whole)}
-        parts: list[Rows] = [{}]
-        size = 0
-        for _, subs in groupby(sorted(rows), lambda sub: sub[:SUB_BYTES_IN_KEY]):
-            alike = {sub: msgspec.Raw(self._encode(rows[sub])) for sub in subs}
-            added = sum(map(len, alike.values()))
-            if parts[-1] and (size + added > CHUNK_BYTES_MAX or len(parts[-1]) >= CHUNK_ROWS_MAX):
-                parts.append({})
-                size = 0
-            parts[-1] |= alike
-            size += added
-        return {max(part)[:SUB_BYTES_IN_KEY]: part for part in parts}
+        chunks: Rows = {}
+        chunk: Rows = {}
+        key, size = b"", 0
+        for sub in sorted(rows):
+            encoded = self._encode(rows[sub])
+            size += len(encoded)
+            is_full = size > CHUNK_BYTES_MAX or len(chunk) >= CHUNK_ROWS_MAX
+            if is_full and chunk and sub[:SUB_BYTES_IN_KEY] != key:
+                chunks[key], chunk, size = chunk, {}, len(encoded)
+            key, chunk[sub] = sub[:SUB_BYTES_IN_KEY], msgspec.Raw(encoded)
+        chunks[key] = chunk
+        return chunks
 
 
 def _dated(group: bytes, row: Invocation) -> bytes:

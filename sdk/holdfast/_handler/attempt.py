@@ -37,6 +37,7 @@ from holdfast._handler.journal import BegunAnew, Journal, ProtocolError
 from holdfast._handler.loop import enter_handlers, leave_handlers
 from holdfast._handler.payloads import AttemptPayloads
 from holdfast._handler.runner import Outcome, Runner
+from holdfast._handler.signals import SignalIds, awaiting_frame
 from holdfast._handler.state import StateSnapshot
 from holdfast._handler.steps import Step, StepExecutor
 from holdfast._handler.telemetry import Telemetry
@@ -77,7 +78,6 @@ HOLD_SECONDS = 0.02
 """A step that takes longer than one to two of these intervals is seen under way, by its command."""
 HOLD_TURNS = 4
 """Of the event loop, which a step takes that waits for nothing: on a busy loop time alone does not tell."""
-_NO_SIGNALS: tuple[list[int], list[str]] = ([], [])
 _FIRST_ITEM = Lock()
 """Steps in several threads may begin to emit at the same time."""
 
@@ -236,7 +236,7 @@ class Attempt:
         self._left = 0  # known entries that have not come yet
         self._replayed = 0  # notifications that were replayed at the last sign of life
         self._leave_by_ms: int | None = None  # the node asked to leave
-        self._told_signals = _NO_SIGNALS  # that the handler waits for
+        self._told_signals: SignalIds = ((), ())  # that the handler waits for
         self._held: list[bytes] = []  # commands that wait for the result of a step
         self._steps: AttemptSteps | None = None  # made with the first one
         self._may_adopt = not is_queued  # until the handler rests for the first time
@@ -491,8 +491,9 @@ class Attempt:
             self._leave_if_wished()
             if self.phase is not RUNNING:
                 return
-        if journal.signals is not None:
-            self._tell_signals(journal.signals.awaited_ids())
+        if journal.signals is not None and (awaited := journal.signals.awaited_ids()) != self._told_signals:
+            self._told_signals = awaited
+            self._stream.send([awaiting_frame(awaited)])
 
     def _create_steps(self) -> AttemptSteps:
         if self._steps is None:
@@ -600,14 +601,6 @@ class Attempt:
             self._stream.send(
                 [EXECUTING if message is None else encode_frame(MessageType.AWAITING_ON, message.SerializeToString())]
             )
-
-    def _tell_signals(self, signals: tuple[list[int], list[str]]) -> None:
-        """For operators who ask what it waits for: of signals the journal does not say it."""
-        if signals != self._told_signals:
-            self._told_signals = signals
-            future = pb.Future(waiting_signals=signals[0], waiting_named_signals=signals[1])
-            message = pb.AwaitingOnMessage(awaiting_on=future)
-            self._stream.send([encode_frame(MessageType.AWAITING_ON, message.SerializeToString())])
 
     # ---------------------------------------------------------------- to the node
 

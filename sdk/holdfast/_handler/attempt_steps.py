@@ -249,7 +249,7 @@ class AttemptSteps:
     def _done(self, step: Step, value: Any, error: BaseException | None) -> None:
         """A serde or an exception of the user's may fail where nobody expects it; then the step has failed with that.
         Or else nobody would ever hear of it again."""
-        if step.thread_runs:  # It has timed out.
+        if step.job is not None and step.thread_runs:  # It has timed out.
             self._owner.report_thread(step)
         try:
             if error is None:
@@ -261,16 +261,15 @@ class AttemptSteps:
 
     def _succeeded(self, step: Step, value: Any) -> None:
         """Propose the result's bytes. The handler gets the value that a replay would decode from them."""
-        what = f"result of step {step.name!r}"
         try:
-            content = wire.write_value(step.serde, value, what)
-        except TerminalError as failure:
-            self._propose_failure(step, failure)
+            content = step.serde.serialize(value)
+        except (ValueError, TypeError) as error:
+            self._propose_failure(step, wire.unserialisable(f"result of step {step.name!r}", error))
             return
         if len(content) > self._value_bytes_max:
             words = (
-                f"{what} has {len(content):,} bytes, the limit is {self._value_bytes_max:,} (step_result_bytes_max of "
-                "the endpoint): store it elsewhere, and return where"
+                f"result of step {step.name!r} has {len(content):,} bytes, the limit is {self._value_bytes_max:,} "
+                "(step_result_bytes_max of the endpoint): store it elsewhere, and return where"
             )
             self._propose_failure(step, TerminalError(words, code=413))
             return

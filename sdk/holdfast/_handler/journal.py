@@ -56,6 +56,7 @@ _QUIET = frozenset(
     )
 )
 """Commands that are no news to anybody but the handler itself."""
+_pack_header = HEADER.pack
 _RUN_COMPLETION = MessageType.RUN_COMPLETION
 
 LONG_COMMANDS = 10_000
@@ -106,6 +107,7 @@ class Journal:
         "_patches",
         "_position",
         "_recorded",
+        "_recorded_count",
         "_waiting",
         "cancel_requested",
         "cancels",
@@ -146,6 +148,7 @@ class Journal:
         self.command_index: int = 0
         """Index in the journal of the last command issued, counting the input as 0."""
         self._recorded: list[tuple[int, bytes]] = []
+        self._recorded_count = 0
         self._position: int = 0  # how many of them the handler has issued again
         self.notifications: deque[pb.Notification | tuple[int, Any]] = deque()
         """Notifications that the handler has not seen yet, in journal order. A pair is an item of `proposed`."""
@@ -167,6 +170,7 @@ class Journal:
         """Take a recorded entry, in journal order, before the handler starts."""
         if is_command(code):
             self._recorded.append((code, body))
+            self._recorded_count += 1
             self._pass_patches()
         else:
             notification = self.receive(code, body)
@@ -240,17 +244,8 @@ class Journal:
             self.check()
         body = message if isinstance(message, bytes) else message.SerializeToString()
         position = self._position
-        if position < len(self._recorded):
-            self._position = self.command_index = position + 1
-            recorded_code, recorded = self._recorded[position]
-            as_recorded = recorded_code == code and is_same(recorded, body)
-            if not as_recorded and not same(recorded_code, recorded, code, message):
-                now = describe(code, body)
-                where = caller()
-                text = explain_mismatch(self.invocation_id, position, recorded_code, recorded, code, body, where)
-                raise self._stop(text, (position, code, now))
-            self._pass_patches()
-            return recorded
+        if position < self._recorded_count:
+            return self._replay(code, message, body)
         if place is None:
             place = issued_at(depth + 2)
         size = len(place) + len(body)
@@ -266,15 +261,27 @@ class Journal:
                 self.invocation_id,
                 position,
             )
-        self.out.append(HEADER.pack(code, 0, size) + body + place)
+        self.out.append(_pack_header(code, 0, size) + body + place)
         if code not in _QUIET:
             self.urgent = True
         return None
 
+    def _replay(self, code: int, message: Message | bytes, body: bytes) -> bytes:
+        """Return the next recorded command. Raises JournalMismatch if the handler has issued another one."""
+        position = self._position
+        self._position = self.command_index = position + 1
+        recorded_code, recorded = self._recorded[position]
+        as_recorded = recorded_code == code and is_same(recorded, body)
+        if not as_recorded and not same(recorded_code, recorded, code, message):
+            text = explain_mismatch(self.invocation_id, position, recorded_code, recorded, code, body, caller())
+            raise self._stop(text, (position, code, describe(code, body)))
+        self._pass_patches()
+        return recorded
+
     def peek(self) -> tuple[int, bytes] | None:
         """Type and body of the next recorded command, None when the handler has caught up."""
         self.check()
-        return self._recorded[self._position] if self._position < len(self._recorded) else None
+        return self._recorded[self._position] if self._position < self._recorded_count else None
 
     def wait(self, completion_id: int, waiter: Waiter) -> None:
         self._waiting[completion_id] = waiter
@@ -323,7 +330,7 @@ class Journal:
         self.check()
         known = self._patches.get(change)
         if known is None:
-            known = self._patches[change] = self._position >= len(self._recorded)
+            known = self._patches[change] = self._position >= self._recorded_count
             if known:
                 message = pb.SleepCommandMessage(result_completion_id=self.completion_id(), name=PATCHED + change)
                 self.command(MessageType.SLEEP, message)
@@ -332,7 +339,7 @@ class Journal:
     def _pass_patches(self) -> None:
         """Take note of the changes that are recorded at this place. The code need not ask for them any more: so it may
         forget about a change as soon as no invocation is older."""
-        while self._position < len(self._recorded):
+        while self._position < self._recorded_count:
             code, body = self._recorded[self._position]
             if code != MessageType.SLEEP or PATCHED.encode() not in body:
                 return
@@ -387,7 +394,7 @@ class Journal:
     @property
     def replaying(self) -> bool:
         """Whether an earlier attempt has been here before."""
-        return self._position < len(self._recorded) or self.known_left > 0
+        return self._position < self._recorded_count or self.known_left > 0
 
     @property
     def has_commands(self) -> bool:
@@ -397,7 +404,7 @@ class Journal:
     def check_all_issued(self, ends: bool) -> None:
         """At rest with every recorded notification seen, or at its end, the handler must have issued every recorded
         command again. Sets `failure` if not."""
-        if self._position < len(self._recorded) and self.failure is None:
+        if self._position < self._recorded_count and self.failure is None:
             code, body = self._recorded[self._position]
             does = "ends" if ends else "waits"
             recorded = f"command {self._position + 1}, {describe(code, body)}{place_words(body)}"

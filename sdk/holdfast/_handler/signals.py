@@ -7,13 +7,18 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterator
+from functools import lru_cache
 from typing import TYPE_CHECKING
 
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.framing import MessageType, encode_frame
 
 if TYPE_CHECKING:
     from holdfast._handler.journal import SignalWaiter, Waiter
+
+SignalIds = tuple[tuple[int, ...], tuple[str, ...]]
+"""The indexes of awakeables, and the names of signals."""
 
 
 class Signals:
@@ -71,12 +76,12 @@ class Signals:
         for waiters in self._named.values():
             yield from (waiter for waiter in waiters if waiter.awaited)
 
-    def awaited_ids(self) -> tuple[list[int], list[str]]:
-        """Return the indexes of the awakeables, and the names of the signals, that the handler waits for."""
-        indexes = [index for index, waiter in self._awakeables.items() if waiter.awaited] if self._awakeables else []
+    def awaited_ids(self) -> SignalIds:
+        indexes = [index for index, waiter in self._awakeables.items() if waiter.awaited] if self._awakeables else ()
         if not self._named:
-            return indexes, []
-        return indexes, [name for name, waiters in self._named.items() if any(waiter.awaited for waiter in waiters)]
+            return tuple(indexes), ()
+        names = [name for name, waiters in self._named.items() if any(waiter.awaited for waiter in waiters)]
+        return tuple(indexes), tuple(names)
 
     def record_taken(self, checkpoint: ep.Checkpoint) -> None:
         """Add to a checkpoint which named signals the handler has noticed."""
@@ -86,3 +91,10 @@ class Signals:
             for position in range(taken):
                 if not waiters[position].noticed:
                     checkpoint.unread_signals.add(name=name, position=position)
+
+
+@lru_cache(maxsize=64)
+def awaiting_frame(ids: SignalIds) -> bytes:
+    """Encode the frame that tells operators which signals a handler waits for; the journal does not say it."""
+    future = pb.Future(waiting_signals=ids[0], waiting_named_signals=ids[1])
+    return encode_frame(MessageType.AWAITING_ON, pb.AwaitingOnMessage(awaiting_on=future).SerializeToString())

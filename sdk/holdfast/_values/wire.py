@@ -133,10 +133,12 @@ def write_value(serde: Serde[Any], value: Any, what: str) -> bytes:
     """Raises TerminalError (500) with words that name the value."""
     try:
         return serde.serialize(value)
-    except InvalidValue as error:
-        raise TerminalError(f"{what} can't be serialised: {error}") from error
     except (ValueError, TypeError) as error:
-        raise TerminalError(f"{what} can't be serialised: {named(error)}") from error
+        raise unserialisable(what, error) from error
+
+
+def unserialisable(what: str, error: Exception) -> TerminalError:
+    return TerminalError(f"{what} can't be serialised: {error if isinstance(error, InvalidValue) else named(error)}")
 
 
 def read_back(serde: Serde[Any], content: bytes) -> tuple[Any, str]:

@@ -28,6 +28,7 @@ from holdfast_proto.asyncio_internals import awaited_future, has_callbacks, set_
 
 T = TypeVar("T")
 
+_PLAIN_FUTURE: type[asyncio.Future[Any]] = asyncio.Future
 _ASYNCIO_MAY_HAVE_DONE_IT = (
     "; before Python 3.13 asyncio.timeout raises that instead of TimeoutError when a TaskGroup in its block has "
     "failed: run the group in a task of its own"
@@ -234,13 +235,14 @@ class AsyncSignalFuture(AsyncFuture[T], SignalFuture[T]):
     """Records every way in which a handler can learn that the signal has arrived."""
 
     def done(self) -> bool:
-        done = asyncio.Future.done(self)
+        done = _PLAIN_FUTURE.done(self)
         self.noticed |= done
         return done
 
     def result(self) -> T:
         self.done()
-        return asyncio.Future.result(self)
+        value: T = _PLAIN_FUTURE.result(self)
+        return value
 
     def exception(self) -> BaseException | None:
         self.done()
@@ -252,4 +254,4 @@ class AsyncSignalFuture(AsyncFuture[T], SignalFuture[T]):
 
     def __await__(self) -> Generator[Any, None, T]:
         self.done()
-        return asyncio.Future.__await__(self)
+        return _PLAIN_FUTURE.__await__(self)

@@ -38,7 +38,7 @@ class Emitting(Protocol):
 class EmittedItems:
     """The items of one execution of a step."""
 
-    values: list[bytes] = field(default_factory=list)  # empty if they became too many to keep
+    values: list[bytes] = field(default_factory=list[bytes])  # empty if they became too many to keep
     size: int = 0  # in bytes
 
 

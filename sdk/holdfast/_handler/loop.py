@@ -260,7 +260,8 @@ class InvocationLoop(CustomLoop):
 
     # ---------------------------------------------------------------- about the loop
 
-    get_debug = staticmethod(bool)  # Always False. Each new future asks, and this is no call into Python.
+    if not TYPE_CHECKING:
+        get_debug = staticmethod(bool)  # Always False. Each new future asks, and this is no call into Python.
 
     def is_running(self) -> bool:
         return running_loop() is self

@@ -25,6 +25,8 @@ ENCODED_COLUMNS = ("raw", "value", "completion_success_value")
 PAYLOAD_FIELDS = ("payload", "parameter", "value", "Success")
 CONCURRENT = re.compile(r'"(together|in_any_order)"')
 """Matches the input of a program whose branches race for the positions in its journal."""
+BEGINS_A_CALL = re.compile(r'"begin"')
+"""Matches the input of a program that starts a call and awaits it only at its end."""
 POSITIONS = re.compile(r"index|completion_?id", re.IGNORECASE)
 """Matches the columns and fields that depend on the order of a journal's commands."""
 DIFFERENCES_SHOWN_MAX = 5
@@ -77,6 +79,8 @@ def _invocation_document(tables: dict[str, list[Row]]) -> str:
     assert [entry.pop("index") for entry in journal] == list(range(len(journal))), tables
     title = f"{stable['sys_invocation'][0]['target']} {journal[0]['entry_json']}"
     unread = _pop_clock_notifications(journal)
+    if BEGINS_A_CALL.search(title) and stable["sys_invocation"][0].get("completion_result") == "failure":
+        unread += _pop_call_results(journal)
     for table in ("sys_invocation", "sys_invocation_status"):
         stable[table][0]["journal_size"] -= unread
     if CONCURRENT.search(title):
@@ -118,6 +122,18 @@ def _pop_clock_notifications(journal: list[Row]) -> int:
             journal[:] = [
                 each for each in journal if each["entry_json"] != {"Notification": {"Completion": completion}}
             ]
+    return size - len(journal)
+
+
+def _pop_call_results(journal: list[Row]) -> int:
+    """Remove the results of calls, and return their number. The callees' own rows still hold them.
+
+    If a program fails before it awaits a call, the call's result races with the program's end."""
+    size = len(journal)
+    journal[:] = [entry for entry in journal if entry["entry_type"] != "Notification: Call"]
+    for entry in journal:
+        if entry["entry_type"] == "Command: Call":
+            entry.pop("completed", None)
     return size - len(journal)
 
 

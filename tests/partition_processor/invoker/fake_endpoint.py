@@ -124,6 +124,7 @@ class FakeEndpoint:
         self.port = 0
         self.tasks: set[asyncio.Task[None]] = set()
         self._server: grpc.aio.Server | None = None
+        self._stopping: asyncio.Future[None] | None = None
 
     async def start(self, port: int = 0, host: str = "127.0.0.1") -> None:
         """On a port that stays free for it while it is stopped."""
@@ -149,8 +150,10 @@ class FakeEndpoint:
         for task in self.tasks - {asyncio.current_task()}:
             task.cancel()
         if self._server is not None:
-            await self._server.stop(None)
-            self._server = None
+            server, self._server = self._server, None
+            self._stopping = asyncio.ensure_future(server.stop(None))
+        if self._stopping is not None:
+            await asyncio.shield(self._stopping)  # a script may call this, and a second call cancels that script
 
     async def _discover(self, request: bytes, context: Any) -> bytes:
         return self.manifest

@@ -19,25 +19,24 @@ logger = SdkLogger()
 def report_abandoned(generator: Any) -> None:
     """The finalizer hook of a handler's loop. It leaves the generator open."""
     frame = generator.ag_frame
-    if frame is not None:
-        _report_once(frame.f_code, frame.f_lasti, frame.f_lineno)
+    if frame is not None and _is_in_try_or_with(frame.f_code, frame.f_lasti):
+        _report_once(frame.f_code, frame.f_lineno)
 
 
 @lru_cache(maxsize=1_000)
-def _report_once(code: CodeType, offset: int, line: int) -> None:
-    if _is_in_try_or_with(code, offset):
-        logger.warning(
-            "a handler has left an async generator unfinished at %s:%s, in %s, so its `finally` blocks and the exits "
-            "of its `with` blocks never run: iterate inside `async with contextlib.aclosing(%s(...)) as items`",
-            code.co_filename,
-            line,
-            code.co_name,
-            code.co_name,
-        )
+def _report_once(code: CodeType, line: int) -> None:
+    logger.warning(
+        "a handler has left an async generator unfinished at %s:%s, in %s, so its `finally` blocks and the exits "
+        "of its `with` blocks never run: iterate inside `async with contextlib.aclosing(%s(...)) as items`",
+        code.co_filename,
+        line,
+        code.co_name,
+        code.co_name,
+    )
 
 
 def _is_in_try_or_with(code: CodeType, offset: int) -> bool:
     """Since Python 3.12, every generator also has an implicit exception handler, which calls an intrinsic."""
     bytecode: Any = dis.Bytecode(code)
-    targets = [entry.target for entry in bytecode.exception_entries if entry.start <= offset < entry.end]
+    targets: list[int] = [entry.target for entry in bytecode.exception_entries if entry.start <= offset < entry.end]
     return any(dis.opname[code.co_code[target]] != "CALL_INTRINSIC_1" for target in targets)

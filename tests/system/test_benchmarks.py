@@ -86,7 +86,7 @@ def test_invoke_prints_one_json_object_per_row() -> None:
 
 def test_apply_prints_a_row_for_each_workload() -> None:
     rows, _ = measured("apply --invocations 64")
-    assert [row["workload"] for row in rows] == ["greet", "counter", "steps3", "call", "send", "sleep"]
+    assert [row["workload"] for row in rows] == ["greet", "counter", "steps3", "call", "send", "sleep", "checkout"]
     for row in rows:
         assert row["us_per_invocation"] > 0
         assert row["us_with_store"] > 0

@@ -5,11 +5,13 @@ import shutil
 import subprocess
 import time
 
+import grpc
 import pytest
 
 from examples.demo.client import Client
 from examples.demo.cluster import Machine, serving
-from tests.system.cluster.test_moving import keepers
+from holdfast_proto import admin_pb2 as pb
+from holdfast_proto import admin_pb2_grpc
 from tests.system.cluster.test_verify import verify
 from tests.waiting import eventually
 
@@ -33,7 +35,10 @@ def test_a_plain_node_grows_into_three_and_can_then_lose_its_disk(tmp_path):
             cluster.wait_until_ready([0], SECONDS_MAX)
 
         def replicated():
-            return keepers(cluster, 0) == [set(cluster.names)] * 4 and all(map(cluster.is_ready, range(3)))
+            with grpc.insecure_channel(cluster.grpc[0]) as channel:
+                status = admin_pb2_grpc.AdminStub(channel).GetClusterStatus(pb.GetClusterStatusRequest(), timeout=60)
+            voters = [sum(replica.voter for replica in partition.replicas) for partition in status.partitions]
+            return voters == [3] * 4 and not status.findings and all(map(cluster.is_ready, range(3)))
 
         def fabric(number):
             return f"{cluster.names[number]}=127.0.0.1:{cluster.ports[number] + 3}"
@@ -54,6 +59,7 @@ def test_a_plain_node_grows_into_three_and_can_then_lose_its_disk(tmp_path):
         joined = f"cluster.join={fabric(1)},{fabric(2)}"
         restart_first(joined)
         assert add(0) == 3
+        eventually(replicated, "the cluster is complete again", SECONDS_MAX)
 
         first.kill()
         shutil.rmtree(cluster.data(0))

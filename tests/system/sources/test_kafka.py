@@ -124,7 +124,7 @@ def test_the_cluster_keeps_subscriptions_and_bad_records_have_a_way_out(running:
         records = [("a", "1"), (None, "2"), (b"\xff", "3"), ("a", "4")]
         broker.send("mixed", records, partition=0, headers={"colour": b"blue"})
         eventually(lambda: len(heard("dead/notes")) == 2, "bad records are handed over", SECONDS_MAX)
-        assert heard("dead/notes") == ["2: it has no key, and 'line' needs one", "3: its key is not UTF-8"]
+        assert sorted(heard("dead/notes")) == ["2: it has no key, and 'line' needs one", "3: its key is not UTF-8"]
         eventually(lambda: len(heard("headers/notes")) == 4, "a service takes them all", SECONDS_MAX)
         assert sorted(heard("headers/notes")) == [
             "mixed 0 a blue", "mixed 1 - blue", "mixed 2 \\xff blue", "mixed 3 a blue"

@@ -122,9 +122,11 @@ class Driver:
         self._loop = asyncio.get_running_loop()
         self._threads = WorkerThreads(self._loop, "driver", 16)
         self.handler_threads = WorkerThreads(self._loop, "driver-handler", handler_threads)
+        steps = StepExecutor(self._loop, self._threads)
+        steps.now_ms = lambda: self.now_ms  # the elapsed time of retries must not mix real and virtual milliseconds
         self._surroundings = Surroundings(
             self._loop,
-            StepExecutor(self._loop, self._threads),
+            steps,
             self.handler_threads,
             lambda: self.now_ms,
             leaves_at_once=leaves_at_once,

@@ -8,8 +8,9 @@ import subprocess
 import tarfile
 from pathlib import Path
 
+import pytest
+
 from examples.demo.processes import ROOT
-from tests.tools import missing
 
 FIRST = "bf1521d"
 """The release that writes format 1. It has no schedules, limits or traces."""
@@ -25,7 +26,7 @@ def code_of(commit: str, directory: Path) -> list[str]:
         ["git", "archive", commit, *PACKAGES], cwd=ROOT, capture_output=True, check=False, timeout=60
     )
     if archive.returncode:
-        missing(f"this checkout has no commit {commit}")
+        pytest.skip(f"this checkout has no commit {commit}")
     code = directory / commit
     with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
         files.extraction_filter = getattr(tarfile, "data_filter", None)  # Python has it from 3.11.4 on

@@ -32,14 +32,6 @@ def result_of(storage: Reading, row: Invocation) -> InvocationCompleted | None:
     return InvocationCompleted(row.id, value, None)
 
 
-def state_of(storage: Reading, service: str, key: str, now_ms: int) -> Iterator[tuple[bytes, bytes]]:
-    """All that an object has, read as far as it is looked at."""
-    for name, row in storage.scan(t.STATE, t.object_group(service, key)):
-        value = t.state_value(row, now_ms)
-        if value is not None:
-            yield name, value
-
-
 def events_of(storage: Reading, invocation_id: bytes) -> list[Event]:
     """The oldest first."""
     found = [event for _, event in storage.scan(t.EVENTS, t.sortable_id(invocation_id))]

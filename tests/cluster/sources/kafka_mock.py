@@ -10,8 +10,6 @@ import confluent_kafka
 import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
 
-from tests.tools import missing
-
 TOPIC = "orders"
 OFFSET_COMMIT, OFFSET_FETCH, LIST_OFFSETS, FETCH = 8, 9, 2, 1
 
@@ -20,7 +18,7 @@ def _library() -> ctypes.CDLL:
     package = Path(confluent_kafka.__file__).parent
     paths = [*package.with_name("confluent_kafka.libs").glob("librdkafka*"), *package.glob(".dylibs/librdkafka*")]
     if not paths:
-        missing("a wheel of confluent-kafka, which includes librdkafka")
+        pytest.skip("needs a wheel of confluent-kafka, which includes librdkafka")
     library = ctypes.CDLL(str(paths[0]))
     if not hasattr(library, "rd_kafka_mock_topic_delete"):
         pytest.skip("the mock broker of this confluent-kafka can't delete topics")

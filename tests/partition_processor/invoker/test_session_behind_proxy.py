@@ -17,7 +17,6 @@ from holdfast_partition_processor.endpoints.endpoint_sessions import EndpointSes
 from holdfast_proto import grpc_wire
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType as M
-from tests.tools import missing
 from tests.waiting import until
 
 from .conftest import Bench, deployment
@@ -31,7 +30,7 @@ def listens(port):
 
 @asynccontextmanager
 async def nginx(directory, upstream, directives):
-    program = shutil.which("nginx", path=os.environ["PATH"] + ":/usr/sbin") or missing("nginx is not installed")
+    program = shutil.which("nginx", path=os.environ["PATH"] + ":/usr/sbin") or pytest.skip("nginx is not installed")
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     paths = "".join(f"{kind}_temp_path {kind};" for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))

@@ -12,7 +12,8 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.tools import missing
+import pytest
+
 from tests.waiting import eventually
 
 USER = "postgres"
@@ -26,7 +27,7 @@ def programs() -> Path:
     places += sorted(Path("/usr/lib/postgresql").glob("*/bin"), reverse=True)
     usable = [place for place in places if (place / "pg_ctl").exists()]
     if not usable:
-        missing("PostgreSQL is not installed: apt-get install postgresql")
+        pytest.skip("PostgreSQL is not installed: apt-get install postgresql")
     return usable[0]
 
 
@@ -68,7 +69,7 @@ def pooled(url: str) -> Iterator[str]:
     """Put a PgBouncer in transaction mode in front of the database, and yield the URL that leads through it."""
     program = shutil.which("pgbouncer", path=f"{os.environ['PATH']}:/usr/sbin")
     if program is None:
-        missing("PgBouncer is not installed: apt-get install pgbouncer")
+        pytest.skip("PgBouncer is not installed: apt-get install pgbouncer")
     directory = Path(url.partition("?host=")[2])
     (directory / "pgbouncer.ini").write_text(
         f"[databases]\n* = host={directory} user={USER}\n"

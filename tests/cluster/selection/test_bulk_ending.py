@@ -16,6 +16,11 @@ def site():
         yield running
 
 
+def in_any_partition():
+    """Return headers that give a call a random partition. Without them, a burst of calls goes to a single one."""
+    return {"idempotency-key": uuid4().hex}
+
+
 def end_by_command(site, verb, ids):
     site.node.done("invocations", verb, *ids)
 
@@ -47,7 +52,7 @@ def test_no_waiting_invocation_starts(site, monkeypatch, target, sent, started, 
     """The ids are in the worst order, with those that run first, and the command sends several requests."""
     monkeypatch.setattr("holdfast_cluster.cli.steering.AT_ONCE", 3)
     name = uuid4().hex
-    ids = [site.send(f"/{target.format(name=name)}/send", name) for _ in range(sent)]
+    ids = [site.send(f"/{target.format(name=name)}/send", name, in_any_partition()) for _ in range(sent)]
     eventually(lambda: site.starts(name) == started, "the first ones have started", 60)
     if target == "jobs/limited_step":
         waiting = "SELECT waiting FROM limits WHERE name = 'steps'"

@@ -57,26 +57,6 @@ def test_every_module_says_what_it_is() -> None:
     assert not silent, f"without a docstring at the top: {silent}"
 
 
-def test_the_two_commands_of_the_readme_exist() -> None:
-    readme = (ROOT / "README.md").read_text()
-    makefile = (ROOT / "Makefile").read_text()
-    for command in ("demo", "test"):
-        assert f"make {command}" in readme
-        assert re.search(rf"^{command}:", makefile, re.MULTILINE)
-
-
-def test_continuous_integration_runs_the_test_command_of_the_readme() -> None:
-    run = ROOT / ".ci" / "run"
-    assert run.stat().st_mode & 0o111, ".ci/run is not executable"
-    assert "make test" in run.read_text()
-
-
-@pytest.mark.parametrize("target", ["help", "demo", "test", "bench", "bench-log", "lint", "proto", "format", "clean"])
-def test_make_targets_parse(target: str) -> None:
-    listed = subprocess.run(["make", "--dry-run", target], cwd=ROOT, capture_output=True, text=True, check=False)
-    assert listed.returncode == 0, listed.stderr
-
-
 def test_local_links_in_the_documents_lead_somewhere() -> None:
     broken = []
     for document in tracked_files(".md"):

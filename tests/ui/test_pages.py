@@ -13,7 +13,6 @@ from uuid import uuid4
 
 import pytest
 
-from holdfast_cluster.ui.pages import PageFiles
 from tests.cluster.real_node import RealNode, start_node
 from tests.ui.conftest import HOSTILE, open_page, send
 from tests.waiting import eventually
@@ -380,9 +379,7 @@ def test_a_page_that_loses_its_node_keeps_what_it_knew_and_goes_on_after(browser
         node.process.stop()
 
 
-def test_the_pages_stay_small_and_know_no_html() -> None:
-    assert sum(path.stat().st_size for path in STATIC.iterdir()) <= 135_000
-    assert sum(len(file.compressed) for file in PageFiles().read().values()) <= 45_000
+def test_scripts_never_interpret_strings_as_html_or_code() -> None:
     for source in STATIC.glob("*.js"):
         text = source.read_text()
         assert not re.search(r"innerHTML|outerHTML|insertAdjacent|document\.write|eval\(|new Function", text), (

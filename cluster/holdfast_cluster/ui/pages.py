@@ -16,7 +16,6 @@ from __future__ import annotations
 import gzip
 import hashlib
 import json
-import re
 from collections.abc import Callable, Iterable
 from http.cookies import CookieError, SimpleCookie
 from pathlib import Path
@@ -78,16 +77,8 @@ class PageFiles:
         return self._files
 
 
-_COMMENT = re.compile(rb"^\s*//.*\n|^\s*/\*.*?\*/\n| // .*$", re.MULTILINE)
-_NEEDLESS = re.compile(rb"(?<=[,(\[{])\n|\n(?=[)\]}])")
-"""Line ends within brackets."""
-
-
 def _file(path: Path) -> PageFile:
-    """Without comments and indentation, which are for those who read the source: a tenth of what is sent."""
-    plain = _NEEDLESS.sub(b"", re.sub(rb"\n\t+", b"\n", _COMMENT.sub(b"", path.read_bytes())))
-    if path.suffix == ".css":
-        plain = re.sub(rb"([,;:{}]) ", rb"\1", plain.replace(b"\n", b" "))
+    plain = path.read_bytes()
     tag = f'"{hashlib.sha256(plain).hexdigest()[:20]}"'.encode()
     return PageFile(plain, gzip.compress(plain, 9, mtime=0), TYPES[path.suffix], tag)
 

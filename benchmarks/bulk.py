@@ -25,9 +25,9 @@ import grpc
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from benchmarks._accounting import cpu_seconds
-from benchmarks._bulk_app import KEPT_SECONDS, call, fleeting
-from benchmarks._figures import Row, show_rows
+from benchmarks.apps.bulk import KEPT_SECONDS, call, fleeting
+from benchmarks.harness.process_usage import cpu_seconds
+from benchmarks.harness.report import Row, show_rows
 from examples.demo.client import Client
 from examples.demo.cluster import Cluster
 from examples.demo.processes import Process
@@ -166,7 +166,7 @@ def arguments() -> argparse.Namespace:
 def main() -> int:
     options = arguments()
     return show_rows(
-        "bulk", "benchmarks._bulk_app", lambda cluster, app: Bench(cluster, app).rows(options), as_json=options.json
+        "bulk", "benchmarks.apps.bulk", lambda cluster, app: Bench(cluster, app).rows(options), as_json=options.json
     )
 
 

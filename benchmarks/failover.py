@@ -31,9 +31,9 @@ from rich.console import Console
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from benchmarks._load import LoadFailed
-from benchmarks._netlab import NetLab, NoNamespaces, net_lab
-from benchmarks._patient_clients import PatientClients
+from benchmarks.harness.load import LoadFailed
+from benchmarks.harness.retrying_clients import PatientClients
+from benchmarks.systems.netlab import NetLab, NoNamespaces, net_lab
 from examples.demo import processes
 from examples.demo.cluster import Cluster, Machine, serving
 
@@ -67,7 +67,7 @@ def running(directory: Path) -> Iterator[Site]:
         with suppress(NoNamespaces):
             lab = stack.enter_context(net_lab(3))
         machines, host = (lab.machines(), lab.gateway) if lab else ([Machine()] * 3, "127.0.0.1")
-        cluster, _ = stack.enter_context(serving("benchmarks._app", directory, machines, host=host))
+        cluster, _ = stack.enter_context(serving("benchmarks.apps.standard", directory, machines, host=host))
         yield Site(cluster, lab)
 
 

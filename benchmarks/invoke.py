@@ -24,8 +24,8 @@ from rich.table import Table
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from benchmarks._invocations import WORKLOADS, Row, Running, Workload, grpc_requests, holdfast, measure
-from benchmarks._load import GrpcLoad, LoadFailed, Samples
+from benchmarks.harness.load import GrpcLoad, LoadFailed, Samples
+from benchmarks.harness.workloads import WORKLOADS, Row, Running, Workload, grpc_requests, holdfast, measure
 from examples.demo.processes import ROOT
 
 IN_FLIGHT = (1, 16, 64, 256)

@@ -33,9 +33,9 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import uvloop
 
-from benchmarks._accounting import private_mib
-from benchmarks._invocations import Running, holdfast, measure
-from benchmarks._restate import DIRECTORY, VQUEUES, Restate
+from benchmarks.harness.process_usage import private_mib
+from benchmarks.harness.workloads import Running, holdfast, measure
+from benchmarks.systems.restate import DIRECTORY, VQUEUES, Restate
 from holdfast_cluster.node.server import GC_THRESHOLDS
 from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model import command as c

@@ -30,8 +30,8 @@ from rich.table import Table
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from benchmarks._accounting import cpu_seconds
-from benchmarks._log_systems import Append, Etcd, Holdfast, Nats, System
+from benchmarks.harness.process_usage import cpu_seconds
+from benchmarks.systems.replicated_logs import Append, Etcd, Holdfast, Nats, System
 from examples.demo.processes import ROOT
 
 SYSTEMS: dict[str, Callable[[], System]] = {

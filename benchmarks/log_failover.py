@@ -25,7 +25,7 @@ from rich.console import Console
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from benchmarks._log_cluster import LogCluster
+from benchmarks.systems.log_cluster import LogCluster
 from examples.demo.processes import ROOT
 from holdfast.log import LogClient
 

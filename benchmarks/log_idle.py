@@ -24,8 +24,8 @@ from rich.table import Table
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from benchmarks._accounting import cpu_seconds, resident_mib
-from benchmarks._log_cluster import LogCluster
+from benchmarks.harness.process_usage import cpu_seconds, resident_mib
+from benchmarks.systems.log_cluster import LogCluster
 from examples.demo.processes import ROOT
 
 TARGET_SHARE = 0.05

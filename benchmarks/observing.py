@@ -34,9 +34,9 @@ from rich.table import Table
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from benchmarks._invocations import WORKLOADS, Running, http_requests
-from benchmarks._load import HttpLoad, LoadFailed, Samples
-from benchmarks._switched_node import COUNTS, EXPORTER
+from benchmarks.harness.load import HttpLoad, LoadFailed, Samples
+from benchmarks.harness.workloads import WORKLOADS, Running, http_requests
+from benchmarks.systems.switchable_tracing_node import COUNTS, EXPORTER
 from examples.demo.cluster import Machine, serving
 from examples.demo.processes import ROOT
 
@@ -49,7 +49,7 @@ SETTLE_SECONDS = 0.05
 CUT = 0.1
 """Of the rounds, at each end: the machine stood still, or something else ran."""
 ANSWER = b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n"
-PROGRAM = (sys.executable, "-m", "benchmarks._switched_node")
+PROGRAM = (sys.executable, "-m", "benchmarks.systems.switchable_tracing_node")
 
 
 def cpu_us(pid: int, only: str = "") -> float:
@@ -198,7 +198,7 @@ async def run(way: str, options: argparse.Namespace, directory: Path, browser: s
     machine = Machine(
         prefix=["env", *(f"{name}={value}" for name, value in tracing.items() if WAYS[way])], program=PROGRAM
     )
-    with serving("benchmarks._app", directory, [machine]) as (cluster, app):
+    with serving("benchmarks.apps.standard", directory, [machine]) as (cluster, app):
         running = Running(cluster.ports, [cluster.nodes[0].pid], app.pid)
         if way == UI:
             with looking_at(running.ports[0], directory / "browser", browser) as group:

@@ -37,8 +37,9 @@ import uvloop
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from benchmarks._desk import Desk, exchange
-from benchmarks._invocations import (
+from benchmarks.harness.approval_desk import Desk, exchange
+from benchmarks.harness.load import LoadFailed
+from benchmarks.harness.workloads import (
     ALL,
     LIMITED,
     PROGRAMS,
@@ -49,8 +50,7 @@ from benchmarks._invocations import (
     http_requests,
     measure,
 )
-from benchmarks._load import LoadFailed
-from benchmarks._restate import DIRECTORY, INSTALL, Restate, sdk_app
+from benchmarks.systems.restate import DIRECTORY, INSTALL, Restate, sdk_app
 from examples.demo import processes
 
 SYSTEMS = ("holdfast", "restate-javascript", "holdfast+javascript", "restate-python", "holdfast+python")

@@ -26,8 +26,8 @@ from typing import ParamSpec, TypeVar
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from benchmarks._accounting import private_mib
-from benchmarks._figures import Row
+from benchmarks.harness.process_usage import private_mib
+from benchmarks.harness.report import Row
 from holdfast_cluster.config.loading import load
 from holdfast_cluster.node.node import Node
 from holdfast_cluster.node.server import GC_THRESHOLDS

@@ -23,9 +23,9 @@ import grpc
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from benchmarks._accounting import cpu_seconds, mapped_mib, private_mib
-from benchmarks._bulk_app import call
-from benchmarks._figures import Row, show_rows
+from benchmarks.apps.bulk import call
+from benchmarks.harness.process_usage import cpu_seconds, mapped_mib, private_mib
+from benchmarks.harness.report import Row, show_rows
 from examples.demo.client import Client
 from examples.demo.cluster import Cluster
 from holdfast_proto import admin_pb2, admin_pb2_grpc
@@ -116,7 +116,7 @@ def arguments() -> argparse.Namespace:
 def main() -> int:
     options = arguments()
     return show_rows(
-        "sleepers", "benchmarks._bulk_app", lambda cluster, _: Bench(cluster).rows(options), as_json=options.json
+        "sleepers", "benchmarks.apps.bulk", lambda cluster, _: Bench(cluster).rows(options), as_json=options.json
     )
 
 

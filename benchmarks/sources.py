@@ -19,10 +19,10 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from benchmarks._bulk_app import call, take
-from benchmarks._figures import Row, show_rows
-from benchmarks._kafka import Broker
+from benchmarks.apps.bulk import call, take
 from benchmarks.bulk import KEYS, SECONDS_MAX, SENDS_PER_HANDLER, Bench
+from benchmarks.harness.report import Row, show_rows
+from benchmarks.systems.kafka import Broker
 from examples.demo.client import Client
 from examples.demo.cluster import Cluster
 from examples.demo.processes import Process
@@ -110,7 +110,7 @@ def main() -> int:
     options = parser.parse_args()
     return show_rows(
         "sources",
-        "benchmarks._bulk_app",
+        "benchmarks.apps.bulk",
         lambda cluster, app: Sources(cluster, app).rows(options),
         as_json=options.json,
     )

@@ -24,8 +24,8 @@ import uvloop
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from benchmarks._invocations import WORKLOADS, Running, grpc_requests, holdfast, measure
-from benchmarks._load import GrpcLoad, Samples
+from benchmarks.harness.load import GrpcLoad, Samples
+from benchmarks.harness.workloads import WORKLOADS, Running, grpc_requests, holdfast, measure
 
 BY_STATUS = "SELECT status, count(*) AS n FROM sys_invocation GROUP BY status"
 BY_RESULT = "SELECT status, completion_result, count(*) AS n FROM sys_invocation GROUP BY 1, 2"

@@ -18,9 +18,9 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from benchmarks._accounting import cpu_seconds
-from benchmarks._figures import Row, show_rows
-from benchmarks._stream_app import first, many
+from benchmarks.apps.streams import first, many
+from benchmarks.harness.process_usage import cpu_seconds
+from benchmarks.harness.report import Row, show_rows
 from examples.demo.cluster import Cluster
 from examples.demo.processes import Process
 from holdfast import Client
@@ -78,7 +78,7 @@ def rows(options: argparse.Namespace, cluster: Cluster, app: Process) -> Iterato
 def main() -> int:
     options = arguments()
     return show_rows(
-        "streams", "benchmarks._stream_app", lambda cluster, app: rows(options, cluster, app), as_json=options.json
+        "streams", "benchmarks.apps.streams", lambda cluster, app: rows(options, cluster, app), as_json=options.json
     )
 
 

@@ -10,7 +10,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from benchmarks._netlab import NetLab, NoNamespaces, net_lab
+from benchmarks.systems.netlab import NetLab, NoNamespaces, net_lab
 from examples.demo.client import Client
 from examples.demo.cluster import Cluster, Machine, serving
 from examples.demo.processes import Process

@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 
-from benchmarks._netlab import NetLab
+from benchmarks.systems.netlab import NetLab
 from examples.demo.cluster import Machine
 from tests.system.cluster.arena import Arena
 from tests.system.log.small_disk import filled

@@ -21,7 +21,7 @@ SECONDS_MAX = 100
 @pytest.mark.slow(25)
 @pytest.mark.timeout(400)
 def test_a_plain_node_grows_into_three_and_can_then_lose_its_disk(tmp_path):
-    with serving("benchmarks._app", tmp_path, [Machine()]) as (cluster, _):
+    with serving("benchmarks.apps.standard", tmp_path, [Machine()]) as (cluster, _):
         first, plain = cluster.nodes[0], cluster.nodes[0].command
 
         def add(through):

@@ -187,7 +187,7 @@ def test_new_features_wait_until_no_node_runs_the_first_release(cluster: Cluster
 
     schedule = ep.Schedule(name="hourly", service="bench", handler="greet", input=b'"ada"', every_ms=3_600_000)
     with ExitStack() as stack:
-        deploy(cluster, stack, "benchmarks._app", tmp_path / "app")
+        deploy(cluster, stack, "benchmarks.apps.standard", tmp_path / "app")
         threads = stack.enter_context(ThreadPoolExecutor(KEYS))
         stack.callback(over.set)
         clients = [threads.submit(count, key) for key in range(KEYS)]

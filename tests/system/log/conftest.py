@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks._log_cluster import LogCluster
+from benchmarks.systems.log_cluster import LogCluster
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks._log_cluster import LogCluster
+from benchmarks.systems.log_cluster import LogCluster
 from examples.demo.cluster import Machine
 from holdfast.log import LogClient
 from tests.skips import needs_privileges

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks._log_cluster import LogCluster
-from benchmarks._netlab import NetLab, NoNamespaces, net_lab
+from benchmarks.systems.log_cluster import LogCluster
+from benchmarks.systems.netlab import NetLab, NoNamespaces, net_lab
 from holdfast.log import LogClient, LogUnavailable
 from tests.skips import needs_privileges
 from tests.system.log.workload import Workload

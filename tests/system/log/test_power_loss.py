@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks._log_cluster import LogCluster
+from benchmarks.systems.log_cluster import LogCluster
 from examples.demo.cluster import Machine
 from holdfast.log import LogError
 from tests.system.log.workload import Workload

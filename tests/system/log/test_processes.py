@@ -9,7 +9,7 @@ import signal
 
 import pytest
 
-from benchmarks._log_cluster import LogCluster
+from benchmarks.systems.log_cluster import LogCluster
 from examples.demo.processes import Process
 from tests.system.log.workload import Workload
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks._log_cluster import LogCluster
+from benchmarks.systems.log_cluster import LogCluster
 from examples.demo.processes import Process
 from holdfast.log import LogClient, LogUnavailable
 from tests.system.log.workload import Workload

@@ -19,7 +19,7 @@ from tests.system.test_leader_changes import call
 from tests.waiting import eventually
 
 confluent_kafka = pytest.importorskip("confluent_kafka", reason="make install brings it")
-from benchmarks._kafka import Broker  # noqa: E402 - which needs that
+from benchmarks.systems.kafka import Broker  # noqa: E402 - which needs that
 
 pytestmark = pytest.mark.slow
 

@@ -13,7 +13,7 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from benchmarks._load import LoadFailed
+from benchmarks.harness.load import LoadFailed
 
 COUNTERS = 64
 ATTEMPT_SECONDS = 2.0

@@ -1,4 +1,4 @@
-// The handlers of `_app.py` in Restate's JavaScript SDK, which NODE_PATH leads to; see `_restate.py`.
+// The handlers of `standard.py` in Restate's JavaScript SDK, which NODE_PATH leads to; see `systems/restate.py`.
 "use strict";
 
 // The SDK uses what Node.js has since version 22.

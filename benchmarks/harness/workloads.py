@@ -14,8 +14,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from benchmarks._accounting import cpu_seconds, resident_mib
-from benchmarks._load import ConnectingLoad, GrpcLoad, HttpLoad, LoadFailed, Samples
+from benchmarks.harness.load import ConnectingLoad, GrpcLoad, HttpLoad, LoadFailed, Samples
+from benchmarks.harness.process_usage import cpu_seconds, resident_mib
 from examples.demo.cluster import Cluster, Machine
 from examples.demo.processes import Process, free_ports, register
 from holdfast_proto import ingress_pb2
@@ -115,12 +115,14 @@ class Running:
 def holdfast(
     directory: Path, nodes: int, python: Path = Path(sys.executable), restate_app: Process | None = None
 ) -> Iterator[Running]:
-    """Start the Holdfast that is installed for ``python``, with logs in ``directory``. The app is `_app.py`, or one in
+    """Start the Holdfast that is installed for ``python``, with logs in ``directory``. The app is ours, or one in
     an SDK of Restate, whose last argument is its port."""
     cluster = Cluster(directory, [Machine(program=(str(python.with_name("holdfast")),))] * nodes)
     if restate_app is None:
         address = f"127.0.0.1:{free_ports(1)}"
-        app = Process("app", [str(python), "-m", "benchmarks._app"], directory / "app.log", {"HOLDFAST_BIND": address})
+        app = Process(
+            "app", [str(python), "-m", "benchmarks.apps.standard"], directory / "app.log", {"HOLDFAST_BIND": address}
+        )
     else:
         app, address = restate_app, f"http://127.0.0.1:{restate_app.command[-1]}"
     try:

@@ -1,5 +1,5 @@
 """The app that the benchmarks drive: short handlers, which measure the machinery alone, and programs as people write
-them. `_restate_app.cjs` has the same in Restate's JavaScript SDK."""
+them. `restate_javascript.cjs` has the same in Restate's JavaScript SDK."""
 
 from __future__ import annotations
 

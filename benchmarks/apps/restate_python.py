@@ -1,4 +1,4 @@
-"""The short handlers of `_app.py` in Restate's Python SDK. Runs in an environment of its own, see `_restate.py`."""
+"""The short handlers of `standard.py` in Restate's Python SDK. `systems/restate.py` runs them."""
 
 from __future__ import annotations
 

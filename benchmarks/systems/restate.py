@@ -14,7 +14,7 @@ import urllib.request
 from collections.abc import Mapping
 from pathlib import Path
 
-from benchmarks._invocations import Running
+from benchmarks.harness.workloads import Running
 from examples.demo.processes import ROOT, Process, free_ports
 
 DIRECTORY = Path(os.environ.get("XDG_CACHE_HOME", "~/.cache")).expanduser() / "holdfast-peers"
@@ -31,11 +31,11 @@ def sdk_app(installed: Path, sdk: str, port: int, directory: Path) -> Process | 
     """The app in the SDK "python" or "javascript"; None when that is not installed."""
     modules = installed / "node_modules"
     if sdk == "python":
-        program = [str(installed / "python" / "bin" / "python"), str(ROOT / "benchmarks" / "_restate_app.py")]
+        program = [str(installed / "python" / "bin" / "python"), str(ROOT / "benchmarks/apps/restate_python.py")]
         is_installed = Path(program[0]).exists()
     else:
         own = modules / ".bin" / "node"
-        program = [str(own) if own.exists() else "node", str(ROOT / "benchmarks" / "_restate_app.cjs")]
+        program = [str(own) if own.exists() else "node", str(ROOT / "benchmarks/apps/restate_javascript.cjs")]
         is_installed = (modules / "@restatedev" / "restate-sdk").exists()
     # Like Holdfast's SDK, they then log nothing for a call that succeeds.
     environment = {"NODE_PATH": str(modules), "RESTATE_LOGGING": "WARN", "RESTATE_CORE_LOG": "warn"}

@@ -1,0 +1,1 @@
+"""The apps whose handlers the benchmarks call."""

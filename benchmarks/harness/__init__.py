@@ -1,0 +1,1 @@
+"""Load generators, measurement and reporting that the benchmark programs share."""

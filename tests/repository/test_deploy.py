@@ -17,7 +17,7 @@ import yaml
 from holdfast_cluster.config.config import Config
 from holdfast_cluster.config.loading import load
 from holdfast_cluster.config.rules import parse_members
-from holdfast_cluster.metrics.metrics_catalog import METRICS, Kind
+from holdfast_cluster.metrics.catalog import METRICS, Kind
 from tests.repository.sources import ROOT
 from tests.repository.test_metrics import of_the_process
 

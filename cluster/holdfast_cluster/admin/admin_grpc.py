@@ -49,7 +49,7 @@ from holdfast_cluster.admin.schedules import ScheduleAdmin
 from holdfast_cluster.admin.sources import SourceRegistry
 from holdfast_cluster.admin.state_admin import StateAdmin
 from holdfast_cluster.admin.words import release
-from holdfast_cluster.ingress.fresh_ids import FreshIds
+from holdfast_cluster.ingress.id_generator import IdGenerator
 from holdfast_cluster.metrics.history import RINGS, Point, merged
 from holdfast_cluster.routing.admin_error import AdminError, InvalidRequest, Unavailable
 from holdfast_cluster.routing.local_leader import STREAM_BYTES_AT_ONCE
@@ -206,7 +206,7 @@ class AdminServicer(admin_pb2_grpc.AdminServicer):
         node.attention.sources = self._sources.states
         self._schedules = ScheduleAdmin(node.processors, node.router.partitions, lambda: node.catalog)
         node.router.administration = self.administration
-        self._fresh_ids = FreshIds(lambda: time.time_ns() // 1_000_000)
+        self._fresh_ids = IdGenerator(lambda: time.time_ns() // 1_000_000)
         self.between_nodes: dict[str, Callable[[bytes], Awaitable[bytes]]] = {
             deployments.COUNT_INVOCATIONS: partial(deployments.answer, node.processors, node.invokers),
             TROUBLES_OF_NODE: self._troubles_here,

@@ -19,8 +19,8 @@ from collections.abc import Callable
 from typing import Protocol
 
 from holdfast_cluster.admin.words import release
-from holdfast_cluster.http.http_message import JSON_TYPE, HttpLimits, Request, Responder
-from holdfast_cluster.metrics.metrics_catalog import Reading
+from holdfast_cluster.http.message import JSON_TYPE, HttpLimits, Request, Responder
+from holdfast_cluster.metrics.catalog import Reading
 from holdfast_cluster.security.security import Security
 
 logger = logging.getLogger(__name__)

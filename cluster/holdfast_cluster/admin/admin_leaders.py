@@ -13,7 +13,7 @@ import grpc
 
 from holdfast_cluster.routing import admin_error
 from holdfast_cluster.routing.admin_error import AdminError, Unavailable
-from holdfast_cluster.routing.question import Administer, Administered, Answer, Refused
+from holdfast_cluster.routing.messages import Administer, Administered, Answer, Refused
 from holdfast_cluster.routing.request import Request
 from holdfast_cluster.routing.router import Router
 from holdfast_log.types import LogError

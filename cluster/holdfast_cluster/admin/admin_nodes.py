@@ -22,7 +22,7 @@ from holdfast_cluster.placement.reconciler import Reconciler
 from holdfast_cluster.routing.admin_error import AdminError, Unavailable
 from holdfast_cluster.routing.links import Channel, Links
 from holdfast_cluster.routing.local_leader import Administration
-from holdfast_cluster.routing.question import Administer, Administered, Answer, Answered, Asked, Refused, decode, encode
+from holdfast_cluster.routing.messages import Administer, Administered, Answer, Answered, Asked, Refused, decode, encode
 from holdfast_cluster.routing.router import Router
 from holdfast_log.node.log_node import LogNode
 from holdfast_partition_processor.catalog.catalog import Catalog

@@ -15,12 +15,12 @@ from holdfast_cluster.config.rules import NODE_NAME
 from holdfast_cluster.coordination.metadata import (
     REPLICATION_MAX,
     Addresses,
+    DesiredPlacement,
     Metadata,
     NodeRow,
     NodeState,
     NotCoordinated,
     StaleView,
-    Wish,
 )
 from holdfast_cluster.metrics.attention import Key, trouble_key
 from holdfast_cluster.routing.admin_error import AdminError, InvalidRequest, LeaderGone, NotFound, Refused, Unavailable
@@ -202,7 +202,7 @@ class ClusterAdmin:
             if wish is None:
                 raise Unavailable(f"who keeps partition {number} is not known yet")
             try:
-                await metadata.set_wishes({number: _changed(wish, request, view.nodes)}, seen=view.version)
+                await metadata.set_placements({number: _changed(wish, request, view.nodes)}, seen=view.version)
             except StaleView:
                 await asyncio.sleep(0.1)  # until the newer one is here
             except NotCoordinated as error:
@@ -228,7 +228,9 @@ class ClusterAdmin:
         return number
 
 
-def _changed(wish: Wish, request: pb.PlacePartitionRequest, nodes: Mapping[str, NodeRow]) -> Wish:
+def _changed(
+    wish: DesiredPlacement, request: pb.PlacePartitionRequest, nodes: Mapping[str, NodeRow]
+) -> DesiredPlacement:
     voters, leader = set(wish.voters), request.leader or wish.leader
     listed = ", ".join(wish.voters)
     if request.target:
@@ -245,7 +247,7 @@ def _changed(wish: Wish, request: pb.PlacePartitionRequest, nodes: Mapping[str, 
     if leader and leader not in voters:
         raise InvalidRequest(f"leader: {leader[:80]!r} does not keep partition {request.partition}; {listed} do")
     held = not request.balance and (bool(request.leader) or (wish.held and leader == wish.leader))
-    return Wish(tuple(sorted(voters)), leader, held)
+    return DesiredPlacement(tuple(sorted(voters)), leader, held)
 
 
 def _node_message(row: NodeRow, leads: int, keeps: int, state: NodeState | None = None) -> pb.ClusterNode:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
-from holdfast_cluster.metrics.trouble_words import remedy, trouble_words
+from holdfast_cluster.metrics.problem_messages import remedy, trouble_words
 from holdfast_proto import admin_pb2 as pb
 
 NOTE, WARNING, ERROR = pb.Finding.NOTE, pb.Finding.WARNING, pb.Finding.ERROR

@@ -304,7 +304,7 @@ def main(config: Config, target: AppTarget, say: Callable[[str], None]) -> None:
     """`run_dev` on an event loop of its own. Raises CommandFailed."""
     import uvloop
 
-    from holdfast_cluster.config.log_lines import set_up_logging
+    from holdfast_cluster.config.log_format import set_up_logging
     from holdfast_cluster.node.server import tune_interpreter
 
     set_up_logging(config.logging, config.node.name)

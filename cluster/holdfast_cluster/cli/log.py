@@ -382,7 +382,7 @@ class LogConnection:
 
 def _details(error: Any) -> tuple[str, str]:
     """Which kind of LogError it is, and the leader's address if it has one."""
-    from holdfast_cluster.public_log.log_error import DETAILS_METADATA
+    from holdfast_cluster.public_log.errors import DETAILS_METADATA
     from holdfast_proto import log_pb2
 
     details: log_pb2.LogError = log_pb2.LogError()

@@ -39,7 +39,7 @@ def run_source(address: str, metrics: str | None, log_level: str, source_of: Cal
     """Until it is asked to stop. Raises CommandFailed."""
     from holdfast._client.credentials import Credentials
     from holdfast_cluster.config.config import LoggingConfig
-    from holdfast_cluster.config.log_lines import set_up_logging
+    from holdfast_cluster.config.log_format import set_up_logging
     from holdfast_cluster.sources.cluster import ClusterClient
     from holdfast_cluster.sources.program import main
 

@@ -25,7 +25,7 @@ def status(address: str, as_json: bool) -> None:
     Example:
       holdfast status --address 127.0.0.1:8081
     """
-    from holdfast_cluster.metrics.trouble_words import remedy, trouble_words
+    from holdfast_cluster.metrics.problem_messages import remedy, trouble_words
     from holdfast_proto import admin_pb2
 
     with connect(address) as node:

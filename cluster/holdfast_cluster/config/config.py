@@ -14,7 +14,7 @@ import msgspec
 from msgspec import Meta
 
 from holdfast_cluster.coordination.metadata import REPLICATION_MAX
-from holdfast_cluster.http.http_message import HttpLimits
+from holdfast_cluster.http.message import HttpLimits
 from holdfast_partition_processor.catalog.catalog import Settings
 
 MIB = 1024 * 1024

@@ -17,10 +17,10 @@ from holdfast_cluster.coordination.metadata import (
     REPLICATION_MAX,
     Addresses,
     ClusterView,
+    DesiredPlacement,
     NodeRow,
     NodeState,
     Rows,
-    Wish,
     from_rows,
 )
 
@@ -87,13 +87,13 @@ class SetAlive(msgspec.Struct, frozen=True, tag="alive"):
     seen_by: Annotated[str, Meta(max_length=63)] = ""
 
 
-class SetWishes(msgspec.Struct, frozen=True, tag="wishes"):
-    wishes: dict[int, Wish]
+class SetPlacements(msgspec.Struct, frozen=True, tag="wishes"):
+    wishes: dict[int, DesiredPlacement]
     seen: int
     """The version from which the wishes were computed."""
 
 
-Change = Found | Adopt | Announce | SetState | SetReplication | SetAlive | SetWishes | SetVoters
+Change = Found | Adopt | Announce | SetState | SetReplication | SetAlive | SetPlacements | SetVoters
 
 
 class Outcome(Enum):
@@ -155,7 +155,7 @@ def apply(view: ClusterView, change: Change) -> tuple[ClusterView, Outcome]:
             return _next(view, replication=replication), Outcome.DONE
         case SetAlive():
             return _update(view, change.name, alive=change.alive, since_ms=change.since_ms, seen_by=change.seen_by)
-        case SetWishes():
+        case SetPlacements():
             if change.seen != view.version:
                 return view, Outcome.STALE
             return _next(view, wishes=MappingProxyType({**view.wishes, **change.wishes})), Outcome.DONE

@@ -29,14 +29,14 @@ from holdfast_cluster.coordination.changes import (
     Found,
     Outcome,
     SetAlive,
+    SetPlacements,
     SetReplication,
     SetState,
-    SetWishes,
     apply,
     decode_change,
     encode_change,
 )
-from holdfast_cluster.coordination.electorate import Electorate
+from holdfast_cluster.coordination.maintenance import VOTERS_MAX, Contact, next_change
 from holdfast_cluster.coordination.member import MemberThread, Report
 from holdfast_cluster.coordination.message import (
     Among,
@@ -52,14 +52,14 @@ from holdfast_cluster.coordination.message import (
 from holdfast_cluster.coordination.metadata import (
     Addresses,
     ClusterView,
+    DesiredPlacement,
     NodeState,
     NotCoordinated,
     StaleView,
-    Wish,
     from_rows,
     to_rows,
 )
-from holdfast_cluster.coordination.upkeep import VOTERS_MAX, Contact, next_change
+from holdfast_cluster.coordination.voter_set import VoterSet
 from holdfast_cluster.routing.links import Channel, Links
 from holdfast_log.runtime.files import Disk
 
@@ -104,7 +104,7 @@ class Coordination:
         self._links = links
         self._clock_ms = clock_ms
         self._guarded = guarded
-        self._electorate = Electorate(own.name, sorted(voters)[:VOTERS_MAX], disk, directory, self._reported)
+        self._electorate = VoterSet(own.name, sorted(voters)[:VOTERS_MAX], disk, directory, self._reported)
         self._subscribers: list[Callable[[], None]] = []
         self._contacts = {own.name: Contact(True, clock_ms())}
         # Whom each other node sees. Kept when this node is no controller any more: it may be again, and nobody notice.
@@ -176,10 +176,10 @@ class Coordination:
         await self.change(Announce(node, Addresses("")))
         await self.change(SetAlive(node, False, 0))
 
-    async def set_wishes(self, wishes: Mapping[int, Wish], *, seen: int) -> None:
+    async def set_placements(self, wishes: Mapping[int, DesiredPlacement], *, seen: int) -> None:
         left = list(wishes.items())
         while left:
-            if await self.change(SetWishes(dict(left[:WISHES_MAX]), seen)) is Outcome.STALE:
+            if await self.change(SetPlacements(dict(left[:WISHES_MAX]), seen)) is Outcome.STALE:
                 raise StaleView(f"version {seen} is not the latest any more")
             del left[:WISHES_MAX]
             seen += 1  # which is what this change has made of it

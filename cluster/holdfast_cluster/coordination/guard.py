@@ -24,7 +24,6 @@ from typing import Any, Protocol, assert_never
 
 import msgspec
 
-from holdfast_cluster.coordination.journal import read_snapshot
 from holdfast_cluster.coordination.message import (
     Acknowledge,
     Append,
@@ -38,6 +37,7 @@ from holdfast_cluster.coordination.message import (
     to_change,
     to_command,
 )
+from holdfast_cluster.coordination.storage import read_snapshot
 
 Said = dict[str, Any]
 """A message as pysyncobj has it."""

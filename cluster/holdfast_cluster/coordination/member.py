@@ -24,7 +24,6 @@ from pysyncobj.transport import Transport
 
 from holdfast_cluster.coordination.changes import BadChange, Outcome, apply, decode_change
 from holdfast_cluster.coordination.guard import Guard, Said
-from holdfast_cluster.coordination.journal import Command, Journal, Overruled, StoredRows, read_snapshot, write_snapshot
 from holdfast_cluster.coordination.message import (
     BATCH_BYTES_MAX,
     MESSAGE_BYTES_MAX,
@@ -38,6 +37,7 @@ from holdfast_cluster.coordination.message import (
     to_command,
 )
 from holdfast_cluster.coordination.metadata import ClusterView, from_rows, to_rows
+from holdfast_cluster.coordination.storage import Command, Journal, Overruled, StoredRows, read_snapshot, write_snapshot
 from holdfast_log.runtime.files import Disk, read_file, write_file
 from holdfast_log.runtime.scheduler import DiskThread
 

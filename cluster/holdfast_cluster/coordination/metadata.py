@@ -51,7 +51,7 @@ class NodeRow(msgspec.Struct, frozen=True):
     """While the controller isn't connected with it: a node that is. So it is no lost node."""
 
 
-class Wish(msgspec.Struct, frozen=True):
+class DesiredPlacement(msgspec.Struct, frozen=True):
     """Who should keep a partition. The group's leader compares it with who does, and takes one safe step at a time."""
 
     voters: tuple[str, ...]
@@ -72,7 +72,7 @@ class ClusterView(msgspec.Struct, frozen=True):
     replication: int = 0
     """Wished voters for each partition; fewer when there are fewer nodes."""
     nodes: Mapping[str, NodeRow] = msgspec.field(default_factory=lambda: MappingProxyType({}))
-    wishes: Mapping[int, Wish] = msgspec.field(default_factory=lambda: MappingProxyType({}))
+    wishes: Mapping[int, DesiredPlacement] = msgspec.field(default_factory=lambda: MappingProxyType({}))
     """By partition; one without a wish stays as it is."""
     founded_at_ms: int = 0
     """When its rows began: again when all of them were lost."""
@@ -117,7 +117,7 @@ class Metadata(Protocol):
     def subscribe(self, callback: Callable[[], None]) -> None:
         """Told after each change of ``view`` or ``controller``."""
 
-    async def set_wishes(self, wishes: Mapping[int, Wish], *, seen: int) -> None:
+    async def set_placements(self, wishes: Mapping[int, DesiredPlacement], *, seen: int) -> None:
         """Replace the wishes for these partitions. ``seen`` is the version of the view from which they follow. Raises
         StaleView, NotCoordinated: of many some may be in force then."""
 
@@ -142,7 +142,7 @@ class Rows(msgspec.Struct, frozen=True, array_like=True):
     partitions: int
     replication: int
     nodes: list[NodeRow]
-    wishes: dict[int, Wish]
+    wishes: dict[int, DesiredPlacement]
     voters: tuple[str, ...]
     generation: int
 

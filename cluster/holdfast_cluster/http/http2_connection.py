@@ -14,7 +14,7 @@ import logging
 import math
 from typing import TYPE_CHECKING
 
-from holdfast_cluster.http.http_message import (
+from holdfast_cluster.http.message import (
     ANONYMOUS_BODY_BYTES_MAX,
     INTERNAL_ERROR,
     Head,
@@ -27,7 +27,7 @@ from holdfast_proto import http2
 from holdfast_proto.http2 import ErrorCode, Http2Protocol, Receiver, Settings, Stream, StreamLost
 
 if TYPE_CHECKING:
-    from holdfast_cluster.http.http_server import HttpServer
+    from holdfast_cluster.http.server import HttpServer
 
 logger = logging.getLogger(__name__)
 

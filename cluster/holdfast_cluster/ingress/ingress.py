@@ -22,9 +22,8 @@ from operator import attrgetter
 import msgspec
 from msgspec.structs import replace
 
-from holdfast_cluster.ingress.fresh_ids import UNIQUE, FreshIds
-from holdfast_cluster.ingress.ingress_latency import IngressLatency
-from holdfast_cluster.ingress.ingress_trace import IngressTracing
+from holdfast_cluster.ingress.id_generator import UNIQUE, IdGenerator
+from holdfast_cluster.ingress.latency import IngressLatency
 from holdfast_cluster.ingress.partition_rotation import PartitionRotation
 from holdfast_cluster.ingress.payloads import (
     ATTRIBUTES_HEADER,
@@ -35,10 +34,11 @@ from holdfast_cluster.ingress.payloads import (
     secrets_asked_for,
 )
 from holdfast_cluster.ingress.requests import CallRequest, IngressRequest, SendRequest, SignalRequest
+from holdfast_cluster.ingress.spans import IngressTracing
 from holdfast_cluster.routing import ingress_error
 from holdfast_cluster.routing.ingress_error import RETRY_SECONDS, IngressError, Unregistered, bad_request
 from holdfast_cluster.routing.local_leader import refusal
-from holdfast_cluster.routing.question import (
+from holdfast_cluster.routing.messages import (
     Attach,
     Call,
     Question,
@@ -137,7 +137,7 @@ class Ingress:
         router.is_private = self.is_private
         self._catalog = catalog
         self._catch_up = catch_up
-        self._fresh_ids = FreshIds(clock_ms)
+        self._fresh_ids = IdGenerator(clock_ms)
         self._call_partitions = PartitionRotation(router, lambda: len(self._outstanding) < LOCAL_REQUESTS_MAX)
         self._send_partitions = PartitionRotation(router)  # this node can't tell how many of its sends still run
         self._callees: dict[tuple[str, str, bool], Callee] = {}

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, ClassVar
 
-from holdfast_cluster.ingress.ingress_trace import RequestSpan
 from holdfast_cluster.ingress.payloads import AnswerType
+from holdfast_cluster.ingress.spans import RequestSpan
 from holdfast_cluster.routing import ingress_error
 from holdfast_cluster.routing.ingress_error import IngressError
-from holdfast_cluster.routing.question import Accepted, Answer, Call, Refused, Replied, Result, Send
+from holdfast_cluster.routing.messages import Accepted, Answer, Call, Refused, Replied, Result, Send
 from holdfast_cluster.routing.request import Request
 from holdfast_log.runtime.latency import LatencyCounts
 from holdfast_log.types import LogError

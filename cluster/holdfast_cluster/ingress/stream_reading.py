@@ -15,11 +15,11 @@ import asyncio
 from base64 import b64encode
 from collections.abc import AsyncIterator
 
-from holdfast_cluster.http.http_message import CORS, Responder, error_body
+from holdfast_cluster.http.message import CORS, Responder, error_body
 from holdfast_cluster.ingress.ingress import Ingress
 from holdfast_cluster.ingress.requests import IngressRequest
 from holdfast_cluster.routing.ingress_error import IngressError, TimedOut
-from holdfast_cluster.routing.question import Answer, Result, StreamRead
+from holdfast_cluster.routing.messages import Answer, Result, StreamRead
 from holdfast_partition_processor.model.stream import Part
 from holdfast_proto.identifiers import encode_invocation_id
 

@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Protocol
 
-from holdfast_cluster.metrics.trouble_words import BY_OPERATOR, over, remedy, trouble_words
+from holdfast_cluster.metrics.problem_messages import BY_OPERATOR, over, remedy, trouble_words
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.endpoints.endpoint_watch import EndpointWatch
 from holdfast_partition_processor.leader.processor import PartitionProcessor

@@ -14,7 +14,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.core import Metric as Family
 from prometheus_client.exposition import CONTENT_TYPE_LATEST as CONTENT_TYPE
 
-from holdfast_cluster.metrics.metrics_catalog import Kind, Metric, Reading
+from holdfast_cluster.metrics.catalog import Kind, Metric, Reading
 from holdfast_log.runtime.latency import BUCKETS_SECONDS, LatencyCounts
 
 __all__ = ["CONTENT_TYPE", "page", "serve"]

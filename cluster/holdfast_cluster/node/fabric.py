@@ -13,7 +13,7 @@ from holdfast_cluster.coordination.changes import Announce, Found
 from holdfast_cluster.coordination.coordination import Coordination
 from holdfast_cluster.coordination.metadata import Addresses, NodeState
 from holdfast_cluster.node.start_failure import cannot_listen
-from holdfast_cluster.routing.catalog_keeper import CatalogKeeper
+from holdfast_cluster.routing.catalog_cache import CatalogCache
 from holdfast_cluster.routing.links import Links
 from holdfast_cluster.routing.remote_node import RemotePartitions
 from holdfast_cluster.routing.router import Router
@@ -37,7 +37,7 @@ class Fabric(msgspec.Struct, frozen=True):
     transport: NetworkTransport
     links: Links
 
-    def requests(self, router: Router, grpc_port: int, catalog: CatalogKeeper | None = None) -> RemotePartitions:
+    def requests(self, router: Router, grpc_port: int, catalog: CatalogCache | None = None) -> RemotePartitions:
         """From here on other nodes can ask this one, and this one them."""
         host = self.transport.address.rpartition(":")[0]
         return RemotePartitions(self.links, router, f"{host}:{grpc_port}", catalog)

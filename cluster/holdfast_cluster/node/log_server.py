@@ -8,13 +8,13 @@ import logging
 from holdfast_cluster.admin.admin_http import LIMITS as ADMIN_LIMITS
 from holdfast_cluster.admin.admin_http import NO_LEADER, PROBES, AdminHttp, role
 from holdfast_cluster.config.config import Config
-from holdfast_cluster.http.http_server import HttpServer
-from holdfast_cluster.metrics.metrics_catalog import Reading
+from holdfast_cluster.http.server import HttpServer
+from holdfast_cluster.metrics.catalog import Reading
 from holdfast_cluster.node.fabric import Fabric, meet, open_log
 from holdfast_cluster.node.grpc_server import GrpcServer, log_service
 from holdfast_cluster.node.metrics_readings import read_log_server
 from holdfast_cluster.node.start_failure import cannot_listen
-from holdfast_cluster.public_log.log_grpc import LogServicer
+from holdfast_cluster.public_log.grpc_api import LogServicer
 from holdfast_cluster.public_log.public_logs import PublicLogs, public_log_options
 from holdfast_cluster.routing.remote_node import RemotePartitions
 from holdfast_cluster.routing.router import Router

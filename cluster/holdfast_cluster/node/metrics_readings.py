@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 
 from holdfast_cluster.admin.words import release
 from holdfast_cluster.coordination.metadata import NodeState
-from holdfast_cluster.metrics import metrics_catalog as m
-from holdfast_cluster.metrics.metrics_catalog import Metric, Reading
+from holdfast_cluster.metrics import catalog as m
+from holdfast_cluster.metrics.catalog import Metric, Reading
 from holdfast_cluster.security.tokens import Refusal
 from holdfast_log.runtime.latency import LatencyCounts
 from holdfast_log.types import public_log_group
@@ -17,7 +17,7 @@ from holdfast_partition_processor.model import tables as t
 
 if TYPE_CHECKING:
     from holdfast_cluster.admin.admin_http import Watched
-    from holdfast_cluster.http.http_server import HttpServer
+    from holdfast_cluster.http.server import HttpServer
     from holdfast_cluster.node.log_server import LogServer
     from holdfast_cluster.node.node import Node
     from holdfast_cluster.public_log.public_logs import PublicLogs

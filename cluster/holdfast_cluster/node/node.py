@@ -35,25 +35,25 @@ from holdfast_cluster.admin.replica_upkeep import ReplicaUpkeep
 from holdfast_cluster.config.config import GRPC_PORT, Config
 from holdfast_cluster.coordination.coordination import Coordination
 from holdfast_cluster.coordination.metadata import NodeState
-from holdfast_cluster.http.http_message import HttpLimits
-from holdfast_cluster.http.http_server import HttpServer
+from holdfast_cluster.http.message import HttpLimits
+from holdfast_cluster.http.server import HttpServer
+from holdfast_cluster.ingress.grpc_api import GrpcIngress
+from holdfast_cluster.ingress.http_api import IngressHttp
 from holdfast_cluster.ingress.ingress import Ingress, IngressOptions
-from holdfast_cluster.ingress.ingress_grpc import GrpcIngress
-from holdfast_cluster.ingress.ingress_http import IngressHttp
-from holdfast_cluster.ingress.ingress_trace import open_traces
+from holdfast_cluster.ingress.spans import open_traces
 from holdfast_cluster.metrics.attention import Attention
+from holdfast_cluster.metrics.catalog import Reading
 from holdfast_cluster.metrics.history import History
-from holdfast_cluster.metrics.metrics_catalog import Reading
 from holdfast_cluster.node.fabric import Fabric, coordinate, meet, open_log
 from holdfast_cluster.node.format_upgrade import FormatUpgrade
 from holdfast_cluster.node.grpc_server import GrpcServer, admin_service, ingress_service, log_service
 from holdfast_cluster.node.metrics_readings import read_node
 from holdfast_cluster.node.start_failure import cannot_listen
-from holdfast_cluster.placement.reconciler import PartitionKeeper, Reconciler, ReconcilerOptions, leader_of_log
-from holdfast_cluster.public_log.log_grpc import LogServicer
+from holdfast_cluster.placement.reconciler import PartitionHost, Reconciler, ReconcilerOptions, leader_of_log
+from holdfast_cluster.public_log.grpc_api import LogServicer
 from holdfast_cluster.public_log.public_logs import PublicLogs, public_log_options
 from holdfast_cluster.rest.rest import Rest
-from holdfast_cluster.routing.catalog_keeper import CatalogKeeper
+from holdfast_cluster.routing.catalog_cache import CatalogCache
 from holdfast_cluster.routing.remote_node import RemotePartitions
 from holdfast_cluster.routing.router import Router
 from holdfast_cluster.security.guards import guard_http
@@ -121,7 +121,7 @@ class Node:
         self.invokers: dict[int, Invoker] = {}
         """By partition; of one that this node leads no longer, the last."""
         self.router = Router(config.node.partitions, alone=config.cluster.alone)
-        self.deployments = CatalogKeeper(self.router, _defaults(config))
+        self.deployments = CatalogCache(self.router, _defaults(config))
         self.deployments.on_change.append(self._tell_processors)
         tls = self.security.endpoint_context
         self.traces: Exporter | None
@@ -346,7 +346,7 @@ class Node:
     def _reconcile(self, log: LogNode, metadata: Coordination) -> Reconciler:
         """From here on partitions may come to this node, and leave it."""
         self.public_logs.leader_elsewhere = lambda number: leader_of_log(metadata.view, number)
-        keeper = PartitionKeeper(
+        keeper = PartitionHost(
             log,
             self.processors,
             self.public_logs,

@@ -17,7 +17,7 @@ from collections.abc import Mapping
 
 import msgspec
 
-from holdfast_cluster.coordination.metadata import Wish
+from holdfast_cluster.coordination.metadata import DesiredPlacement
 from holdfast_log.raft.progress import MemberProgress
 
 HAND_OVER_LAG_MAX = 256
@@ -59,7 +59,7 @@ class HandOver(Step, frozen=True):
     to: str
 
 
-def next_step(group: GroupState, wish: Wish) -> Step:
+def next_step(group: GroupState, wish: DesiredPlacement) -> Step:
     if group.changing:
         return Wait("its members or its leader are changing")
     wished = frozenset(wish.voters)
@@ -93,7 +93,7 @@ def _reachable(group: GroupState, wished: frozenset[str], missing: frozenset[str
     return target if len(alive) > len(target) // 2 else group.voters
 
 
-def _replace(group: GroupState, target: frozenset[str], learners: frozenset[str], wish: Wish) -> Step:
+def _replace(group: GroupState, target: frozenset[str], learners: frozenset[str], wish: DesiredPlacement) -> Step:
     if group.leader not in target:
         heirs = sorted(name for name in target & group.voters if _can_lead(group, name))
         if heirs:
@@ -109,7 +109,7 @@ def _replace(group: GroupState, target: frozenset[str], learners: frozenset[str]
     return ChangeMembers(words, target, learners)
 
 
-def _lead(group: GroupState, wish: Wish) -> Step:
+def _lead(group: GroupState, wish: DesiredPlacement) -> Step:
     if wish.leader in ("", group.leader) or wish.leader not in group.voters:
         return Wait("")
     if not _can_lead(group, wish.leader):

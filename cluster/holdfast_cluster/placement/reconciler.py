@@ -23,9 +23,9 @@ from typing import Protocol
 
 import msgspec
 
-from holdfast_cluster.coordination.metadata import ClusterView, Metadata, NotCoordinated, StaleView, Wish
+from holdfast_cluster.coordination.metadata import ClusterView, DesiredPlacement, Metadata, NotCoordinated, StaleView
 from holdfast_cluster.placement.group_steps import ChangeMembers, GroupState, HandOver, Step, next_step
-from holdfast_cluster.placement.placement import plan
+from holdfast_cluster.placement.planner import plan
 from holdfast_cluster.public_log.public_logs import PublicLogs
 from holdfast_log.node.log_node import LogNode
 from holdfast_log.node.replica import Replica
@@ -126,7 +126,7 @@ class Reconciler:
         self._planned = (view.version, now)
         wishes = plan(view, now_ms=self._clock_ms(), replace_after_ms=self.options.replace_after_ms)
         if wishes:
-            await self._metadata.set_wishes(wishes, seen=view.version)
+            await self._metadata.set_placements(wishes, seen=view.version)
             for partition, wish in wishes.items():
                 if wish.voters != view.wishes[partition].voters:
                     logger.info("%s is to be kept by %s", group_name(partition), ", ".join(wish.voters))
@@ -134,7 +134,7 @@ class Reconciler:
     # ------------------------------------------------------------ as the leader of groups
 
     async def _steer(self, view: ClusterView) -> None:
-        unknown: dict[int, Wish] = {}
+        unknown: dict[int, DesiredPlacement] = {}
         now = asyncio.get_running_loop().time()
         for partition in self._keeper.kept:
             replica = self._log.group(partition)
@@ -145,18 +145,18 @@ class Reconciler:
             elif partition in view.wishes:
                 self._take_step(replica, view.wishes[partition])
             elif (members := replica.settled_members) is not None:
-                unknown[partition] = Wish(tuple(sorted(members.voters.incoming)), self._node)
+                unknown[partition] = DesiredPlacement(tuple(sorted(members.voters.incoming)), self._node)
         if unknown:
-            await self._metadata.set_wishes(unknown, seen=view.version)
+            await self._metadata.set_placements(unknown, seen=view.version)
 
-    def _is_as_wished(self, replica: Replica, wish: Wish | None) -> bool:
+    def _is_as_wished(self, replica: Replica, wish: DesiredPlacement | None) -> bool:
         """Most are, and there may be a thousand of them."""
         members = replica.members
         if wish is None or members.learners or members.joint or wish.leader not in ("", self._node):
             return False
         return members.voters.incoming == set(wish.voters)
 
-    def _take_step(self, replica: Replica, wish: Wish) -> None:
+    def _take_step(self, replica: Replica, wish: DesiredPlacement) -> None:
         partition = replica.partition
         step = next_step(self._state(replica), wish)
         try:
@@ -228,7 +228,7 @@ def leader_of_log(view: ClusterView, number: int) -> str | None:
     return None if wish is None else wish.leader or None
 
 
-class PartitionKeeper:
+class PartitionHost:
     """Implements `reconciler.Keeper`."""
 
     def __init__(

@@ -17,7 +17,7 @@ import grpc
 
 from holdfast_cluster.admin.admin_grpc import AdminServicer
 from holdfast_cluster.admin.audit import UNKNOWN
-from holdfast_cluster.http.http_message import JSON_TYPE, Request, Responder, is_foreign
+from holdfast_cluster.http.message import JSON_TYPE, Request, Responder, is_foreign
 from holdfast_cluster.rest import deployments, insight, invocations, kafka, limits, schedules, services
 from holdfast_cluster.rest.routes import VERSION_MAX, Call, Reply, Routes, split_target
 from holdfast_cluster.routing.admin_error import AdminError

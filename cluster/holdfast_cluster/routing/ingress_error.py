@@ -17,7 +17,7 @@ code   meaning
 
 from __future__ import annotations
 
-from holdfast_cluster.http.http_message import STATUS_NOT_READY
+from holdfast_cluster.http.message import STATUS_NOT_READY
 from holdfast_log.types import LogError, Overloaded, PayloadTooLarge
 from holdfast_partition_processor.catalog.catalog import CatalogError, UnknownHandler, UnknownService
 from holdfast_proto.identifiers import encode_invocation_id

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from holdfast_cluster.routing import ingress_error
 from holdfast_cluster.routing.admin_error import AdminError, LeaderGone
 from holdfast_cluster.routing.ingress_error import IngressError
-from holdfast_cluster.routing.question import (
+from holdfast_cluster.routing.messages import (
     Accepted,
     Administer,
     Administered,

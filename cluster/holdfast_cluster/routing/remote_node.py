@@ -16,10 +16,10 @@ from typing import NamedTuple
 
 import msgspec
 
-from holdfast_cluster.routing.catalog_keeper import CatalogKeeper
+from holdfast_cluster.routing.catalog_cache import CatalogCache
 from holdfast_cluster.routing.ingress_error import RETRY_SECONDS
 from holdfast_cluster.routing.links import Channel, Links
-from holdfast_cluster.routing.question import (
+from holdfast_cluster.routing.messages import (
     Answer,
     Answered,
     Asked,
@@ -244,7 +244,7 @@ class ForwardedRequest(Request):
 class RemotePartitions:
     """Implements `LinkReceiver`."""
 
-    def __init__(self, links: Links, router: Router, grpc_address: str, catalog: CatalogKeeper | None = None) -> None:
+    def __init__(self, links: Links, router: Router, grpc_address: str, catalog: CatalogCache | None = None) -> None:
         """``grpc_address``: where clients reach this node."""
         self._links = links
         self._router = router

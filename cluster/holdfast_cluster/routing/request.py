@@ -11,7 +11,7 @@ When this node leads, the request itself stands at the processor (`Waiter`).
 
 from __future__ import annotations
 
-from holdfast_cluster.routing.question import Answer, Question
+from holdfast_cluster.routing.messages import Answer, Question
 from holdfast_log.types import LogError, LogFull
 from holdfast_partition_processor.model.action import InvocationCompleted, Reply
 

@@ -9,8 +9,8 @@ from typing import Any
 import grpc
 import grpc.aio
 
-from holdfast_cluster.http.http_message import Refused, Request, Responder, Screening
-from holdfast_cluster.http.http_server import Handler
+from holdfast_cluster.http.message import Refused, Request, Responder, Screening
+from holdfast_cluster.http.server import Handler
 from holdfast_cluster.security.tokens import TOKEN, Permission, Refusal, Tokens, permission_for
 
 WHO = b"x-holdfast-who"

@@ -17,8 +17,8 @@ from typing import Protocol, cast
 from confluent_kafka import TIMESTAMP_NOT_AVAILABLE, KafkaException, Message
 
 from holdfast.ingress_errors import IngressError
-from holdfast_cluster.metrics import metrics_catalog as m
-from holdfast_cluster.metrics.metrics_catalog import Reading
+from holdfast_cluster.metrics import catalog as m
+from holdfast_cluster.metrics.catalog import Reading
 from holdfast_cluster.sources.feed import BAD_REQUEST, TOO_LARGE, Connection, Feed, Trouble
 from holdfast_cluster.sources.kafka_bookmarks import Bookmarks
 from holdfast_cluster.sources.kafka_broker import Place

@@ -21,8 +21,8 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from typing import NamedTuple, ParamSpec, Protocol, TypeVar
 
 from holdfast.ingress_errors import IngressError
-from holdfast_cluster.metrics import metrics_catalog as m
-from holdfast_cluster.metrics.metrics_catalog import Reading
+from holdfast_cluster.metrics import catalog as m
+from holdfast_cluster.metrics.catalog import Reading
 from holdfast_cluster.sources.feed import NOT_FOUND, Connection, Feed
 from holdfast_cluster.sources.outbox_database import DatabaseFailed
 from holdfast_cluster.sources.outbox_numbering import is_of_earlier_release

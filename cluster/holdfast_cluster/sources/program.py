@@ -11,8 +11,8 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Protocol
 
+from holdfast_cluster.metrics.catalog import SOURCE_WAITS, Kind, Metric, Reading
 from holdfast_cluster.metrics.metrics import serve
-from holdfast_cluster.metrics.metrics_catalog import SOURCE_WAITS, Kind, Metric, Reading
 from holdfast_cluster.sources.progress import Progress, Reporter
 from holdfast_cluster.sources.subscription import Plan, Subscription
 from holdfast_proto import admin_pb2 as pb

@@ -22,7 +22,7 @@ from pathlib import Path
 
 import msgspec
 
-from holdfast_cluster.http.http_message import JSON_TYPE, Request, Responder, Screening, is_foreign, screen
+from holdfast_cluster.http.message import JSON_TYPE, Request, Responder, Screening, is_foreign, screen
 from holdfast_cluster.security.tokens import ROLES, Permission, Tokens
 
 DIRECTORY = Path(__file__).parent / "static"

@@ -19,7 +19,7 @@ from holdfast_cluster.cli.options import connected
 from holdfast_cluster.cli.output import Progress, advice, one_line, print_fields, print_table
 from holdfast_cluster.cli.services import payload_words
 from holdfast_cluster.cli.top import LiveCluster
-from holdfast_cluster.metrics.trouble_words import trouble_words
+from holdfast_cluster.metrics.problem_messages import trouble_words
 from holdfast_proto import admin_pb2
 from holdfast_proto import endpoint_pb2 as ep
 

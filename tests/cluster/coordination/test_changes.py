@@ -13,14 +13,14 @@ from holdfast_cluster.coordination.changes import (
     Found,
     Outcome,
     SetAlive,
+    SetPlacements,
     SetReplication,
     SetState,
-    SetWishes,
     apply,
     decode_change,
     encode_change,
 )
-from holdfast_cluster.coordination.metadata import Addresses, ClusterView, NodeState, Wish
+from holdfast_cluster.coordination.metadata import Addresses, ClusterView, DesiredPlacement, NodeState
 
 HERE = Addresses("127.0.0.1:5122", "127.0.0.1:8080")
 THERE = Addresses("127.0.0.2:5122")
@@ -69,21 +69,23 @@ def test_silence_is_dated_from_when_it_began() -> None:
 
 def test_wishes_that_follow_from_an_older_view_are_refused() -> None:
     view = after(Announce("n1", HERE))
-    wished = after(SetWishes({0: Wish(("n1",))}, seen=view.version), view=view)
-    assert wished.wishes == {0: Wish(("n1",))}
-    assert apply(wished, SetWishes({0: Wish(("n2",))}, seen=view.version)) == (wished, Outcome.STALE)
+    wished = after(SetPlacements({0: DesiredPlacement(("n1",))}, seen=view.version), view=view)
+    assert wished.wishes == {0: DesiredPlacement(("n1",))}
+    assert apply(wished, SetPlacements({0: DesiredPlacement(("n2",))}, seen=view.version)) == (wished, Outcome.STALE)
 
 
 def test_replication_changes_after_the_founding_and_wishes_of_before_are_stale() -> None:
     view = after(SetReplication(5))
     assert (view.replication, view.partitions) == (5, 8)
-    assert apply(view, SetWishes({0: Wish(("n1",))}, seen=FOUNDED.version)) == (view, Outcome.STALE)
+    assert apply(view, SetPlacements({0: DesiredPlacement(("n1",))}, seen=FOUNDED.version)) == (view, Outcome.STALE)
     assert apply(view, SetReplication(5)) == (view, Outcome.DONE)
 
 
 def test_as_many_wishes_as_one_change_may_have_fit_in() -> None:
     names = tuple(f"{number:063}" for number in range(9))
-    change = SetWishes({2**31 + group: Wish(names, names[0], held=True) for group in range(WISHES_MAX)}, seen=2**62)
+    change = SetPlacements(
+        {2**31 + group: DesiredPlacement(names, names[0], held=True) for group in range(WISHES_MAX)}, seen=2**62
+    )
     assert decode_change(encode_change(change)) == change
 
 
@@ -97,7 +99,9 @@ def test_removed_nodes_make_room_for_new_ones_the_first_gone_first() -> None:
     view = after(*(Announce(f"n{number}", HERE) for number in range(NODES_MAX)))
     for name, since_ms in (("n7", 30), ("n8", 10), ("n9", 20)):
         view = after(SetState(name, NodeState.REMOVED), SetAlive(name, False, since_ms), view=view)
-    view = after(SetWishes({0: Wish(("n8",))}, seen=view.version), view=view)  # what it keeps is still to be moved
+    view = after(
+        SetPlacements({0: DesiredPlacement(("n8",))}, seen=view.version), view=view
+    )  # what it keeps is still to be moved
     view, outcome = apply(view, Announce("new", THERE))
     assert outcome is Outcome.DONE
     assert "n9" not in view.nodes

@@ -11,11 +11,12 @@ from pathlib import Path
 
 import pytest
 
-from holdfast_cluster.coordination import member, upkeep
+from holdfast_cluster.coordination import maintenance as maintenance
+from holdfast_cluster.coordination import member
 from holdfast_cluster.coordination.changes import Announce, Found
 from holdfast_cluster.coordination.coordination import Coordination
-from holdfast_cluster.coordination.metadata import Addresses, NodeState, StaleView, Wish
-from holdfast_cluster.coordination.upkeep import SILENCE_MS_MIN
+from holdfast_cluster.coordination.maintenance import SILENCE_MS_MIN
+from holdfast_cluster.coordination.metadata import Addresses, DesiredPlacement, NodeState, StaleView
 from holdfast_cluster.routing.links import Links
 from holdfast_log.network.transport_memory import MemoryNetwork
 from holdfast_log.runtime.disk import FileDisk
@@ -84,7 +85,7 @@ async def test_nodes_find_each_other_agree_and_notice_who_is_gone(tmp_path: Path
         await node.set_state(name, NodeState.DRAINING)
     await cluster.until(lambda node: {row.state for row in node.view.nodes.values()} == {NodeState.DRAINING})
     with pytest.raises(StaleView):
-        await cluster.nodes["later"].set_wishes({0: Wish(("n1",))}, seen=1)
+        await cluster.nodes["later"].set_placements({0: DesiredPlacement(("n1",))}, seen=1)
     gone = cluster.nodes["n1"].controller
     await cluster.stop(gone)
     await cluster.until(lambda node: node.controller not in ("", gone) and not node.view.nodes[gone].alive)
@@ -100,10 +101,10 @@ async def test_all_partitions_and_public_logs_can_be_wished_elsewhere_at_once(tm
     node = cluster.nodes["n1"]
     await cluster.until(lambda node: "n1" in node.view.nodes)
     names = tuple(f"holdfast-{number}.holdfast.production" for number in range(3))
-    wishes = {group: Wish(names, names[0]) for group in range(1_024 + 4_096)}
+    wishes = {group: DesiredPlacement(names, names[0]) for group in range(1_024 + 4_096)}
     for _ in range(10):
         with contextlib.suppress(StaleView):  # a node that has just started makes changes of its own
-            await node.set_wishes(wishes, seen=node.view.version)
+            await node.set_placements(wishes, seen=node.view.version)
             break
         await asyncio.sleep(0.1)
     await cluster.until(lambda node: node.view.wishes == wishes)
@@ -154,7 +155,7 @@ async def test_nodes_that_fail_one_after_the_other_leave_nobody_alone_with_the_v
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The last one never comes back: partitions work with the two others, which have to be able to replace it."""
-    monkeypatch.setattr(upkeep, "REPLACE_MS", SILENCE_MS_MIN + 500)
+    monkeypatch.setattr(maintenance, "REPLACE_MS", SILENCE_MS_MIN + 500)
     cluster = Cluster(tmp_path)
     cluster.start(*FOUNDERS)
     await cluster.until(lambda node: len(node.view.nodes) == 3 and all(row.alive for row in node.view.nodes.values()))
@@ -171,7 +172,7 @@ async def test_nodes_that_fail_one_after_the_other_leave_nobody_alone_with_the_v
 async def test_a_voter_that_stays_away_is_replaced_though_nothing_else_happens(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(upkeep, "REPLACE_MS", SILENCE_MS_MIN + 2_000)
+    monkeypatch.setattr(maintenance, "REPLACE_MS", SILENCE_MS_MIN + 2_000)
     cluster = Cluster(tmp_path)
     cluster.start(*FOUNDERS, "n4")
     await cluster.until(lambda node: len(node.view.nodes) == 4 and all(row.alive for row in node.view.nodes.values()))

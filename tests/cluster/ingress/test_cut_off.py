@@ -6,11 +6,11 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from holdfast_cluster.http.http_message import HttpLimits
-from holdfast_cluster.http.http_server import HttpServer
+from holdfast_cluster.http.message import HttpLimits
+from holdfast_cluster.http.server import HttpServer
 from holdfast_cluster.ingress import ingress
+from holdfast_cluster.ingress.http_api import IngressHttp
 from holdfast_cluster.ingress.ingress import Ingress
-from holdfast_cluster.ingress.ingress_http import IngressHttp
 from holdfast_cluster.routing import router
 from holdfast_log.types import LogError, LogFull, NotLeader, Overloaded
 from holdfast_partition_processor.model.action import Outcome

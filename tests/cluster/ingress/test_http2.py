@@ -13,9 +13,10 @@ from h2.config import H2Configuration
 from h2.connection import H2Connection
 from h2.errors import ErrorCodes
 
-from holdfast_cluster.http import http2_connection, http_server
-from holdfast_cluster.http.http_message import HttpLimits, Request, Responder
-from holdfast_cluster.http.http_server import HttpServer
+from holdfast_cluster.http import http2_connection
+from holdfast_cluster.http import server as http_server
+from holdfast_cluster.http.message import HttpLimits, Request, Responder
+from holdfast_cluster.http.server import HttpServer
 from tests.cluster.ingress.raw_http import Held, quick, serving
 from tests.waiting import until
 

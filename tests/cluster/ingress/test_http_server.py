@@ -9,9 +9,9 @@ import pytest
 from msgspec.structs import replace
 
 from holdfast_cluster.config.loading import describe
-from holdfast_cluster.http import http_server
-from holdfast_cluster.http.http_message import SETTINGS, HttpLimits, Request, Responder
-from holdfast_cluster.http.http_server import HttpServer
+from holdfast_cluster.http import server as http_server
+from holdfast_cluster.http.message import SETTINGS, HttpLimits, Request, Responder
+from holdfast_cluster.http.server import HttpServer
 from tests.cluster.ingress.raw_http import LIMITS, Held, ask, connect, quick, serving
 from tests.waiting import until
 

@@ -11,8 +11,8 @@ import grpc
 import grpc.aio
 import pytest
 
+from holdfast_cluster.ingress.grpc_api import GrpcIngress
 from holdfast_cluster.ingress.ingress import Ingress, IngressOptions
-from holdfast_cluster.ingress.ingress_grpc import GrpcIngress
 from holdfast_cluster.routing import router
 from holdfast_log.types import NotLeader, Overloaded
 from holdfast_partition_processor.catalog.catalog import Catalog

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast_cluster.ingress.fresh_ids import POOL_BYTES, FreshIds
+from holdfast_cluster.ingress.id_generator import POOL_BYTES, IdGenerator
 from holdfast_cluster.ingress.payloads import (
     REMEMBERED_MAX,
     AnswerType,
@@ -119,7 +119,7 @@ def test_joined_parts_read_as_one_message() -> None:
 
 def test_ids_are_unique_and_in_order_of_time_also_when_the_clock_goes_back() -> None:
     clock = iter([*([1_000] * 1_000), *([500] * 1_000), *([2_000] * 1_000)])
-    ids = FreshIds(lambda: next(clock))
+    ids = IdGenerator(lambda: next(clock))
     made = [ids() for _ in range(3_000)]
     assert len(set(made)) == len(made)
     assert {len(each) for each in made} == {24}
@@ -130,7 +130,7 @@ def test_ids_are_unique_and_in_order_of_time_also_when_the_clock_goes_back() -> 
 
 def test_random_bytes_are_used_once() -> None:
     pools = iter([bytes(range(256)) * (POOL_BYTES // 256), b"\xff" * POOL_BYTES])
-    ids = FreshIds(lambda: 0, lambda size: next(pools))
+    ids = IdGenerator(lambda: 0, lambda size: next(pools))
     made = [ids() for _ in range(POOL_BYTES // 16 + 1)]
     assert made[0][:8] + made[0][16:] == bytes(range(16))
     assert made[1][:8] == bytes(range(16, 24))

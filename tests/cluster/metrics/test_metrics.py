@@ -10,7 +10,7 @@ from tempfile import TemporaryDirectory
 
 from holdfast.log import LogClient
 from holdfast_cluster.config.loading import load
-from holdfast_cluster.metrics.metrics_catalog import METRICS, Kind
+from holdfast_cluster.metrics.catalog import METRICS, Kind
 from holdfast_cluster.node.log_server import LogServer
 from tests.cluster.ingress.raw_http import ask
 from tests.cluster.real_node import RealNode, start_node

@@ -9,12 +9,12 @@ from holdfast_cluster.coordination.changes import (
     Change,
     Outcome,
     SetAlive,
+    SetPlacements,
     SetReplication,
     SetState,
-    SetWishes,
     apply,
 )
-from holdfast_cluster.coordination.metadata import Addresses, ClusterView, NodeState, StaleView, Wish
+from holdfast_cluster.coordination.metadata import Addresses, ClusterView, DesiredPlacement, NodeState, StaleView
 
 
 class MemoryMetadata:
@@ -44,8 +44,8 @@ class MemoryMetadata:
         self.controller = controller
         self._tell()
 
-    async def set_wishes(self, wishes: Mapping[int, Wish], *, seen: int) -> None:
-        if self.change(SetWishes(dict(wishes), seen)) is Outcome.STALE:
+    async def set_placements(self, wishes: Mapping[int, DesiredPlacement], *, seen: int) -> None:
+        if self.change(SetPlacements(dict(wishes), seen)) is Outcome.STALE:
             raise StaleView(f"version {seen} is not the latest any more")
 
     async def set_replication(self, replication: int) -> None:

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from holdfast_cluster.coordination.metadata import Wish
+from holdfast_cluster.coordination.metadata import DesiredPlacement
 from holdfast_cluster.placement.group_steps import ChangeMembers, GroupState, HandOver, Step, Wait, next_step
 from holdfast_log.raft.progress import MemberProgress, ProgressState
 
@@ -22,8 +22,8 @@ def group(voters: str, leader: str = "a", learners: str = "", **progress: Member
     return GroupState(3, leader, frozenset(voters), frozenset(learners), False, LAST, known)
 
 
-def wish(voters: str, leader: str = "") -> Wish:
-    return Wish(tuple(voters), leader)
+def wish(voters: str, leader: str = "") -> DesiredPlacement:
+    return DesiredPlacement(tuple(voters), leader)
 
 
 def members(step: Step) -> tuple[str, str]:
@@ -93,7 +93,7 @@ def test_every_way_is_safe_and_ends_where_it_is_wished(
     away -= {leader}
     if len(voters - away) <= len(voters) // 2:
         return  # nobody leads such a group
-    wanted = Wish(tuple(sorted(wished)), data.draw(st.sampled_from(["", *sorted(wished)])))
+    wanted = DesiredPlacement(tuple(sorted(wished)), data.draw(st.sampled_from(["", *sorted(wished)])))
     learners -= voters
     for _ in range(12):
         progress = {

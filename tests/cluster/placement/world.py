@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from holdfast_cluster.coordination.changes import Announce, Found, SetAlive, SetState
-from holdfast_cluster.coordination.metadata import Addresses, ClusterView, NodeState, Wish
-from holdfast_cluster.placement.placement import plan
+from holdfast_cluster.coordination.metadata import Addresses, ClusterView, DesiredPlacement, NodeState
+from holdfast_cluster.placement.planner import plan
 from holdfast_cluster.placement.reconciler import Reconciler, ReconcilerOptions
 from holdfast_log.simulation.process import Process
 from tests.cluster.placement.metadata_memory import MemoryMetadata
@@ -115,7 +115,7 @@ class PlacementWorld:
             for partition, wish in wishes.items()
         )
 
-    def _plan(self) -> dict[int, Wish]:
+    def _plan(self) -> dict[int, DesiredPlacement]:
         return plan(self.view, now_ms=self.now_ms(), replace_after_ms=OPTIONS.replace_after_ms)
 
     def _voters(self, partition: int) -> set[str]:

@@ -13,7 +13,7 @@ from holdfast_cluster.admin.admin_leaders import at_leader
 from holdfast_cluster.routing import remote_node
 from holdfast_cluster.routing.admin_error import AdminError, NotFound, Unavailable
 from holdfast_cluster.routing.links import Links
-from holdfast_cluster.routing.question import Answer, Asked, Call, Message, Refused, Result, encode
+from holdfast_cluster.routing.messages import Answer, Asked, Call, Message, Refused, Result, encode
 from holdfast_cluster.routing.remote_node import RemotePartitions
 from holdfast_cluster.routing.request import Request
 from holdfast_cluster.routing.router import Router

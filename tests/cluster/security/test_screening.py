@@ -9,8 +9,8 @@ import pytest
 import uvloop
 from msgspec.structs import replace
 
-from holdfast_cluster.http.http_message import ANONYMOUS_BODY_BYTES_MAX, HttpLimits
-from holdfast_cluster.http.http_server import HttpServer
+from holdfast_cluster.http.message import ANONYMOUS_BODY_BYTES_MAX, HttpLimits
+from holdfast_cluster.http.server import HttpServer
 from holdfast_cluster.node.grpc_server import GrpcServer, GrpcService
 from holdfast_cluster.security import guards
 from holdfast_cluster.security.guards import guard_http

@@ -4,7 +4,7 @@ import logging
 
 import pytest
 
-from holdfast_cluster.http.http_message import Head, Request
+from holdfast_cluster.http.message import Head, Request
 from holdfast_cluster.security import tokens as module
 from holdfast_cluster.security.guards import guard_http
 from holdfast_cluster.security.tokens import (

@@ -10,8 +10,8 @@ import pytest
 
 pytest.importorskip("confluent_kafka", reason="make install brings it")
 from holdfast._client.credentials import Credentials
-from holdfast_cluster.metrics import metrics_catalog as m
-from holdfast_cluster.metrics.metrics_catalog import Reading
+from holdfast_cluster.metrics import catalog as m
+from holdfast_cluster.metrics.catalog import Reading
 from holdfast_cluster.sources import kafka
 from holdfast_cluster.sources.cluster import ClusterClient
 from holdfast_cluster.sources.program import Subscriptions

@@ -12,7 +12,7 @@ from confluent_kafka import KafkaError, Producer
 
 from holdfast.ingress_errors import IngressError
 from holdfast_cluster.admin.kafka_bookmarks import BookmarkStore
-from holdfast_cluster.metrics import metrics_catalog as m
+from holdfast_cluster.metrics import catalog as m
 from holdfast_cluster.sources import kafka, kafka_group
 from holdfast_cluster.sources.kafka import TopicReader
 from holdfast_cluster.sources.kafka_start import is_bound

@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from holdfast_cluster.ingress.ingress_trace import IngressTracing
+from holdfast_cluster.ingress.spans import IngressTracing
 from holdfast_cluster.tracing.otel import TracingOptions, from_environment
 from holdfast_cluster.tracing.sampler import Sampler
 from holdfast_partition_processor.model.command import HandlerType, Target

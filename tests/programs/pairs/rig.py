@@ -25,11 +25,11 @@ from holdfast.testing._driver import EngineConnection, EngineFailed
 from holdfast.testing._node import DIRECTORY, NAME, SEGMENT_BYTES, EngineNode
 from holdfast_cluster.admin.limits import set_limit
 from holdfast_cluster.admin.schedules import ScheduleAdmin
-from holdfast_cluster.http.http_message import Request
-from holdfast_cluster.ingress.fresh_ids import FreshIds
+from holdfast_cluster.http.message import Request
+from holdfast_cluster.ingress.grpc_api import GrpcIngress
+from holdfast_cluster.ingress.http_api import IngressHttp
+from holdfast_cluster.ingress.id_generator import IdGenerator
 from holdfast_cluster.ingress.ingress import Ingress, IngressOptions
-from holdfast_cluster.ingress.ingress_grpc import GrpcIngress
-from holdfast_cluster.ingress.ingress_http import IngressHttp
 from holdfast_cluster.routing.router import Router
 from holdfast_log.journal.identity import NodeIdentity
 from holdfast_log.node.log_node import LogNode
@@ -339,7 +339,7 @@ class _Node(EngineNode):
         self._processor = self.processors[0]
         options = IngressOptions(request_seconds_max=math.inf)
         self._ingress = Ingress(self._router, lambda: self._catalog, clock_ms, options)
-        self._ingress._fresh_ids = FreshIds(clock_ms, self._rng.randbytes)
+        self._ingress._fresh_ids = IdGenerator(clock_ms, self._rng.randbytes)
         self._servicer = GrpcIngress(self._ingress)
         self.http = IngressHttp(self._ingress)
         self.schedules = ScheduleAdmin(self.processors, self._partitions, lambda: self._catalog)

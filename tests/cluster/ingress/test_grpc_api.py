@@ -13,8 +13,8 @@ import pytest
 from msgspec.structs import replace
 
 from holdfast_cluster.ingress import ingress as ingress_module
+from holdfast_cluster.ingress.grpc_api import INVOCATION_ID_METADATA, STATUS, GrpcIngress
 from holdfast_cluster.ingress.ingress import Ingress, IngressOptions
-from holdfast_cluster.ingress.ingress_grpc import INVOCATION_ID_METADATA, STATUS, GrpcIngress
 from holdfast_log.types import LogFull, NotLeader, Overloaded
 from holdfast_partition_processor.model.action import Outcome
 from holdfast_partition_processor.model.command import Invoke
@@ -183,7 +183,7 @@ async def test_a_client_that_does_not_read_its_answers_is_not_read_on(site: Site
 
 
 async def test_a_bug_of_ours_ends_a_stream_with_an_error(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("holdfast_cluster.ingress.ingress_grpc._start_call", lambda *arguments: 1 / 0)
+    monkeypatch.setattr("holdfast_cluster.ingress.grpc_api._start_call", lambda *arguments: 1 / 0)
     call = site.stub.InvokeStream()
     await call.write(pb.InvokeBatch(requests=[greet(1)]))
     await call.done_writing()

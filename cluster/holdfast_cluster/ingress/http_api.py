@@ -18,7 +18,7 @@ from typing import NamedTuple, assert_never
 
 import msgspec
 
-from holdfast_cluster.http.http_message import (
+from holdfast_cluster.http.message import (
     ANY_ORIGIN,
     CORS,
     ERROR_HEADERS,
@@ -28,7 +28,7 @@ from holdfast_cluster.http.http_message import (
     Responder,
     error_body,
 )
-from holdfast_cluster.ingress import ingress_routes as routes
+from holdfast_cluster.ingress import routes
 from holdfast_cluster.ingress.ingress import Callee, Ingress, parse_invocation_id
 from holdfast_cluster.ingress.payloads import (
     InputHeaders,
@@ -42,7 +42,7 @@ from holdfast_cluster.ingress.payloads import (
 from holdfast_cluster.ingress.requests import CallRequest, IngressRequest, SendRequest, SignalRequest
 from holdfast_cluster.ingress.stream_reading import ENDED, EventStream
 from holdfast_cluster.routing.ingress_error import RETRY_SECONDS, IngressError, Unregistered, bad_request
-from holdfast_cluster.routing.question import Accepted, Answer, Want
+from holdfast_cluster.routing.messages import Accepted, Answer, Want
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.catalog.flow_rules import LIMIT_KEY_HEADER, SCOPE_HEADER
 from holdfast_partition_processor.model import scope

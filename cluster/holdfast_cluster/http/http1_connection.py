@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, cast
 import httptools
 
 from holdfast_cluster.http.http2_connection import Http2Connection
-from holdfast_cluster.http.http_message import (
+from holdfast_cluster.http.message import (
     ANONYMOUS_BODY_BYTES_MAX,
     ERROR_HEADERS,
     INTERNAL_ERROR,
@@ -36,7 +36,7 @@ from holdfast_cluster.http.http_message import (
 from holdfast_proto.http2.headers import BETWEEN
 
 if TYPE_CHECKING:
-    from holdfast_cluster.http.http_server import HttpServer
+    from holdfast_cluster.http.server import HttpServer
 
 logger = logging.getLogger(__name__)
 

@@ -8,7 +8,7 @@ import sys
 
 HELD_UP = """
 import asyncio, logging, signal, sys, threading, time
-from holdfast_cluster.node import loop_watch
+from holdfast_cluster.node import loop_monitor as loop_watch
 
 logging.basicConfig(format="%(message)s")
 # As of a thread that waits for its disk: nobody takes it.

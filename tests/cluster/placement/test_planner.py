@@ -10,8 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from holdfast_cluster.coordination.metadata import Addresses, ClusterView, NodeRow, NodeState, Wish
-from holdfast_cluster.placement.placement import plan
+from holdfast_cluster.coordination.metadata import Addresses, ClusterView, DesiredPlacement, NodeRow, NodeState
+from holdfast_cluster.placement.planner import plan
 
 DELAY_MS = 60_000
 NOW_MS = 1_000_000
@@ -22,7 +22,7 @@ SILENT: dict[str, object] = {"alive": False, "since_ms": NOW_MS - DELAY_MS + 1}
 def founded(partitions: int, replication: int, nodes: int, zones: int = 0) -> ClusterView:
     names = [f"n{number}" for number in range(nodes)]
     rows = {name: row(name, f"z{number % zones}" if zones else "") for number, name in enumerate(names)}
-    everybody = Wish(tuple(names), names[0])
+    everybody = DesiredPlacement(tuple(names), names[0])
     view = ClusterView(1, partitions, replication, rows, dict.fromkeys(range(partitions), everybody))
     return planned(view)
 
@@ -45,7 +45,7 @@ def loads(view: ClusterView) -> Counter[str]:
     return Counter(name for wish in view.wishes.values() for name in wish.voters)
 
 
-def leads(wishes: Mapping[int, Wish]) -> Counter[str]:
+def leads(wishes: Mapping[int, DesiredPlacement]) -> Counter[str]:
     return Counter(wish.leader for wish in wishes.values())
 
 
@@ -147,7 +147,9 @@ def test_what_a_drained_node_had_is_all_that_moves() -> None:
     assert loads(after)["n2"] == 0
     assert moved(before, after) == 9
     last = planned(with_row(with_row(after, "n1", state=NodeState.DRAINING), "n0", state=NodeState.DRAINING))
-    assert all(wish == Wish(("n3",), "n3") for wish in last.wishes.values()), "fewer nodes keep fewer copies"
+    assert all(wish == DesiredPlacement(("n3",), "n3") for wish in last.wishes.values()), (
+        "fewer nodes keep fewer copies"
+    )
 
 
 def test_a_silent_node_is_replaced_after_the_delay_and_not_before() -> None:
@@ -195,7 +197,7 @@ def test_a_large_cluster_is_planned_within_a_moment() -> None:
 
 def test_a_leader_that_an_operator_chose_stays_until_it_leaves() -> None:
     view = founded(partitions=6, replication=3, nodes=3)
-    wishes = {partition: Wish(wish.voters, "n0", held=True) for partition, wish in view.wishes.items()}
+    wishes = {partition: DesiredPlacement(wish.voters, "n0", held=True) for partition, wish in view.wishes.items()}
     held = planned(replace(view, wishes=wishes))
     assert leads(held.wishes) == {"n0": 6}
     draining = planned(with_row(held, "n0", state=NodeState.DRAINING))

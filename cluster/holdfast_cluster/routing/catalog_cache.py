@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from holdfast_cluster.routing.question import Answer, Deployed, Deployments
+from holdfast_cluster.routing.messages import Answer, Deployed, Deployments
 from holdfast_cluster.routing.request import Request
 from holdfast_cluster.routing.router import Router
 from holdfast_log.types import LogError
@@ -22,7 +22,7 @@ ASK_SECONDS = 1.0
 CaughtUp = Callable[[], None]
 
 
-class CatalogKeeper:
+class CatalogCache:
     def __init__(self, router: Router, defaults: Settings) -> None:
         self.catalog = Catalog.of((), defaults)
         self.index = -1

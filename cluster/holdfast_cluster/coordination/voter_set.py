@@ -26,7 +26,7 @@ UNKNOWN = -1
 """Generation of a node that has not heard of any voters yet."""
 
 
-class Electorate:
+class VoterSet:
     def __init__(
         self, name: str, founders: Iterable[str], disk: Disk, directory: str, on_report: Callable[[int, Report], None]
     ) -> None:

@@ -17,10 +17,10 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Mapping
 
-from holdfast_cluster.coordination.metadata import ClusterView, NodeState, Wish
+from holdfast_cluster.coordination.metadata import ClusterView, DesiredPlacement, NodeState
 
 
-def plan(view: ClusterView, *, now_ms: int, replace_after_ms: int) -> dict[int, Wish]:
+def plan(view: ClusterView, *, now_ms: int, replace_after_ms: int) -> dict[int, DesiredPlacement]:
     """The wishes that should change. Before there is one for every partition nothing is planned: whoever leads a
     partition says first who keeps it. A node is lost when it has been silent for ``replace_after_ms``, to all."""
     if not all(partition in view.wishes for partition in range(view.partitions)):
@@ -39,8 +39,8 @@ def plan(view: ClusterView, *, now_ms: int, replace_after_ms: int) -> dict[int, 
     return {partition: wish for partition, wish in wishes.items() if wish != view.wishes[partition] and wish.voters}
 
 
-def _wish(before: Wish, voters: set[str], leader: str) -> Wish:
-    return Wish(tuple(sorted(voters)), leader, held=before.held and leader == before.leader)
+def _wish(before: DesiredPlacement, voters: set[str], leader: str) -> DesiredPlacement:
+    return DesiredPlacement(tuple(sorted(voters)), leader, held=before.held and leader == before.leader)
 
 
 class _Voters:
@@ -171,7 +171,7 @@ class _Voters:
 # ---------------------------------------------------------------- leaders
 
 
-def _lead(wishes: Mapping[int, Wish], voters: Mapping[int, set[str]], lost: set[str]) -> dict[int, str]:
+def _lead(wishes: Mapping[int, DesiredPlacement], voters: Mapping[int, set[str]], lost: set[str]) -> dict[int, str]:
     """Who leads each partition: as before where that is possible, then shifted until nobody leads two more than another
     who could do it instead."""
     able = {partition: sorted(names - lost) for partition, names in voters.items() if names - lost}

@@ -10,12 +10,12 @@ from email.utils import parsedate_to_datetime
 import pytest
 from msgspec.structs import replace
 
-from holdfast_cluster.http import http_server
-from holdfast_cluster.http.http_message import HttpLimits
-from holdfast_cluster.http.http_server import HttpServer
+from holdfast_cluster.http import server as http_server
+from holdfast_cluster.http.message import HttpLimits
+from holdfast_cluster.http.server import HttpServer
 from holdfast_cluster.ingress import ingress as ingress_module
+from holdfast_cluster.ingress.http_api import IngressHttp
 from holdfast_cluster.ingress.ingress import SEND_AGAIN_SECONDS_MAX, Ingress, IngressOptions
-from holdfast_cluster.ingress.ingress_http import IngressHttp
 from holdfast_cluster.ingress.requests import IngressRequest
 from holdfast_log.types import LogError, LogFull, NotLeader, Overloaded, PayloadTooLarge
 from holdfast_partition_processor.model.action import InvocationCompleted, Outcome

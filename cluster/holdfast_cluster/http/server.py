@@ -22,9 +22,9 @@ from contextlib import suppress
 from email.utils import formatdate
 from typing import Protocol
 
+from holdfast_cluster.http.http1_connection import HttpConnection
 from holdfast_cluster.http.http2_connection import Http2Connection
-from holdfast_cluster.http.http_connection import HttpConnection
-from holdfast_cluster.http.http_message import Head, HttpLimits, Request, Responder, status_line
+from holdfast_cluster.http.message import Head, HttpLimits, Request, Responder, status_line
 from holdfast_log.runtime.connections import Listener
 from holdfast_log.runtime.tls import Tls
 

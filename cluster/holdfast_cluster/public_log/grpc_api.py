@@ -11,7 +11,7 @@ import grpc
 import grpc.aio
 
 from holdfast_cluster.public_log.append_stream import AppendStream, AppendStreams, Context, StreamRefused
-from holdfast_cluster.public_log.log_error import Addresses, refusal_of
+from holdfast_cluster.public_log.errors import Addresses, refusal_of
 from holdfast_cluster.public_log.public_logs import PublicLogs
 from holdfast_log.public.errors import NotReady
 from holdfast_log.public.options import MIB

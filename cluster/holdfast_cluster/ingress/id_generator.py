@@ -20,7 +20,7 @@ UNIQUE = slice(8, 24)
 POOL_BYTES = 512 * RANDOM_BYTES
 
 
-class FreshIds:
+class IdGenerator:
     def __init__(self, clock_ms: Callable[[], int], random_bytes: Callable[[int], bytes] = os.urandom) -> None:
         self._clock_ms = clock_ms
         self._random_bytes = random_bytes

@@ -14,14 +14,14 @@ from typing import Any, NoReturn, TypeVar
 import grpc
 import grpc.aio
 
-from holdfast_cluster.http.http_message import STATUS_NOT_READY
+from holdfast_cluster.http.message import STATUS_NOT_READY
 from holdfast_cluster.ingress import payloads
 from holdfast_cluster.ingress.ingestion import IngestStream
 from holdfast_cluster.ingress.ingress import Callee, Ingress, parse_invocation_id
 from holdfast_cluster.ingress.requests import CallRequest, SendRequest, SignalRequest
 from holdfast_cluster.ingress.stream_reading import read_stream
 from holdfast_cluster.routing.ingress_error import RETRY_SECONDS, IngressError, TimedOut, Unregistered, bad_request
-from holdfast_cluster.routing.question import Want
+from holdfast_cluster.routing.messages import Want
 from holdfast_cluster.security.guards import OPERATOR_METADATA
 from holdfast_partition_processor.model.command import Failure
 from holdfast_partition_processor.model.trace import TRACEPARENT, TRACESTATE

@@ -92,7 +92,7 @@ class Limits(msgspec.Struct, frozen=True):
 class StreamUser(Protocol):
     """Whoever is behind a stream."""
 
-    def opened(self, stream: Stream) -> None:
+    def opened(self, stream: SessionStream) -> None:
         """There is room: the stream is the user's, its first frame must be Open."""
 
     def received(self, data: bytes) -> None:
@@ -105,7 +105,7 @@ class StreamUser(Protocol):
 class _Gone:
     """The user of a stream that is closed: nothing that it remembers is kept by the stream."""
 
-    def opened(self, stream: Stream) -> None: ...
+    def opened(self, stream: SessionStream) -> None: ...
     def received(self, data: bytes) -> None: ...
     def lost(self, code: int, message: str) -> None: ...
 
@@ -153,7 +153,7 @@ class Flow:
         return f"{self._outstanding} bytes sent without credit, allowed are {allowed}"
 
 
-class Stream(Flow):
+class SessionStream(Flow):
     """One attempt's share of a session, as its user sees it."""
 
     __slots__ = ("_announced", "_backlog", "_last", "_ready", "backlog_bytes", "user")
@@ -312,12 +312,12 @@ class Session(Flow):
         self.ready = False
         """The peer has said hello."""
         self.piece_bytes_max = PIECE_BYTES_MAX
-        self.streams: dict[int, Stream] = {}
+        self.streams: dict[int, SessionStream] = {}
         self.last_id = 0
         self.hurry: Callable[[], None] = lambda: None
         self.wake = wake
         self.on_room = on_room
-        self._queue: deque[Stream] = deque()  # streams with a backlog and credit
+        self._queue: deque[SessionStream] = deque()  # streams with a backlog and credit
         self._ids: list[int] = []  # of what is to be sent, beside the frames
         self._frames: list[bytes] = []
         self.outgoing_bytes = 0
@@ -350,17 +350,17 @@ class Session(Flow):
     def open(self, user: StreamUser) -> None:
         assert self.has_room, "the caller lets attempts wait for room"
         self.last_id += 1
-        stream = self.streams[self.last_id] = Stream(self, self.last_id, user)
+        stream = self.streams[self.last_id] = SessionStream(self, self.last_id, user)
         user.opened(stream)
 
-    def accept(self, stream: Stream) -> StreamUser | None:
+    def accept(self, stream: SessionStream) -> StreamUser | None:
         """An app's: who is behind a stream that the node opens."""
         return None
 
-    def drained(self, stream: Stream) -> None:
+    def drained(self, stream: SessionStream) -> None:
         """Its backlog has left."""
 
-    def forget(self, stream: Stream, unconsumed: int) -> None:
+    def forget(self, stream: SessionStream, unconsumed: int) -> None:
         if self.streams.pop(stream.id, None) is not None:
             if unconsumed:
                 self.consumed(unconsumed)
@@ -385,7 +385,7 @@ class Session(Flow):
         if len(ids) == PIECES_MAX:  # once: while the network takes nothing, more of it would be of no use
             self.hurry()
 
-    def pump(self, stream: Stream | None = None) -> None:
+    def pump(self, stream: SessionStream | None = None) -> None:
         """Move backlogs on, one piece per stream in turn, while the session has credit."""
         queue = self._queue
         if stream is not None and not stream._ready:
@@ -480,10 +480,10 @@ class Session(Flow):
         self.credit += self.peer.session_credit_bytes
         self.ready = True
 
-    def _stranger(self, id: int, piece: bytes) -> Stream | None:
+    def _stranger(self, id: int, piece: bytes) -> SessionStream | None:
         """A new stream; the tail of one that is over; or something the peer made up."""
         if id > self.last_id:
-            stream = Stream(self, id)
+            stream = SessionStream(self, id)
             user = self.accept(stream)
             if user is not None:
                 stream.user = user

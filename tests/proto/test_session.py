@@ -11,17 +11,17 @@ from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import session as sessions
 from holdfast_proto.framing import HEADER_BYTES, decode_frames, encode_frame
 from holdfast_proto.framing import MessageType as M
-from holdfast_proto.session import FrameTooLarge, Limits, Session, SessionViolation, Stream
+from holdfast_proto.session import FrameTooLarge, Limits, Session, SessionStream, SessionViolation
 
 
 @dataclass
 class User:
     got: list[bytes] = field(default_factory=list)
     losses: list[tuple[int, str]] = field(default_factory=list)
-    stream: Stream | None = None
+    stream: SessionStream | None = None
     fault: Exception | None = None
 
-    def opened(self, stream: Stream) -> None:
+    def opened(self, stream: SessionStream) -> None:
         self.stream = stream
 
     def received(self, data: bytes) -> None:
@@ -49,7 +49,7 @@ def mux_of(own: Limits | None = None, peer: Limits | None = None, wake=lambda: N
     return mux
 
 
-def open_stream(mux: Session) -> tuple[User, Stream]:
+def open_stream(mux: Session) -> tuple[User, SessionStream]:
     user = User()
     mux.open(user)
     assert user.stream is not None
@@ -89,11 +89,11 @@ def granted(pairs: list[tuple[int, bytes]], stream_id: int) -> int:
 class Far:
     """A stream's user that holds what comes until it is told to consume it."""
 
-    stream: Stream | None = None
+    stream: SessionStream | None = None
     got: bytes = b""
     held: int = 0
 
-    def opened(self, stream: Stream) -> None:
+    def opened(self, stream: SessionStream) -> None:
         self.stream = stream
         stream.send(encode_frame(M.OPEN, b""))  # an app counts on it that streams begin in the order of their ids
 
@@ -116,7 +116,7 @@ class Far:
 class App(Session):
     """An app's end that accepts whatever comes."""
 
-    def accept(self, stream: Stream) -> Far:
+    def accept(self, stream: SessionStream) -> Far:
         return Far(stream)
 
 

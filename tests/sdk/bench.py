@@ -28,7 +28,7 @@ from holdfast_proto.framing import (
 )
 from holdfast_proto.framing import MessageType as M
 from holdfast_proto.identifiers import encode_invocation_id, seed_of
-from holdfast_proto.session import Limits, Stream
+from holdfast_proto.session import Limits, SessionStream
 from holdfast_proto.session import Session as NodeSession
 
 ENDS = (M.END, M.SUSPENSION, M.ERROR, M.RESET)
@@ -51,7 +51,7 @@ class Call:
         self.raw_id = hashlib.sha256(f"{name} {number}".encode()).digest()[:24]
         self.answers = answers
         """Steps are recorded at once, and calls come to something."""
-        self.stream: Stream
+        self.stream: SessionStream
         self.commands: list[tuple[int, Any]] = []
         self.last: tuple[int, bytes] | None = None
         """The frame that ended it."""
@@ -59,7 +59,7 @@ class Call:
         self.logged: list[tuple[int, str, str]] = []
         """Level, logger and text."""
 
-    def opened(self, stream: Stream) -> None:
+    def opened(self, stream: SessionStream) -> None:
         self.stream = stream
         id = encode_invocation_id(self.raw_id)
         opening = ep.Open(

@@ -17,7 +17,7 @@ from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import PROTOCOL_VERSION, decode_frames, encode_frame
 from holdfast_proto.framing import MessageType as M
-from holdfast_proto.session import FLUSH_BYTES_MAX, MIB, Limits, Stream
+from holdfast_proto.session import FLUSH_BYTES_MAX, MIB, Limits, SessionStream
 from holdfast_proto.session import Session as NodeSession
 
 ENDS = (M.END, M.SUSPENSION, M.ERROR, M.RESET)
@@ -55,10 +55,10 @@ class Attempt:
     body: bytes = b""
     last: int = 0
     """Code of the frame that ended it."""
-    stream: Stream | None = None
+    stream: SessionStream | None = None
     codes: list[int] = field(default_factory=list)
 
-    def opened(self, stream: Stream) -> None:
+    def opened(self, stream: SessionStream) -> None:
         self.stream = stream
         opening = ep.Open(
             service="box" if self.handler == "many" else "echo",

@@ -24,7 +24,7 @@ from holdfast_cluster.http.message import (
     screen,
 )
 from holdfast_proto import http2
-from holdfast_proto.http2 import ErrorCode, Http2Protocol, Receiver, Settings, Stream, StreamLost
+from holdfast_proto.http2 import ErrorCode, Http2Protocol, Http2Stream, Receiver, Settings, StreamLost
 
 if TYPE_CHECKING:
     from holdfast_cluster.http.server import HttpServer
@@ -62,7 +62,7 @@ class Http2Request(Responder, Receiver):
         "_uncredited", "_unfinished", "stream",
     )  # fmt: skip
 
-    def __init__(self, connection: Http2Connection, stream: Stream, head: http2.Head) -> None:
+    def __init__(self, connection: Http2Connection, stream: Http2Stream, head: http2.Head) -> None:
         super().__init__()
         self.stream = stream
         self._connection: Http2Connection | None = connection  # None: it is answered, or nobody waits
@@ -234,7 +234,7 @@ class Http2Connection(Http2Protocol):
         super().__init__(self._begin, settings)
         self.server = server
         self.now = asyncio.get_running_loop().time
-        self._requests: dict[Stream, Http2Request] = {}
+        self._requests: dict[Http2Stream, Http2Request] = {}
         self._complete: list[Http2Request] = []  # of this piece of data: one that is taken back in it is none
         self._begun: list[Http2Request] = []  # requests with a body whose head came in this piece of data
         self._idle_since = self.now()
@@ -268,7 +268,7 @@ class Http2Connection(Http2Protocol):
 
     # ------------------------------------------------------------ requests
 
-    def _begin(self, stream: Stream, head: http2.Head, ended: bool) -> None:
+    def _begin(self, stream: Http2Stream, head: http2.Head, ended: bool) -> None:
         if self._closes:
             stream.reset(ErrorCode.REFUSED_STREAM)  # which says that it may be asked elsewhere
             return

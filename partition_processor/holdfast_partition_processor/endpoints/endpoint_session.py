@@ -10,7 +10,7 @@ from collections.abc import Callable
 import msgspec
 
 from holdfast_partition_processor.endpoints.endpoint_address import KEEPALIVE_MS, MakeTls, Place, connect, why_not
-from holdfast_proto.grpc_wire import Call, CallFailed, Code, begin_call, carry
+from holdfast_proto.grpc_wire import CallFailed, Code, GrpcCall, carry, start_call
 from holdfast_proto.session import STREAM_ID_MAX, Limits, Session, SessionViolation
 from holdfast_proto.text import one_line
 
@@ -45,7 +45,7 @@ class SessionOptions(msgspec.Struct, frozen=True):
 class EndpointSession:
     """One live session. `mux` has its streams."""
 
-    def __init__(self, place: Place, call: Call, mux: Session, options: SessionOptions) -> None:
+    def __init__(self, place: Place, call: GrpcCall, mux: Session, options: SessionOptions) -> None:
         self.address = place.name
         self.mux = mux
         self._call = call
@@ -85,7 +85,7 @@ class EndpointSession:
         try:
             async with asyncio.timeout(options.connect_timeout_s):
                 protocol = await connect(place, options.tls, keepalive_ms)
-                call = begin_call(protocol, _SESSION_METHOD, place.known_as, place.secure)
+                call = start_call(protocol, _SESSION_METHOD, place.known_as, place.secure)
                 call.on_message, call.on_end = receive, end
                 carry(mux, call)
                 await greeted

@@ -157,7 +157,7 @@ class HttpStream(Receiver):
         """The request is complete."""
         self.wants_room = False
 
-    # ------------------------------------------------------------ for its user, as `session.Stream`
+    # ------------------------------------------------------------ for its user, as `session.SessionStream`
 
     def prepare(self, service: str, handler: str, key: str, version: int, fields: list[tuple[bytes, bytes]]) -> None:
         """Set the head of the request, with these further fields. Call it before the first `send`."""

@@ -28,7 +28,7 @@ from holdfast_partition_processor.invoker.attempt import OPEN, Attempt, AttemptO
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_proto.framing import MessageType, encode_frame
-from holdfast_proto.session import MIB, FrameTooLarge, Stream
+from holdfast_proto.session import MIB, FrameTooLarge, SessionStream
 
 DEPTH_MAX = 64
 """Most calls sent behind one holder. The holder's answer may wait while the app runs them."""
@@ -72,7 +72,7 @@ class Pipelines:
 
     def open(self, holder: Attempt) -> None:
         """Send the queued calls behind the holder's attempt that was opened just now, if it is its first."""
-        row, stream = holder.invocation, cast(Stream, holder.stream)
+        row, stream = holder.invocation, cast(SessionStream, holder.stream)
         is_first = row.attempt == row.commands == 1
         if not is_first or holder.phase is not OPEN or holder.protocol or not stream.accepts_successor:
             return
@@ -117,7 +117,7 @@ class Pipeline:
         holder = last = self._current
         room = JOURNAL_BYTES_MAX
         for row in queued:
-            stream = cast(Stream, last.stream)
+            stream = cast(SessionStream, last.stream)
             room -= row.journal_bytes
             if room < 0 or row.attempt or row.commands > 1 or not stream.accepts_successor:
                 break
@@ -129,7 +129,7 @@ class Pipeline:
             try:
                 self._invoker.send_opening(attempt, stream.id)
             except FrameTooLarge as error:  # The ordinary attempt will report it.
-                cast(Stream, attempt.stream).reset(DROPPED, str(error))
+                cast(SessionStream, attempt.stream).reset(DROPPED, str(error))
                 break
             self._waiting.append(attempt)
             last = attempt
@@ -176,7 +176,7 @@ class Pipeline:
         assert (row.id, row.attempt) == (attempt.invocation.id, 1), "calls get the object in the order of its inbox"
         attempt.invocation = row
         if attempt.phase is OPEN:
-            cast(Stream, attempt.stream).send(_CONFIRM)
+            cast(SessionStream, attempt.stream).send(_CONFIRM)
             attempt.owner = self._invoker
             self._release()
         self._forget_if_empty()

@@ -9,7 +9,7 @@ from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.framing import MessageType, encode_frame
 from holdfast_proto.identifiers import encode_invocation_id
-from holdfast_proto.session import Session, Stream
+from holdfast_proto.session import Session, SessionStream
 
 
 class ThreadWatches:
@@ -56,10 +56,10 @@ class _Watch:
         self._stop_created_ms = stop_created_ms
         self.invocation_id = invocation_id
         self.step = step
-        self.stream: Stream
+        self.stream: SessionStream
         self._on_ended = on_ended
 
-    def opened(self, stream: Stream) -> None:
+    def opened(self, stream: SessionStream) -> None:
         self.stream = stream
         text = encode_invocation_id(self.invocation_id)
         request = ep.WatchThreads(invocation_id=text, step=self.step, stop_created_at_ms=self._stop_created_ms)

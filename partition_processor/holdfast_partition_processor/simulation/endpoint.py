@@ -11,7 +11,7 @@ from holdfast_log.simulation.history import History
 from holdfast_log.simulation.process import Process
 from holdfast_partition_processor.simulation.handler_run import HandlerRun, RunChecks
 from holdfast_partition_processor.simulation.pipe import Pipe
-from holdfast_proto.session import Stream, StreamUser
+from holdfast_proto.session import SessionStream, StreamUser
 
 UNREACHABLE = 503
 
@@ -94,7 +94,7 @@ class EndpointSessions:
     def _opened(self, user: StreamUser) -> None:
         stream = EndpointStream(self._endpoint, self._process, user)
         self._endpoint.accept(stream)
-        user.opened(cast(Stream, stream))
+        user.opened(cast(SessionStream, stream))
 
 
 class EndpointStream:
@@ -114,12 +114,12 @@ class EndpointStream:
         self._to_node = Pipe(endpoint.time, endpoint.latency)
         self._handler: HandlerRun | None = HandlerRun(endpoint, self.answer, predecessor)
 
-    # ------------------------------------------------------------ the node's end (`session.Stream`)
+    # ------------------------------------------------------------ the node's end (`session.SessionStream`)
 
     def open_successor(self, user: StreamUser) -> None:
         stream = EndpointStream(self._endpoint, self._process, user, self._handler)
         self._endpoint.accept(stream)
-        user.opened(cast(Stream, stream))
+        user.opened(cast(SessionStream, stream))
 
     def send(self, frames: bytes) -> None:
         self._to_endpoint.put(lambda: self._arrive(frames))

@@ -8,7 +8,7 @@
 | `protocol` | a connection on asyncio |
 """
 
-from holdfast_proto.http2.connection import Connection, Receiver, Settings, Stream, StreamLost
+from holdfast_proto.http2.connection import Connection, Http2Stream, Receiver, Settings, StreamLost
 from holdfast_proto.http2.frames import ErrorCode, error_name
 from holdfast_proto.http2.headers import Head, fields_block, request_block, response_block
 from holdfast_proto.http2.protocol import Http2Protocol, connect
@@ -18,9 +18,9 @@ __all__ = [
     "ErrorCode",
     "Head",
     "Http2Protocol",
+    "Http2Stream",
     "Receiver",
     "Settings",
-    "Stream",
     "StreamLost",
     "connect",
     "error_name",

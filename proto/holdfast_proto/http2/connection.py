@@ -10,7 +10,7 @@ What its user has to do:
 1. Hand all that comes to `receive`, send all that `take` gives, and close the transport when `closed` is true and
    `take` gave its last.
 2. Set `writable` to what the transport says: while it is false nothing of any body is added to what is to be sent.
-3. Call `Stream.consumed` for the bytes of a body as they are dealt with. Until then the peer may send no more than the
+3. Call `Http2Stream.consumed` for the bytes of a body as they are dealt with. Until then the peer may send no more than the
    stream's window. (The window of the connection as a whole opens by itself: no stream can hold up the others.)
 
 A peer that breaks a rule never raises anything here: its stream is reset, or the connection says why and is closed, and
@@ -115,7 +115,7 @@ class _ConnectionError(Exception):
         self.code = code
 
 
-class Stream:
+class Http2Stream:
     """One request with its answer. `receiver` is its user."""
 
     __slots__ = (
@@ -333,7 +333,7 @@ class Connection:
     def __init__(
         self,
         on_outgoing: Callable[[], None],
-        on_request: Callable[[Stream, Head, bool], None] | None = None,
+        on_request: Callable[[Http2Stream, Head, bool], None] | None = None,
         settings: Settings = DEFAULT_SETTINGS,
     ) -> None:
         self.settings = settings
@@ -343,7 +343,7 @@ class Connection:
         """One side takes no new streams: when those there are have ended, the connection is closed."""
         self.ready = False
         """The peer has said what it imposes on us."""
-        self.streams: dict[int, Stream] = {}
+        self.streams: dict[int, Http2Stream] = {}
         self.window = self.peer_window = DEFAULT_WINDOW
         self.piece_bytes_max = self.frame_bytes_max = DEFAULT_FRAME_BYTES_MAX  # of what we send; 0 while not `writable`
         self.on_room: Callable[[], None] = lambda: None
@@ -356,7 +356,7 @@ class Connection:
         self._peer_last_id = 0
         self._out: list[bytes | memoryview] = []
         self._woken = False  # `on_outgoing` was called since the last `take`
-        self._line: deque[Stream] = deque()  # streams with something to send, as far as they themselves go
+        self._line: deque[Http2Stream] = deque()  # streams with something to send, as far as they themselves go
         self._parts: list[bytes] = []  # of a frame that is not complete
         self._missing = 0
         self._data_of = 0  # a stream of whose DATA frame this is missing: large ones are not put together here
@@ -394,10 +394,10 @@ class Connection:
         """Whether a client may open a stream now."""
         return self.client and not self.leaving and not self.closed and len(self.streams) < self._streams_max
 
-    def open(self, head: bytes, receiver: Receiver, end: bool = False) -> Stream:
+    def open(self, head: bytes, receiver: Receiver, end: bool = False) -> Http2Stream:
         """Begin a request, see `request_block`."""
         assert self.has_room, "look at has_room before"
-        stream = self.streams[self._next_id] = Stream(self, self._next_id, receiver)
+        stream = self.streams[self._next_id] = Http2Stream(self, self._next_id, receiver)
         self._next_id += 2
         self.leaving = self._next_id > STREAM_MAX
         stream.send_head(head, end)
@@ -466,7 +466,7 @@ class Connection:
             block, kind, flags = block[size:], frames.CONTINUATION, 0
         self.put(frame(kind, flags | END_HEADERS, number, block))
 
-    def send_later(self, stream: Stream) -> None:
+    def send_later(self, stream: Http2Stream) -> None:
         if not stream.in_line:
             stream.in_line = True
             self._line.append(stream)
@@ -477,7 +477,7 @@ class Connection:
             self._woken = True
             self._on_outgoing()
 
-    def forget(self, stream: Stream) -> None:
+    def forget(self, stream: Http2Stream) -> None:
         was_full = len(self.streams) >= self._streams_max
         if self.streams.pop(stream.id, None) is not None:
             self._close_if_idle()
@@ -657,7 +657,7 @@ class Connection:
         else:
             self._take_head(stream, head)
 
-    def _take_head(self, stream: Stream, head: Head) -> None:
+    def _take_head(self, stream: Http2Stream, head: Head) -> None:
         try:
             stream.take_head(head, self._block_ends)
         except Exception:  # as with data
@@ -674,7 +674,7 @@ class Connection:
             self.count_control()
             self.put(number_frame(frames.RST_STREAM, number, ErrorCode.REFUSED_STREAM))
             return
-        stream = self.streams[number] = Stream(self, number, _NOBODY)
+        stream = self.streams[number] = Http2Stream(self, number, _NOBODY)
         self._take_head(stream, head)
 
     def _take_settings(self, flags: int, number: int, body: bytes) -> None:
@@ -708,7 +708,7 @@ class Connection:
         self.put(frame(frames.SETTINGS, ACK, 0))
         self.on_room()
 
-    def _take_credit(self, number: int, stream: Stream | None, size: int) -> None:
+    def _take_credit(self, number: int, stream: Http2Stream | None, size: int) -> None:
         if number == 0:
             self.window += size
             if not size or self.window > WINDOW_MAX:
@@ -721,7 +721,7 @@ class Connection:
         else:
             self._grant(stream, size)
 
-    def _grant(self, stream: Stream, size: int) -> None:
+    def _grant(self, stream: Http2Stream, size: int) -> None:
         if not stream.closed:
             stream.window += size
             if stream.buffered_bytes:

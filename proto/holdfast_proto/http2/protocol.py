@@ -8,7 +8,7 @@ import ssl
 from collections.abc import Callable
 from typing import cast
 
-from holdfast_proto.http2.connection import DEFAULT_SETTINGS, Connection, Settings, Stream
+from holdfast_proto.http2.connection import DEFAULT_SETTINGS, Connection, Http2Stream, Settings
 from holdfast_proto.http2.headers import Head
 
 ALPN = "h2"
@@ -23,7 +23,7 @@ class Http2Protocol(asyncio.Protocol):
 
     def __init__(
         self,
-        on_request: Callable[[Stream, Head, bool], None] | None = None,
+        on_request: Callable[[Http2Stream, Head, bool], None] | None = None,
         settings: Settings = DEFAULT_SETTINGS,
         *,
         keepalive_s: float = 0.0,

@@ -22,7 +22,7 @@ import grpc.aio
 
 from holdfast_proto import http2, text
 from holdfast_proto.framing import FRAME_BYTES_MAX
-from holdfast_proto.grpc_wire import Call, CallFailed, Code, begin_call
+from holdfast_proto.grpc_wire import CallFailed, Code, GrpcCall, start_call
 from holdfast_proto.http2 import Head, Http2Protocol, Settings
 
 HTTPS_PORT = 443
@@ -218,7 +218,7 @@ class ForkedChannel:
         self._calls.discard(call)
 
 
-class _Incoming(Call):
+class _Incoming(GrpcCall):
     """What the peer says. It may say more as that is read: a slow reader is not drowned, and holds up no other."""
 
     __slots__ = ("owner",)
@@ -357,7 +357,7 @@ class ForkedCall:
             protocol = await self._channel.with_room()
             wire = _Incoming(protocol, self)
             wire.on_message, wire.on_end = self._take, self._end
-            begin_call(protocol, self._path, self._channel.authority, self._channel.secure, self._fields, wire)
+            start_call(protocol, self._path, self._channel.authority, self._channel.secure, self._fields, wire)
             self._wire = wire
             self.tell()
             if isinstance(requests, AsyncIterable):

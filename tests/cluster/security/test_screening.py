@@ -18,7 +18,7 @@ from holdfast_cluster.security.tokens import Permission, Tokens
 from holdfast_cluster.ui.pages import Pages
 from holdfast_log.runtime.tls import Tls
 from holdfast_proto import admin_pb2_grpc, http2
-from holdfast_proto.grpc_wire import SETTINGS, Code, begin_call
+from holdfast_proto.grpc_wire import SETTINGS, Code, start_call
 from tests.cluster.ingress.raw_http import Held, connect, serving
 from tests.cluster.ingress.test_http2 import Client
 from tests.cluster.security.certificates import Authority
@@ -129,7 +129,7 @@ async def test_grpc_is_refused_before_its_first_message(tokens, monkeypatch, met
     protocol = await http2.connect("127.0.0.1", server.port, settings=SETTINGS)
     try:
         ended = asyncio.get_running_loop().create_future()
-        call = begin_call(protocol, f"/{method}", "test")
+        call = start_call(protocol, f"/{method}", "test")
         call.on_end = lambda code, _: ended.done() or ended.set_result(code)
         call.stream.send(b"\0" + LARGE.to_bytes(4, "big"))
         assert await asyncio.wait_for(ended, 10) is Code.UNAUTHENTICATED

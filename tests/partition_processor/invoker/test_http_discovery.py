@@ -18,7 +18,7 @@ from holdfast_partition_processor.endpoints.http_discovery import discover_http
 from holdfast_partition_processor.endpoints.http_endpoints import HttpEndpoints, Surroundings
 from holdfast_partition_processor.endpoints.http_uri import as_uri, normal_http_address
 from holdfast_partition_processor.model.command import HandlerType, HttpEndpoint, ServiceType
-from holdfast_proto.http2 import Head, Http2Protocol, Receiver, Stream, response_block
+from holdfast_proto.http2 import Head, Http2Protocol, Http2Stream, Receiver, response_block
 
 KIND = "application/vnd.restate.endpointmanifest.v4+json"
 
@@ -49,7 +49,7 @@ class Answering:
         )
         self.address = f"http://127.0.0.1:{self.server.sockets[0].getsockname()[1]}"
 
-    def _answer(self, stream: Stream, head: Head, ended: bool) -> None:
+    def _answer(self, stream: Http2Stream, head: Head, ended: bool) -> None:
         self.heads.append(head)
         stream.receiver = writer = Receiver() if not self.endless else Endless(stream)
         if self.silent:
@@ -67,7 +67,7 @@ class Answering:
 
 
 class Endless(Receiver):
-    def __init__(self, stream: Stream) -> None:
+    def __init__(self, stream: Http2Stream) -> None:
         self.stream = stream
 
     def on_writable(self) -> None:

@@ -36,7 +36,7 @@ from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import FRAME_BYTES_MAX, HEADER, REQUESTED_ACK, decode_frames, encode_frame
 from holdfast_proto.framing import MessageType as M
-from holdfast_proto.http2 import ErrorCode, Head, Http2Protocol, Receiver, Stream, StreamLost, response_block
+from holdfast_proto.http2 import ErrorCode, Head, Http2Protocol, Http2Stream, Receiver, StreamLost, response_block
 
 from .conftest import INPUT, NOW_MS, SETTINGS, RecordingHost, deployment
 from .conftest import Bench as SessionBench
@@ -49,7 +49,7 @@ V7 = b"application/vnd.restate.invocation.v7"
 class Request(Receiver):
     """An invocation as the endpoint sees it."""
 
-    def __init__(self, stream: Stream, head: Head, server: Server) -> None:
+    def __init__(self, stream: Http2Stream, head: Head, server: Server) -> None:
         self.stream = stream
         self.head = head
         self.server = server
@@ -125,7 +125,7 @@ class Server:
         return int(self.listener.sockets[0].getsockname()[1])
 
     def _connection(self) -> Http2Protocol:
-        def on_request(stream: Stream, head: Head, ended: bool) -> None:
+        def on_request(stream: Http2Stream, head: Head, ended: bool) -> None:
             request = Request(stream, head, self)
             request.protocol = made  # type: ignore[attr-defined]
             request.ended = ended

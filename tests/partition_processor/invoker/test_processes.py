@@ -22,7 +22,7 @@ from holdfast_partition_processor.endpoints.endpoint_address import (
 )
 from holdfast_partition_processor.endpoints.endpoint_session import SessionOptions
 from holdfast_partition_processor.endpoints.endpoint_sessions import EndpointSessions
-from holdfast_proto.session import Stream
+from holdfast_proto.session import SessionStream
 from tests.waiting import until
 
 from .fake_endpoint import Connection, FakeEndpoint, Seen
@@ -34,10 +34,10 @@ HOSTS = ("127.0.0.1", "127.0.0.2", "127.0.0.3")
 class User:
     """Holds a stream open until it is told to let go."""
 
-    stream: Stream | None = None
+    stream: SessionStream | None = None
     lost_by: str = ""
 
-    def opened(self, stream: Stream) -> None:
+    def opened(self, stream: SessionStream) -> None:
         self.stream = stream
         stream.send(b"")
 

@@ -26,7 +26,7 @@ from google.protobuf import json_format
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import REQUESTED_ACK, encode_frame, is_command, is_notification, split_frames
 from holdfast_proto.framing import MessageType as M
-from holdfast_proto.http2 import Head, Http2Protocol, Receiver, Stream, StreamLost, response_block
+from holdfast_proto.http2 import Head, Http2Protocol, Http2Stream, Receiver, StreamLost, response_block
 
 MODES = {"b": "BIDI_STREAM", "r": "REQUEST_RESPONSE"}
 PLACES = [f"{version}{mode}" for version in (5, 6, 7) for mode in MODES]
@@ -49,7 +49,7 @@ def manifest(place: str) -> dict[str, Any]:
 
 
 class Attempt(Receiver):
-    def __init__(self, stream: Stream, head: Head, ended: bool) -> None:
+    def __init__(self, stream: Http2Stream, head: Head, ended: bool) -> None:
         self.stream, self.head, self.ended = stream, head, ended
         self.body, self.begun, self.lost = b"", False, False
         self.news = asyncio.Event()
@@ -192,7 +192,7 @@ class ScriptedEndpoint:
         self._loop, ready = asyncio.new_event_loop(), threading.Event()
 
         async def listen() -> None:
-            def begin(stream: Stream, head: Head, ended: bool) -> None:
+            def begin(stream: Http2Stream, head: Head, ended: bool) -> None:
                 stream.receiver = Attempt(stream, head, ended)
 
             server = await self._loop.create_server(lambda: Http2Protocol(begin), "127.0.0.1", 0)

@@ -10,7 +10,7 @@ What its user has to do:
 1. Hand all that comes to `receive`, send all that `take` gives, and close the transport when `closed` is true and
    `take` gave its last.
 2. Set `writable` to what the transport says: while it is false nothing of any body is added to what is to be sent.
-3. Call `Http2Stream.consumed` for the bytes of a body as they are dealt with. Until then the peer may send no more than the
+3. Call `Http2Stream.consumed` for the bytes of a body once processed. Until then the peer may send no more than the
    stream's window. (The window of the connection as a whole opens by itself: no stream can hold up the others.)
 
 A peer that breaks a rule never raises anything here: its stream is reset, or the connection says why and is closed, and

@@ -80,7 +80,7 @@ def test_a_package_imports_only_those_below_it():
 
 def test_only_programs_beside_the_nodes_are_made_with_the_sdk():
     users = {m.title for m in modules() if m.package == "holdfast_cluster" and "holdfast" in map(top, imports(m.path))}
-    assert {title for title in users if not title.startswith(CLIENTS)} == {"holdfast_cluster.cli.source_process"}
+    assert {title for title in users if not title.startswith(CLIENTS)} == {"holdfast_cluster.cli.sources.readers"}
 
 
 @pytest.mark.parametrize("package", FOLDERS)

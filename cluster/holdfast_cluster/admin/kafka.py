@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 
 from holdfast_cluster.admin.command_reply import ask
 from holdfast_cluster.routing.admin_error import InvalidRequest, NotFound, Refused
-from holdfast_cluster.sources.subscription import COMMANDS, Subscription, cluster_of, subscription_of
+from holdfast_cluster.sources.kafka.subscription import COMMANDS, Subscription, cluster_of, subscription_of
 from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION

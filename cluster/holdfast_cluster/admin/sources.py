@@ -16,7 +16,7 @@ import msgspec
 
 from holdfast_cluster.admin.command_reply import ask
 from holdfast_cluster.routing.admin_error import InvalidRequest, NotFound, Refused
-from holdfast_cluster.sources.subscription import subscription_of
+from holdfast_cluster.sources.kafka.subscription import subscription_of
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
 from holdfast_partition_processor.model import tables as t

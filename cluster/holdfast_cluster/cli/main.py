@@ -12,43 +12,48 @@ import sys
 import traceback
 from difflib import get_close_matches
 from importlib import import_module
-from typing import Any
+from typing import Any, NamedTuple
 
 import click
 
-from holdfast_cluster.cli.failure import AS_JSON, USAGE, CommandFailed
-from holdfast_cluster.cli.options import refuse_empty_values
+from holdfast_cluster.cli.common.failure import AS_JSON, USAGE, CommandFailed
+from holdfast_cluster.cli.common.options import refuse_empty_values
 
-COMMANDS: dict[str, str] = {
-    "dev": "Run a node and your app for development; reloads on change.",
-    "server": "Run a node.",
-    "call": "Call a handler and wait for its result.",
-    "send": "Start an invocation without waiting for its result.",
-    "invocations": "List, inspect, pause, resume, restart and end invocations.",
-    "schedules": "Run handlers on a schedule: a cron expression or an interval.",
-    "limits": "Manage concurrency and rate limits.",
-    "services": "List, describe and configure services.",
-    "deployments": "Register, list, describe, move and remove deployments.",
-    "state": "Read and edit the state of virtual objects and workflows.",
-    "sql": "Query the cluster with SQL.",
-    "awakeables": "Complete awakeables that handlers wait for.",
-    "kafka": "Start an invocation for each Kafka record.",
-    "outbox": "Start an invocation for each outbox row in an app's database.",
-    "sources": "Show the Kafka subscriptions and outbox tables that feed the cluster.",
-    "log": "Append to and read public logs.",
-    "status": "Show the node and its partitions.",
-    "cluster": "Inspect and change the cluster; run one on this machine.",
-    "nodes": "List the nodes of the cluster.",
-    "partitions": "List the partitions, their leaders and replicas.",
-    "top": "Watch nodes and partitions, the busiest first.",
-    "config": "List the settings of a node.",
-    "token": "Create a token for a client or an operator.",
-    "identity": "Create the key that signs requests to HTTP endpoints.",
-    "simulate": "Run nodes in a simulated world of faults.",
+
+class Entry(NamedTuple):
+    module: str
+    """The module under `holdfast_cluster.cli` that defines the command."""
+    summary: str
+    """The command's line in ``holdfast --help``."""
+
+
+COMMANDS = {
+    "dev": Entry("dev.commands", "Run a node and your app for development; reloads on change."),
+    "server": Entry("node.server", "Run a node."),
+    "call": Entry("invocations.call", "Call a handler and wait for its result."),
+    "send": Entry("invocations.call", "Start an invocation without waiting for its result."),
+    "invocations": Entry("invocations.commands", "List, inspect, pause, resume, restart and end invocations."),
+    "schedules": Entry("invocations.schedules", "Run handlers on a schedule: a cron expression or an interval."),
+    "limits": Entry("services.limits", "Manage concurrency and rate limits."),
+    "services": Entry("services.commands", "List, describe and configure services."),
+    "deployments": Entry("services.deployments", "Register, list, describe, move and remove deployments."),
+    "state": Entry("data.state", "Read and edit the state of virtual objects and workflows."),
+    "sql": Entry("data.sql", "Query the cluster with SQL."),
+    "awakeables": Entry("invocations.awakeables", "Complete awakeables that handlers wait for."),
+    "kafka": Entry("sources.readers", "Start an invocation for each Kafka record."),
+    "outbox": Entry("sources.readers", "Start an invocation for each outbox row in an app's database."),
+    "sources": Entry("sources.status", "Show the Kafka subscriptions and outbox tables that feed the cluster."),
+    "log": Entry("data.log", "Append to and read public logs."),
+    "status": Entry("cluster.status", "Show the node and its partitions."),
+    "cluster": Entry("cluster.commands", "Inspect and change the cluster; run one on this machine."),
+    "nodes": Entry("cluster.nodes", "List the nodes of the cluster."),
+    "partitions": Entry("cluster.nodes", "List the partitions, their leaders and replicas."),
+    "top": Entry("cluster.top", "Watch nodes and partitions, the busiest first."),
+    "config": Entry("node.config", "List the settings of a node."),
+    "token": Entry("node.token", "Create a token for a client or an operator."),
+    "identity": Entry("node.identity", "Create the key that signs requests to HTTP endpoints."),
+    "simulate": Entry("dev.simulate", "Run nodes in a simulated world of faults."),
 }
-
-HOMES = {"send": "call", "partitions": "nodes", "kafka": "source_process", "outbox": "source_process"}
-"""The modules of those that don't have one of their own."""
 
 WITH_A_LOG = ("server", "simulate", "kafka", "outbox")
 """What they did not expect belongs there with its traceback. Others speak to somebody who has typed something."""
@@ -72,14 +77,14 @@ class LazyCommands(click.Group):
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         if cmd_name not in COMMANDS:
             return None
-        command = getattr(import_module(f"holdfast_cluster.cli.{HOMES.get(cmd_name, cmd_name)}"), cmd_name)
+        command = getattr(import_module(f"holdfast_cluster.cli.{COMMANDS[cmd_name].module}"), cmd_name)
         assert isinstance(command, click.Command), cmd_name
         refuse_empty_values(command)
         return command
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         with formatter.section("Commands"):
-            formatter.write_dl(list(COMMANDS.items()))
+            formatter.write_dl([(name, entry.summary) for name, entry in COMMANDS.items()])
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         ctx.meta[AS_JSON] = "--json" in args

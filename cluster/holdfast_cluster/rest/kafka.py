@@ -14,7 +14,7 @@ import msgspec
 
 from holdfast_cluster.rest.routes import Call, Permission, Reply, Routes, pb
 from holdfast_cluster.routing.admin_error import InvalidRequest, NotFound
-from holdfast_cluster.sources.subscription import properties_of
+from holdfast_cluster.sources.kafka.subscription import properties_of
 from holdfast_cluster.sql.rows import time_text
 from holdfast_proto.identifiers import new_subscription_id
 from holdfast_proto.text import Unreadable

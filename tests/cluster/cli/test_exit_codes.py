@@ -14,8 +14,8 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from holdfast_cluster.cli import token as token_module
 from holdfast_cluster.cli.main import COMMANDS, cli
+from holdfast_cluster.cli.node import token as token_module
 from tests.cluster.real_node import RealNode
 from tests.waiting import eventually
 

@@ -11,7 +11,7 @@ import pytest
 from click.testing import CliRunner
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
-from holdfast_cluster.cli.identity import identity
+from holdfast_cluster.cli.node.identity import identity
 from holdfast_partition_processor.endpoints.request_identity import (
     SIGNED_AGAIN_SECONDS,
     IdentityError,

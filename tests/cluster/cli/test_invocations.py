@@ -59,7 +59,7 @@ def test_the_list_as_json_says_whether_there_are_more(real: RealNode, key: str) 
 
 
 def test_more_than_a_page_is_listed(real: RealNode, key: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("holdfast_cluster.cli.selection.PAGE", 3)
+    monkeypatch.setattr("holdfast_cluster.cli.common.selection.PAGE", 3)
     ids = {real.done("send", f"counter/{key}/add", "1") for _ in range(10)}
     document = real.json("invocations", "list", "--key", key, "--limit", "100")
     assert {item["id"] for item in document["invocations"]} == ids

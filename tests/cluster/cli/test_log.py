@@ -32,8 +32,8 @@ def test_records_are_appended_and_read_back(real: RealNode, tail: int) -> None:
 
 
 def test_lines_of_stdin_are_records(real: RealNode, tail: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("holdfast_cluster.cli.log.BATCH_RECORDS", 7)
-    monkeypatch.setattr("holdfast_cluster.cli.log.READ_BYTES", 100)
+    monkeypatch.setattr("holdfast_cluster.cli.data.log.BATCH_RECORDS", 7)
+    monkeypatch.setattr("holdfast_cluster.cli.data.log.READ_BYTES", 100)
     lines = [f"line {number}" for number in range(100)] + ["", "the last has no end"]
     assert real.done("log", "append", input="\n".join(lines)) == f"appended 102 at offsets {tail} to {tail + 101}"
     shown = real.cli("log", "read", "--from", str(tail)).out

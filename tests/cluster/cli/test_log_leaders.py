@@ -71,7 +71,7 @@ def test_the_named_node_is_asked_again_when_the_leader_is_gone(follower: str) ->
 
 
 def test_who_appends_lines_is_told_how_to_go_on(follower: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("holdfast_cluster.cli.log.BATCH_RECORDS", 1)
+    monkeypatch.setattr("holdfast_cluster.cli.data.log.BATCH_RECORDS", 1)
     told = CliRunner().invoke(cli, ["log", "append", "--address", follower], input="a\nb\nc\nd\n")
     assert told.exit_code == 1
     assert "appended before: 3; the same command with --producer " in told.stderr

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from holdfast_cluster.cli.config import load_config
-from holdfast_cluster.cli.failure import CommandFailed
+from holdfast_cluster.cli.common.failure import CommandFailed
+from holdfast_cluster.cli.node.config import load_config
 
 
 @pytest.fixture(autouse=True)

@@ -12,13 +12,13 @@ import pytest
 from click.testing import CliRunner
 
 from holdfast_cluster.admin.documents import document_of, value_of
-from holdfast_cluster.cli import output
-from holdfast_cluster.cli.durations import span_words
-from holdfast_cluster.cli.failure import CommandFailed
-from holdfast_cluster.cli.options import connected
-from holdfast_cluster.cli.output import Progress, advice, one_line, print_fields, print_table
-from holdfast_cluster.cli.services import payload_words
-from holdfast_cluster.cli.top import LiveCluster
+from holdfast_cluster.cli.cluster.top import LiveCluster
+from holdfast_cluster.cli.common import output
+from holdfast_cluster.cli.common.durations import span_words
+from holdfast_cluster.cli.common.failure import CommandFailed
+from holdfast_cluster.cli.common.options import connected
+from holdfast_cluster.cli.common.output import Progress, advice, one_line, print_fields, print_table
+from holdfast_cluster.cli.services.commands import payload_words
 from holdfast_cluster.metrics.problem_messages import trouble_words
 from holdfast_proto import admin_pb2
 from holdfast_proto import endpoint_pb2 as ep

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from holdfast_cluster.cli.sample_call import DEPTH_MAX, curl_line, sample_call, sample_of
+from holdfast_cluster.cli.dev.sample_call import DEPTH_MAX, curl_line, sample_call, sample_of
 from holdfast_partition_processor.model.command import (
     Handler,
     HandlerOptions,

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 import watchfiles
 
-from holdfast_cluster.cli import source_watch
-from holdfast_cluster.cli.source_watch import source_directories, watch
+from holdfast_cluster.cli.dev import file_watcher as source_watch
+from holdfast_cluster.cli.dev.file_watcher import source_directories, watch
 
 
 @asynccontextmanager

@@ -57,7 +57,7 @@ def test_a_list_that_is_cut_says_so(real: RealNode, key: str) -> None:
 
 
 def test_more_than_a_page_is_shown(real: RealNode, key: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("holdfast_cluster.cli.state.PAGE", 3)
+    monkeypatch.setattr("holdfast_cluster.cli.data.state.PAGE", 3)
     names = [f"name-{number}" for number in range(8)]
     for name in names:
         real.done("state", "set", "counter", key, name, "1")

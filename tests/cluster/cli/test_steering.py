@@ -11,8 +11,8 @@ import pytest
 from click.testing import CliRunner
 
 from holdfast_cluster.admin import admin_leaders
+from holdfast_cluster.cli.invocations.bulk_actions import AT_ONCE
 from holdfast_cluster.cli.main import cli
-from holdfast_cluster.cli.steering import AT_ONCE
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import admin_pb2_grpc
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from holdfast_cluster.cli.waiting import place_of
+from holdfast_cluster.cli.common.waiting import place_of
 from tests.cluster.real_node import RealNode
 from tests.waiting import eventually
 

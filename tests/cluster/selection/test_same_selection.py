@@ -66,7 +66,7 @@ def listed_by_grpc(site, request):
 
 @pytest.mark.parametrize("query", FILTERS)
 def test_all_interfaces_select_the_same_invocations(site, labels, query, monkeypatch):
-    monkeypatch.setattr("holdfast_cluster.cli.selection.PAGE", 7)
+    monkeypatch.setattr("holdfast_cluster.cli.common.selection.PAGE", 7)
     parameters, expected = parameters_of(site, query), selected_by(labels, query)
     options = options_of(parameters)
 

@@ -12,10 +12,10 @@ pytest.importorskip("confluent_kafka", reason="make install brings it")
 from holdfast._client.credentials import Credentials
 from holdfast_cluster.metrics import catalog as m
 from holdfast_cluster.metrics.catalog import Reading
-from holdfast_cluster.sources import kafka
-from holdfast_cluster.sources.cluster import ClusterClient
-from holdfast_cluster.sources.program import Subscriptions
-from holdfast_cluster.sources.subscription import Plan, subscription_of, with_variables
+from holdfast_cluster.sources.cluster_client import ClusterClient
+from holdfast_cluster.sources.kafka import reader as kafka
+from holdfast_cluster.sources.kafka.subscription import Plan, subscription_of, with_variables
+from holdfast_cluster.sources.process import Subscriptions
 
 
 async def test_a_trouble_that_lasts_is_told_of_once(

@@ -10,8 +10,8 @@ import pytest
 
 pytest.importorskip("confluent_kafka", reason="make install brings it")
 from holdfast_cluster.sources.feed import Trouble
-from holdfast_cluster.sources.kafka_group import GroupMember
-from holdfast_cluster.sources.subscription import subscription_of
+from holdfast_cluster.sources.kafka.group import GroupMember
+from holdfast_cluster.sources.kafka.subscription import subscription_of
 from holdfast_proto.text import Unreadable
 
 

@@ -13,10 +13,11 @@ from confluent_kafka import KafkaError, Producer
 from holdfast.ingress_errors import IngressError
 from holdfast_cluster.admin.kafka_bookmarks import BookmarkStore
 from holdfast_cluster.metrics import catalog as m
-from holdfast_cluster.sources import kafka, kafka_group
-from holdfast_cluster.sources.kafka import TopicReader
-from holdfast_cluster.sources.kafka_start import is_bound
-from holdfast_cluster.sources.subscription import subscription_of
+from holdfast_cluster.sources.kafka import group as kafka_group
+from holdfast_cluster.sources.kafka import reader as kafka
+from holdfast_cluster.sources.kafka.reader import TopicReader
+from holdfast_cluster.sources.kafka.start_offset import is_bound
+from holdfast_cluster.sources.kafka.subscription import subscription_of
 from tests.cluster.admin.conftest import MemoryNode
 from tests.cluster.sources.kafka_mock import FETCH, LIST_OFFSETS, OFFSET_COMMIT, OFFSET_FETCH, TOPIC, MockKafka
 

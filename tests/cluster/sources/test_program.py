@@ -8,8 +8,8 @@ import sys
 
 HANGS = """
 import asyncio, logging, threading
-from holdfast_cluster.sources import program
-from holdfast_cluster.sources.thread import Thread
+from holdfast_cluster.sources import process as program
+from holdfast_cluster.sources.worker_thread import Thread
 
 class Source:
     async def run(self):

@@ -1,0 +1,52 @@
+"""``holdfast nodes`` and ``holdfast partitions``"""
+
+from __future__ import annotations
+
+import click
+
+from holdfast_cluster.admin.documents import document_of
+from holdfast_cluster.cli.cluster.tables import NODE_COLUMNS, PARTITION_COLUMNS, node_row, partition_row
+from holdfast_cluster.cli.common.connection import connect
+from holdfast_cluster.cli.common.options import connected
+from holdfast_cluster.cli.common.output import print_json, print_table
+
+_list = click.argument("verb", type=click.Choice(["list"]), required=False, expose_value=False)
+"""All other nouns are listed with it."""
+
+
+@click.command()
+@_list
+@connected
+def nodes(address: str, as_json: bool) -> None:
+    """List the nodes of the cluster.
+
+    \b
+    Examples:
+      holdfast nodes
+      holdfast nodes --json --address 10.0.0.2:8081
+    """
+    with connect(address) as node:
+        found = node.cluster_status().nodes
+    if as_json:
+        print_json([document_of(each) for each in found])
+    else:
+        print_table(NODE_COLUMNS, [node_row(each) for each in found], empty="no node has announced itself yet")
+
+
+@click.command()
+@_list
+@connected
+def partitions(address: str, as_json: bool) -> None:
+    """List the partitions of the cluster, with their leaders and replicas.
+
+    \b
+    Examples:
+      holdfast partitions
+      holdfast partitions --json --address 10.0.0.2:8081
+    """
+    with connect(address) as node:
+        found = node.cluster_status().partitions
+    if as_json:
+        print_json([document_of(each) for each in found])
+    else:
+        print_table(PARTITION_COLUMNS, [partition_row(each) for each in found], empty="no partitions")

@@ -1,0 +1,71 @@
+"""``holdfast status``"""
+
+from __future__ import annotations
+
+import click
+
+from holdfast_cluster.admin.documents import document_of
+from holdfast_cluster.cli.common.connection import connect
+from holdfast_cluster.cli.common.durations import now_ms, span_words
+from holdfast_cluster.cli.common.options import connected
+from holdfast_cluster.cli.common.output import advice, print_fields, print_json, print_table, printable
+
+
+@click.command()
+@connected
+def status(address: str, as_json: bool) -> None:
+    """Show the node and its partitions.
+
+    "Not applied" counts log entries that are committed but not yet in the tables, "not in checkpoint" those that would
+    be applied again after a restart. Below that is what needs attention in the whole cluster: silent nodes, partitions
+    without a leader, invocations that are paused or keep failing, endpoints that don't respond, failing schedules, and
+    sources that make no progress. Exit code 4 when the node does not respond.
+
+    \b
+    Example:
+      holdfast status --address 127.0.0.1:8081
+    """
+    from holdfast_cluster.metrics.problem_messages import remedy, trouble_words
+    from holdfast_proto import admin_pb2
+
+    with connect(address) as node:
+        answer = node.ask(node.admin.GetStatus, admin_pb2.GetStatusRequest(with_findings=True))
+    if as_json:
+        print_json(document_of(answer))
+        return
+    print_fields(
+        [
+            ("node", f"{answer.node} of cluster {answer.cluster}"),
+            ("version", answer.version),
+            ("up", span_words(now_ms() - answer.started_at_ms) if answer.started_at_ms else ""),
+        ]
+    )
+    print_table(
+        ["partition>", "role", "term>", "log ends at>", "not applied>", "not in checkpoint>", "running>"],
+        [_row(partition) for partition in answer.partitions],
+        empty="this node has no partitions",
+    )
+    if answer.findings or answer.troubles:
+        click.echo("\nneeds attention:")
+    for finding in answer.findings:
+        click.echo(printable(f"  {advice(finding.message)}"))
+    if answer.findings:
+        click.echo(f"    → {advice('`holdfast cluster status` shows all nodes')}")
+    for trouble in answer.troubles:
+        click.echo(printable(f"  {trouble_words(trouble)}"))
+        click.echo(printable(f"    → {advice(remedy(trouble))}"))
+
+
+def _row(partition: object) -> list[str]:
+    from holdfast_proto import admin_pb2
+
+    assert isinstance(partition, admin_pb2.PartitionStatus)
+    numbers = (
+        partition.term,
+        partition.last_index,
+        partition.commit_index - partition.applied_index,
+        partition.applied_index - partition.durable_index,
+        partition.running_invocations,
+    )
+    role = "leader" if partition.leader else "follower"
+    return [str(partition.partition), role, *(f"{number:,}" for number in numbers)]

@@ -1,0 +1,129 @@
+"""``holdfast top``"""
+
+from __future__ import annotations
+
+import itertools
+import json
+import re
+import sys
+import time
+from collections.abc import Sequence
+from types import TracebackType
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from holdfast_cluster.admin.documents import document_of
+from holdfast_cluster.cli.cluster.tables import (
+    NODE_COLUMNS,
+    PARTITION_COLUMNS,
+    finding_lines,
+    node_row,
+    partition_row,
+    summary,
+)
+from holdfast_cluster.cli.common.connection import connect
+from holdfast_cluster.cli.common.durations import DurationType
+from holdfast_cluster.cli.common.options import connected
+from holdfast_cluster.cli.common.output import table_of
+
+if TYPE_CHECKING:
+    from holdfast_proto import admin_pb2 as pb
+
+
+@click.command()
+@connected
+@click.option("--every", type=DurationType(), default="1s", show_default=True, help="Refresh interval.")
+@click.option("--count", type=click.IntRange(min=1), help="Stop after this many refreshes.")
+def top(address: str, as_json: bool, every: float, count: int | None) -> None:
+    """Watch nodes and partitions, the busiest first, until Ctrl-C.
+
+    With --json, each refresh prints the state as one line of JSON.
+
+    \b
+    Examples:
+      holdfast top
+      holdfast top --every 5s --json
+    """
+    with connect(address) as node, LiveCluster(full_screen=True) as live:
+        for look in itertools.count(1):
+            status = node.cluster_status()
+            if as_json:
+                click.echo(json.dumps(document_of(status), ensure_ascii=False))
+            else:
+                live.show(status)
+            if look == count:
+                break
+            time.sleep(every)
+
+
+PARTITIONS_SHOWN_MAX = 24
+SPAN = re.compile(r" (for|in)( \d+ ?(s|m|h|d|minutes)\b)+")
+"""What changes in a line without being news."""
+
+
+class Rates:
+    """Entries per second and partition, between two looks."""
+
+    def __init__(self) -> None:
+        self._seen: dict[int, tuple[float, int]] = {}
+
+    def of(self, partition: pb.Partition) -> float:
+        now = time.monotonic()
+        before, last_index = self._seen.get(partition.partition, (now, partition.last_index))
+        if partition.leader:
+            self._seen[partition.partition] = (now, partition.last_index)
+        return max(0, partition.last_index - last_index) / (now - before) if now > before else 0.0
+
+
+class LiveCluster:
+    def __init__(self, *, full_screen: bool) -> None:
+        self._live: Any = None
+        self._full_screen = full_screen
+        self._rates = Rates()
+        self._said: list[str] = []
+
+    def __enter__(self) -> LiveCluster:
+        if sys.stdout.isatty():
+            from rich.live import Live
+
+            self._live = Live(screen=self._full_screen, auto_refresh=False, vertical_overflow="crop")
+            self._live.__enter__()
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if self._live is not None:
+            self._live.__exit__(kind, error, trace)
+
+    def show(self, status: pb.ClusterStatus | None, above: Sequence[str] = ()) -> None:
+        """``above``: lines of whoever shows it. No status: no node answers."""
+        lines = [*above, *([summary(status), *finding_lines(status)] if status else ["no node answers yet"])]
+        if self._live is None:
+            for line in lines:
+                if SPAN.sub("", line) not in self._said:
+                    click.echo(line)
+            self._said = [SPAN.sub("", line) for line in lines]
+        else:
+            self._live.update(self._drawing(status, lines), refresh=True)
+
+    def _drawing(self, status: pb.ClusterStatus | None, lines: Sequence[str]) -> Any:
+        from rich.console import Group
+        from rich.text import Text
+
+        if status is None:
+            return Group(*(Text(line) for line in lines))
+        rates = {partition.partition: self._rates.of(partition) for partition in status.partitions}
+        rows = [
+            [*partition_row(partition)[:-1], f"{rates[partition.partition]:,.0f}"]
+            for partition in sorted(status.partitions, key=lambda each: (-rates[each.partition], each.partition))
+        ]
+        columns = [*PARTITION_COLUMNS[:-1], "entries/s>"]  # what goes on is among the findings
+        return Group(
+            *(Text(line) for line in lines),
+            Text(),
+            table_of(NODE_COLUMNS, [node_row(node) for node in status.nodes]),
+            Text(),
+            table_of(columns, rows[:PARTITIONS_SHOWN_MAX]),
+        )

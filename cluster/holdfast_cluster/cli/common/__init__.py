@@ -1,0 +1,1 @@
+"""Code that the commands share: options, the connection to a node, output and errors."""

@@ -1,0 +1,141 @@
+"""Options that many commands share."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+import click
+
+from holdfast_cluster.cli.common.durations import DurationType
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+DEFAULT_ADDRESS = "127.0.0.1:8081"
+CA, TOKEN_FILE = "HOLDFAST_CA", "HOLDFAST_TOKEN_FILE"
+"""Environment variables, and where `connect` finds what the options say."""
+DRY_RUN = "dry run"
+
+
+class _NotEmpty(click.ParamType):  # type: ignore[type-arg]  # generic since click 8.2 only
+    """Refuses an empty value, and leaves any other to the parameter's own type."""
+
+    def __init__(self, inner: click.ParamType) -> None:  # type: ignore[type-arg]
+        self.name = inner.name
+        self._inner = inner
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        if value == "":
+            self.fail("it is empty; give it a value, or leave it out", param, ctx)
+        return self._inner.convert(value, param, ctx)
+
+
+MAY_BE_EMPTY = click.types.StringParamType()
+"""The type of a parameter whose empty value has a meaning, such as a request without a body."""
+
+
+def refuse_empty_values(command: click.Command) -> None:
+    """Make an empty value an error in each parameter of a command and its subcommands, unless it is `MAY_BE_EMPTY`.
+
+    An empty value usually comes from an unset shell variable, and must not be taken for an absent option. Types other
+    than text and paths refuse it by themselves."""
+    for parameter in command.params:
+        if parameter.type is click.STRING or isinstance(parameter.type, click.Path):
+            parameter.type = _NotEmpty(parameter.type)
+    for subcommand in command.commands.values() if isinstance(command, click.Group) else ():
+        refuse_empty_values(subcommand)
+
+
+def connected(function: F) -> F:
+    """As `addressed`, and ``--json``, passed on as ``as_json``."""
+    return _address(click.option("--json", "as_json", is_flag=True, help="Print one JSON document.")(_trust(function)))
+
+
+def addressed(function: F) -> F:
+    """``--address``, passed on as ``address``; `connect` finds ``--ca`` and ``--token-file`` by itself."""
+    return _address(_trust(function))
+
+
+def _trust(function: F) -> F:
+    for name, variable, help in (
+        ("ca", CA, "Use TLS; a PEM file with the CA of the node's certificate, or 'system'"),
+        ("token-file", TOKEN_FILE, "A file with a token; HOLDFAST_TOKEN is the token itself"),
+    ):
+        function = click.option(
+            f"--{name}", variable, envvar=variable, metavar="FILE", expose_value=False, callback=_remember,
+            help=f"{help} [env {variable}].",
+        )(function)  # fmt: skip
+    return function
+
+
+def _address(function: F) -> F:
+    return click.option(
+        "--address",
+        envvar="HOLDFAST_ADDRESS",
+        default=DEFAULT_ADDRESS,
+        show_default=True,
+        metavar="HOST:PORT",
+        help="gRPC address of the node [env HOLDFAST_ADDRESS].",
+    )(function)
+
+
+def _remember(context: click.Context, option: click.Parameter, value: str | None) -> None:
+    assert option.name is not None
+    context.meta[option.name] = value
+
+
+def confirmed(function: F) -> F:
+    return click.option("--yes", "-y", is_flag=True, help="Don't ask for confirmation.")(function)
+
+
+def previewed(function: F) -> F:
+    """Whether it was given stands in the context: see `is_preview`."""
+    return click.option(
+        "--dry-run", is_flag=True, expose_value=False, callback=_keep, help="Only show what it would do."
+    )(function)
+
+
+def is_preview() -> bool:
+    return bool(click.get_current_context().meta.get(DRY_RUN))
+
+
+def _keep(context: click.Context, option: click.Parameter, value: bool) -> None:
+    context.meta[DRY_RUN] = value
+
+
+def idempotent(function: F) -> F:
+    """What a request may carry: ``headers`` (pairs), ``idempotency_key``, ``raw``."""
+    function = click.option("--raw", is_flag=True, help="Send BODY as it is, it need not be JSON.")(function)
+    function = click.option(
+        "--header", "-H", "headers", multiple=True, metavar="NAME=VALUE", help="A header for the handler; repeatable."
+    )(function)
+    return click.option(
+        "--idempotency-key", metavar="TEXT", help="Repeating a key returns the same result, without another run."
+    )(function)
+
+
+def timeout_option(help: str, default: str | None = None) -> Callable[[F], F]:
+    return click.option("--timeout", "timeout_s", type=DurationType(), default=default, help=help)
+
+
+def node_settings(function: F) -> F:
+    """What `server` and `dev` know of a node's configuration: ``config_file``, ``port_base``, ``log_level`` and
+    ``settings``."""
+    options = [
+        click.option("--config", "-c", "config_file", metavar="FILE", help="A TOML file with settings."),
+        click.option(
+            "--port-base",
+            type=int,
+            metavar="N",
+            help="Listen on N (HTTP), N+1 (gRPC) and N+2 (admin); 0: any free ports.",
+        ),
+        click.option(
+            "--log-level",
+            type=click.Choice(("debug", "info", "warning", "error"), case_sensitive=False),
+            help="Minimum level to log.",
+        ),
+        click.option("--set", "settings", multiple=True, metavar="SECTION.NAME=VALUE", help="Any setting; repeatable."),
+    ]
+    for option in reversed(options):
+        function = option(function)
+    return function

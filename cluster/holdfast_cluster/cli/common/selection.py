@@ -1,0 +1,178 @@
+"""The filter options of the `holdfast invocations` commands, and the query that finds the matching invocations.
+
+In every command, the filter's SQL condition decides which invocations match: `newest` finds the first few, and
+`matching_ids` finds all.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import click
+
+from holdfast_cluster.admin.documents import enum_name
+from holdfast_cluster.admin.invocation_filter import STATUSES, InvalidFilter, InvocationFilter
+from holdfast_cluster.cli.common.connection import Connection
+from holdfast_cluster.cli.common.durations import DurationType, now_ms
+from holdfast_cluster.cli.common.failure import NOT_FOUND, UNAVAILABLE, USAGE, CommandFailed
+
+if TYPE_CHECKING:
+    from holdfast_proto import admin_pb2
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+PAGE = 1_000
+"""Invocations that are fetched in one request."""
+ROWS_MAX = 100_000
+"""The most rows that a query can return."""
+
+_OPTIONS: dict[str, dict[str, Any]] = {
+    "service": {"metavar": "NAME", "help": "Only those of this service."},
+    "handler": {"metavar": "NAME", "help": "Only those of this handler."},
+    "key": {"metavar": "TEXT", "help": "Only those of this key; in a scope only with --scope."},
+    "scope": {"metavar": "NAME", "help": "Only those in this scope."},
+    "status": {"type": click.Choice(STATUSES, case_sensitive=False), "help": "Repeatable."},
+    "attribute": {"metavar": "NAME=VALUE", "help": "By attribute; repeatable."},
+    "deployment": {"metavar": "ID", "help": "Only those pinned to this deployment."},
+    "since": {"type": DurationType(), "help": "Only those started within this time, like 10m."},
+    "until": {"type": DurationType(), "help": "Only those started longer ago than this, like 1d."},
+    "where": {"metavar": "SQL", "help": "Only those matching this SQL condition on sys_invocation."},
+}
+
+
+def filtered(function: F) -> F:
+    """Add the filter options. Each collects all of its values, so that a repeated option is not silently dropped."""
+    for name, settings in reversed(_OPTIONS.items()):
+        function = click.option(f"--{name}", f"filter_{name}", multiple=True, **settings)(function)
+    return function
+
+
+def filter_of(options: Mapping[str, Any]) -> InvocationFilter:
+    """Return the filter that the options of `filtered` describe. Raises CommandFailed."""
+    parameters = [
+        (name, value if isinstance(value, str) else f"{round(value * 1000)}ms")
+        for name in _OPTIONS
+        for value in options[f"filter_{name}"]
+    ]
+    try:
+        return InvocationFilter.parse(parameters, now_ms())
+    except InvalidFilter as error:
+        raise CommandFailed(str(error), USAGE) from None
+
+
+def matching_ids(node: Connection, selection: InvocationFilter) -> Iterator[str]:
+    """Yield the ids of all matching invocations. Raises CommandFailed, also if a partition does not answer.
+
+    One query is limited in rows and time, and a backlog is not. So the node lists candidates a page at a time, and a
+    query applies the filter to each page. ListInvocations can't narrow by an SQL condition, so that takes one query."""
+    if selection.where:
+        yield from _query_ids(node, selection)
+        return
+    request = _candidates(selection)
+    while True:
+        page = node.ask(node.admin.ListInvocations, request)
+        if page.invocations:
+            yield from _query_ids(node, replace(selection, ids=tuple(item.id for item in page.invocations)))
+        if not page.next_page_token:
+            return
+        request.page_token = page.next_page_token
+
+
+def check_names(node: Connection, selection: InvocationFilter) -> None:
+    """Explain an empty selection: raise CommandFailed if it names a service, handler or deployment that does not exist.
+
+    One that was removed exists for as long as an invocation has it."""
+    from holdfast_proto import admin_pb2
+
+    def is_unused(names: InvocationFilter) -> bool:
+        return not node.query(f"SELECT id FROM sys_invocation{names.where_clause()} LIMIT 1")[1]
+
+    service, handler, deployment = selection.service, selection.handler, selection.deployment
+    if service is not None or handler is not None:
+        registered = node.ask(node.admin.ListServices, admin_pb2.ListServicesRequest()).services
+        manifests = [each.manifest for each in registered if service in (None, each.manifest.name)]
+        if service is not None and not manifests and is_unused(InvocationFilter(service=service)):
+            raise CommandFailed(f"there is no service {service!r}; `holdfast services list` shows them", NOT_FOUND)
+        handlers = {each.name for manifest in manifests for each in manifest.handlers}
+        if handler not in {None, *handlers} and is_unused(InvocationFilter(service=service, handler=handler)):
+            owner = "no service has a" if service is None else f"service {service!r} has no"
+            raise CommandFailed(f"{owner} handler {handler!r}", NOT_FOUND)
+    if deployment is not None:
+        deployments = node.ask(node.admin.ListDeployments, admin_pb2.ListDeploymentsRequest()).deployments
+        if all(each.id != deployment for each in deployments) and is_unused(InvocationFilter(deployment=deployment)):
+            raise CommandFailed(f"there is no deployment {deployment!r}", NOT_FOUND)
+    for name, value in selection.attributes:
+        if value != value.strip():
+            click.echo(f"warning: the attribute {name!r} is compared with {value!r}, including its blanks", err=True)
+
+
+def _candidates(selection: InvocationFilter) -> admin_pb2.ListInvocationsRequest:
+    """Return a request that lists at least the matching invocations, on nodes of any release."""
+    from holdfast_proto import admin_pb2
+
+    wider = {"succeeded": "completed", "failed": "completed", "ready": "running"}
+    statuses = {wider.get(name, name).upper() for name in selection.statuses}
+    if "RUNNING" in statuses:
+        statuses.add("READY")  # Earlier releases list both as running.
+    return admin_pb2.ListInvocationsRequest(
+        service=selection.service,
+        handler=selection.handler,
+        key=selection.key if selection.scope is None else None,
+        deployment_id=selection.deployment,
+        statuses=[admin_pb2.InvocationStatus.Value(name) for name in sorted(statuses)],
+        attributes=dict(selection.attributes),
+        created_after_ms=max(0, selection.created_after_ms or 0),
+        created_before_ms=max(0, selection.created_before_ms or 0),
+        page_size=PAGE,
+    )
+
+
+def _query_ids(node: Connection, selection: InvocationFilter) -> list[str]:
+    """Return the matching ids of all partitions. Raises CommandFailed if one does not answer."""
+    from holdfast_proto import admin_pb2
+
+    statement = f"SELECT id FROM sys_invocation{selection.where_clause()}"
+    answer = node.ask(node.admin.Query, admin_pb2.QueryRequest(statement=statement))
+    if answer.missing:
+        first = answer.missing[0]
+        problem = f"the invocations of partition {first.partition} can't be selected: {first.reason}"
+        raise CommandFailed(f"{problem}; nothing was changed", UNAVAILABLE)
+    return [row[0] for row in json.loads(answer.rows)]
+
+
+def newest(node: Connection, selection: InvocationFilter, limit: int) -> tuple[list[admin_pb2.Invocation], bool]:
+    """The newest ``limit`` that match, newest first, and whether there are more."""
+    from holdfast_proto import admin_pb2
+
+    order = f"ORDER BY created_at DESC, id LIMIT {min(limit + 1, ROWS_MAX)}"
+    ids = [row[0] for row in node.query(f"SELECT id FROM sys_invocation{selection.where_clause()} {order}")[1]]
+    found: dict[str, admin_pb2.Invocation] = {}
+    for begin in range(0, min(limit, len(ids)), PAGE):
+        some, token = set(ids[begin : min(begin + PAGE, limit)]), ""
+        while True:
+            request = admin_pb2.ListInvocationsRequest(ids=some, page_size=PAGE, page_token=token)
+            answer = node.ask(node.admin.ListInvocations, request)
+            found.update((item.id, item) for item in answer.invocations if item.id in some)  # earlier releases list all
+            token = answer.next_page_token
+            if not token or found.keys() >= some:
+                break
+    return [found[each] for each in ids[:limit] if each in found], len(ids) > limit  # some were purged in between
+
+
+def status_name(item: admin_pb2.Invocation) -> str:
+    from holdfast_proto import admin_pb2
+
+    if item.status == admin_pb2.COMPLETED and item.failed:
+        return "failed"
+    return enum_name(admin_pb2.InvocationStatus.DESCRIPTOR, item.status)
+
+
+def target_text(item: admin_pb2.Invocation) -> str:
+    """As `holdfast call` takes it."""
+    parts: Sequence[str] = (
+        (item.service, item.key, item.handler) if item.HasField("key") else (item.service, item.handler)
+    )
+    return "/".join(parts)

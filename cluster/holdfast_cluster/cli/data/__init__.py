@@ -1,0 +1,1 @@
+"""Commands that read and write stored data: state, SQL tables and public logs."""

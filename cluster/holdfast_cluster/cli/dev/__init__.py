@@ -1,0 +1,1 @@
+"""Commands for development: a node with a reloading app, and the simulator."""

@@ -1,0 +1,1 @@
+"""Commands that start, schedule, inspect and control invocations."""

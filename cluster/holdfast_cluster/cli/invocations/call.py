@@ -1,0 +1,187 @@
+"""``holdfast call`` and ``holdfast send``"""
+
+from __future__ import annotations
+
+import json
+import time
+from datetime import datetime
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from holdfast_cluster.admin.documents import value_of
+from holdfast_cluster.cli.common.connection import Connection, connect, failure_of
+from holdfast_cluster.cli.common.dry_run import would_start
+from holdfast_cluster.cli.common.durations import WhenType, local_time, now_ms
+from holdfast_cluster.cli.common.failure import UNAVAILABLE, CommandFailed
+from holdfast_cluster.cli.common.options import (
+    MAY_BE_EMPTY,
+    connected,
+    idempotent,
+    is_preview,
+    previewed,
+    timeout_option,
+)
+from holdfast_cluster.cli.common.output import print_json
+from holdfast_cluster.cli.common.target import request_of
+from holdfast_cluster.cli.common.waiting import finish, wait_for_result, watched
+from holdfast_proto.text import escaped, printable_json
+
+if TYPE_CHECKING:
+    from holdfast_proto import ingress_pb2
+
+
+@click.command()
+@click.argument("target")
+@click.argument("body", type=MAY_BE_EMPTY, required=False)
+@click.option("--stream", "streams", is_flag=True, help="Print emitted items, one per line, before the result.")
+@idempotent
+@previewed
+@timeout_option("Stop waiting after this time, like 90s; the invocation continues.")
+@connected
+def call(
+    target: str,
+    body: str | None,
+    streams: bool,
+    headers: tuple[str, ...],
+    idempotency_key: str | None,
+    raw: bool,
+    timeout_s: float | None,
+    address: str,
+    as_json: bool,
+) -> None:
+    """Call a handler and wait for its result.
+
+    TARGET is SERVICE/HANDLER, or SERVICE/KEY/HANDLER for virtual objects and workflows. BODY is JSON; "-" reads it from
+    stdin, "@path" from a file. The result goes to stdout; when the invocation fails, the failure goes to stderr and the
+    exit code is 1.
+
+    \b
+    Examples:
+      holdfast call greeter/greet '"Ada"'
+      holdfast call counter/apples/add 5
+      holdfast call episode/e-17/run @episode.json --timeout 10m
+      holdfast call chat/answer '"Why is the sky blue?"' --stream
+    """
+    request = request_of(target, body, headers, idempotency_key, raw)
+    with connect(address) as node:
+        if is_preview():
+            would_start(node, request.target, as_json)
+            return
+        if streams:
+            from holdfast_proto import ingress_pb2
+
+            sent = node.ask(node.ingress.Send, ingress_pb2.SendRequest(request=request))
+            with watched(node, lambda: sent.invocation_id):
+                answer = follow(node, sent.invocation_id, timeout_s, as_json)
+        else:
+            answer = wait_for_result(node, "Invoke", request, timeout_s)
+    finish(answer, as_json)
+
+
+AWAY_SECONDS_MAX = 30.0
+PAUSE_SECONDS = 0.5
+
+
+def follow(node: Connection, invocation_id: str, timeout_s: float | None, as_json: bool) -> ingress_pb2.InvokeResponse:
+    """Print what it emits, also when its node goes away and comes back meanwhile. Returns the result. Raises
+    CommandFailed."""
+    import grpc
+
+    from holdfast_proto import ingress_pb2
+
+    wanted = ingress_pb2.StreamRequest(invocation=ingress_pb2.AttachRequest(invocation_id=invocation_id))
+    give_up = None if timeout_s is None else time.monotonic() + timeout_s
+    seen = time.monotonic()
+    while True:
+        began = time.monotonic()
+        left = None if give_up is None else max(give_up - began, 0.0)
+        try:
+            for batch in node.ingress.Stream(wanted, timeout=left):
+                seen = time.monotonic()
+                for part in batch.parts:
+                    _show(part, as_json)
+                    wanted.offset = part.offset + (len(part.items) or 1)
+                if batch.HasField("result"):
+                    return batch.result
+        except grpc.RpcError as error:
+            if give_up is not None and time.monotonic() >= give_up:
+                words = f"no result within {timeout_s:g} s; {invocation_id} goes on: attach to it"
+                raise CommandFailed(words, UNAVAILABLE) from error
+            if time.monotonic() - began > AWAY_SECONDS_MAX:
+                seen = time.monotonic()  # it waited for long, which is no trouble
+            failure = failure_of(error, node.address)
+            if failure.exit_code != UNAVAILABLE or time.monotonic() - seen > AWAY_SECONDS_MAX:
+                raise failure from error
+        time.sleep(PAUSE_SECONDS)
+
+
+def _show(part: Any, as_json: bool) -> None:
+    if as_json:
+        for item in part.items:
+            click.echo(printable_json({"item": value_of(item)}))
+        if not part.items:
+            click.echo(json.dumps({"rewind": part.index}))
+        return
+    for item in part.items:
+        click.echo(escaped(item.decode("utf-8", "replace"), keep="\n"))
+    if not part.items:
+        click.echo(f"a step is run again: of what it has emitted only the first {part.index} items hold", err=True)
+
+
+@click.command()
+@click.argument("target")
+@click.argument("body", type=MAY_BE_EMPTY, required=False)
+@click.option(
+    "--delay", type=WhenType(), default="0s", help="Start after a delay, like 2h 30m, or at 2030-01-31T08:00Z."
+)
+@idempotent
+@previewed
+@connected
+def send(
+    target: str,
+    body: str | None,
+    delay: float | datetime,
+    headers: tuple[str, ...],
+    idempotency_key: str | None,
+    raw: bool,
+    address: str,
+    as_json: bool,
+) -> None:
+    """Start an invocation without waiting for its result.
+
+    Returns as soon as it is durable. `holdfast invocations attach ID` waits for the result. TARGET and BODY are as for
+    `holdfast call`.
+
+    \b
+    Examples:
+      holdfast send greeter/greet '"Ada"'
+      holdfast send reminder/ada/remind '"tea"' --delay 2h
+    """
+    request = request_of(target, body, headers, idempotency_key, raw)
+    from holdfast_proto import ingress_pb2
+
+    with connect(address) as node:
+        if is_preview():
+            would_start(node, request.target, as_json)
+            return
+        message = ingress_pb2.SendRequest(request=request)
+        if isinstance(delay, datetime):
+            message.execute_at_ms = round(delay.timestamp() * 1000)
+            delay = max(0.0, delay.timestamp() - now_ms() / 1000)  # for nodes of an older release
+        message.delay_ms = round(delay * 1000)
+        answer = node.ask(node.ingress.Send, message)
+    if as_json:
+        print_json(
+            {
+                "invocation_id": answer.invocation_id,
+                "previously_accepted": answer.previously_accepted,
+                "execution_time_ms": answer.execution_time_ms or None,
+            }
+        )
+        return
+    click.echo(answer.invocation_id)
+    if answer.previously_accepted:
+        click.echo("it was accepted before; nothing new was started", err=True)
+    elif answer.execution_time_ms:
+        click.echo(f"starts at {local_time(answer.execution_time_ms)}", err=True)

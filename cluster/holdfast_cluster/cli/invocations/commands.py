@@ -1,0 +1,461 @@
+"""``holdfast invocations``: the commands. What they select is in `selection`, how they look in `timeline`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+from uuid import uuid4
+
+import click
+
+from holdfast_cluster.admin.documents import document_of
+from holdfast_cluster.cli.common.connection import Metadata, connect
+from holdfast_cluster.cli.common.dry_run import would_tell
+from holdfast_cluster.cli.common.durations import now_ms, span_words
+from holdfast_cluster.cli.common.failure import USAGE, CommandFailed
+from holdfast_cluster.cli.common.options import (
+    MAY_BE_EMPTY,
+    confirmed,
+    connected,
+    is_preview,
+    previewed,
+    timeout_option,
+)
+from holdfast_cluster.cli.common.output import advice, one_line, print_json, print_table, printable
+from holdfast_cluster.cli.common.selection import check_names, filter_of, filtered, newest, status_name, target_text
+from holdfast_cluster.cli.common.target import body_bytes
+from holdfast_cluster.cli.common.waiting import finish, wait_for_result
+from holdfast_cluster.cli.invocations import bulk_actions
+from holdfast_cluster.cli.invocations.replay import check_in_app, replay_in_app, show_check
+from holdfast_cluster.cli.invocations.timeline import read_detail, show_detail, show_logs
+
+if TYPE_CHECKING:
+    from holdfast_proto import admin_pb2
+
+INFO_CHARACTERS_MAX = 120
+
+
+@click.group()
+def invocations() -> None:
+    """List, inspect, explain, replay, signal, cancel, pause, resume, restart, kill and purge invocations.
+
+    \b
+    Examples:
+      holdfast invocations list --service greeter --status running
+      holdfast invocations describe inv_1...
+      holdfast invocations why inv_1...
+      holdfast invocations cancel inv_1...
+    """
+
+
+@invocations.command("list")
+@filtered
+@click.option("--limit", type=click.IntRange(1, 100_000), default=50, show_default=True, help="Only the newest ones.")
+@connected
+def list_invocations(limit: int, address: str, as_json: bool, **filters: object) -> None:
+    """List invocations, the newest first.
+
+    \b
+    Examples:
+      holdfast invocations list
+      holdfast invocations list --service greeter --status backing_off --status paused
+      holdfast invocations list --since 10m --json
+    """
+
+    selection = filter_of(filters)
+    with connect(address) as node:
+        found, more = newest(node, selection, limit)
+        if not found:
+            try:
+                check_names(node, selection)
+            except CommandFailed as error:  # Scripts list invocations while they wait for a service to be registered.
+                click.echo(printable(f"warning: {error.message}"), err=True)
+    if as_json:
+        print_json({"invocations": [document_of(item) for item in found], "more": more})
+        return
+    now = now_ms()
+
+    def row(item: admin_pb2.Invocation) -> list[str]:
+        age = span_words(now - item.created_at_ms)
+        known = [f"{name}={value}" for name, value in sorted(item.attributes.items())]
+        info = one_line(", ".join(filter(None, (*known, _info(item, now)))), INFO_CHARACTERS_MAX)
+        return [item.id, target_text(item), status_name(item), age, str(item.attempt), info]
+
+    print_table(
+        ["id", "target", "status", "age>", "attempt>", "info"],
+        [row(item) for item in found],
+        empty="no invocations match",
+    )
+    if more:
+        click.echo(f"there are more; these are the newest {limit}", err=True)
+
+
+@invocations.command()
+@click.argument("invocation_id", metavar="ID")
+@click.option("--logs", is_flag=True, help="Include the logs of its handler and steps.")
+@connected
+def describe(invocation_id: str, logs: bool, address: str, as_json: bool) -> None:
+    """Show one invocation and its journal as a timeline.
+
+    \b
+    Examples:
+      holdfast invocations describe inv_1...
+      holdfast invocations describe inv_1... --logs
+    """
+    with connect(address) as node:
+        detail = read_detail(node, invocation_id, logs=logs)
+    if as_json:
+        print_json(document_of(detail))
+        return
+    show_detail(detail)
+    if logs:
+        show_logs(detail)
+
+
+@invocations.command(short_help="Explain what an invocation waits for.")
+@click.argument("invocation_id", metavar="ID")
+@connected
+def why(invocation_id: str, address: str, as_json: bool) -> None:
+    """Show what an invocation waits for, since when, and what would unblock it.
+
+    When that is another invocation, it is explained as well.
+
+    \b
+    Example:
+      holdfast invocations why inv_1...
+    """
+    from holdfast_proto import admin_pb2
+
+    with connect(address) as node:
+        explanation = node.ask(node.admin.ExplainInvocation, admin_pb2.InvocationRequest(id=invocation_id))
+    if as_json:
+        print_json(document_of(explanation))
+    else:
+        show_explanation(explanation)
+
+
+@invocations.command(short_help="Replay an invocation's journal locally.")
+@click.argument("invocation_id", metavar="ID")
+@click.argument("app", metavar="APP")
+@click.option("--pdb", "debug", is_flag=True, help="Under the debugger, which stops at the handler's first line.")
+@connected
+def replay(invocation_id: str, app: str, debug: bool, address: str, as_json: bool) -> None:
+    """Replay a handler against an invocation's journal, locally and without side effects.
+
+    Shows each operation of the handler, its place in the code and its result, up to the end of the journal or to where
+    the code now diverges from it: then the exit code is 1. APP is a file that serves when it is run, or FILE:ATTRIBUTE
+    or MODULE:ATTRIBUTE, as for `holdfast dev`.
+
+    \b
+    Examples:
+      holdfast invocations replay inv_1... app.py
+      holdfast invocations replay inv_1... shop.app:services --pdb
+    """
+    with connect(address) as node:
+        detail = read_detail(node, invocation_id, whole=True)
+    raise SystemExit(replay_in_app(detail, app, "json" if as_json else "pdb" if debug else "text"))
+
+
+@invocations.command(short_help="Find in-flight ones that new code would break.")
+@click.argument("app", metavar="APP")
+@filtered
+@click.option(
+    "--limit", type=click.IntRange(1, 100_000), default=1_000, show_default=True, help="Only the newest ones."
+)
+@connected
+def check(app: str, limit: int, address: str, as_json: bool, **filters: object) -> None:
+    """Find in-flight invocations that are incompatible with the code of APP, before it takes them over.
+
+    Replays their journals against it, locally and without side effects. Do this before `deployments register --force`,
+    `deployments move` and `invocations resume --on`; otherwise invocations stay on the code that they started with. The
+    exit code is 1 when some are incompatible. APP is as for `replay`.
+
+    \b
+    Examples:
+      holdfast invocations check app.py
+      holdfast invocations check shop.app:services --service orders --status paused
+    """
+    selection = filter_of(filters)
+    if not selection.statuses:
+        selection = replace(selection, statuses=bulk_actions.PAUSE.statuses + bulk_actions.RESUME.statuses)
+    with connect(address) as node:
+        found, more = newest(node, selection, limit)
+        checked = list(check_in_app((read_detail(node, item.id, whole=True) for item in found), app))
+    show_check(checked, more, as_json)
+
+
+@invocations.command()
+@click.argument("invocation_id", metavar="ID")
+@timeout_option("Stop waiting after this time, like 90s; the invocation continues.")
+@connected
+def attach(invocation_id: str, timeout_s: float | None, address: str, as_json: bool) -> None:
+    """Wait for the result of an invocation and print it.
+
+    \b
+    Example:
+      holdfast invocations attach "$(holdfast send greeter/greet '"Ada"')"
+    """
+    from holdfast_proto import ingress_pb2
+
+    with connect(address) as node:
+        request = ingress_pb2.AttachRequest(invocation_id=invocation_id)
+        answer = _as_operator_if_private(lambda metadata: wait_for_result(node, "Attach", request, timeout_s, metadata))
+    finish(answer, as_json)
+
+
+@invocations.command(short_help="Send a value that a handler waits for.")
+@click.argument("invocation_id", metavar="ID")
+@click.argument("name", metavar="NAME")
+@click.argument("body", type=MAY_BE_EMPTY, required=False)
+@click.option("--raw", is_flag=True, help="Send BODY as it is, it need not be JSON.")
+@click.option(
+    "--reject", type=MAY_BE_EMPTY, metavar="MESSAGE", help="Instead of a value: the handler gets a terminal error."
+)
+@previewed
+@connected
+def signal(
+    invocation_id: str, name: str, body: str | None, raw: bool, reject: str | None, address: str, as_json: bool
+) -> None:
+    """Send a value to a handler that waits for ctx.signal(NAME, ...), or will: BODY is JSON, "-" reads stdin, "@path" a
+    file.
+
+    \b
+    Examples:
+      holdfast invocations signal inv_1... items '"tea"'
+      holdfast invocations signal inv_1... approval --reject "not today"
+    """
+    from holdfast_proto import ingress_pb2
+
+    if reject is not None and (body is not None or raw):
+        raise CommandFailed("give a value or --reject, not both", USAGE)
+    request = ingress_pb2.SignalRequest(
+        invocation=ingress_pb2.AttachRequest(invocation_id=invocation_id), name=name, idempotency_key=uuid4().hex
+    )
+    if reject is not None:
+        request.failure = reject
+    else:
+        request.value = body_bytes(body, raw)
+    with connect(address) as node:
+        if is_preview():
+            would_tell(node, invocation_id, f"send signal {name!r} to", as_json)
+            return
+        _as_operator_if_private(lambda metadata: node.ask(node.ingress.Signal, request, metadata))
+    if as_json:
+        print_json({"id": invocation_id, "signal": name, "outcome": "sent"})
+    else:
+        click.echo(f"sent {name} to {invocation_id}")
+
+
+@invocations.command(short_help="Cancel invocations; handlers may clean up.")
+@click.argument("ids", metavar="[ID]...", nargs=-1)
+@filtered
+@confirmed
+@previewed
+@connected
+def cancel(ids: tuple[str, ...], yes: bool, address: str, as_json: bool, **filters: object) -> None:
+    """Cancel invocations: their handlers get a Cancelled error and may clean up.
+
+    Those that have not started end at once. Give IDs or filters; with filters, the command shows the count and asks for
+    confirmation, unless --yes is given.
+
+    \b
+    Examples:
+      holdfast invocations cancel inv_1...
+      holdfast invocations cancel --service greeter --status suspended --yes
+    """
+    bulk_actions.run(bulk_actions.CANCEL, ids, filter_of(filters), yes, address, as_json)
+
+
+@invocations.command()
+@click.argument("ids", metavar="[ID]...", nargs=-1)
+@filtered
+@confirmed
+@previewed
+@connected
+def kill(ids: tuple[str, ...], yes: bool, address: str, as_json: bool, **filters: object) -> None:
+    """End invocations at once, with all calls that they made. Their handlers are not notified and can't clean up.
+
+    Prefer `cancel`. Give IDs or filters; with filters, the command shows the count and asks for confirmation, unless
+    --yes is given.
+
+    \b
+    Examples:
+      holdfast invocations kill inv_1...
+      holdfast invocations kill --deployment dp_1b2c3d4e5f607182 --yes
+    """
+    bulk_actions.run(bulk_actions.KILL, ids, filter_of(filters), yes, address, as_json)
+
+
+@invocations.command(short_help="Delete completed invocations early.")
+@click.argument("ids", metavar="[ID]...", nargs=-1)
+@click.option("--journal-only", is_flag=True, help="Keep the result, which still answers calls.")
+@filtered
+@confirmed
+@previewed
+@connected
+def purge(ids: tuple[str, ...], journal_only: bool, yes: bool, address: str, as_json: bool, **filters: object) -> None:
+    """Delete completed invocations before their retention ends: result, journal, and a workflow's state.
+
+    A later call with the same idempotency key or workflow key starts a new run. Give IDs or filters; with filters, the
+    command shows the count and asks for confirmation, unless --yes is given.
+
+    \b
+    Examples:
+      holdfast invocations purge inv_1...
+      holdfast invocations purge --service greeter --until 1d --yes
+      holdfast invocations purge inv_1... --journal-only
+    """
+    operation = bulk_actions.PURGE_JOURNAL if journal_only else bulk_actions.PURGE
+    bulk_actions.run(operation, ids, filter_of(filters), yes, address, as_json)
+
+
+@invocations.command()
+@click.argument("ids", metavar="[ID]...", nargs=-1)
+@filtered
+@confirmed
+@previewed
+@connected
+def pause(ids: tuple[str, ...], yes: bool, address: str, as_json: bool, **filters: object) -> None:
+    """Pause invocations until they are resumed.
+
+    A running handler is not interrupted: it is paused as soon as it has to wait, and may complete before that. Results
+    that it waits for still arrive. Give IDs or filters; with filters, the command shows the count and asks for
+    confirmation, unless --yes is given.
+
+    \b
+    Examples:
+      holdfast invocations pause inv_1...
+      holdfast invocations pause --service orders --status backing_off --yes
+    """
+    bulk_actions.run(bulk_actions.PAUSE, ids, filter_of(filters), yes, address, as_json)
+
+
+@invocations.command(short_help="Start another attempt now.")
+@click.argument("ids", metavar="[ID]...", nargs=-1)
+@click.option(
+    "--on", "where", default="keep", show_default=True, metavar="DEPLOYMENT",
+    help="The deployment on which they continue: an id, latest, or keep (where they are).",
+)  # fmt: skip
+@filtered
+@confirmed
+@previewed
+@connected
+def resume(ids: tuple[str, ...], where: str, yes: bool, address: str, as_json: bool, **filters: object) -> None:
+    """Start another attempt now for invocations that are paused, backing off or suspended.
+
+    With --on latest a fixed version of the code takes them over: it must perform the steps that are already in their
+    journals. The failure count is reset. Give IDs or filters, which select paused invocations unless --status is given;
+    with filters, the command shows the count and asks for confirmation, unless --yes is given.
+
+    \b
+    Examples:
+      holdfast invocations resume inv_1...
+      holdfast invocations resume --service orders --on latest --yes
+    """
+    operation = replace(bulk_actions.RESUME, fields={"deployment": where})
+    bulk_actions.run(operation, ids, filter_of(filters), yes, address, as_json)
+
+
+@invocations.command(short_help="Run completed ones again, with the same input.")
+@click.argument("ids", metavar="[ID]...", nargs=-1)
+@click.option(
+    "--keep-through", type=click.IntRange(0), default=0, metavar="ENTRY",
+    help="Continue after this entry of the journal, as `describe` numbers them; by default from the start.",
+)  # fmt: skip
+@click.option(
+    "--on", "where", metavar="DEPLOYMENT",
+    help="Where it runs: an id, latest, or keep (where they are). Default: latest; with --keep-through, keep.",
+)  # fmt: skip
+@filtered
+@confirmed
+@previewed
+@connected
+def restart(
+    ids: tuple[str, ...],
+    keep_through: int,
+    where: str | None,
+    yes: bool,
+    address: str,
+    as_json: bool,
+    **filters: object,
+) -> None:
+    """Run completed invocations again with the same input, as new ones; prints the new ID.
+
+    Their journals must still be retained. State is not rolled back: what the first run wrote stays. Give IDs or
+    filters, which select failed invocations unless --status is given; with filters, the command shows the count and
+    asks for confirmation, unless --yes is given.
+
+    \b
+    Examples:
+      holdfast invocations restart inv_1...
+      holdfast invocations restart inv_1... --keep-through 5 --on latest
+      holdfast invocations restart --service orders --since 1h --yes
+    """
+    operation = replace(bulk_actions.RESTART, fields={"keep_through": keep_through, "deployment": where or ""})
+    bulk_actions.run(operation, ids, filter_of(filters), yes, address, as_json)
+
+
+def _as_operator_if_private(ask: Callable[[Metadata], Any]) -> Any:
+    """Ask the ingress as a client, which any token may; ask again as an operator if the invocation is private."""
+    try:
+        return ask(())
+    except CommandFailed as error:
+        from holdfast_cluster.routing.ingress_error import IS_PRIVATE
+        from holdfast_cluster.security.guards import OPERATOR_METADATA
+
+        if IS_PRIVATE not in error.message:
+            raise
+    return ask(((OPERATOR_METADATA, "1"),))
+
+
+def _info(item: object, now: int) -> str:
+    """What one wants to know first about an invocation in its status."""
+    from holdfast_proto import admin_pb2
+
+    assert isinstance(item, admin_pb2.Invocation)
+    if item.status == admin_pb2.COMPLETED:
+        took = f"took {span_words(item.completed_at_ms - item.created_at_ms)}"
+        return f"{took}, failed with {item.failure.code}: {item.failure.message}" if item.failed else took
+    if item.last_failure and item.retry_count:
+        wait = max(0, item.next_retry_at_ms - now)
+        again = f"next attempt in {span_words(wait)}, " if item.next_retry_at_ms else ""
+        return f"{again}failed {item.retry_count} times, last with {item.last_failure_code}: {item.last_failure}"
+    return f"waits for {'; '.join(item.waiting_for)}" if item.waiting_for else ""
+
+
+INDENT = "  "
+
+
+def show_explanation(explanation: admin_pb2.Explanation) -> None:
+    """What waits for what, each below what waits for it."""
+    explained = {item.invocation.id: item for item in explanation.invocations}
+    _show(explained, explanation.invocations[0], 0)
+    if explanation.deadlock:
+        click.echo()
+        click.echo(f"These wait for each other in a deadlock: {', '.join(explanation.deadlock)}.")
+        click.echo(advice(f"Ending one frees the others: `holdfast invocations kill {explanation.deadlock[0]}`"))
+
+
+def _show(explained: dict[str, admin_pb2.ExplainedInvocation], item: admin_pb2.ExplainedInvocation, depth: int) -> None:
+    """Each invocation is taken out of ``explained`` when it is shown, so that it is shown once."""
+    invocation = item.invocation
+    del explained[invocation.id]
+    status = "has failed" if invocation.failed else f"is {status_name(invocation).replace('_', ' ')}"
+    click.echo(printable(f"{INDENT * depth}{target_text(invocation)} {status} ({invocation.id})"))
+    margin = INDENT * (depth + 1)
+    if not item.causes:
+        failure = f", with {invocation.failure.code}: {invocation.failure.message}" if invocation.failed else ""
+        click.echo(printable(f"{margin}it is over{failure}, and waits for nothing"))
+    for cause in item.causes:
+        since = f", for {span_words(now_ms() - cause.since_ms)}" if cause.since_ms else ""
+        click.echo(printable(f"{margin}{cause.text}{since}"))
+        if cause.remedy:
+            click.echo(printable(f"{margin}→ {advice(cause.remedy)}"))
+        if cause.leads_to in explained:
+            _show(explained, explained[cause.leads_to], depth + 2)
+        elif cause.leads_to:
+            more = advice(f"`holdfast invocations why {cause.leads_to}` says more, unless it stands above")
+            click.echo(f"{margin}→ {more}")
+    if item.more_causes:
+        click.echo(f"{margin}and {item.more_causes:,} more like these")

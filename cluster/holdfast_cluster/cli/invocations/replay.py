@@ -1,0 +1,84 @@
+"""Hands recorded journals to the user's app, which replays them in a process of its own."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import tempfile
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from holdfast_cluster.cli.common.failure import FAILED, CommandFailed
+from holdfast_cluster.cli.common.output import print_json
+from holdfast_cluster.cli.dev.app_process import AppTarget
+from holdfast_proto.text import marked_lines
+
+if TYPE_CHECKING:
+    from holdfast_proto import admin_pb2
+
+_MISFITS = ("differs", "failed")
+
+
+def replay_in_app(detail: admin_pb2.InvocationDetail, app: str, how: str) -> int:
+    """Gives the app's exit code. ``how`` is "text", "json" or "pdb". Raises CommandFailed."""
+    item = detail.invocation
+    if not detail.journal:
+        raise CommandFailed(f"{item.id} has no journal: it has not begun, or its journal is gone", FAILED)
+    target = AppTarget.of(app)
+    with tempfile.TemporaryDirectory(prefix="holdfast-") as directory:
+        recording = Path(directory) / "recording"
+        recording.write_bytes(detail.SerializeToString())
+        environment = {**os.environ, "HOLDFAST_REPLAY": str(recording), "HOLDFAST_REPLAY_AS": how}
+        code = subprocess.run(target.command, env=environment, check=False).returncode
+        if code == 0 and recording.exists():
+            raise _not_served(app)
+        return code
+
+
+def check_in_app(details: Iterable[admin_pb2.InvocationDetail], app: str) -> Iterator[dict[str, Any]]:
+    """``id``, ``end`` and ``message`` of each, from one process of the app. Raises CommandFailed."""
+    target = AppTarget.of(app)
+    with tempfile.TemporaryDirectory(prefix="holdfast-") as directory:
+        for number, detail in enumerate(details):
+            Path(directory, f"{number:08}").write_bytes(detail.SerializeToString())
+        environment = {**os.environ, "HOLDFAST_REPLAY": directory, "HOLDFAST_REPLAY_AS": "check"}
+        with subprocess.Popen(target.command, env=environment, stdout=subprocess.PIPE, text=True) as process:
+            assert process.stdout is not None
+            for line in process.stdout:
+                if line.startswith('{"id": "inv_'):
+                    yield json.loads(line)
+                else:
+                    click.echo(line, err=True, nl=False)  # the app's own
+        if process.returncode:
+            raise CommandFailed(f"{app} ended with {process.returncode} instead of replaying", FAILED)
+        if os.listdir(directory):
+            raise _not_served(app)
+
+
+def _not_served(app: str) -> CommandFailed:
+    return CommandFailed(
+        f"{app} ended without serving anything, so nothing was replayed: name what holds its services, as in "
+        f"{app}:services",
+        FAILED,
+    )
+
+
+def show_check(checked: list[dict[str, Any]], more: bool, as_json: bool) -> None:
+    """Raises CommandFailed when some do not fit."""
+    misfits = [item for item in checked if item["end"] in _MISFITS]
+    if as_json:
+        print_json({"checked": checked, "more": more})
+    else:
+        for item in misfits:
+            click.echo(marked_lines(f"{item['id']}: {item['message']}") + "\n")
+        others = sum(item["end"] == "not replayable" for item in checked)
+        fits = len(checked) - len(misfits) - others
+        click.echo(f"{fits:,} fit, {len(misfits):,} do not, {others:,} are of other apps")
+        if more:
+            click.echo("there are more; see --limit", err=True)
+    if misfits:
+        raise CommandFailed(f"{len(misfits):,} of {len(checked):,} could not continue with this code", FAILED)

@@ -1,0 +1,419 @@
+"""``holdfast schedules``"""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any
+
+import click
+import msgspec
+
+from holdfast_cluster.cli.common.connection import Connection, connect
+from holdfast_cluster.cli.common.durations import local_time, with_unit
+from holdfast_cluster.cli.common.failure import FAILED, USAGE, CommandFailed
+from holdfast_cluster.cli.common.options import MAY_BE_EMPTY, confirmed, connected, is_preview, previewed
+from holdfast_cluster.cli.common.output import advice, one_line, print_fields, print_json, print_table, shown_value
+from holdfast_cluster.cli.common.target import body_bytes
+
+if TYPE_CHECKING:
+    from holdfast_proto import admin_pb2
+
+PAGE = 1_000
+INPUT_CHARACTERS_MAX = 80
+OVERLAPS = ("skip", "queue", "cancel", "parallel")
+MISSED = ("once", "all", "none")
+
+
+@click.group()
+def schedules() -> None:
+    """Run handlers on a schedule: a cron expression or an interval.
+
+    A schedule declared in code (`service.schedule(...)`) is created and removed with its deployment; those created here
+    stay until they are deleted.
+
+    \b
+    Examples:
+      holdfast schedules list
+      holdfast schedules create report reports/daily '"eu"' --cron "0 7 * * 1-5" --time-zone Europe/Berlin
+      holdfast schedules run-now report
+    """
+
+
+@schedules.command(short_help="Create a schedule.")
+@click.argument("name")
+@click.argument("target")
+@click.argument("input", type=MAY_BE_EMPTY, required=False, metavar="[INPUT]")
+@click.option("--cron", metavar="LINE", help='Minute, hour, day, month, day of the week: "0 7 * * 1-5"; or @daily.')
+@click.option("--every", metavar="DURATION", help="Instead of --cron: 30s, 5 min, 1d.")
+@click.option("--time-zone", metavar="NAME", help="For --cron, such as Europe/Berlin.  [default: UTC]")
+@click.option(
+    "--overlap",
+    type=click.Choice(OVERLAPS, case_sensitive=False),
+    help="If the previous run is still active.  [default: skip]",
+)
+@click.option(
+    "--missed",
+    type=click.Choice(MISSED, case_sensitive=False),
+    help="Which runs to catch up after an outage.  [default: once]",
+)
+@click.option("--missed-age", metavar="DURATION", help="Don't catch up runs that are later than this.")
+@click.option("--jitter", metavar="DURATION", help="Delay runs by a fixed offset of up to this.")
+@click.option("--start", metavar="TIME", help="Not before: 2026-12-24, or 2026-12-24T18:00.")
+@click.option("--end", metavar="TIME", help="Not after.")
+@click.option("--replace", is_flag=True, help="Replace an existing schedule with that name.")
+@previewed
+@connected
+def create(
+    name: str, target: str, input: str | None, replace: bool, address: str, as_json: bool, **options: str | None
+) -> None:
+    """Run TARGET on a schedule, with INPUT (JSON; "-" reads it from stdin, "@path" from a file).
+
+    TARGET is SERVICE/HANDLER or SERVICE/KEY/HANDLER. In a key, {due} stands for the run's due time. The default key of
+    a workflow is NAME@{due}. --dry-run only shows when it would run.
+
+    \b
+    Examples:
+      holdfast schedules create report reports/daily '"eu"' --cron "0 7 * * 1-5" --time-zone Europe/Berlin
+      holdfast schedules create refresh cache/prices/refresh --every "5 min" --overlap queue
+    """
+    from holdfast_cluster.admin.schedule_documents import BadSchedule, NewSchedule, schedule_of
+    from holdfast_partition_processor.model.schedule import DUE
+    from holdfast_proto import admin_pb2
+
+    for option in ("every", "jitter", "missed_age"):
+        if text := options[option]:
+            options[option] = with_unit(text)
+    content = msgspec.Raw(body_bytes(input, None, "INPUT"))
+    try:
+        schedule = schedule_of(NewSchedule(name=name, target=target, input=content, **options))
+    except BadSchedule as error:
+        raise CommandFailed(str(error), USAGE) from None
+    preview = is_preview()
+    request = admin_pb2.PutScheduleRequest(schedule=schedule, replace=replace, dry_run=preview)
+    with connect(address) as node:
+        state = node.ask(node.admin.PutSchedule, request)
+    if "{" in (key := state.schedule.key) and DUE not in key:
+        click.echo(f"the key {key} is taken as it stands: only {DUE} is replaced", err=True)
+    if state.warning:
+        click.echo(f"warning: {state.warning}", err=True)
+    if as_json:
+        _print(state)
+        return
+    click.echo(f"{'would make' if preview else 'made'} schedule {state.schedule.name}: {_when(state)}")
+    _print_next(state, 3)
+
+
+@schedules.command("list", short_help="List schedules, and when they run next.")
+@click.option("--service", metavar="NAME", help="Only those that call this service.")
+@click.option("--limit", type=click.IntRange(1), default=1_000, show_default=True, help="Maximum number to list.")
+@connected
+def list_schedules(service: str | None, limit: int, address: str, as_json: bool) -> None:
+    """List schedules, by name: when they run next, and how the last run went.
+
+    \b
+    Example:
+      holdfast schedules list --service reports
+    """
+    from holdfast_cluster.admin.schedule_documents import schedule_document, target_of
+
+    with connect(address) as node:
+        found = sorted(_all(node, service, limit), key=lambda state: state.schedule.name)
+    if as_json:
+        print_json({"schedules": [schedule_document(state) for state in found]})
+        return
+    print_table(
+        ["name", "target", "when", "next", "runs>", "last run"],
+        [
+            [
+                state.schedule.name,
+                target_of(state.schedule),
+                _when(state),
+                "paused" if state.paused else _time(state, state.next_ms[0]) if state.next_ms else "never",
+                f"{state.started:,}",
+                _last(state),
+            ]
+            for state in found
+        ],
+        empty="no schedules; `service.schedule(...)` in code or `holdfast schedules create` makes one",
+    )
+
+
+@schedules.command(short_help="Show a schedule and its run status.")
+@click.argument("name")
+@connected
+def describe(name: str, address: str, as_json: bool) -> None:
+    """Show all details of a schedule.
+
+    \b
+    Example:
+      holdfast schedules describe reports/daily
+    """
+    from holdfast_cluster.admin.schedule_documents import schedule_document, target_of
+
+    state = _get(name, address, 5)
+    if as_json:
+        print_json(schedule_document(state))
+        return
+    given, document = state.schedule, schedule_document(state)
+    late = document["missed_age"]
+    missed = f"{_time(state, state.missed_from_ms)} to {_time(state, state.missed_until_ms)}"
+    print_fields(
+        [
+            ("schedule", given.name),
+            ("target", target_of(given)),
+            ("input", one_line(shown_value(given.input), INPUT_CHARACTERS_MAX)),
+            ("when", _when(state)),
+            ("from", document["start"] or ""),
+            ("until", document["end"] or ""),
+            ("jitter", document["jitter"] or ""),
+            ("made by", f"the code of {given.service}" if state.in_code else "an operator"),
+            ("made at", local_time(state.created_at_ms)),
+            ("paused", "yes" if state.paused else ""),
+            ("problem", state.problem),
+            ("warning", state.warning),
+            ("overlap", document["overlap"]),
+            ("missed runs", f"{document['missed']}, up to {late} late" if late else document["missed"]),
+            ("runs", f"{state.started:,}, failed {state.failed:,}, skipped {state.skipped:,}"),
+            ("last run", f"{_last(state)} {state.last_invocation_id}" if state.last_due_ms else ""),
+            ("last failure", state.last_failure),
+            ("runs now", state.running_invocation_id),
+            ("waiting", f"{len(state.waiting_ms):,}" if state.waiting_ms else ""),
+            ("not made up", advice(f"{missed}; `holdfast schedules backfill` does it") if state.missed_from_ms else ""),
+        ]
+    )
+    _print_next(state, 5)
+
+
+@schedules.command("next", short_help="Show a schedule's next due times.")
+@click.argument("name")
+@click.option("--count", type=click.IntRange(1, 100), default=10, show_default=True, help="How many times.")
+@connected
+def next_times(name: str, count: int, address: str, as_json: bool) -> None:
+    """Show when a schedule is due next, in its time zone.
+
+    \b
+    Example:
+      holdfast schedules next reports/daily --count 3
+    """
+    from holdfast_cluster.admin.schedule_documents import time_text
+
+    state = _get(name, address, count)
+    if as_json:
+        print_json({"name": name, "next": [time_text(due) for due in state.next_ms]})
+        return
+    for due in state.next_ms:
+        click.echo(_time(state, due))
+    if not state.next_ms:
+        click.echo("it is paused" if state.paused else "it is over", err=True)
+
+
+@schedules.command(short_help="Pause schedules.")
+@click.argument("names", metavar="NAME...", nargs=-1, required=True)
+@previewed
+@connected
+def pause(names: tuple[str, ...], address: str, as_json: bool) -> None:
+    """Pause schedules until they are resumed. Runs that are due meanwhile are not caught up.
+
+    \b
+    Example:
+      holdfast schedules pause reports/daily
+    """
+    _each(names, "PauseSchedule", "paused", address, as_json)
+
+
+@schedules.command(short_help="Resume paused schedules.")
+@click.argument("names", metavar="NAME...", nargs=-1, required=True)
+@previewed
+@connected
+def resume(names: tuple[str, ...], address: str, as_json: bool) -> None:
+    """Resume paused schedules, from the next due time on.
+
+    \b
+    Example:
+      holdfast schedules resume reports/daily
+    """
+    _each(names, "ResumeSchedule", "resumed", address, as_json)
+
+
+@schedules.command(short_help="Delete schedules not declared in code.")
+@click.argument("names", metavar="NAME...", nargs=-1, required=True)
+@previewed
+@confirmed
+@connected
+def delete(names: tuple[str, ...], yes: bool, address: str, as_json: bool) -> None:
+    """Delete schedules. Asks for confirmation unless --yes is given. Runs that have started continue. Schedules
+    declared in code are removed with their service.
+
+    \b
+    Example:
+      holdfast schedules delete report --yes
+    """
+    if not yes and not is_preview():
+        if as_json:
+            raise CommandFailed("deleting schedules with --json needs --yes", USAGE)
+        if not click.confirm(f"Delete {', '.join(names)}?", err=True):
+            raise CommandFailed("nothing was deleted", FAILED)
+    _each(names, "DeleteSchedule", "deleted", address, as_json)
+
+
+@schedules.command("run-now", short_help="Start a run now.")
+@click.argument("name")
+@previewed
+@connected
+def run_now(name: str, address: str, as_json: bool) -> None:
+    """Start a run now, even if the schedule is paused. The schedule's overlap policy applies.
+
+    \b
+    Example:
+      holdfast schedules run-now reports/daily
+    """
+    from holdfast_proto import admin_pb2
+
+    if is_preview():
+        state = _get(name, address, 0)
+        goes_on = f", but {state.running_invocation_id} still runs" if state.running_invocation_id else ""
+        _tell(f"would run {name} now{goes_on}", {"dry_run": True, "name": name}, as_json)
+        return
+    _run(admin_pb2.RunScheduleRequest(name=name), address, as_json)
+
+
+@schedules.command(short_help="Run a schedule for a past period.")
+@click.argument("name")
+@click.option("--from", "begin", metavar="TIME", required=True, help="2026-12-01, or 2026-12-01T07:00.")
+@click.option("--until", "end", metavar="TIME", help="Inclusive.  [default: now]")
+@previewed
+@connected
+def backfill(name: str, begin: str, end: str | None, address: str, as_json: bool) -> None:
+    """Start a run for each time that a schedule was due in a period: sequentially, unless it allows overlapping runs.
+    Runs that already happened and are still retained are not repeated.
+
+    \b
+    Example:
+      holdfast schedules backfill reports/daily --from 2026-12-01 --until 2026-12-07 --dry-run
+    """
+    from holdfast_cluster.admin.schedule_documents import BadSchedule, moment_ms, period_end_ms
+    from holdfast_proto import admin_pb2
+
+    state = _get(name, address, 0)
+    zone = state.schedule.time_zone
+    try:
+        first, last = moment_ms("--from", begin, zone), period_end_ms("--until", end, zone) if end else 0
+    except BadSchedule as error:
+        raise CommandFailed(str(error), USAGE) from None
+    request = admin_pb2.RunScheduleRequest(name=name, from_ms=first, until_ms=last, dry_run=is_preview())
+    _run(request, address, as_json)
+    if state.paused:
+        click.echo(f"{name} is paused: runs that wait for another one begin when it is resumed", err=True)
+
+
+# ---------------------------------------------------------------- asking
+
+
+def _get(name: str, address: str, count: int) -> admin_pb2.ScheduleState:
+    from holdfast_proto import admin_pb2
+
+    with connect(address) as node:
+        state: admin_pb2.ScheduleState = node.ask(
+            node.admin.GetSchedule, admin_pb2.GetScheduleRequest(name=name, next=count)
+        )
+    return state
+
+
+def _all(node: Connection, service: str | None, limit: int) -> list[admin_pb2.ScheduleState]:
+    from holdfast_proto import admin_pb2
+
+    found: list[admin_pb2.ScheduleState] = []
+    token = ""
+    while len(found) < limit:
+        size = min(PAGE, limit - len(found))
+        request = admin_pb2.ListSchedulesRequest(service=service, page_size=size, page_token=token)
+        answer = node.ask(node.admin.ListSchedules, request)
+        found.extend(answer.schedules)
+        token = answer.next_page_token
+        if not token:
+            return found
+    click.echo(f"there may be more; --limit {limit} ends the list here", err=True)
+    return found
+
+
+def _each(names: tuple[str, ...], rpc: str, done: str, address: str, as_json: bool) -> None:
+    """The first that can't be done ends it."""
+    from holdfast_proto import admin_pb2
+
+    preview = is_preview()
+    with connect(address) as node:
+        for name in names:
+            if preview:
+                node.ask(node.admin.GetSchedule, admin_pb2.GetScheduleRequest(name=name))
+            else:
+                node.ask(getattr(node.admin, rpc), admin_pb2.ScheduleRequest(name=name))
+            if not as_json:
+                click.echo(f"{'would be ' if preview else ''}{done}: {name}")
+    if as_json:
+        print_json({"dry_run": preview, done: list(names)})
+
+
+def _run(request: admin_pb2.RunScheduleRequest, address: str, as_json: bool) -> None:
+    from holdfast_cluster.admin.schedule_documents import run_document, time_text
+    from holdfast_proto import admin_pb2
+
+    with connect(address) as node:
+        answer = node.ask(node.admin.RunSchedule, request)
+    if as_json:
+        print_json(run_document(answer))
+        return
+    for due in answer.due_ms:
+        click.echo(time_text(due))
+    if request.dry_run:
+        click.echo(f"{len(answer.due_ms):,} runs would begin", err=True)
+    elif answer.outcome == admin_pb2.RunScheduleResponse.WAITS:
+        click.echo(f"waits until {answer.invocation_id} has ended", err=True)
+    else:
+        click.echo(answer.invocation_id, err=bool(answer.due_ms))
+
+
+# ---------------------------------------------------------------- showing
+
+
+def _print(state: admin_pb2.ScheduleState) -> None:
+    from holdfast_cluster.admin.schedule_documents import schedule_document
+
+    print_json(schedule_document(state))
+
+
+def _tell(words: str, document: dict[str, Any], as_json: bool) -> None:
+    if as_json:
+        print_json(document)
+    else:
+        click.echo(words)
+
+
+def _print_next(state: admin_pb2.ScheduleState, count: int) -> None:
+    for number, due in enumerate(state.next_ms[:count]):
+        click.echo(f"{'      ' if number else 'next: '}{_time(state, due)}")
+
+
+def _when(state: admin_pb2.ScheduleState) -> str:
+    from holdfast_proto.recurrence import Recurrence
+
+    given = state.schedule
+    return Recurrence(given.cron, given.every_ms, given.time_zone).words()
+
+
+def _last(state: admin_pb2.ScheduleState) -> str:
+    if not state.last_due_ms:
+        return ""
+    runs = state.running_invocation_id == state.last_invocation_id
+    return f"{_time(state, state.last_due_ms)} {'runs' if runs else 'failed' if state.last_failure else 'ok'}"
+
+
+def _time(state: admin_pb2.ScheduleState, due_ms: int) -> str:
+    """In the schedule's time zone, or else in that of whoever reads it."""
+    from holdfast_proto.time_zones import UnknownTimeZone, load_time_zone
+
+    moment = datetime.fromtimestamp(due_ms / 1000, UTC)
+    try:
+        zone = load_time_zone(state.schedule.time_zone) if state.schedule.time_zone else None
+    except UnknownTimeZone:  # Only the node's database has it. The text names the zone that it uses instead.
+        zone = None
+    return moment.astimezone(zone).strftime("%a %Y-%m-%d %H:%M:%S %Z")

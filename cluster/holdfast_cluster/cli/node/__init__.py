@@ -1,0 +1,1 @@
+"""Commands that run a node, and that prepare its settings, tokens and keys."""

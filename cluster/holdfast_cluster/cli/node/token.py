@@ -1,0 +1,60 @@
+"""``holdfast token``"""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime, timedelta
+
+import click
+
+from holdfast_cluster.cli.common.dry_run import would
+from holdfast_cluster.cli.common.durations import DurationType
+from holdfast_cluster.cli.common.options import is_preview, previewed
+from holdfast_cluster.security.tokens import ROLES
+
+
+@click.command()
+@click.argument("name")
+@click.option(
+    "--role", type=click.Choice(tuple(ROLES), case_sensitive=False), required=True, help="What its holder may do."
+)
+@click.option("--file", "path", metavar="FILE", help="Add its entry to this file (security.tokens of the nodes).")
+@click.option("--expires", "expires_s", type=DurationType(), help="How long it is valid, like 90d.  [default: forever]")
+@previewed
+def token(name: str, role: str, path: str | None, expires_s: float | None) -> None:
+    """Create a token for NAME, and print it. It can't be shown again.
+
+    Nodes keep only a hash, in the TOML file that `security.tokens` names, and reload that file when it changes. Without
+    --file the entry is printed too, to be added by hand. To revoke a token, remove its entry.
+
+    \b
+    Roles:
+      read-only  read everything, including metrics
+      ingress    call services, use public logs
+      operator   both, and manage invocations and deployments
+      admin      everything
+
+    \b
+    Examples:
+      holdfast token prometheus --role read-only --file /etc/holdfast/tokens.toml
+      holdfast token shop --role ingress --expires 90d
+    """
+    from holdfast_cluster.cli.common.failure import FAILED, USAGE, CommandFailed
+    from holdfast_cluster.security.tokens import NAME, TokensError, add_entry, digest, make_token
+
+    if not NAME.fullmatch(name):
+        raise CommandFailed(f"name {name!r}: allowed are 1 to 41 of a-z, 0-9 and -, beginning with none of -", USAGE)
+    if is_preview():
+        would(f"make a token with the role {role}" + (f" and add [{name}] to {path}" if path else ""), as_json=False)
+        return
+    made = make_token(name)
+    entry = f'[{name}]\nrole = "{role}"\nsha256 = "{digest(made)}"\n'
+    if expires_s is not None:
+        entry += f"expires = {datetime.now(UTC) + timedelta(seconds=expires_s):%Y-%m-%dT%H:%M:%SZ}\n"
+    if path is not None:
+        try:
+            add_entry(path, name, entry)
+        except TokensError as error:
+            raise CommandFailed(str(error), FAILED) from error
+    else:
+        click.echo(entry)
+    click.echo(made)

@@ -1,0 +1,1 @@
+"""Commands that manage deployments, services and their limits."""

@@ -1,0 +1,247 @@
+"""``holdfast services``"""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from holdfast_cluster.admin.documents import document_of, enum_name
+from holdfast_cluster.cli.common.connection import connect
+from holdfast_cluster.cli.common.dry_run import would
+from holdfast_cluster.cli.common.durations import span_words
+from holdfast_cluster.cli.common.failure import NOT_FOUND, CommandFailed
+from holdfast_cluster.cli.common.options import connected, is_preview, previewed
+from holdfast_cluster.cli.common.output import one_line, print_fields, print_json, print_table
+from holdfast_cluster.cli.services import settings as service_options
+
+if TYPE_CHECKING:
+    from holdfast_proto import admin_pb2, endpoint_pb2
+
+DOCUMENTATION_CHARACTERS_MAX = 80
+
+
+@click.group()
+def services() -> None:
+    """List, describe and configure services, and show how to call them.
+
+    \b
+    Examples:
+      holdfast services list
+      holdfast services describe counter
+      holdfast services configure counter retry_max_attempts=10
+    """
+
+
+@services.command("list")
+@connected
+def list_services(address: str, as_json: bool) -> None:
+    """List all services, and what needs attention.
+
+    \b
+    Example:
+      holdfast services list --json
+    """
+    from holdfast_proto import admin_pb2
+
+    with connect(address) as node:
+        answer = node.ask(node.admin.ListServices, admin_pb2.ListServicesRequest())
+        deployments = (
+            () if as_json else node.ask(node.admin.ListDeployments, admin_pb2.ListDeploymentsRequest()).deployments
+        )
+    if as_json:
+        print_json(document_of(answer))
+        return
+    down = {item.id for item in deployments if item.endpoint.state == admin_pb2.EndpointState.DOWN}
+    print_table(
+        ["service", "type", "revision>", "deployment", "state", "handlers"],
+        [_row(item, item.deployment_id in down) for item in answer.services],
+        empty="no services; register an endpoint with `holdfast deployments register HOST:PORT`",
+    )
+
+
+@services.command(short_help="Show handlers, their types and settings.")
+@click.argument("name", metavar="SERVICE")
+@connected
+def describe(name: str, address: str, as_json: bool) -> None:
+    """Show a service with its handlers, their input and output types, and its settings.
+
+    \b
+    Example:
+      holdfast services describe counter
+    """
+    from holdfast_proto import admin_pb2
+
+    with connect(address) as node:
+        found = node.ask(node.admin.GetService, admin_pb2.GetServiceRequest(name=name))
+    if as_json:
+        print_json(document_of(found))
+        return
+    manifest = found.manifest
+    print_fields(
+        [
+            ("service", manifest.name),
+            ("type", type_words(manifest.type)),
+            ("revision", f"{found.revision}, at deployment {found.deployment_id}"),
+            ("public", "" if found.public else "no: only other handlers may call it"),
+            ("settings", ", ".join(_settings(manifest.options))),
+            ("overridden", ", ".join(_settings(found.overrides))),
+            ("about", one_line(manifest.documentation, DOCUMENTATION_CHARACTERS_MAX)),
+            *((f"metadata {key}", value) for key, value in sorted(manifest.metadata.items())),
+        ]
+    )
+    print_table(
+        ["handler", "type", "takes", "gives", "about"],
+        [_handler_row(handler) for handler in manifest.handlers],
+        empty="no handlers",
+    )
+
+
+@services.command("openapi", short_help="Print an OpenAPI document, to generate clients.")
+@click.argument("names", metavar="[SERVICE]...", nargs=-1)
+@connected
+def openapi_document(names: tuple[str, ...], address: str, as_json: bool) -> None:
+    """Print an OpenAPI document of the given services, or of all, as the HTTP ingress exposes them. Use it to generate
+    clients in other languages.
+
+    \b
+    Example:
+      holdfast services openapi counter > counter.json
+    """
+    from holdfast_cluster.admin import openapi
+    from holdfast_proto import admin_pb2
+
+    with connect(address) as node:
+        if not names:
+            listed = node.ask(node.admin.ListServices, admin_pb2.ListServicesRequest()).services
+            names = tuple(service.manifest.name for service in listed)
+        found = [node.ask(node.admin.GetService, admin_pb2.GetServiceRequest(name=name)) for name in names]
+    print_json(openapi.document(found))
+
+
+@services.command(short_help="Override the settings in the code.")
+@click.argument("target", metavar="SERVICE[/HANDLER]")
+@click.argument("settings", metavar="[NAME=VALUE]...", nargs=-1)
+@previewed
+@connected
+def configure(target: str, settings: tuple[str, ...], address: str, as_json: bool) -> None:
+    """Override the settings in the code, for a service or one of its handlers; with no settings given, show them.
+
+    The names are those of the node's section [services], plus lazy_state and private (true or false), and eager_state
+    (NAME,NAME...). retry_max_attempts may be "unlimited". NAME= removes the override. A new setting applies from an
+    invocation's next attempt; retentions from the next invocation, within the limits of the node's configuration.
+
+    \b
+    Examples:
+      holdfast services configure orders
+      holdfast services configure orders/ship retry_max_attempts=10 retry_on_max_attempts=kill
+      holdfast services configure orders inactivity_timeout=5m private=true
+      holdfast services configure orders private=
+    """
+    from holdfast_proto import admin_pb2
+
+    service, _, handler = target.partition("/")
+    with connect(address) as node:
+        given, reset = service_options.parse(settings)
+        if settings and not is_preview():
+            request = admin_pb2.ConfigureServiceRequest(service=service, handler=handler, set=given, reset=reset)
+            found = node.ask(node.admin.ConfigureService, request)
+        else:
+            found = node.ask(node.admin.GetService, admin_pb2.GetServiceRequest(name=service))
+    if settings and is_preview():
+        changes = [
+            f"{name} of {each} from {now} to {then}"
+            for each, name, now, then in service_options.changes(found, handler, given, reset)
+        ]
+        if not changes:
+            raise CommandFailed(f"service {service!r} has no handler {handler!r}", NOT_FOUND)
+        would(f"set {', '.join(changes)}", as_json, target=target, changes=changes)
+        return
+    if as_json:
+        print_json(document_of(found))
+        return
+    print_table(
+        ["handler", "setting", "value", "set by"],
+        service_options.rows(found, handler),
+        empty=f"service {service!r} has no handler {handler!r}",
+    )
+
+
+def type_words(number: int) -> str:
+    from holdfast_proto import endpoint_pb2
+
+    return enum_name(endpoint_pb2.ServiceType.DESCRIPTOR, number).replace("_", " ")
+
+
+def _row(item: admin_pb2.Service, is_down: bool) -> list[str]:
+    handlers = ", ".join(handler.name for handler in item.manifest.handlers)
+    kind = type_words(item.manifest.type)
+    return [item.manifest.name, kind, str(item.revision), item.deployment_id, _state(item, is_down), handlers]
+
+
+def _state(item: admin_pb2.Service, is_down: bool) -> str:
+    """What needs somebody: "does not answer, charge: 2 paused"."""
+    from holdfast_proto import admin_pb2
+
+    words = ["does not answer"] if is_down else []
+    for trouble in item.troubles:
+        if trouble.kind == admin_pb2.Trouble.PAUSED:
+            words.append(f"{trouble.handler}: {trouble.invocations:,} paused")
+        elif trouble.kind == admin_pb2.Trouble.FAILING:
+            words.append(f"{trouble.handler}: fails each time")
+        else:
+            words.append(f"{trouble.handler}: {trouble.invocations:,} failing")
+    return ", ".join(words) or "ok"
+
+
+def _handler_row(handler: endpoint_pb2.HandlerManifest) -> list[str]:
+    from holdfast_proto import endpoint_pb2
+
+    kind = enum_name(endpoint_pb2.HandlerType.DESCRIPTOR, handler.type)
+    about = [one_line(handler.documentation, DOCUMENTATION_CHARACTERS_MAX), *_settings(handler.options)]
+    return [
+        handler.name,
+        "" if handler.type == endpoint_pb2.HANDLER_TYPE_UNSPECIFIED else kind.replace("_", " "),
+        payload_words(handler.input),
+        payload_words(handler.output),
+        ", ".join(text for text in about if text),
+    ]
+
+
+def payload_words(payload: endpoint_pb2.Payload) -> str:
+    """The type in a few words: from the schema if there is one."""
+    if payload.json_schema:
+        return _schema_words(json.loads(payload.json_schema))
+    return payload.content_type if payload.content_type else "nothing"
+
+
+def _schema_words(schema: Any) -> str:
+    if not isinstance(schema, dict):
+        return "anything"
+    if "$ref" in schema:
+        return str(schema["$ref"]).rpartition("/")[2]
+    if "anyOf" in schema:
+        return " or ".join(_schema_words(option) for option in schema["anyOf"])
+    kind = schema.get("type", "anything")
+    if kind == "array":
+        return f"list of {_schema_words(schema.get('items', {}))}"
+    if kind == "object" and schema.get("properties"):
+        return f"{{{', '.join(schema['properties'])}}}"
+    return kind if isinstance(kind, str) else " or ".join(map(str, kind))
+
+
+def _settings(options: endpoint_pb2.Options) -> list[str]:
+    """Those that differ from the node's defaults."""
+    words = []
+    for field, value in options.ListFields():
+        name = field.name.removesuffix("_ms").replace("_", " ")
+        if field.name.endswith("_ms"):
+            words.append(f"{name} {span_words(value)}")
+        elif field.enum_type is not None:
+            words.append(f"{name} {enum_name(field.enum_type, value)}")
+        elif field.is_repeated:
+            words.append(f"{name} {' '.join(value)}")
+        else:
+            words.append(f"{name} {str(value).lower()}")
+    return words

@@ -1,0 +1,330 @@
+"""``holdfast deployments``"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+import click
+
+from holdfast_cluster.admin.documents import document_of, enum_name
+from holdfast_cluster.cli.common.connection import Connection, connect
+from holdfast_cluster.cli.common.dry_run import would
+from holdfast_cluster.cli.common.durations import local_time, now_ms, span_words
+from holdfast_cluster.cli.common.failure import FAILED, USAGE, CommandFailed
+from holdfast_cluster.cli.common.options import confirmed, connected, is_preview, previewed
+from holdfast_cluster.cli.common.output import advice, print_fields, print_json, print_table, printable
+from holdfast_cluster.cli.common.target import pair
+from holdfast_proto.text import Unreadable, file_path, read, typed
+
+if TYPE_CHECKING:
+    from holdfast_proto import admin_pb2
+
+
+@click.group()
+def deployments() -> None:
+    """Register, list, describe, move and remove deployments.
+
+    A deployment is an endpoint (a process that runs handlers, see holdfast.serve) and the services discovered there.
+    New invocations go to the latest revision of a service; in-flight ones stay on their deployment.
+
+    \b
+    Examples:
+      holdfast deployments register 127.0.0.1:9080
+      holdfast deployments register http://127.0.0.1:9080
+      holdfast deployments list
+    """
+
+
+@deployments.command(short_help="Send new invocations to an endpoint.")
+@click.argument("endpoint")
+@click.option("--force", is_flag=True, help="Create a new revision even if nothing changed, and accept a changed type.")
+@click.option("--breaking", is_flag=True, help="Accept that a service changes its type.")
+@click.option("--dry-run", is_flag=True, help="Only show what would change.")
+@click.option("--metadata", "-m", multiple=True, metavar="NAME=VALUE", help="A note stored with it; repeatable.")
+@click.option(
+    "--header",
+    "-H",
+    multiple=True,
+    metavar="NAME=VALUE",
+    help="Sent with each request over HTTP; @FILE holds a VALUE.",
+)
+@click.option("--http1", is_flag=True, help="Use HTTP/1.1 instead of HTTP/2.")
+@click.option("--assume-role", metavar="ARN", help="Role to assume when invoking a Lambda function.")
+@connected
+def register(
+    endpoint: str,
+    force: bool,
+    breaking: bool,
+    dry_run: bool,
+    metadata: tuple[str, ...],
+    header: tuple[str, ...],
+    http1: bool,
+    assume_role: str | None,
+    address: str,
+    as_json: bool,
+) -> None:
+    """Discover the services at ENDPOINT, and send new invocations there.
+
+    ENDPOINT is host:port of an app built with Holdfast's own SDK, the URI (http://... or https://...) of one built with
+    a Restate SDK, or the versioned ARN of such a function on AWS Lambda. The node dials it, so it must be reachable
+    from the node. For an address that is already registered, the command reports what changed; the deployment keeps its
+    id, and in-flight invocations continue on the new code. Apps can register themselves at startup, see holdfast.serve.
+
+    \b
+    Examples:
+      holdfast deployments register 127.0.0.1:9080
+      holdfast deployments register orders-v2.internal:9080 -m commit=1f3c
+      holdfast deployments register https://orders.example.com -H authorization=@token.txt
+      holdfast deployments register 127.0.0.1:9080 --force --dry-run
+    """
+    from holdfast_proto import admin_pb2
+
+    request = admin_pb2.RegisterDeploymentRequest(
+        address=endpoint, force=force, breaking=breaking, dry_run=dry_run, metadata=dict(map(pair, metadata))
+    )
+    if header or http1 or assume_role:
+        request.http.MergeFrom(
+            admin_pb2.HttpEndpoint(headers=dict(map(_header, header)), http_1=http1, assume_role=assume_role or "")
+        )
+    with connect(address) as node:
+        answer = node.ask(node.admin.RegisterDeployment, request)
+    if as_json:
+        print_json(document_of(answer) | {"dry_run": dry_run})
+        return
+    outcome = enum_name(admin_pb2.RegisterDeploymentResponse.Outcome.DESCRIPTOR, answer.outcome)
+    prefix = "would be " if dry_run and outcome != "unchanged" else ""
+    click.echo(f"{prefix}{outcome}: {answer.deployment.id} at {answer.deployment.address}")
+    for service in answer.deployment.services:
+        click.echo(f"  {service.name}, revision {service.revision}")
+    for note in answer.notes:
+        click.echo(f"note: {advice(note)}", err=True)
+
+
+@deployments.command("list")
+@click.option("--count", is_flag=True, help="Also count each one's unfinished invocations.")
+@click.option("--drained", is_flag=True, help="Only those no longer in use, which can be removed.")
+@connected
+def list_deployments(count: bool, drained: bool, address: str, as_json: bool) -> None:
+    """List deployments, oldest first, and whether they respond. A service is shown in brackets if it is not the latest
+    revision.
+
+    \b
+    Examples:
+      holdfast deployments list --count
+      holdfast deployments list --drained --json
+    """
+    from holdfast_proto import admin_pb2
+
+    with connect(address) as node:
+        request = admin_pb2.ListDeploymentsRequest(count_invocations=count or drained)
+        answer = node.ask(node.admin.ListDeployments, request)
+    found = [item for item in answer.deployments if item.drained or not drained]
+    if as_json:
+        print_json({"deployments": [document_of(item) for item in found]})
+        return
+    counted = ["invocations>"] if count or drained else []
+    print_table(
+        ["id", "address", "answers", "registered", "sdk", *counted, "services"],
+        [
+            [
+                item.id,
+                item.address,
+                _answers(item.endpoint),
+                local_time(item.created_at_ms),
+                item.sdk,
+                *([f"{item.pinned_invocations:,}"] if counted else []),
+                ", ".join(map(_revision, item.services)),
+            ]
+            for item in found
+        ],
+        empty="no deployment is drained"
+        if drained
+        else "no deployments; add one with `holdfast deployments register HOST:PORT`",
+    )
+    for item in found:
+        if item.endpoint.failure:
+            click.echo(printable(f"{item.id} does not answer: {item.endpoint.failure}"), err=True)
+
+
+@deployments.command()
+@click.argument("deployment_id", metavar="ID")
+@connected
+def describe(deployment_id: str, address: str, as_json: bool) -> None:
+    """Show the deployment ID.
+
+    \b
+    Example:
+      holdfast deployments describe dp_1b2c3d4e5f607182
+    """
+    with connect(address) as node:
+        found = _get(node, deployment_id)
+    if as_json:
+        print_json(document_of(found))
+        return
+    print_fields(
+        [
+            ("id", found.id),
+            ("address", found.address),
+            ("registered", local_time(found.created_at_ms)),
+            ("sdk", found.sdk),
+            ("answers", ": ".join(filter(None, (_answers(found.endpoint), found.endpoint.failure)))),
+            ("protocol", f"{found.min_protocol_version} to {found.max_protocol_version}"),
+            *_how_reached(found),
+            *((f"metadata {name}", value) for name, value in sorted(found.metadata.items())),
+        ]
+    )
+    print_table(
+        ["service", "revision>", "latest"],
+        [[item.name, str(item.revision), "yes" if item.latest else "no"] for item in found.services],
+        empty="no services",
+    )
+
+
+@deployments.command(short_help="Move a deployment to another address.")
+@click.argument("deployment_id", metavar="ID")
+@click.argument("endpoint")
+@click.option("--force", is_flag=True, help="Even if handlers are missing there, or have another type.")
+@click.option("--dry-run", is_flag=True, help="Only check whether the endpoint is compatible.")
+@connected
+def move(deployment_id: str, endpoint: str, force: bool, dry_run: bool, address: str, as_json: bool) -> None:
+    """Move the deployment ID, with its invocations, to ENDPOINT (host:port).
+
+    For an endpoint that has moved, or a fixed one that should finish the invocations of a broken one. The deployment
+    keeps its id and revisions; the endpoint must offer everything that it did before.
+
+    \b
+    Example:
+      holdfast deployments move dp_1b2c3d4e5f607182 10.0.0.9:9080
+    """
+    from holdfast_proto import admin_pb2
+
+    with connect(address) as node:
+        request = admin_pb2.MoveDeploymentRequest(id=deployment_id, address=endpoint, force=force, dry_run=dry_run)
+        answer = node.ask(node.admin.MoveDeployment, request)
+    if as_json:
+        print_json(document_of(answer) | {"dry_run": dry_run})
+        return
+    click.echo(f"{'would move' if dry_run else 'moved'} {deployment_id} to {answer.deployment.address}")
+    for note in answer.notes:
+        click.echo(f"note: {advice(note)}", err=True)
+
+
+@deployments.command(short_help="Remove a deployment, or all drained ones.")
+@click.argument("deployment_id", metavar="[ID]", required=False)
+@click.option("--drained", is_flag=True, help="All that are no longer in use.")
+@click.option("--force", is_flag=True, help="Even if it is in use; invocations pinned to it can't continue.")
+@confirmed
+@previewed
+@connected
+def remove(deployment_id: str | None, drained: bool, force: bool, yes: bool, address: str, as_json: bool) -> None:
+    """Remove the deployment ID, or with --drained all unused ones. No more invocations are sent there.
+
+    Refused while it is the latest of a service or invocations are pinned to it, unless --force is given.
+
+    \b
+    Examples:
+      holdfast deployments remove dp_1b2c3d4e5f607182
+      holdfast deployments remove --drained
+    """
+    from holdfast_proto import admin_pb2
+
+    if drained == bool(deployment_id) or (drained and force):
+        raise CommandFailed("name one deployment by ID, or all that are not needed with --drained alone", USAGE)
+    if is_preview():
+        _would_remove(deployment_id, force, address, as_json)
+        return
+    if deployment_id is None:
+        _remove_drained(address, as_json)
+        return
+    with connect(address) as node:
+        found = _get(node, deployment_id)
+        if (
+            force
+            and not yes
+            and not click.confirm(f"Remove {found.id} at {found.address}, even if it is in use?", err=True)
+        ):
+            raise CommandFailed("nothing was removed", FAILED)
+        request = admin_pb2.RemoveDeploymentRequest(id=deployment_id, force=force)
+        node.ask(node.admin.RemoveDeployment, request)
+    if as_json:
+        print_json({"id": deployment_id, "outcome": "removed"})
+    else:
+        click.echo(f"removed {deployment_id}")
+
+
+def _would_remove(deployment_id: str | None, force: bool, address: str, as_json: bool) -> None:
+    """Raises CommandFailed when that would be refused."""
+    from holdfast_proto import admin_pb2
+
+    with connect(address) as node:
+        if deployment_id is not None:
+            _get(node, deployment_id)
+        request = admin_pb2.ListDeploymentsRequest(count_invocations=True)
+        listed = node.ask(node.admin.ListDeployments, request).deployments
+    found = [item for item in listed if (item.drained if deployment_id is None else item.id == deployment_id)]
+    if deployment_id is not None and not force and not found[0].drained:
+        latest = ", ".join(service.name for service in found[0].services if service.latest)
+        of = f" and it is the latest of {latest}" if latest else ""
+        pinned = f"{found[0].pinned_invocations:,} invocations are pinned to it{of}"
+        raise CommandFailed(f"would be refused: {pinned}; --force removes {deployment_id} all the same", FAILED)
+    would(f"remove {', '.join(item.id for item in found) or 'nothing'}", as_json, ids=[item.id for item in found])
+
+
+def _remove_drained(address: str, as_json: bool) -> None:
+    from holdfast_proto import admin_pb2
+
+    with connect(address) as node:
+        request = admin_pb2.ListDeploymentsRequest(count_invocations=True)
+        drained = [item.id for item in node.ask(node.admin.ListDeployments, request).deployments if item.drained]
+        for deployment_id in drained:
+            node.ask(node.admin.RemoveDeployment, admin_pb2.RemoveDeploymentRequest(id=deployment_id))
+            if not as_json:
+                click.echo(f"removed {deployment_id}")
+    if as_json:
+        print_json({"removed": drained})
+    elif not drained:
+        click.echo("no deployment is drained", err=True)
+
+
+def _get(node: Connection, deployment_id: str) -> admin_pb2.Deployment:
+    from holdfast_proto import admin_pb2
+
+    found = node.ask(node.admin.GetDeployment, admin_pb2.GetDeploymentRequest(id=deployment_id))
+    assert isinstance(found, admin_pb2.Deployment)
+    return found
+
+
+def _answers(endpoint: admin_pb2.EndpointState) -> str:
+    from holdfast_proto import admin_pb2
+
+    state = {admin_pb2.EndpointState.UP: "up", admin_pb2.EndpointState.DOWN: "down"}.get(endpoint.state, "")
+    return f"{state} for {span_words(now_ms() - endpoint.since_ms)}" if state and endpoint.since_ms else state
+
+
+def _how_reached(found: admin_pb2.Deployment) -> Iterator[tuple[str, str]]:
+    if not found.HasField("http"):
+        return
+    yield "reached", "both ways at once" if found.http.bidirectional else "by request and response"
+    if found.http.headers:
+        yield "headers", ", ".join(sorted(found.http.headers))
+    if found.http.assume_role:
+        yield "role", found.http.assume_role
+
+
+def _revision(item: admin_pb2.ServiceRevision) -> str:
+    text = f"{item.name} {item.revision}"
+    return text if item.latest else f"({text})"
+
+
+def _header(text: str) -> tuple[str, str]:
+    """A secret value stands in a file: everybody on the machine sees command lines."""
+    name, value = pair(text)
+    if not value.startswith("@"):
+        return name, value
+    try:
+        return name, typed(read(file_path(value[1:])))
+    except OSError as error:
+        raise CommandFailed(f"{value[1:]} can't be read: {error.strerror}", USAGE) from None
+    except Unreadable as error:
+        raise CommandFailed(f"{value[1:]} {error}", USAGE) from None

@@ -1,0 +1,179 @@
+"""``holdfast limits``"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from holdfast_cluster.cli.common.connection import Connection, connect
+from holdfast_cluster.cli.common.failure import NOT_FOUND, USAGE, CommandFailed
+from holdfast_cluster.cli.common.options import MAY_BE_EMPTY, connected, is_preview, previewed
+from holdfast_cluster.cli.common.output import print_json, print_table
+from holdfast_partition_processor.model.flow import UNLIMITED, UNLIMITED_AT_ONCE
+
+USED = "SELECT * FROM limits ORDER BY waiting DESC, running DESC, name LIMIT {}"
+RULES = "SELECT * FROM limit_rules ORDER BY pattern"
+
+
+@click.group()
+def limits() -> None:
+    """Manage concurrency and rate limits.
+
+    Limits are declared in code (`@service.handler(limit=20, rate="300/m")`); limits set here override them, immediately
+    and without a deployment.
+
+    \b
+    Examples:
+      holdfast limits list
+      holdfast limits set greeter/greet --at-once 20 --rate 300/m
+      holdfast limits set "tenant:*" --at-once 2
+    """
+
+
+@limits.command("list", short_help="List limits, their usage, and the rules.")
+@click.option("--limit", type=click.IntRange(1), default=100, show_default=True, help="Maximum number to list.")
+@connected
+def list_limits(limit: int, address: str, as_json: bool) -> None:
+    """List limits with running or waiting calls, longest queue first, and the rules set by operators.
+
+    \b
+    Example:
+      holdfast limits list --limit 10
+    """
+    with connect(address) as node:
+        used, rules = _rows(node, USED.format(limit)), _rows(node, RULES)
+    if as_json:
+        print_json({"limits": used, "rules": rules})
+        return
+    print_table(
+        ["limit", "at once>", "rate", "running>", "waiting>", "next waits since"],
+        [
+            [row["name"], *_shown(row), f"{row['running']:,}", f"{row['waiting']:,}", row["next_since"] or ""]
+            for row in used
+        ],
+        empty="nothing runs under a limit now",
+    )
+    if rules:
+        click.echo()
+        lines = [[row["pattern"], *_shown(row), row["description"] or ""] for row in rules]
+        print_table(["rule", "at once>", "rate", "description"], lines, empty="")
+
+
+def _parse_at_once(_context: click.Context, _option: click.Parameter, text: str | None) -> int | None:
+    if text is None:
+        return None
+    if text == UNLIMITED:
+        return UNLIMITED_AT_ONCE
+    if not (text.isascii() and text.isdigit() and len(text) < len(str(UNLIMITED_AT_ONCE))):
+        raise click.BadParameter(f"{text!r} is neither a number from 0 to {UNLIMITED_AT_ONCE - 1} nor {UNLIMITED!r}")
+    return int(text)
+
+
+@limits.command("set", short_help="Set a concurrency or rate limit.")
+@click.argument("pattern")
+@click.option(
+    "--at-once",
+    callback=_parse_at_once,
+    metavar="N",
+    help="How many may run at once, or unlimited; 0 lets nothing start.",
+)
+@click.option("--rate", metavar="RATE", help="How many may start per period: 10/s, 300/m, 5/10s, or unlimited.")
+@click.option("--burst", type=click.IntRange(0), default=0, metavar="N", help="Largest burst within --rate.")
+@click.option("--description", type=MAY_BE_EMPTY, default="", metavar="TEXT", help="The reason, for other operators.")
+@previewed
+@connected
+def set_limit(
+    pattern: str, at_once: int | None, rate: str | None, burst: int, description: str, address: str, as_json: bool
+) -> None:
+    """Set the limit PATTERN on all nodes, immediately. If --at-once or --rate is omitted, that part stays as it is.
+
+    PATTERN is the name of a service, a handler or another limit; a * matches the rest of a name part.
+
+    \b
+    Examples:
+      holdfast limits set greeter/greet --at-once 20
+      holdfast limits set "tenant:*" --at-once 2 --rate 60/m
+      holdfast limits set model --rate unlimited
+      holdfast limits set bank --at-once 0 --description "the bank is closed"
+    """
+    if at_once is None and not rate:
+        raise CommandFailed("say how many: --at-once, --rate or both", USAGE)
+    if burst and not rate:
+        raise CommandFailed("--burst needs --rate", USAGE)
+    from holdfast_proto import admin_pb2
+
+    with connect(address) as node:
+        before = next((row for row in _rows(node, RULES) if row["pattern"] == pattern.strip()), None)
+        if before is not None and not before["disabled"]:
+            at_once = before["at_once"] if at_once is None else at_once
+            if rate is None:
+                rate, burst = before["rate"], before["burst"]
+        rule = admin_pb2.LimitRule(
+            pattern=pattern, at_once=at_once, rate=rate or "", burst=burst, description=description
+        )
+        request = admin_pb2.SetLimitRequest(
+            rule=rule, dry_run=is_preview(), expected_version=0 if before is None else before["version"]
+        )
+        answer = node.ask(node.admin.SetLimit, request)
+        known = _is_known(node, pattern)
+    if as_json:
+        print_json({"pattern": pattern, "version": answer.rule.version})
+    else:
+        shown = _shown({"at_once": at_once, "rate": answer.rule.rate, "burst": burst})
+        parts = [f"{name} {text or 'not overridden'}" for name, text in zip(("at once", "rate"), shown, strict=True)]
+        click.echo(f"{'would set' if is_preview() else 'set'} the limit {pattern}: {', '.join(parts)}")
+    if not known:
+        click.echo(f"no handler {pattern} is registered: it counts where a limit has that name", err=True)
+
+
+@limits.command(short_help="Remove an override.")
+@click.argument("pattern")
+@previewed
+@connected
+def reset(pattern: str, address: str, as_json: bool) -> None:
+    """Remove the override for PATTERN: the limit in the code applies again.
+
+    \b
+    Example:
+      holdfast limits reset greeter/greet
+    """
+    from holdfast_proto import admin_pb2
+
+    request = admin_pb2.SetLimitRequest(rule=admin_pb2.LimitRule(pattern=pattern), remove=True, dry_run=is_preview())
+    with connect(address) as node:
+        node.ask(node.admin.SetLimit, request)
+    if as_json:
+        print_json({"pattern": pattern})
+    else:
+        click.echo(f"{'would reset' if is_preview() else 'reset'} the limit {pattern}")
+
+
+def _is_known(node: Connection, pattern: str) -> bool:
+    """False: it looks like the name of a handler, and there is none."""
+    from holdfast_proto import admin_pb2
+
+    service, slash, handler = pattern.partition("/")
+    if not slash or not set(pattern).isdisjoint(":*@"):
+        return True
+    try:
+        found = node.ask(node.admin.GetService, admin_pb2.GetServiceRequest(name=service))
+    except CommandFailed as error:
+        if error.exit_code != NOT_FOUND:
+            raise
+        return False
+    return any(each.name == handler for each in found.manifest.handlers)
+
+
+def _rows(node: Connection, statement: str) -> list[dict[str, Any]]:
+    columns, rows = node.query(statement)
+    return [dict(zip(columns, row, strict=True)) for row in rows]
+
+
+def _shown(row: dict[str, Any]) -> list[str]:
+    """How many at once, and how many in a time."""
+    burst = f" (bursts of {row['burst']:,})" if row["burst"] else ""
+    at_once = "" if row["at_once"] is None else f"{row['at_once']:,}"
+    if row["at_once"] == UNLIMITED_AT_ONCE:
+        at_once = UNLIMITED
+    return [at_once, f"{row['rate']}{burst}" if row["rate"] else ""]

@@ -1,0 +1,121 @@
+"""Settings of services as `holdfast services configure` takes and shows them: the names of the node's configuration."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import TYPE_CHECKING, Any
+
+from holdfast_cluster.admin.documents import enum_name
+from holdfast_cluster.cli.common.durations import duration_ms
+from holdfast_cluster.cli.common.failure import USAGE, CommandFailed
+from holdfast_proto.quantity import BadQuantity, format_duration
+from holdfast_proto.text import typed
+
+if TYPE_CHECKING:
+    from google.protobuf.descriptor import FieldDescriptor
+
+    from holdfast_proto import admin_pb2, endpoint_pb2
+
+_SHORT = {"enable_lazy_state": "lazy_state", "ingress_private": "private"}
+_BOOLEANS = {"true": True, "false": False, "yes": True, "no": False, "on": True, "off": False}
+_UNLIMITED = "unlimited"
+_ENDLESS_ATTEMPTS = 1_000_000_000
+"""The most that can be set, and what SDKs send for "without end"."""
+
+
+def parse(settings: Iterable[str]) -> tuple[endpoint_pb2.Options, list[str]]:
+    """What is set, and the fields of Options that are reset. Raises CommandFailed."""
+    from holdfast_proto import endpoint_pb2
+
+    fields = {_name(field): field for field in endpoint_pb2.Options.DESCRIPTOR.fields}
+    given, reset = endpoint_pb2.Options(), []
+    for text in settings:
+        name, equals, value = map(typed, text.partition("="))
+        name = name.lower().replace("-", "_")
+        field = fields.get(name)
+        if not equals or field is None:
+            raise CommandFailed(f"{text!r} is not NAME=VALUE with one of the names {', '.join(fields)}", USAGE)
+        if not value:
+            reset.append(field.name)
+        elif field.is_repeated:
+            getattr(given, field.name).extend(map(typed, value.split(",")))
+        else:
+            try:
+                setattr(given, field.name, _value(field, value))
+            except BadQuantity as error:
+                raise CommandFailed(f"{name}: {error}", USAGE) from error
+            except (KeyError, ValueError) as error:
+                raise CommandFailed(f"{name}: {value!r} is not {_allowed(field)}", USAGE) from error
+    return given, reset
+
+
+def rows(service: admin_pb2.Service, handler: str) -> Iterator[list[str]]:
+    """All settings in force, of one handler or of all, and who decided."""
+    by_code = {item.name: item.options for item in service.manifest.handlers}
+    for settings in service.settings:
+        if handler and settings.handler != handler:
+            continue
+        sources = (
+            ("an operator", settings.overrides),
+            ("an operator, for the service", service.overrides),
+            ("the handler's code", by_code[settings.handler]),
+            ("the service's code", service.manifest.options),
+        )
+        for field, value in settings.in_force.ListFields():
+            given = ((name, getattr(options, field.name)) for name, options in sources if _is_set(options, field))
+            source, asked = next(given, ("the node", value))
+            if asked != value:
+                source = f"the node's limit; {source} asks for {_words(field, asked)}"
+            yield [settings.handler, _name(field), _words(field, value), source]
+
+
+def changes(
+    service: admin_pb2.Service, handler: str, given: endpoint_pb2.Options, reset: Iterable[str]
+) -> Iterator[tuple[str, str, str, str]]:
+    """Handler, setting, its value now and then, of what `configure` would set."""
+    for settings in service.settings:
+        if handler and settings.handler != handler:
+            continue
+        now = {field.name: _words(field, value) for field, value in settings.in_force.ListFields()}
+        for field, value in given.ListFields():
+            yield settings.handler, _name(field), now.get(field.name, "nothing"), _words(field, value)
+        for name in reset:
+            field = given.DESCRIPTOR.fields_by_name[name]
+            yield settings.handler, _name(field), now.get(name, "nothing"), "what the code says"
+
+
+def _name(field: FieldDescriptor) -> str:
+    return _SHORT.get(field.name, field.name.removesuffix("_ms"))
+
+
+def _is_set(options: endpoint_pb2.Options, field: FieldDescriptor) -> bool:
+    return any(given.name == field.name for given, _ in options.ListFields())
+
+
+def _words(field: FieldDescriptor, value: Any) -> str:
+    if field.is_repeated:
+        return ",".join(value)
+    if field.enum_type is not None and isinstance(value, int):
+        return enum_name(field.enum_type, value)
+    if field.name == "retry_max_attempts" and value == _ENDLESS_ATTEMPTS:
+        return _UNLIMITED
+    return format_duration(value) if field.name.endswith("_ms") and isinstance(value, int) else str(value).lower()
+
+
+def _value(field: FieldDescriptor, text: str) -> int | float | bool:
+    """Raises BadQuantity, KeyError, ValueError."""
+    if field.name.endswith("_ms"):
+        return duration_ms(text)
+    if field.enum_type is not None:
+        return field.enum_type.values_by_name[text.upper()].number
+    if field.type == field.TYPE_BOOL:
+        return _BOOLEANS[text.lower()]
+    if field.name == "retry_max_attempts" and text.lower() == _UNLIMITED:
+        return _ENDLESS_ATTEMPTS
+    return float(text) if field.type == field.TYPE_DOUBLE else int(text)
+
+
+def _allowed(field: FieldDescriptor) -> str:
+    if field.enum_type is not None:
+        return " or ".join(value.name.lower() for value in field.enum_type.values if value.number)
+    return "true or false" if field.type == field.TYPE_BOOL else "a number"

@@ -1,0 +1,1 @@
+"""Commands that run and list the readers of Kafka topics and outbox tables."""

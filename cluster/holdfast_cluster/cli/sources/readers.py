@@ -1,0 +1,137 @@
+"""``holdfast kafka`` and ``holdfast outbox``: clients of the cluster that run until they are stopped."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from importlib.util import find_spec
+from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
+
+import click
+
+from holdfast_cluster.cli.common.failure import FAILED, USAGE, CommandFailed
+from holdfast_cluster.cli.common.options import CA, TOKEN_FILE, addressed
+from holdfast_proto.text import Unreadable, file_path, host_port, read
+
+if TYPE_CHECKING:
+    from holdfast_cluster.sources.cluster_client import ClusterClient
+    from holdfast_cluster.sources.process import Source
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+
+def source_options(function: F) -> F:
+    """``address``, ``metrics``, ``log_level``."""
+    function = click.option(
+        "--log-level",
+        type=click.Choice(("debug", "info", "warning", "error"), case_sensitive=False),
+        default="info",
+        show_default=True,
+        help="Minimum level to log.",
+    )(function)
+    function = click.option(
+        "--metrics", metavar="HOST:PORT", help="Address for Prometheus metrics (lag, counts), like 127.0.0.1:9071."
+    )(function)
+    return addressed(function)
+
+
+def run_source(address: str, metrics: str | None, log_level: str, source_of: Callable[[ClusterClient], Source]) -> None:
+    """Until it is asked to stop. Raises CommandFailed."""
+    from holdfast._client.credentials import Credentials
+    from holdfast_cluster.config.config import LoggingConfig
+    from holdfast_cluster.config.log_format import set_up_logging
+    from holdfast_cluster.sources.cluster_client import ClusterClient
+    from holdfast_cluster.sources.process import main
+
+    set_up_logging(LoggingConfig(level=log_level.lower()), "")  # type: ignore[arg-type]  # click has checked it
+    given = click.get_current_context().meta
+    environment = {**os.environ, **{name: given[name] for name in (CA, TOKEN_FILE) if given.get(name)}}
+
+    def start() -> tuple[Source, ClusterClient]:
+        client = ClusterClient(address, Credentials.from_environment(environment))
+        return source_of(client), client
+
+    try:
+        place = None if metrics is None else host_port(metrics, port_min=0).rsplit(":", 1)
+        main(start, None if place is None else (place[0].strip("[]"), int(place[1])))
+    except (Unreadable, ValueError) as error:
+        raise CommandFailed(str(error), USAGE) from None
+    except OSError as error:
+        raise CommandFailed(f"{error.filename or metrics or ''}: {error.strerror}", FAILED) from None
+
+
+def missing(extra: str) -> NoReturn:
+    raise CommandFailed(f"this needs more packages: run pip install '.[{extra}]' in Holdfast's source folder", USAGE)
+
+
+@click.command()
+@click.option("--config", "-c", "config_file", metavar="FILE", help="A TOML file with clusters and subscriptions.")
+@source_options
+def kafka(config_file: str | None, address: str, metrics: str | None, log_level: str) -> None:
+    """Read Kafka topics and start one invocation for each record, exactly once.
+
+    Runs alongside the nodes until it is stopped (SIGTERM, Ctrl-C). Several such processes share the partitions of a
+    topic. Subscriptions come from the file, or are created on the cluster's admin port, see docs/kafka.md.
+
+    \b
+    Examples:
+      holdfast kafka --config kafka.toml
+      holdfast kafka --address 10.0.0.1:8081 --metrics 0.0.0.0:9071
+    """
+    if find_spec("confluent_kafka") is None:
+        missing("kafka")
+    from holdfast_cluster.sources.kafka.subscription import Plan, read_plan
+    from holdfast_cluster.sources.process import Subscriptions
+
+    plan = Plan({}, ())
+    if config_file is not None:
+        try:
+            plan = read_plan(read(file_path(config_file)))
+        except OSError as error:
+            raise CommandFailed(f"{config_file} can't be read: {error.strerror}", USAGE) from None
+        except Unreadable as error:
+            raise CommandFailed(f"{config_file} {error}", USAGE) from None
+        unknown = {item.cluster for item in plan.subscriptions} - plan.clusters.keys()
+        if unknown:
+            raise CommandFailed(f"{config_file} has no [clusters.{min(unknown)}], which a subscription names", USAGE)
+    run_source(address, metrics, log_level, lambda cluster: Subscriptions(plan, cluster.plan, cluster))
+
+
+@click.command()
+@click.argument("database", envvar="DATABASE_URL", required=False)
+@click.option(
+    "--sql",
+    type=click.Choice(("postgresql", "sqlite"), case_sensitive=False),
+    help="Print the SQL for its tables, for your migrations.",
+)
+@source_options
+def outbox(database: str | None, sql: str | None, address: str, metrics: str | None, log_level: str) -> None:
+    """Start an invocation for each outbox row that your app writes to its own database, exactly once.
+
+    DATABASE is a PostgreSQL URL or a SQLite file [env DATABASE_URL]. Runs alongside the nodes until it is stopped
+    (SIGTERM, Ctrl-C). With several such processes, one is active and another takes over when it is gone. See
+    docs/databases.md.
+
+    \b
+    Examples:
+      holdfast outbox postgresql://shop@db.internal/shop
+      holdfast outbox shop.db --metrics 127.0.0.1:9072
+      holdfast outbox --sql postgresql
+    """
+    if sql is not None:
+        from holdfast.outbox import schema
+
+        click.echo(schema(sql), nl=False)
+        return
+    if not database:
+        raise CommandFailed("name a DATABASE, or set DATABASE_URL", USAGE)
+    if "postgres" in database.partition("://")[0] and find_spec("psycopg") is None:
+        missing("postgres")
+    from holdfast_cluster.sources.outbox.reader import OutboxReader
+    from holdfast_cluster.sources.outbox.table import table_of
+
+    try:
+        table = table_of(database)
+    except Unreadable as error:
+        raise CommandFailed(str(error), USAGE) from None
+    run_source(address, metrics, log_level, lambda cluster: OutboxReader(table, cluster))

@@ -1,0 +1,1 @@
+"""Reads Kafka topics and starts one invocation for each record."""

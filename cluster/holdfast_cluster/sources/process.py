@@ -1,0 +1,162 @@
+"""Runs a source as a process, until SIGTERM or Ctrl-C: metrics, signals, and what reads each subscription."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import signal
+import threading
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
+from typing import TYPE_CHECKING, Protocol
+
+from holdfast_cluster.metrics.catalog import SOURCE_WAITS, Kind, Metric, Reading
+from holdfast_cluster.metrics.metrics import serve
+from holdfast_cluster.sources.kafka.subscription import Plan, Subscription
+from holdfast_cluster.sources.progress import Progress, Reporter
+from holdfast_proto import admin_pb2 as pb
+
+if TYPE_CHECKING:
+    from holdfast_cluster.sources.kafka.reader import Cluster
+
+logger = logging.getLogger(__name__)
+
+STOP_SECONDS_MAX = 15.0
+FOLLOW_SECONDS = 2.0
+"""Between two looks at the cluster's subscriptions."""
+
+
+class Source(Protocol):
+    async def run(self) -> None:
+        """Until it is cancelled."""
+
+    def readings(self) -> Iterable[Reading]: ...
+
+    def progress(self) -> Iterable[Progress]:
+        """Return the health of each subscription or table that is being read."""
+
+
+class Client(Protocol):
+    """The part of `ClusterClient` that the process itself uses."""
+
+    async def report(self, request: pb.ReportSourcesRequest) -> None: ...
+
+    async def close(self) -> None: ...
+
+
+def main(start: Callable[[], tuple[Source, Client]], metrics: tuple[str, int] | None) -> None:
+    """``start`` is called in the event loop. Raises OSError when there is no place for the metrics."""
+    import uvloop
+
+    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+        runner.run(_run(start, metrics))
+
+
+async def _run(start: Callable[[], tuple[Source, Client]], metrics: tuple[str, int] | None) -> None:
+    source, client = start()
+    if metrics is not None:
+        host, port = metrics
+        logger.info("metrics are at http://%s:%d/metrics", host, serve(host, port, source.readings))
+    reporter = Reporter(source.progress, client.report)
+    running, reporting = asyncio.ensure_future(source.run()), asyncio.ensure_future(reporter.run())
+
+    def stop() -> None:
+        running.cancel()
+        reporting.cancel()
+        overdue = threading.Timer(STOP_SECONDS_MAX, _end_at_once)
+        overdue.daemon = True
+        overdue.start()
+
+    for number in (signal.SIGTERM, signal.SIGINT):
+        asyncio.get_running_loop().add_signal_handler(number, stop)
+    try:
+        await asyncio.gather(running, reporting)
+    except asyncio.CancelledError:
+        # Only a requested stop is reported: after a crash the cluster must go on missing the sources.
+        await reporter.report_stop()
+        with suppress(asyncio.CancelledError):
+            await running
+        logger.info("stopped")
+    finally:
+        reporting.cancel()
+        await client.close()
+
+
+def _end_at_once() -> None:
+    """A library may wait in its thread for a server that is gone. Nothing is lost: the cluster knows how far it got."""
+    logger.warning("stopped, though what is read from does not answer")
+    logging.shutdown()
+    os._exit(0)
+
+
+class Subscriptions:
+    """Those of a file, and those that the cluster keeps, which may change at any time."""
+
+    def __init__(self, plan: Plan, kept: Callable[[], Awaitable[Plan]], cluster: Cluster) -> None:
+        self._plan = plan
+        self._kept = kept
+        self._cluster = cluster
+        self._orphans: dict[str, tuple[str, Progress]] = {}  # by id: sources whose Kafka cluster is not configured
+        self._readers: dict[str, tuple[Subscription, Mapping[str, str], Source, asyncio.Task[None]]] = {}
+
+    def readings(self) -> Iterator[Reading]:
+        """Subscriptions of one topic have the same labels, so their counters are added and the highest gauge counts."""
+        readings = [each for _, _, reader, _ in list(self._readers.values()) for each in reader.readings()]
+        readings += [Reading(SOURCE_WAITS, 1, (source,)) for source, _ in list(self._orphans.values())]
+        series: dict[tuple[Metric, tuple[str, ...]], list[float]] = {}
+        for reading in readings:
+            assert isinstance(reading.value, int | float), "sources have no histograms"
+            series.setdefault((reading.metric, reading.labels), []).append(reading.value)
+        for (metric, labels), values in series.items():
+            yield Reading(metric, sum(values) if metric.kind is Kind.COUNTER else max(values), labels)
+
+    def progress(self) -> Iterator[Progress]:
+        for _, _, reader, _ in self._readers.values():
+            yield from reader.progress()
+        yield from (progress for _, progress in self._orphans.values())
+
+    async def run(self) -> None:
+        told = False
+        try:
+            while True:
+                kept = await self._kept()
+                if not (told or self._plan.subscriptions or kept.subscriptions):
+                    logger.info("nothing is read yet: no subscription is in a file (--config) or known to the cluster")
+                    told = True
+                await self._follow(
+                    {**kept.clusters, **self._plan.clusters}, (*self._plan.subscriptions, *kept.subscriptions)
+                )
+                await asyncio.sleep(FOLLOW_SECONDS)
+        finally:
+            for id in list(self._readers):
+                await self._end(id)
+
+    async def _follow(self, clusters: Mapping[str, Mapping[str, str]], wanted: Iterable[Subscription]) -> None:
+        from holdfast_cluster.sources.kafka.reader import TopicReader
+
+        by_id, orphans = {}, {}
+        for item in wanted:
+            if item.cluster in clusters:
+                by_id[item.id] = item, clusters[item.cluster]
+            else:
+                _, orphan = orphans[item.id] = self._orphans.get(item.id) or (item.source, Progress(item.name))
+                orphan.standby = True  # another process may have the cluster in its file
+                orphan.trouble.begins(f"the cluster {item.cluster!r} is not configured")
+        self._orphans = orphans
+        for id, (subscription, properties, _, task) in list(self._readers.items()):
+            if task.done():
+                task.result()  # a bug of ours: the process ends, and says so
+            if by_id.get(id) != (subscription, properties):
+                await self._end(id)
+        for id, (subscription, properties) in by_id.items():
+            if id not in self._readers:
+                logger.info("%s goes to %s", subscription.source, subscription.sink)
+                reader = TopicReader(subscription, properties, self._cluster)
+                self._readers[id] = subscription, properties, reader, asyncio.ensure_future(reader.run())
+
+    async def _end(self, id: str) -> None:
+        subscription, _, _, task = self._readers.pop(id)
+        task.cancel()
+        await asyncio.wait([task])
+        logger.info("%s is not read any more", subscription.source)

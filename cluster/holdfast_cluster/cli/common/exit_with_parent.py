@@ -1,4 +1,4 @@
-"""Runs a command that ends when its parent does: ``python -m holdfast_cluster.cli.common.exit_with_parent PARENT_PID COMMAND...``
+"""Runs a command that ends when its parent does. The arguments of this module are ``PARENT_PID COMMAND...``.
 
 `holdfast dev` may be killed in a way that lets it tidy up nothing; an app that went on alone would keep its address and
 answer nobody. Linux can be asked for a signal at the parent's death, and the request survives `exec`.

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 
 from msgspec.structs import replace
 
-from holdfast_cluster.admin.command_reply import ask
+from holdfast_cluster.admin.commands import ask
 from holdfast_cluster.routing.admin_error import InvalidRequest, NotFound, Refused
 from holdfast_partition_processor.catalog.flow_rules import BadFlow, DeclaredLimit, check_pattern, rate_words
 from holdfast_partition_processor.leader.processor import PartitionProcessor

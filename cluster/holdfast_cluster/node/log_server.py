@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import logging
 
-from holdfast_cluster.admin.admin_http import LIMITS as ADMIN_LIMITS
-from holdfast_cluster.admin.admin_http import NO_LEADER, PROBES, AdminHttp, role
+from holdfast_cluster.admin.listener import LIMITS as ADMIN_LIMITS
+from holdfast_cluster.admin.listener import NO_LEADER, PROBES, AdminHttp, role
 from holdfast_cluster.config.config import Config
 from holdfast_cluster.http.server import HttpServer
 from holdfast_cluster.metrics.catalog import Reading

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING
 
-from holdfast_cluster.admin.words import release
+from holdfast_cluster.admin.display import release
 from holdfast_cluster.coordination.metadata import NodeState
 from holdfast_cluster.metrics import catalog as m
 from holdfast_cluster.metrics.catalog import Metric, Reading
@@ -16,7 +16,7 @@ from holdfast_log.types import public_log_group
 from holdfast_partition_processor.model import tables as t
 
 if TYPE_CHECKING:
-    from holdfast_cluster.admin.admin_http import Watched
+    from holdfast_cluster.admin.listener import Watched
     from holdfast_cluster.http.server import HttpServer
     from holdfast_cluster.node.log_server import LogServer
     from holdfast_cluster.node.node import Node

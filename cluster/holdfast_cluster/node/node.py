@@ -26,12 +26,12 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from holdfast_cluster.admin.admin_grpc import AdminServicer
-from holdfast_cluster.admin.admin_http import LIMITS as ADMIN_LIMITS
-from holdfast_cluster.admin.admin_http import PROBES, AdminHttp, role
-from holdfast_cluster.admin.admin_nodes import AdminNodes
-from holdfast_cluster.admin.deployments import DeploymentAdmin
-from holdfast_cluster.admin.replica_upkeep import ReplicaUpkeep
+from holdfast_cluster.admin.cluster.maintenance import ReplicaUpkeep
+from holdfast_cluster.admin.deployments.registry import DeploymentAdmin
+from holdfast_cluster.admin.listener import LIMITS as ADMIN_LIMITS
+from holdfast_cluster.admin.listener import PROBES, AdminHttp, role
+from holdfast_cluster.admin.node_requests import AdminNodes
+from holdfast_cluster.admin.servicer import AdminServicer
 from holdfast_cluster.config.config import GRPC_PORT, Config
 from holdfast_cluster.coordination.coordination import Coordination
 from holdfast_cluster.coordination.metadata import NodeState
@@ -52,7 +52,7 @@ from holdfast_cluster.node.start_failure import cannot_listen
 from holdfast_cluster.placement.reconciler import PartitionHost, Reconciler, ReconcilerOptions, leader_of_log
 from holdfast_cluster.public_log.grpc_api import LogServicer
 from holdfast_cluster.public_log.public_logs import PublicLogs, public_log_options
-from holdfast_cluster.rest.rest import Rest
+from holdfast_cluster.rest.dispatch import Rest
 from holdfast_cluster.routing.catalog_cache import CatalogCache
 from holdfast_cluster.routing.remote_node import RemotePartitions
 from holdfast_cluster.routing.router import Router

@@ -7,9 +7,9 @@ from typing import Any
 
 import msgspec
 
-from holdfast_cluster.admin.deployment_view import offered
+from holdfast_cluster.admin.deployments.view import offered
 from holdfast_cluster.admin.documents import document_of
-from holdfast_cluster.rest.routes import Call, Permission, Reply, Routes, pb
+from holdfast_cluster.rest.routes import Permission, Reply, RestRequest, Routes, pb
 from holdfast_cluster.rest.services import service_document
 from holdfast_cluster.routing.admin_error import AdminError, InvalidRequest, NotFound, Refused, WrongShape
 from holdfast_cluster.sql.rows import time_text
@@ -74,7 +74,7 @@ REMOVED_MAX = 1_000
 
 
 @ROUTES.add("GET", "/deployments", _READ)
-async def list_deployments(call: Call) -> Reply:
+async def list_deployments(call: RestRequest) -> Reply:
     """``count=true`` counts the invocations that each has to finish."""
     request = pb.ListDeploymentsRequest(count_invocations=call.flag("count"))
     answer: pb.ListDeploymentsResponse = await call.do("ListDeployments", request)
@@ -82,7 +82,7 @@ async def list_deployments(call: Call) -> Reply:
 
 
 @ROUTES.add("POST", "/deployments", _OPERATE)
-async def register(call: Call) -> Reply:
+async def register(call: RestRequest) -> Reply:
     wish = call.read(RegisterDeployment)
     request = pb.RegisterDeploymentRequest(
         address=wish.address(),
@@ -103,7 +103,7 @@ async def register(call: Call) -> Reply:
 
 
 @ROUTES.add("GET", "/deployments/{deployment}", _READ)
-async def get_deployment(call: Call) -> Reply:
+async def get_deployment(call: RestRequest) -> Reply:
     check_id(call.path["deployment"])
     found: pb.Deployment = await call.do("GetDeployment", pb.GetDeploymentRequest(id=call.path["deployment"]))
     catalog = call.queries.catalog
@@ -113,7 +113,7 @@ async def get_deployment(call: Call) -> Reply:
 
 
 @ROUTES.add("PATCH", "/deployments/{deployment}", _OPERATE)
-async def move(call: Call) -> Reply:
+async def move(call: RestRequest) -> Reply:
     wish = call.read(MoveDeployment)
     found: pb.Deployment = await call.do("GetDeployment", pb.GetDeploymentRequest(id=call.path["deployment"]))
     request = pb.MoveDeploymentRequest(
@@ -131,7 +131,7 @@ async def move(call: Call) -> Reply:
 
 
 @ROUTES.add("DELETE", "/deployments/{deployment}", _OPERATE)
-async def remove(call: Call) -> Reply:
+async def remove(call: RestRequest) -> Reply:
     """Without force only what nothing needs any more. Restate removes nothing then, which is its 501."""
     check_id(call.path["deployment"])
     request = pb.RemoveDeploymentRequest(id=call.path["deployment"], force=call.flag("force"))
@@ -145,7 +145,7 @@ async def remove(call: Call) -> Reply:
 
 
 @ROUTES.add("POST", "/deployments/bulk-delete", _OPERATE)
-async def remove_many(call: Call) -> Reply:
+async def remove_many(call: RestRequest) -> Reply:
     """Each that can be. Without force that are those that nothing needs any more."""
     wish = call.read(RemoveDeployments)
     if len(wish.deployment_ids) > REMOVED_MAX:
@@ -203,7 +203,7 @@ def deployment_document(item: pb.Deployment) -> dict[str, Any]:
     return document
 
 
-def _registered(call: Call, answer: pb.RegisterDeploymentResponse) -> dict[str, Any]:
+def _registered(call: RestRequest, answer: pb.RegisterDeploymentResponse) -> dict[str, Any]:
     deployment = answer.deployment
     return {
         "id": deployment.id,
@@ -215,7 +215,7 @@ def _registered(call: Call, answer: pb.RegisterDeploymentResponse) -> dict[str, 
     }
 
 
-def _services_of(call: Call, deployment: pb.Deployment, offered: Iterable[pb.Service]) -> list[dict[str, Any]]:
+def _services_of(call: RestRequest, deployment: pb.Deployment, offered: Iterable[pb.Service]) -> list[dict[str, Any]]:
     """In full; by name and revision what is not among ``offered``, as an older node does not tell it."""
     known = {item.manifest.name: item for item in offered}
     return [

@@ -11,8 +11,8 @@ from typing import Any
 import msgspec
 
 from holdfast_cluster.admin.documents import document_of
-from holdfast_cluster.admin.journal_view import describe
-from holdfast_cluster.rest.routes import Call, Permission, Reply, Routes, pb
+from holdfast_cluster.admin.invocations.journal_view import describe
+from holdfast_cluster.rest.routes import Permission, Reply, RestRequest, Routes, pb
 from holdfast_cluster.routing.admin_error import InvalidRequest
 from holdfast_cluster.sql.query import Answer
 from holdfast_cluster.sql.rows import time_text
@@ -28,7 +28,7 @@ LOOK_SECONDS = 0.25
 
 
 @ROUTES.add("GET", "/invocations/{invocation}/journal", _READ)
-async def journal(call: Call) -> Reply:
+async def journal(call: RestRequest) -> Reply:
     """A part of it: ``from`` an entry on, ``size`` of them."""
     request = pb.GetInvocationRequest(
         id=call.path["invocation"],
@@ -82,24 +82,24 @@ def _event(event: pb.InvocationEvent) -> dict[str, Any]:
 
 
 @ROUTES.add("GET", "/invocations/{invocation}/why", _READ)
-async def why(call: Call) -> Reply:
+async def why(call: RestRequest) -> Reply:
     answer = await call.do("ExplainInvocation", pb.InvocationRequest(id=call.path["invocation"]))
     return Reply(document_of(answer))
 
 
 @ROUTES.add("GET", "/cluster-health", _READ)
-async def cluster_health(call: Call) -> Reply:
+async def cluster_health(call: RestRequest) -> Reply:
     """Without the troubles of services, which have a route of their own."""
     return Reply(document_of(await call.admin.cluster.status()))
 
 
 @ROUTES.add("GET", "/troubles", _READ)
-async def troubles(call: Call) -> Reply:
+async def troubles(call: RestRequest) -> Reply:
     return Reply(document_of(await call.do("ListTroubles", pb.ListTroublesRequest())))
 
 
 @ROUTES.add("GET", "/metrics/history", _READ)
-async def history(call: Call) -> Reply:
+async def history(call: RestRequest) -> Reply:
     """Of 15, 60 or 360 ``minutes``."""
     step, points, handlers = await call.admin.history(call.number("minutes", 15, 360))
     return Reply(
@@ -112,7 +112,7 @@ async def history(call: Call) -> Reply:
 
 
 @ROUTES.add("GET", "/changes", _READ)
-async def changes(call: Call) -> Reply:
+async def changes(call: RestRequest) -> Reply:
     """Waits until something is different from what it was at ``after``, a mark of an earlier answer, or for a while."""
     after, deadline = call.query.get("after"), time.monotonic() + CHANGE_SECONDS_MAX
     while (mark := call.admin.mark()) == after and time.monotonic() < deadline:  # noqa: ASYNC110
@@ -121,7 +121,7 @@ async def changes(call: Call) -> Reply:
 
 
 @ROUTES.add("GET", "/services/{service}/state", _READ)
-async def state(call: Call) -> Reply:
+async def state(call: RestRequest) -> Reply:
     """Of the object ``key``, as text where it is text, with the version that an edit names."""
     key = call.filters("key").get("key")
     if key is None:
@@ -144,7 +144,7 @@ class EditState(msgspec.Struct):
 
 
 @ROUTES.add("PATCH", "/services/{service}/state", Permission.ADMINISTER)
-async def edit_state(call: Call) -> Reply:
+async def edit_state(call: RestRequest) -> Reply:
     wish = call.read(EditState)
     request = pb.EditStateRequest(
         service=call.path["service"],
@@ -174,13 +174,13 @@ class Query(msgspec.Struct):
 
 
 @ROUTES.add("POST", "/query", Permission.READ)
-async def query(call: Call) -> Reply:
+async def query(call: RestRequest) -> Reply:
     """JSON if it is asked for, else Arrow, as Restate does."""
     in_json = b"application/json" in call.headers.get(b"accept", b"")
     return await query_reply(call, call.read(Query).query, in_json)
 
 
-async def query_reply(call: Call, statement: str, in_json: bool = True) -> Reply:
+async def query_reply(call: RestRequest, statement: str, in_json: bool = True) -> Reply:
     """Run a statement, and return its rows and the partitions that did not answer. Raises AdminError."""
     body, missing = await call.queries.run(statement, partial(_encode, in_json))
     headers = {"content-type": "application/json" if in_json else ARROW}

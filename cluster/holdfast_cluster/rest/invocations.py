@@ -9,12 +9,12 @@ from typing import Any
 
 import msgspec
 
-from holdfast_cluster.admin.invocation_filter import InvalidFilter, InvocationFilter
-from holdfast_cluster.admin.invocation_steering import DONE_ALREADY, each_of
-from holdfast_cluster.admin.invocation_waves import ENDING_METHODS
+from holdfast_cluster.admin.invocations.filter import InvalidFilter, InvocationFilter
+from holdfast_cluster.admin.invocations.steering import DONE_ALREADY, each_of
+from holdfast_cluster.admin.invocations.waves import ENDING_METHODS
 from holdfast_cluster.rest.deployments import check_id
 from holdfast_cluster.rest.insight import query_reply
-from holdfast_cluster.rest.routes import Call, Permission, Reply, Routes, pb
+from holdfast_cluster.rest.routes import Permission, Reply, RestRequest, Routes, pb
 from holdfast_cluster.routing.admin_error import AdminError, InvalidRequest, NotFound, Refused
 from holdfast_proto.framing import MessageType, is_command
 
@@ -53,7 +53,7 @@ class Batch(msgspec.Struct, forbid_unknown_fields=True):
 
 
 @ROUTES.add("GET", "/invocations", Permission.READ)
-async def list_invocations(call: Call) -> Reply:
+async def list_invocations(call: RestRequest) -> Reply:
     """Return the rows of sys_invocation that match the filter, by default the newest first."""
     where = _filter(call, but=_PRESENTATION).where_clause()
     columns, sort = call.query.get("columns", _COLUMNS_DEFAULT), call.query.get("sort", "-created_at")
@@ -69,14 +69,14 @@ async def list_invocations(call: Call) -> Reply:
 
 
 @ROUTES.add("GET", "/invocations/count", Permission.READ)
-async def count_invocations(call: Call) -> Reply:
+async def count_invocations(call: RestRequest) -> Reply:
     """Return how many invocations match the filter, by status and result."""
     where = _filter(call).where_clause()
     statement = f"SELECT status, completion_result, count(*) AS n FROM sys_invocation{where} GROUP BY 1, 2"
     return await query_reply(call, statement)
 
 
-def _filter(call: Call, but: tuple[str, ...] = ()) -> InvocationFilter:
+def _filter(call: RestRequest, but: tuple[str, ...] = ()) -> InvocationFilter:
     """Parse all query parameters except those named in ``but``. Raises InvalidRequest."""
     try:
         return InvocationFilter.parse([each for each in call.parameters if each[0] not in but], int(time.time() * 1000))
@@ -85,13 +85,13 @@ def _filter(call: Call, but: tuple[str, ...] = ()) -> InvocationFilter:
 
 
 @ROUTES.add("PATCH", "/invocations/{invocation}/resume", _OPERATE)
-async def resume(call: Call) -> Reply:
+async def resume(call: RestRequest) -> Reply:
     await _resume(call, call.path["invocation"], call.query.get("deployment"))
     return Reply()
 
 
 @ROUTES.add("PATCH", "/invocations/{invocation}/restart-as-new", _OPERATE)
-async def restart(call: Call) -> Reply:
+async def restart(call: RestRequest) -> Reply:
     """``from`` a command on, as Restate counts, or with ``keep_through`` an entry, as our command line does."""
     command, entry = call.number("from", 0, 2**32 - 1), call.number("keep_through", 0, 2**32 - 1)
     request = pb.RestartInvocationRequest(
@@ -104,13 +104,13 @@ async def restart(call: Call) -> Reply:
 
 
 @ROUTES.add("PATCH", "/invocations/{invocation}/{verb}", _OPERATE)
-async def steer(call: Call) -> Reply:
+async def steer(call: RestRequest) -> Reply:
     verb = call.path["verb"]
     return Reply(status=await _steer(call, call.path["invocation"], verb))
 
 
 @ROUTES.add("DELETE", "/invocations/{invocation}", _OPERATE)
-async def delete(call: Call) -> Reply:
+async def delete(call: RestRequest) -> Reply:
     mode = call.query.get("mode", "cancel").lower()
     if mode not in ("cancel", "kill", "purge"):
         raise InvalidRequest(f"mode={mode[:80]}: it is Cancel, Kill or Purge")
@@ -120,7 +120,7 @@ async def delete(call: Call) -> Reply:
 
 
 @ROUTES.add("POST", "/internal/invocations_batch_operations/{verb}", _OPERATE)
-async def steer_many(call: Call) -> Reply:
+async def steer_many(call: RestRequest) -> Reply:
     batch, verb = call.read(Batch), call.path["verb"]
     if len(batch.invocation_ids) > BATCH_MAX:
         raise InvalidRequest(f"invocation_ids has {len(batch.invocation_ids):,} entries, the limit is {BATCH_MAX:,}")
@@ -132,7 +132,7 @@ async def steer_many(call: Call) -> Reply:
     return Reply({"succeeded": [answer for is_done, answer in done if is_done], "failed": failed})
 
 
-async def _end_many(call: Call, method: str, ids: list[str]) -> list[tuple[bool, Any]]:
+async def _end_many(call: RestRequest, method: str, ids: list[str]) -> list[tuple[bool, Any]]:
     """Kill or cancel the invocations in one request, so that the waiting ones end first."""
     answer = await call.admin.steer_many(pb.SteerInvocationsRequest(method=method, ids=ids), call.who)
     return [
@@ -141,7 +141,7 @@ async def _end_many(call: Call, method: str, ids: list[str]) -> list[tuple[bool,
     ]
 
 
-async def _one_of_many(call: Call, verb: str, invocation_id: str, deployment: str | None) -> tuple[bool, Any]:
+async def _one_of_many(call: RestRequest, verb: str, invocation_id: str, deployment: str | None) -> tuple[bool, Any]:
     try:
         if verb == "resume":
             await _resume(call, invocation_id, deployment)
@@ -156,7 +156,7 @@ async def _one_of_many(call: Call, verb: str, invocation_id: str, deployment: st
     return True, invocation_id
 
 
-async def _steer(call: Call, invocation_id: str, verb: str) -> int:
+async def _steer(call: RestRequest, invocation_id: str, verb: str) -> int:
     method = _STEERED.get(verb)
     if method is None:
         raise NotFound(f"{verb[:80]!r}: there are {', '.join(_STEERED)}, resume and restart-as-new")
@@ -167,7 +167,7 @@ async def _steer(call: Call, invocation_id: str, verb: str) -> int:
     return _WHEN_TOLD.get(verb, 200) if told else 200
 
 
-async def _resume(call: Call, invocation_id: str, wish: str | None) -> None:
+async def _resume(call: RestRequest, invocation_id: str, wish: str | None) -> None:
     """What runs already is resumed, whatever deployment is wished for."""
     request = pb.ResumeInvocationRequest(id=invocation_id, deployment=_deployment(wish))
     try:
@@ -177,7 +177,7 @@ async def _resume(call: Call, invocation_id: str, wish: str | None) -> None:
             raise
 
 
-async def _is_paused(call: Call, invocation_id: str) -> bool:
+async def _is_paused(call: RestRequest, invocation_id: str) -> bool:
     detail: pb.InvocationDetail = await call.do("GetInvocation", pb.GetInvocationRequest(id=invocation_id))
     return detail.invocation.status == pb.PAUSED
 
@@ -189,7 +189,7 @@ def _deployment(wish: str | None) -> str:
     return wish or ""
 
 
-async def _entry_of(call: Call, command: int) -> int:
+async def _entry_of(call: RestRequest, command: int) -> int:
     """Restate counts the commands that a restart keeps, we count the entries of the journal: the last one before the
     next command. The result itself is made again. Raises AdminError."""
     request, seen, last = pb.GetInvocationRequest(id=call.path["invocation"]), -1, 0
@@ -208,7 +208,7 @@ async def _entry_of(call: Call, command: int) -> int:
 
 
 @ROUTES.add("GET", "/invocations/{invocation}/stream", Permission.READ)
-async def stream(call: Call) -> Reply:
+async def stream(call: RestRequest) -> Reply:
     """From the offset ``from`` on. Whoever keeps all items in a list puts those of each part at its ``index``, in place
     of whatever is there and behind: a part without items only takes some back."""
     request = pb.GetStreamRequest(id=call.path["invocation"], offset=call.number("from", 0, OFFSET_MAX))

@@ -12,7 +12,7 @@ from typing import Any
 
 import msgspec
 
-from holdfast_cluster.rest.routes import Call, Permission, Reply, Routes, pb
+from holdfast_cluster.rest.routes import Permission, Reply, RestRequest, Routes, pb
 from holdfast_cluster.routing.admin_error import InvalidRequest, NotFound
 from holdfast_cluster.sources.kafka.subscription import properties_of
 from holdfast_cluster.sql.rows import time_text
@@ -45,14 +45,14 @@ class KafkaCluster(msgspec.Struct):
 
 
 @ROUTES.add("GET", "/subscriptions", _READ)
-async def list_subscriptions(call: Call) -> Reply:
+async def list_subscriptions(call: RestRequest) -> Reply:
     wanted = call.filters("source", "sink")
     found = [_subscription(item) for item in (await _plan(call)).subscriptions]
     return Reply({"subscriptions": [item for item in found if wanted.items() <= item.items()]})
 
 
 @ROUTES.add("POST", "/subscriptions", _OPERATE)
-async def create_subscription(call: Call) -> Reply:
+async def create_subscription(call: RestRequest) -> Reply:
     wish = call.read(NewSubscription)
     subscription = pb.KafkaSubscription(
         id=new_subscription_id(), source=wish.source, sink=wish.sink, options=_properties(wish.options or {}),
@@ -63,7 +63,7 @@ async def create_subscription(call: Call) -> Reply:
 
 
 @ROUTES.add("GET", "/subscriptions/{id}", _READ)
-async def get_subscription(call: Call) -> Reply:
+async def get_subscription(call: RestRequest) -> Reply:
     for item in (await _plan(call)).subscriptions:
         if item.id == call.path["id"]:
             return Reply(_subscription(item))
@@ -71,31 +71,31 @@ async def get_subscription(call: Call) -> Reply:
 
 
 @ROUTES.add("DELETE", "/subscriptions/{id}", _OPERATE)
-async def delete_subscription(call: Call) -> Reply:
+async def delete_subscription(call: RestRequest) -> Reply:
     await call.do("ChangeKafkaPlan", pb.ChangeKafkaPlanRequest(remove_subscription=call.path["id"]))
     return Reply(status=202)
 
 
 @ROUTES.add("GET", "/kafka-clusters", _READ)
-async def list_clusters(call: Call) -> Reply:
+async def list_clusters(call: RestRequest) -> Reply:
     plan = await _plan(call)
     return Reply({"clusters": [_cluster(item, plan) for item in plan.clusters]})
 
 
 @ROUTES.add("POST", "/kafka-clusters", _OPERATE)
-async def create_cluster(call: Call) -> Reply:
+async def create_cluster(call: RestRequest) -> Reply:
     wish = call.read(KafkaCluster)
     given = _properties(wish.properties)
     return await _put(call, pb.KafkaCluster(name=wish.name, properties=given, created_at_ms=_now_ms()), create=True)
 
 
 @ROUTES.add("GET", "/kafka-clusters/{name}", _READ)
-async def get_cluster(call: Call) -> Reply:
+async def get_cluster(call: RestRequest) -> Reply:
     return Reply(_cluster(*await _known(call)))
 
 
 @ROUTES.add("PATCH", "/kafka-clusters/{name}", _OPERATE)
-async def replace_cluster(call: Call) -> Reply:
+async def replace_cluster(call: RestRequest) -> Reply:
     """All its properties."""
     (known, _), given = await _known(call), _properties(call.read(KafkaCluster).properties)
     kept = {name: known.properties.get(name, "") if value == HIDDEN else value for name, value in given.items()}
@@ -104,18 +104,18 @@ async def replace_cluster(call: Call) -> Reply:
 
 
 @ROUTES.add("DELETE", "/kafka-clusters/{name}", _OPERATE)
-async def delete_cluster(call: Call) -> Reply:
+async def delete_cluster(call: RestRequest) -> Reply:
     request = pb.ChangeKafkaPlanRequest(remove_cluster=call.path["name"], force=call.flag("force"))
     await call.do("ChangeKafkaPlan", request)
     return Reply(status=202)
 
 
-async def _plan(call: Call) -> pb.KafkaPlan:
+async def _plan(call: RestRequest) -> pb.KafkaPlan:
     found: pb.KafkaPlan = await call.do("GetKafkaPlan", pb.GetKafkaPlanRequest())
     return found
 
 
-async def _known(call: Call) -> tuple[pb.KafkaCluster, pb.KafkaPlan]:
+async def _known(call: RestRequest) -> tuple[pb.KafkaCluster, pb.KafkaPlan]:
     plan = await _plan(call)
     for item in plan.clusters:
         if item.name == call.path["name"]:
@@ -123,7 +123,7 @@ async def _known(call: Call) -> tuple[pb.KafkaCluster, pb.KafkaPlan]:
     raise NotFound(f"there is no Kafka cluster {call.path['name'][:80]!r}")
 
 
-async def _put(call: Call, cluster: pb.KafkaCluster, create: bool) -> Reply:
+async def _put(call: RestRequest, cluster: pb.KafkaCluster, create: bool) -> Reply:
     answer: pb.KafkaPlan = await call.do(
         "ChangeKafkaPlan", pb.ChangeKafkaPlanRequest(put_cluster=cluster, create=create)
     )

@@ -13,7 +13,7 @@ from typing import Any, Literal
 
 import msgspec
 
-from holdfast_cluster.rest.routes import Call, Permission, Reply, Routes, pb
+from holdfast_cluster.rest.routes import Permission, Reply, RestRequest, Routes, pb
 from holdfast_cluster.routing.admin_error import InvalidRequest, NotFound, WrongShape
 from holdfast_cluster.sql.query import Answer
 from holdfast_partition_processor.model.flow import SCOPE, UNLIMITED_AT_ONCE
@@ -32,7 +32,7 @@ class Rule(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 
 
 @ROUTES.add("GET", "/limits", _READ)
-async def list_limits(call: Call) -> Reply:
+async def list_limits(call: RestRequest) -> Reply:
     """All rules, and the limits that somebody runs under or waits for: where most wait first."""
     call.filters("limit")
     count = call.number("limit", SHOWN, SHOWN_MAX)
@@ -40,7 +40,7 @@ async def list_limits(call: Call) -> Reply:
     return Reply({"limits": used, "rules": await _rows(call, "SELECT * FROM limit_rules ORDER BY pattern")})
 
 
-async def _rows(call: Call, statement: str) -> list[dict[str, Any]]:
+async def _rows(call: RestRequest, statement: str) -> list[dict[str, Any]]:
     def encode(answer: Answer) -> bytes:
         from holdfast_cluster.sql.answers import as_json
 
@@ -51,7 +51,7 @@ async def _rows(call: Call, statement: str) -> list[dict[str, Any]]:
 
 
 @ROUTES.add("PUT", "/limits/rules/{pattern}", _OPERATE)
-async def set_limit(call: Call) -> Reply:
+async def set_limit(call: RestRequest) -> Reply:
     """Replace the rule. What it omits is left to the code. A slash in the pattern is written as %2F."""
     wish = call.read(Rule)
     at_once = UNLIMITED_AT_ONCE if isinstance(wish.at_once, str) else wish.at_once
@@ -63,7 +63,7 @@ async def set_limit(call: Call) -> Reply:
 
 
 @ROUTES.add("DELETE", "/limits/rules/{pattern}", _OPERATE)
-async def remove_limit(call: Call) -> Reply:
+async def remove_limit(call: RestRequest) -> Reply:
     rule = pb.LimitRule(pattern=call.path["pattern"])
     await call.do("SetLimit", pb.SetLimitRequest(rule=rule, remove=True))
     return Reply(status=204)
@@ -111,7 +111,7 @@ _PRECONDITIONS = ("none", "matches", "does_not_exist")
 
 
 @ROUTES.add("PUT", "/limits/rules", _OPERATE)
-async def set_rules(call: Call) -> Reply:
+async def set_rules(call: RestRequest) -> Reply:
     """One after the other: those before one that is refused stay."""
     done = []
     for wish in call.read(list[RestateRule]):
@@ -139,7 +139,7 @@ async def set_rules(call: Call) -> Reply:
 
 
 @ROUTES.add("POST", "/limits/rules/bulk-delete", _OPERATE)
-async def delete_rules(call: Call) -> Reply:
+async def delete_rules(call: RestRequest) -> Reply:
     """Answers with those that there were."""
     done = []
     for wish in call.read(list[Removed]):

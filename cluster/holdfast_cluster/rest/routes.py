@@ -1,4 +1,4 @@
-"""What a route is: method, path, the permission that it needs, and a function from a `Call` to a `Reply`.
+"""What a route is: method, path, the permission that it needs, and a function from a `RestRequest` to a `Reply`.
 
 A path is written as ``/services/{service}``; what stands in braces is handed over decoded. Each route answers under the
 prefixes /v2 to /v5 as well, which are versions of Restate's admin API.
@@ -16,13 +16,13 @@ from urllib.parse import parse_qsl, unquote
 import msgspec
 from google.protobuf.message import Message
 
-from holdfast_cluster.admin.invocation_filter import InvalidFilter, single_values
+from holdfast_cluster.admin.invocations.filter import InvalidFilter, single_values
 from holdfast_cluster.routing.admin_error import InvalidRequest, WrongShape
 from holdfast_cluster.security.tokens import Permission
 from holdfast_proto import admin_pb2 as pb
 
 if TYPE_CHECKING:
-    from holdfast_cluster.admin.admin_grpc import AdminServicer
+    from holdfast_cluster.admin.servicer import AdminServicer
     from holdfast_cluster.sql.query import Queries
 
 T = TypeVar("T")
@@ -48,7 +48,7 @@ def _check_spelling(type: Any, body: bytes) -> None:
             raise WrongShape(f"{name[:80]!r} is not known here; did you mean {meant[0]!r}?")
 
 
-class Call(msgspec.Struct):
+class RestRequest(msgspec.Struct):
     """A request that has found its route."""
 
     admin: AdminServicer
@@ -120,7 +120,7 @@ class Reply(msgspec.Struct, frozen=True):
         return json.dumps(self.body, ensure_ascii=False).encode("utf-8", "replace")
 
 
-Work = Callable[[Call], Awaitable[Reply]]
+Work = Callable[[RestRequest], Awaitable[Reply]]
 
 
 class Route(msgspec.Struct, frozen=True):
@@ -185,4 +185,4 @@ def split_target(target: bytes) -> tuple[int, str, list[tuple[str, str]]]:
     return version, path.rstrip("/") or "/", parse_qsl(query, keep_blank_values=True)
 
 
-__all__ = ["Call", "Permission", "Reply", "Routes", "pb", "split_target"]
+__all__ = ["Permission", "Reply", "RestRequest", "Routes", "pb", "split_target"]

@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-from holdfast_cluster.admin.schedule_documents import (
+from holdfast_cluster.admin.schedules.documents import (
     BadSchedule,
     NewSchedule,
     moment_ms,
@@ -15,7 +15,7 @@ from holdfast_cluster.admin.schedule_documents import (
     schedule_document,
     schedule_of,
 )
-from holdfast_cluster.rest.routes import Call, Permission, Reply, Routes, pb
+from holdfast_cluster.rest.routes import Permission, Reply, RestRequest, Routes, pb
 from holdfast_cluster.routing.admin_error import InvalidRequest
 
 ROUTES = Routes()
@@ -31,7 +31,7 @@ class Period(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, rename={"
 
 
 @ROUTES.add("GET", "/schedules", _READ)
-async def list_schedules(call: Call) -> Reply:
+async def list_schedules(call: RestRequest) -> Reply:
     """In the order of their names."""
     limit, service, token = call.number("limit", SHOWN, SHOWN_MAX), call.filters("service", "limit").get("service"), ""
     found: list[pb.ScheduleState] = []
@@ -47,12 +47,12 @@ async def list_schedules(call: Call) -> Reply:
 
 
 @ROUTES.add("POST", "/schedules", _OPERATE)
-async def create(call: Call) -> Reply:
+async def create(call: RestRequest) -> Reply:
     return await _put(call, call.read(NewSchedule), replace=False)
 
 
 @ROUTES.add("PUT", "/schedules/{name}", _OPERATE)
-async def create_or_replace(call: Call) -> Reply:
+async def create_or_replace(call: RestRequest) -> Reply:
     wish = call.read(NewSchedule)
     if wish.name not in ("", call.path["name"]):
         raise InvalidRequest(f"name: {wish.name[:80]!r} is not that of the path; a schedule keeps its name")
@@ -60,7 +60,7 @@ async def create_or_replace(call: Call) -> Reply:
     return await _put(call, wish, replace=True)
 
 
-async def _put(call: Call, wish: NewSchedule, replace: bool) -> Reply:
+async def _put(call: RestRequest, wish: NewSchedule, replace: bool) -> Reply:
     try:
         schedule = schedule_of(wish)
     except BadSchedule as error:
@@ -71,34 +71,34 @@ async def _put(call: Call, wish: NewSchedule, replace: bool) -> Reply:
 
 
 @ROUTES.add("GET", "/schedules/{name}", _READ)
-async def get(call: Call) -> Reply:
+async def get(call: RestRequest) -> Reply:
     request = pb.GetScheduleRequest(name=call.path["name"], next=call.number("next", 10, 100))
     return Reply(schedule_document(await call.do("GetSchedule", request)))
 
 
 @ROUTES.add("DELETE", "/schedules/{name}", _OPERATE)
-async def delete(call: Call) -> Reply:
+async def delete(call: RestRequest) -> Reply:
     await call.do("DeleteSchedule", pb.ScheduleRequest(name=call.path["name"]))
     return Reply(status=204)
 
 
 @ROUTES.add("PATCH", "/schedules/{name}/pause", _OPERATE)
-async def pause(call: Call) -> Reply:
+async def pause(call: RestRequest) -> Reply:
     return Reply(schedule_document(await call.do("PauseSchedule", pb.ScheduleRequest(name=call.path["name"]))))
 
 
 @ROUTES.add("PATCH", "/schedules/{name}/resume", _OPERATE)
-async def resume(call: Call) -> Reply:
+async def resume(call: RestRequest) -> Reply:
     return Reply(schedule_document(await call.do("ResumeSchedule", pb.ScheduleRequest(name=call.path["name"]))))
 
 
 @ROUTES.add("POST", "/schedules/{name}/run", _OPERATE)
-async def run(call: Call) -> Reply:
+async def run(call: RestRequest) -> Reply:
     return await _run(call, pb.RunScheduleRequest(name=call.path["name"]))
 
 
 @ROUTES.add("POST", "/schedules/{name}/backfill", _OPERATE)
-async def backfill(call: Call) -> Reply:
+async def backfill(call: RestRequest) -> Reply:
     period = call.read(Period)
     state: pb.ScheduleState = await call.do("GetSchedule", pb.GetScheduleRequest(name=call.path["name"]))
     zone = state.schedule.time_zone
@@ -111,6 +111,6 @@ async def backfill(call: Call) -> Reply:
     return await _run(call, request)
 
 
-async def _run(call: Call, request: pb.RunScheduleRequest) -> Reply:
+async def _run(call: RestRequest, request: pb.RunScheduleRequest) -> Reply:
     answer: Any = await call.do("RunSchedule", request)
     return Reply(run_document(answer), 200 if request.dry_run else 202)

@@ -6,10 +6,10 @@ from typing import Any
 
 import msgspec
 
-from holdfast_cluster.admin import openapi
-from holdfast_cluster.admin.deployment_view import options_message
+from holdfast_cluster.admin.deployments import openapi
+from holdfast_cluster.admin.deployments.view import options_message
 from holdfast_cluster.admin.documents import parse_json
-from holdfast_cluster.rest.routes import Call, Permission, Reply, Routes, pb
+from holdfast_cluster.rest.routes import Permission, Reply, RestRequest, Routes, pb
 from holdfast_cluster.routing.admin_error import NotFound, WrongShape
 from holdfast_partition_processor.catalog.handler_options import read_options
 from holdfast_partition_processor.model.scope import check as check_scope
@@ -50,18 +50,18 @@ class ModifyState(msgspec.Struct):
 
 
 @ROUTES.add("GET", "/services", _READ)
-async def list_services(call: Call) -> Reply:
+async def list_services(call: RestRequest) -> Reply:
     answer: pb.ListServicesResponse = await call.do("ListServices", pb.ListServicesRequest())
     return Reply({"services": [service_document(call, item) for item in answer.services]})
 
 
 @ROUTES.add("GET", "/services/{service}", _READ)
-async def get_service(call: Call) -> Reply:
+async def get_service(call: RestRequest) -> Reply:
     return Reply(service_document(call, await _service(call)))
 
 
 @ROUTES.add("PATCH", "/services/{service}", _ADMINISTER)
-async def modify_service(call: Call) -> Reply:
+async def modify_service(call: RestRequest) -> Reply:
     wish = call.read(ModifyService)
     options = ep.Options()
     reset = []
@@ -81,12 +81,12 @@ async def modify_service(call: Call) -> Reply:
 
 
 @ROUTES.add("GET", "/services/{service}/handlers", _READ)
-async def list_handlers(call: Call) -> Reply:
+async def list_handlers(call: RestRequest) -> Reply:
     return Reply({"handlers": service_document(call, await _service(call))["handlers"]})
 
 
 @ROUTES.add("GET", "/services/{service}/handlers/{handler}", _READ)
-async def get_handler(call: Call) -> Reply:
+async def get_handler(call: RestRequest) -> Reply:
     for handler in service_document(call, await _service(call))["handlers"]:
         if handler["name"] == call.path["handler"]:
             return Reply(handler)
@@ -94,12 +94,12 @@ async def get_handler(call: Call) -> Reply:
 
 
 @ROUTES.add("GET", "/services/{service}/openapi", _READ)
-async def get_openapi(call: Call) -> Reply:
+async def get_openapi(call: RestRequest) -> Reply:
     return Reply(openapi.document([await _service(call)]))
 
 
 @ROUTES.add("POST", "/services/{service}/state", _ADMINISTER)
-async def replace_state(call: Call) -> Reply:
+async def replace_state(call: RestRequest) -> Reply:
     wish = call.read(ModifyState)
     try:
         check_scope(wish.scope or "", "")
@@ -117,12 +117,12 @@ async def replace_state(call: Call) -> Reply:
     return Reply(status=202)
 
 
-async def _service(call: Call) -> pb.Service:
+async def _service(call: RestRequest) -> pb.Service:
     found: pb.Service = await call.do("GetService", pb.GetServiceRequest(name=call.path["service"]))
     return found
 
 
-def service_document(call: Call, item: pb.Service) -> dict[str, Any]:
+def service_document(call: RestRequest, item: pb.Service) -> dict[str, Any]:
     """Settings are those in force for handlers that say nothing else. Under a version of Restate's API handlers only
     have what they say themselves, as there."""
     manifest, catalog = item.manifest, call.queries.catalog

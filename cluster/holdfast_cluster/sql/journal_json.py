@@ -16,7 +16,7 @@ from typing import Any
 
 from google.protobuf.message import DecodeError
 
-from holdfast_cluster.admin.journal_view import type_name
+from holdfast_cluster.admin.invocations.journal_view import type_name
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.endpoints.http_stream import REFUSED
 from holdfast_partition_processor.machine.notification import is_completion, name_of_signal

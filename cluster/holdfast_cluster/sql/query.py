@@ -24,9 +24,9 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from holdfast_cluster.admin.admin_leaders import at_leader
-from holdfast_cluster.admin.admin_nodes import AdminNode
-from holdfast_cluster.admin.words import release
+from holdfast_cluster.admin.display import release
+from holdfast_cluster.admin.leader_requests import at_leader
+from holdfast_cluster.admin.node_requests import AdminNode
 from holdfast_cluster.routing.admin_error import AdminError, InvalidRequest, LeaderGone, NoRoom, Unavailable
 from holdfast_cluster.sql.callers import with_callers
 from holdfast_cluster.sql.columns import ALIKE, COLUMNS, INVOCATIONS, QueryError, Result, Row, TooMuch, Value

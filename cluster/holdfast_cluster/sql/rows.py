@@ -13,9 +13,9 @@ from typing import Any
 
 import msgspec
 
-from holdfast_cluster.admin.invocation_view import is_ready, log_lines, waiting_in_words
-from holdfast_cluster.admin.journal_view import describe, type_name
-from holdfast_cluster.admin.words import target_words
+from holdfast_cluster.admin.display import target_words
+from holdfast_cluster.admin.invocations.journal_view import describe, type_name
+from holdfast_cluster.admin.invocations.view import is_ready, log_lines, waiting_in_words
 from holdfast_cluster.sql.beginnings import Alike, enough_for
 from holdfast_cluster.sql.columns import Value
 from holdfast_cluster.sql.enumerations import INVOKED_BY, LIVE_STATUS, SERVICE_TYPES, STORED_STATUS

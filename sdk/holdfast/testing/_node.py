@@ -15,8 +15,8 @@ import grpc.aio
 
 from holdfast._client.ingress import ingress_error
 from holdfast.testing._clock import EngineClock
-from holdfast_cluster.admin.invocation_listing import list_invocations
-from holdfast_cluster.admin.schedules import ScheduleAdmin
+from holdfast_cluster.admin.invocations.listing import list_invocations
+from holdfast_cluster.admin.schedules.management import ScheduleAdmin
 from holdfast_cluster.ingress.grpc_api import CODE_METADATA, INVOCATION_ID_METADATA, GrpcIngress
 from holdfast_cluster.ingress.ingress import Ingress, IngressOptions
 from holdfast_cluster.routing.admin_error import AdminError, NotFound

@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from holdfast_cluster.admin.deployments import DeploymentAdmin
-from holdfast_cluster.admin.replica_upkeep import ReplicaUpkeep
+from holdfast_cluster.admin.cluster.maintenance import ReplicaUpkeep
+from holdfast_cluster.admin.deployments.registry import DeploymentAdmin
 from holdfast_cluster.metrics.attention import Attention
 from holdfast_cluster.routing.router import Router
 from holdfast_log.types import LogError

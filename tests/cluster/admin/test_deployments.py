@@ -9,7 +9,7 @@ from typing import cast
 import pytest
 from msgspec.structs import replace
 
-from holdfast_cluster.admin import command_reply
+from holdfast_cluster.admin import commands
 from holdfast_cluster.routing.admin_error import InvalidRequest, NoRoom, NotFound, Refused, Unavailable
 from holdfast_log.types import LogFull, NotLeader
 from holdfast_partition_processor.catalog.catalog import Catalog, Settings
@@ -162,7 +162,7 @@ async def test_a_command_that_is_never_applied_does_not_hold_the_operator_for_ev
 
     node.partitions[0].silent = True
     with pytest.raises(Unavailable, match="may still"):
-        await command_reply.ask(node.partitions[0], lambda number: RemoveDeployment("dp_1", number), seconds_max=0.01)
+        await commands.ask(node.partitions[0], lambda number: RemoveDeployment("dp_1", number), seconds_max=0.01)
     assert node.partitions[0].waiters.take_request(1) is None, "nobody waits any more"
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from holdfast_cluster.admin.explanation import explain
+from holdfast_cluster.admin.invocations.explanation import explain
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import (
     AttemptFailed,

@@ -10,8 +10,9 @@ import grpc
 import grpc.aio
 import pytest
 
-from holdfast_cluster.admin import admin_grpc, invocation_listing
-from holdfast_cluster.admin.admin_grpc import AdminServicer
+from holdfast_cluster.admin import servicer as admin_grpc
+from holdfast_cluster.admin.invocations import listing as invocation_listing
+from holdfast_cluster.admin.servicer import AdminServicer
 from holdfast_cluster.routing.router import Router
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import Kill, StoredFrame

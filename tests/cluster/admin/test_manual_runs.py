@@ -3,7 +3,7 @@
 import asyncio
 
 from holdfast import Context, Endpoint, Service
-from holdfast_cluster.admin.schedules import ScheduleAdmin
+from holdfast_cluster.admin.schedules.management import ScheduleAdmin
 from holdfast_cluster.config.loading import load
 from holdfast_cluster.node.node import Node
 from holdfast_partition_processor.model.command import Ingest

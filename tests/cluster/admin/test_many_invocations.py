@@ -7,8 +7,8 @@ from collections.abc import Awaitable, Callable
 
 import grpc
 
-from holdfast_cluster.admin.admin_leaders import EarlierRelease
-from holdfast_cluster.admin.invocation_steering import TOGETHER, steer_many
+from holdfast_cluster.admin.invocations.steering import TOGETHER, steer_many
+from holdfast_cluster.admin.leader_requests import EarlierRelease
 from holdfast_cluster.routing.admin_error import AdminError, InvalidRequest, Unavailable
 from holdfast_proto import admin_pb2 as pb
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast_cluster.admin.replica_upkeep import held_back_by
+from holdfast_cluster.admin.cluster.maintenance import held_back_by
 from holdfast_proto import admin_pb2 as pb
 
 

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from holdfast_cluster.admin import state_admin
-from holdfast_cluster.admin.state_admin import StateAdmin
+from holdfast_cluster.admin import state as state_admin
+from holdfast_cluster.admin.state import StateAdmin
 from holdfast_cluster.routing.admin_error import AdminError, InvalidRequest, NotFound, Refused
 from holdfast_partition_processor.model.command import ServiceType
 from holdfast_proto import admin_pb2

@@ -10,7 +10,7 @@ import grpc
 import pytest
 from click.testing import CliRunner
 
-from holdfast_cluster.admin import admin_leaders
+from holdfast_cluster.admin import leader_requests
 from holdfast_cluster.cli.invocations.bulk_actions import AT_ONCE
 from holdfast_cluster.cli.main import cli
 from holdfast_proto import admin_pb2 as pb
@@ -37,7 +37,7 @@ class Patient(admin_pb2_grpc.AdminServicer):
     """Answers when it has waited for a partition without a leader as long as it does."""
 
     def SteerInvocations(self, request, context):
-        assert context.time_remaining() > admin_leaders.SECONDS_MAX + 1
+        assert context.time_remaining() > leader_requests.SECONDS_MAX + 1
         return pb.SteerInvocationsResponse(invocations=[pb.SteeredInvocation(outcome=1) for _ in request.ids])
 
 

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 import grpc
 import pytest
 
-from holdfast_cluster.admin.admin_nodes import AdminNodes
+from holdfast_cluster.admin.node_requests import AdminNodes
 from holdfast_cluster.routing.admin_error import AdminError, NoRoom, Unavailable
 from holdfast_cluster.routing.links import Channel, Links
 from holdfast_log.network.transport_memory import MemoryNetwork

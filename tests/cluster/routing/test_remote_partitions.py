@@ -9,7 +9,7 @@ from typing import cast
 import msgspec
 import pytest
 
-from holdfast_cluster.admin.admin_leaders import at_leader
+from holdfast_cluster.admin.leader_requests import at_leader
 from holdfast_cluster.routing import remote_node
 from holdfast_cluster.routing.admin_error import AdminError, NotFound, Unavailable
 from holdfast_cluster.routing.links import Links

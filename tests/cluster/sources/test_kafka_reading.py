@@ -11,7 +11,7 @@ pytest.importorskip("confluent_kafka", reason="make install brings it")
 from confluent_kafka import KafkaError, Producer
 
 from holdfast.ingress_errors import IngressError
-from holdfast_cluster.admin.kafka_bookmarks import BookmarkStore
+from holdfast_cluster.admin.sources.kafka_bookmarks import BookmarkStore
 from holdfast_cluster.metrics import catalog as m
 from holdfast_cluster.sources.kafka import group as kafka_group
 from holdfast_cluster.sources.kafka import reader as kafka

@@ -24,7 +24,7 @@ from holdfast.testing._app import UNAVAILABLE, EngineApp
 from holdfast.testing._driver import EngineConnection, EngineFailed
 from holdfast.testing._node import DIRECTORY, NAME, SEGMENT_BYTES, EngineNode
 from holdfast_cluster.admin.limits import set_limit
-from holdfast_cluster.admin.schedules import ScheduleAdmin
+from holdfast_cluster.admin.schedules.management import ScheduleAdmin
 from holdfast_cluster.http.message import Request
 from holdfast_cluster.ingress.grpc_api import GrpcIngress
 from holdfast_cluster.ingress.http_api import IngressHttp

@@ -12,7 +12,7 @@ from typing import Any
 
 import click
 
-from holdfast_cluster.admin.invocation_filter import UNFINISHED, InvocationFilter
+from holdfast_cluster.admin.invocations.filter import UNFINISHED, InvocationFilter
 from holdfast_cluster.cli.common.connection import ANSWER_SECONDS_MAX, Connection, connect, failure_of, refusal
 from holdfast_cluster.cli.common.failure import FAILED, NOT_FOUND, USAGE, CommandFailed
 from holdfast_cluster.cli.common.options import is_preview
@@ -140,7 +140,7 @@ def _select(node: Connection, operation: Operation, selection: InvocationFilter,
 def _all(node: Connection, operation: Operation, ids: list[str]) -> Tally:
     """Apply the operation in waves, so that all waiting invocations end before those that they wait behind.
 
-    The node assigns the waves; see `holdfast_cluster.admin.invocation_waves`."""
+    The node assigns the waves; see `holdfast_cluster.admin.invocations.waves`."""
     tally = Tally()
     wave = 1 if len(ids) > 1 else 0
     with Progress() as progress:

@@ -109,7 +109,7 @@ def openapi_document(names: tuple[str, ...], address: str, as_json: bool) -> Non
     Example:
       holdfast services openapi counter > counter.json
     """
-    from holdfast_cluster.admin import openapi
+    from holdfast_cluster.admin.deployments import openapi
     from holdfast_proto import admin_pb2
 
     with connect(address) as node:

@@ -21,8 +21,8 @@ from typing import Any
 
 import msgspec
 
-from holdfast_cluster.admin.invocation_filter import InvalidFilter, InvocationFilter
-from holdfast_cluster.admin.invocation_view import invocation_message, status_of, waiting_briefly
+from holdfast_cluster.admin.invocations.filter import InvalidFilter, InvocationFilter
+from holdfast_cluster.admin.invocations.view import invocation_message, status_of, waiting_briefly
 from holdfast_cluster.routing.admin_error import InvalidRequest
 from holdfast_partition_processor.invoker.attempt import Attempt
 from holdfast_partition_processor.invoker.invoker import Invoker

@@ -10,8 +10,8 @@ import asyncio
 from collections.abc import Callable, Mapping
 from itertools import islice
 
-from holdfast_cluster.admin.command_reply import ask
-from holdfast_cluster.admin.invocation_listing import page_size
+from holdfast_cluster.admin.commands import ask
+from holdfast_cluster.admin.invocations.listing import page_size
 from holdfast_cluster.ingress.payloads import JSON, check_input
 from holdfast_cluster.routing.admin_error import InvalidRequest, NotFound, Refused
 from holdfast_cluster.routing.ingress_error import IngressError

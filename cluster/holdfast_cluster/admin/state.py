@@ -12,8 +12,8 @@ import binascii
 import hashlib
 from collections.abc import Mapping
 
-from holdfast_cluster.admin.command_reply import ask
-from holdfast_cluster.admin.invocation_listing import page_size
+from holdfast_cluster.admin.commands import ask
+from holdfast_cluster.admin.invocations.listing import page_size
 from holdfast_cluster.routing.admin_error import InvalidRequest, NotFound, Refused
 from holdfast_partition_processor.catalog.catalog import KEY_BYTES_MAX, Catalog
 from holdfast_partition_processor.leader.processor import PartitionProcessor

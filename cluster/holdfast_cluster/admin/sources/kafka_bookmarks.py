@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Mapping
 from hashlib import sha256
 
-from holdfast_cluster.admin.command_reply import ask
+from holdfast_cluster.admin.commands import ask
 from holdfast_cluster.routing.admin_error import InvalidRequest
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION

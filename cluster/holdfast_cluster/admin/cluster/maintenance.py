@@ -14,8 +14,8 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from holdfast_cluster.admin.admin_leaders import UNKNOWN_METHOD
-from holdfast_cluster.admin.admin_nodes import AdminNode, AdminNodes
+from holdfast_cluster.admin.leader_requests import UNKNOWN_METHOD
+from holdfast_cluster.admin.node_requests import AdminNode, AdminNodes
 from holdfast_cluster.routing.admin_error import AdminError, InvalidRequest, LeaderGone, NoRoom, Unavailable
 from holdfast_log.node.replica import Replica
 from holdfast_log.types import LogError, NotLeader

@@ -17,9 +17,9 @@ from itertools import islice
 
 import msgspec
 
-from holdfast_cluster.admin.invocation_view import invocation_message, limit_waited_for
-from holdfast_cluster.admin.journal_view import OpenCommand, open_commands
-from holdfast_cluster.admin.words import failure_words, shortened, time_words
+from holdfast_cluster.admin.display import failure_words, shortened, time_words
+from holdfast_cluster.admin.invocations.journal_view import OpenCommand, open_commands
+from holdfast_cluster.admin.invocations.view import invocation_message, limit_waited_for
 from holdfast_partition_processor.catalog.flow_rules import limit_words
 from holdfast_partition_processor.invoker.attempt import UNKNOWN_TARGET, Attempt, Phase
 from holdfast_partition_processor.invoker.invoker import Invoker

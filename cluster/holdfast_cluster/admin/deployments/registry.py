@@ -21,10 +21,10 @@ from typing import Protocol
 import msgspec
 from msgspec.structs import replace
 
-from holdfast_cluster.admin.admin_leaders import at_leader
-from holdfast_cluster.admin.admin_nodes import AdminNode
-from holdfast_cluster.admin.command_reply import ask
-from holdfast_cluster.admin.invocation_listing import count_pinned
+from holdfast_cluster.admin.commands import ask
+from holdfast_cluster.admin.invocations.listing import count_pinned
+from holdfast_cluster.admin.leader_requests import at_leader
+from holdfast_cluster.admin.node_requests import AdminNode
 from holdfast_cluster.routing.admin_error import InvalidRequest, NotFound, Refused
 from holdfast_cluster.routing.router import Router
 from holdfast_partition_processor.catalog.catalog import RegisteredService, Settings
@@ -365,7 +365,7 @@ async def count_everywhere(router: Router, deployments: Sequence[str]) -> list[i
     return [sum(of_one) for of_one in zip(*counts, strict=True)]
 
 
-async def answer(
+async def answer_count(
     partitions: Mapping[int, PartitionProcessor], invokers: Mapping[int, Invoker], request: bytes
 ) -> bytes:
     """What `count_everywhere` asks of the leader of one partition."""

@@ -12,9 +12,9 @@ from collections.abc import Callable, Iterator
 
 from google.protobuf.message import DecodeError
 
-from holdfast_cluster.admin.journal_view import OpenCommand, open_commands, signal_words, type_name
-from holdfast_cluster.admin.journal_view import entry as entry_message
-from holdfast_cluster.admin.words import shortened, time_words
+from holdfast_cluster.admin.display import shortened, time_words
+from holdfast_cluster.admin.invocations.journal_view import OpenCommand, open_commands, signal_words, type_name
+from holdfast_cluster.admin.invocations.journal_view import entry as entry_message
 from holdfast_cluster.routing.admin_error import InvalidRequest
 from holdfast_partition_processor.invoker.attempt import Attempt, Phase
 from holdfast_partition_processor.machine.notification import failure_message

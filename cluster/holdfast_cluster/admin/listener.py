@@ -18,7 +18,7 @@ import re
 from collections.abc import Callable
 from typing import Protocol
 
-from holdfast_cluster.admin.words import release
+from holdfast_cluster.admin.display import release
 from holdfast_cluster.http.message import JSON_TYPE, HttpLimits, Request, Responder
 from holdfast_cluster.metrics.catalog import Reading
 from holdfast_cluster.security.security import Security

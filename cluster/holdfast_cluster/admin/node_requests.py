@@ -1,6 +1,6 @@
 """Administration of what one node keeps, whoever leads it: a node asks another by name and waits for the answer.
 
-The messages are those that ask a partition's leader (see `admin_leaders`), on a channel of their own.
+The messages are those that ask a partition's leader (see `leader_requests`), on a channel of their own.
 """
 
 from __future__ import annotations
@@ -9,12 +9,12 @@ import asyncio
 import itertools
 import logging
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 import grpc
 import msgspec
 
-from holdfast_cluster.admin.admin_leaders import refused_there
+from holdfast_cluster.admin.leader_requests import refused_there
 from holdfast_cluster.coordination.metadata import Metadata, NodeState
 from holdfast_cluster.metrics.attention import Attention
 from holdfast_cluster.metrics.history import History
@@ -30,10 +30,6 @@ from holdfast_partition_processor.endpoints.endpoint_watch import EndpointWatch
 from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.leader.stalled import StalledInvocations
-
-if TYPE_CHECKING:
-    from holdfast_cluster.admin.deployments import DeploymentAdmin
-    from holdfast_cluster.admin.replica_upkeep import ReplicaUpkeep
 
 logger = logging.getLogger(__name__)
 
@@ -60,8 +56,6 @@ class AdminNode(Protocol):
         """Until other nodes have the same catalog, or can't be reached."""
 
     @property
-    def deployment_admin(self) -> DeploymentAdmin: ...
-    @property
     def router(self) -> Router: ...
     @property
     def log(self) -> LogNode | None: ...
@@ -69,8 +63,6 @@ class AdminNode(Protocol):
     def metadata(self) -> Metadata | None: ...
     @property
     def reconciler(self) -> Reconciler | None: ...
-    @property
-    def upkeep(self) -> ReplicaUpkeep: ...
     @property
     def attention(self) -> Attention: ...
     @property

@@ -15,11 +15,11 @@ from functools import partial
 
 import grpc
 
-from holdfast_cluster.admin.admin_grpc import AdminServicer
 from holdfast_cluster.admin.audit import UNKNOWN
+from holdfast_cluster.admin.servicer import AdminServicer
 from holdfast_cluster.http.message import JSON_TYPE, Request, Responder, is_foreign
 from holdfast_cluster.rest import deployments, insight, invocations, kafka, limits, schedules, services
-from holdfast_cluster.rest.routes import VERSION_MAX, Call, Reply, Routes, split_target
+from holdfast_cluster.rest.routes import VERSION_MAX, Reply, RestRequest, Routes, split_target
 from holdfast_cluster.routing.admin_error import AdminError
 from holdfast_cluster.security.guards import WHO
 from holdfast_cluster.security.tokens import Permission
@@ -42,7 +42,7 @@ for part in (insight, deployments, services, invocations, schedules, kafka, limi
 
 
 @ROUTES.add("GET", "/openapi", Permission.READ)
-async def openapi(call: Call) -> Reply:
+async def openapi(call: RestRequest) -> Reply:
     """Of these routes; each service has a document of its own."""
     info = {"title": "Holdfast's administration", "version": str(call.version or VERSION_MAX)}
     return Reply({"openapi": "3.1.0", "info": info, "paths": ROUTES.document()})
@@ -76,7 +76,7 @@ class Rest:
             responder.respond(403, JSON_TYPE, _error("pages of other origins can't change anything here"))
             return True
         who = request.headers.pop(WHO, b"").decode("latin-1") if self._named else ""
-        call = Call(
+        call = RestRequest(
             self._admin,
             self._queries,
             parameters,

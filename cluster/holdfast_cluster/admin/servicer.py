@@ -11,28 +11,29 @@ import logging
 import time
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import Any, Protocol, TypeVar, cast
 
 import grpc
 import grpc.aio
 from google.protobuf.message import Message
 from msgspec.structs import replace
 
-from holdfast_cluster.admin import audit, deployments
-from holdfast_cluster.admin.admin_leaders import SECONDS_MAX, UNKNOWN_METHOD, NoLeader, at_leader
-from holdfast_cluster.admin.admin_nodes import AdminNode, ask_others
-from holdfast_cluster.admin.cluster_admin import TROUBLES_OF_NODE, ClusterAdmin, cluster_troubles, troubles_here
-from holdfast_cluster.admin.cluster_admin_findings import trouble_findings
-from holdfast_cluster.admin.deployment_view import (
+from holdfast_cluster.admin import audit
+from holdfast_cluster.admin.cluster.findings import trouble_findings
+from holdfast_cluster.admin.cluster.maintenance import ReplicaUpkeep
+from holdfast_cluster.admin.cluster.membership import TROUBLES_OF_NODE, ClusterAdmin, cluster_troubles, troubles_here
+from holdfast_cluster.admin.deployments.registry import COUNT_INVOCATIONS, DeploymentAdmin, answer_count
+from holdfast_cluster.admin.deployments.view import (
     add_endpoint_states,
     deployment_message,
     offered,
     service_message,
 )
-from holdfast_cluster.admin.explanation import explain
-from holdfast_cluster.admin.invocation_filter import InvalidFilter, check_not_empty
-from holdfast_cluster.admin.invocation_listing import first_partition, list_invocations
-from holdfast_cluster.admin.invocation_steering import (
+from holdfast_cluster.admin.display import release
+from holdfast_cluster.admin.invocations.explanation import explain
+from holdfast_cluster.admin.invocations.filter import InvalidFilter, check_not_empty
+from holdfast_cluster.admin.invocations.listing import first_partition, list_invocations
+from holdfast_cluster.admin.invocations.steering import (
     COMMANDS,
     no_invocation,
     restart,
@@ -41,14 +42,15 @@ from holdfast_cluster.admin.invocation_steering import (
     steer_many,
     steer_together,
 )
-from holdfast_cluster.admin.invocation_view import invocation_detail
-from holdfast_cluster.admin.kafka import KafkaAdmin
-from holdfast_cluster.admin.kafka_bookmarks import BookmarkStore
+from holdfast_cluster.admin.invocations.view import invocation_detail
+from holdfast_cluster.admin.leader_requests import SECONDS_MAX, UNKNOWN_METHOD, NoLeader, at_leader
 from holdfast_cluster.admin.limits import set_limit
-from holdfast_cluster.admin.schedules import ScheduleAdmin
-from holdfast_cluster.admin.sources import SourceRegistry
-from holdfast_cluster.admin.state_admin import StateAdmin
-from holdfast_cluster.admin.words import release
+from holdfast_cluster.admin.node_requests import AdminNode, ask_others
+from holdfast_cluster.admin.schedules.management import ScheduleAdmin
+from holdfast_cluster.admin.sources.kafka_bookmarks import BookmarkStore
+from holdfast_cluster.admin.sources.kafka_plan import KafkaAdmin
+from holdfast_cluster.admin.sources.registry import SourceRegistry
+from holdfast_cluster.admin.state import StateAdmin
 from holdfast_cluster.ingress.id_generator import IdGenerator
 from holdfast_cluster.metrics.history import RINGS, Point, merged
 from holdfast_cluster.routing.admin_error import AdminError, InvalidRequest, Unavailable
@@ -195,8 +197,17 @@ def _first_with_state(self: AdminServicer, request: pb.ListStateRequest) -> int:
     return self._state.first_partition(request)
 
 
+class ServedNode(AdminNode, Protocol):
+    """An `AdminNode` with the administration components that are built on top of it."""
+
+    @property
+    def deployment_admin(self) -> DeploymentAdmin: ...
+    @property
+    def upkeep(self) -> ReplicaUpkeep: ...
+
+
 class AdminServicer(admin_pb2_grpc.AdminServicer):
-    def __init__(self, node: AdminNode) -> None:
+    def __init__(self, node: ServedNode) -> None:
         self._node = node
         self.cluster = ClusterAdmin(node)
         self._state = StateAdmin(node.processors, node.router.partitions)
@@ -208,7 +219,7 @@ class AdminServicer(admin_pb2_grpc.AdminServicer):
         node.router.administration = self.administration
         self._fresh_ids = IdGenerator(lambda: time.time_ns() // 1_000_000)
         self.between_nodes: dict[str, Callable[[bytes], Awaitable[bytes]]] = {
-            deployments.COUNT_INVOCATIONS: partial(deployments.answer, node.processors, node.invokers),
+            COUNT_INVOCATIONS: partial(answer_count, node.processors, node.invokers),
             TROUBLES_OF_NODE: self._troubles_here,
             HISTORY_OF_NODE: self._history_here,
             STEER_TOGETHER: self._steered_together,

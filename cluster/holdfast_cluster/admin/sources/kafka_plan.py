@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping
 
-from holdfast_cluster.admin.command_reply import ask
+from holdfast_cluster.admin.commands import ask
 from holdfast_cluster.routing.admin_error import InvalidRequest, NotFound, Refused
 from holdfast_cluster.sources.kafka.subscription import COMMANDS, Subscription, cluster_of, subscription_of
 from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError

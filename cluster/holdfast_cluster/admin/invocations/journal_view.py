@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 from google.protobuf.message import DecodeError, Message
 
-from holdfast_cluster.admin.words import failure_words, listed, shortened, target_words, time_words, value_words
+from holdfast_cluster.admin.display import failure_words, listed, shortened, target_words, time_words, value_words
 from holdfast_partition_processor.machine.notification import completion_key
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.invocation import Invocation

@@ -10,9 +10,9 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, NoReturn, TypeVar
 
-from holdfast_cluster.admin.admin_leaders import EarlierRelease
-from holdfast_cluster.admin.command_reply import ask, ask_each
-from holdfast_cluster.admin.invocation_waves import ENDING_METHODS, later_waves
+from holdfast_cluster.admin.commands import ask, ask_each
+from holdfast_cluster.admin.invocations.waves import ENDING_METHODS, later_waves
+from holdfast_cluster.admin.leader_requests import EarlierRelease
 from holdfast_cluster.routing.admin_error import AdminError, InvalidRequest, NotFound, Refused
 from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError
 from holdfast_partition_processor.invoker.invoker import Invoker

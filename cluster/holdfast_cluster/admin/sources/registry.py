@@ -14,7 +14,7 @@ from hashlib import sha256
 
 import msgspec
 
-from holdfast_cluster.admin.command_reply import ask
+from holdfast_cluster.admin.commands import ask
 from holdfast_cluster.routing.admin_error import InvalidRequest, NotFound, Refused
 from holdfast_cluster.sources.kafka.subscription import subscription_of
 from holdfast_partition_processor.leader.processor import PartitionProcessor

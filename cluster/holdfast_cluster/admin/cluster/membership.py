@@ -8,9 +8,9 @@ import time
 from collections import Counter
 from collections.abc import Iterable, Mapping
 
-from holdfast_cluster.admin.admin_leaders import at_leader
-from holdfast_cluster.admin.admin_nodes import AdminNode, AdminNodes, ask_others
-from holdfast_cluster.admin.cluster_admin_findings import findings
+from holdfast_cluster.admin.cluster.findings import findings
+from holdfast_cluster.admin.leader_requests import at_leader
+from holdfast_cluster.admin.node_requests import AdminNode, AdminNodes, ask_others
 from holdfast_cluster.config.rules import NODE_NAME
 from holdfast_cluster.coordination.metadata import (
     REPLICATION_MAX,

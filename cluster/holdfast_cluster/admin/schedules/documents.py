@@ -8,8 +8,8 @@ from typing import Any
 
 import msgspec
 
+from holdfast_cluster.admin.display import target_words
 from holdfast_cluster.admin.documents import enum_name, value_of
-from holdfast_cluster.admin.words import target_words
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.quantity import BadQuantity, format_duration, parse_duration

@@ -1,0 +1,1 @@
+"""Administration of nodes, partitions and replicas."""

@@ -1,0 +1,1 @@
+"""Administration of deployments and their services."""

@@ -1,0 +1,1 @@
+"""Listing, inspecting and controlling invocations."""

@@ -1,0 +1,1 @@
+"""Administration of the processes that read Kafka and databases."""

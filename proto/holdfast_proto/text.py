@@ -83,17 +83,17 @@ _AS_SENT = re.compile(r"(utf-(8|16|32)(-[lb]e)?|iso8859-[0-9]+|cp125[0-9])(;bom)
 """What `as_sent` takes. ASCII is the same in all of them, or they are Unicode: no text passes for another."""
 
 
-def how_sent(data: bytes, plain: bytes, charset: str = "") -> str:
+def original_encoding(data: bytes, plain: bytes, charset: str = "") -> str:
     """What `as_sent` needs to make ``data`` of ``plain``, which `json_bytes` gave for it. Empty: that can't be done."""
     mark, encoding = next(((mark, name) for mark, name in _MARKS if data.startswith(mark)), (b"", ""))
     encoding = encoding.removesuffix("-sig") or charset or _guess(data)
     if mark and encoding != "utf-8":
         encoding += "-le" if mark[0] == 0xFF else "-be"
     how = codecs.lookup(encoding).name + (";bom" if mark else "")
-    return how if _AS_SENT.fullmatch(how) and as_sent(plain, how) == data else ""
+    return how if _AS_SENT.fullmatch(how) and restore_encoding(plain, how) == data else ""
 
 
-def as_sent(plain: bytes, how: str) -> bytes:
+def restore_encoding(plain: bytes, how: str) -> bytes:
     """The bytes that came, of a text in UTF-8: signatures are made over them. ``how`` may be anybody's: what can't be
     written so stays as it is, since a question mark in its place would make one text pass for another."""
     if _AS_SENT.fullmatch(how) is None:
@@ -134,7 +134,7 @@ _STRICT_JSON = json.JSONDecoder(parse_constant=_refuse_constant)
 # ---------------------------------------------------------------- typed
 
 
-def typed(text: str) -> str:
+def strip_input(text: str) -> str:
     """Without what stands around a value by mistake: `docker --env-file`, for one, keeps the quotes of a line."""
     text = text.strip().strip(_INVISIBLE).strip()
     if len(text) > 1 and _QUOTES.get(text[0]) == text[-1]:
@@ -144,7 +144,7 @@ def typed(text: str) -> str:
 
 def file_path(text: str) -> str:
     """Of a file or directory, ``~`` replaced. Raises Unreadable."""
-    plain = os.path.expanduser(typed(text).removeprefix("file://"))
+    plain = os.path.expanduser(strip_input(text).removeprefix("file://"))
     if plain.startswith("~"):
         raise Unreadable("this machine knows no such home directory")
     if any(part.startswith(("$", "%")) and len(part) > 1 for part in plain.split("/")):
@@ -156,7 +156,7 @@ def file_path(text: str) -> str:
 
 def secret(text: str) -> str:
     """A token. Raises Unreadable, which does not show it."""
-    plain = typed(text)
+    plain = strip_input(text)
     if re.fullmatch(r"[!-~]+", plain) is None:
         raise Unreadable("holds no token: that is one word, as `holdfast token` prints it")
     return plain
@@ -168,7 +168,7 @@ _ADDRESS = re.compile(r"(\[[0-9a-fA-F:.]+(?:%\w+)?\]|[^\s:/@?#\[\]=,;]+)(?::([0-
 
 def host_name(text: str) -> str:
     """To listen on, without brackets. Raises Unreadable."""
-    plain = _without_scheme(typed(text))
+    plain = _without_scheme(strip_input(text))
     bare = plain.removeprefix("[").removesuffix("]")
     if bare.count(":") > 1:  # IPv6
         return bare
@@ -182,7 +182,7 @@ def host_name(text: str) -> str:
 
 def grpc_target(text: str, port: int | None = None) -> tuple[str, bool]:
     """What gRPC dials, and whether the address says that it speaks TLS. Raises Unreadable."""
-    plain = typed(text)
+    plain = strip_input(text)
     if plain.startswith(_GRPC_SCHEMES):
         return plain, False
     if re.search(r"[0-9][,;]\s*\S", plain):
@@ -198,7 +198,7 @@ _GRPC_SCHEMES = ("unix:", "unix-abstract:", "dns:", "ipv4:", "ipv6:", "xds:")
 
 def host_port(text: str, port: int | None = None, port_min: int = 1) -> str:
     """``host:port``, IPv6 in brackets. ``port`` is taken when there is none. Raises Unreadable."""
-    plain = _without_scheme(typed(text))
+    plain = _without_scheme(strip_input(text))
     if plain.count(":") > 1 and not plain.startswith("["):
         raise Unreadable("is not of the form host:port; an IPv6 address needs brackets, as in [::1]:8081")
     match = _ADDRESS.fullmatch(plain)
@@ -210,7 +210,7 @@ def host_port(text: str, port: int | None = None, port_min: int = 1) -> str:
     return f"{match[1]}:{int(number)}"
 
 
-def place(host: str, port: int) -> str:
+def format_address(host: str, port: int) -> str:
     """One text, with the brackets that IPv6 needs there."""
     return f"[{host}]:{port}" if ":" in host and not host.startswith("[") else f"{host}:{port}"
 
@@ -251,7 +251,7 @@ def one_line(text: Any, characters_max: int = 2_000) -> str:
     return shown if len(shown) <= characters_max else f"{shown[:characters_max]}…"
 
 
-def asking(text: str, address: str) -> str:
+def with_address_option(text: str, address: str) -> str:
     """``text`` with the commands in it as they have to be typed to ask the node at ``address``. Empty: they do so by
     themselves."""
     return _ASKS_A_NODE.sub(rf"\g<0> --address {address}", text) if address else text
@@ -269,7 +269,7 @@ def attribute_text(value: str | float) -> str:
     return str(value)
 
 
-def attribute_of(text: str) -> str | float:
+def parse_attribute(text: str) -> str | float:
     """What is written like a number or a truth is one."""
     if text in ("true", "false"):
         return text == "true"

@@ -34,19 +34,19 @@ def test_json_is_the_same_however_it_was_saved(encoding, line_end):
 )
 def test_the_bytes_that_were_sent_can_be_made_again(sent, charset):
     plain = text.json_bytes(sent, charset)
-    assert text.as_sent(plain, text.how_sent(sent, plain, charset)) == sent
+    assert text.restore_encoding(plain, text.original_encoding(sent, plain, charset)) == sent
 
 
 @pytest.mark.parametrize("how", ["unicode_escape", "utf-7", "hex", "", "utf-8;x"])
 def test_no_other_text_is_made_of_a_body(how):
-    assert text.as_sent(b"+AGE-\\n", how) == b"+AGE-\\n"
+    assert text.restore_encoding(b"+AGE-\\n", how) == b"+AGE-\\n"
 
 
 @pytest.mark.parametrize("how", ["iso8859-1", "cp1252", "iso8859-99", "cp1259"])
 def test_a_body_that_was_not_sent_so_stays_as_it_is(how):
     """Else a signature over "pay ?" would hold for other texts."""
     body = "pay \N{BLACK STAR}".encode()
-    assert text.as_sent(body, how) == body
+    assert text.restore_encoding(body, how) == body
 
 
 def test_a_declared_character_set_counts_unless_a_mark_says_otherwise():

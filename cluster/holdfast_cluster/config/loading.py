@@ -186,7 +186,7 @@ def _plain(key: Key, value: object) -> object:
         if key.kind == "integer" and type(value) is float and value.is_integer():
             return int(value)  # as tools write whole numbers that know no others
         return value
-    value = text.typed(value)
+    value = text.strip_input(value)
     match key.kind:
         case "duration":
             return parse_duration(value)

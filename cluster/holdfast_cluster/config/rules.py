@@ -11,7 +11,7 @@ from ipaddress import ip_address
 from typing import NamedTuple
 
 from holdfast_cluster.config.config import Config
-from holdfast_proto.text import PORT_MAX, Unreadable, host_port, typed
+from holdfast_proto.text import PORT_MAX, Unreadable, host_port, strip_input
 
 EVERYWHERE = ("0.0.0.0", "::")
 
@@ -52,7 +52,7 @@ def tidy_members(text: str) -> str:
     """From "node-1 = 10.0.0.1:5122; node-2=…" what `parse_members` reads. Raises Unreadable, also for what comes of
     copying a line and changing half of it: with a name too few, a node would found a smaller cluster than was meant."""
     found = []
-    for part in re.split(r"[\s,;]+", re.sub(r"\s*=\s*", "=", typed(text))):
+    for part in re.split(r"[\s,;]+", re.sub(r"\s*=\s*", "=", strip_input(text))):
         if not part:
             continue
         name, equals, address = part.partition("=")

@@ -14,7 +14,7 @@ from holdfast_partition_processor.machine.attributes import ATTRIBUTES_MAX, chec
 from holdfast_partition_processor.model.command import Attribute, PayloadRule
 from holdfast_partition_processor.model.frame_body import InvalidFrame
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.text import Unreadable, attribute_of, check_json, how_sent, json_bytes
+from holdfast_proto.text import Unreadable, check_json, json_bytes, original_encoding, parse_attribute
 
 # ---------------------------------------------------------------- what a handler says of input and output
 
@@ -123,7 +123,7 @@ def as_json(headers: Headers, body: bytes, wanted: str | None, bytes_max: int) -
         raise bad_request(f"the body {error}") from None
     changed = (b"content-encoding", b"content-length", AS_SENT_HEADER)
     kept = {name: value for name, value in headers.items() if name not in changed}
-    if plain != body and (how := how_sent(body, plain, charset)):
+    if plain != body and (how := original_encoding(body, plain, charset)):
         kept[AS_SENT_HEADER] = how.encode()
     return kept | {b"content-type": declared.partition(";")[0].strip().encode("latin-1")}, plain
 
@@ -269,4 +269,4 @@ def call_attributes(headers: bytes) -> tuple[tuple[str, Attribute], ...]:
         raise bad_request(
             f"{name}: {shown!r} is not of the form NAME=VALUE&NAME=VALUE, up to {ATTRIBUTES_MAX}"
         ) from None
-    return tuple((name, attribute_of(text)) for name, text in found.items())
+    return tuple((name, parse_attribute(text)) for name, text in found.items())

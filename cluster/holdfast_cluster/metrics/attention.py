@@ -26,7 +26,7 @@ from holdfast_partition_processor.model.command import Deployment
 from holdfast_partition_processor.model.counts import AttemptCounts
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.identifiers import encode_invocation_id
-from holdfast_proto.text import asking
+from holdfast_proto.text import with_address_option
 
 logger = logging.getLogger(__name__)
 
@@ -191,7 +191,9 @@ class Attention:
         for key, trouble in current.items():
             known = self._announced.get(key)
             if known is None:
-                logger.warning("%s; %s", trouble_words(trouble), asking(remedy(trouble), self._node.asked_at))
+                logger.warning(
+                    "%s; %s", trouble_words(trouble), with_address_option(remedy(trouble), self._node.asked_at)
+                )
             elif trouble.kind != pb.Trouble.PAUSED or trouble.invocations <= known[0].invocations:
                 self._announced[key] = trouble, known[1]
                 continue

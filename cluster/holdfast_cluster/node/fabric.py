@@ -28,7 +28,7 @@ from holdfast_log.runtime.disk import FileDisk
 from holdfast_log.runtime.tls import Tls
 from holdfast_log.types import LogError
 from holdfast_partition_processor.model.command import FORMAT_VERSION
-from holdfast_proto.text import place
+from holdfast_proto.text import format_address
 
 
 class Fabric(msgspec.Struct, frozen=True):
@@ -126,7 +126,7 @@ def coordinate(
     name, founders = config.node.name, parse_members(config.cluster.nodes)
     own = "" if fabric is None else fabric.transport.address
     host = own.rpartition(":")[0] or config.listen.host
-    addresses = Addresses(own, place(host, http), place(host, grpc), place(host, admin))
+    addresses = Addresses(own, format_address(host, http), format_address(host, grpc), format_address(host, admin))
     coordination = Coordination(
         Announce(name, addresses, config.cluster.zone, clock_ms()),
         list(founders) or ([] if config.cluster.join else [name]),

@@ -22,7 +22,7 @@ from holdfast_cluster.security.guards import guard_http
 from holdfast_cluster.security.security import open_security
 from holdfast_cluster.security.tokens import Permission
 from holdfast_log.node.log_node import LogNode
-from holdfast_proto.text import place
+from holdfast_proto.text import format_address
 
 logger = logging.getLogger(__name__)
 
@@ -99,8 +99,8 @@ class LogServer:
         logger.info("node %s of cluster %s is ready: %d public logs in %s", self.name, self.cluster, logs,
                     config.node.data_dir)  # fmt: skip
         host = config.listen.host
-        admin = f"{self.security.scheme}://{place(host, self.admin.port)}"
-        logger.info("gRPC %s, admin %s", place(host, self.grpc.port), admin)
+        admin = f"{self.security.scheme}://{format_address(host, self.admin.port)}"
+        logger.info("gRPC %s, admin %s", format_address(host, self.grpc.port), admin)
 
     def _fail(self, error: BaseException) -> None:
         if not self.fatal.done():

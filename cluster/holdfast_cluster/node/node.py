@@ -80,7 +80,7 @@ from holdfast_partition_processor.model.counts import AttemptCounts
 from holdfast_partition_processor.tables.checkpoints import CheckpointOptions
 from holdfast_partition_processor.tables.store import LmdbStore, StoreOptions
 from holdfast_proto.session import Limits
-from holdfast_proto.text import place
+from holdfast_proto.text import format_address
 
 if TYPE_CHECKING:
     from holdfast_cluster.tracing.exporter import Exporter
@@ -222,7 +222,9 @@ class Node:
     @property
     def asked_at(self) -> str:
         host, port = self.config.listen.host, self.grpc.port
-        return "" if host in _HERE and port == GRPC_PORT else place("127.0.0.1" if host in _HERE else host, port)
+        return (
+            "" if host in _HERE and port == GRPC_PORT else format_address("127.0.0.1" if host in _HERE else host, port)
+        )
 
     def readings(self) -> list[Reading]:
         return read_node(self)
@@ -233,8 +235,8 @@ class Node:
         logger.info("node %s of cluster %s is ready: %d partitions in %s", self.name, self.cluster, partitions,
                     self.config.node.data_dir)  # fmt: skip
         logger.info(
-            "HTTP ingress %s://%s, gRPC %s, admin %s://%s", self.security.scheme, place(host, self.http.port),
-            place(host, self.grpc.port), self.security.scheme, place(host, self.admin.port),
+            "HTTP ingress %s://%s, gRPC %s, admin %s://%s", self.security.scheme, format_address(host, self.http.port),
+            format_address(host, self.grpc.port), self.security.scheme, format_address(host, self.admin.port),
         )  # fmt: skip
         for number, processor in self.processors.items():
             if processor.failure is not None:

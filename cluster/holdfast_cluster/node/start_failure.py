@@ -10,7 +10,7 @@ from holdfast_cluster.config.config import Config
 from holdfast_cluster.security.tokens import TokensError
 from holdfast_log.runtime.tls import TlsError
 from holdfast_partition_processor.endpoints.request_identity import IdentityError
-from holdfast_proto.text import place as at
+from holdfast_proto.text import format_address
 
 
 class CannotListen(OSError):
@@ -19,7 +19,7 @@ class CannotListen(OSError):
 
 def cannot_listen(what: str, setting: str, host: str, port: int, error: OSError) -> CannotListen:
     """``what`` is the listener, ``setting`` where its port stands in the configuration."""
-    place = at(host, port)
+    place = format_address(host, port)
     if isinstance(error, socket.gaierror) or isinstance(error.__cause__, socket.gaierror):
         return CannotListen(f"the {what} can't listen on {place}: listen.host {host!r} is no address of this machine")
     reason = os.strerror(error.errno).lower() if error.errno else str(error)

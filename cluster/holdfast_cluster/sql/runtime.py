@@ -17,7 +17,7 @@ from typing import Any, NoReturn, TypeVar
 from holdfast_cluster.sql import literals
 from holdfast_cluster.sql.columns import QueryError, Value
 from holdfast_cluster.sql.literals import DAY_MS, milliseconds_of, shown, time_at, time_text
-from holdfast_proto.text import attribute_of, attribute_text
+from holdfast_proto.text import attribute_text, parse_attribute
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -228,7 +228,7 @@ def scalar_text(value: str | float) -> str:
 @_register
 def number_if_digits(value: str | float) -> str | float:
     """Turn ``'4711'`` into 4711 and leave other text as it is, for a test of equality with a number."""
-    converted = attribute_of(value) if isinstance(value, str) else value
+    converted = parse_attribute(value) if isinstance(value, str) else value
     return value if isinstance(converted, bool) else converted
 
 

@@ -15,7 +15,7 @@ from urllib.parse import unquote, urlsplit
 
 import msgspec
 
-from holdfast_proto.text import typed
+from holdfast_proto.text import strip_input
 
 logger = logging.getLogger(__name__)
 
@@ -145,7 +145,7 @@ class _Variables:
         self._environment = environment
 
     def text(self, name: str) -> str:
-        return typed(self._environment.get(name, ""))
+        return strip_input(self._environment.get(name, ""))
 
     def name_of_traces(self, what: str) -> str:
         """Of the variable that is for traces alone, if that is set, else of the one for all signals."""

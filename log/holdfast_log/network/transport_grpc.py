@@ -16,7 +16,7 @@ from holdfast_log.network.transport_network import NetworkTransport
 from holdfast_log.runtime.tls import Tls
 from holdfast_log.runtime.tls_grpc import channel_credentials, peer_names, server_credentials
 from holdfast_proto import fabric_pb2, fabric_pb2_grpc
-from holdfast_proto.text import place
+from holdfast_proto.text import format_address
 
 Accept = Callable[[grpc.aio.ServicerContext[Any, Any]], Awaitable[None]]
 """Handles one stream, by its context's `read` and `write`."""
@@ -46,7 +46,7 @@ async def serve_fabric(
     server = grpc.aio.server(options=list(options), maximum_concurrent_rpcs=STREAMS_MAX)
     fabric_pb2_grpc.add_FabricServicer_to_server(FabricServicer(accept), server)
     try:
-        address = place(host, port)
+        address = format_address(host, port)
         bound = (
             server.add_insecure_port(address)
             if tls is None
@@ -79,7 +79,7 @@ class GrpcTransport(NetworkTransport):
 
     async def listen(self, host: str, port: int = 0) -> int:
         self._server, bound = await serve_fabric(self._serve, host, port, channel_options(self._options), self._tls)
-        self.address = place(host, bound)
+        self.address = format_address(host, bound)
         return bound
 
     async def _stop_listening(self) -> None:

@@ -33,7 +33,7 @@ from holdfast_partition_processor.model.command import (
     ServiceType,
 )
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.grpc_wire import CallFailed, Code, ask
+from holdfast_proto.grpc_wire import CallFailed, Code, unary_call
 
 NAME_BYTES_MAX = 128
 """LMDB keys hold the name of a service with the object's key and a state key."""
@@ -110,7 +110,7 @@ async def discover(
         async with asyncio.timeout(timeout_s):
             protocol = await connect(place, tls)
             question = ep.DiscoverRequest(schedule_inputs=inputs).SerializeToString()
-            answer = await ask(protocol, _DISCOVER_METHOD, place.known_as, question, place.secure)
+            answer = await unary_call(protocol, _DISCOVER_METHOD, place.known_as, question, place.secure)
     except (CallFailed, OSError) as error:
         raise DiscoveryError(_words(target, error, timeout_s), UNREACHABLE) from error
     finally:

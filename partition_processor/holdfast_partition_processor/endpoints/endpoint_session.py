@@ -10,7 +10,7 @@ from collections.abc import Callable
 import msgspec
 
 from holdfast_partition_processor.endpoints.endpoint_address import KEEPALIVE_MS, MakeTls, Place, connect, why_not
-from holdfast_proto.grpc_wire import CallFailed, Code, GrpcCall, carry, start_call
+from holdfast_proto.grpc_wire import CallFailed, Code, GrpcCall, attach_session, start_call
 from holdfast_proto.session import STREAM_ID_MAX, Limits, Session, SessionViolation
 from holdfast_proto.text import one_line
 
@@ -87,7 +87,7 @@ class EndpointSession:
                 protocol = await connect(place, options.tls, keepalive_ms)
                 call = start_call(protocol, _SESSION_METHOD, place.known_as, place.secure)
                 call.on_message, call.on_end = receive, end
-                carry(mux, call)
+                attach_session(mux, call)
                 await greeted
         except BaseException as error:
             if protocol is not None:

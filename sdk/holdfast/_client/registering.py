@@ -26,7 +26,7 @@ _ANY = ("0.0.0.0", "[::]", "::", "*", "")
 
 def nodes_of(given: str) -> list[str]:
     """``host:port`` of gRPC, with commas between. Raises Unreadable."""
-    names = [text.typed(name) for name in re.split(r"[,;\s]+", text.typed(given)) if name]
+    names = [text.strip_input(name) for name in re.split(r"[,;\s]+", text.strip_input(given)) if name]
     for name in names:
         try:
             text.grpc_target(name)

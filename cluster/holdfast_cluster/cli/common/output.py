@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import click
 from click.core import ParameterSource
 
-from holdfast_proto.text import asking, escaped, printable_json
+from holdfast_proto.text import escaped, printable_json, with_address_option
 
 if TYPE_CHECKING:
     from rich.table import Table
@@ -32,7 +32,7 @@ def advice(text: str, address: str = "") -> str:
     if not address and context is not None:
         told = context.get_parameter_source("address") is ParameterSource.COMMANDLINE
         address = context.params["address"] if told else ""
-    return asking(text, address)
+    return with_address_option(text, address)
 
 
 def print_json(document: Any) -> None:

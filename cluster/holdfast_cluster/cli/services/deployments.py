@@ -15,7 +15,7 @@ from holdfast_cluster.cli.common.failure import FAILED, USAGE, CommandFailed
 from holdfast_cluster.cli.common.options import confirmed, connected, is_preview, previewed
 from holdfast_cluster.cli.common.output import advice, print_fields, print_json, print_table, printable
 from holdfast_cluster.cli.common.target import pair
-from holdfast_proto.text import Unreadable, file_path, read, typed
+from holdfast_proto.text import Unreadable, file_path, read, strip_input
 
 if TYPE_CHECKING:
     from holdfast_proto import admin_pb2
@@ -323,7 +323,7 @@ def _header(text: str) -> tuple[str, str]:
     if not value.startswith("@"):
         return name, value
     try:
-        return name, typed(read(file_path(value[1:])))
+        return name, strip_input(read(file_path(value[1:])))
     except OSError as error:
         raise CommandFailed(f"{value[1:]} can't be read: {error.strerror}", USAGE) from None
     except Unreadable as error:

@@ -9,7 +9,7 @@ from holdfast_cluster.admin.documents import enum_name
 from holdfast_cluster.cli.common.durations import duration_ms
 from holdfast_cluster.cli.common.failure import USAGE, CommandFailed
 from holdfast_proto.quantity import BadQuantity, format_duration
-from holdfast_proto.text import typed
+from holdfast_proto.text import strip_input
 
 if TYPE_CHECKING:
     from google.protobuf.descriptor import FieldDescriptor
@@ -30,7 +30,7 @@ def parse(settings: Iterable[str]) -> tuple[endpoint_pb2.Options, list[str]]:
     fields = {_name(field): field for field in endpoint_pb2.Options.DESCRIPTOR.fields}
     given, reset = endpoint_pb2.Options(), []
     for text in settings:
-        name, equals, value = map(typed, text.partition("="))
+        name, equals, value = map(strip_input, text.partition("="))
         name = name.lower().replace("-", "_")
         field = fields.get(name)
         if not equals or field is None:
@@ -38,7 +38,7 @@ def parse(settings: Iterable[str]) -> tuple[endpoint_pb2.Options, list[str]]:
         if not value:
             reset.append(field.name)
         elif field.is_repeated:
-            getattr(given, field.name).extend(map(typed, value.split(",")))
+            getattr(given, field.name).extend(map(strip_input, value.split(",")))
         else:
             try:
                 setattr(given, field.name, _value(field, value))

@@ -20,7 +20,7 @@ from urllib.parse import unquote
 import msgspec
 
 from holdfast_cluster.config.loading import parse_toml
-from holdfast_proto.text import Unreadable, typed
+from holdfast_proto.text import Unreadable, strip_input
 
 REFUSED = "holdfast.refused"
 WAIT, SKIP = "wait", "skip"
@@ -133,7 +133,7 @@ def cluster_of(name: str, properties: object) -> dict[str, str]:
     servers = [given.pop(each) for each in _SERVER_NAMES if each in given]
     if not servers:
         raise Unreadable(f"cluster {name[:80]!r} has no {SERVERS}")
-    named = [typed(each).rstrip("/") for each in re.split(r"[\s,;]+", " ".join(servers)) if each]
+    named = [strip_input(each).rstrip("/") for each in re.split(r"[\s,;]+", " ".join(servers)) if each]
     return {SERVERS: ",".join(named), **given}
 
 
@@ -147,7 +147,7 @@ def properties_of(given: object) -> dict[str, str]:
 
 def _flat(table: Mapping[str, Any], prefix: str) -> Iterator[tuple[str, str]]:
     for key, value in table.items():
-        name = f"{prefix}{typed(key)}"
+        name = f"{prefix}{strip_input(key)}"
         if isinstance(value, dict):
             yield from _flat(value, f"{name}.")
         elif isinstance(value, bool):
@@ -155,7 +155,7 @@ def _flat(table: Mapping[str, Any], prefix: str) -> Iterator[tuple[str, str]]:
         elif isinstance(value, list):
             yield name, ",".join(map(str, value))
         elif isinstance(value, str | int | float):
-            yield name, typed(value) if isinstance(value, str) else str(value)
+            yield name, strip_input(value) if isinstance(value, str) else str(value)
         else:
             raise Unreadable(f"{name[:80]} has no value")
 
@@ -181,7 +181,7 @@ def _handler(what: str, given: object) -> Handler:
 def _parts(what: str, given: object, scheme: str, form: str) -> tuple[str, str]:
     if isinstance(given, str) and len(given) > URI_CHARACTERS_MAX:
         raise Unreadable(f"{what} has {len(given):,} characters, the limit is {URI_CHARACTERS_MAX:,}")
-    text = typed(given) if isinstance(given, str) else ""
+    text = strip_input(given) if isinstance(given, str) else ""
     head, _, rest = text.partition("://")
     parts = [unquote(part) for part in rest.rstrip("/").split("/")]
     if head.lower() != scheme or len(parts) != 2 or not all(parts):

@@ -28,7 +28,7 @@ from holdfast_cluster.sources.outbox.row import InvalidRow, record_of
 from holdfast_cluster.sources.outbox.sqlite import SqliteDatabase
 from holdfast_proto import ingress_pb2 as pb
 from holdfast_proto.framing import FRAME_BYTES_MAX
-from holdfast_proto.text import Unreadable, file_path, one_line, typed
+from holdfast_proto.text import Unreadable, file_path, one_line, strip_input
 
 LEASE_SECONDS = 10.0
 """A standby takes over when it has seen the same lease for this long, by its own clock."""
@@ -92,7 +92,7 @@ def shape_of(record: pb.IngestRecord) -> Shape:
 
 def table_of(address: str) -> Table:
     """Take a URL as SQLAlchemy and others write it, or the path of a file. Raises Unreadable."""
-    plain = typed(address).removeprefix("jdbc:")
+    plain = strip_input(address).removeprefix("jdbc:")
     scheme, colon, rest = plain.partition("://")
     kind = scheme.partition("+")[0].lower()
     if colon and kind in ("postgresql", "postgres"):

@@ -10,7 +10,7 @@ _WITNESS = logging.getLogger("holdfast.witness")
 """Nobody disables it by itself."""
 
 
-def speak(logger: logging.Logger) -> None:
+def reenable(logger: logging.Logger) -> None:
     """``logging.config.dictConfig`` disables all loggers that are there already and that it does not name, unless it is
     told otherwise. Nobody means those of this package by that. One that was disabled by itself stays so."""
     if logger.disabled and _WITNESS.disabled:
@@ -24,7 +24,7 @@ class SdkLogger(logging.LoggerAdapter[logging.Logger]):
         super().__init__(logging.getLogger("holdfast"), {})
 
     def isEnabledFor(self, level: int) -> bool:
-        speak(self.logger)
+        reenable(self.logger)
         return self.logger.isEnabledFor(level)
 
     def log(self, level: int, msg: object, *args: object, **kwargs: Any) -> None:

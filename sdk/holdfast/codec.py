@@ -23,7 +23,7 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from holdfast._values.wire import named
+from holdfast._values.wire import format_error
 
 MARK = b"\0hfc\x01"
 """Begins what was encoded. No JSON does."""
@@ -49,7 +49,7 @@ def encode(codec: Codec, data: bytes) -> bytes:
     try:
         return MARK + codec.encode(data)
     except Exception as error:
-        raise CodecFailed(f"the codec can't encode {len(data)} bytes: {named(error)}") from error
+        raise CodecFailed(f"the codec can't encode {len(data)} bytes: {format_error(error)}") from error
 
 
 def decode(codec: Codec, data: bytes) -> bytes:
@@ -59,4 +59,4 @@ def decode(codec: Codec, data: bytes) -> bytes:
     try:
         return codec.decode(data[len(MARK) :])
     except Exception as error:
-        raise CodecFailed(f"the codec can't decode {len(data)} bytes: {named(error)}") from error
+        raise CodecFailed(f"the codec can't decode {len(data)} bytes: {format_error(error)}") from error

@@ -17,8 +17,8 @@ from collections.abc import MutableMapping
 from typing import Any
 
 from holdfast._handler.invocation import LINES_MAX, Invocation, current
-from holdfast._sdk_logger import speak
-from holdfast._values.wire import sendable
+from holdfast._sdk_logger import reenable
+from holdfast._values.wire import utf8_safe
 from holdfast_proto.endpoint_pb2 import LogLine
 from holdfast_proto.text import escaped, marked_lines
 
@@ -81,7 +81,7 @@ def _keep(invocation: Invocation, record: logging.LogRecord) -> None:
     if len(text) > LINE_CHARACTERS_MAX:
         text = f"{text[: LINE_CHARACTERS_MAX // 2]} [...] {text[-LINE_CHARACTERS_MAX // 2 :]}"
     line = LogLine(
-        at_ms=int(record.created * 1000), level=record.levelno, logger=record.name[:100], text=sendable(text)
+        at_ms=int(record.created * 1000), level=record.levelno, logger=record.name[:100], text=utf8_safe(text)
     )
     if invocation.logged is None:
         invocation.logged = deque(maxlen=LINES_MAX)
@@ -96,7 +96,7 @@ class InvocationLogger(logging.LoggerAdapter[logging.Logger]):
         self._invocation = invocation
 
     def isEnabledFor(self, level: int) -> bool:
-        speak(self.logger)
+        reenable(self.logger)
         return not self._invocation.replaying and self.logger.isEnabledFor(level)
 
     def process(self, msg: Any, kwargs: MutableMapping[str, Any]) -> tuple[Any, MutableMapping[str, Any]]:

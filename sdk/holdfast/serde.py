@@ -25,9 +25,9 @@ from typing import Any, Generic, Protocol, TypeVar, get_origin, runtime_checkabl
 import msgspec
 import msgspec.inspect
 
-from holdfast._values.json import JSON, OCTETS, check_finite, show, whole
-from holdfast._values.pydantic_serde import AdapterSerde, PydanticSerde, is_pydantic, model_of, plain
-from holdfast._values.sets import in_order
+from holdfast._values.json import JSON, OCTETS, check_finite, format_type, hoist_definitions
+from holdfast._values.pydantic_serde import AdapterSerde, PydanticSerde, dump_model, is_pydantic, validate_model
+from holdfast._values.sets import sort_sets
 from holdfast.errors import InvalidValue
 
 T = TypeVar("T")
@@ -73,15 +73,15 @@ class JsonSerde(Generic[T]):
             self._decode: Callable[[bytes], T] = decoder.decode
             parts = list(_parts(msgspec.inspect.type_info(type_hint), set()))
         except TypeError as error:
-            raise InvalidValue(f"{show(type_hint)} is not a type that JSON can be read into: {error}") from None
+            raise InvalidValue(f"{format_type(type_hint)} is not a type that JSON can be read into: {error}") from None
         self._defaults = _defaults_in(parts)
         self._left_out = ", ".join(_left_out_of(parts))
         unknown = next((part.cls for part in parts if _is_unknown(part)), None)
         if unknown is not None:
-            where = "" if unknown is type_hint else f" in {show(type_hint)}"
+            where = "" if unknown is type_hint else f" in {format_type(type_hint)}"
             raise InvalidValue(
-                f"{show(unknown)}{where} is not a type that JSON can be read into; a dataclass, a msgspec struct or a "
-                "pydantic model is, and a Serde of your own does for any other"
+                f"{format_type(unknown)}{where} is not a type that JSON can be read into; use a dataclass, a msgspec "
+                "struct or a pydantic model, or write a Serde for it"
             )
 
     def serialize(self, value: T) -> bytes:
@@ -125,7 +125,7 @@ class BytesSerde:
         if isinstance(value, bytearray | memoryview):
             return bytes(value)
         if not isinstance(value, bytes):  # pyright: ignore[reportUnnecessaryIsInstance]
-            raise InvalidValue(f"expected bytes, got {show(type(value))}")
+            raise InvalidValue(f"expected bytes, got {format_type(type(value))}")
         return value
 
     def deserialize(self, data: bytes) -> bytes:
@@ -140,7 +140,7 @@ class NoneSerde:
 
     def serialize(self, value: None) -> bytes:
         if value is not None:  # pyright: ignore[reportUnnecessaryComparison]
-            raise InvalidValue(f"expected None, got {show(type(value))}")
+            raise InvalidValue(f"expected None, got {format_type(type(value))}")
         return b""
 
     def deserialize(self, data: bytes) -> None:
@@ -171,7 +171,7 @@ def serde_of(value: object) -> Serde[Any]:
 
 def type_name(serde: Serde[Any]) -> str:
     """What ``serde`` reads, for people; of one of the user's its own name."""
-    return show(getattr(serde, "type_hint", type(serde)))
+    return format_type(getattr(serde, "type_hint", type(serde)))
 
 
 def schema_text(serde: Serde[Any], *, of_output: bool = False) -> str:
@@ -180,7 +180,7 @@ def schema_text(serde: Serde[Any], *, of_output: bool = False) -> str:
     if of_output:
         schema_function = getattr(serde, "output_schema", schema_function)
     schema = schema_function() if schema_function is not None else None
-    return json.dumps(whole(schema), separators=(",", ":"), sort_keys=True) if schema else ""
+    return json.dumps(hoist_definitions(schema), separators=(",", ":"), sort_keys=True) if schema else ""
 
 
 def _choose(type_hint: Any) -> Serde[Any]:
@@ -314,7 +314,7 @@ def is_scalar(value: Any) -> bool:
 
 def _to_json(value: Any) -> Any:
     if is_pydantic(type(value)):
-        return plain(value)
+        return dump_model(value)
     if isinstance(value, str):  # of a class of its own, as templates have for safe texts
         return str.__str__(value)
     if isinstance(value, int):
@@ -329,22 +329,22 @@ def _to_json(value: Any) -> Any:
         return list(value)  # pyright: ignore[reportUnknownArgumentType, reportUnknownVariableType]
     if inspect.isawaitable(value):
         raise InvalidValue("it is a result that was not waited for: write `await` before it")
-    raise InvalidValue(f"a value of type {show(type(value))} can't be written as JSON")
+    raise InvalidValue(f"a value of type {format_type(type(value))} can't be written as JSON")
 
 
 def _from_json(type_hint: Any, value: Any) -> Any:
     if is_pydantic(type_hint):
-        return model_of(type_hint, value)
+        return validate_model(type_hint, value)
     if type_hint is object:
         return value
-    raise NotImplementedError(f"JSON can't be read into {show(type_hint)}")
+    raise NotImplementedError(f"JSON can't be read into {format_type(type_hint)}")
 
 
 def _schema_of(type_hint: Any) -> dict[str, Any]:
     if is_pydantic(type_hint):
         schema: dict[str, Any] = type_hint.model_json_schema()
         return schema
-    raise NotImplementedError(show(type_hint))
+    raise NotImplementedError(format_type(type_hint))
 
 
 ANY: JsonSerde[Any] = JsonSerde(Any)
@@ -374,7 +374,7 @@ def _to_builtins(value: object) -> Any:
     try:
         return msgspec.to_builtins(value, str_keys=True, order="deterministic", enc_hook=_to_json)
     except TypeError:  # nor can the members of a set that have no order, such as enums
-        return in_order(value, msgspec.to_builtins(value, str_keys=True, enc_hook=_to_json))
+        return sort_sets(value, msgspec.to_builtins(value, str_keys=True, enc_hook=_to_json))
 
 
 def _half(character: str) -> str:

@@ -38,7 +38,7 @@ from holdfast._client.request import headers_for
 from holdfast._handler import threads
 from holdfast._handler.clock import NodeClock
 from holdfast._handler.threads import WorkerThreads
-from holdfast._values.wire import named, to_failure
+from holdfast._values.wire import format_error, to_failure
 from holdfast.logging import replaying
 from holdfast.retry_policy import wait_ms
 from holdfast.testing import Engine, HandlerFailed
@@ -571,7 +571,7 @@ def test_errors_of_ones_own_are_whole() -> None:
     assert TerminalError("not here", code="404").code == 404  # type: ignore[arg-type]
     assert to_failure(NoMoney("a")).message == "a"
     assert to_failure(TerminalError()).message == "TerminalError"
-    assert named(AssertionError()) == "AssertionError"
+    assert format_error(AssertionError()) == "AssertionError"
     assert issubclass(UsageError, TypeError)
 
 

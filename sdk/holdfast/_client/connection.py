@@ -43,7 +43,7 @@ class Connection(Protocol):
     async def close(self) -> None: ...
 
 
-def following(batch: pb.StreamBatch, offset: int) -> int:
+def next_offset(batch: pb.StreamBatch, offset: int) -> int:
     """The offset to go on with after ``batch``, or ``offset`` if it holds nothing."""
     if not batch.parts:
         return offset

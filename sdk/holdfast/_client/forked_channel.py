@@ -47,7 +47,7 @@ Place = tuple[str, int, str]
 """Host and port, or the path of a socket."""
 
 
-def places(target: str) -> list[Place]:
+def parse_target(target: str) -> list[Place]:
     """What a target of gRPC stands for. Raises ValueError for what only grpcio can find."""
     scheme = next((each for each in _SCHEMES if target.startswith(each)), "")
     rest = target.removeprefix(scheme)
@@ -67,7 +67,7 @@ class ForkedChannel:
     """One connection, made when it is needed, and again when it is lost."""
 
     def __init__(self, target: str, tls: ssl.SSLContext | None, keepalive_s: float, keepalive_timeout_s: float) -> None:
-        self._places = places(target)
+        self._places = parse_target(target)
         self._tls = tls
         self._keepalive_s = keepalive_s
         self._keepalive_timeout_s = keepalive_timeout_s

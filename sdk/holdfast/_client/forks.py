@@ -44,7 +44,7 @@ def _begin_anew() -> None:
 _watched = False
 
 
-def let_children_begin_anew() -> None:
+def reset_signals_in_children() -> None:
     """To be called where an event loop begins that is to outlive its children."""
     global _watched
     if not _watched and hasattr(os, "register_at_fork"):

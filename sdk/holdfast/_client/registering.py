@@ -24,7 +24,7 @@ _LATER = frozenset((grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEED
 _ANY = ("0.0.0.0", "[::]", "::", "*", "")
 
 
-def nodes_of(given: str) -> list[str]:
+def parse_nodes(given: str) -> list[str]:
     """``host:port`` of gRPC, with commas between. Raises Unreadable."""
     names = [text.strip_input(name) for name in re.split(r"[,;\s]+", text.strip_input(given)) if name]
     for name in names:
@@ -43,7 +43,7 @@ async def register(nodes: list[str], bind: str, *, tls: bool, credentials: Crede
     credentials = credentials or Credentials.from_environment()
     while True:
         node = next(names)
-        address = reached_at(bind, node, tls)
+        address = advertised_address(bind, node, tls)
         try:
             async with open_channel(node, [("grpc.enable_http_proxy", 0)], credentials) as channel:
                 stub = AdminStub(authorized(channel, credentials))
@@ -66,7 +66,7 @@ async def register(nodes: list[str], bind: str, *, tls: bool, credentials: Crede
         return
 
 
-def reached_at(bind: str, node: str, tls: bool) -> str:
+def advertised_address(bind: str, node: str, tls: bool) -> str:
     """Where the node dials an app that listens on ``bind``. One that listens on all addresses of its machine is reached
     at the one that leads to the node."""
     if bind.startswith("unix:"):

@@ -318,7 +318,7 @@ class AttemptSteps:
         step.failures += 1
         if not step.is_last_try and _may_retry(step, error, self._elapsed_ms(step)):
             return None
-        words = wire.named(error)
+        words = wire.format_error(error)
         return TerminalError(f"step {step.name!r} failed {step.failures} times, the last time with {words}")
 
     def _try_again(self, step: Step, error: BaseException) -> None:

@@ -20,7 +20,7 @@ from holdfast._handler.location import caller
 from holdfast._handler.runner import Runner
 from holdfast._values import wire
 from holdfast._values.target import checked_handler, result_target
-from holdfast._values.wire import IDEMPOTENCY_KEY_BYTES_MAX, OBJECT_KEY_BYTES_MAX, checked
+from holdfast._values.wire import IDEMPOTENCY_KEY_BYTES_MAX, OBJECT_KEY_BYTES_MAX, validate_name
 from holdfast.context import CallFuture, CallOptions, Future, Sent
 from holdfast.errors import Cancelled, TerminalError, UsageError
 from holdfast.handler import Handler, HandlerDefinition, HandlerType
@@ -128,7 +128,7 @@ class Calls:
         if handler.key is not None:
             if not handler.key:
                 raise TerminalError(f"the key of {definition.path} must not be empty", code=400)
-            checked(handler.key, f"the key of {definition.path}", OBJECT_KEY_BYTES_MAX)
+            validate_name(handler.key, f"the key of {definition.path}", OBJECT_KEY_BYTES_MAX)
         return definition
 
     def _check_own_key(self, handler: Handler[..., Any], definition: HandlerDefinition) -> None:
@@ -221,7 +221,7 @@ class SentCall(Sent):
 def _result_of(invocation: Any, type: Any, idempotency_key: str | None) -> tuple[dict[str, Any], Serde[Any]]:
     """Which invocation is meant, as a field of the command, and how its result travels."""
     if idempotency_key is not None:
-        checked(idempotency_key, "the idempotency key", IDEMPOTENCY_KEY_BYTES_MAX)
+        validate_name(idempotency_key, "the idempotency key", IDEMPOTENCY_KEY_BYTES_MAX)
     target, serde = result_target(invocation, type, idempotency_key)
     match target:
         case str():

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, cast
 from holdfast._handler.location import raised, raised_by_us
 from holdfast._handler.loop import Restless
 from holdfast._sdk_logger import SdkLogger
-from holdfast._values.wire import named, sendable, terminal_cause
+from holdfast._values.wire import format_error, terminal_cause, utf8_safe
 from holdfast.context import Context
 from holdfast.errors import (
     InvalidValue,
@@ -140,8 +140,8 @@ def error_message(
         )
     message = pb.ErrorMessage(
         code=FAILED,
-        message=sendable(in_words(error)[:MESSAGE_CHARACTERS_MAX]),
-        stacktrace=sendable("".join(traceback.format_exception(error))[-STACKTRACE_CHARACTERS_MAX:]),
+        message=utf8_safe(in_words(error)[:MESSAGE_CHARACTERS_MAX]),
+        stacktrace=utf8_safe("".join(traceback.format_exception(error))[-STACKTRACE_CHARACTERS_MAX:]),
         next_retry_delay=retry_ms,
     )
     if isinstance(error, RetryableError):
@@ -162,8 +162,8 @@ def error_message(
 
 def raised_at(error: BaseException) -> bytes:
     """What stands behind an Output that is a failure, for people who look into the journal."""
-    trace = sendable("".join(traceback.format_exception(error))[-FINAL_STACKTRACE_CHARACTERS_MAX:])
-    return pb.IssuedAt(place=sendable(raised(error)), stacktrace=trace).SerializeToString()
+    trace = utf8_safe("".join(traceback.format_exception(error))[-FINAL_STACKTRACE_CHARACTERS_MAX:])
+    return pb.IssuedAt(place=utf8_safe(raised(error)), stacktrace=trace).SerializeToString()
 
 
 def in_words(error: BaseException) -> str:
@@ -172,7 +172,11 @@ def in_words(error: BaseException) -> str:
     if isinstance(error, BaseExceptionGroup):
         group = cast("BaseExceptionGroup[BaseException]", error)
         return f"{type(group).__name__} of " + "; ".join(in_words(advised(member)) for member in group.exceptions)
-    return f"{named(error)} (asked for in {raised(error)})" if isinstance(error, InvalidValue) else named(error)
+    return (
+        f"{format_error(error)} (asked for in {raised(error)})"
+        if isinstance(error, InvalidValue)
+        else format_error(error)
+    )
 
 
 class FailureLog:

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from holdfast._handler import commands
 from holdfast._handler.clock import NodeClock
 from holdfast._handler.journal import Journal, Waiter
-from holdfast._values.wire import STATE_NAME_BYTES_MAX, VOID, checked
+from holdfast._values.wire import STATE_NAME_BYTES_MAX, VOID, validate_name
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType
 
@@ -124,4 +124,4 @@ def _key(name: Any) -> bytes:
 
 @lru_cache(maxsize=commands.NAMES_MAX)
 def _encoded_name(name: str) -> bytes:
-    return checked(name, "the name of a state entry", STATE_NAME_BYTES_MAX).encode()
+    return validate_name(name, "the name of a state entry", STATE_NAME_BYTES_MAX).encode()

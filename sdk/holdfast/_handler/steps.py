@@ -28,7 +28,7 @@ from holdfast._handler.invocation import CURRENT, Invocation
 from holdfast._handler.resources import OpenResources, needed_by, needs_resources
 from holdfast._handler.threads import Job, WorkerThreads, describe, end_child
 from holdfast._values.hints import result_serde
-from holdfast._values.wire import Decode, checked, value_decoder
+from holdfast._values.wire import Decode, validate_name, value_decoder
 from holdfast.context import Future, StepOptions
 from holdfast.errors import UsageError
 from holdfast.limit import Limit
@@ -69,7 +69,7 @@ def kind_of(function: Any, options: StepOptions) -> StepKind:
     cached = type(plain) is FunctionType and hint is None and (given is None or type(given) is str)
     if cached and (kind := _kinds.get((plain, given))) is not None:
         return kind
-    name = checked(describe(function) if given is None else given, "the name of a step", FRAME_BYTES_MAX)
+    name = validate_name(describe(function) if given is None else given, "the name of a step", FRAME_BYTES_MAX)
     serde = result_serde(function) if hint is None else as_serde(hint)
     is_async = inspect.iscoroutinefunction(function)
     code = getattr(function, "__code__", None)

@@ -13,7 +13,7 @@ from typing import Any, get_args, get_origin
 from weakref import WeakKeyDictionary
 
 from holdfast._values.annotations import annotations_of
-from holdfast._values.json import hints_of, show
+from holdfast._values.json import format_type, hints_of
 from holdfast.errors import DefinitionError, InvalidValue
 from holdfast.serde import ANY, JsonSerde, Serde, is_scalar, serde_for
 
@@ -28,8 +28,8 @@ class _Undeclared(JsonSerde[Any]):
     def serialize(self, value: Any) -> bytes:
         if value is not None and not (isinstance(value, str | int | float | list | tuple | dict) or is_scalar(value)):
             raise InvalidValue(
-                f"it is of type {show(type(value))}, and the function does not say so: give it a type hint, or say "
-                "ctx.step(type=...)"
+                f"it is of type {format_type(type(value))}, but the function has no return type hint: add one, or "
+                "pass ctx.step(type=...)"
             )
         return super().serialize(value)
 

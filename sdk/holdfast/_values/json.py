@@ -4,7 +4,7 @@ Serialisers write `null` for nan and infinity without a word, and a sum of money
 `check_finite`.
 
 The schema of a pydantic model is a document of its own: its definitions are inside, and its references count from its
-root. Where it stands within another one they would lead nowhere, so `whole` brings them to the root::
+root. Where it stands within another one they would lead nowhere, so `hoist_definitions` brings them to the root::
 
     {"items": {"$defs": {"Line": ...}, ... {"$ref": "#/$defs/Line"}}}
                                                     └─▶ of the whole, which has no such definition
@@ -27,7 +27,7 @@ JSON = "application/json"
 OCTETS = "application/octet-stream"
 
 
-def show(type_hint: Any) -> str:
+def format_type(type_hint: Any) -> str:
     return type_hint.__name__ if isinstance(type_hint, type) and type_hint.__module__ != "typing" else str(type_hint)
 
 
@@ -81,7 +81,7 @@ REFERENCE = "$ref"
 POINTER = f"#/{DEFINITIONS}/"
 
 
-def whole(schema: dict[str, Any]) -> dict[str, Any]:
+def hoist_definitions(schema: dict[str, Any]) -> dict[str, Any]:
     """The same with all definitions at its root."""
     definitions: dict[str, Any] = {}
     moved: dict[str, Any] = _moved(schema, {}, definitions, {})

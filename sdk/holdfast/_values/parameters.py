@@ -24,7 +24,7 @@ from uuid import UUID
 import msgspec
 
 from holdfast._values.annotations import signature_of
-from holdfast._values.json import JSON, hints_of, whole
+from holdfast._values.json import JSON, hints_of, hoist_definitions
 from holdfast._values.pydantic_serde import is_pydantic
 from holdfast.errors import DefinitionError, InvalidValue
 from holdfast.resources import Needed
@@ -82,7 +82,7 @@ class Parameters:
             return ""
         members = {name: json.loads(schema_text(serde) or "{}") for name, serde in self._serdes.items()}
         needed = [p.name for p in self._takes if p.default is inspect.Parameter.empty]
-        schema = whole({"type": "object", "properties": members, "required": needed})
+        schema = hoist_definitions({"type": "object", "properties": members, "required": needed})
         return json.dumps(schema, separators=(",", ":"))
 
     def encode(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> bytes:

@@ -17,7 +17,7 @@ import msgspec
 _NUMBERS = int | float | Decimal | UUID
 
 
-def in_order(value: Any, plain: Any) -> Any:
+def sort_sets(value: Any, plain: Any) -> Any:
     """``plain`` is what a serialiser made of ``value``: texts, numbers, lists and dicts. What has the same order
     everywhere is left as it is, for journals hold it so: sets of numbers, and what the user's own serialiser wrote."""
     own = _own_serialisers(cast("Any", type(value)))
@@ -32,12 +32,12 @@ def in_order(value: Any, plain: Any) -> Any:
         values: list[Any] = [*value.values()]  # pyright: ignore[reportUnknownMemberType]
         if len(values) != len(members):
             return members
-        return {name: in_order(one, made) for one, (name, made) in zip(values, members.items(), strict=True)}
+        return {name: sort_sets(one, made) for one, (name, made) in zip(values, members.items(), strict=True)}
     if getattr(value, "__pydantic_root_model__", False):
-        return in_order(value.root, members)
+        return sort_sets(value.root, members)
     names = _attributes_of(type(value))
     return {
-        name: made if (field := names.get(name, name)) in own else in_order(getattr(value, field, None), made)
+        name: made if (field := names.get(name, name)) in own else sort_sets(getattr(value, field, None), made)
         for name, made in members.items()
     }
 
@@ -52,7 +52,7 @@ def _list_in_order(value: Any, plain: list[Any]) -> list[Any]:
     if not (is_set or isinstance(value, list | tuple | deque)) or len(cast("list[Any]", value)) != len(plain):
         return plain
     values = list(cast("list[Any]", value))
-    made = [in_order(one, part) for one, part in zip(values, plain, strict=True)]
+    made = [sort_sets(one, part) for one, part in zip(values, plain, strict=True)]
     return sorted(made, key=_text) if is_set and not all(map(_is_numbers, values)) else made
 
 

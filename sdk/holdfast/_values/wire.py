@@ -22,21 +22,21 @@ _PASSES = {408, 425, 429}
 """Statuses from 400 to 499 that say "later": timeout, too early, too many requests."""
 
 
-def named(error: BaseException) -> str:
+def format_error(error: BaseException) -> str:
     words = text_of(error)
     return f"{type(error).__name__}: {words}" if words else type(error).__name__
 
 
 def to_failure(error: TerminalError) -> pb.Failure:
     metadata = [
-        pb.FailureMetadata(key=sendable(key), value=sendable(text_of(value))) for key, value in error.metadata.items()
+        pb.FailureMetadata(key=utf8_safe(key), value=utf8_safe(text_of(value))) for key, value in error.metadata.items()
     ]
     return pb.Failure(
-        code=error.code, message=sendable(error.message or text_of(error) or type(error).__name__), metadata=metadata
+        code=error.code, message=utf8_safe(error.message or text_of(error) or type(error).__name__), metadata=metadata
     )
 
 
-def sendable(text: str) -> str:
+def utf8_safe(text: str) -> str:
     """The words about an error must not be what fails: with escapes for what UTF-8 can't hold, the halves of surrogate
     pairs that names of files may have."""
     text = text[:TEXT_CHARACTERS_MAX]
@@ -138,7 +138,9 @@ def write_value(serde: Serde[Any], value: Any, what: str) -> bytes:
 
 
 def unserialisable(what: str, error: Exception) -> TerminalError:
-    return TerminalError(f"{what} can't be serialised: {error if isinstance(error, InvalidValue) else named(error)}")
+    return TerminalError(
+        f"{what} can't be serialised: {error if isinstance(error, InvalidValue) else format_error(error)}"
+    )
 
 
 def read_back(serde: Serde[Any], content: bytes) -> tuple[Any, str]:
@@ -147,9 +149,9 @@ def read_back(serde: Serde[Any], content: bytes) -> tuple[Any, str]:
     try:
         return serde.deserialize(content), ""
     except (ValueError, TypeError) as error:
-        return None, str(error) or named(error)
+        return None, str(error) or format_error(error)
     except Exception as error:  # noqa: BLE001 - a serde or a validator of the user's may raise anything
-        return None, named(error)
+        return None, format_error(error)
 
 
 VOID = pb.Notification(void=pb.Void())
@@ -173,7 +175,7 @@ def to_attributes(attributes: Mapping[str, object]) -> list[pb.Attribute]:
     if len(attributes) > ATTRIBUTES_MAX:
         raise TerminalError(f"{len(attributes)} attributes, the limit is {ATTRIBUTES_MAX}", code=400)
     return [
-        _to_attribute(checked(name, "the name of an attribute", ATTRIBUTE_NAME_BYTES_MAX), value)
+        _to_attribute(validate_name(name, "the name of an attribute", ATTRIBUTE_NAME_BYTES_MAX), value)
         for name, value in attributes.items()
     ]
 
@@ -192,7 +194,7 @@ def _to_attribute(name: str, value: object) -> pb.Attribute:
         case float() if math.isfinite(value):
             return pb.Attribute(name=name, number=value)
         case str():
-            return pb.Attribute(name=name, text=checked(str(value), what, ATTRIBUTE_BYTES_MAX))
+            return pb.Attribute(name=name, text=validate_name(str(value), what, ATTRIBUTE_BYTES_MAX))
         case int() | float():
             raise TerminalError(
                 f"{what} is {str(value)[:SHOWN_CHARACTERS_MAX]}, which is no number of 64 bits", code=400
@@ -210,7 +212,7 @@ CHANGE_NAME_BYTES_MAX = 1_024
 SHOWN_CHARACTERS_MAX = 60
 
 
-def a_text(value: str | bytes, what: str) -> str:
+def require_str(value: str | bytes, what: str) -> str:
     """``value``, which some keep as bytes. Raises TypeError for a number or a UUID, say."""
     if isinstance(value, bytes):
         return value.decode()
@@ -219,10 +221,10 @@ def a_text(value: str | bytes, what: str) -> str:
     return value
 
 
-def checked(text: str, what: str, bytes_max: int) -> str:
+def validate_name(text: str, what: str, bytes_max: int) -> str:
     """``text``. Raises TerminalError (400) when it is too long, or no UTF-8; TypeError for what is none."""
     if type(text) is not str:
-        text = a_text(text, what)
+        text = require_str(text, what)
     try:
         size = len(text) if text.isascii() else len(text.encode())
     except UnicodeEncodeError as error:

@@ -15,7 +15,7 @@ import random
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping
 from typing import Any, TypeVar
 
-from holdfast._client.connection import Connection, following
+from holdfast._client.connection import Connection, next_offset
 from holdfast._client.ingress import check_size
 from holdfast._handler.failure import in_words
 from holdfast._handler.invocation import Invocation
@@ -337,7 +337,7 @@ class EngineConnection(Connection):
                 batch: pb.StreamBatch = await self._driver.wait("Stream", request)
             except Unavailable:
                 continue  # the node crashed meanwhile, and is up again
-            request.offset = following(batch, request.offset)
+            request.offset = next_offset(batch, request.offset)
             yield batch
             if batch.HasField("result"):
                 return

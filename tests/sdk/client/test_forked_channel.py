@@ -11,7 +11,7 @@ import grpc
 import grpc.aio
 import pytest
 
-from holdfast._client.forked_channel import SETTINGS, ForkedChannel, places
+from holdfast._client.forked_channel import SETTINGS, ForkedChannel, parse_target
 
 MIB = 1024 * 1024
 
@@ -146,9 +146,9 @@ async def test_nobody_there(tmp_path: Path) -> None:
     ],
 )
 def test_addresses_as_grpcio_takes_them(target: str, expected: list[Any]) -> None:
-    assert places(target) == expected
+    assert parse_target(target) == expected
 
 
 def test_what_only_grpcio_finds_is_refused() -> None:
     with pytest.raises(ValueError, match="xds:///node"):
-        places("xds:///node")
+        parse_target("xds:///node")

@@ -11,7 +11,7 @@ import pytest
 from pydantic import BaseModel
 
 from holdfast import Context, Service
-from holdfast._values.json import whole
+from holdfast._values.json import hoist_definitions
 from holdfast.discovery import manifest
 
 
@@ -68,7 +68,7 @@ def test_types_that_have_only_the_name_in_common_are_told_apart() -> None:
     def model(member: str) -> dict[str, Any]:
         return {"$defs": {"Line": {"required": [member]}}, "$ref": "#/$defs/Line"}
 
-    assert whole({"items": [model("a"), model("b"), model("a")]}) == {
+    assert hoist_definitions({"items": [model("a"), model("b"), model("a")]}) == {
         "items": [{"$ref": "#/$defs/Line"}, {"$ref": "#/$defs/Line2"}, {"$ref": "#/$defs/Line"}],
         "$defs": {"Line": {"required": ["a"]}, "Line2": {"required": ["b"]}},
     }

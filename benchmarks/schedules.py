@@ -35,7 +35,7 @@ from holdfast_partition_processor.catalog.schedule_options import read_schedule
 from holdfast_partition_processor.leader.timers import TimerService
 from holdfast_partition_processor.machine.state_machine import _APPLY
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.command import HandlerType, PutSchedule, ScheduleWoke
+from holdfast_partition_processor.model.command import HandlerType, PutSchedule, ScheduleFired
 from holdfast_partition_processor.model.ids import partition_of_id, schedule_id
 from holdfast_proto import endpoint_pb2 as ep
 
@@ -74,9 +74,9 @@ class Turns:
         self._schedules = [0.0]
         self._running = True
         self._last = time.thread_time()
-        self._restore = (TimerService._take_due, _APPLY[ScheduleWoke], _APPLY[PutSchedule])
+        self._restore = (TimerService._take_due, _APPLY[ScheduleFired], _APPLY[PutSchedule])
         TimerService._take_due = self._timed(TimerService._take_due)  # type: ignore[method-assign]
-        for command in (ScheduleWoke, PutSchedule):
+        for command in (ScheduleFired, PutSchedule):
             _APPLY[command] = self._timed(_APPLY[command])
         asyncio.get_running_loop().call_soon(self._turn)
 
@@ -102,7 +102,7 @@ class Turns:
         """Milliseconds: what one in a hundred of the turns exceeds, the whole and what schedules took of it; of those
         turns that had to do with any."""
         self._running = False
-        TimerService._take_due, _APPLY[ScheduleWoke], _APPLY[PutSchedule] = self._restore  # type: ignore[method-assign]
+        TimerService._take_due, _APPLY[ScheduleFired], _APPLY[PutSchedule] = self._restore  # type: ignore[method-assign]
         busy = [(whole, share) for whole, share in zip(self._taken, self._schedules, strict=False) if share]
         whole, share = (sorted(each)[int(len(busy) * 0.99)] * 1e3 for each in zip(*busy, strict=True))
         return whole, share

@@ -27,7 +27,7 @@ from holdfast import (
 )
 from holdfast.discovery import manifest
 from holdfast.testing import Engine
-from holdfast_partition_processor.catalog.handler_options import idle_options
+from holdfast_partition_processor.catalog.handler_options import ineffective_options
 from holdfast_partition_processor.model.command import HandlerOptions, HandlerType
 from holdfast_proto import endpoint_pb2 as ep
 
@@ -291,7 +291,7 @@ def test_code_and_operators_are_refused_the_same_options(
         decorate()(**{option: value})(handler)
     except DefinitionError as error:
         refused.append(str(error))
-    assert refused == list(idle_options("a/handler", HandlerOptions(**{field: value}), {type}))
+    assert refused == list(ineffective_options("a/handler", HandlerOptions(**{field: value}), {type}))
 
 
 def test_back_off_grows_to_its_limit() -> None:

@@ -13,7 +13,7 @@ from holdfast_log.types import LogError, LogFull, NotLeader, Overloaded, Payload
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model.action import InvocationCompleted, Reply
 from holdfast_partition_processor.model.command import Command
-from holdfast_partition_processor.model.release import NotEverywhere
+from holdfast_partition_processor.model.release import UpgradeIncomplete
 
 REPLY_SECONDS_MAX = 10.0
 """An operator who waits longer than this wants to know that something is wrong."""
@@ -54,7 +54,7 @@ async def ask_each(
         raise InvalidRequest(str(error)) from error
     except NotLeader as error:
         raise LeaderGone(error) from error
-    except NotEverywhere as error:
+    except UpgradeIncomplete as error:
         raise Refused(str(error)) from error
     except LogError as error:
         raise Unavailable(str(error)) from error

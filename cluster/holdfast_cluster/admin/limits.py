@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from holdfast_cluster.admin.commands import ask
 from holdfast_cluster.routing.admin_error import InvalidRequest, NotFound, Refused
-from holdfast_partition_processor.catalog.flow_rules import BadFlow, DeclaredLimit, check_pattern, rate_words
+from holdfast_partition_processor.catalog.flow_rules import BadFlow, DeclaredLimit, check_pattern, format_rate
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model.action import Outcome
 from holdfast_partition_processor.model.command import SetLimitRule
@@ -68,7 +68,7 @@ def rule_message(pattern: str, rule: LimitRule, version: int) -> pb.LimitRule:
     return pb.LimitRule(
         pattern=pattern,
         at_once=limit.at_once,
-        rate=rate_words(limit),
+        rate=format_rate(limit),
         burst=limit.burst,
         description=rule.description,
         disabled=rule.disabled,

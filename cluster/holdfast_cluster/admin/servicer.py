@@ -60,12 +60,12 @@ from holdfast_partition_processor.catalog.registration import Registration, Regi
 from holdfast_partition_processor.endpoints.http_uri import is_http
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
-from holdfast_partition_processor.machine.records import read_stream
+from holdfast_partition_processor.machine.invocation.queries import read_stream
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import HttpEndpoint
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.tables import Storage
-from holdfast_partition_processor.tables.view import read_aside
+from holdfast_partition_processor.tables.view import read_in_thread
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import admin_pb2_grpc
 from holdfast_proto.identifiers import MalformedIdentifier, decode_invocation_id
@@ -324,7 +324,9 @@ class AdminServicer(admin_pb2_grpc.AdminServicer):
         if row.journal_length <= ENTRIES_AT_ONCE:
             return invocation_detail(partition.storage, partition.partition, row, request, told, attempt)
         view = await partition.view()
-        return await read_aside(view, lambda: invocation_detail(view, partition.partition, row, request, told, attempt))
+        return await read_in_thread(
+            view, lambda: invocation_detail(view, partition.partition, row, request, told, attempt)
+        )
 
     @_at(_of_invocation)
     async def GetStream(self, request: pb.GetStreamRequest) -> pb.StreamPage:

@@ -22,7 +22,7 @@ from holdfast_partition_processor.model.command import EditState, ServiceType
 from holdfast_partition_processor.model.frame_body import STATE_KEY_BYTES_MAX
 from holdfast_partition_processor.model.ids import partition_key_of, partition_of
 from holdfast_partition_processor.model.scope import split
-from holdfast_partition_processor.model.tables import Reading
+from holdfast_partition_processor.model.tables import TableReader
 from holdfast_proto import admin_pb2
 
 ANSWER_BYTES_MAX = 2 * 1024 * 1024
@@ -115,7 +115,7 @@ class StateAdmin:
         return answer
 
 
-def state_version(storage: Reading, service: str, key: str) -> str:
+def state_version(storage: TableReader, service: str, key: str) -> str:
     """Changes with each name and value. What a running handler is about to store is not in it, as it is not in any
     other view of the state. Restate's command line computes it by itself, so it has to be made like this."""
     digest = hashlib.sha256()

@@ -51,7 +51,7 @@ from holdfast_cluster.routing.router import Router
 from holdfast_log.runtime.latency import LatencyCounts
 from holdfast_log.types import LogError, LogFull, NotLeader
 from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError, ResolvedHandler, UnknownService
-from holdfast_partition_processor.catalog.flow_rules import CALL_HEADERS, Brought, headers_of
+from holdfast_partition_processor.catalog.flow_rules import CALL_HEADERS, CallFlowOptions, headers_of
 from holdfast_partition_processor.endpoints.http_uri import is_http
 from holdfast_partition_processor.leader.outbox import Courier
 from holdfast_partition_processor.model.command import (
@@ -64,7 +64,7 @@ from holdfast_partition_processor.model.command import (
 )
 from holdfast_partition_processor.model.flow import Flow
 from holdfast_partition_processor.model.frame_body import SIGNAL_NAME_BYTES_MAX
-from holdfast_partition_processor.model.ids import idempotent_id, invocation_id_of, near_its_limit, workflow_id
+from holdfast_partition_processor.model.ids import colocate_with_limit, idempotent_id, invocation_id_of, workflow_id
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import FRAME_BYTES_MAX, value_prefix
 from holdfast_proto.identifiers import MalformedIdentifier, decode_awakeable_id, decode_invocation_id
@@ -497,7 +497,9 @@ class Ingress:
         if (resolved.flow is not None and flow is None) or _CALL_HEADERS in headers:
             flow = self._flow(callee, headers, body)
         return Invoke(
-            id=invocation_id_of(call.target, idempotency_key, fresh if flow is None else near_its_limit(fresh, flow)),
+            id=invocation_id_of(
+                call.target, idempotency_key, fresh if flow is None else colocate_with_limit(fresh, flow)
+            ),
             target=call.target,
             input=entry,
             by_id=fresh[UNIQUE] if callee.must_ask or idempotency_key is not None else b"",
@@ -517,7 +519,7 @@ class Ingress:
 
     def _flow(self, callee: Callee, headers: bytes, body: bytes) -> Flow | None:
         """The limits that this call comes under. Raises IngressError."""
-        brings = Brought(callee.call.target.key, body, headers_of(headers))
+        brings = CallFlowOptions(callee.call.target.key, body, headers_of(headers))
         try:
             return self._catalog().flow(callee.resolved.flow, brings, _CALL_HEADERS in headers)
         except CatalogError as error:

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from urllib.parse import parse_qsl
 
 from holdfast_cluster.routing.ingress_error import IngressError, bad_request
-from holdfast_partition_processor.machine.attributes import ATTRIBUTES_MAX, check
+from holdfast_partition_processor.machine.invocation.attributes import ATTRIBUTES_MAX, check
 from holdfast_partition_processor.model.command import Attribute, PayloadRule
 from holdfast_partition_processor.model.frame_body import InvalidFrame
 from holdfast_proto import protocol_pb2 as pb

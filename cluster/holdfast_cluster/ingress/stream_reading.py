@@ -20,7 +20,7 @@ from holdfast_cluster.ingress.ingress import Ingress
 from holdfast_cluster.ingress.requests import IngressRequest
 from holdfast_cluster.routing.ingress_error import IngressError, TimedOut
 from holdfast_cluster.routing.messages import Answer, Result, StreamRead
-from holdfast_partition_processor.model.stream import Part
+from holdfast_partition_processor.model.stream import StreamPart
 from holdfast_proto.identifiers import encode_invocation_id
 
 SILENCE_SECONDS_MAX = 15.0
@@ -118,7 +118,7 @@ def _cancel(task: asyncio.Task[None]) -> None:
     task.cancel()
 
 
-def _event(part: Part) -> bytes:
+def _event(part: StreamPart) -> bytes:
     if not part.values:
         return b"event: rewind\nid: %d\ndata: %d\n\n" % (part.offset, part.index)
     return b"".join([b"id: %d\n%b" % (part.offset + place, _data(value)) for place, value in enumerate(part.values)])

@@ -77,8 +77,8 @@ from holdfast_partition_processor.leader.processor import PartitionProcessor, Pr
 from holdfast_partition_processor.leader.stalled import StalledInvocations
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION, CatalogRows
 from holdfast_partition_processor.model.counts import AttemptCounts
-from holdfast_partition_processor.tables.checkpoints import CheckpointOptions
 from holdfast_partition_processor.tables.store import LmdbStore, StoreOptions
+from holdfast_partition_processor.tables.write_back import WriteBackOptions
 from holdfast_proto.session import Limits
 from holdfast_proto.text import format_address
 
@@ -262,7 +262,7 @@ class Node:
         store = await asyncio.to_thread(
             LmdbStore.open, self._tables(partition), partition=partition, options=options, executor=self._store_thread
         )
-        checkpoints = CheckpointOptions(seconds=config.tables.checkpoint_interval_ms / 1000)
+        write_back = WriteBackOptions(seconds=config.tables.checkpoint_interval_ms / 1000)
         self.processors[partition] = processor = PartitionProcessor(
             log.group(partition),
             store,
@@ -273,7 +273,7 @@ class Node:
             on_fatal=self._fail,
             on_leader=self._leadership_changed,
             behind=partial(self._behind, log),
-            options=ProcessorOptions(checkpoints=checkpoints),
+            options=ProcessorOptions(write_back=write_back),
         )
         processor.counts.on_ended = self.history.count
         self.router.host(processor)

@@ -31,7 +31,7 @@ from holdfast_log.node.log_node import LogNode
 from holdfast_log.node.replica import Replica
 from holdfast_log.types import PUBLIC_LOG_FIRST, LogError, group_name, public_log_group
 from holdfast_partition_processor.leader.processor import PartitionProcessor
-from holdfast_partition_processor.tables.store_errors import StoreError
+from holdfast_partition_processor.tables.errors import StoreError
 
 logger = logging.getLogger(__name__)
 

@@ -37,8 +37,12 @@ from holdfast_cluster.routing.request import Place, Request
 from holdfast_log.types import LogError, LogFull, NotLeader
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.machine.deployments import read_catalog_rows
-from holdfast_partition_processor.machine.records import read_stream
-from holdfast_partition_processor.machine.retention import completion_due_ms, may_be_called_again, purge_due_ms
+from holdfast_partition_processor.machine.invocation.queries import read_stream
+from holdfast_partition_processor.machine.invocation.retention import (
+    completion_due_ms,
+    may_be_called_again,
+    purge_due_ms,
+)
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import InvocationCompleted, Outcome, Reply
 from holdfast_partition_processor.model.command import Command, HandlerType, Ingest, Invoke, NotifySignal, Target

@@ -26,7 +26,7 @@ from holdfast_partition_processor.machine.deployments import CatalogRows
 from holdfast_partition_processor.model.action import Outcome
 from holdfast_partition_processor.model.command import Command, Deployment, Failure, HandlerOptions, Ingest, Invoke
 from holdfast_partition_processor.model.flow import LimitRule
-from holdfast_partition_processor.model.stream import Part
+from holdfast_partition_processor.model.stream import StreamPart
 
 
 class Call(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -144,7 +144,7 @@ class Administered(msgspec.Struct, frozen=True, array_like=True, tag=6):
 class StreamRead(msgspec.Struct, frozen=True, array_like=True, tag=35):
     """``next``: the offset to go on with. ``result``: that was all."""
 
-    parts: list[Part]
+    parts: list[StreamPart]
     next: int
     result: Result | None = None
 

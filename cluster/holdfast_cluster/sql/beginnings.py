@@ -21,7 +21,7 @@ import msgspec
 
 from holdfast_partition_processor.model.command import Target
 from holdfast_partition_processor.model.invocation import Invocation, Status
-from holdfast_partition_processor.tables.kept_counts import Found
+from holdfast_partition_processor.tables.count_cache import KindCounts
 from holdfast_partition_processor.tables.row_format import CHECKSUM_BYTES
 
 _BEGIN = CHECKSUM_BYTES + 3 + 26
@@ -98,8 +98,8 @@ class Alike:
         """None: they differ from row to row."""
         return cls(columns) if columns <= _MADE_OF.keys() else None
 
-    def recognise(self, stored: list[tuple[bytes, bytes]]) -> tuple[Found, list[tuple[bytes, bytes]]]:
-        found: Found = []
+    def recognise(self, stored: list[tuple[bytes, bytes]]) -> tuple[KindCounts, list[tuple[bytes, bytes]]]:
+        found: KindCounts = []
         for end, known in self._known.items():
             heads = Counter([value[_BEGIN:end] for _, value in stored])
             here = heads.keys() & known.keys()
@@ -119,7 +119,7 @@ class Alike:
                 if end in self._known or len(self._known) < _ENDS_MAX:
                     self._known.setdefault(end, {})[target + bytes((row.status,))] = self.examples([0], [row])[0]
 
-    def count(self, rows: list[Any]) -> Found:
+    def count(self, rows: list[Any]) -> KindCounts:
         keys = self.keys(rows)
         examples = self.examples(keys, rows)
         return [(examples[key], count) for key, count in Counter(keys).items()]

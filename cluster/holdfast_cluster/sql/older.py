@@ -27,7 +27,7 @@ from holdfast_cluster.sql.pages import Filter, all_pass
 from holdfast_cluster.sql.rows import Part
 from holdfast_partition_processor.leader.recent import NOT_KNOWN, Began
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.tables.kept_counts import Found
+from holdfast_partition_processor.tables.count_cache import KindCounts
 
 NO_MORE = -NOT_KNOWN
 SECONDS_MAX = 3.0
@@ -69,13 +69,13 @@ class _Moments(Alike):
         self.type = narrow(self._read | {"id", "status", "created_ms"})
         self._decode = msgspec.msgpack.Decoder(self.type).decode
 
-    def recognise(self, stored: list[tuple[bytes, bytes]]) -> tuple[Found, list[tuple[bytes, bytes]]]:
+    def recognise(self, stored: list[tuple[bytes, bytes]]) -> tuple[KindCounts, list[tuple[bytes, bytes]]]:
         return [], stored
 
     def learn(self, rows: list[Any]) -> None:
         """Each is read."""
 
-    def count(self, rows: list[Any]) -> Found:
+    def count(self, rows: list[Any]) -> KindCounts:
         keys = self.keys(rows)
         kinds = self.examples(keys, rows)
         if len(kinds) == 1:

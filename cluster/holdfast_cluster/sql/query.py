@@ -35,14 +35,14 @@ from holdfast_cluster.sql.pages import ID_COLUMNS, Filter, Page, Scan, read_page
 from holdfast_cluster.sql.rows import ROWS, Part, id_text, signed, time_text
 from holdfast_log.types import LogError, NotLeader
 from holdfast_partition_processor.catalog.catalog import Catalog
-from holdfast_partition_processor.catalog.flow_rules import rate_words
+from holdfast_partition_processor.catalog.flow_rules import format_rate
 from holdfast_partition_processor.endpoints.http_uri import as_uri
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.leader.recent import NOT_KNOWN, Began
 from holdfast_partition_processor.model.flow import SCOPE
 from holdfast_partition_processor.model.ids import partition_key_of, partition_of, partition_of_id
 from holdfast_partition_processor.model.scope import split as split_scope
-from holdfast_partition_processor.tables.view import read_aside
+from holdfast_partition_processor.tables.view import read_in_thread
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.framing import PROTOCOL_VERSION_MAX
 from holdfast_proto.identifiers import MalformedIdentifier, decode_invocation_id
@@ -138,7 +138,7 @@ class Queries:
         if not known.issuperset([*scan.columns, *(item.column for item in scan.filters)]):
             raise InvalidRequest(f"this release does not know all columns of {scan.table[:80]}")
         part = await self.open(number, scan)
-        return await read_aside(part.view, lambda: msgspec.msgpack.encode(read_page(part, scan)), self._for_others)
+        return await read_in_thread(part.view, lambda: msgspec.msgpack.encode(read_page(part, scan)), self._for_others)
 
     async def newest_for_another(self, request: bytes) -> bytes:
         """Answers NEWEST_INVOCATIONS, of a partition that this node leads. Raises LeaderGone."""
@@ -150,7 +150,9 @@ class Queries:
         """Answers OLDER_INVOCATIONS, of a partition that this node leads. Raises LeaderGone."""
         number, asked = msgspec.msgpack.decode(request, type=tuple[int, Older])
         part = await self.open(number)
-        return await read_aside(part.view, lambda: msgspec.msgpack.encode(read_older(part, asked)), self._for_others)
+        return await read_in_thread(
+            part.view, lambda: msgspec.msgpack.encode(read_older(part, asked)), self._for_others
+        )
 
     async def older_elsewhere(self, number: int, asked: Older) -> Aged:
         """Raises AdminError."""
@@ -492,7 +494,7 @@ class _Query:
             yield {
                 "pattern": pattern,
                 "at_once": rule.limit.at_once,
-                "rate": rate_words(rule.limit) or None,
+                "rate": format_rate(rule.limit) or None,
                 "burst": rule.limit.burst or None,
                 "description": rule.description or None,
                 "disabled": rule.disabled,

@@ -21,9 +21,9 @@ from holdfast_cluster.sql.columns import Value
 from holdfast_cluster.sql.enumerations import INVOKED_BY, LIVE_STATUS, SERVICE_TYPES, STORED_STATUS
 from holdfast_cluster.sql.journal_json import documented, future_json, lite_json, waiting_json, whole_json
 from holdfast_partition_processor.catalog.catalog import Catalog
-from holdfast_partition_processor.catalog.flow_rules import rate_words
+from holdfast_partition_processor.catalog.flow_rules import format_rate
 from holdfast_partition_processor.invoker.attempt import Attempt
-from holdfast_partition_processor.machine.records import callee_of
+from holdfast_partition_processor.machine.invocation.queries import callee_of
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import InvokedBy, Target
 from holdfast_partition_processor.model.flow import SCOPE, LimitState
@@ -32,7 +32,7 @@ from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.schedule import Schedule
 from holdfast_partition_processor.model.scope import split as split_scope
 from holdfast_partition_processor.model.trace import context_of
-from holdfast_partition_processor.tables.kept_counts import Found
+from holdfast_partition_processor.tables.count_cache import KindCounts
 from holdfast_partition_processor.tables.view import View
 from holdfast_proto import admin_pb2
 from holdfast_proto import protocol_pb2 as pb
@@ -73,7 +73,7 @@ class Wanted(msgspec.Struct, frozen=True):
 Read = Callable[[Part, Any], Value]
 Many = Iterator[tuple[Place | None, list[Any]]]
 """Rows, each time with the place of the first. None: they are the first of all."""
-Counted = Iterator[tuple[Place | None, Found]]
+Counted = Iterator[tuple[Place | None, KindCounts]]
 """How many there are of each kind, in the same way."""
 
 
@@ -698,7 +698,7 @@ ROWS: dict[str, Rows] = {
             "partition": lambda part, _: part.number,
             "name": lambda _, row: row[1].name,
             "at_once": lambda _, row: row[1].limit.at_once,
-            "rate": lambda _, row: rate_words(row[1].limit) or None,
+            "rate": lambda _, row: format_rate(row[1].limit) or None,
             "burst": lambda _, row: row[1].limit.burst or None,
             "running": lambda _, row: row[1].used,
             "waiting": lambda _, row: row[1].waiting,

@@ -73,7 +73,7 @@ def counts(option: str, types: Collection[HandlerType]) -> bool:
     return option not in _PURPOSES or not _PURPOSES[option][0].isdisjoint(types)
 
 
-def idle_options(where: str, options: HandlerOptions, types: Collection[HandlerType]) -> Iterator[str]:
+def ineffective_options(where: str, options: HandlerOptions, types: Collection[HandlerType]) -> Iterator[str]:
     """Says which of the options that are set count for no handler of these types."""
     for name, (_, purpose) in _PURPOSES.items():
         if getattr(options, name) is not None and not counts(name, types):

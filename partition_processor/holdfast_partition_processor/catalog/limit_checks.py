@@ -13,7 +13,7 @@ from holdfast_partition_processor.catalog.flow_rules import (
     BadFlow,
     Declaration,
     declarations_of,
-    limit_words,
+    format_limit,
     stored_declared,
 )
 from holdfast_partition_processor.model.command import Deployment, Handler, HandlerType, Service
@@ -26,8 +26,8 @@ def check_limits(services: Sequence[Service]) -> None:
         other = first.setdefault(declaration.shape, declaration)
         if other.limit != declaration.limit:
             raise BadFlow(
-                f"the limit {declaration.name!r} is declared as {limit_words(other.limit)} by {other.owner} and as "
-                f"{limit_words(declaration.limit)} by {declaration.owner}; declare it once, or use two names"
+                f"the limit {declaration.name!r} is declared as {format_limit(other.limit)} by {other.owner} and as "
+                f"{format_limit(declaration.limit)} by {declaration.owner}; declare it once, or use two names"
             )
     for service in services:
         outer = stored_declared(service.metadata)
@@ -52,8 +52,8 @@ def conflict_notes(catalog: Catalog, planned: Deployment) -> Iterator[str]:
             if ours is not None and ours.limit != other.limit:
                 is_newer = (planned.created_at_ms, planned.id) > (deployment.created_at_ms, deployment.id)
                 yield (
-                    f"limit {ours.name!r} is {limit_words(ours.limit)} here and {limit_words(other.limit)} in "
-                    f"{other.owner}; the newer deployment decides: {limit_words((ours if is_newer else other).limit)}"
+                    f"limit {ours.name!r} is {format_limit(ours.limit)} here and {format_limit(other.limit)} in "
+                    f"{other.owner}; the newer deployment decides: {format_limit((ours if is_newer else other).limit)}"
                 )
 
 

@@ -9,7 +9,7 @@ from itertools import islice
 from holdfast_partition_processor.invoker.attempt import QUEUED, WAITING, Attempt
 from holdfast_partition_processor.invoker.crowding import Line
 from holdfast_partition_processor.invoker.host import InvokerHost
-from holdfast_partition_processor.machine.lifecycle import EXPIRED
+from holdfast_partition_processor.machine.invocation.lifecycle import EXPIRED
 from holdfast_partition_processor.model.command import AttemptFailed, FromInvoker, GiveUp, WithdrawAttempt
 
 WITHDRAWN_AT_ONCE = 1_024

@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 
 from holdfast_log.runtime.scheduler import Timer
 from holdfast_partition_processor.invoker.attempt import Attempt, Phase
-from holdfast_partition_processor.model.flow import PRIORITY_USUAL, TURNS
+from holdfast_partition_processor.model.flow import LOW_PRIORITY_INTERVAL, PRIORITY_DEFAULT
 
 LOOK_SECONDS = 0.05
 """An attempt that had no news between two looks is taken to wait."""
@@ -113,7 +113,7 @@ class Line:
 
 
 class _ServiceLine:
-    """Orders attempts by priority, and round robin between fairness keys. One in `TURNS` has a lower priority."""
+    """Orders attempts by priority, and round robin between fairness keys. Lower priorities get a share."""
 
     __slots__ = ("_taken", "queues")
 
@@ -123,14 +123,14 @@ class _ServiceLine:
 
     def add(self, attempt: Attempt) -> None:
         flow = attempt.invocation.flow
-        priority, key = (PRIORITY_USUAL, "") if flow is None else (flow.priority, flow.key)
+        priority, key = (PRIORITY_DEFAULT, "") if flow is None else (flow.priority, flow.key)
         self.queues.setdefault(priority, OrderedDict()).setdefault(key, deque()).append(attempt)
 
     def take(self) -> Attempt:
         self._taken += 1
         priority, *lower = sorted(self.queues)
-        if lower and self._taken % TURNS == 0:
-            priority = lower[self._taken // TURNS % len(lower)]
+        if lower and self._taken % LOW_PRIORITY_INTERVAL == 0:
+            priority = lower[self._taken // LOW_PRIORITY_INTERVAL % len(lower)]
         by_key = self.queues[priority]
         key, queue = by_key.popitem(last=False)
         attempt = queue.popleft()

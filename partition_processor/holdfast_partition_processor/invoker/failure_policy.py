@@ -48,7 +48,7 @@ class FailurePolicy:
             self._counts.on_failed(invocation, command)
 
     def is_limited(self, invocation: Invocation) -> bool:
-        return invocation.room > 0 or self._host.has_other_limits(invocation)
+        return invocation.permits_held > 0 or self._host.has_other_limits(invocation)
 
     def is_stopped(self, invocation: Invocation) -> bool:
         return self._host.is_stopped(invocation)

@@ -69,7 +69,7 @@ class SilenceWatch:
                 self._fail(attempt, of_silence(quiet_ms, settings))
         elif quiet_ms >= settings.inactivity_timeout_ms:
             self._half_close(attempt)
-        elif attempt.invocation.room and attempt.may_await_call and not attempt.has_open_step:
+        elif attempt.invocation.permits_held and attempt.may_await_call and not attempt.has_open_step:
             if 2 * quiet_ms < attempt.next_search_ms:
                 attempt.next_search_ms = 0  # The silence of the previous search has ended.
             if quiet_ms >= max(SEARCH_AFTER_MS, attempt.next_search_ms):

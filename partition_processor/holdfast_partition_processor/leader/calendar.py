@@ -27,8 +27,8 @@ from holdfast_partition_processor.model.command import (
     Missed,
     Overlap,
     ResolvedCall,
+    ScheduleFired,
     ScheduleSpec,
-    ScheduleWoke,
 )
 from holdfast_partition_processor.model.schedule import LATE_MS, WAITING_MAX, Schedule, delay_of, recurrence_of
 from holdfast_partition_processor.model.tables import Storage
@@ -59,7 +59,7 @@ class Calendar:
         self._clock_ms = clock_ms
         self._catalog = catalog
 
-    def look(self, woke_ms: int, schedule_id: bytes) -> ScheduleWoke | None:
+    def look(self, woke_ms: int, schedule_id: bytes) -> ScheduleFired | None:
         """None: it is gone."""
         row = self._storage.get(t.SCHEDULES, b"", schedule_id)
         if row is None:
@@ -82,7 +82,7 @@ class Calendar:
         wake_ms = found.next_ms and found.next_ms + delay_of(row)
         if _overflows(row, found):  # The due times stay in the calendar, where they take no room.
             found, wake_ms = Due((), False, row.done_ms, found.due[0], None), now + BACKLOG_POLL_MS
-        return ScheduleWoke(
+        return ScheduleFired(
             row.id,
             row.version,
             woke_ms,
@@ -97,15 +97,15 @@ class Calendar:
         )
 
 
-def _postponed(row: Schedule, woke_ms: int, now_ms: int, problem: str) -> ScheduleWoke:
+def _postponed(row: Schedule, woke_ms: int, now_ms: int, problem: str) -> ScheduleFired:
     """Return a command that starts nothing and keeps the due times for the next look."""
-    return ScheduleWoke(
+    return ScheduleFired(
         row.id, row.version, woke_ms, (), False, row.done_ms, 0, now_ms + LOOK_AGAIN_MS, problem=problem
     )
 
 
 class Due(NamedTuple):
-    """The fields of a `ScheduleWoke`."""
+    """The fields of a `ScheduleFired`."""
 
     due: tuple[int, ...]
     queued: bool

@@ -8,7 +8,8 @@ a queue does not wait for the next call or release to notice the change.
 leader watched those threads are gone.
 
 **When there is always somebody more urgent.** The queue of a limit is strict about priorities, so what is less urgent
-could wait for ever. Of each `TURNS` that are served one is somebody who is less urgent: he leaves the queue, and comes
+could wait for ever. Of each `LOW_PRIORITY_INTERVAL` that are served
+one is somebody who is less urgent: he leaves the queue, and comes
 back at its head. If he got room meanwhile, he has it twice for a moment, and gives one back. Where a rate says when he
 may begin he comes back among the most urgent, as one more who takes turns with them: at the head he would hold up those
 who have begun and only go on.
@@ -23,12 +24,19 @@ from holdfast_log.types import NotLeader
 from holdfast_partition_processor.catalog.flow_rules import FlowRules
 from holdfast_partition_processor.catalog.rule_book import RuleBook
 from holdfast_partition_processor.leader.processor import PartitionProcessor
-from holdfast_partition_processor.machine.limit_rules import read_rules, with_current_rule
-from holdfast_partition_processor.machine.retained_permits import all_releases
+from holdfast_partition_processor.machine.limits.retained_permits import all_releases
+from holdfast_partition_processor.machine.limits.rules import read_rules, with_current_rule
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import LimitServed
 from holdfast_partition_processor.model.command import ChangeLimit, LeaveLimit, TakeLimit, UpdateLimitRules
-from holdfast_partition_processor.model.flow import BEGUN, NO_LIMIT, PRIORITY_FIRST, TURNS, LimitState, Use
+from holdfast_partition_processor.model.flow import (
+    LOW_PRIORITY_INTERVAL,
+    NO_LIMIT,
+    PRIORITY_FIRST,
+    PRIORITY_RESUMED,
+    LimitState,
+    Use,
+)
 from holdfast_partition_processor.model.release import COMMAND_FORMATS
 
 LOOKED_AT_ONCE = 100
@@ -90,11 +98,11 @@ class LimitKeeper:
 
     def served(self, action: LimitServed) -> None:
         limit, count = action.limit, self._served.pop(action.limit, 0) + action.count
-        if count >= TURNS:
-            self._prefer_less_urgent(limit, count // TURNS)
+        if count >= LOW_PRIORITY_INTERVAL:
+            self._prefer_less_urgent(limit, count // LOW_PRIORITY_INTERVAL)
         if len(self._served) >= LIMITS_MAX:
             self._served.clear()
-        self._served[limit] = count % TURNS
+        self._served[limit] = count % LOW_PRIORITY_INTERVAL
 
     def _prefer_less_urgent(self, limit: bytes, count: int) -> None:
         """So many of those who wait for longest."""
@@ -111,7 +119,9 @@ class LimitKeeper:
         _, priority = min(firsts[1:])
         for place, waiter in list(self._storage.scan(t.LIMIT_QUEUE, limit, bytes((priority,)), count)):
             if place[0] == priority:
-                to, key = (firsts[0][1], LESS_URGENT) if waiter.counts and state.limit.has_rate else (BEGUN, "")
+                to, key = (
+                    (firsts[0][1], LESS_URGENT) if waiter.counts and state.limit.has_rate else (PRIORITY_RESUMED, "")
+                )
                 again = TakeLimit(limit, waiter.id, use, to, key, waiter.counts, waiter.step)
                 try:
                     self._processor.submit_pair(LeaveLimit(limit, waiter.id, waiter.step), again)

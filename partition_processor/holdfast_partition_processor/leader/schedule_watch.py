@@ -15,7 +15,7 @@ from typing import NamedTuple
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import ScheduleChanged
 from holdfast_partition_processor.model.counts import PartitionCounts
-from holdfast_partition_processor.model.schedule import Schedule, due_text, recurrence_of
+from holdfast_partition_processor.model.schedule import Schedule, format_due_time, recurrence_of
 from holdfast_partition_processor.model.tables import Storage
 from holdfast_proto.recurrence import BadRecurrence
 
@@ -138,7 +138,7 @@ def _reports_of(row: Schedule) -> Iterator[tuple[tuple[Condition, str, str], Rep
         reason = f"the previous run was still active; {row.skipped:,} skipped in total"
         yield (Condition.SKIPPED, *handler), Report(name, reason, _expires_ms(row, row.skipped_at_ms))
     if row.gap and row.missed_at_ms > row.modified_ms:
-        reason = f"the runs due from {due_text(row.gap[0])} to {due_text(row.gap[1])} were not caught up"
+        reason = f"the runs due from {format_due_time(row.gap[0])} to {format_due_time(row.gap[1])} were not caught up"
         yield (Condition.MISSED, *handler), Report(name, reason, _expires_ms(row, row.missed_at_ms))
 
 

@@ -82,7 +82,7 @@ class StalledInvocations:
         self.schedules.start()
 
     def changed(self, row: Invocation) -> None:
-        if not row.has_begun and row.status is not Status.COMPLETED:
+        if not row.has_started and row.status is not Status.COMPLETED:
             self.recent.began(row)
             return
         name = row.target.service, row.target.handler

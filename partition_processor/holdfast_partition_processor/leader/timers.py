@@ -20,7 +20,7 @@ from typing import Protocol
 
 from holdfast_log.types import NotLeader
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.command import ScheduleWoke, TimerFired
+from holdfast_partition_processor.model.command import ScheduleFired, TimerFired
 from holdfast_partition_processor.model.tables import Storage, TimerKind
 
 IN_MEMORY = 8_192
@@ -53,7 +53,7 @@ DUE_BYTES = 8
 class SubmitTimer(Protocol):
     """Raises NotLeader, nothing else. ``durable`` is called when the command was applied."""
 
-    def __call__(self, command: TimerFired | ScheduleWoke, durable: Callable[[], None] | None = None) -> None: ...
+    def __call__(self, command: TimerFired | ScheduleFired, durable: Callable[[], None] | None = None) -> None: ...
 
 
 class TimerService:
@@ -63,7 +63,7 @@ class TimerService:
         clock_ms: Callable[[], int],
         submit: SubmitTimer,
         in_memory: int = IN_MEMORY,
-        plan: Callable[[int, bytes], ScheduleWoke | None] = lambda due_ms, schedule_id: None,
+        plan: Callable[[int, bytes], ScheduleFired | None] = lambda due_ms, schedule_id: None,
         taken: Callable[[], int] = lambda: 0,
     ) -> None:
         """``plan`` says what a schedule's timer leads to; None: the schedule is gone. ``taken`` is how many commands
@@ -161,9 +161,9 @@ class TimerService:
                 self._refill()
             self._sleep()
 
-    def _take_due(self) -> list[TimerFired | ScheduleWoke]:
+    def _take_due(self) -> list[TimerFired | ScheduleFired]:
         now = self._clock_ms()
-        due: list[TimerFired | ScheduleWoke] = []
+        due: list[TimerFired | ScheduleFired] = []
         schedules = aside = 0
         while len(due) < FIRED_AT_ONCE and schedules < SCHEDULES_AT_ONCE:
             if not self._heap:

@@ -13,7 +13,7 @@ numbers rise, with gaps.
 
 from __future__ import annotations
 
-from holdfast_partition_processor.machine.turn import Turn
+from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 
@@ -22,7 +22,7 @@ PRODUCER_BYTES = 16
 """Of the hash of its name: other producers than outboxes number their messages, too."""
 
 
-def apply_ingest(turn: Turn, command: c.Ingest) -> None:
+def apply_ingest(context: ApplyContext, command: c.Ingest) -> None:
     source = command.source
     if isinstance(source, int):
         if not 0 <= source < PARTITIONS_MAX:
@@ -30,20 +30,20 @@ def apply_ingest(turn: Turn, command: c.Ingest) -> None:
         source = source.to_bytes(2, "big")
     elif len(source) != PRODUCER_BYTES:
         return
-    if command.sequence <= (turn.storage.get(t.DEDUP, b"", source) or 0):
+    if command.sequence <= (context.storage.get(t.DEDUP, b"", source) or 0):
         return
-    turn.storage.put(t.DEDUP, b"", source, command.sequence)
-    turn.queue.append(command.message)
+    context.storage.put(t.DEDUP, b"", source, command.sequence)
+    context.queue.append(command.message)
 
 
-def apply_outbox_shipped(turn: Turn, command: c.OutboxShipped) -> None:
+def apply_outbox_shipped(context: ApplyContext, command: c.OutboxShipped) -> None:
     if not 0 <= command.target < PARTITIONS_MAX:
         return
     group = command.target.to_bytes(2, "big")
     shipped = []
-    for sub, _ in turn.storage.scan(t.OUTBOX, group):
+    for sub, _ in context.storage.scan(t.OUTBOX, group):
         if int.from_bytes(sub, "big") > command.sequence:
             break
         shipped.append(sub)
     for sub in shipped:
-        turn.storage.delete(t.OUTBOX, group, sub)
+        context.storage.delete(t.OUTBOX, group, sub)

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from holdfast_partition_processor.catalog.catalog import revisions_of
 from holdfast_partition_processor.catalog.registration import number_revisions
-from holdfast_partition_processor.machine.turn import Turn
+from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import DeploymentsChanged, Outcome
@@ -37,93 +37,93 @@ def read_catalog_rows(storage: Storage) -> CatalogRows:
     )
 
 
-def apply_register(turn: Turn, command: c.RegisterDeployment) -> None:
-    if not _is_here(turn, command.request):
+def apply_register(context: ApplyContext, command: c.RegisterDeployment) -> None:
+    if not _is_here(context, command.request):
         return
     deployment = command.deployment
-    registered = [row for _, row in turn.storage.scan(t.DEPLOYMENTS, b"")]
+    registered = [row for _, row in context.storage.scan(t.DEPLOYMENTS, b"")]
     for other in registered:
         if other.address == deployment.address and other.id != deployment.id:
-            turn.reply(command.request, Outcome.CONFLICT, other.id)
+            context.reply(command.request, Outcome.CONFLICT, other.id)
             return
     numbered = number_revisions(deployment, registered, keep=command.is_move)
-    turn.storage.put(t.DEPLOYMENTS, b"", deployment.id.encode(), numbered)
-    _let_schedules_follow(turn, registered)
-    turn.actions.append(DeploymentsChanged())
-    turn.reply(command.request, Outcome.DONE, deployment.id)
+    context.storage.put(t.DEPLOYMENTS, b"", deployment.id.encode(), numbered)
+    _let_schedules_follow(context, registered)
+    context.actions.append(DeploymentsChanged())
+    context.reply(command.request, Outcome.DONE, deployment.id)
 
 
-def apply_configure(turn: Turn, command: c.ConfigureService) -> None:
-    if not _is_here(turn, command.request):
+def apply_configure(context: ApplyContext, command: c.ConfigureService) -> None:
+    if not _is_here(context, command.request):
         return
     if command.options == c.HandlerOptions():
-        turn.storage.delete(t.OVERRIDES, b"", command.name.encode())
+        context.storage.delete(t.OVERRIDES, b"", command.name.encode())
     else:
-        turn.storage.put(t.OVERRIDES, b"", command.name.encode(), command.options)
-    turn.actions.append(DeploymentsChanged())
-    turn.reply(command.request, Outcome.DONE)
+        context.storage.put(t.OVERRIDES, b"", command.name.encode(), command.options)
+    context.actions.append(DeploymentsChanged())
+    context.reply(command.request, Outcome.DONE)
 
 
-def apply_keep_document(turn: Turn, command: c.KeepDocument) -> None:
-    if not _is_here(turn, command.request):
+def apply_put_document(context: ApplyContext, command: c.PutDocument) -> None:
+    if not _is_here(context, command.request):
         return
     name = command.name.encode()
     if not 0 < len(name) <= t.DOCUMENT_NAME_BYTES_MAX:
-        turn.reply(command.request, Outcome.INVALID, f"a name has 1 to {t.DOCUMENT_NAME_BYTES_MAX} bytes")
+        context.reply(command.request, Outcome.INVALID, f"a name has 1 to {t.DOCUMENT_NAME_BYTES_MAX} bytes")
         return
     if command.content is None:
-        turn.storage.delete(t.DOCUMENTS, b"", name)
+        context.storage.delete(t.DOCUMENTS, b"", name)
     else:
-        turn.storage.put(t.DOCUMENTS, b"", name, command.content)
-    turn.reply(command.request, Outcome.DONE)
+        context.storage.put(t.DOCUMENTS, b"", name, command.content)
+    context.reply(command.request, Outcome.DONE)
 
 
-def apply_set_limit_rule(turn: Turn, command: c.SetLimitRule) -> None:
-    if not _is_here(turn, command.request):
+def apply_set_limit_rule(context: ApplyContext, command: c.SetLimitRule) -> None:
+    if not _is_here(context, command.request):
         return
     name = command.pattern.encode()
-    before = turn.storage.get(t.LIMIT_RULES, b"", name)
+    before = context.storage.get(t.LIMIT_RULES, b"", name)
     version = 0 if before is None else before.version
     if command.expected is not None and command.expected != version:
-        turn.reply(command.request, Outcome.CONFLICT, str(version))
+        context.reply(command.request, Outcome.CONFLICT, str(version))
         return
     if command.rule is None:
-        turn.storage.delete(t.LIMIT_RULES, b"", name)
+        context.storage.delete(t.LIMIT_RULES, b"", name)
     else:
-        rule = replace(command.rule, version=version + 1, modified_ms=turn.now_ms)
-        turn.storage.put(t.LIMIT_RULES, b"", name, rule)
-    turn.actions.append(DeploymentsChanged())
-    turn.reply(command.request, Outcome.DONE, str(version))
+        rule = replace(command.rule, version=version + 1, modified_ms=context.now_ms)
+        context.storage.put(t.LIMIT_RULES, b"", name, rule)
+    context.actions.append(DeploymentsChanged())
+    context.reply(command.request, Outcome.DONE, str(version))
 
 
-def _is_here(turn: Turn, request: int) -> bool:
-    if turn.partition == CATALOG_PARTITION:
+def _is_here(context: ApplyContext, request: int) -> bool:
+    if context.partition == CATALOG_PARTITION:
         return True
-    turn.reply(request, Outcome.INVALID, f"deployments are in partition {CATALOG_PARTITION}")
+    context.reply(request, Outcome.INVALID, f"deployments are in partition {CATALOG_PARTITION}")
     return False
 
 
-def apply_remove(turn: Turn, command: c.RemoveDeployment) -> None:
-    registered = [row for _, row in turn.storage.scan(t.DEPLOYMENTS, b"")]
+def apply_remove(context: ApplyContext, command: c.RemoveDeployment) -> None:
+    registered = [row for _, row in context.storage.scan(t.DEPLOYMENTS, b"")]
     if command.id not in {row.id for row in registered}:
-        turn.reply(command.request, Outcome.NOT_FOUND)
+        context.reply(command.request, Outcome.NOT_FOUND)
         return
-    turn.storage.delete(t.DEPLOYMENTS, b"", command.id.encode())
-    _let_schedules_follow(turn, registered)
-    turn.actions.append(DeploymentsChanged())
-    turn.reply(command.request, Outcome.DONE, command.id)
+    context.storage.delete(t.DEPLOYMENTS, b"", command.id.encode())
+    _let_schedules_follow(context, registered)
+    context.actions.append(DeploymentsChanged())
+    context.reply(command.request, Outcome.DONE, command.id)
 
 
-def _let_schedules_follow(turn: Turn, before: list[c.Deployment]) -> None:
+def _let_schedules_follow(context: ApplyContext, before: list[c.Deployment]) -> None:
     """Those that stand in code are what the latest code of each service says. They live in other partitions, which hear
     of changes only."""
-    old, new = schedules_of(before), schedules_of(row for _, row in turn.storage.scan(t.DEPLOYMENTS, b""))
+    old, new = schedules_of(before), schedules_of(row for _, row in context.storage.scan(t.DEPLOYMENTS, b""))
     for name in sorted(old.keys() - new.keys()):
-        turn.send(c.DropSchedule(schedule_id(name), old[name][0]))
+        context.send(c.DropSchedule(schedule_id(name), old[name][0]))
     for name in sorted(new):
         if new[name] != old.get(name):
             service, spec = new[name]
-            turn.send(c.PutSchedule(schedule_id(name), spec, service))
+            context.send(c.PutSchedule(schedule_id(name), spec, service))
 
 
 def schedules_of(deployments: Iterable[c.Deployment]) -> dict[str, tuple[str, c.ScheduleSpec]]:

@@ -18,8 +18,8 @@ from typing import Any
 from google.protobuf.message import DecodeError
 from msgspec.structs import replace
 
-from holdfast_partition_processor.machine.notification import failure_of
-from holdfast_partition_processor.machine.turn import Turn
+from holdfast_partition_processor.machine.context import ApplyContext
+from holdfast_partition_processor.machine.journal.notification import failure_of
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome, ScheduleChanged
@@ -31,7 +31,7 @@ from holdfast_partition_processor.model.schedule import (
     WAITING_MAX,
     Schedule,
     delay_of,
-    due_text,
+    format_due_time,
 )
 from holdfast_partition_processor.model.tables import TimerKind
 from holdfast_proto import protocol_pb2 as pb
@@ -45,110 +45,110 @@ _FAILURE_CHARACTERS_MAX = 500
 _NUMBER_MAX = 2**32 - 1
 
 
-def apply_put_schedule(turn: Turn, command: c.PutSchedule) -> None:
+def apply_put_schedule(context: ApplyContext, command: c.PutSchedule) -> None:
     if len(command.id) != INVOCATION_ID_BYTES:
-        turn.reply(command.request, Outcome.INVALID, f"the id of a schedule has {INVOCATION_ID_BYTES} bytes")
+        context.reply(command.request, Outcome.INVALID, f"the id of a schedule has {INVOCATION_ID_BYTES} bytes")
         return
-    found = _load(turn, command.id)
+    found = _load(context, command.id)
     if found is None:
         row = Schedule(
-            id=command.id, spec=command.spec, service=command.service, created_ms=turn.now_ms, modified_ms=turn.now_ms,
-            incarnation=turn.index, version=turn.index, done_ms=turn.now_ms,
+            id=command.id, spec=command.spec, service=command.service, created_ms=context.now_ms,
+            modified_ms=context.now_ms, incarnation=context.index, version=context.index, done_ms=context.now_ms,
         )  # fmt: skip
     elif command.must_be_new or found.service != command.service:
-        turn.reply(command.request, Outcome.CONFLICT, found.service)
+        context.reply(command.request, Outcome.CONFLICT, found.service)
         return
     else:
-        _sleep(turn, found, 0)
+        _sleep(context, found, 0)
         # What was due a moment ago and has not begun yet is not forgotten with the old plan.
-        is_late = 0 < found.next_ms <= turn.now_ms and not found.paused
-        done_ms = found.next_ms - 1 if is_late else turn.now_ms
-        row = replace(found, spec=command.spec, modified_ms=turn.now_ms, version=turn.index, done_ms=done_ms)
+        is_late = 0 < found.next_ms <= context.now_ms and not found.paused
+        done_ms = found.next_ms - 1 if is_late else context.now_ms
+        row = replace(found, spec=command.spec, modified_ms=context.now_ms, version=context.index, done_ms=done_ms)
         row = replace(row, next_ms=0, call=None, problem="")
-    _save(turn, row if row.paused else _sleep(turn, row, turn.now_ms))
-    turn.reply(command.request, Outcome.DONE)
+    _save(context, row if row.paused else _sleep(context, row, context.now_ms))
+    context.reply(command.request, Outcome.DONE)
 
 
-def apply_drop_schedule(turn: Turn, command: c.DropSchedule) -> None:
-    found = _load(turn, command.id)
+def apply_drop_schedule(context: ApplyContext, command: c.DropSchedule) -> None:
+    found = _load(context, command.id)
     if found is None:
-        turn.reply(command.request, Outcome.NOT_FOUND)
+        context.reply(command.request, Outcome.NOT_FOUND)
     elif found.service != command.service:
-        turn.reply(command.request, Outcome.CONFLICT, found.service)
+        context.reply(command.request, Outcome.CONFLICT, found.service)
     else:
-        _sleep(turn, found, 0)
-        turn.actions.append(ScheduleChanged(found, None))
-        turn.storage.delete(t.SCHEDULES, b"", command.id)
-        turn.reply(command.request, Outcome.DONE)
+        _sleep(context, found, 0)
+        context.actions.append(ScheduleChanged(found, None))
+        context.storage.delete(t.SCHEDULES, b"", command.id)
+        context.reply(command.request, Outcome.DONE)
 
 
-def apply_pause_schedule(turn: Turn, command: c.PauseSchedule) -> None:
-    row = _load(turn, command.id)
+def apply_pause_schedule(context: ApplyContext, command: c.PauseSchedule) -> None:
+    row = _load(context, command.id)
     if row is None:
-        turn.reply(command.request, Outcome.NOT_FOUND)
+        context.reply(command.request, Outcome.NOT_FOUND)
         return
     if row.paused != command.paused:
-        row = replace(_sleep(turn, row, 0), paused=command.paused, version=turn.index, modified_ms=turn.now_ms)
+        row = replace(_sleep(context, row, 0), paused=command.paused, version=context.index, modified_ms=context.now_ms)
         if not command.paused:
-            row = _begin_waiting(turn, _sleep(turn, replace(row, done_ms=turn.now_ms), turn.now_ms))
-        _save(turn, replace(row, next_ms=0))
-    turn.reply(command.request, Outcome.DONE)
+            row = _begin_waiting(context, _sleep(context, replace(row, done_ms=context.now_ms), context.now_ms))
+        _save(context, replace(row, next_ms=0))
+    context.reply(command.request, Outcome.DONE)
 
 
-def apply_schedule_woke(turn: Turn, command: c.ScheduleWoke) -> None:
-    row = _load(turn, command.id)
+def apply_schedule_fired(context: ApplyContext, command: c.ScheduleFired) -> None:
+    row = _load(context, command.id)
     if row is None or row.version != command.version or not row.wake_ms or row.wake_ms != command.woke_ms:
         return
     row = replace(
-        _sleep(turn, _discount_delay(turn, row), command.wake_ms),
+        _sleep(context, _discount_delay(context, row), command.wake_ms),
         done_ms=max(row.done_ms, command.done_ms), next_ms=command.next_ms, call=command.call or row.call,
         gap=command.gap or row.gap, problem=command.problem,
     )  # fmt: skip
-    if turn.format < 3:
+    if context.format < 3:
         for due_ms in command.due:
-            row = _due(turn, row, due_ms, command.queued)
+            row = _due(context, row, due_ms, command.queued)
     else:
-        row = _handle_due_times(turn, row, command)
-    _save(turn, row)
+        row = _handle_due_times(context, row, command)
+    _save(context, row)
 
 
-def apply_run_schedule(turn: Turn, command: c.RunSchedule) -> None:
-    row = _load(turn, command.id)
+def apply_run_schedule(context: ApplyContext, command: c.RunSchedule) -> None:
+    row = _load(context, command.id)
     if row is None:
-        turn.reply(command.request, Outcome.NOT_FOUND)
+        context.reply(command.request, Outcome.NOT_FOUND)
         return
     if len(row.waiting) + len(command.due) > WAITING_MAX:
-        turn.reply(command.request, Outcome.INVALID, f"{len(row.waiting):,} runs wait, the limit is {WAITING_MAX:,}")
+        context.reply(command.request, Outcome.INVALID, f"{len(row.waiting):,} runs wait, the limit is {WAITING_MAX:,}")
         return
     before = row = replace(row, call=command.call or row.call)
-    for due_ms in command.due or (turn.now_ms,):
-        row = _due(turn, row, due_ms, queued=bool(command.due))
+    for due_ms in command.due or (context.now_ms,):
+        row = _due(context, row, due_ms, queued=bool(command.due))
     if row.started == before.started and row.waiting == before.waiting:
-        turn.reply(command.request, Outcome.CONFLICT, encode_invocation_id(row.running_id))
+        context.reply(command.request, Outcome.CONFLICT, encode_invocation_id(row.running_id))
         return
-    if turn.format >= 3:
+    if context.format >= 3:
         if command.due:
             row = replace(row, backlog_last_ms=command.due[-1], skipped_at_ms=0, missed_at_ms=0)
         elif row.started > before.started:
             row = replace(row, running_since_ms=0)  # A manual run is not late.
-    _save(turn, row)
+    _save(context, row)
     if row.started > before.started:
-        turn.reply(command.request, Outcome.DONE, encode_invocation_id(row.last_id))
+        context.reply(command.request, Outcome.DONE, encode_invocation_id(row.last_id))
     else:
-        turn.reply(command.request, Outcome.APPENDED, encode_invocation_id(row.running_id))
+        context.reply(command.request, Outcome.APPENDED, encode_invocation_id(row.running_id))
 
 
-def run_ended(turn: Turn, command: c.InvocationResponse) -> None:
+def run_ended(context: ApplyContext, command: c.InvocationResponse) -> None:
     sink = command.sink
-    row = _load(turn, sink.caller)
+    row = _load(context, sink.caller)
     if row is None or sink.incarnation != row.incarnation:
         return
     row = _with_result(row, command.notification)
     if row.running == sink.completion_id:
-        row = replace(_skip_overlapped(turn, row), running=0, running_id=b"")
+        row = replace(_skip_overlapped(context, row), running=0, running_id=b"")
         if not row.paused:
-            row = _begin_waiting(turn, row)
-    _save(turn, row)
+            row = _begin_waiting(context, row)
+    _save(context, row)
 
 
 def _with_result(row: Schedule, notification: bytes) -> Schedule:
@@ -163,42 +163,42 @@ def _with_result(row: Schedule, notification: bytes) -> Schedule:
     return replace(row, failed=row.failed + 1, last_failure=words)
 
 
-def _discount_delay(turn: Turn, row: Schedule) -> Schedule:
+def _discount_delay(context: ApplyContext, row: Schedule) -> Schedule:
     """If the schedule's timer is late, assume that the active run was held up too, since the timer's previous firing.
 
     At most LATE_MS is discounted, and only while no run waits, so that a stuck run cannot collect a queue.
     """
-    is_late = turn.now_ms > row.wake_ms + PUNCTUAL_MS
+    is_late = context.now_ms > row.wake_ms + PUNCTUAL_MS
     if not (is_late and row.spec.overlap is c.Overlap.SKIP and row.running and row.running_since_ms) or row.waiting:
         return row
-    held_up_ms = max(0, min(turn.now_ms - row.done_ms - delay_of(row), LATE_MS))
-    return replace(row, running_since_ms=min(turn.now_ms, row.running_since_ms + held_up_ms))
+    held_up_ms = max(0, min(context.now_ms - row.done_ms - delay_of(row), LATE_MS))
+    return replace(row, running_since_ms=min(context.now_ms, row.running_since_ms + held_up_ms))
 
 
-def _handle_due_times(turn: Turn, row: Schedule, command: c.ScheduleWoke) -> Schedule:
+def _handle_due_times(context: ApplyContext, row: Schedule, command: c.ScheduleFired) -> Schedule:
     """Start, queue, defer or skip the runs for the due times that the leader found."""
     if command.gap:
-        row = replace(row, missed_at_ms=turn.now_ms)
+        row = replace(row, missed_at_ms=context.now_ms)
     if not command.due:
         return row
     overlap = row.spec.overlap
     for due_ms in command.due:
-        if command.queued or _defers(turn, row, due_ms, command.next_ms):
-            row = _due(turn, row, due_ms, queued=True, waiting_max=DEFERRED_MAX)
+        if command.queued or _defers(context, row, due_ms, command.next_ms):
+            row = _due(context, row, due_ms, queued=True, waiting_max=DEFERRED_MAX)
             continue
         if overlap is c.Overlap.CANCEL and row.running and not row.takes_over and not _has_backlog(row):
-            row = _skip(turn, replace(row, waiting=()), len(row.waiting))  # The newest run replaces deferred ones.
-        row = _due(turn, row, due_ms, queued=False)
+            row = _skip(context, replace(row, waiting=()), len(row.waiting))  # The newest run replaces deferred ones.
+        row = _due(context, row, due_ms, queued=False)
     if command.queued and row.spec.missed is c.Missed.ALL:
         row = replace(row, backlog_last_ms=command.due[-1])
-    return _skip_overlapped(turn, row)
+    return _skip_overlapped(context, row)
 
 
-def _defers(turn: Turn, row: Schedule, due_ms: int, next_ms: int) -> bool:
+def _defers(context: ApplyContext, row: Schedule, due_ms: int, next_ms: int) -> bool:
     """Return whether a regular run waits for the active run, whatever the overlap policy says."""
     if not row.running:
         return False
-    elapsed_ms = turn.now_ms - row.running_since_ms + PUNCTUAL_MS
+    elapsed_ms = context.now_ms - row.running_since_ms + PUNCTUAL_MS
     if row.spec.overlap is c.Overlap.CANCEL:
         # Even a backfill run is cancelled after about one interval, because some runs end in no other way.
         interval_ms = due_ms - row.last_due_ms if next_ms == 0 else min(due_ms - row.last_due_ms, next_ms - due_ms)
@@ -206,13 +206,13 @@ def _defers(turn: Turn, row: Schedule, due_ms: int, next_ms: int) -> bool:
     return _has_backlog(row) or (row.spec.overlap is c.Overlap.SKIP and row.last_due_ms + elapsed_ms < due_ms)
 
 
-def _skip_overlapped(turn: Turn, row: Schedule) -> Schedule:
+def _skip_overlapped(context: ApplyContext, row: Schedule) -> Schedule:
     """Skip the deferred runs that the active run would have overlapped even if it had started at its due time."""
     if row.spec.overlap is not c.Overlap.SKIP or not row.running or not row.running_since_ms or _has_backlog(row):
         return row
-    covered_ms = row.last_due_ms + turn.now_ms - row.running_since_ms
+    covered_ms = row.last_due_ms + context.now_ms - row.running_since_ms
     kept = tuple(due_ms for due_ms in row.waiting if not row.last_due_ms < due_ms < covered_ms)
-    return _skip(turn, replace(row, waiting=kept), len(row.waiting) - len(kept))
+    return _skip(context, replace(row, waiting=kept), len(row.waiting) - len(kept))
 
 
 def _has_backlog(row: Schedule) -> bool:
@@ -221,37 +221,37 @@ def _has_backlog(row: Schedule) -> bool:
     return last_ms != 0 and (last_ms in row.waiting or (row.running != 0 and last_ms == row.last_due_ms))
 
 
-def _skip(turn: Turn, row: Schedule, count: int = 1) -> Schedule:
+def _skip(context: ApplyContext, row: Schedule, count: int = 1) -> Schedule:
     if not count:
         return row
-    return replace(row, skipped=row.skipped + count, skipped_at_ms=turn.now_ms if turn.format >= 3 else 0)
+    return replace(row, skipped=row.skipped + count, skipped_at_ms=context.now_ms if context.format >= 3 else 0)
 
 
-def _due(turn: Turn, row: Schedule, due_ms: int, queued: bool, waiting_max: int = WAITING_MAX) -> Schedule:
+def _due(context: ApplyContext, row: Schedule, due_ms: int, queued: bool, waiting_max: int = WAITING_MAX) -> Schedule:
     """A run for ``due_ms``, now or when its turn comes. ``queued``: it waits for the one before, whatever the spec
     says."""
     overlap = row.spec.overlap
     if not row.running or overlap is c.Overlap.PARALLEL:
-        return _begin(turn, row, due_ms)
+        return _begin(context, row, due_ms)
     if overlap is c.Overlap.CANCEL and not queued:
         if row.takes_over:
-            return _skip(turn, replace(row, waiting=(due_ms, *row.waiting[1:])))
-        turn.send(c.Cancel(row.running_id))
+            return _skip(context, replace(row, waiting=(due_ms, *row.waiting[1:])))
+        context.send(c.Cancel(row.running_id))
         return replace(row, waiting=(due_ms, *row.waiting), takes_over=True)
     if (queued or overlap is c.Overlap.QUEUE) and len(row.waiting) < waiting_max:
         return replace(row, waiting=(*row.waiting, due_ms))
-    return _skip(turn, row)
+    return _skip(context, row)
 
 
-def _begin_waiting(turn: Turn, row: Schedule) -> Schedule:
+def _begin_waiting(context: ApplyContext, row: Schedule) -> Schedule:
     if row.running or not row.waiting:
         return row
-    begun = _begin(turn, replace(row, waiting=row.waiting[1:], takes_over=False), row.waiting[0])
+    begun = _begin(context, replace(row, waiting=row.waiting[1:], takes_over=False), row.waiting[0])
     return replace(begun, running_since_ms=0) if row.takes_over else begun  # A slow cancellation defers nothing.
 
 
-def _begin(turn: Turn, row: Schedule, due_ms: int) -> Schedule:
-    spec, call, text = row.spec, row.call or c.ResolvedCall(row.spec.target), due_text(due_ms)
+def _begin(context: ApplyContext, row: Schedule, due_ms: int) -> Schedule:
+    spec, call, text = row.spec, row.call or c.ResolvedCall(row.spec.target), format_due_time(due_ms)
     target = replace(call.target, key=spec.target.key and spec.target.key.replace(DUE, text))
     idempotency_key = None if target.type is c.HandlerType.WORKFLOW_RUN else f"{spec.name} {text}"
     invocation_id = invocation_id_of(target, idempotency_key, bytes(INVOCATION_ID_BYTES))
@@ -259,7 +259,7 @@ def _begin(turn: Turn, row: Schedule, due_ms: int) -> Schedule:
     told = pb.InputCommandMessage(
         headers=[pb.Header(key=SCHEDULE_HEADER, value=spec.name), pb.Header(key=DUE_HEADER, value=text)]
     )
-    turn.send(
+    context.send(
         c.Invoke(
             id=invocation_id,
             target=target,
@@ -276,26 +276,26 @@ def _begin(turn: Turn, row: Schedule, due_ms: int) -> Schedule:
     changes: dict[str, Any] = {"started": row.started + 1, "last_due_ms": due_ms, "last_id": invocation_id}
     if spec.overlap is not c.Overlap.PARALLEL:
         changes |= {"running": number, "running_id": invocation_id}
-        if turn.format >= 3:
-            changes["running_since_ms"] = turn.now_ms
+        if context.format >= 3:
+            changes["running_since_ms"] = context.now_ms
     return replace(row, **changes)
 
 
-def _load(turn: Turn, schedule_id: bytes) -> Schedule | None:
-    return turn.storage.get(t.SCHEDULES, b"", schedule_id)
+def _load(context: ApplyContext, schedule_id: bytes) -> Schedule | None:
+    return context.storage.get(t.SCHEDULES, b"", schedule_id)
 
 
-def _save(turn: Turn, row: Schedule) -> None:
-    turn.actions.append(ScheduleChanged(_load(turn, row.id), row))
-    turn.storage.put(t.SCHEDULES, b"", row.id, row)
+def _save(context: ApplyContext, row: Schedule) -> None:
+    context.actions.append(ScheduleChanged(_load(context, row.id), row))
+    context.storage.put(t.SCHEDULES, b"", row.id, row)
 
 
-def _sleep(turn: Turn, row: Schedule, wake_ms: int) -> Schedule:
+def _sleep(context: ApplyContext, row: Schedule, wake_ms: int) -> Schedule:
     """Until then, instead of whenever it was; 0: for good."""
     timer = t.timer(TimerKind.SCHEDULE, row.id)
     if row.wake_ms:
-        turn.drop_timer(row.wake_ms, timer)
+        context.drop_timer(row.wake_ms, timer)
     wake_ms = t.in_range(wake_ms)
     if wake_ms:
-        turn.set_timer(wake_ms, timer)
+        context.set_timer(wake_ms, timer)
     return replace(row, wake_ms=wake_ms)

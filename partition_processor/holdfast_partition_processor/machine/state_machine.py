@@ -13,39 +13,49 @@ from typing import Any, get_args
 
 from holdfast_partition_processor.catalog.rule_book import RuleBook
 from holdfast_partition_processor.legacy.columnar_commands import expand
-from holdfast_partition_processor.machine.calls import apply_attach, apply_invoke, apply_response
+from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.delivery import apply_ingest, apply_outbox_shipped
 from holdfast_partition_processor.machine.deployments import (
     apply_configure,
-    apply_keep_document,
+    apply_put_document,
     apply_register,
     apply_remove,
     apply_set_limit_rule,
 )
-from holdfast_partition_processor.machine.effects import apply_attempt_failed, apply_effects
-from holdfast_partition_processor.machine.lifecycle import apply_limit_taken, apply_timer_fired, apply_withdraw
-from holdfast_partition_processor.machine.limit_rules import apply_update_rules, read_rules
-from holdfast_partition_processor.machine.limits import apply_change, apply_leave, apply_retain, apply_take, serve
-from holdfast_partition_processor.machine.operations import (
+from holdfast_partition_processor.machine.invocation.calls import apply_attach, apply_invoke, apply_response
+from holdfast_partition_processor.machine.invocation.lifecycle import (
+    apply_limit_taken,
+    apply_timer_fired,
+    apply_withdraw,
+)
+from holdfast_partition_processor.machine.invocation.operations import (
     apply_edit_state,
     apply_kill,
     apply_pause,
     apply_purge,
     apply_resume,
 )
-from holdfast_partition_processor.machine.queued_calls import apply_find, apply_found
-from holdfast_partition_processor.machine.restart import apply_restart
-from holdfast_partition_processor.machine.retained_permits import apply_release
+from holdfast_partition_processor.machine.invocation.restart import apply_restart
+from holdfast_partition_processor.machine.invocation.signals import apply_cancel, apply_notify
+from holdfast_partition_processor.machine.journal.effects import apply_attempt_failed, apply_effects
+from holdfast_partition_processor.machine.limits.permits import (
+    apply_change,
+    apply_leave,
+    apply_retain,
+    apply_take,
+    serve,
+)
+from holdfast_partition_processor.machine.limits.queued_calls import apply_find, apply_found
+from holdfast_partition_processor.machine.limits.retained_permits import apply_release
+from holdfast_partition_processor.machine.limits.rules import apply_update_rules, read_rules
+from holdfast_partition_processor.machine.limits.step_permits import apply_taken
 from holdfast_partition_processor.machine.schedules import (
     apply_drop_schedule,
     apply_pause_schedule,
     apply_put_schedule,
     apply_run_schedule,
-    apply_schedule_woke,
+    apply_schedule_fired,
 )
-from holdfast_partition_processor.machine.signals import apply_cancel, apply_notify
-from holdfast_partition_processor.machine.step_limits import apply_taken
-from holdfast_partition_processor.machine.turn import Turn
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Action
@@ -66,32 +76,32 @@ class StateMachine:
     def apply(self, index: int, batch: c.Batch) -> list[Action]:
         """Apply all commands of the log entry at ``index``. What they send to this same partition is applied before the
         next command, so that no other command sees it half done."""
-        turn = Turn(self._storage, self._partition, self._partitions, index, batch.now_ms, batch.version)
-        turn.limit_rules = self._limit_rules = read_rules(self._storage, self._limit_rules)
-        queue = turn.queue
+        context = ApplyContext(self._storage, self._partition, self._partitions, index, batch.now_ms, batch.version)
+        context.limit_rules = self._limit_rules = read_rules(self._storage, self._limit_rules)
+        queue = context.queue
         if batch.version > self._format:
             if (self._storage.get(t.META, b"", t.FORMAT) or 0) < batch.version:
                 self._storage.put(t.META, b"", t.FORMAT, batch.version)
             self._format = batch.version
         for command in batch.commands:
             for single in expand(command) if isinstance(command, c.Many) else (command,):
-                _APPLY[type(single)](turn, single)
+                _APPLY[type(single)](context, single)
                 if queue:
-                    self._deliver(turn)
-        while turn.freed:
-            serve(turn)
-            self._deliver(turn)
-        return turn.actions
+                    self._deliver(context)
+        while context.freed:
+            serve(context)
+            self._deliver(context)
+        return context.actions
 
-    def _deliver(self, turn: Turn) -> None:
+    def _deliver(self, context: ApplyContext) -> None:
         """What was sent to this same partition."""
-        queue = turn.queue
+        queue = context.queue
         while queue:
             sent = queue.popleft()
-            _APPLY[type(sent)](turn, sent)
+            _APPLY[type(sent)](context, sent)
 
 
-_APPLY: dict[type, Callable[[Turn, Any], None]] = {
+_APPLY: dict[type, Callable[[ApplyContext, Any], None]] = {
     c.Effects: apply_effects,
     c.Invoke: apply_invoke,
     c.InvocationResponse: apply_response,
@@ -108,17 +118,17 @@ _APPLY: dict[type, Callable[[Turn, Any], None]] = {
     c.RegisterDeployment: apply_register,
     c.RemoveDeployment: apply_remove,
     c.ConfigureService: apply_configure,
-    c.KeepDocument: apply_keep_document,
+    c.PutDocument: apply_put_document,
     c.PauseInvocation: apply_pause,
     c.ResumeInvocation: apply_resume,
     c.RestartInvocation: apply_restart,
     c.PutSchedule: apply_put_schedule,
     c.DropSchedule: apply_drop_schedule,
-    c.ScheduleWoke: apply_schedule_woke,
+    c.ScheduleFired: apply_schedule_fired,
     c.RunSchedule: apply_run_schedule,
     c.PauseSchedule: apply_pause_schedule,
     c.TakeLimit: apply_take,
-    c.LimitTaken: lambda turn, taken: (apply_taken if taken.step else apply_limit_taken)(turn, taken),
+    c.LimitTaken: lambda context, taken: (apply_taken if taken.step else apply_limit_taken)(context, taken),
     c.LeaveLimit: apply_leave,
     c.SetLimitRule: apply_set_limit_rule,
     c.ChangeLimit: apply_change,

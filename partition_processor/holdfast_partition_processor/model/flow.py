@@ -10,10 +10,10 @@ from __future__ import annotations
 
 import msgspec
 
-PRIORITY_FIRST, PRIORITY_USUAL, PRIORITY_LAST = 1, 3, 5
-BEGUN = 0
+PRIORITY_FIRST, PRIORITY_DEFAULT, PRIORITY_LAST = 1, 3, 5
+PRIORITY_RESUMED = 0
 """Before all priorities: what ran already and goes on."""
-TURNS = 10
+LOW_PRIORITY_INTERVAL = 10
 """One in this many permits goes to a lower priority, so that no call starves."""
 AT_ONCE_MAX = RATE_MAX = 1_000_000_000
 PERIOD_MS_MAX = 31 * 86_400_000
@@ -111,14 +111,14 @@ class Flow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """``uses`` are taken in this order, which is the same for all: so nobody waits in a circle."""
 
     uses: tuple[Use, ...] = ()
-    priority: int = PRIORITY_USUAL  # among those that wait for the same limit; the smallest goes first
+    priority: int = PRIORITY_DEFAULT  # among those that wait for the same limit; the smallest goes first
     key: str = ""  # those with the same take turns with all others
     expires_ms: int = 0  # if it has not begun after so long, it ends without; 0: it waits
     scope: str = ""  # that it was called in
     limit_key: str = ""  # within the scope
 
 
-class StepRoom(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class StepPermit(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """What a step that runs under a limit of its own has there, see `step_limits`."""
 
     step: int  # its completion id
@@ -156,7 +156,7 @@ class Waiter(msgspec.Struct, frozen=True, array_like=True, gc=False):
     step: int = 0  # that wants to run, if it is not the invocation itself
 
 
-class Turns(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class FairShare(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Of one fairness key: how many wait, and in which round the last of them is served."""
 
     waiting: int

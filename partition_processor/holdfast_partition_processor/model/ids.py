@@ -60,7 +60,7 @@ def limit_id(name: str) -> bytes:
     return _hash(8, b"limit", name.partition("/")[0]) + _hash(16, b"limit", name)
 
 
-def near_its_limit(fresh: bytes, flow: Flow | None) -> bytes:
+def colocate_with_limit(fresh: bytes, flow: Flow | None) -> bytes:
     """The 24 bytes of a fresh id, in the partition that keeps the widest of its limits: most who want room there then
     get it without a message."""
     if flow is None or not flow.uses:

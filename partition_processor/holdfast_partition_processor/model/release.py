@@ -6,7 +6,7 @@ its partition as soon as every node of the cluster has reported that it can read
 format, it never decreases, and earlier releases refuse tables of a newer format.
 
 A change to what `apply` does with an existing command also belongs to a format: `apply` must keep the earlier
-behaviour for entries of earlier formats, and checks `Turn.format` to choose.
+behaviour for entries of earlier formats, and checks `ApplyContext.format` to choose.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ _COMMANDS_BY_FORMAT: dict[int, tuple[type, ...]] = {
         c.ConfigureService, c.PauseInvocation, c.ResumeInvocation, c.RestartInvocation,
     ),
     2: (
-        c.PutSchedule, c.DropSchedule, c.ScheduleWoke, c.RunSchedule, c.PauseSchedule, c.InvokeMany, c.StepMany,
-        c.EndMany, c.DoMany, c.KeepDocument, c.TakeLimit, c.LimitTaken, c.LeaveLimit, c.SetLimitRule, c.ChangeLimit,
+        c.PutSchedule, c.DropSchedule, c.ScheduleFired, c.RunSchedule, c.PauseSchedule, c.InvokeMany, c.StepMany,
+        c.EndMany, c.DoMany, c.PutDocument, c.TakeLimit, c.LimitTaken, c.LeaveLimit, c.SetLimitRule, c.ChangeLimit,
     ),
     3: (
         c.UpdateLimitRules, c.WithdrawAttempt, c.FindQueuedCall, c.QueuedCallFound, c.RetainPermit, c.ReleasePermits,
@@ -104,7 +104,7 @@ def _sets_expiring_state(frame: c.StoredFrame) -> bool:
     )
 
 
-class NotEverywhere(LogError):
+class UpgradeIncomplete(LogError):
     """The command was refused because some node of the cluster could not read it."""
 
     def __init__(self, behind: list[str]) -> None:

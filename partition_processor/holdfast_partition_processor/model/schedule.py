@@ -30,7 +30,7 @@ from holdfast_proto.recurrence import Recurrence
 RUN_ENDED = 0
 """In place of a notification's type, in the `ResponseSink` of a run: its caller is a schedule."""
 DUE = "{due}"
-"""In a key: the due time, see `due_text`."""
+"""In a key: the due time, see `format_due_time`."""
 SCHEDULE_NAME_BYTES_MAX = 200
 LATE_MS = 60_000
 """A run that begins so much later is on time: another node took the lead meanwhile, or many were due at once."""
@@ -76,7 +76,7 @@ _LAST_MS = 253_402_300_799_999
 """Of the year 9999, where calendars end. A log may hold any number."""
 
 
-def due_text(due_ms: int) -> str:
+def format_due_time(due_ms: int) -> str:
     """What names a run: "2026-12-20T07:00:00Z"."""
     due_ms = min(max(due_ms, 0), _LAST_MS)
     text = datetime.fromtimestamp(due_ms // 1000, UTC).isoformat()[:19]

@@ -28,7 +28,7 @@ KEPT_MS = 24 * 3_600_000
 """After the end of the invocation, unless its handler says something else."""
 
 
-class Stream(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class StreamState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """In the row of an invocation that has emitted something."""
 
     next: int = 0  # offset of what comes next
@@ -41,7 +41,7 @@ class Stream(msgspec.Struct, frozen=True, array_like=True, gc=False):
     purged: bool = False
 
 
-class Emitted(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class EmittedItems(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Items that came together, stored under the offset of the last of them: so a scan from any offset on begins with
     those that hold it. Without values it is a mark, see the module."""
 
@@ -51,7 +51,7 @@ class Emitted(msgspec.Struct, frozen=True, array_like=True, gc=False):
     void: int = 0  # of a mark: what was sent from this offset on does not hold
 
 
-class Part(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class StreamPart(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Items that follow each other, as a reader gets them. Without any: of those that it has only the first ``index``
     still hold."""
 

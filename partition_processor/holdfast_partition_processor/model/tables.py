@@ -55,10 +55,17 @@ from typing import Any, Generic, Protocol, TypeVar
 import msgspec
 
 from holdfast_partition_processor.model.command import Deployment, Failure, HandlerOptions, Message, ResponseSink
-from holdfast_partition_processor.model.flow import LimitRule, LimitRules, LimitState, StepDeclaration, Turns, Waiter
+from holdfast_partition_processor.model.flow import (
+    FairShare,
+    LimitRule,
+    LimitRules,
+    LimitState,
+    StepDeclaration,
+    Waiter,
+)
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.schedule import Schedule
-from holdfast_partition_processor.model.stream import Emitted
+from holdfast_partition_processor.model.stream import EmittedItems
 from holdfast_proto.identifiers import INVOCATION_ID_BYTES
 
 V = TypeVar("V")
@@ -78,7 +85,7 @@ class Expiring(msgspec.Struct, frozen=True, array_like=True, gc=False):
     until_ms: int
 
 
-class Named(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class StateKey(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A value of an object."""
 
     group: bytes
@@ -162,13 +169,13 @@ DOCUMENTS: Table[bytes] = Table("documents", bytes)
 DOCUMENT_NAME_BYTES_MAX = 256
 LOGS: Table[LoggedLines] = Table("logs", LoggedLines)
 ATTRIBUTES: Table[bytes] = Table("attributes", bytes)
-STREAMS: Table[Emitted] = Table("streams", Emitted)
-EXPIRING: Table[Named] = Table("expiring", Named)
+STREAMS: Table[EmittedItems] = Table("streams", EmittedItems)
+EXPIRING: Table[StateKey] = Table("expiring", StateKey)
 LIMIT_RULES: Table[LimitRule] = Table("limit_rules", LimitRule)
 LIMITS: Table[LimitState] = Table("limits", LimitState)
 LIMIT_QUEUE: Table[Waiter] = Table("limit_queue", Waiter)
-LIMIT_PLACES: Table[bytes] = Table("limit_places", bytes)
-LIMIT_TURNS: Table[Turns] = Table("limit_turns", Turns)
+LIMIT_POSITIONS: Table[bytes] = Table("limit_places", bytes)
+LIMIT_FAIR_SHARES: Table[FairShare] = Table("limit_turns", FairShare)
 LIMIT_RULE_BOOK: Table[LimitRules] = Table("limit_rule_book", LimitRules)
 STEP_DECLARATIONS: Table[StepDeclaration] = Table("step_declarations", StepDeclaration)
 RETAINED_PERMITS: Table[tuple[tuple[str, ...], ...]] = Table("retained_permits", tuple[tuple[str, ...], ...])
@@ -176,8 +183,8 @@ RETAINED_PERMITS: Table[tuple[tuple[str, ...], ...]] = Table("retained_permits",
 ALL_TABLES: tuple[Table[Any], ...] = (
     INVOCATIONS, JOURNAL, COMPLETED_COMMANDS, EVENTS, OUTPUT, STATE, PROMISES, RUNNING, LOCKS, INBOX, TIMERS,
     OUTBOX, DEDUP, DEPLOYMENTS, OVERRIDES, META, LARGE_READS, SCHEDULES, LOGS, ATTRIBUTES,
-    STREAMS, EXPIRING, DOCUMENTS,
-    LIMIT_RULES, LIMITS, LIMIT_QUEUE, LIMIT_PLACES, LIMIT_TURNS, LIMIT_RULE_BOOK, STEP_DECLARATIONS, RETAINED_PERMITS,
+    STREAMS, EXPIRING, DOCUMENTS, LIMIT_RULES, LIMITS, LIMIT_QUEUE,
+    LIMIT_POSITIONS, LIMIT_FAIR_SHARES, LIMIT_RULE_BOOK, STEP_DECLARATIONS, RETAINED_PERMITS,
 )  # fmt: skip
 
 CHUNKED_TABLES = tuple(table for table in ALL_TABLES if table.is_chunked)
@@ -192,7 +199,7 @@ class TablesDigest(msgspec.Struct, frozen=True):
     digest: str
 
 
-class Reading(Protocol):
+class TableReader(Protocol):
     """Rows by table, group and sub key."""
 
     def get(self, table: Table[V], group: bytes, sub: bytes) -> V | None: ...
@@ -207,7 +214,7 @@ class Reading(Protocol):
         """The groups that begin with ``prefix`` and hold at least one row, ascending, from ``start`` on."""
 
 
-class Storage(Reading, Protocol):
+class Storage(TableReader, Protocol):
     """Rows are immutable values: a change is a `put` of another one."""
 
     def put(self, table: Table[V], group: bytes, sub: bytes, row: V) -> None: ...

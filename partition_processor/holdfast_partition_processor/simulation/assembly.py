@@ -30,9 +30,9 @@ from holdfast_partition_processor.model.counts import AttemptCounts
 from holdfast_partition_processor.simulation.plan import Settings
 from holdfast_partition_processor.simulation.surroundings import Surroundings
 from holdfast_partition_processor.simulation.tables_file import TablesFile, TablesImage
-from holdfast_partition_processor.tables.checkpoints import CheckpointOptions
 from holdfast_partition_processor.tables.store import LmdbStore, StoreOptions
 from holdfast_partition_processor.tables.store_file import StoreFile
+from holdfast_partition_processor.tables.write_back import WriteBackOptions
 
 DIRECTORY = "/data"
 CLUSTER = "simulation"
@@ -136,7 +136,7 @@ class Assembly:
         file = TablesFile(ground.tables[number], number, ground.process, ground.disk)
         executor = VirtualExecutor(ground.process, "tables")
         store = LmdbStore(cast(StoreFile, file), StoreOptions(retry_seconds_min=0.05), executor)
-        checkpoints = CheckpointOptions(
+        write_back = WriteBackOptions(
             seconds=settings.checkpoint_seconds,
             pending_bytes=settings.checkpoint_bytes,
             log_tail_entries=settings.log_tail_entries,
@@ -149,7 +149,7 @@ class Assembly:
             duties=self._duties,
             on_deployments=lambda _: None,
             on_fatal=ground.failed,
-            options=ProcessorOptions(checkpoints=checkpoints),
+            options=ProcessorOptions(write_back=write_back),
         )
 
     def _duties(self, processor: PartitionProcessor) -> LeaderDuties:

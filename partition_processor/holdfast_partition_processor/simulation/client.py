@@ -12,7 +12,7 @@ from holdfast_log.runtime.virtual_time import VirtualTime
 from holdfast_log.simulation.history import History, Milestones
 from holdfast_log.types import LogError
 from holdfast_partition_processor.leader.processor import PartitionProcessor
-from holdfast_partition_processor.machine.calls import SENT_AGAIN
+from holdfast_partition_processor.machine.invocation.calls import SENT_AGAIN
 from holdfast_partition_processor.model.action import InvocationCompleted, Outcome, Reply
 from holdfast_partition_processor.model.command import (
     CallHead,
@@ -26,7 +26,7 @@ from holdfast_partition_processor.model.command import (
     ResumeInvocation,
 )
 from holdfast_partition_processor.model.flow import Flow, Limit, Use
-from holdfast_partition_processor.model.ids import invocation_id_of, near_its_limit, partition_of_id
+from holdfast_partition_processor.model.ids import colocate_with_limit, invocation_id_of, partition_of_id
 from holdfast_partition_processor.simulation.handler_run import EDITED_KEY
 from holdfast_partition_processor.simulation.plan import Call, Edit, Operate
 from holdfast_partition_processor.simulation.program import encode_program, target_of
@@ -72,7 +72,7 @@ class Client:
     ) -> None:
         target = target_of(call.key)
         flow = FLOW if call.number % 4 == 3 or call.number % 8 == 6 else None
-        self.id = invocation_id_of(target, call.again, near_its_limit(dice.randbytes(24), flow))
+        self.id = invocation_id_of(target, call.again, colocate_with_limit(dice.randbytes(24), flow))
         self.partition = partition_of_id(self.id, partitions)
         self.call = call
         self.result: InvocationCompleted | None = None

@@ -12,7 +12,7 @@ from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import InvocationCompleted, Reply
 from holdfast_partition_processor.model.command import InvokedBy, Missed, Overlap, PutSchedule, ScheduleSpec
 from holdfast_partition_processor.model.ids import partition_of_id, schedule_id
-from holdfast_partition_processor.model.schedule import LATE_MS, Schedule, due_text, recurrence_of
+from holdfast_partition_processor.model.schedule import LATE_MS, Schedule, format_due_time, recurrence_of
 from holdfast_partition_processor.simulation.client import PATIENCE_SECONDS, RETRY_SECONDS, Cluster
 from holdfast_partition_processor.simulation.plan import Tick
 from holdfast_partition_processor.simulation.program import encode_program, target_of
@@ -75,7 +75,9 @@ def check_runs(partitions: list[t.Storage], milestones: Milestones) -> None:
     for storage in partitions:
         for _, schedule in storage.scan(t.SCHEDULES, b""):
             name, spec = schedule.spec.name, schedule.spec
-            due = [f"{name} {due_text(at)}" for at in recurrence_of(spec).between(schedule.created_ms, spec.end_ms)]
+            due = [
+                f"{name} {format_due_time(at)}" for at in recurrence_of(spec).between(schedule.created_ms, spec.end_ms)
+            ]
             ran = runs.get(name, set())
             milestones.reach("a schedule ran to its end")
             require(schedule.started == len(ran), "no run doubled", f"{name} began {schedule.started} runs: {ran}")

@@ -31,8 +31,8 @@ from msgspec.structs import replace
 
 from holdfast_log.simulation.history import Milestones, require
 from holdfast_log.types import Entry, EntryKind
-from holdfast_partition_processor.machine.notification import completion_key
-from holdfast_partition_processor.machine.records import read_stream
+from holdfast_partition_processor.machine.invocation.queries import read_stream
+from holdfast_partition_processor.machine.journal.notification import completion_key
 from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import (

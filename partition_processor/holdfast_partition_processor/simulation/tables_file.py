@@ -16,9 +16,9 @@ import msgspec
 from holdfast_log.runtime.files import Disk, read_file, write_all
 from holdfast_log.simulation.process import Process
 from holdfast_partition_processor.model.tables import ALL_TABLES, CHUNKED_TABLES, INVOCATIONS, Table
+from holdfast_partition_processor.tables.errors import StoreCorrupted, StoreFull, WrongStore
 from holdfast_partition_processor.tables.overlay import TOMBSTONE, Overlay
 from holdfast_partition_processor.tables.overlay import Rows as Changes
-from holdfast_partition_processor.tables.store_errors import StoreCorrupted, StoreFull, WrongStore
 
 INJECTED = "injected into"
 """In the words of every error that a fault of the plan causes."""

@@ -10,9 +10,9 @@ from typing import Any, Protocol, TypeVar
 
 import msgspec
 
-from holdfast_partition_processor.model.tables import ALL_TABLES, Reading, Storage, Table, TablesDigest
-from holdfast_partition_processor.tables.kept_counts import Found
-from holdfast_partition_processor.tables.store_errors import StoreError, StoreFailed, StoreFull
+from holdfast_partition_processor.model.tables import ALL_TABLES, Storage, Table, TableReader, TablesDigest
+from holdfast_partition_processor.tables.count_cache import KindCounts
+from holdfast_partition_processor.tables.errors import StoreError, StoreFailed, StoreFull
 from holdfast_partition_processor.tables.stored_table import Kinds
 from holdfast_partition_processor.tables.view import View
 
@@ -89,7 +89,7 @@ class _Group:
         return iter([(sub, rows[sub]) for sub in self._subs[first:last]])
 
 
-def digest(storage: Reading) -> str:
+def digest(storage: TableReader) -> str:
     """A hash over all rows of all tables: equal for replicas that applied the same log, whatever stores them."""
     state = hashlib.sha256()
     for table in ALL_TABLES:
@@ -158,7 +158,7 @@ class _MemoryView(MemoryStorage):
         if pairs:
             yield pairs[-1][0] + b"\x00", [found for _, found in pairs]
 
-    def counted(self, table: Table[Any], start: bytes, kinds: Kinds) -> Iterator[tuple[bytes, Found]]:
+    def counted(self, table: Table[Any], start: bytes, kinds: Kinds) -> Iterator[tuple[bytes, KindCounts]]:
         for behind, rows in self.bulk(table, b"", start, None):
             yield behind, kinds.count(rows)
 
@@ -181,7 +181,7 @@ class MemoryStore(MemoryStorage):
         self.failure: StoreFull | StoreFailed | None = None
         self._files = files
 
-    def checkpoint(self, applied_index: int) -> None:
+    def write_back(self, applied_index: int) -> None:
         """Nothing to write to."""
 
     async def flush(self, applied_index: int) -> None:

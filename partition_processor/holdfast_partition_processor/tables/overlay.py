@@ -18,9 +18,9 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
 from holdfast_partition_processor.model.command import Attach, Deployment, InvocationResponse, Invoke, NotifySignal
-from holdfast_partition_processor.model.flow import LimitState, Turns
+from holdfast_partition_processor.model.flow import FairShare, LimitState
 from holdfast_partition_processor.model.invocation import Invocation
-from holdfast_partition_processor.model.stream import Emitted, size_of
+from holdfast_partition_processor.model.stream import EmittedItems, size_of
 from holdfast_partition_processor.model.tables import Expiring, Frame, Lock, Promise, Table
 
 ROW_BYTES = 200
@@ -191,7 +191,7 @@ _SIZE: dict[type, int | Callable[[Any], int]] = {
     int: 0,
     Frame: lambda row: 100 + len(row.raw),
     Invocation: 800,
-    Emitted: lambda row: 100 + size_of(row.values),
+    EmittedItems: lambda row: 100 + size_of(row.values),
     Expiring: lambda row: 100 + len(row.value),
     Promise: lambda row: 100 + len(row.value or b"") + 200 * len(row.waiting),
     Invoke: lambda row: 600 + len(row.input),
@@ -203,5 +203,5 @@ _SIZE: dict[type, int | Callable[[Any], int]] = {
     Lock: 0,
 }
 
-_STEADY = frozenset({Invocation, LimitState, Lock, Turns, int})
+_STEADY = frozenset({Invocation, LimitState, Lock, FairShare, int})
 """Rows that are replaced again and again, and stay as large as they are."""

@@ -17,9 +17,9 @@ import msgspec
 
 from holdfast_partition_processor.model.tables import Table
 from holdfast_partition_processor.tables import row_format as rf
-from holdfast_partition_processor.tables.kept_counts import KINDS_MAX, Found, KeptCounts, Part, is_between
+from holdfast_partition_processor.tables.count_cache import KINDS_MAX, CountCache, KindCounts, Part, is_between
+from holdfast_partition_processor.tables.errors import StoreCorrupted
 from holdfast_partition_processor.tables.overlay import TOMBSTONE, Rows
-from holdfast_partition_processor.tables.store_errors import StoreCorrupted
 
 CHUNK_ROWS = 64
 CHUNK_BYTES_MAX = 1024 * 1024
@@ -48,14 +48,14 @@ class Kinds(Protocol):
     def type(self) -> Any:
         """Of the rows, when they are decoded."""
 
-    def recognise(self, stored: list[tuple[bytes, bytes]]) -> tuple[Found, list[tuple[bytes, bytes]]]:
+    def recognise(self, stored: list[tuple[bytes, bytes]]) -> tuple[KindCounts, list[tuple[bytes, bytes]]]:
         """Rows that are known by a part of them that was seen before: the rest is neither read nor checked. And the
         others as they are stored."""
 
     def learn(self, rows: list[Any]) -> None:
         """Those others, checked and decoded."""
 
-    def count(self, rows: list[Any]) -> Found: ...
+    def count(self, rows: list[Any]) -> KindCounts: ...
 
 
 class StoredTable:
@@ -67,7 +67,7 @@ class StoredTable:
         db: Any,
         path: str,
         library_error: type[Exception],
-        counts: KeptCounts | None = None,
+        counts: CountCache | None = None,
     ) -> None:
         self.name = table.name
         self._db = db
@@ -76,7 +76,7 @@ class StoredTable:
         self._table = table
         self._encode = table.encoder().encode
         self._decode = table.decoder().decode
-        self._counts = counts or KeptCounts()
+        self._counts = counts or CountCache()
         self._reader: Any = None  # the transaction that `_cursor` belongs to
         self._cursor: Any = None
 
@@ -209,7 +209,7 @@ class StoredTable:
 
     def counted(
         self, reader: Any, start: bytes, kinds: Kinds, changed: Mapping[bytes, Any]
-    ) -> Iterator[tuple[bytes, Found]]:
+    ) -> Iterator[tuple[bytes, KindCounts]]:
         """How many rows there are of each kind, part by part, but for those that have ``changed``; each time with the
         sub where to go on. For tables with one group, as `bulk`. Raises StoreCorrupted."""
         prefix = rf.group_prefix(b"")

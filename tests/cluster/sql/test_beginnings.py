@@ -13,8 +13,8 @@ from holdfast_cluster.sql.beginnings import Alike
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import HandlerType, InvokedBy, Target
 from holdfast_partition_processor.model.invocation import Invocation, Status
+from holdfast_partition_processor.tables.errors import StoreCorrupted
 from holdfast_partition_processor.tables.store import LmdbStore
-from holdfast_partition_processor.tables.store_errors import StoreCorrupted
 
 TARGETS = [
     Target("greeter", "greet", None, HandlerType.SERVICE),

@@ -14,13 +14,13 @@ from holdfast_partition_processor.catalog.catalog import Catalog, FlowRefused
 from holdfast_partition_processor.catalog.flow_rules import (
     UNREAD,
     BadFlow,
-    Brought,
+    CallFlowOptions,
     FlowRules,
     parse_rate,
     read_declared,
 )
 from holdfast_partition_processor.catalog.limit_checks import expiry_notes
-from holdfast_partition_processor.machine import pace
+from holdfast_partition_processor.machine.limits.rate import SLOTS, due_ms, started
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model.flow import Flow, Limit, LimitRule, LimitState
 from holdfast_partition_processor.model.scope import within
@@ -34,7 +34,7 @@ def rules(**limits: int) -> dict[str, LimitRule]:
 
 def flow_of(catalog: Catalog, body: object = "Ada", **headers: str) -> Flow | None:
     said = {f"x-holdfast-{name}": value for name, value in headers.items()}
-    brings = Brought(None, json.dumps(body).encode(), lambda: said)
+    brings = CallFlowOptions(None, json.dumps(body).encode(), lambda: said)
     return catalog.flow(catalog.resolve("greeter", "greet").flow, brings, bool(said))
 
 
@@ -97,9 +97,9 @@ def test_calls_whose_inputs_say_the_same_are_limited_alike(
     expected = filled(template), filled(fair or template)
     if missing:
         with pytest.raises(FlowRefused, match="has no value for"):
-            known.flow(plan, Brought(None, body, dict), False)
+            known.flow(plan, CallFlowOptions(None, body, dict), False)
     else:
-        flow = known.flow(plan, Brought(None, body, dict), False)
+        flow = known.flow(plan, CallFlowOptions(None, body, dict), False)
         assert (flow.uses[0].name, flow.key) == expected
 
 
@@ -114,11 +114,11 @@ def test_what_else_an_input_has_changes_nothing_for_those_that_say_the_same(odd:
     except UNREAD:
         says_the_same = False
     if says_the_same:
-        assert known.flow(plan, Brought(None, with_it, dict), False).uses[0].name == "tenant:a"
+        assert known.flow(plan, CallFlowOptions(None, with_it, dict), False).uses[0].name == "tenant:a"
     else:
         with pytest.raises(FlowRefused):
-            known.flow(plan, Brought(None, with_it, dict), False)
-    assert known.flow(plan, Brought(None, plain, dict), False).uses[0].name == "tenant:a"
+            known.flow(plan, CallFlowOptions(None, with_it, dict), False)
+    assert known.flow(plan, CallFlowOptions(None, plain, dict), False).uses[0].name == "tenant:a"
 
 
 def test_the_most_exact_rule_goes_before_the_code_and_before_patterns() -> None:
@@ -181,13 +181,13 @@ def test_a_rate_holds_in_any_stretch(rate: int, period_ms: int, burst: int, paus
     state, now, begun = LimitState("x", limit, None, 0), 1_000_000, list[int]()
     for pause in pauses:
         now += pause
-        due = pace.due_ms(state, limit, now)
+        due = due_ms(state, limit, now)
         if due:
-            assert now < due <= now + period_ms + period_ms // pace.SLOTS + 1, "it is not longer than that"
+            assert now < due <= now + period_ms + period_ms // SLOTS + 1, "it is not longer than that"
             now = due if pause % 2 else now
-            if pace.due_ms(state, limit, now):
+            if due_ms(state, limit, now):
                 continue
-        starts, paced_us = pace.started(state, limit, now)
+        starts, paced_us = started(state, limit, now)
         state = LimitState("x", limit, None, 0, starts=starts, paced_us=paced_us)
         begun.append(now)
         assert sum(now - period_ms < moment for moment in begun) <= rate
@@ -196,7 +196,7 @@ def test_a_rate_holds_in_any_stretch(rate: int, period_ms: int, burst: int, paus
 
 
 def test_a_row_can_hold_whatever_time_the_log_has() -> None:
-    _, paced_us = pace.started(LimitState("x", Limit(), None, 0), Limit(None, 1, 17, 1), TIME_MS_MAX)
+    _, paced_us = started(LimitState("x", Limit(), None, 0), Limit(None, 1, 17, 1), TIME_MS_MAX)
     assert msgspec.msgpack.encode(paced_us)
 
 
@@ -205,11 +205,11 @@ def test_nearly_all_of_a_rate_can_be_used() -> None:
         limit = Limit(None, rate, period_ms)
         state, now, begun = LimitState("x", limit, None, 0), 0, 0
         while now < 20 * period_ms:
-            due = pace.due_ms(state, limit, now)
+            due = due_ms(state, limit, now)
             if due:
                 now = due
                 continue
-            starts, _ = pace.started(state, limit, now)
+            starts, _ = started(state, limit, now)
             state = LimitState("x", limit, None, 0, starts=starts)
             begun += 1
         assert begun >= 0.95 * rate * 20

@@ -9,7 +9,7 @@ import re
 import pytest
 
 from holdfast_partition_processor.catalog.catalog import Catalog, FlowRefused
-from holdfast_partition_processor.catalog.flow_rules import BadFlow, Brought, current_uses
+from holdfast_partition_processor.catalog.flow_rules import BadFlow, CallFlowOptions, current_uses
 from holdfast_partition_processor.catalog.limit_checks import check_limits, conflict_notes
 from holdfast_partition_processor.catalog.rule_book import RuleBook, matches
 from holdfast_partition_processor.model import command as c
@@ -74,7 +74,7 @@ def test_templates_match_like_regular_expressions() -> None:
 
 def test_a_name_that_was_cut_keeps_the_numbers_of_its_template() -> None:
     catalog = Catalog.of([deployment(1, service("app", {"name": "tenant:{input}:reports", "at_once": 2}))])
-    flow = catalog.flow(catalog.resolve("app", "do").flow, Brought(None, b'"%s"' % (b"x" * 300), dict), False)
+    flow = catalog.flow(catalog.resolve("app", "do").flow, CallFlowOptions(None, b'"%s"' % (b"x" * 300), dict), False)
     assert flow.uses[0].limit == Limit(2)
 
 
@@ -115,7 +115,7 @@ def test_a_template_is_checked_against_the_schema_of_the_input(template, schema,
 def test_a_call_without_the_header_of_its_template_is_refused() -> None:
     catalog = Catalog.of([deployment(1, service("app", {"name": "t:{headers.x-tenant}", "at_once": 1}))])
     with pytest.raises(FlowRefused, match=r"\{headers.x-tenant\}"):
-        catalog.flow(catalog.resolve("app", "do").flow, Brought(None, b"", dict), False)
+        catalog.flow(catalog.resolve("app", "do").flow, CallFlowOptions(None, b"", dict), False)
 
 
 @pytest.mark.parametrize(
@@ -131,5 +131,5 @@ def test_a_call_without_the_header_of_its_template_is_refused() -> None:
 def test_an_accepted_call_stays_limited_if_its_input_has_no_tenant(earlier, body, name) -> None:
     book = Catalog.of([deployment(1, service("app", {"name": "t:{input.tenant}", "at_once": 1}))]).flows.book
     target = c.Target("app", "do", None, c.HandlerType.SERVICE)
-    [use] = current_uses(book, target, Flow(earlier), Brought(None, body, dict))
+    [use] = current_uses(book, target, Flow(earlier), CallFlowOptions(None, body, dict))
     assert (use.name, use.limit) == (name, Limit(1))

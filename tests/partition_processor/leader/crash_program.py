@@ -23,15 +23,15 @@ from holdfast_partition_processor.model.action import InvocationCompleted, Reply
 from holdfast_partition_processor.model.command import Ingest
 from holdfast_partition_processor.model.ids import partition_of_id
 from holdfast_partition_processor.model.tables import INVOCATIONS, OUTBOX, from_sortable_id
-from holdfast_partition_processor.tables.checkpoints import CheckpointOptions
 from holdfast_partition_processor.tables.memory_store import digest
 from holdfast_partition_processor.tables.store import LmdbStore
+from holdfast_partition_processor.tables.write_back import WriteBackOptions
 from tests.partition_processor.leader.fakes import FakeInvoker
 from tests.partition_processor.leader.world import PARTITIONS, Handlers, Twin, clock_ms, some_invoke
 from tests.waiting import until
 
 OPTIONS = ProcessorOptions(
-    checkpoints=CheckpointOptions(seconds=0.02, pending_bytes=200_000, log_tail_entries=1_000_000_000)
+    write_back=WriteBackOptions(seconds=0.02, pending_bytes=200_000, log_tail_entries=1_000_000_000)
 )
 IN_FLIGHT = 50
 

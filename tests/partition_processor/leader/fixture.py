@@ -6,8 +6,8 @@ from holdfast_log.types import Entry
 from holdfast_partition_processor.leader.leadership import Host, LeaderDuties
 from holdfast_partition_processor.leader.processor import PartitionProcessor, ProcessorOptions
 from holdfast_partition_processor.model.command import Deployment
-from holdfast_partition_processor.tables.checkpoints import Store
 from holdfast_partition_processor.tables.memory_store import MemoryStore
+from holdfast_partition_processor.tables.write_back import Store
 from tests.partition_processor.leader.fakes import (
     FakeInvoker,
     FakeLog,

@@ -2,7 +2,7 @@
 
 import pytest
 
-from holdfast_partition_processor.machine.frames import RULES
+from holdfast_partition_processor.machine.journal.validation import RULES
 from holdfast_partition_processor.model import release
 from holdfast_partition_processor.model.command import (
     FORMAT_VERSION,
@@ -17,7 +17,7 @@ from holdfast_partition_processor.model.command import (
     decode_batch,
     encode_batch,
 )
-from holdfast_partition_processor.model.release import NotEverywhere
+from holdfast_partition_processor.model.release import UpgradeIncomplete
 from holdfast_partition_processor.tables.store import LmdbStore
 from holdfast_partition_processor.tables.store_file import inspect_copy
 from holdfast_proto import protocol_pb2 as pb
@@ -42,7 +42,7 @@ def formats(f: Fixture) -> list[int]:
 async def test_what_a_node_could_not_read_is_refused_and_the_rest_is_not():
     f = leading()
     f.processor._behind = lambda needed: ["node-2"] if needed > 1 else []
-    with pytest.raises(NotEverywhere, match="node-2 runs an earlier release"):
+    with pytest.raises(UpgradeIncomplete, match="node-2 runs an earlier release"):
         f.processor.submit(NEW)
     f.processor.submit(OLD)
     await f.commit()
@@ -125,5 +125,5 @@ async def test_until_then_calls_go_on_without_their_traces():
     assert f.log.commands() == [
         Effects(invocation_id(1), 1, (run, StoredFrame(MessageType.CALL, b"", ResolvedCall(TARGET, 1))))
     ]
-    with pytest.raises(NotEverywhere):
+    with pytest.raises(UpgradeIncomplete):
         f.processor.submit(Effects(invocation_id(1), 1, (run, StoredFrame(MessageType.SET_ATTRIBUTES, b""))))

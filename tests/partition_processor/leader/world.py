@@ -13,7 +13,7 @@ from pathlib import Path
 from holdfast_log.types import Entry, EntryKind, NotLeader
 from holdfast_partition_processor.leader.leadership import Host, LeaderDuties
 from holdfast_partition_processor.leader.processor import PartitionProcessor, ProcessorOptions
-from holdfast_partition_processor.machine.entries import NEAR_MAX
+from holdfast_partition_processor.machine.journal.commands import NEAR_MAX
 from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model.action import InvocationCompleted, StartAttempt
 from holdfast_partition_processor.model.command import (
@@ -30,9 +30,9 @@ from holdfast_partition_processor.model.command import (
     decode_batch,
 )
 from holdfast_partition_processor.model.ids import invocation_id_of, partition_of_id
-from holdfast_partition_processor.tables.checkpoints import CheckpointOptions
 from holdfast_partition_processor.tables.memory_store import MemoryStorage, digest
 from holdfast_partition_processor.tables.store import LmdbStore
+from holdfast_partition_processor.tables.write_back import WriteBackOptions
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType
 from tests.partition_processor.leader.fakes import FakeInvoker, FakeLog, output
@@ -41,7 +41,7 @@ from tests.waiting import until
 PARTITIONS = 2
 RETENTION_MS = 600_000
 SERVICE = Target("greeter", "greet", None, HandlerType.SERVICE)
-OPTIONS = ProcessorOptions(checkpoints=CheckpointOptions(seconds=0.01, pending_bytes=100_000, log_tail_entries=0))
+OPTIONS = ProcessorOptions(write_back=WriteBackOptions(seconds=0.01, pending_bytes=100_000, log_tail_entries=0))
 
 
 def clock_ms() -> int:
@@ -196,7 +196,7 @@ class World:
             self.entries[partition] = [*log.entries, *log.proposed[: self.rng.randrange(len(log.proposed) + 1)]]
             log.automatic = False
             log.entries = []
-            self.processors[partition]._checkpoints.stop()
+            self.processors[partition]._write_back.stop()
         for processor in self.processors:  # of the dead process only the threads and handles are to be cleared away
             await processor.close()
 

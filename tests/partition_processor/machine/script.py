@@ -22,7 +22,7 @@ import msgspec
 
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.leader.calendar import Calendar
-from holdfast_partition_processor.machine.restart import lost_calls
+from holdfast_partition_processor.machine.invocation.restart import lost_calls
 from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
@@ -33,7 +33,7 @@ from holdfast_partition_processor.model.action import (
     ScheduleChanged,
     StallChanged,
 )
-from holdfast_partition_processor.model.flow import ALL_STEPS, PRIORITY_USUAL, Flow, Limit, LimitRule, LimitRules, Use
+from holdfast_partition_processor.model.flow import ALL_STEPS, PRIORITY_DEFAULT, Flow, Limit, LimitRule, LimitRules, Use
 from holdfast_partition_processor.model.ids import invocation_id_of, limit_id, schedule_id
 from holdfast_partition_processor.model.tables import TimerKind
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
@@ -193,7 +193,7 @@ class World:
         """``limits=acme/api:1,acme:2``: so many at once under each."""
         uses = tuple(self._use(text) for text in options["limits"].split(","))
         expires_ms = int(options.get("expires", 0))
-        return Flow(uses, int(options.get("priority", PRIORITY_USUAL)), options.get("fair", ""), expires_ms)
+        return Flow(uses, int(options.get("priority", PRIORITY_DEFAULT)), options.get("fair", ""), expires_ms)
 
     def _use(self, text: str) -> Use:
         name, _, at_once = text.partition(":")
@@ -216,7 +216,7 @@ class World:
         who, text = words
         use = self._use(text)
         self._name(who, b"\xff" * 8 + hashlib.sha256(who.encode()).digest()[:16])
-        return c.TakeLimit(limit_id(use.name), self._ids[who], use, PRIORITY_USUAL)
+        return c.TakeLimit(limit_id(use.name), self._ids[who], use, PRIORITY_DEFAULT)
 
     def _sink(self, text: str, code: MessageType) -> c.ResponseSink:
         who, number = text.split(":")
@@ -312,7 +312,7 @@ class World:
         (name,), options = options_of(words)
         return c.DropSchedule(self._ids[name], options.get("service", ""), int(options.get("request", 0)))
 
-    def woke(self, words: list[str]) -> c.ScheduleWoke:
+    def woke(self, words: list[str]) -> c.ScheduleFired:
         """What the leader finds in the calendar when the schedule's timer goes off; ``version``: it looked before that
         change."""
         (name,), options = options_of(words)
@@ -370,10 +370,10 @@ def _remove(world: World, words: list[str]) -> c.RemoveDeployment:
     return c.RemoveDeployment(name, int(options.get("request", 0)))
 
 
-def _keep(world: World, words: list[str]) -> c.KeepDocument:
+def _keep(world: World, words: list[str]) -> c.PutDocument:
     """``keep name content``; without content it goes."""
     (name, *content), options = options_of(words)
-    return c.KeepDocument(name, content[0].encode() if content else None, int(options.get("request", 0)))
+    return c.PutDocument(name, content[0].encode() if content else None, int(options.get("request", 0)))
 
 
 _VERBS: dict[str, Callable[[World, list[str]], c.Command]] = {

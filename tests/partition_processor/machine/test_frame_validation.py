@@ -7,7 +7,7 @@ import math
 import pytest
 from google.protobuf.message import Message
 
-from holdfast_partition_processor.machine.frames import validate
+from holdfast_partition_processor.machine.journal.validation import validate
 from holdfast_partition_processor.model.command import HandlerType
 from holdfast_partition_processor.model.frame_body import InvalidFrame
 from holdfast_partition_processor.model.invocation import Waiting

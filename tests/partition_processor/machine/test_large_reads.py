@@ -2,7 +2,7 @@
 
 import pytest
 
-from holdfast_partition_processor.machine.reads import KEPT_BYTES_MAX
+from holdfast_partition_processor.machine.journal.large_reads import KEPT_BYTES_MAX
 from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t

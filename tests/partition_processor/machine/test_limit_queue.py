@@ -10,7 +10,7 @@ from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model import action as a
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.flow import ALL_STEPS, BEGUN, Flow, Limit, Use
+from holdfast_partition_processor.model.flow import ALL_STEPS, PRIORITY_RESUMED, Flow, Limit, Use
 from holdfast_partition_processor.model.ids import limit_id, partition_of_id
 from holdfast_partition_processor.model.invocation import Status
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
@@ -63,7 +63,7 @@ def test_no_more_run_than_may_and_nobody_is_forgotten(seed: int) -> None:
                 world.apply(partition_of_id(begun[-1], 2), c.Invoke(begun[-1], TARGET, b"", flow=flow))
             case 1 if begun and step < 1_000:
                 who = rng.choice(begun)  # it may wait, run, be on its way between both, or have ended
-                world.apply(home, c.LeaveLimit(LIMIT, who), c.TakeLimit(LIMIT, who, USE, BEGUN))
+                world.apply(home, c.LeaveLimit(LIMIT, who), c.TakeLimit(LIMIT, who, USE, PRIORITY_RESUMED))
             case 2 if running := world.those(Status.INVOKED):
                 who = rng.choice(running)
                 world.apply(partition_of_id(who, 2), c.Effects(who, 1, ENDED))

@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from holdfast_partition_processor.machine.limit_rules import DECLARATION_KEPT_MS
+from holdfast_partition_processor.machine.limits.rules import DECLARATION_RETENTION_MS
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.flow import ALL_STEPS, Flow, Limit, LimitRules, Use
@@ -107,5 +107,5 @@ def test_declarations_of_steps_do_not_pile_up() -> None:
         home = partition_of_id(limit, 2)
         who = (b"\x00" if home else b"\xff") * 24
         commands = c.TakeLimit(limit, who, use, 3, step=1), c.LeaveLimit(limit)
-        world.machines[home].apply(10 + number, c.Batch(3, number * DECLARATION_KEPT_MS // 10, commands))
+        world.machines[home].apply(10 + number, c.Batch(3, number * DECLARATION_RETENTION_MS // 10, commands))
     assert 10 <= len(rows(world, t.STEP_DECLARATIONS)) < 40

@@ -2,7 +2,7 @@
 
 import pytest
 
-from holdfast_partition_processor.machine.notification import completion
+from holdfast_partition_processor.machine.journal.notification import completion
 from holdfast_proto import protocol_pb2 as pb
 
 

@@ -12,13 +12,13 @@ from collections.abc import Callable
 
 import pytest
 
-from holdfast_partition_processor.machine.retained_permits import all_releases
+from holdfast_partition_processor.machine.limits.retained_permits import all_releases
 from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model import action as a
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.flow import Flow, Limit, Use
-from holdfast_partition_processor.model.ids import invocation_id_of, limit_id, near_its_limit, partition_of_id
+from holdfast_partition_processor.model.ids import colocate_with_limit, invocation_id_of, limit_id, partition_of_id
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.tables import TimerKind
 from holdfast_partition_processor.tables.memory_store import MemoryStorage, digest
@@ -156,7 +156,9 @@ class World:
         target = target_of(rng.choice(PATHS + WORKFLOWS))
         key = f"i{rng.randrange(3)}" if rng.random() < 0.3 and target.service != "publish" else None
         flow = self.flow() if rng.random() < 0.5 else None
-        found = invocation_id_of(target, key, near_its_limit(rng.randbytes(24), flow if rng.random() < 0.5 else None))
+        found = invocation_id_of(
+            target, key, colocate_with_limit(rng.randbytes(24), flow if rng.random() < 0.5 else None)
+        )
         self.known.append(found)
         command = c.Invoke(
             found,

@@ -6,7 +6,7 @@ import pytest
 
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.leader.calendar import Calendar
-from holdfast_partition_processor.machine.notification import completion
+from holdfast_partition_processor.machine.journal.notification import completion
 from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t

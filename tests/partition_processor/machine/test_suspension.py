@@ -6,8 +6,8 @@ import random
 
 import pytest
 
-from holdfast_partition_processor.machine import suspension
-from holdfast_partition_processor.machine.notification import completion_key
+from holdfast_partition_processor.machine.invocation import suspension
+from holdfast_partition_processor.machine.journal.notification import completion_key
 from holdfast_partition_processor.model.frame_body import InvalidFrame
 from holdfast_partition_processor.model.invocation import Waiting
 from holdfast_proto import protocol_pb2 as pb

@@ -164,10 +164,10 @@ commands = st.one_of(
     st.builds(c.RegisterDeployment, deployments, small),
     st.builds(c.RemoveDeployment, texts, small),
     st.builds(c.ConfigureService, texts, st.builds(c.HandlerOptions, st.none() | numbers), small),
-    st.builds(c.KeepDocument, texts, st.none() | bodies, small),
+    st.builds(c.PutDocument, texts, st.none() | bodies, small),
     st.builds(c.PauseInvocation, ids, small),
     st.builds(
-        c.ScheduleWoke,
+        c.ScheduleFired,
         ids,
         small,
         numbers,
@@ -207,7 +207,7 @@ effects = st.builds(
 failed = st.builds(c.AttemptFailed, st.sampled_from(IDS), st.integers(1, 2), failures, decisions)
 put = st.builds(c.PutSchedule, st.sampled_from(IDS), specs)
 woke = st.builds(
-    c.ScheduleWoke, st.sampled_from(IDS), st.just(1), st.just(1), times, st.booleans(), numbers, numbers, numbers
+    c.ScheduleFired, st.sampled_from(IDS), st.just(1), st.just(1), times, st.booleans(), numbers, numbers, numbers
 )
 beginnings = st.lists(invoked | put, min_size=2, max_size=5)
 batches = st.builds(

@@ -13,9 +13,9 @@ from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.tables import chunked_table
-from holdfast_partition_processor.tables.checkpoints import CheckpointOptions, Checkpoints
 from holdfast_partition_processor.tables.memory_store import MemoryStorage, digest
 from holdfast_partition_processor.tables.store import LmdbStore
+from holdfast_partition_processor.tables.write_back import WriteBackOptions, WriteBackScheduler
 from tests.partition_processor.machine.test_random_logs import PARTITIONS, World
 from tests.waiting import until
 
@@ -128,7 +128,7 @@ async def test_an_idle_partition_migrates_by_itself_and_drops_rows_without_an_in
         store.put(t.INVOCATIONS, b"", id, invocation(id, 1, 1))
     await store.flush(1)
     log = SimpleNamespace(partition=0, trim=lambda index: None)
-    checkpoints = Checkpoints(store, log, CheckpointOptions(seconds=0.001), on_failed=pytest.fail)
+    checkpoints = WriteBackScheduler(store, log, WriteBackOptions(seconds=0.001), on_failed=pytest.fail)
     store.put(t.META, b"", t.FORMAT, 3)
     checkpoints.applied(2)
     await until(lambda: stored_rows(store)["journal"] == 0)

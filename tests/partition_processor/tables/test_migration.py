@@ -11,7 +11,7 @@ import sys
 import pytest
 
 from holdfast_partition_processor.legacy import unchunked_rows
-from holdfast_partition_processor.machine.records import result_of
+from holdfast_partition_processor.machine.invocation.queries import result_of
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.tables.store import LmdbStore
 from tests.system.releases import code_of

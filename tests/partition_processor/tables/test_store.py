@@ -25,8 +25,8 @@ from holdfast_partition_processor.model.tables import (
     STATE,
     TIMERS,
     Frame,
-    Reading,
     Storage,
+    TableReader,
     sortable_id,
 )
 from holdfast_partition_processor.tables import recent_rows, recent_state
@@ -40,7 +40,7 @@ from holdfast_partition_processor.tables.store import (
     WrongStore,
 )
 from holdfast_partition_processor.tables.stored_table import BULK_ROWS
-from holdfast_partition_processor.tables.view import read_aside
+from holdfast_partition_processor.tables.view import read_in_thread
 from tests.waiting import until
 
 LONG = b"k" * 300
@@ -80,7 +80,9 @@ def change(rng: random.Random, storages: list[Storage], groups: list[bytes], sub
             storage.delete_group(table, group)
 
 
-def compare(rng: random.Random, store: Reading, twin: MemoryStorage, groups: list[bytes], subs: list[bytes]) -> None:
+def compare(
+    rng: random.Random, store: TableReader, twin: MemoryStorage, groups: list[bytes], subs: list[bytes]
+) -> None:
     table = rng.choice((STATE, INBOX, DOCUMENTS))
     group, sub, prefix = rng.choice(groups), rng.choice(subs), rng.choice([*groups, b""])
     assert store.get(table, group, sub) == twin.get(table, group, sub)
@@ -102,7 +104,7 @@ async def test_behaves_as_the_twin_under_random_changes_checkpoints_and_reopens(
         compare(rng, store, twin, groups, subs)
         happens = rng.random()
         if happens < 0.04:
-            store.checkpoint(step)
+            store.write_back(step)
         elif happens < 0.1:
             await asyncio.sleep(rng.choice((0, 0.002)))
         elif happens < 0.13:
@@ -143,7 +145,7 @@ async def test_state_that_is_at_hand_is_never_stale(
             else:
                 storage.delete_group(STATE, group)
         if rng.random() < 0.1:
-            store.checkpoint(step)
+            store.write_back(step)
             await asyncio.sleep(0)
         group = b"%d" % rng.randrange(5)
         assert list(store.scan(STATE, group)) == list(twin.scan(STATE, group))
@@ -160,7 +162,7 @@ async def test_a_crash_leaves_exactly_the_state_of_the_durable_index(tmp_path: P
         change(rng, [store, twin], groups, subs)
         states[step] = digest(twin)
         if rng.random() < 0.1:
-            store.checkpoint(step)
+            store.write_back(step)
         await asyncio.sleep(rng.choice((0, 0, 0.001)))
         if rng.random() < 0.1 and store._writing is None:
             after_crash = tmp_path / f"crash{step}"
@@ -248,7 +250,7 @@ async def test_a_long_group_is_read_in_order_from_all_layers(store: LmdbStore) -
         if layer == 0:
             await store.flush(1)
         elif layer == 1:
-            store.checkpoint(2)
+            store.write_back(2)
     for start, limit in ((0, None), (0, 1), (0, 300), (777, None), (777, 9), (1999, None), (2000, 5)):
         sub = start.to_bytes(2, "big")
         assert list(store.scan(STATE, b"o", sub, limit)) == list(twin.scan(STATE, b"o", sub, limit))
@@ -382,7 +384,7 @@ async def test_the_map_does_not_move_under_a_view_and_grows_when_it_is_closed(tm
     view = await store.view()
     for number in range(40):
         store.put(STATE, b"g", bytes((number,)), bytes(100_000))
-    store.checkpoint(2)
+    store.write_back(2)
     await until(lambda: store._grow_waits)
     assert view.get(STATE, b"g", b"before") == b"x"
     later = asyncio.ensure_future(store.view())  # must not hold the growth up any longer
@@ -408,7 +410,7 @@ async def test_a_view_stays_open_until_its_reader_is_done_although_nobody_waits_
         may_read.wait(10)
         found.append(view.get(STATE, b"g", b"name"))
 
-    waiting = asyncio.create_task(read_aside(view, read))
+    waiting = asyncio.create_task(read_in_thread(view, read))
     await asyncio.to_thread(begun.wait, 10)
     waiting.cancel()
     await asyncio.wait([waiting])
@@ -526,7 +528,7 @@ async def test_after_a_large_clean_up_the_disk_gets_its_room_back(tmp_path: Path
         index += 1
         for storage in (store, twin):
             storage.put(STATE, b"kept", b"%d" % index, b"2")
-        store.checkpoint(index)
+        store.write_back(index)
         assert next(iter(store.scan(STATE, b"kept"))) == (b"2", b"2")
         await asyncio.sleep(0.01)
     twin.put(STATE, b"kept", b"a", b"1")
@@ -570,7 +572,7 @@ async def test_cached_invocations_are_never_stale(seed: int, store: LmdbStore, m
         if rng.random() < 0.03:
             await store.flush(step)
         elif rng.random() < 0.1:
-            store.checkpoint(step)
+            store.write_back(step)
         assert [store.get(INVOCATIONS, b"", id) for id in ids] == [twin.get(INVOCATIONS, b"", id) for id in ids]
         cached = max(cached, len(store._recent.tables[INVOCATIONS.name]))
     assert 0 < cached <= 6

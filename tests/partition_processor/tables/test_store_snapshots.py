@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 
 from holdfast_partition_processor.model.tables import LOCKS, META, STATE, Lock
-from holdfast_partition_processor.tables.checkpoints import CheckpointOptions, Checkpoints
 from holdfast_partition_processor.tables.memory_store import MemoryStore, digest
 from holdfast_partition_processor.tables.store import (
     LmdbStore,
@@ -21,6 +20,7 @@ from holdfast_partition_processor.tables.store import (
     StoreOptions,
     WrongStore,
 )
+from holdfast_partition_processor.tables.write_back import WriteBackOptions, WriteBackScheduler
 from tests.partition_processor.leader.fakes import FakeLog, invoke, turns
 from tests.partition_processor.leader.fixture import Fixture, leading
 
@@ -124,10 +124,10 @@ async def test_replicas_with_the_same_rows_have_the_same_digest_however_they_wer
 
 
 async def test_a_digest_is_that_of_one_entry_while_others_are_applied(pair: Pair) -> None:
-    options = CheckpointOptions(seconds=0.001)
+    options = WriteBackOptions(seconds=0.001)
     digests = []
     for store in (pair.source, pair.target):
-        checkpoints = Checkpoints(store, FakeLog(), options, lambda failure: None)
+        checkpoints = WriteBackScheduler(store, FakeLog(), options, lambda failure: None)
         looking = asyncio.create_task(checkpoints.digest(40))
         for index in range(1, 80):
             store.put(STATE, b"group", b"%d" % (index % 7), b"after %d" % index)
@@ -188,7 +188,7 @@ async def test_a_snapshot_waits_for_a_checkpoint_that_is_being_written(pair: Pai
     await fill(pair.source, 70)
     path, _ = await pair.copy()
     pair.target.put(STATE, b"object", b"1", b"old")
-    pair.target.checkpoint(5)
+    pair.target.write_back(5)
     await pair.target.install_snapshot(path, 70)
     assert digest(pair.target) == digest(pair.source)
 

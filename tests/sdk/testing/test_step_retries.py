@@ -11,7 +11,7 @@ import pytest
 from holdfast import Context, Limit, RetryableError, RetryPolicy, Service, TerminalError
 from holdfast.testing import Engine
 from holdfast_partition_processor.leader.processor import PartitionProcessor
-from holdfast_partition_processor.machine.records import events_of
+from holdfast_partition_processor.machine.invocation.queries import events_of
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import flow
 from holdfast_partition_processor.model.invocation import Status

@@ -21,7 +21,7 @@ from holdfast_log.node.replica import Replica
 from holdfast_log.types import LogError, NotLeader
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model.command import FORMAT_VERSION
-from holdfast_partition_processor.tables.store_errors import StoreError, StoreFull
+from holdfast_partition_processor.tables.errors import StoreError, StoreFull
 from holdfast_proto import admin_pb2 as pb
 
 TRIMMED_SECONDS_MAX = 20.0

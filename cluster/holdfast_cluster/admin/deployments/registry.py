@@ -31,7 +31,7 @@ from holdfast_partition_processor.catalog.catalog import RegisteredService, Sett
 from holdfast_partition_processor.catalog.handler_options import (
     HANDLER_TYPES,
     OptionRefused,
-    idle_options,
+    ineffective_options,
     read_options,
 )
 from holdfast_partition_processor.catalog.registration import (
@@ -173,7 +173,7 @@ class DeploymentAdmin:
             changes = read_options(name, given)
         except OptionRefused as error:
             raise InvalidRequest(str(error)) from error
-        for idle in idle_options(name, changes, types or HANDLER_TYPES[registered.service.type]):
+        for idle in ineffective_options(name, changes, types or HANDLER_TYPES[registered.service.type]):
             raise InvalidRequest(idle)
         known = HandlerOptions.__struct_fields__
         for option in (dropped := set(reset)) - set(known):
@@ -290,11 +290,11 @@ def _merged(before: HandlerOptions, changes: HandlerOptions, dropped: Iterable[s
 def _doubts(settings: Settings, services: Iterable[Service]) -> Iterator[str]:
     """Options that do nothing are no reason to refuse a deployment: older SDKs let them pass."""
     for service in services:
-        yield from idle_options(service.name, service.options, HANDLER_TYPES[service.type])
+        yield from ineffective_options(service.name, service.options, HANDLER_TYPES[service.type])
         yield from _capped(settings, service.name, service.options)
         for handler in service.handlers:
             name = f"{service.name}/{handler.name}"
-            yield from idle_options(name, handler.options, {handler.type})
+            yield from ineffective_options(name, handler.options, {handler.type})
             yield from _capped(settings, name, handler.options)
 
 

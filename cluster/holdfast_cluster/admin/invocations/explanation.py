@@ -20,17 +20,17 @@ import msgspec
 from holdfast_cluster.admin.display import failure_words, shortened, time_words
 from holdfast_cluster.admin.invocations.journal_view import OpenCommand, open_commands
 from holdfast_cluster.admin.invocations.view import invocation_message, limit_waited_for
-from holdfast_partition_processor.catalog.flow_rules import limit_words
+from holdfast_partition_processor.catalog.flow_rules import format_limit
 from holdfast_partition_processor.invoker.attempt import UNKNOWN_TARGET, Attempt, Phase
 from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.leader.processor import PartitionProcessor
-from holdfast_partition_processor.machine.frames import attached_id
-from holdfast_partition_processor.machine.records import callee_of
+from holdfast_partition_processor.machine.invocation.queries import callee_of
+from holdfast_partition_processor.machine.journal.validation import attached_id
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.flow import LimitState
 from holdfast_partition_processor.model.ids import limit_id, partition_of_id
 from holdfast_partition_processor.model.invocation import FailedStep, Invocation, Status, Waiting
-from holdfast_partition_processor.model.tables import Reading
+from holdfast_partition_processor.model.tables import TableReader
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import protocol_pb2
 from holdfast_proto.framing import SIGNAL_CANCEL, SIGNAL_FIRST_AWAKEABLE, MessageType
@@ -83,7 +83,7 @@ def explain(
     return explanation
 
 
-def _row(storage: Reading, invocation_id: bytes) -> Invocation | None:
+def _row(storage: TableReader, invocation_id: bytes) -> Invocation | None:
     return storage.get(t.INVOCATIONS, b"", t.sortable_id(invocation_id))
 
 
@@ -128,7 +128,7 @@ class Cause(msgspec.Struct, frozen=True):
 
 
 def causes_of(
-    row: Invocation, storage: Reading, attempt: Attempt | None, limit: Limits, *, is_leading: bool
+    row: Invocation, storage: TableReader, attempt: Attempt | None, limit: Limits, *, is_leading: bool
 ) -> Iterator[Cause]:
     """``attempt`` is the one under way; only the node that leads the partition has it. A completed invocation has no
     causes."""
@@ -161,7 +161,7 @@ def causes_of(
             return
 
 
-def _lock(row: Invocation, storage: Reading) -> Cause:
+def _lock(row: Invocation, storage: TableReader) -> Cause:
     group = t.object_group(row.target.service, row.target.key or "")
     lock = storage.get(t.LOCKS, b"", group)
     assert lock is not None, "who waits, waits for somebody"
@@ -181,7 +181,7 @@ def _limit(name: str, whom: str, since_ms: int, limit: Limits) -> Cause:
     text = f"the limit {name} has no room for {whom}"
     if state is not None:
         before = state.waiting - 1
-        text += f": {limit_words(state.limit)}, and {state.used:,} run; {before:,} others wait"
+        text += f": {format_limit(state.limit)}, and {state.used:,} run; {before:,} others wait"
     remedy = f"it starts when there is room; to let more run: `holdfast limits set {shlex.quote(name)} --at-once N`"
     return Cause(text, since_ms, remedy)
 
@@ -199,7 +199,7 @@ def _remedy(row: Invocation, resume: str) -> str:
 
 def _pause(row: Invocation, name: str) -> Cause:
     resume = f"holdfast invocations resume {name}"
-    if row.pause_asked:
+    if row.pause_requested:
         remedy = f"`{resume}` continues it; --on latest also moves it to the latest deployment"
         return Cause("an operator paused it", row.status_ms, remedy)
     remedy = f"repair the cause, then `{resume} --on latest`; without --on latest it stays on its present deployment"
@@ -233,9 +233,11 @@ def _beginning(row: Invocation, attempt: Attempt | None) -> Cause:
     return Cause(text, row.status_ms, "it begins when the endpoint answers: see that it runs and can be reached")
 
 
-def _handler(row: Invocation, storage: Reading, signals: protocol_pb2.Future | None, limit: Limits) -> Iterator[Cause]:
+def _handler(
+    row: Invocation, storage: TableReader, signals: protocol_pb2.Future | None, limit: Limits
+) -> Iterator[Cause]:
     """Its handler is at work, or waits there for results. ``signals`` are those for which it says that it waits."""
-    if row.pause_asked:
+    if row.pause_requested:
         yield Cause("an operator pauses it as soon as it has to wait", row.modified_ms, "`resume` takes that back")
     awaited = open_commands(row, storage)
     told = signals or protocol_pb2.Future()
@@ -266,7 +268,7 @@ def _failed_step(row: Invocation, name: str, step: FailedStep) -> Cause:
 # ---------------------------------------------------------------- what handlers wait for
 
 
-def _suspension(row: Invocation, storage: Reading, waiting: Waiting) -> Iterator[Cause]:
+def _suspension(row: Invocation, storage: TableReader, waiting: Waiting) -> Iterator[Cause]:
     found = open_commands(row, storage, waiting.completions)
     for number in waiting.completions:
         command = found.get(number)
@@ -288,7 +290,7 @@ def _signals(row: Invocation, since_ms: int, numbers: Iterable[int], names: Iter
         yield Cause(f"it waits for the signal {name!r}", since_ms, remedy)
 
 
-def _command(row: Invocation, storage: Reading, command: OpenCommand) -> Cause:
+def _command(row: Invocation, storage: TableReader, command: OpenCommand) -> Cause:
     since, shown = command.appended_ms, command.shown
     match command.code:
         case MessageType.SLEEP:

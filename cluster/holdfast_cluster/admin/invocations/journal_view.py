@@ -13,10 +13,10 @@ import msgspec
 from google.protobuf.message import DecodeError, Message
 
 from holdfast_cluster.admin.display import failure_words, listed, shortened, target_words, time_words, value_words
-from holdfast_partition_processor.machine.notification import completion_key
+from holdfast_partition_processor.machine.journal.notification import completion_key
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.invocation import Invocation
-from holdfast_partition_processor.model.tables import Reading
+from holdfast_partition_processor.model.tables import TableReader
 from holdfast_proto import admin_pb2
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import (
@@ -246,7 +246,9 @@ class OpenCommand(msgspec.Struct, frozen=True):
     appended_ms: int
 
 
-def open_commands(row: Invocation, storage: Reading, wanted: Collection[int] | None = None) -> dict[int, OpenCommand]:
+def open_commands(
+    row: Invocation, storage: TableReader, wanted: Collection[int] | None = None
+) -> dict[int, OpenCommand]:
     """By completion id, in the order of the journal. ``wanted``: only those."""
     sub = t.sortable_id(row.id)
     found: dict[int, OpenCommand] = {}

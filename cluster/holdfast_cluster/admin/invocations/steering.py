@@ -17,7 +17,7 @@ from holdfast_cluster.routing.admin_error import AdminError, InvalidRequest, Not
 from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError
 from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.leader.processor import PartitionProcessor
-from holdfast_partition_processor.machine.restart import WORKFLOW_REFUSED, lost_calls
+from holdfast_partition_processor.machine.invocation.restart import WORKFLOW_REFUSED, lost_calls
 from holdfast_partition_processor.model.action import Outcome, Reply
 from holdfast_partition_processor.model.command import (
     Cancel,

@@ -17,12 +17,12 @@ from holdfast_cluster.admin.invocations.journal_view import OpenCommand, open_co
 from holdfast_cluster.admin.invocations.journal_view import entry as entry_message
 from holdfast_cluster.routing.admin_error import InvalidRequest
 from holdfast_partition_processor.invoker.attempt import Attempt, Phase
-from holdfast_partition_processor.machine.notification import failure_message
-from holdfast_partition_processor.machine.records import events_of
+from holdfast_partition_processor.machine.invocation.queries import events_of
+from holdfast_partition_processor.machine.journal.notification import failure_message
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import HandlerType, InvokedBy
 from holdfast_partition_processor.model.invocation import Invocation, Status, Waiting
-from holdfast_partition_processor.model.tables import Reading
+from holdfast_partition_processor.model.tables import TableReader
 from holdfast_proto import admin_pb2
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
@@ -107,17 +107,17 @@ def invocation_message(
     )
 
 
-def waiting_briefly(row: Invocation, storage: Reading) -> list[str]:
+def waiting_briefly(row: Invocation, storage: TableReader) -> list[str]:
     """Reads at most one more row."""
     return _waiting(row, storage, lambda waiting: [f"completion {number}" for number in waiting.completions])
 
 
-def waiting_in_words(row: Invocation, storage: Reading) -> list[str]:
+def waiting_in_words(row: Invocation, storage: TableReader) -> list[str]:
     """Reads the end of the journal."""
     return _waiting(row, storage, lambda waiting: _completions_in_words(row, storage, waiting.completions))
 
 
-def _waiting(row: Invocation, storage: Reading, completions: Callable[[Waiting], list[str]]) -> list[str]:
+def _waiting(row: Invocation, storage: TableReader, completions: Callable[[Waiting], list[str]]) -> list[str]:
     match row.status:
         case Status.SCHEDULED:
             return [f"its start at {time_words(row.execute_at_ms)}"]
@@ -143,10 +143,10 @@ def _waiting(row: Invocation, storage: Reading, completions: Callable[[Waiting],
 def limit_waited_for(row: Invocation) -> str:
     """Its name, of an invocation that is LIMITED."""
     assert row.flow is not None, "somebody said that it comes under limits"
-    return row.flow.uses[row.room].name
+    return row.flow.uses[row.permits_held].name
 
 
-def _lock_words(row: Invocation, storage: Reading) -> str:
+def _lock_words(row: Invocation, storage: TableReader) -> str:
     """Who is in its way. An inboxed invocation is one of an exclusive handler, so its object has a lock."""
     assert row.target.type is HandlerType.EXCLUSIVE, row.target
     lock = storage.get(t.LOCKS, b"", t.object_group(row.target.service, row.target.key or ""))
@@ -154,7 +154,7 @@ def _lock_words(row: Invocation, storage: Reading) -> str:
     return f"its turn: {holder} holds {row.target.service}/{row.target.key}"
 
 
-def _completions_in_words(row: Invocation, storage: Reading, completions: tuple[int, ...]) -> list[str]:
+def _completions_in_words(row: Invocation, storage: TableReader, completions: tuple[int, ...]) -> list[str]:
     found = open_commands(row, storage, completions)
     return [_command_words(found[number]) if number in found else f"completion {number}" for number in completions]
 
@@ -181,7 +181,7 @@ OUTPUT_BYTES_MAX = 1024 * 1024
 
 
 def invocation_detail(
-    storage: Reading,
+    storage: TableReader,
     partition: int,
     row: Invocation,
     request: admin_pb2.GetInvocationRequest,
@@ -223,7 +223,7 @@ def _awaited(row: Invocation, told: pb.Future | None) -> Iterator[admin_pb2.Awai
         yield admin_pb2.Awaited(signal=name, since_ms=row.status_ms)
 
 
-def _stacktrace(storage: Reading, row: Invocation) -> str:
+def _stacktrace(storage: TableReader, row: Invocation) -> str:
     """Of the failure that is its result, or of the last attempt. It is no part of a result: callers are not told."""
     if row.status is not Status.COMPLETED:
         return "" if row.last_failure is None else dict(row.last_failure.failure.metadata).get("stacktrace", "")
@@ -233,7 +233,7 @@ def _stacktrace(storage: Reading, row: Invocation) -> str:
     return pb.IssuedAt.FromString(output.raw[HEADER_BYTES:]).stacktrace
 
 
-def log_lines(storage: Reading, invocation_id: bytes) -> Iterator[admin_pb2.LogLine]:
+def log_lines(storage: TableReader, invocation_id: bytes) -> Iterator[admin_pb2.LogLine]:
     """In the order in which they came."""
     for _, kept in storage.scan(t.LOGS, t.sortable_id(invocation_id)):
         try:
@@ -258,7 +258,7 @@ def _event(event: t.Event) -> admin_pb2.InvocationEvent:
 
 
 def _add_journal(
-    detail: admin_pb2.InvocationDetail, storage: Reading, row: Invocation, request: admin_pb2.GetInvocationRequest
+    detail: admin_pb2.InvocationDetail, storage: TableReader, row: Invocation, request: admin_pb2.GetInvocationRequest
 ) -> None:
     first, size = request.journal_from, request.page_size or ENTRIES_MAX
     entry_bytes_max = FRAME_BYTES_MAX if request.whole else ENTRY_BYTES_MAX

@@ -55,7 +55,7 @@ def later_waves(
     waves = {row.id: _wave_of(row, None if invoker is None else invoker.attempt(row.id)) for row in rows}
     later = {invocation_id: int(its) for invocation_id, its in waves.items() if its > wave}
     if method == "KillInvocation":
-        partition.freeze([row.id for row in rows if row.has_begun and row.status is not Status.COMPLETED])
+        partition.freeze([row.id for row in rows if row.has_started and row.status is not Status.COMPLETED])
     return later
 
 
@@ -66,7 +66,7 @@ def _wave_of(row: Invocation, attempt: Attempt | None) -> Wave:
         case Status.SCHEDULED | Status.INBOXED:
             return Wave.HOLDS_NOTHING
         case Status.LIMITED:
-            return Wave.WAITS_FOR_MORE_PERMITS if row.room else Wave.WAITS_FOR_FIRST_PERMIT
+            return Wave.WAITS_FOR_MORE_PERMITS if row.permits_held else Wave.WAITS_FOR_FIRST_PERMIT
         case Status.INVOKED if attempt is not None and attempt.phase is Phase.QUEUED:
             return Wave.WAITS_FOR_INVOKER
         case Status.INVOKED if attempt is not None and attempt.phase is Phase.WAITING:

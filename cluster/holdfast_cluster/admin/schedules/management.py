@@ -39,8 +39,8 @@ from holdfast_partition_processor.model.command import (
 )
 from holdfast_partition_processor.model.ids import partition_of_id, schedule_id
 from holdfast_partition_processor.model.schedule import WAITING_MAX, Schedule, recurrence_of
-from holdfast_partition_processor.model.tables import Reading
-from holdfast_partition_processor.tables.view import read_aside
+from holdfast_partition_processor.model.tables import TableReader
+from holdfast_partition_processor.tables.view import read_in_thread
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.identifiers import decode_invocation_id, encode_invocation_id
 from holdfast_proto.recurrence import BadRecurrence, Recurrence, misleading
@@ -96,7 +96,7 @@ class ScheduleAdmin:
         size = page_size(request.page_size)
         partition, start = _decode_token(request.page_token, self._count)
         view = await self._processors[partition].view()
-        found, next_sub = await read_aside(view, lambda: _page(view, start, size, request.service))
+        found, next_sub = await read_in_thread(view, lambda: _page(view, start, size, request.service))
         answer = pb.ListSchedulesResponse(schedules=found)
         if next_sub is not None:
             answer.next_page_token = _token(partition, next_sub)
@@ -212,7 +212,7 @@ def _due(row: Schedule, from_ms: int, until_ms: int, now_ms: int) -> tuple[int, 
     return due
 
 
-def _page(storage: Reading, start: bytes, size: int, service: str) -> tuple[list[pb.ScheduleState], bytes | None]:
+def _page(storage: TableReader, start: bytes, size: int, service: str) -> tuple[list[pb.ScheduleState], bytes | None]:
     """And where the next page begins."""
     found: list[pb.ScheduleState] = []
     for sub, row in storage.scan(t.SCHEDULES, b"", start):

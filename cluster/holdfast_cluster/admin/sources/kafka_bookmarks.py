@@ -11,7 +11,7 @@ from holdfast_cluster.routing.admin_error import InvalidRequest
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.command import KeepDocument
+from holdfast_partition_processor.model.command import PutDocument
 from holdfast_proto import admin_pb2 as pb
 
 DOCUMENT_BYTES_MAX = 2 * 1024 * 1024
@@ -41,5 +41,5 @@ class BookmarkStore:
             if len(content) > DOCUMENT_BYTES_MAX:
                 raise InvalidRequest(f"the bookmarks have {len(content):,} bytes, the limit is {DOCUMENT_BYTES_MAX:,}")
             if content != stored:
-                await ask(processor, lambda number: KeepDocument(name, content, number))
+                await ask(processor, lambda number: PutDocument(name, content, number))
             return result

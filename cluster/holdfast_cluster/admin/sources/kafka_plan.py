@@ -12,7 +12,7 @@ from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.command import KeepDocument
+from holdfast_partition_processor.model.command import PutDocument
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.text import Unreadable
 
@@ -83,7 +83,7 @@ class KafkaAdmin:
             raise InvalidRequest(f"this has {len(content):,} bytes, the limit is {ENTRY_BYTES_MAX:,}")
         if others >= ENTRIES_MAX:
             raise Refused(f"there are {others:,} of them already, which is the limit")
-        await ask(self._processors[CATALOG_PARTITION], lambda request: KeepDocument(name, content, request))
+        await ask(self._processors[CATALOG_PARTITION], lambda request: PutDocument(name, content, request))
 
     def _check_sink(self, subscription: Subscription) -> None:
         """Raises InvalidRequest."""

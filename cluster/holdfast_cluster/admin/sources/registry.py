@@ -20,7 +20,7 @@ from holdfast_cluster.sources.kafka.subscription import subscription_of
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.command import KeepDocument
+from holdfast_partition_processor.model.command import PutDocument
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.text import Unreadable, one_line
 
@@ -161,7 +161,7 @@ class SourceRegistry:
 
     async def _store(self, name: str, content: bytes | None) -> None:
         key = _PREFIX + sha256(name.encode()).hexdigest()
-        await ask(self._processors[CATALOG_PARTITION], lambda request: KeepDocument(key, content, request))
+        await ask(self._processors[CATALOG_PARTITION], lambda request: PutDocument(key, content, request))
 
 
 def _subscription_name(item: pb.KafkaSubscription) -> str:

@@ -36,7 +36,7 @@ from holdfast_cluster.routing.admin_error import AdminError
 from holdfast_log.types import LogError
 from holdfast_partition_processor.model.command import AttemptFailed, Deployment, Pause, Retry
 from holdfast_partition_processor.model.invocation import Invocation
-from holdfast_partition_processor.tables.store_errors import StoreError
+from holdfast_partition_processor.tables.errors import StoreError
 from holdfast_proto.identifiers import encode_invocation_id
 
 PAUSE_SECONDS_MIN = 0.5

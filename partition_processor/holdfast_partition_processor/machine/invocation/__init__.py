@@ -1,0 +1,1 @@
+"""The lifecycle of an invocation: starting, suspending, retrying, completing and purging it."""

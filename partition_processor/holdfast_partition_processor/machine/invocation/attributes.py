@@ -1,0 +1,69 @@
+"""Attributes: what people know an invocation by, such as ``customer`` being ``c-7``.
+
+They stand in the invocation's row, and each is a row of ATTRIBUTES besides, so that whoever has one finds the
+invocations without reading all others. Both are kept as long as the invocation is.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+
+from msgspec.structs import replace
+
+from holdfast_partition_processor.machine.context import ApplyContext
+from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
+from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.command import Attribute
+from holdfast_partition_processor.model.frame_body import InvalidFrame, check_length
+from holdfast_partition_processor.model.invocation import Invocation
+from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.text import attribute_text
+
+ATTRIBUTES_MAX = 32
+"""Of one invocation: its row is written anew at each step."""
+NAME_BYTES_MAX = 64
+TEXT_BYTES_MAX = 1_024
+
+
+def check(name: str, message: pb.SetAttributesCommandMessage) -> None:
+    """Raises InvalidFrame."""
+    for each in message.attributes:
+        if not each.name or "=" in each.name:
+            raise InvalidFrame(f"{name}: {each.name!r} can't be the name of an attribute")
+        check_length(
+            name, f"the attribute's name {each.name[:NAME_BYTES_MAX]!r}", len(each.name.encode()), NAME_BYTES_MAX
+        )
+        check_length(name, f"the attribute {each.name}", len(each.text.encode()), TEXT_BYTES_MAX)
+        if not math.isfinite(each.number):
+            raise InvalidFrame(f"{name}: the attribute {each.name} is not a finite number")
+
+
+def set_attributes(context: ApplyContext, update: InvocationUpdate, message: pb.SetAttributesCommandMessage) -> None:
+    """Raises InvalidFrame."""
+    after: dict[str, Attribute] = dict(update.row.attributes)
+    for each in message.attributes:
+        which = each.WhichOneof("value")
+        if which is None:
+            after.pop(each.name, None)
+        else:
+            after[each.name] = getattr(each, which)
+    if len(after) > ATTRIBUTES_MAX:
+        raise InvalidFrame(f"SetAttributes: the invocation would have {len(after)}, the limit is {ATTRIBUTES_MAX}")
+    forget(context, update.row)
+    update.row = replace(update.row, attributes=tuple(after.items()))
+    list_by_attributes(context, update.row)
+
+
+def list_by_attributes(context: ApplyContext, row: Invocation) -> None:
+    for group in _groups(row.attributes):
+        context.storage.put(t.ATTRIBUTES, group, t.sortable_id(row.id), b"")
+
+
+def forget(context: ApplyContext, row: Invocation) -> None:
+    for group in _groups(row.attributes):
+        context.storage.delete(t.ATTRIBUTES, group, t.sortable_id(row.id))
+
+
+def _groups(attributes: tuple[tuple[str, Attribute], ...]) -> Iterable[bytes]:
+    return (t.attribute_group(name, attribute_text(value)) for name, value in attributes)

@@ -1,0 +1,162 @@
+"""Calls: who begins an invocation, who meets one that exists already, and how its result comes back to a caller.
+
+An id says which one is meant: a workflow's run and a call with an idempotency key have ids made from their coordinates,
+so a second call finds the first by id and gets its result; a call that an ingress sends again after its leader vanished
+does too.
+"""
+
+from __future__ import annotations
+
+from holdfast_partition_processor.machine import schedules
+from holdfast_partition_processor.machine.context import ApplyContext, is_well_formed
+from holdfast_partition_processor.machine.invocation import lifecycle, retention
+from holdfast_partition_processor.machine.invocation.queries import result_of
+from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
+from holdfast_partition_processor.machine.objects import locks as locks
+from holdfast_partition_processor.model import command as c
+from holdfast_partition_processor.model.action import InvocationCompleted, Outcome
+from holdfast_partition_processor.model.invocation import Status
+from holdfast_partition_processor.model.schedule import RUN_ENDED
+from holdfast_proto.identifiers import INVOCATION_ID_BYTES
+
+NOT_FOUND = c.Failure(404, "invocation not found")
+SECOND_RUN = c.Failure(409, "the workflow method was already invoked")
+SENT_AGAIN = "sent again"
+"""Beside ACCEPTED: it was before already."""
+
+
+def apply_invoke(context: ApplyContext, command: c.Invoke) -> None:
+    if len(command.id) != INVOCATION_ID_BYTES:
+        context.reply(command.request, Outcome.INVALID, f"an invocation id has {INVOCATION_ID_BYTES} bytes")
+        return
+    update = load(context, command.id)
+    if update is not None and _is_sent_again(update, command):
+        _meet(context, update, command, Outcome.ACCEPTED, SENT_AGAIN)
+        return
+    if update is not None and _is_made_again(update, command):
+        update = _adopted(context, update, command.by_id)
+    elif update is not None and retention.is_expired(update.row, context.now_ms):
+        retention.purge(context, update)
+        update = None
+    if update is None and _waits_for_itself(context, command):
+        assert command.sink is not None
+        context.respond(command.sink, None, locks.own_key(command.target))
+    elif update is None:
+        lifecycle.begin(context, command)
+        context.reply(command.request, Outcome.ACCEPTED)
+    elif retention.is_workflow(update.row) and command.by is c.InvokedBy.SCHEDULE and context.format >= 3:
+        _repeat_scheduled_workflow(context, update, command)
+    elif retention.is_workflow(update.row):
+        _refuse_second_run(context, command)
+    else:
+        _meet(context, update, command, Outcome.PREVIOUSLY_ACCEPTED)
+
+
+def _is_sent_again(update: InvocationUpdate, command: c.Invoke) -> bool:
+    """The very same call, by an ingress that lost its leader before the answer. An id that was made for one call alone
+    says so by itself; other calls name themselves."""
+    row = update.row
+    if command.by is not c.InvokedBy.INGRESS or row.by is not c.InvokedBy.INGRESS or command.by_id != row.by_id:
+        return False
+    return bool(command.by_id) or (command.idempotency_key is None and not retention.is_workflow(row))
+
+
+def _is_made_again(update: InvocationUpdate, command: c.Invoke) -> bool:
+    """By a restarted invocation. Nobody else can meet a callee whose id was made for one call alone."""
+    return _is_for_one_call(update) and command.by is c.InvokedBy.SERVICE
+
+
+def _is_for_one_call(update: InvocationUpdate) -> bool:
+    return update.row.idempotency_key is None and not retention.is_workflow(update.row)
+
+
+def _adopted(context: ApplyContext, update: InvocationUpdate, caller: bytes) -> InvocationUpdate | None:
+    """The callee of the first run belongs to the new one, so that a kill reaches it. None when it ended with the first
+    run: then the new one calls it anew."""
+    if update.row.status is not Status.COMPLETED:
+        update.save(context, update.row.status, by_id=caller)
+    elif update.row.failure in (lifecycle.KILLED, lifecycle.CANCELLED):
+        retention.purge(context, update)
+        return None
+    return update
+
+
+def _waits_for_itself(context: ApplyContext, command: c.Invoke) -> bool:
+    """Does an exclusive handler want a result of its own key? It holds the key until it has the result. Over HTTP it
+    may wait for that until somebody cancels it, as SDKs of Restate expect."""
+    if command.sink is None or command.target.type is not c.HandlerType.EXCLUSIVE:
+        return False
+    if locks.holder(context, command.target) != command.sink.caller:
+        return False
+    caller = load(context, command.sink.caller)
+    return caller is None or not caller.row.protocol
+
+
+def _refuse_second_run(context: ApplyContext, command: c.Invoke) -> None:
+    context.reply(command.request, Outcome.CONFLICT)
+    if command.sink is not None:
+        context.respond(command.sink, None, SECOND_RUN)
+
+
+def _repeat_scheduled_workflow(context: ApplyContext, update: InvocationUpdate, command: c.Invoke) -> None:
+    """Handle a scheduled run whose workflow key is in use. A backfill may find the schedule's own earlier run."""
+    first = update.row
+    if (first.by, first.by_id) == (command.by, command.by_id):
+        _meet(context, update, command, Outcome.PREVIOUSLY_ACCEPTED)
+    elif command.sink is not None:
+        user = f"schedule {first.by_id.decode(errors='replace')!r}" if first.by is command.by else "a caller"
+        message = f"{user} already used the workflow key {first.target.key!r}; give this schedule a key of its own"
+        context.respond(command.sink, None, c.Failure(SECOND_RUN.code, message))
+
+
+def _meet(
+    context: ApplyContext, update: InvocationUpdate, command: c.Invoke, outcome: Outcome, detail: str = ""
+) -> None:
+    context.reply(command.request, outcome, detail)
+    if command.sink is not None:
+        _subscribe(context, update, command.sink)
+    elif update.row.status is Status.COMPLETED:
+        context.actions.append(_result(context, update))
+
+
+def apply_attach(context: ApplyContext, command: c.Attach) -> None:
+    update = load(context, command.id)
+    if update is None:
+        context.respond(command.sink, None, NOT_FOUND if command.wait or command.must_exist else None)
+    elif command.wait or update.row.status is Status.COMPLETED:
+        if command.adopts and _is_for_one_call(update) and update.row.status is not Status.COMPLETED:
+            update.save(context, update.row.status, by_id=command.sink.caller)
+        _subscribe(context, update, command.sink)
+    else:
+        context.respond(command.sink, None, None)
+
+
+def _subscribe(context: ApplyContext, update: InvocationUpdate, sink: c.ResponseSink) -> None:
+    """``sink`` gets the result too: now if it is there, else with the others."""
+    if update.row.status is Status.COMPLETED:
+        result = _result(context, update)
+        context.respond(sink, result.value, result.failure)
+    else:
+        update.save(context, update.row.status, sinks=(*update.row.sinks, sink))
+
+
+def _result(context: ApplyContext, update: InvocationUpdate) -> InvocationCompleted:
+    result = result_of(context.storage, update.row)
+    assert result is not None, "it is completed"
+    return result
+
+
+def apply_response(context: ApplyContext, command: c.InvocationResponse) -> None:
+    """A result for the journal of the invocation that asked for it. Dropped when that is done, or is another one
+    by now under the same id."""
+    sink = command.sink
+    if sink.notification == RUN_ENDED:
+        schedules.run_ended(context, command)
+        return
+    update = load(context, sink.caller)
+    if update is None or update.row.status is Status.COMPLETED or not is_well_formed(sink):
+        return
+    if sink.incarnation and sink.incarnation != update.row.incarnation:
+        return
+    update.complete(context, sink.notification, sink.completion_id, command.notification)
+    lifecycle.settle(context, update)

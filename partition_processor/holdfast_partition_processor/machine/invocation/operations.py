@@ -1,0 +1,130 @@
+"""What operators do to invocations and state.
+
+Pause and resume::
+
+    INVOKED      ── pause ──▶ INVOKED, asked to leave ── suspends, fails ──▶ PAUSED
+    BACKING_OFF, SUSPENDED ── pause ───────────────────────────────────────▶ PAUSED
+    PAUSED, BACKING_OFF, SUSPENDED ── resume ──▶ INVOKED, its failures are counted from zero again
+
+A handler that is under way is not cut off: what it did since its last wait would have to be done again. It may also
+complete meanwhile. A paused invocation keeps its virtual object, and what it waits for goes on arriving.
+"""
+
+from __future__ import annotations
+
+from typing import assert_never
+
+from holdfast_partition_processor.machine.context import ApplyContext
+from holdfast_partition_processor.machine.invocation import lifecycle, retention
+from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
+from holdfast_partition_processor.machine.objects import locks as locks
+from holdfast_partition_processor.model import command as c
+from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.action import Outcome, SuspendAttempt
+from holdfast_partition_processor.model.invocation import Status
+
+
+def apply_kill(context: ApplyContext, command: c.Kill) -> None:
+    update = load(context, command.id)
+    if update is None or (command.parent and command.parent != update.row.by_id):
+        context.reply(command.request, Outcome.NOT_FOUND)
+    elif update.row.status is Status.COMPLETED:
+        context.reply(command.request, Outcome.ALREADY_COMPLETED)
+    else:
+        lifecycle.kill(context, update)
+        context.reply(command.request, Outcome.DONE)
+
+
+def apply_purge(context: ApplyContext, command: c.Purge) -> None:
+    update = load(context, command.id)
+    if update is None:
+        context.reply(command.request, Outcome.NOT_FOUND)
+    elif update.row.status is not Status.COMPLETED:
+        context.reply(command.request, Outcome.NOT_COMPLETED)
+    else:
+        if not command.journal_only:
+            retention.purge(context, update)
+        elif not update.row.journal_purged:
+            retention.purge_journal(context, update)
+        context.reply(command.request, Outcome.DONE)
+
+
+def apply_edit_state(context: ApplyContext, command: c.EditState) -> None:
+    group = t.object_group(command.service, command.key)
+    locks.interrupt(context, group)
+    if command.replace:
+        context.storage.delete_group(t.STATE, group)
+    for name in command.clear:
+        context.storage.delete(t.STATE, group, name)
+    for name, value in command.set:
+        context.storage.put(t.STATE, group, name, value)
+    context.reply(command.request, Outcome.DONE)
+
+
+def apply_pause(context: ApplyContext, command: c.PauseInvocation) -> None:
+    update = load(context, command.id)
+    context.reply(command.request, Outcome.NOT_FOUND if update is None else _pause(context, update))
+
+
+def _pause(context: ApplyContext, update: InvocationUpdate) -> Outcome:
+    match update.row.status:
+        case Status.SCHEDULED | Status.INBOXED:
+            return Outcome.NOT_STARTED
+        case Status.LIMITED if not update.row.has_started:
+            return Outcome.NOT_STARTED
+        case Status.COMPLETED:
+            return Outcome.ALREADY_COMPLETED
+        case Status.PAUSED:
+            return Outcome.DONE
+        case Status.BACKING_OFF | Status.SUSPENDED | Status.LIMITED:
+            update.record(context, Status.PAUSED)
+            lifecycle.rest(context, update)
+            return Outcome.DONE
+        case Status.INVOKED:
+            update.record(context, Status.PAUSED)
+            update.save(context, Status.INVOKED, pause_requested=True)
+            context.actions.append(SuspendAttempt(update.id, update.row.attempt))
+            return Outcome.APPENDED
+        case _:
+            assert_never(update.row.status)
+
+
+def apply_resume(context: ApplyContext, command: c.ResumeInvocation) -> None:
+    update = load(context, command.id)
+    context.reply(
+        command.request, Outcome.NOT_FOUND if update is None else _resume(context, update, command.deployment)
+    )
+
+
+def _resume(context: ApplyContext, update: InvocationUpdate, deployment: str) -> Outcome:
+    match update.row.status:
+        case Status.SCHEDULED | Status.INBOXED:
+            return Outcome.NOT_STARTED
+        case Status.LIMITED:
+            if not update.row.has_started:
+                return Outcome.NOT_STARTED
+            if not deployment:
+                return Outcome.RUNNING
+            update.deployment = deployment
+            update.save(context, Status.LIMITED)
+            return Outcome.DONE
+        case Status.COMPLETED:
+            return Outcome.ALREADY_COMPLETED
+        case Status.INVOKED:
+            if deployment or not update.row.pause_requested:
+                return Outcome.RUNNING
+            update.record(context, Status.INVOKED)
+            update.save(context, Status.INVOKED, pause_requested=False)
+            context.actions.append(SuspendAttempt(update.id, update.row.attempt, wanted=False))
+            return Outcome.DONE
+        case Status.PAUSED | Status.BACKING_OFF | Status.SUSPENDED:
+            update.deployment = deployment or update.deployment
+            update.record(context, Status.INVOKED)
+            if context.format >= 3 and not update.row.has_reached_app:
+                # It has used up no attempts, and its counts are what shows that it may still expire.
+                lifecycle.retry_now(context, update)
+            else:
+                lifecycle.retry_now(context, update, retry_count=0, unreached=0, failed_in_steps=0, failed_steps=())
+            return Outcome.DONE
+        case _:
+            assert_never(update.row.status)

@@ -1,0 +1,102 @@
+"""What the tables remember of one invocation, for those who ask later: whom it called, what befell it, its result."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import lru_cache
+
+from holdfast_partition_processor.machine.journal.notification import completion_key
+from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.action import InvocationCompleted
+from holdfast_partition_processor.model.invocation import Invocation, Status
+from holdfast_partition_processor.model.stream import StreamPart, size_of
+from holdfast_partition_processor.model.tables import Event, TableReader
+from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.framing import HEADER, HEADER_BYTES, MessageType
+from holdfast_proto.identifiers import (
+    INVOCATION_ID_BYTES,
+    decode_invocation_id,
+    encode_invocation_id,
+    invocation_id_bytes,
+)
+
+
+def result_of(storage: TableReader, row: Invocation) -> InvocationCompleted | None:
+    """None while it is not completed."""
+    if row.status is not Status.COMPLETED:
+        return None
+    if row.failure is not None:
+        return InvocationCompleted(row.id, None, row.failure)
+    value = storage.get(t.OUTPUT, t.sortable_id(row.id), b"")
+    assert value is not None, "a completed invocation has a failure or a value"
+    return InvocationCompleted(row.id, value, None)
+
+
+def events_of(storage: TableReader, invocation_id: bytes) -> list[Event]:
+    """The oldest first."""
+    found = [event for _, event in storage.scan(t.EVENTS, t.sortable_id(invocation_id))]
+    return sorted(found, key=lambda event: event.number)
+
+
+def read_stream(
+    storage: TableReader, invocation_id: bytes, offset: int, bytes_max: int
+) -> tuple[list[StreamPart], int]:
+    """What it emitted, for one who has got everything before ``offset``; and the offset to go on with. When the parts
+    hold ``bytes_max`` or more, there may be more."""
+    found: list[StreamPart] = []
+    size = 0
+    for sub, row in storage.scan(t.STREAMS, t.sortable_id(invocation_id), offset.to_bytes(8, "big")):
+        end = int.from_bytes(sub, "big") + 1
+        if not row.values:
+            if row.void < offset:
+                found.append(StreamPart(offset=end - 1, index=row.index))
+        else:
+            first = end - len(row.values)
+            known = max(0, offset - first)
+            values, before = row.values[known:], found[-1] if found else None
+            if before is not None and before.values and before.offset + len(before.values) == first:
+                found[-1] = StreamPart(before.offset, before.index, before.values + values)
+            else:
+                found.append(StreamPart(first + known, row.index + known, values))
+            size += size_of(values)
+        offset = end
+        if size >= bytes_max:
+            break
+    return found, offset
+
+
+# Few ask whom an invocation called (a kill, a restart, an operator), and calls are many: so no table keeps it a second
+# time. The journal says it: behind each call stands the notification that told the handler the callee's id.
+
+
+def callee_notification(number: int, callee: bytes) -> bytes:
+    """Body of the notification that completes ``number`` with the callee's id."""
+    return _before_callee(number) + invocation_id_bytes(callee)
+
+
+@lru_cache(maxsize=1_024)
+def _before_callee(number: int) -> bytes:
+    text = encode_invocation_id(bytes(INVOCATION_ID_BYTES))
+    return pb.Notification(completion_id=number, invocation_id=text).SerializeToString().removesuffix(text.encode())
+
+
+def callee_of(storage: TableReader, caller: bytes, number: int) -> bytes | None:
+    """The callee of the call whose ``invocation_id_notification_idx`` is ``number``; None: there is no such call."""
+    group = t.sortable_id(caller)
+    index = storage.get(t.COMPLETED_COMMANDS, group, completion_key(number))
+    frame = None if index is None else storage.get(t.JOURNAL, group, index.to_bytes(4, "big"))
+    return None if frame is None else _callee_in(frame.raw)
+
+
+def callees(storage: TableReader, caller: bytes) -> Iterator[bytes]:
+    """All of them, in the order of the calls."""
+    for _, frame in storage.scan(t.JOURNAL, t.sortable_id(caller)):
+        callee = _callee_in(frame.raw)
+        if callee is not None:
+            yield callee
+
+
+def _callee_in(frame: bytes) -> bytes | None:
+    if HEADER.unpack_from(frame)[0] != MessageType.CALL_INVOCATION_ID_COMPLETION:
+        return None
+    return decode_invocation_id(pb.Notification.FromString(frame[HEADER_BYTES:]).invocation_id)

@@ -1,0 +1,204 @@
+"""Restart as new: a completed invocation runs again under another id, from its start or from a place in its journal.
+
+::
+
+    journal   | Input | Run 1 | Run 1 done | Call 2 | Sleep 3 | Sleep 3 done | Call 2 done | ... | Output |
+                                             ^ keep_through
+    the new   | Input | Run 1 | Run 1 done | Call 2 | Call 2 done |      and goes on from there
+
+What is kept is everything up to that entry, in its order, and the later results of the commands among it: the handler
+asked for them already. A command of the kept ones that never got its result waits for it anew. Was the first run killed
+or cancelled, a call is made again, under the id that the journal has for it, unless its callee still runs or came to a
+result. After any other end the callees went on: of one that is forgotten nobody knows that it did nothing. Signals that
+came later are not kept, and state is what it is now: what the first run wrote stays written.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+
+from google.protobuf.message import Message
+from msgspec.structs import replace
+
+from holdfast_partition_processor.machine.context import ApplyContext
+from holdfast_partition_processor.machine.invocation import lifecycle
+from holdfast_partition_processor.machine.invocation.attributes import list_by_attributes
+from holdfast_partition_processor.machine.invocation.queries import callee_of
+from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
+from holdfast_partition_processor.machine.journal import large_reads as large_reads
+from holdfast_partition_processor.machine.journal.commands import attach, call, sleep
+from holdfast_partition_processor.machine.journal.notification import completion_key, key_of, signal_key
+from holdfast_partition_processor.machine.journal.validation import RULES
+from holdfast_partition_processor.model import command as c
+from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.action import Outcome, StallChanged
+from holdfast_partition_processor.model.ids import PARTITION_KEY_BYTES
+from holdfast_partition_processor.model.invocation import Invocation, Status
+from holdfast_partition_processor.model.tables import Frame, Storage
+from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.framing import HEADER, HEADER_BYTES, SIGNAL_CANCEL, MessageType, is_notification
+from holdfast_proto.identifiers import seed_of
+
+KEPT_MAX = 10_000
+"""Entries that a new invocation begins with: they are copied in one go, and all others of the partition wait."""
+WORKFLOW_REFUSED = (
+    "handlers of workflows can't be restarted, as a workflow runs once per key; purge its run, which forgets its state "
+    "and promises too, then start it again"
+)
+_INDEX_0, _INDEX_1 = bytes(4), (1).to_bytes(4, "big")
+_WORKFLOW = frozenset({c.HandlerType.WORKFLOW_RUN, c.HandlerType.WORKFLOW_SHARED})
+
+
+def lost_calls(storage: Storage, row: Invocation, keep_through: int) -> Iterator[pb.CallCommandMessage]:
+    """Calls that a restart would keep, and that were ended with the first run, as far as that is known. Whoever orders
+    it has to say what they mean now."""
+    sub = t.sortable_id(row.id)
+    cancelled = storage.get(t.COMPLETED_COMMANDS, sub, signal_key(SIGNAL_CANCEL)) is not None
+    if not cancelled and row.failure != lifecycle.KILLED:
+        return
+    for _, frame in storage.scan(t.JOURNAL, sub, _INDEX_1, min(keep_through, KEPT_MAX)):
+        if HEADER.unpack_from(frame.raw)[0] == MessageType.CALL:
+            call = pb.CallCommandMessage.FromString(frame.raw[HEADER_BYTES:])
+            if storage.get(t.COMPLETED_COMMANDS, sub, completion_key(call.result_completion_id)) is None:
+                yield call
+
+
+def apply_restart(context: ApplyContext, command: c.RestartInvocation) -> None:
+    old = load(context, command.id)
+    if old is None:
+        context.reply(command.request, Outcome.NOT_FOUND)
+        return
+    refused = _refusal(context, old, command)
+    if refused is not None:
+        context.reply(command.request, *refused)
+        return
+    new = _copy(context, old, command)
+    context.actions.append(StallChanged(new.row))  # that it is new
+    lifecycle.admit(context, new)
+    context.reply(command.request, Outcome.DONE)
+
+
+def _refusal(context: ApplyContext, old: InvocationUpdate, command: c.RestartInvocation) -> tuple[Outcome, str] | None:
+    row = old.row
+    if row.status is not Status.COMPLETED:
+        return (Outcome.NOT_COMPLETED if row.has_started else Outcome.NOT_STARTED), ""
+    if row.target.type in _WORKFLOW:
+        return Outcome.INVALID, WORKFLOW_REFUSED
+    if row.journal_purged:
+        return Outcome.GONE, ""
+    last = (row.output_index or row.journal_length) - 1
+    if not 0 <= command.keep_through <= last:
+        return Outcome.INVALID, f"keep_through is {command.keep_through}, the last entry before the result is {last}"
+    if command.keep_through > KEPT_MAX:
+        return Outcome.INVALID, f"keep_through is {command.keep_through}, the limit is {KEPT_MAX}"
+    dropped = large_reads.first(context, old) if command.keep_through else None
+    if dropped is not None and dropped <= command.keep_through:
+        what = f"entry {dropped} read a large value of state, which is not kept after an invocation's end"
+        return Outcome.INVALID, f"keep_through is {command.keep_through}, but {what}: keep less than that"
+    same_key = command.new_id[:PARTITION_KEY_BYTES] == row.id[:PARTITION_KEY_BYTES]
+    if not same_key or len(command.new_id) != len(row.id) or load(context, command.new_id) is not None:
+        return Outcome.INVALID, "new_id is taken, or not one of the same partition key"
+    return None
+
+
+def _copy(context: ApplyContext, old: InvocationUpdate, command: c.RestartInvocation) -> InvocationUpdate:
+    """The new invocation with its journal, not begun yet."""
+    row = old.row
+    new = InvocationUpdate(
+        Invocation(
+            id=command.new_id,
+            target=row.target,
+            status=Status.SCHEDULED,
+            created_ms=context.now_ms,
+            modified_ms=context.now_ms,
+            by=c.InvokedBy.RESTART,
+            by_id=row.id,
+            sinks=(),
+            idempotency_key=None,
+            execute_at_ms=0,
+            completion_retention_ms=0,
+            journal_retention_ms=row.journal_retention_ms,
+            journal_length=1,
+            commands=1,
+            last_progress_ms=context.now_ms,
+            deployment=command.deployment,
+            incarnation=context.index,
+            completed_max=0,
+            random_seed=row.random_seed or seed_of(row.id) if command.keep_through else 0,
+            protocol=row.protocol if command.keep_through else 0,
+            attributes=row.attributes,
+            awakeables=row.awakeables if command.keep_through else 0,
+            flow=None if row.flow is None else replace(row.flow, expires_ms=0),
+        ),
+        t.sortable_id(command.new_id),
+    )
+    list_by_attributes(context, new.row)
+    begun = context.storage.get(t.JOURNAL, old.sub, _INDEX_0)
+    assert begun is not None, "a journal that is not purged has its input"
+    context.storage.put(t.JOURNAL, new.sub, _INDEX_0, Frame(begun.raw, context.now_ms))
+    new.bytes = len(begun.raw)
+    if command.keep_through:
+        _copy_entries(context, old, new, command.keep_through, dict(command.calls))
+    return new
+
+
+def _copy_entries(
+    context: ApplyContext,
+    old: InvocationUpdate,
+    new: InvocationUpdate,
+    keep_through: int,
+    calls: Mapping[int, c.ResolvedCall],
+) -> None:
+    open_commands: dict[int, Message] = {}  # by the number of the completion that each waits for
+    for _, frame in context.storage.scan(t.JOURNAL, old.sub, _INDEX_1, keep_through):
+        code, body = HEADER.unpack_from(frame.raw)[0], frame.raw[HEADER_BYTES:]
+        if is_notification(code):
+            notification = pb.Notification.FromString(body)
+            new.notify(context, key_of(notification), code, body)
+            open_commands.pop(notification.completion_id, None)
+            continue
+        new.append_command(context, code, body)
+        command = RULES[code].message.FromString(body)
+        open_commands.update((getattr(command, name), command) for name in RULES[code].completions)
+    for number in _copy_later_results(context, old, new, open_commands):
+        del open_commands[number]
+    for command in open_commands.values():
+        _wait_anew(context, old, new, command, calls)
+
+
+def _copy_later_results(
+    context: ApplyContext, old: InvocationUpdate, new: InvocationUpdate, open_commands: Iterable[int]
+) -> list[int]:
+    """Those that stand behind what is kept, in their order. Returns the numbers of the completions that there are."""
+    places = [(context.storage.get(t.COMPLETED_COMMANDS, old.sub, completion_key(n)), n) for n in open_commands]
+    found = sorted((index, number) for index, number in places if index is not None)
+    for index, number in found:
+        frame = context.storage.get(t.JOURNAL, old.sub, index.to_bytes(4, "big"))
+        assert frame is not None, "a journal has no gaps"
+        new.notify(context, completion_key(number), HEADER.unpack_from(frame.raw)[0], frame.raw[HEADER_BYTES:])
+    return [number for _, number in found]
+
+
+def _wait_anew(
+    context: ApplyContext,
+    old: InvocationUpdate,
+    new: InvocationUpdate,
+    command: Message,
+    calls: Mapping[int, c.ResolvedCall],
+) -> None:
+    """``command`` has no result yet. A step is run again by the handler; all others were answered at once."""
+    match command:
+        case pb.SleepCommandMessage():
+            sleep(context, new, command)
+        case pb.CallCommandMessage():
+            called = callee_of(context.storage, old.id, command.invocation_id_notification_idx)
+            assert called is not None, "each call in a journal has its callee"
+            number = command.result_completion_id
+            resolved = calls.get(number)
+            if resolved is None or resolved.target.type is c.HandlerType.WORKFLOW_RUN:  # which runs once per key
+                sink = c.ResponseSink(new.id, number, MessageType.CALL_COMPLETION, new.row.incarnation)
+                context.send(c.Attach(called, sink, wait=True, adopts=True))
+            else:
+                call(context, new, called, command, resolved)
+        case pb.AttachInvocationCommandMessage():
+            attach(context, new, command)

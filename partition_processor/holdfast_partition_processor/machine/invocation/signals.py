@@ -1,0 +1,104 @@
+"""Signals: what others tell an invocation that runs. By number (1 cancels, from 17 on awakeables) or by name.
+
+One that has not started gets those by name when it starts. It has made no awakeables yet, so whoever completes one
+means an earlier invocation with the same id; and a cancellation ends it at once.
+"""
+
+from __future__ import annotations
+
+from google.protobuf.message import DecodeError
+
+from holdfast_partition_processor.machine.context import ApplyContext
+from holdfast_partition_processor.machine.invocation import lifecycle
+from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
+from holdfast_partition_processor.machine.journal.notification import named_signal_key, sent_key, signal_key
+from holdfast_partition_processor.machine.objects import locks as locks
+from holdfast_partition_processor.model import command as c
+from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.action import Outcome, SuspendAttempt
+from holdfast_partition_processor.model.invocation import Status
+from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.framing import SIGNAL_CANCEL, SIGNAL_FIRST_AWAKEABLE, MessageType
+
+_CANCEL = pb.Notification(signal_id=SIGNAL_CANCEL, void=pb.Void()).SerializeToString()
+
+
+def apply_notify(context: ApplyContext, command: c.NotifySignal) -> None:
+    try:
+        notification = pb.Notification.FromString(command.notification)
+    except DecodeError as error:
+        context.reply(command.request, Outcome.INVALID, f"the signal can't be decoded: {error}")
+        return
+    match notification.WhichOneof("id"):
+        case "signal_id" if notification.signal_id == SIGNAL_CANCEL:
+            apply_cancel(context, c.Cancel(command.id, command.request))
+        case "signal_id":
+            index = notification.signal_id
+            _notify(context, command, signal_key(index), only_once=index >= SIGNAL_FIRST_AWAKEABLE)
+        case "signal_name":
+            _notify_by_name(context, command, notification.signal_name)
+        case _:
+            context.reply(command.request, Outcome.INVALID, "the signal has neither number nor name")
+
+
+def _notify(context: ApplyContext, command: c.NotifySignal, key: bytes, only_once: bool) -> None:
+    update = _recipient(context, command)
+    if update is None:
+        return
+    if not update.row.has_started:
+        context.reply(command.request, Outcome.NOT_FOUND, "the invocation has not started")
+        return
+    context.reply(command.request, Outcome.APPENDED)
+    if only_once and context.storage.get(t.COMPLETED_COMMANDS, update.sub, key) is not None:
+        return  # whoever completes an awakeable may do so twice, for want of an answer; the first counts
+    update.notify(context, key, MessageType.SIGNAL, command.notification)
+    lifecycle.settle(context, update)
+
+
+def _notify_by_name(context: ApplyContext, command: c.NotifySignal, name: str) -> None:
+    """Each counts, unless it is the same one again, for want of an answer: that is answered as before, also when the
+    invocation has ended since."""
+    sub, sent = t.sortable_id(command.id), sent_key(command.sent_id)
+    if command.sent_id and context.storage.get(t.COMPLETED_COMMANDS, sub, sent) is not None:
+        context.reply(command.request, Outcome.APPENDED)
+        return
+    update = _recipient(context, command)
+    if update is None:
+        return
+    context.reply(command.request, Outcome.APPENDED)
+    if update.row.status is Status.INBOXED:
+        locks.interrupt(context, update.object)
+    if command.sent_id:
+        context.storage.put(t.COMPLETED_COMMANDS, sub, sent, update.length)
+    update.notify(context, named_signal_key(name), MessageType.SIGNAL, command.notification)
+    lifecycle.settle(context, update)
+
+
+def apply_cancel(context: ApplyContext, command: c.Cancel) -> None:
+    update = _recipient(context, command)
+    if update is None:
+        return
+    if not update.row.has_started:
+        lifecycle.tell_trace(context, update, lifecycle.CANCELLED)
+        lifecycle.finish(context, update, None, lifecycle.CANCELLED)
+        context.reply(command.request, Outcome.DONE)
+        return
+    context.reply(command.request, Outcome.APPENDED)
+    if update.row.status is Status.INVOKED and update.row.pause_requested:
+        context.actions.append(SuspendAttempt(update.id, update.row.attempt, wanted=False))
+    update.notify(context, signal_key(SIGNAL_CANCEL), MessageType.SIGNAL, _CANCEL)
+    if update.row.status in (Status.BACKING_OFF, Status.PAUSED):
+        lifecycle.retry_now(context, update)
+    else:
+        lifecycle.settle(context, update, pause_requested=False)  # what is to end must go on for that
+
+
+def _recipient(context: ApplyContext, command: c.NotifySignal | c.Cancel) -> InvocationUpdate | None:
+    """None when it is gone or done, which is then replied."""
+    update = load(context, command.id)
+    if update is None:
+        context.reply(command.request, Outcome.NOT_FOUND)
+    elif update.row.status is Status.COMPLETED:
+        context.reply(command.request, Outcome.ALREADY_COMPLETED)
+        return None
+    return update

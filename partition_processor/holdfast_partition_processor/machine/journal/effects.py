@@ -1,0 +1,191 @@
+"""What an attempt sent, and how it ended.
+
+Only the current attempt of the current incarnation counts: whatever an aborted attempt or an earlier leader's endpoint
+still sends finds another number in the row.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from msgspec.structs import replace
+
+from holdfast_partition_processor.machine.context import ApplyContext
+from holdfast_partition_processor.machine.invocation import attributes, checkpoint, lifecycle, step_failures
+from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
+from holdfast_partition_processor.machine.journal import log_lines as log_lines
+from holdfast_partition_processor.machine.journal import streams
+from holdfast_partition_processor.machine.journal.commands import apply_command, apply_proposal
+from holdfast_partition_processor.machine.journal.notification import failure_of
+from holdfast_partition_processor.machine.journal.validation import validate
+from holdfast_partition_processor.machine.limits import step_permits as step_permits
+from holdfast_partition_processor.machine.objects import locks as locks
+from holdfast_partition_processor.model import command as c
+from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.action import AbortAttempt, EffectsStored
+from holdfast_partition_processor.model.frame_body import InvalidFrame
+from holdfast_partition_processor.model.invocation import LastFailure, Status, Waiting
+from holdfast_proto import endpoint_pb2 as ep
+from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.framing import HEADER_BYTES, MessageType
+
+PROTOCOL_VIOLATION = 571
+_LOG = int(MessageType.LOG)
+_INVOKED = Status.INVOKED
+REFUSED_RETRY_MS = 1_000
+REFUSED_RETRY_MS_MAX = 60_000
+"""Apply can't ask the service's retry policy. It is asked for all that the leader finds wrong, which is nearly all."""
+
+_AFTER = {c.Retry: Status.BACKING_OFF, c.Pause: Status.PAUSED, c.GiveUp: Status.COMPLETED}
+
+
+def apply_effects(context: ApplyContext, command: c.Effects) -> None:
+    update = _current(context, command)
+    if update is None and command.interruptions is not None:
+        return  # The attempt that replaces a speculative one has the same number, and must not get its credit.
+    size = 0
+    for frame in command.frames:
+        size += HEADER_BYTES + len(frame.body)
+    context.actions.append(EffectsStored(command.id, command.attempt, size))
+    if update is None:
+        return
+    try:
+        for frame in command.frames:
+            if type(frame) is c.ParsedFrame:
+                message = frame.message
+            else:
+                message = None if frame.type == _LOG else validate(frame.type, frame.body, update.row.target.type)
+            if _FRAMES.get(frame.type, apply_command)(context, update, frame, message):
+                return
+    except InvalidFrame as error:
+        _refuse(context, update, str(error))
+        return
+    update.save(context, _INVOKED)
+
+
+def _current(context: ApplyContext, command: c.Effects | c.AttemptFailed) -> InvocationUpdate | None:
+    update = load(context, command.id)
+    if update is None:
+        return None
+    row = update.row
+    count = command.interruptions
+    if count is not None and not locks.accepts_speculation(context, update.object, update.id, count):
+        return None
+    if row.status is not _INVOKED or row.attempt != command.attempt:
+        return None
+    if command.incarnation and command.incarnation != row.incarnation:
+        return None
+    if command.deployment and (not row.deployment or row.commands == 1):  # what did nothing yet may move
+        update.deployment = command.deployment
+        if command.protocol != row.protocol:
+            update.row = replace(row, protocol=command.protocol)
+    return update
+
+
+def _end_frame(context: ApplyContext, update: InvocationUpdate, frame: c.StoredFrame, message: pb.EndMessage) -> bool:
+    if update.row.protocol and any(isinstance(sent, c.Cancel) for sent in context.queue):
+        # An invocation that it cancelled may be the next for its object, and must not start: cancel that one first.
+        update.save(context, _INVOKED)
+        context.queue.append(c.Effects(update.id, update.row.attempt, (frame,), incarnation=update.row.incarnation))
+    else:
+        _end(context, update)
+    return True
+
+
+def _suspension(context: ApplyContext, update: InvocationUpdate, frame: c.StoredFrame, message: Waiting) -> bool:
+    lifecycle.suspend(context, update, message)
+    return True
+
+
+def _checkpoint(context: ApplyContext, update: InvocationUpdate, frame: c.StoredFrame, message: ep.Checkpoint) -> bool:
+    checkpoint.begin_anew(context, update, message)
+    return True
+
+
+def _proposal(
+    context: ApplyContext, update: InvocationUpdate, frame: c.StoredFrame, message: pb.ProposeRunCompletionMessage
+) -> None:
+    apply_proposal(context, update, message)
+    if update.steps:
+        step_permits.leave(context, update, message.result_completion_id)
+    if update.row.failed_steps:
+        step_failures.forget(context, update, message.result_completion_id)
+
+
+def _step_limit(context: ApplyContext, update: InvocationUpdate, frame: c.StoredFrame, message: ep.StepLimit) -> None:
+    step_permits.ask(context, update, message, None if frame.resolved is None else frame.resolved.flow)
+
+
+def _attributes(
+    context: ApplyContext, update: InvocationUpdate, frame: c.StoredFrame, message: pb.SetAttributesCommandMessage
+) -> None:
+    attributes.set_attributes(context, update, message)
+    update.append_command(context, frame.type, frame.body)
+
+
+_FRAMES: dict[int, Callable[[ApplyContext, InvocationUpdate, c.StoredFrame, Any], bool | None]] = {
+    MessageType.END: _end_frame,
+    MessageType.SUSPENSION: _suspension,
+    MessageType.CHECKPOINT: _checkpoint,
+    MessageType.PROPOSE_RUN_COMPLETION: _proposal,
+    MessageType.STEP_LIMIT: _step_limit,
+    MessageType.SET_ATTRIBUTES: _attributes,
+    MessageType.STEP_REPORT: lambda context, update, frame, message: step_failures.apply_report(
+        context, update, message
+    ),
+    MessageType.ITEMS: lambda context, update, frame, message: streams.emit(context, update, message),
+    MessageType.LOG: lambda context, update, frame, message: log_lines.keep(context, update, frame.body),
+}
+"""How frames other than plain commands are applied. A function returns True if its frame ends the attempt. If it raises
+InvalidFrame, it has stored nothing of the frame."""
+
+
+def _end(context: ApplyContext, update: InvocationUpdate) -> None:
+    """The result is the last Output, which came with this End or in an earlier record."""
+    message = update.output
+    if message is None:
+        if update.output_index == 0:
+            raise InvalidFrame("End: there was no Output before it")
+        stored = context.storage.get(t.JOURNAL, update.sub, update.output_index.to_bytes(4, "big"))
+        assert stored is not None, "a journal has no gaps"
+        message = pb.OutputCommandMessage.FromString(stored.raw[HEADER_BYTES:])
+    if message.WhichOneof("result") == "failure":
+        lifecycle.finish(context, update, None, failure_of(message.failure), by_end=True)
+    else:
+        lifecycle.finish(context, update, message.value.content, None, by_end=True)
+
+
+def _refuse(context: ApplyContext, update: InvocationUpdate, problem: str) -> None:
+    """A frame that can't be applied came through all the same. What came before it counts; the attempt fails."""
+    failure = c.Failure(PROTOCOL_VIOLATION, f"the endpoint sent a frame that can't be applied: {problem}")
+    delay_ms = min(REFUSED_RETRY_MS << min(update.retry_count, 16), REFUSED_RETRY_MS_MAX)
+    context.actions.append(AbortAttempt(update.id))
+    if update.row.target.type is c.HandlerType.EXCLUSIVE:
+        locks.interrupt(context, update.object)
+    update.record(context, Status.BACKING_OFF, failure)
+    lifecycle.back_off(context, update, LastFailure(failure, context.now_ms), context.now_ms + delay_ms)
+
+
+def apply_attempt_failed(context: ApplyContext, command: c.AttemptFailed) -> None:
+    update = _current(context, command)
+    if update is None:
+        return
+    last = LastFailure(
+        command.failure, context.now_ms, command.related_index, command.related_name, command.related_type
+    )
+    then = _AFTER[type(command.then)]
+    if update.row.pause_requested and then is Status.BACKING_OFF:
+        then = Status.PAUSED
+    update.record(context, then, command.failure)
+    match command.then:
+        case c.Retry(at_ms=at_ms):
+            reached, limited, detached = command.reached, command.limited, command.detached
+            if reached and update.row.failed_steps:
+                step_failures.count_crash(update, command.waiting_steps)
+            lifecycle.back_off(context, update, last, at_ms, reached=reached, limited=limited, detached=detached)
+        case c.Pause():
+            lifecycle.pause(context, update, last)
+        case c.GiveUp():
+            update.row = replace(update.row, last_failure=last)
+            lifecycle.finish(context, update, None, command.failure)

@@ -1,0 +1,224 @@
+"""The frames that an endpoint may send, and what is wrong with one that can't be applied.
+
+=============  ==================================================================
+state reads    handlers of virtual objects and workflows
+state writes   exclusive handlers of virtual objects, and a workflow's run
+promises       all handlers of workflows
+the rest       every handler
+=============  ==================================================================
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple, TypeAlias
+
+from google.protobuf.message import DecodeError, Message
+
+from holdfast_partition_processor.machine.invocation import attributes, suspension
+from holdfast_partition_processor.model import scope
+from holdfast_partition_processor.model.command import HandlerType
+from holdfast_partition_processor.model.frame_body import (
+    PROMISE_NAME_BYTES_MAX,
+    SIGNAL_NAME_BYTES_MAX,
+    STATE_KEY_BYTES_MAX,
+    InvalidFrame,
+    check_length,
+    decode,
+)
+from holdfast_partition_processor.model.ids import idempotent_id, workflow_id
+from holdfast_partition_processor.model.invocation import Waiting
+from holdfast_partition_processor.model.stream import ITEM_BYTES_MAX
+from holdfast_proto import endpoint_pb2 as ep
+from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.framing import SIGNAL_FIRST_AWAKEABLE
+from holdfast_proto.framing import MessageType as M
+from holdfast_proto.identifiers import MalformedIdentifier, decode_awakeable_id, decode_invocation_id
+
+CallMessage: TypeAlias = pb.CallCommandMessage | pb.OneWayCallCommandMessage
+AttachMessage: TypeAlias = pb.AttachInvocationCommandMessage | pb.GetInvocationOutputCommandMessage
+
+
+def validate(code: int, body: bytes, handler: HandlerType) -> Message | Waiting:
+    """What a frame says that may stand in Effects: a command, a proposal, a suspension or the end. Raises
+    InvalidFrame, whose words name the command and what is wrong with it. The leader asks before it proposes, and
+    `apply` again: a leader of another release may have let more through."""
+    rule = RULES.get(code)
+    if rule is None:
+        if code == M.SUSPENSION:
+            return suspension.parse(body)
+        raise InvalidFrame(f"message type 0x{code:04x} is not one that an endpoint may send")
+    if handler not in rule.handlers:
+        raise InvalidFrame(f"{M(code).name}: {rule.refusal}")
+    try:
+        message = rule.message.FromString(body)
+    except DecodeError as error:
+        raise InvalidFrame(f"{rule.name}: the body of {len(body)} bytes can't be decoded: {error}") from error
+    if rule.check is not None:
+        rule.check(rule.name, message)
+    return message
+
+
+# ------------------------------------------------------------ what must hold of a message; all raise InvalidFrame
+
+
+def _has_result(name: str, message: Any) -> None:
+    if message.WhichOneof("result") is None:
+        raise InvalidFrame(f"{name}: neither value nor failure is set")
+
+
+def _names_state(name: str, message: Any) -> None:
+    if len(message.key) > STATE_KEY_BYTES_MAX:
+        check_length(name, "the state key", len(message.key), STATE_KEY_BYTES_MAX)
+
+
+def _names_promise(name: str, message: Any) -> None:
+    check_length(name, "the promise's name", len(message.key.encode()), PROMISE_NAME_BYTES_MAX)
+
+
+def _completes_promise(name: str, message: pb.CompletePromiseCommandMessage) -> None:
+    _names_promise(name, message)
+    if message.WhichOneof("completion") is None:
+        raise InvalidFrame(f"{name}: neither value nor failure is set")
+
+
+def _names_callee(name: str, message: CallMessage) -> None:
+    """Whether the target exists is for the catalog to say."""
+    if not message.service_name or not message.handler_name:
+        raise InvalidFrame(f"{name}: service and handler must be named")
+    if message.HasField("idempotency_key") and not message.idempotency_key:
+        raise InvalidFrame(f"{name}: the idempotency key is empty")
+    if message.scope or message.limit_key:
+        _check_scope(name, message.scope, message.limit_key)
+
+
+def _names_step(name: str, message: ep.StepLimit) -> None:
+    if not message.step:
+        raise InvalidFrame(f"{name}: no step is named")
+
+
+def _reports_step(name: str, message: ep.StepReport) -> None:
+    if message.step and not message.failures:
+        raise InvalidFrame(f"{name}: step {message.step} has no failures")
+    decode(pb.ErrorMessage, name, message.error)
+
+
+def _emits(name: str, message: ep.Items) -> None:
+    longest = max(map(len, message.values), default=0)
+    if longest > ITEM_BYTES_MAX:
+        raise InvalidFrame(f"{name}: one has {longest} bytes, the limit is {ITEM_BYTES_MAX}")
+
+
+def _sends_signal(name: str, message: pb.SendSignalCommandMessage) -> None:
+    if message.WhichOneof("signal_id") is None:
+        raise InvalidFrame(f"{name}: neither number nor name of the signal is set")
+    if message.WhichOneof("signal_id") == "name":
+        check_length(name, "the signal's name", len(message.name.encode()), SIGNAL_NAME_BYTES_MAX)
+    invocation_id(name, message.target_invocation_id)
+
+
+def _completes_awakeable(name: str, message: pb.CompleteAwakeableCommandMessage) -> None:
+    _has_result(name, message)
+    awakeable(name, message.awakeable_id)
+
+
+def invocation_id(name: str, text: str) -> bytes:
+    try:
+        return decode_invocation_id(text)
+    except MalformedIdentifier as error:
+        raise InvalidFrame(f"{name}: {error}") from error
+
+
+def awakeable(name: str, text: str) -> tuple[bytes, int]:
+    """The invocation that made it, and the number of its signal."""
+    try:
+        target, signal = decode_awakeable_id(text)
+    except MalformedIdentifier as error:
+        raise InvalidFrame(f"{name}: {error}") from error
+    if signal < SIGNAL_FIRST_AWAKEABLE:
+        raise InvalidFrame(f"{name}: signal {signal} is reserved, awakeables count from {SIGNAL_FIRST_AWAKEABLE}")
+    return target, signal
+
+
+def attached_id(name: str, message: AttachMessage) -> bytes:
+    """The invocation that is meant: by id, by workflow, or by idempotency key."""
+    match message.WhichOneof("target"):
+        case "invocation_id":
+            return invocation_id(name, message.invocation_id)
+        case "workflow_target":
+            workflow = message.workflow_target
+            _check_scope(name, workflow.scope)
+            return workflow_id(workflow.workflow_name, scope.within(workflow.scope, workflow.workflow_key))
+        case "idempotent_request_target":
+            request = message.idempotent_request_target
+            _check_scope(name, request.scope)
+            key = scope.within(request.scope, request.service_key) if request.HasField("service_key") else None
+            if not request.idempotency_key:
+                raise InvalidFrame(f"{name}: the idempotency key is empty")
+            idempotency_key = scope.within(request.scope, request.idempotency_key)
+            return idempotent_id(request.service_name, key, request.handler_name, idempotency_key)
+        case _:
+            raise InvalidFrame(f"{name}: no target is set")
+
+
+def _check_scope(name: str, given: str, limit_key: str = "") -> None:
+    try:
+        scope.check(given, limit_key)
+    except scope.BadScope as error:
+        raise InvalidFrame(f"{name}: {error}") from None
+
+
+# ------------------------------------------------------------ all frames
+
+
+class Rule(NamedTuple):
+    """``refusal`` completes the sentence that tells a handler not among ``handlers`` why."""
+
+    name: str
+    message: type[Message]
+    check: Callable[[str, Any], object] | None = None
+    completions: tuple[str, ...] = ()
+    """Fields under which the command says how its completions will be numbered."""
+    handlers: frozenset[HandlerType] = frozenset(HandlerType)
+    refusal: str = ""
+
+
+_KEYED = (frozenset(HandlerType) - {HandlerType.SERVICE}, "a service without keys has no state")
+_WRITERS = (
+    frozenset({HandlerType.EXCLUSIVE, HandlerType.WORKFLOW_RUN}),
+    "state is written by exclusive handlers of virtual objects and by a workflow's run only",
+)
+_WORKFLOW = (frozenset({HandlerType.WORKFLOW_RUN, HandlerType.WORKFLOW_SHARED}), "only workflows have promises")
+_RESULT = ("result_completion_id",)
+_CALLEE = ("invocation_id_notification_idx",)
+
+RULES: Mapping[int, Rule] = {
+    M.END: Rule("End", pb.EndMessage),
+    M.PROPOSE_RUN_COMPLETION: Rule("ProposeRunCompletion", pb.ProposeRunCompletionMessage, _has_result),
+    M.OUTPUT: Rule("Output", pb.OutputCommandMessage, _has_result),
+    M.GET_LAZY_STATE: Rule("GetLazyState", pb.GetLazyStateCommandMessage, _names_state, _RESULT, *_KEYED),
+    M.SET_STATE: Rule("SetState", pb.SetStateCommandMessage, _names_state, (), *_WRITERS),
+    M.CLEAR_STATE: Rule("ClearState", pb.ClearStateCommandMessage, _names_state, (), *_WRITERS),
+    M.CLEAR_ALL_STATE: Rule("ClearAllState", pb.ClearAllStateCommandMessage, None, (), *_WRITERS),
+    M.GET_LAZY_STATE_KEYS: Rule("GetLazyStateKeys", pb.GetLazyStateKeysCommandMessage, None, _RESULT, *_KEYED),
+    M.GET_EAGER_STATE: Rule("GetEagerState", pb.GetEagerStateCommandMessage, _names_state, (), *_KEYED),
+    M.GET_EAGER_STATE_KEYS: Rule("GetEagerStateKeys", pb.GetEagerStateKeysCommandMessage, None, (), *_KEYED),
+    M.GET_PROMISE: Rule("GetPromise", pb.GetPromiseCommandMessage, _names_promise, _RESULT, *_WORKFLOW),
+    M.PEEK_PROMISE: Rule("PeekPromise", pb.PeekPromiseCommandMessage, _names_promise, _RESULT, *_WORKFLOW),
+    M.COMPLETE_PROMISE: Rule(
+        "CompletePromise", pb.CompletePromiseCommandMessage, _completes_promise, _RESULT, *_WORKFLOW
+    ),
+    M.SLEEP: Rule("Sleep", pb.SleepCommandMessage, None, _RESULT),
+    M.CALL: Rule("Call", pb.CallCommandMessage, _names_callee, _CALLEE + _RESULT),
+    M.ONE_WAY_CALL: Rule("OneWayCall", pb.OneWayCallCommandMessage, _names_callee, _CALLEE),
+    M.SEND_SIGNAL: Rule("SendSignal", pb.SendSignalCommandMessage, _sends_signal),
+    M.RUN: Rule("Run", pb.RunCommandMessage, None, _RESULT),
+    M.ATTACH_INVOCATION: Rule("AttachInvocation", pb.AttachInvocationCommandMessage, attached_id, _RESULT),
+    M.GET_INVOCATION_OUTPUT: Rule("GetInvocationOutput", pb.GetInvocationOutputCommandMessage, attached_id, _RESULT),
+    M.COMPLETE_AWAKEABLE: Rule("CompleteAwakeable", pb.CompleteAwakeableCommandMessage, _completes_awakeable),
+    M.SET_ATTRIBUTES: Rule("SetAttributes", pb.SetAttributesCommandMessage, attributes.check),
+    M.ITEMS: Rule("Items", ep.Items, _emits),
+    M.STEP_LIMIT: Rule("StepLimit", ep.StepLimit, _names_step),
+    M.STEP_REPORT: Rule("StepReport", ep.StepReport, _reports_step),
+    M.CHECKPOINT: Rule("Checkpoint", ep.Checkpoint),
+}

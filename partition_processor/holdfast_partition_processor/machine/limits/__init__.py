@@ -1,0 +1,1 @@
+"""Concurrency and rate limits: their rules, their permits and the queues of calls that wait for a permit."""

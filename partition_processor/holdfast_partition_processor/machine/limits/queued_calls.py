@@ -1,0 +1,66 @@
+"""Finds out whether a permit holder waits for a call that is itself queued under a limit.
+
+Such a holder may be the reason why the call can't start. The search follows the wait-for graph by messages, since the
+invocations may be in any partition::
+
+    holder ── calls ──▶ callee, in an inbox ── waits for ──▶ holder of the object, LIMITED
+       ▲                                                        │
+       └─────────────────────── QueuedCallFound ────────────────┘
+
+The holder is then asked to suspend, which releases its permits. A holder whose calls are running keeps its permits.
+"""
+
+from __future__ import annotations
+
+from holdfast_partition_processor.machine.context import ApplyContext
+from holdfast_partition_processor.machine.invocation.queries import callee_of
+from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
+from holdfast_partition_processor.machine.journal.validation import attached_id
+from holdfast_partition_processor.machine.objects import locks as locks
+from holdfast_partition_processor.model import command as c
+from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.action import YieldPermits
+from holdfast_partition_processor.model.invocation import Status
+from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.framing import HEADER, HEADER_BYTES, MessageType
+
+
+def apply_find(context: ApplyContext, command: c.FindQueuedCall) -> None:
+    update = load(context, command.id)
+    if update is None or update.row.status is Status.COMPLETED:
+        return
+    if update.row.status is Status.LIMITED or any(step.waits_since_ms for step in update.steps):
+        context.send(c.QueuedCallFound(command.holder, command.attempt))
+        return
+    budget = min(command.budget, c.SEARCH_BUDGET_MAX)
+    awaited = _awaited(context, update)[:budget] if budget > 0 else []
+    for invocation_id in awaited:
+        context.send(c.FindQueuedCall(invocation_id, command.holder, command.attempt, budget // len(awaited) - 1))
+
+
+def apply_found(context: ApplyContext, command: c.QueuedCallFound) -> None:
+    context.actions.append(YieldPermits(command.id, command.attempt))
+
+
+def _awaited(context: ApplyContext, update: InvocationUpdate) -> list[bytes]:
+    """Return the invocations that ``update`` waits for."""
+    if update.row.status is Status.INBOXED:
+        found = [locks.holder(context, update.row.target)]
+    else:
+        found = [
+            _awaited_by(context, update, frame.raw) for _, frame in list(context.storage.scan(t.JOURNAL, update.sub))
+        ]
+    return [invocation_id for invocation_id in found if invocation_id]
+
+
+def _awaited_by(context: ApplyContext, update: InvocationUpdate, frame: bytes) -> bytes | None:
+    code = HEADER.unpack_from(frame)[0]
+    if code == MessageType.CALL:
+        call = pb.CallCommandMessage.FromString(frame[HEADER_BYTES:])
+        if not update.is_completed(context, call.result_completion_id):
+            return callee_of(context.storage, update.id, call.invocation_id_notification_idx)
+    elif code == MessageType.ATTACH_INVOCATION:
+        attach = pb.AttachInvocationCommandMessage.FromString(frame[HEADER_BYTES:])
+        if not update.is_completed(context, attach.result_completion_id):
+            return attached_id("AttachInvocation", attach)
+    return None

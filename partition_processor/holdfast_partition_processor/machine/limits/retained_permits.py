@@ -1,0 +1,85 @@
+"""Permits for threads that keep running after their step has timed out, or its invocation was cancelled or killed.
+
+A thread can't be stopped, so it must still count. Before the step and its invocation release their permits, the thread
+gets a copy of each, even if that exceeds the limit. The leader watches the thread and proposes `ReleasePermits` when it
+has ended, or when its app can't be asked any more.
+"""
+
+from __future__ import annotations
+
+from holdfast_partition_processor.machine.context import ApplyContext
+from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
+from holdfast_partition_processor.machine.limits import permits as permits
+from holdfast_partition_processor.model import command as c
+from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.action import PermitsRetained
+from holdfast_partition_processor.model.flow import ALL_STEPS
+from holdfast_partition_processor.model.ids import limit_id
+from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.framing import HEADER, HEADER_BYTES, MessageType
+from holdfast_proto.identifiers import INVOCATION_ID_BYTES
+
+STEP_BYTES = 4
+
+
+def retain(context: ApplyContext, update: InvocationUpdate, step: int) -> None:
+    """Copy the permits under which ``step`` runs: those of its invocation, and its own."""
+    names = _permits(update, step)
+    if not names:
+        return
+    for name in names:
+        permits.send(context, c.RetainPermit(limit_id(name)))
+    key = _key(update.id, step)
+    earlier = context.storage.get(t.RETAINED_PERMITS, b"", key) or ()
+    context.storage.put(t.RETAINED_PERMITS, b"", key, (*earlier, names))
+
+
+def retain_for_kill(context: ApplyContext, update: InvocationUpdate) -> None:
+    """A kill does not wait for the app, which may be running a thread, even for a step whose command is not stored."""
+    if context.format >= 3 and _permits(update, ALL_STEPS):
+        retain(context, update, ALL_STEPS)
+        context.actions.append(PermitsRetained(update.id))
+
+
+def apply_release(context: ApplyContext, command: c.ReleasePermits) -> None:
+    """Release the oldest set of permits that was retained for the step. A retried step can have several."""
+    if not 0 <= command.step < 1 << 8 * STEP_BYTES:
+        return
+    key = _key(command.id, command.step)
+    retained = context.storage.get(t.RETAINED_PERMITS, b"", key)
+    if retained is None:
+        return
+    for name in retained[0]:
+        permits.send(context, c.LeaveLimit(limit_id(name)))
+    if retained[1:]:
+        context.storage.put(t.RETAINED_PERMITS, b"", key, retained[1:])
+    else:
+        context.storage.delete(t.RETAINED_PERMITS, b"", key)
+
+
+def all_releases(storage: t.TableReader) -> list[c.ReleasePermits]:
+    """Return the commands that release everything retained in a partition."""
+    return [
+        c.ReleasePermits(key[:INVOCATION_ID_BYTES], int.from_bytes(key[INVOCATION_ID_BYTES:], "big"))
+        for key, retained in storage.scan(t.RETAINED_PERMITS, b"")
+        for _ in retained
+    ]
+
+
+def _permits(update: InvocationUpdate, step: int) -> tuple[str, ...]:
+    own = () if update.row.flow is None else update.row.flow.uses[: update.row.permits_held]
+    of_steps = [room.name for room in update.steps if not room.waits_since_ms and step in (ALL_STEPS, room.step)]
+    return (*(use.name for use in own), *of_steps)
+
+
+def has_open_step(context: ApplyContext, update: InvocationUpdate) -> bool:
+    """Return whether the journal has a step without a result."""
+    frames = [frame.raw for _, frame in context.storage.scan(t.JOURNAL, update.sub)]
+    runs = (raw[HEADER_BYTES:] for raw in frames if HEADER.unpack_from(raw)[0] == MessageType.RUN)
+    return not all(
+        update.is_completed(context, pb.RunCommandMessage.FromString(run).result_completion_id) for run in runs
+    )
+
+
+def _key(invocation_id: bytes, step: int) -> bytes:
+    return invocation_id + step.to_bytes(STEP_BYTES, "big")

@@ -1,0 +1,1 @@
+"""Virtual objects: their locks and inboxes, and the expiry of their state."""

@@ -1,0 +1,127 @@
+"""The lock of a virtual object's key and the inbox before it: one exclusive handler at a time, in order of arrival.
+
+The lock is held from the first attempt to the result, through suspension, back-off and pause.
+
+The leader may run queued calls speculatively, see `invoker.pipeline`. It assumes that the calls ahead of each one end
+in their first attempt, and that nothing else changes the object or the call. Every event that breaks this assumption
+calls `interrupt`, which counts it in the lock. The commands of a speculative attempt name the count that the leader
+read, and are accepted only if the call got the object at that count.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from msgspec.structs import replace
+
+from holdfast_partition_processor.machine.context import ApplyContext
+from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.action import InboxInterrupted
+from holdfast_partition_processor.model.command import Failure, Target
+from holdfast_partition_processor.model.invocation import Invocation
+from holdfast_partition_processor.model.tables import Lock, Storage
+
+SPECULATION_FORMAT = 3
+"""The first log format in which interruptions are counted."""
+
+
+def own_key(target: Target) -> Failure:
+    """For the exclusive handler that called ``target`` while it held that very key."""
+    key = f"{target.service}/{target.key}"
+    return Failure(
+        508,
+        f"{key}/{target.handler} was called by the handler that holds {key}, which would wait for itself for ever; "
+        "call the Python function, make that handler a shared one, or send instead of calling",
+    )
+
+
+def holder(context: ApplyContext, target: Target) -> bytes | None:
+    lock = context.storage.get(t.LOCKS, b"", t.object_group(target.service, target.key or ""))
+    return None if lock is None else lock.holder
+
+
+def enter(context: ApplyContext, group: bytes, invocation_id: bytes) -> int | None:
+    """Take the object if it is free (None), else join the inbox at the number returned."""
+    lock = context.storage.get(t.LOCKS, b"", group)
+    if lock is None:
+        context.storage.put(t.LOCKS, b"", group, Lock(invocation_id))
+        return None
+    assert lock.holder != invocation_id, "an invocation enters once"
+    number = lock.last + 1
+    context.storage.put(t.INBOX, group, _sub(number), invocation_id)
+    context.storage.put(t.LOCKS, b"", group, replace(lock, waiting=lock.waiting + 1, last=number))
+    return number
+
+
+def leave(context: ApplyContext, group: bytes, invocation_id: bytes) -> bytes | None:
+    """The holder is done. Returns who holds the object now."""
+    lock = context.storage.get(t.LOCKS, b"", group)
+    assert lock is not None, "the object was held"
+    assert lock.holder == invocation_id, (lock.holder, invocation_id)
+    if lock.waiting == 0:
+        context.storage.delete(t.LOCKS, b"", group)
+        return None
+    sub = _sub(lock.first)
+    successor = context.storage.get(t.INBOX, group, sub)
+    if successor is None:  # whoever waited there was ended before its turn
+        sub, successor = next(iter(context.storage.scan(t.INBOX, group, sub, limit=1)))
+    context.storage.delete(t.INBOX, group, sub)
+    passed = Lock(successor, lock.waiting - 1, _number(sub) + 1, lock.last, lock.interruptions, lock.interruptions)
+    context.storage.put(t.LOCKS, b"", group, passed)
+    return successor
+
+
+def leave_inbox(context: ApplyContext, group: bytes, number: int) -> None:
+    """Whoever waited at this number was ended before its turn."""
+    lock = context.storage.get(t.LOCKS, b"", group)
+    assert lock is not None, "who waits, waits for somebody"
+    assert lock.waiting > 0, lock
+    context.storage.delete(t.INBOX, group, _sub(number))
+    context.storage.put(t.LOCKS, b"", group, replace(lock, waiting=lock.waiting - 1))
+
+
+def interrupt(context: ApplyContext, group: bytes, *, including_holder: bool = False) -> None:
+    """Invalidate the speculative attempts of all queued calls. ``including_holder``: and that of the call that is
+    getting the object just now."""
+    lock = context.storage.get(t.LOCKS, b"", group)
+    if lock is None or not (lock.waiting or including_holder) or context.format < SPECULATION_FORMAT:
+        return
+    count = lock.interruptions + 1
+    of_holder = count if including_holder else lock.holder_interruptions
+    context.storage.put(t.LOCKS, b"", group, replace(lock, interruptions=count, holder_interruptions=of_holder))
+    context.actions.append(InboxInterrupted(group))
+
+
+def accepts_speculation(context: ApplyContext, group: bytes, invocation_id: bytes, interruptions: int) -> bool:
+    """Return whether a command of a speculative attempt counts. Once one is ignored, so are all its later ones."""
+    lock = context.storage.get(t.LOCKS, b"", group)
+    if lock is None:
+        return False
+    if lock.holder == invocation_id:
+        return lock.holder_interruptions == interruptions
+    if lock.interruptions == interruptions:
+        interrupt(context, group)
+    return False
+
+
+def read_inbox(storage: Storage, holder: Invocation, count: int) -> tuple[int, Iterator[Invocation]] | None:
+    """Return the object's count of interruptions and, lazily, the first ``count`` calls queued behind ``holder``.
+
+    Return None if there are none, or if the log's format does not allow speculative attempts yet."""
+    group = t.object_group(holder.target.service, holder.target.key or "")
+    lock = storage.get(t.LOCKS, b"", group)
+    if lock is None or lock.holder != holder.id or not lock.waiting:
+        return None
+    if (storage.get(t.META, b"", t.FORMAT) or 0) < SPECULATION_FORMAT:
+        return None
+    numbers = range(lock.first, min(lock.first + count, lock.last + 1))
+    ids = filter(None, (storage.get(t.INBOX, group, _sub(number)) for number in numbers))
+    return lock.interruptions, filter(None, (storage.get(t.INVOCATIONS, b"", t.sortable_id(each)) for each in ids))
+
+
+def _sub(number: int) -> bytes:
+    return number.to_bytes(8, "big")
+
+
+def _number(sub: bytes) -> int:
+    return int.from_bytes(sub, "big")

@@ -1,0 +1,43 @@
+"""When checkpoints begin, on virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+from unittest.mock import Mock
+
+import pytest
+
+from holdfast_partition_processor.tables.write_back import WriteBackOptions, WriteBackScheduler
+from tests.programs.pairs.virtual_loop import VirtualLoop
+
+MIB = 1024 * 1024
+
+
+@pytest.mark.parametrize(
+    ("interval", "busy_seconds", "pending", "limit", "expected"),
+    [
+        pytest.param(2.0, 0.0, 1_000, 64 * MIB, 0.5, id="idle"),
+        pytest.param(2.0, 0.6, 1_000, 64 * MIB, 1.0, id="busy for a while"),
+        pytest.param(2.0, 5.0, 1_000, 64 * MIB, 2.0, id="always busy"),
+        pytest.param(2.0, 5.0, 5 * MIB, 64 * MIB, 0.5, id="many changes"),
+        pytest.param(2.0, 5.0, MIB // 2, MIB, 0.5, id="close to a low limit"),
+        pytest.param(0.7, 5.0, 1_000, 64 * MIB, 0.7, id="interval between two ticks"),
+        pytest.param(0.1, 5.0, 1_000, 64 * MIB, 0.1, id="short interval"),
+        pytest.param(60.0, 0.0, 1_000, 64 * MIB, 15.0, id="long interval"),
+    ],
+)
+def test_time_of_the_first_checkpoint(interval, busy_seconds, pending, limit, expected) -> None:
+    async def first_checkpoint() -> float:
+        loop = asyncio.get_running_loop()
+        start, times = loop.time(), []
+        store = Mock(durable_index=0, pending_bytes=pending, pending_bytes_max=limit, is_dirty=True)
+        store.write_back = lambda index: times.append(loop.time() - start)
+        checkpoints = WriteBackScheduler(store, Mock(), WriteBackOptions(seconds=interval), on_failed=pytest.fail)
+        for index in range(1, int(busy_seconds / 0.03) + 2):
+            checkpoints.applied(index)
+            await asyncio.sleep(0.03)
+        await asyncio.sleep(interval)
+        return times[0]
+
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+        assert runner.run(first_checkpoint()) == pytest.approx(expected, abs=0.01)

@@ -1,4 +1,4 @@
-"""Waiting for what happens: in an event loop, and in a test without one."""
+"""Helpers that poll for a condition: `until` in an event loop, `eventually` outside of one."""
 
 from __future__ import annotations
 
@@ -11,19 +11,27 @@ from examples.demo.processes import Process
 
 T = TypeVar("T")
 
+SECONDS_MAX = 60.0
+"""Default time limit. It is generous because only a failing test waits this long."""
 
-async def until(holds: Callable[[], object], seconds: float = 20.0) -> None:
+
+async def until(holds: Callable[[], object], seconds: float = SECONDS_MAX) -> None:
+    """Wait until ``holds`` returns a true value, or raise TimeoutError."""
     async with asyncio.timeout(seconds):
-        while not holds():  # noqa: ASYNC110 - what is waited for has no event
+        while not holds():  # noqa: ASYNC110 - the condition has no event to wait for
             await asyncio.sleep(0.001)
 
 
-def eventually(check: Callable[[], T], what: str, seconds: float = 20.0, process: Process | None = None) -> T:
-    """The first true answer of ``check``. Fails with ``what`` was awaited, or when ``process`` ends."""
+def eventually(check: Callable[[], T], what: str, seconds: float = SECONDS_MAX, process: Process | None = None) -> T:
+    """Return the first true result of ``check``.
+
+    Fail with the description ``what`` when the time is up, and at once when ``process`` exits."""
     deadline = time.monotonic() + seconds
-    while not (answer := check()):
+    while True:
+        is_last_check = time.monotonic() >= deadline  # read first, so that a stall is followed by one more check
+        if result := check():
+            return result
         if process is not None:
             process.check_alive()
-        assert time.monotonic() < deadline, f"not within {seconds:g} s: {what}"
+        assert not is_last_check, f"not within {seconds:g} s: {what}"
         time.sleep(0.02)
-    return answer

@@ -30,7 +30,8 @@ def test_a_mistake_can_still_be_planted(mutant: Mutant) -> None:
         assert source.count(old) == 1, f"{source.count(old)} times in {mutant.module}: {old}"
 
 
-@pytest.mark.slow
+@pytest.mark.long
+@pytest.mark.slow(10)
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
 def test_a_planted_mistake_is_found(mutant: Mutant) -> None:

@@ -2,7 +2,7 @@
 
 Those are drawn from the code: whoever tests the same looks at the same ones, and sees what others found. What they find
 may be older than the change that is tested, and is to be mended all the same. To look further:
-``HOLDFAST_FRESH_SECONDS=3600 pytest -m slow tests/simulation/test_seeds.py`` looks for an hour, twice, wherever
+``HOLDFAST_FRESH_SECONDS=3600 pytest -m long tests/simulation/test_seeds.py`` looks for an hour, twice, wherever
 chance leads; ``HOLDFAST_FRESH_RUNS=1000`` at so many of the revision's, twice. Whoever looks for long enough has to see
 the states that make it worth something.
 """
@@ -73,6 +73,7 @@ def fresh_seeds(part: int) -> Iterator[int]:
     yield from range(first, first + FRESH_RUNS)
 
 
+@pytest.mark.long
 @pytest.mark.slow(70)
 @pytest.mark.timeout(900 + 2 * FRESH_SECONDS)
 @pytest.mark.parametrize("part", range(FRESH_PARTS))

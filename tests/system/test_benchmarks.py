@@ -12,7 +12,7 @@ import pytest
 
 from examples.demo.processes import ROOT
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.long, pytest.mark.slow(15)]
 
 KEYS = {
     "workload", "transport", "nodes", "in_flight", "calls_per_s", "p50_ms", "p95_ms", "p99_ms",

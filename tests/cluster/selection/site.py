@@ -87,8 +87,9 @@ def populate(site: Site) -> dict[str, set[str]]:
     settled = set().union(*labels.values())
     site.wait_for(settled, completed=2, backing_off=1, paused=1, scheduled=1, suspended=3, pending=1)
     running, work = PARTITIONS * SLOTS, set()
-    while len(work) <= running or site.starts("work") < running:  # The partition of each call is random.
-        work.add(site.send("/jobs/work/send", "work"))
+    while len(work) <= running or site.starts("work") < running:
+        # The idempotency key picks a random partition. Without it, a burst of calls goes to a single one.
+        work.add(site.send("/jobs/work/send", "work", {"idempotency-key": str(len(work))}))
         if len(work) > running:
             eventually(lambda: site.starts("work") >= list(site.statuses(work).values()).count("running"), "they run")
     site.wait_for(work, running=running, ready=len(work) - running)

@@ -42,6 +42,7 @@ def test_no_invariant_is_broken_whatever_the_network_and_the_crashes_do() -> Non
     check(range(SEEDS))
 
 
+@pytest.mark.long
 @pytest.mark.slow(30)
 @pytest.mark.timeout(300 + SEEDS_FRESH)
 def test_no_invariant_is_broken_in_fresh_lives() -> None:

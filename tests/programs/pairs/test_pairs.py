@@ -15,6 +15,7 @@ from tests.programs.pairs.run import run
 from tests.programs.pairs.search import run_seed, violations_in
 
 SEEDS = range(1, 81)
+SHORT_SEEDS = SEEDS[:20]
 
 
 @pytest.fixture(autouse=True)
@@ -22,6 +23,13 @@ def without_logs_of_failed_attempts(caplog):
     caplog.set_level(logging.CRITICAL, "holdfast")
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", SHORT_SEEDS)
+def test_guarantees_hold_in_a_random_scenario(seed) -> None:
+    assert not run_seed(seed).violations, f"python -m tests.programs.pairs --seed {seed} --history"
+
+
+@pytest.mark.long
 @pytest.mark.slow(40)
 @pytest.mark.timeout(600)
 def test_promises_hold_where_features_meet_and_every_pair_meets() -> None:

@@ -15,6 +15,7 @@ import pytest
 from benchmarks.systems.log_cluster import LogCluster
 from examples.demo.cluster import Machine
 from holdfast.log import LogClient
+from tests.durations import short_and_long
 from tests.skips import needs_privileges
 from tests.system.log.small_disk import NoMounts, filled, mounted
 from tests.system.log.test_replaced_disks import start_until_it_votes
@@ -87,11 +88,12 @@ async def test_a_full_disk_under_one_node_harms_nothing_and_heals(small_disk: Pa
 
 
 @pytest.mark.timeout(300)
+@short_and_long("flips", 2, FLIPS)
 async def test_a_flipped_bit_is_noticed_and_the_node_is_rebuilt_from_the_others(
-    cluster: LogCluster, source: random.Random
+    flips: int, cluster: LogCluster, source: random.Random
 ) -> None:
     async with Workload(cluster.addresses) as workload:
-        for _ in range(FLIPS):
+        for _ in range(flips):
             await workload.progress(300)
             number = source.randrange(3)
             node = cluster.nodes[number]

@@ -14,6 +14,7 @@ import pytest
 from benchmarks.systems.log_cluster import LogCluster
 from benchmarks.systems.netlab import NetLab, NoNamespaces, net_lab
 from holdfast.log import LogClient, LogUnavailable
+from tests.durations import short_and_long
 from tests.skips import needs_privileges
 from tests.system.log.workload import Workload
 
@@ -45,11 +46,12 @@ def spread(lab: NetLab, tmp_path: Path) -> Iterator[LogCluster]:
 
 
 @pytest.mark.timeout(400)
+@short_and_long("cuts", 4, CUTS)
 async def test_whatever_is_cut_the_majority_goes_on_and_nothing_is_lost(
-    lab: NetLab, spread: LogCluster, source: random.Random
+    cuts: int, lab: NetLab, spread: LogCluster, source: random.Random
 ) -> None:
     async with Workload(spread.addresses) as workload:
-        for _ in range(CUTS):
+        for _ in range(cuts):
             await workload.progress()
             leader = await asyncio.to_thread(spread.wait_for_leader)
             follower = (leader + source.choice((1, 2))) % 3

@@ -14,9 +14,10 @@ import pytest
 from benchmarks.systems.log_cluster import LogCluster
 from examples.demo.cluster import Machine
 from holdfast.log import LogError
+from tests.durations import short_and_long
 from tests.system.log.workload import Workload
 
-pytestmark = pytest.mark.slow(25)
+pytestmark = pytest.mark.slow(15)
 
 POWER_CUTS = int(os.environ.get("HOLDFAST_POWER_CUTS", "12"))
 SETTINGS = ("log.segment_size=1MiB",)  # so that segments begin and end in the middle of it all
@@ -35,9 +36,12 @@ def volatile(tmp_path: Path) -> Iterator[LogCluster]:
 
 
 @pytest.mark.timeout(400)
-async def test_a_power_cut_everywhere_loses_nothing_acknowledged(volatile: LogCluster, source: random.Random) -> None:
+@short_and_long("power_cuts", 4, POWER_CUTS)
+async def test_a_power_cut_everywhere_loses_nothing_acknowledged(
+    power_cuts: int, volatile: LogCluster, source: random.Random
+) -> None:
     async with Workload(volatile.addresses) as workload:
-        for number in range(POWER_CUTS):
+        for number in range(power_cuts):
             await workload.progress(100)
             await asyncio.sleep(source.uniform(0, 0.3))
             victims = volatile.nodes if number % 3 else [source.choice(volatile.nodes)]

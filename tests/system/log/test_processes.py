@@ -11,9 +11,10 @@ import pytest
 
 from benchmarks.systems.log_cluster import LogCluster
 from examples.demo.processes import Process
+from tests.durations import short_and_long
 from tests.system.log.workload import Workload
 
-pytestmark = pytest.mark.slow(25)
+pytestmark = pytest.mark.slow(15)
 
 KILLS = int(os.environ.get("HOLDFAST_KILLS", "20"))
 PAUSES = int(os.environ.get("HOLDFAST_PAUSES", "6"))
@@ -25,9 +26,12 @@ async def leader_of(cluster: LogCluster) -> int:
 
 
 @pytest.mark.timeout(400)
-async def test_whoever_is_killed_nothing_acknowledged_is_lost(cluster: LogCluster, source: random.Random) -> None:
+@short_and_long("kills", 6, KILLS)
+async def test_whoever_is_killed_nothing_acknowledged_is_lost(
+    kills: int, cluster: LogCluster, source: random.Random
+) -> None:
     async with Workload(cluster.addresses) as workload:
-        for number in range(KILLS):
+        for number in range(kills):
             await workload.progress()
             leader = await leader_of(cluster)
             victims = choose(source, cluster, leader)
@@ -53,10 +57,13 @@ def choose(source: random.Random, cluster: LogCluster, leader: int) -> list[Proc
 
 
 @pytest.mark.timeout(300)
-async def test_a_node_that_is_paused_past_an_election_harms_nothing(cluster: LogCluster, source: random.Random) -> None:
+@short_and_long("pauses", 2, PAUSES)
+async def test_a_node_that_is_paused_past_an_election_harms_nothing(
+    pauses: int, cluster: LogCluster, source: random.Random
+) -> None:
     """A leader that wakes up believes for a moment that it still leads: what it answers then must not be wrong."""
     async with Workload(cluster.addresses) as workload:
-        for _ in range(PAUSES):
+        for _ in range(pauses):
             await workload.progress()
             leader = await leader_of(cluster)
             number = leader if source.random() < 0.7 else (leader + 1) % 3

@@ -13,6 +13,7 @@ import pytest
 from benchmarks.systems.log_cluster import LogCluster
 from examples.demo.processes import Process
 from holdfast.log import LogClient, LogUnavailable
+from tests.durations import short_and_long
 from tests.system.log.workload import Workload
 from tests.waiting import eventually
 
@@ -28,9 +29,12 @@ def empty(cluster: LogCluster, number: int) -> None:
 
 
 @pytest.mark.timeout(400)
-async def test_an_empty_disk_is_filled_again_by_the_others(cluster: LogCluster, source: random.Random) -> None:
+@short_and_long("rounds", 2, ROUNDS)
+async def test_an_empty_disk_is_filled_again_by_the_others(
+    rounds: int, cluster: LogCluster, source: random.Random
+) -> None:
     async with Workload(cluster.addresses) as workload:
-        for _ in range(ROUNDS):
+        for _ in range(rounds):
             await workload.progress(100)
             number = source.randrange(3)
             cluster.nodes[number].kill()

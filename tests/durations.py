@@ -1,0 +1,45 @@
+"""Uses the `slow` and `long` marks to decide which tests run in `make test`, and in which order."""
+
+from __future__ import annotations
+
+import pytest
+
+SECONDS_DEFAULT = 3.0
+"""Assumed duration of a slow test whose mark has no argument."""
+
+
+def short_and_long(name: str, short: object, long: object) -> pytest.MarkDecorator:
+    """Parametrize a randomized test with a small size for `make test` and a large one for `make test-long`."""
+    sizes = [pytest.param(short, id="short"), pytest.param(long, id="long", marks=pytest.mark.long)]
+    return pytest.mark.parametrize(name, sizes)
+
+
+def longest_first(items: list[pytest.Item], workers: int) -> list[pytest.Item]:
+    """Order the tests so that each worker starts with its share of the slow ones, the longest first.
+
+    With ``--dist worksteal`` each worker receives an equal, contiguous part of the list, and an idle worker takes tests
+    from the end of another's part. Those are fast tests, so all workers finish at about the same time."""
+    shares: list[list[pytest.Item]] = [[] for _ in range(workers)]
+    for group in sorted(_slow_groups(items), key=_seconds, reverse=True):
+        min(shares, key=_seconds).extend(group)
+    fast = [item for item in items if item.get_closest_marker("slow") is None]
+    ordered: list[pytest.Item] = []
+    for number, share in enumerate(shares):
+        count = max(0, (len(items) - len(ordered)) // (workers - number) - len(share))
+        ordered += share + fast[:count]
+        fast = fast[count:]
+    return ordered + fast
+
+
+def _slow_groups(items: list[pytest.Item]) -> list[list[pytest.Item]]:
+    """Return each slow test that states its duration alone, and the others by file, since they may share fixtures."""
+    groups: dict[object, list[pytest.Item]] = {}
+    for item in items:
+        if (marker := item.get_closest_marker("slow")) is not None:
+            groups.setdefault(item.nodeid if marker.args else item.path, []).append(item)
+    return list(groups.values())
+
+
+def _seconds(slow_items: list[pytest.Item]) -> float:
+    markers = (item.get_closest_marker("slow") for item in slow_items)
+    return sum(marker.args[0] if marker.args else SECONDS_DEFAULT for marker in markers)

@@ -47,7 +47,7 @@ def port(site: Site) -> int:
 
 def replica(site: Site, host: str) -> Process:
     environment = {"ATTEMPTS": str(site.directory / "attempts"), "HOLDFAST_BIND": f"{host}:{port(site)}"}
-    made = processes.app_process("tests.system.hostile", site.directory, port(site), **environment)
+    made = processes.app_process("tests.system.misbehaving_app", site.directory, port(site), **environment)
     made.log = site.directory / f"{host}.log"
     made.start()
     return made

@@ -22,7 +22,7 @@ def hostile(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     with create(tmp_path_factory.mktemp("hostile")) as made:
         made.start_node()
         attempts(made).mkdir()
-        made.start_endpoint("tests.system.hostile", ATTEMPTS=str(attempts(made)))
+        made.start_endpoint("tests.system.misbehaving_app", ATTEMPTS=str(attempts(made)))
         yield made
 
 

@@ -27,7 +27,7 @@ CUT_OFF_SECONDS_MAX = 45.0
 def frozen(running: Site, tmp_path: Path) -> Iterator[Site]:
     """A node, an app that will be frozen, and another app that must not notice."""
     (tmp_path / "attempts").mkdir()
-    victim = running.start_endpoint("tests.system.hostile", ATTEMPTS=str(tmp_path / "attempts"))
+    victim = running.start_endpoint("tests.system.misbehaving_app", ATTEMPTS=str(tmp_path / "attempts"))
     running.start_endpoint("tests.app")
     yield running
     if victim.is_alive():

@@ -27,7 +27,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     """One node and one app for all of this module."""
     with create(tmp_path_factory.mktemp("steps")) as made:
         made.start_node()
-        made.start_endpoint("tests.system.hostile", ATTEMPTS=str(made.directory))
+        made.start_endpoint("tests.system.misbehaving_app", ATTEMPTS=str(made.directory))
         yield made
 
 

@@ -16,7 +16,7 @@ from contextlib import AbstractContextManager, contextmanager
 
 from benchmarks.systems.netlab import NetLab
 from examples.demo.cluster import Machine
-from tests.system.cluster.arena import Arena
+from tests.system.cluster.testbed import Arena
 from tests.system.log.small_disk import filled
 
 Fault = Callable[[Arena, random.Random], AbstractContextManager[None]]

@@ -9,9 +9,9 @@ from collections.abc import Callable, Iterable
 from contextlib import nullcontext
 from pathlib import Path
 
-from tests.system.cluster.arena import Arena, arena
 from tests.system.cluster.clients import Clients, Refused
 from tests.system.cluster.faults import Fault, administer, possible
+from tests.system.cluster.testbed import Arena, arena
 from tests.system.log.workload import appending
 
 CLIENTS = 12

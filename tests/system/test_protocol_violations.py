@@ -19,7 +19,7 @@ from holdfast_proto.framing import FRAME_BYTES_MAX, HEADER
 from holdfast_proto.framing import MessageType as M
 from tests.partition_processor.invoker.fake_endpoint import Connection, Script, Seen, end, error, output
 from tests.partition_processor.invoker.test_hostile_endpoints import BAD_FRAMES
-from tests.system.liar import IMPATIENT, Liar, lying, manifest
+from tests.system.scripted_endpoint import IMPATIENT, Liar, lying, manifest
 from tests.system.site import Site, create
 from tests.waiting import eventually
 
@@ -33,7 +33,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     made = create(directory)
     try:
         made.start_node()
-        made.start_endpoint("tests.system.hostile", ATTEMPTS=str(directory))
+        made.start_endpoint("tests.system.misbehaving_app", ATTEMPTS=str(directory))
         yield made
     finally:
         made.close()

@@ -29,7 +29,7 @@ from benchmarks.systems.log_cluster import LogCluster
 from examples.demo.cluster import Machine
 from examples.demo.processes import ROOT
 from holdfast.log import LogClient
-from holdfast_log import Journal, NodeIdentity
+from holdfast_log import NodeIdentity, Wal
 from holdfast_log.runtime.disk import FileDisk
 
 MIB = 1024 * 1024
@@ -66,7 +66,7 @@ def scan(cluster: LogCluster) -> float:
     """Seconds."""
     began = time.perf_counter()
     identity = NodeIdentity("holdfast", cluster.names[0])
-    Journal.open(f"{cluster.data(0)}/journal", disk=FileDisk(), identity=identity).close()
+    Wal.open(f"{cluster.data(0)}/journal", disk=FileDisk(), identity=identity).close()
     return time.perf_counter() - began
 
 

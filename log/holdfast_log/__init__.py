@@ -37,15 +37,13 @@ it are rooms, each of which imports only those before it::
     runtime    time, threads, disk and connections, and their twins for tests
     raft       the consensus core of one group, which does no IO: begin with `raft.raft`
     network    what nodes say to each other, and how it gets there
-    journal    the segments on the disk: begin with `journal.journal`; `record` and `flush` draw the format
+    journal    the segments on the disk: begin with `wal.wal`; `record` and `flush` draw the format
     rejoin     lost and older disks, and groups that go on without this node
     node       all groups of a node over one journal: begin with `node.log_node`
     public     logs for everybody, one more consumer
     simulation what a seed needs to replay the life of a cluster
 """
 
-from holdfast_log.journal.identity import NodeIdentity
-from holdfast_log.journal.journal import Journal
 from holdfast_log.node.log_node import LogNode
 from holdfast_log.node.options import LogOptions
 from holdfast_log.node.replica import Replica
@@ -55,7 +53,6 @@ from holdfast_log.types import (
     Entry,
     EntryKind,
     FormatTooNew,
-    JournalCorrupted,
     LogBehind,
     LogClosed,
     LogConsumer,
@@ -66,8 +63,11 @@ from holdfast_log.types import (
     PartitionLog,
     PayloadTooLarge,
     Trimmed,
+    WalCorrupted,
     WrongDirectory,
 )
+from holdfast_log.wal.identity import NodeIdentity
+from holdfast_log.wal.wal import Wal
 
 __all__ = [
     "PAYLOAD_BYTES_MAX",
@@ -75,8 +75,6 @@ __all__ = [
     "Entry",
     "EntryKind",
     "FormatTooNew",
-    "Journal",
-    "JournalCorrupted",
     "LogBehind",
     "LogClosed",
     "LogConsumer",
@@ -91,5 +89,7 @@ __all__ = [
     "PayloadTooLarge",
     "Replica",
     "Trimmed",
+    "Wal",
+    "WalCorrupted",
     "WrongDirectory",
 ]

@@ -68,7 +68,7 @@ class Record(msgspec.Struct, frozen=True, gc=False):
     flags: int = 0
 
 
-class Found(Record, frozen=True, gc=False):
+class ScannedRecord(Record, frozen=True, gc=False):
     """A record in a segment, as the recovery scan sees it; the payload of an entry stays on the disk, unless it says
     who the members are."""
 
@@ -164,10 +164,10 @@ def run_end(records: Sequence[Record], start: int) -> int:
     return len(records)
 
 
-def decode_records(data: bytes, start: int, end: int, chain: int | None, seed: int) -> tuple[list[Found], int]:
+def decode_records(data: bytes, start: int, end: int, chain: int | None, seed: int) -> tuple[list[ScannedRecord], int]:
     """The records between ``start`` and ``end`` and the last one's checksum. ``chain`` None: what came before is not
     known (its segment was removed). Raises BadRecord."""
-    found: list[Found] = []
+    found: list[ScannedRecord] = []
     extend, unpack = google_crc32c.extend, _HEADER.unpack_from
     offset, last = start, 0
     while offset < end:
@@ -183,7 +183,7 @@ def decode_records(data: bytes, start: int, end: int, chain: int | None, seed: i
         if chain is not None and previous != chain:
             raise BadRecord(offset, "a record does not follow the one before it")
         payload = b"" if kind < RecordKind.CONFIG else data[body:following]
-        found.append(Found(partition, kind, term, index, payload, flags, offset, following - offset))
+        found.append(ScannedRecord(partition, kind, term, index, payload, flags, offset, following - offset))
         chain = last = crc
         offset = following
     return found, last

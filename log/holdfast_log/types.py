@@ -103,7 +103,7 @@ class LogClosed(LogError):
     """The log is closing or has failed; nothing is taken any more."""
 
 
-class JournalCorrupted(LogError):
+class WalCorrupted(LogError):
     """Something that was durable can't be read any more. Nothing was changed on the disk."""
 
     def __init__(self, path: str, offset: int, what: str) -> None:

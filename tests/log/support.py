@@ -6,7 +6,7 @@ import threading
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from holdfast_log import Entry, EntryKind, Journal, LogNode, LogOptions, NodeIdentity
+from holdfast_log import Entry, EntryKind, LogNode, LogOptions, NodeIdentity, Wal
 from holdfast_log.record import Record, RecordKind
 from holdfast_log.simulated_disk import SimulatedDisk
 from tests.waiting import until
@@ -83,8 +83,8 @@ def small_options(segment_bytes: int = 16 * 1024, **others: float) -> LogOptions
     return LogOptions(segment_bytes=segment_bytes, disk_reserve_bytes=0, full_retry_seconds=0.01, **others)  # type: ignore[arg-type]
 
 
-def open_journal(disk: SimulatedDisk, *, segment_bytes: int = 16 * 1024) -> Journal:
-    return Journal.open("/journal", disk=disk, identity=IDENTITY, segment_bytes=segment_bytes)
+def open_journal(disk: SimulatedDisk, *, segment_bytes: int = 16 * 1024) -> Wal:
+    return Wal.open("/journal", disk=disk, identity=IDENTITY, segment_bytes=segment_bytes)
 
 
 def entry(index: int, payload: bytes = b"", *, partition: int = 0, term: int = 1) -> Record:
@@ -95,12 +95,12 @@ def trim(index: int, *, partition: int = 0, term: int = 1) -> Record:
     return Record(partition, RecordKind.TRIM, term, index)
 
 
-def contents(journal: Journal, partition: int = 0) -> list[bytes]:
+def contents(wal: Wal, partition: int = 0) -> list[bytes]:
     """The payloads of all entries that the journal holds."""
-    index = journal.index(partition)
+    index = wal.index(partition)
     payloads: list[bytes] = []
     while (following := index.first + len(payloads)) <= index.last:
-        payloads += [found.payload for found in journal.read(partition, following, index.last + 1, 1 << 20)]
+        payloads += [found.payload for found in wal.read(partition, following, index.last + 1, 1 << 20)]
     return payloads
 
 

@@ -18,7 +18,7 @@ MAY_IMPORT = {
 
 # The folders of a package, lowest first: a folder imports only those before it.
 FOLDERS = {
-    "holdfast_log": "runtime raft network journal rejoin node public simulation",
+    "holdfast_log": "runtime raft network wal rejoin node public simulation",
     "holdfast_partition_processor": "model catalog legacy machine tables endpoints invoker leader simulation",
     "holdfast_cluster": (
         "http routing coordination config security ui metrics public_log placement sources tracing ingress admin sql "

@@ -250,7 +250,7 @@ LOG_MUTANTS = (
     mutant(
         "no-sync",
         "a flush is not synced",
-        f"{LOG}.journal.journal",
+        f"{LOG}.wal.wal",
         "                self._disk.write_synced(flush.segment.handle, flush.buffers, flush.offset)\n",
         "                write_all(self._disk, flush.segment.handle, flush.buffers, flush.offset)\n",
         World(nodes=(1,)),
@@ -258,7 +258,7 @@ LOG_MUTANTS = (
     mutant(
         "failed-sync-ignored",
         "a failed sync is taken for a good one",
-        f"{LOG}.journal.journal",
+        f"{LOG}.wal.wal",
         "        except OSError as error:\n            self._write_error = error\n            raise\n",
         "        except OSError:\n            pass\n",
         World(nodes=(1,), faults=("error",), seed=7001),
@@ -266,7 +266,7 @@ LOG_MUTANTS = (
     mutant(
         "page-cache-believed",
         "what a killed process left in the page cache counts as durable",
-        f"{LOG}.journal.journal",
+        f"{LOG}.wal.wal",
         "        self._make_durable(segments, recovery)\n",
         "",
         World(nodes=(1,), faults=("error", "crash", "power"), seed=7002),
@@ -282,15 +282,15 @@ LOG_MUTANTS = (
     mutant(
         "live-segment-removed",
         "a segment is removed though the head of the next one, which repeats its state, is not durable",
-        f"{LOG}.journal.journal",
+        f"{LOG}.wal.wal",
         "if len(self._segments) > 1 and self._head_is_durable and",
         "if len(self._segments) > 1 and",
-        Tests("tests/log/journal/test_journal.py"),
+        Tests("tests/log/wal/test_wal.py"),
     ),
     mutant(
         "head-repeats-nothing",
         "a new segment does not repeat the state that stands only in older ones",
-        f"{LOG}.journal.journal",
+        f"{LOG}.wal.wal",
         "            records += index.standing_records(partition)\n",
         "            pass\n",
         World(nodes=(1,)),
@@ -298,26 +298,26 @@ LOG_MUTANTS = (
     mutant(
         "head-is-no-new-start",
         "what an old segment says of peers and flags counts, though the head of a later one does not repeat it",
-        f"{LOG}.journal.partition_index",
+        f"{LOG}.wal.partition_index",
         "        self.peers, self.flagged = {}, False\n",
         "",
-        Tests("tests/log/journal/test_journal.py"),
+        Tests("tests/log/wal/test_wal.py"),
     ),
     mutant(
         "damage-taken-for-torn",
         "what was durable and is damaged is cut like a torn tail",
-        f"{LOG}.journal.recovery",
+        f"{LOG}.wal.recovery",
         "        if not self._is_torn(data, position, end, follows):\n"
-        "            raise JournalCorrupted(path, error.offset, str(error))\n",
+        "            raise WalCorrupted(path, error.offset, str(error))\n",
         "",
         World(nodes=(1,), faults=("lost disk",), seed=7001),
     ),
     mutant(
         "torn-taken-for-damage",
         "a torn tail is taken for damage",
-        f"{LOG}.journal.recovery",
+        f"{LOG}.wal.recovery",
         "        if not self._is_torn(data, position, end, follows):\n",
         "        if True:\n",
-        Tests("tests/log/journal/test_recovery.py"),
+        Tests("tests/log/wal/test_recovery.py"),
     ),
 )

@@ -9,7 +9,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from holdfast_cluster.cli.main import cli
-from holdfast_log.journal.journal import Journal
+from holdfast_log.wal.wal import Journal
 
 
 def simulate(*arguments: str) -> Result:

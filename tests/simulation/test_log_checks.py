@@ -9,7 +9,7 @@ import pytest
 
 from holdfast_log.raft.membership import Configuration
 from holdfast_log.raft.raft import Raft
-from holdfast_log.record import Found, RecordKind
+from holdfast_log.record import RecordKind, ScannedRecord
 from holdfast_log.simulation.durable_log import DurableEntry, DurableGroup
 from holdfast_log.simulation.history import Milestones, Violation
 from holdfast_log.simulation.log_checks import GroupChecks
@@ -30,7 +30,7 @@ def test_what_a_disk_held_when_it_was_lost_counts_as_acknowledged(was_there: boo
     disks = {name: DurableGroup() for name in "abc"}
     checks = GroupChecks(0, disks, Milestones(lambda what: None))
     for name in ("b", "c") if was_there else ("b",):
-        checks.on_record(name, disks[name], Found(0, RecordKind.EMPTY, 1, 1, b"", 0, 0, 32), 0)
+        checks.on_record(name, disks[name], ScannedRecord(0, RecordKind.EMPTY, 1, 1, b"", 0, 0, 32), 0)
         disks[name].entries.append(ENTRY)
     checks.lose_disk("c")
     disks["c"].entries = []

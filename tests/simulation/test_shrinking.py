@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from holdfast_log.journal.journal import Journal
+from holdfast_log.wal.wal import Journal
 from holdfast_partition_processor.simulation.plan import (
     ClockJump,
     DiskError,

@@ -17,7 +17,6 @@ from holdfast_cluster.routing.catalog_cache import CatalogCache
 from holdfast_cluster.routing.links import Links
 from holdfast_cluster.routing.remote_node import RemotePartitions
 from holdfast_cluster.routing.router import Router
-from holdfast_log.journal.identity import NodeIdentity
 from holdfast_log.network.transport_grpc import GrpcTransport
 from holdfast_log.network.transport_network import NetworkTransport
 from holdfast_log.network.transport_tcp import TcpTransport
@@ -27,6 +26,7 @@ from holdfast_log.raft.membership import Configuration
 from holdfast_log.runtime.disk import FileDisk
 from holdfast_log.runtime.tls import Tls
 from holdfast_log.types import LogError
+from holdfast_log.wal.identity import NodeIdentity
 from holdfast_partition_processor.model.command import FORMAT_VERSION
 from holdfast_proto.text import format_address
 
@@ -44,7 +44,7 @@ class Fabric(msgspec.Struct, frozen=True):
 
     def begin(self, log: LogNode) -> None:
         """Connect the links. After all who receive have begun to listen: what others say at once is said once."""
-        self.links.begin(log.journal.incarnation)
+        self.links.begin(log.wal.incarnation)
 
     def connect(self, node: str, address: str) -> None:
         self.transport.connect(node, address)

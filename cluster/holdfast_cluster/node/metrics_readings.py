@@ -209,9 +209,9 @@ def _raft(replica: Replica, applied_index: int, name: str) -> Iterator[Reading]:
 
 
 def _journal(log: LogNode) -> Iterator[Reading]:
-    yield Reading(m.FLUSH_DURATION, _sum([log.journal.flush_latency]))
+    yield Reading(m.FLUSH_DURATION, _sum([log.wal.flush_latency]))
     yield Reading(m.JOURNAL_BYTES, log.flushed_bytes)
-    yield Reading(m.JOURNAL_SEGMENTS, log.journal.segment_count)
+    yield Reading(m.JOURNAL_SEGMENTS, log.wal.segment_count)
     yield Reading(m.JOURNAL_FULL, log.full is not None)
 
 

@@ -90,7 +90,7 @@ class GrpcTransport(NetworkTransport):
         async with self._channel(peer, address) as channel:
             call = fabric_pb2_grpc.FabricStub(channel).Connect()
             try:
-                await self._greet(peer, _Batches(call))
+                await self._greet(peer, _GrpcBatchStream(call))
                 if call.done() and (code := await call.code()) is not grpc.StatusCode.OK:
                     raise ConnectionError(await call.details() or code.name)
             except grpc.aio.AioRpcError as error:
@@ -107,10 +107,10 @@ class GrpcTransport(NetworkTransport):
 
     async def _serve(self, context: Any) -> None:
         names = peer_names(context.auth_context()) if self._tls is not None else None
-        await self._accept(_Batches(context), names)
+        await self._accept(_GrpcBatchStream(context), names)
 
 
-class _Batches:
+class _GrpcBatchStream:
     """A stream of gRPC, the same on both sides."""
 
     def __init__(self, stream: Any) -> None:

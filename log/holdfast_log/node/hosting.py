@@ -21,7 +21,6 @@ from collections.abc import Callable, Iterable
 
 from msgspec.structs import replace
 
-from holdfast_log.journal.partition_index import PartitionIndex
 from holdfast_log.node.log_directory import LogDirectory
 from holdfast_log.node.replica import Replica, ReplicaHost
 from holdfast_log.raft.membership import (
@@ -37,6 +36,7 @@ from holdfast_log.record import Record, RecordKind
 from holdfast_log.rejoin.trust import DiskAtStart, Trust
 from holdfast_log.runtime.scheduler import Scheduler
 from holdfast_log.types import LogClosed, group_name
+from holdfast_log.wal.partition_index import PartitionIndex
 
 Founders = Callable[[int], Configuration]
 """Who is in a group that is new everywhere, by its number; nobody: it exists, and this node is to be taken in."""
@@ -52,7 +52,7 @@ class Hosting:
         self.replicas: dict[int, Replica] = {}
         self._host = host
         self._node = directory.identity.node
-        self._journal = directory.journal
+        self._wal = directory.wal
         self._lost = directory.lost
         options = host.options
         self._raft = replace(options.raft, uncommitted_bytes_max=options.uncommitted_bytes_max)
@@ -61,7 +61,7 @@ class Hosting:
     def take_up(self, groups: Iterable[int], founders: Founders) -> None:
         """At the start: those of ``groups`` that the journal knows, and those that this node founds."""
         for group in groups:
-            index = self._journal.index(group)
+            index = self._wal.index(group)
             if index.memberships:
                 self.replicas[group] = self._replica(group, index, lost=self._lost)
             elif not index.dropped:
@@ -75,7 +75,7 @@ class Hosting:
         assert group not in self.replicas, "it is here already"
         if group in self._leaving:
             raise LogClosed(f"{group_name(group)} is just being removed from node {self._node}; open it again later")
-        index = self._journal.index(group)
+        index = self._wal.index(group)
         if index.memberships:
             replica = self._replica(group, index, lost=False)
         else:
@@ -99,7 +99,7 @@ class Hosting:
     def flushed(self) -> None:
         """Something is durable that was not before."""
         if self._leaving:
-            for group in [group for group in self._leaving if self._journal.index(group).dropped]:
+            for group in [group for group in self._leaving if self._wal.index(group).dropped]:
                 self._leaving.pop(group)()
 
     def hand_over_leadership(self) -> None:

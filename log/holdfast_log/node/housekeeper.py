@@ -17,8 +17,8 @@ from holdfast_log.runtime.scheduler import Submit
 from holdfast_log.types import Entry, LogFull
 
 if TYPE_CHECKING:
-    from holdfast_log.journal.journal import Journal
-    from holdfast_log.journal.segment import Place, Segment
+    from holdfast_log.wal.segment import Place, Segment
+    from holdfast_log.wal.wal import Wal
 
 logger = logging.getLogger(__name__)
 
@@ -37,7 +37,7 @@ SOFT_ROOM_SHARE = 4
 class Housekeeper:
     def __init__(
         self,
-        journal: Journal,
+        wal: Wal,
         submit: Submit,
         later: Callable[[float, Callable[[], None]], object],
         options: LogOptions,
@@ -53,7 +53,7 @@ class Housekeeper:
         self.shortage: str | None = None
         """Why there is no further segment for now, in words."""
         self.stopped = False
-        self._journal = journal
+        self._wal = wal
         self._submit = submit
         self._later = later
         self._options = options
@@ -66,13 +66,13 @@ class Housekeeper:
 
     def look(self) -> None:
         """See what is to be done; after each flush."""
-        if self.stopped or self._journal.at_ease:
+        if self.stopped or self._wal.at_ease:
             return
-        if self._journal.needs_segment() and self.shortage is None:
+        if self._wal.needs_segment() and self.shortage is None:
             self._prepare()
-        dead = self._journal.take_dead()
+        dead = self._wal.take_dead()
         if dead:
-            self._submit(lambda: self._journal.remove(dead), self._removed)
+            self._submit(lambda: self._wal.remove(dead), self._removed)
             if self._rewriting in dead:
                 self._rewriting = None
         if self._rewriting is None:
@@ -83,13 +83,13 @@ class Housekeeper:
         shortage = self.shortage
         if shortage is None:
             return
-        if self._journal.room() - gathered_bytes < payload_bytes + RECORD_HEADER_BYTES + self._room_bytes:
+        if self._wal.room() - gathered_bytes < payload_bytes + RECORD_HEADER_BYTES + self._room_bytes:
             raise LogFull(f"{shortage}; nothing new is taken until that is over")
 
     def nearly_full(self) -> LogFull | None:
         """What is left is for work that was accepted before: less than a part of a segment, and no further one."""
         shortage = self.shortage
-        if shortage is None or self._journal.room() >= self._options.segment_bytes // SOFT_ROOM_SHARE:
+        if shortage is None or self._wal.room() >= self._options.segment_bytes // SOFT_ROOM_SHARE:
             return None
         return LogFull(f"{shortage}; what was accepted is finished, no more is taken")
 
@@ -98,8 +98,8 @@ class Housekeeper:
     def _prepare(self) -> None:
         if not self._preparing and not self.stopped:
             self._preparing = True
-            plan = self._journal.plan_segment()
-            self._submit(lambda: self._journal.prepare(plan), self._prepared)
+            plan = self._wal.plan_segment()
+            self._submit(lambda: self._wal.prepare(plan), self._prepared)
 
     def _prepared(self, segment: Segment | None, error: BaseException | None) -> None:
         self._preparing = False
@@ -107,7 +107,7 @@ class Housekeeper:
             if self.shortage is not None:
                 logger.warning("the log has a further segment again: proposals are taken")
             self.full = self.shortage = None
-            self._journal.adopt(segment)
+            self._wal.adopt(segment)
             self._on_segment()
         elif isinstance(error, OSError) and error.errno in DISK_IS_FULL | NO_MORE_FILES:
             known = self.shortage is not None
@@ -131,12 +131,12 @@ class Housekeeper:
 
     def _rewrite(self) -> None:
         options = self._options
-        segment = self._journal.mostly_dead(options.rewrite_segments_behind, options.rewrite_live_share_max)
+        segment = self._wal.mostly_dead(options.rewrite_segments_behind, options.rewrite_live_share_max)
         if segment is None or self.shortage is not None:
             return
         self._rewriting = segment
-        places = self._journal.places_in(segment)
-        self._submit(lambda: self._journal.fetch(places), lambda entries, error: self._moved(places, entries, error))
+        places = self._wal.places_in(segment)
+        self._submit(lambda: self._wal.fetch(places), lambda entries, error: self._moved(places, entries, error))
 
     def _moved(self, places: Sequence[Place], entries: list[Entry] | None, error: BaseException | None) -> None:
         if entries is None:

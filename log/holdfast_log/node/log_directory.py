@@ -11,13 +11,13 @@ import struct
 import google_crc32c
 import msgspec
 
-from holdfast_log.journal.identity import NodeIdentity, claim_directory, lock_directory, mark_grown
-from holdfast_log.journal.journal import Journal
 from holdfast_log.network.hello import START_BYTES
 from holdfast_log.node.options import LogOptions
 from holdfast_log.raft.membership import decode_configuration
 from holdfast_log.runtime.files import Disk, naming, read_file, write_all, write_file
-from holdfast_log.types import JournalCorrupted, WrongDirectory
+from holdfast_log.types import WalCorrupted, WrongDirectory
+from holdfast_log.wal.identity import NodeIdentity, claim_directory, lock_directory, mark_grown
+from holdfast_log.wal.wal import Wal
 
 logger = logging.getLogger(__name__)
 
@@ -27,14 +27,14 @@ class LogDirectory(msgspec.Struct, frozen=True):
     identity: NodeIdentity
     disk: Disk
     lock: int
-    journal: Journal
+    wal: Wal
     lost: bool
     """The node was here before, but its journal is gone or was set aside."""
     starts: bytes
     """See `note_start`; nothing when there are no others to be told."""
 
     def close(self) -> None:
-        self.journal.close()
+        self.wal.close()
         self.disk.close(self.lock)
 
 
@@ -50,39 +50,39 @@ def open_log_directory(
 ) -> LogDirectory:
     """Lock the directory, check whose it is, scan the journal; blocks. ``meets``: there may be other nodes.
     ``rebuilds``: they have all that is in the journal, so a damaged one is set aside and comes again from them. Raises
-    DirectoryInUse, WrongDirectory, JournalCorrupted, FormatTooNew, OSError."""
+    DirectoryInUse, WrongDirectory, WalCorrupted, FormatTooNew, OSError."""
     lock = lock_directory(disk, path)
     try:
         claim = claim_directory(disk, path, identity, partitions)
         try:
-            journal = _open_journal(path, identity, options, disk)
-        except JournalCorrupted as damage:
+            wal = _open_wal(path, identity, options, disk)
+        except WalCorrupted as damage:
             if not rebuilds or (claim.founded_alone and identity.others):  # only its journal shows that it grew
                 raise
             aside = _set_aside(path, disk)
             logger.critical("%s. The journal is kept in %s; what it held comes again from other nodes", damage, aside)
-            journal = _open_journal(path, identity, options, disk)
+            wal = _open_wal(path, identity, options, disk)
         try:
             if claim.founded_alone and identity.others:
-                _require_growth(path, identity, partitions, journal)
+                _require_growth(path, identity, partitions, wal)
                 mark_grown(disk, path, identity, partitions)
             if not meets:
-                _require_no_others(path, identity, partitions, journal)
+                _require_no_others(path, identity, partitions, wal)
             starts = note_start(disk, path) if meets else b""
         except BaseException:
-            journal.close()
+            wal.close()
             raise
     except BaseException:
         disk.close(lock)
         raise
-    if journal.torn_bytes:
-        logger.warning("cut %d bytes of a flush that a crash had interrupted", journal.torn_bytes)
-    return LogDirectory(path, identity, disk, lock, journal, journal.is_new and not claim.fresh, starts)
+    if wal.torn_bytes:
+        logger.warning("cut %d bytes of a flush that a crash had interrupted", wal.torn_bytes)
+    return LogDirectory(path, identity, disk, lock, wal, wal.is_new and not claim.fresh, starts)
 
 
-def _is_shared(identity: NodeIdentity, partitions: int, journal: Journal) -> bool:
+def _is_shared(identity: NodeIdentity, partitions: int, wal: Wal) -> bool:
     """Return whether the journal shows that another node holds, or has taken over, one of the partitions."""
-    indexes = [journal.index(partition) for partition in range(partitions)]
+    indexes = [wal.index(partition) for partition in range(partitions)]
     return any(index.dropped for index in indexes) or any(
         decode_configuration(index.memberships[-1][1]).members - {identity.node}
         for index in indexes
@@ -90,9 +90,9 @@ def _is_shared(identity: NodeIdentity, partitions: int, journal: Journal) -> boo
     )
 
 
-def _require_growth(path: str, identity: NodeIdentity, partitions: int, journal: Journal) -> None:
+def _require_growth(path: str, identity: NodeIdentity, partitions: int, wal: Wal) -> None:
     """A cluster of one must not meet another cluster: both would lead partitions with the same numbers."""
-    if not _is_shared(identity, partitions, journal):
+    if not _is_shared(identity, partitions, wal):
         raise WrongDirectory(
             f"{path} holds a cluster that node {identity.node!r} has founded alone, and this node is configured "
             f"for one with {', '.join(identity.others)}. If it was started alone by mistake, empty the directory, and "
@@ -101,17 +101,17 @@ def _require_growth(path: str, identity: NodeIdentity, partitions: int, journal:
         )
 
 
-def _require_no_others(path: str, identity: NodeIdentity, partitions: int, journal: Journal) -> None:
+def _require_no_others(path: str, identity: NodeIdentity, partitions: int, wal: Wal) -> None:
     """Without connections to the other members, the node would wait for a majority for ever."""
-    if _is_shared(identity, partitions, journal):
+    if _is_shared(identity, partitions, wal):
         raise WrongDirectory(
             f"{path} belongs to a cluster of several nodes, and this node is configured to run alone; "
             "set cluster.nodes or cluster.join as before"
         )
 
 
-def _open_journal(path: str, identity: NodeIdentity, options: LogOptions, disk: Disk) -> Journal:
-    return Journal.open(
+def _open_wal(path: str, identity: NodeIdentity, options: LogOptions, disk: Disk) -> Wal:
+    return Wal.open(
         f"{path}/journal",
         disk=disk,
         identity=identity,

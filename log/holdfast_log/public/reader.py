@@ -25,7 +25,7 @@ class LogReader:
 
     async def next(self, records_max: int, bytes_max: int) -> list[bytes]:
         """The next records: as many as there are and fit, but at least one; none at the end of the log.
-        Raises OffsetTrimmed, BeyondTail, and JournalCorrupted or OSError when they can't be read."""
+        Raises OffsetTrimmed, BeyondTail, and WalCorrupted or OSError when they can't be read."""
         found: list[bytes] = []
         left = bytes_max
         while len(found) < records_max and self._has_next():
@@ -106,7 +106,7 @@ def stored_records(entry: Entry) -> StoredRecords | None:
 
 
 async def fetch(group: ReadableLog, start: int, end: int, bytes_max: int) -> Sequence[Entry]:
-    """`ReadableLog.read`, awaited. Raises Trimmed, JournalCorrupted, OSError."""
+    """`ReadableLog.read`, awaited. Raises Trimmed, WalCorrupted, OSError."""
     result: asyncio.Future[Sequence[Entry]] = asyncio.get_running_loop().create_future()
 
     def done(entries: Sequence[Entry] | None, error: BaseException | None) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Set
 from typing import Protocol
 
-from holdfast_log.raft.quorum import Vote, Voters
+from holdfast_log.raft.quorum import Vote, VoterSet
 
 QUICK_RETRIES_MAX = 3
 """So often a lost election is repeated soon. Most are lost because two stood at once, or because others had not noticed
@@ -84,6 +84,6 @@ class Ballot:
         if forgetful:
             self._forgetful.add(voter)
 
-    def result(self, voters: Voters, distrusted: Set[str]) -> Vote:
+    def result(self, voters: VoterSet, distrusted: Set[str]) -> Vote:
         """``distrusted``: who may have forgotten earlier votes without knowing it."""
         return voters.result(self._votes, self._forgetful | distrusted)

@@ -20,7 +20,7 @@ from collections.abc import Iterable, Sequence
 
 import msgspec
 
-from holdfast_log.raft.quorum import Voters
+from holdfast_log.raft.quorum import VoterSet
 from holdfast_log.types import LogError
 
 CODING_VERSION = 1
@@ -42,7 +42,7 @@ class Configuration(msgspec.Struct, frozen=True):
     """``learners`` may name outgoing voters: those are learners as soon as the change is over. ``returning``: some of
     them."""
 
-    voters: Voters
+    voters: VoterSet
     learners: frozenset[str] = frozenset()
     returning: frozenset[str] = frozenset()
 
@@ -57,7 +57,7 @@ class Configuration(msgspec.Struct, frozen=True):
     def of(cls, voters: Iterable[str], learners: Iterable[str] = ()) -> Configuration:
         """A membership that is not being changed. Without any voters: what a node knows before it heard of a leader;
         it takes entries, and votes when asked to, but never stands for election."""
-        return cls(Voters(frozenset(voters)), frozenset(learners))
+        return cls(VoterSet(frozenset(voters)), frozenset(learners))
 
     @property
     def joint(self) -> bool:
@@ -79,12 +79,12 @@ class Configuration(msgspec.Struct, frozen=True):
         assert not self.joint, "one change at a time"
         if change.voters == self.voters.incoming:
             return Configuration(self.voters, change.learners, change.returning)
-        return Configuration(Voters(change.voters, self.voters.incoming), change.learners, change.returning)
+        return Configuration(VoterSet(change.voters, self.voters.incoming), change.learners, change.returning)
 
     def left(self) -> Configuration:
         """What the entry says that ends a joint configuration."""
         assert self.joint
-        return Configuration(Voters(self.voters.incoming), self.learners, self.returning)
+        return Configuration(VoterSet(self.voters.incoming), self.learners, self.returning)
 
     def __str__(self) -> str:
         halves = [self.voters.incoming, *([self.voters.outgoing] if self.joint else [])]
@@ -198,5 +198,5 @@ def decode_configuration(payload: bytes) -> Configuration:
         raise BadConfiguration(f"the payload of a CONFIG entry can't be read: {error}") from error
     if stored.version > CODING_VERSION:
         raise BadConfiguration(f"a newer release wrote this membership (version {stored.version})")
-    voters = Voters(frozenset(stored.incoming), frozenset(stored.outgoing))
+    voters = VoterSet(frozenset(stored.incoming), frozenset(stored.outgoing))
     return Configuration(voters, frozenset(stored.learners), frozenset(stored.returning))

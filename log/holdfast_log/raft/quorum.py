@@ -24,7 +24,7 @@ class Vote(Enum):
     LOST = "lost"
 
 
-class Voters(msgspec.Struct, frozen=True):
+class VoterSet(msgspec.Struct, frozen=True):
     """``outgoing`` is empty unless the membership is being changed from it to ``incoming``. Without any voters nothing
     is ever decided: so a member sees its group before it has heard of it."""
 

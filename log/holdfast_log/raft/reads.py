@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Set
 
 import msgspec
 
-from holdfast_log.raft.quorum import NOBODY, Voters
+from holdfast_log.raft.quorum import NOBODY, VoterSet
 from holdfast_log.types import LogError
 
 
@@ -54,7 +54,7 @@ class ReadRounds:
     def answered(self, voter: str, number: int) -> None:
         self._answered[voter] = max(number, self._answered.get(voter, 0))
 
-    def confirmed(self, voters: Voters, distrusted: Set[str] = NOBODY) -> list[tuple[Read, int]]:
+    def confirmed(self, voters: VoterSet, distrusted: Set[str] = NOBODY) -> list[tuple[Read, int]]:
         """Reads whose round a quorum has answered, each with the index that must be applied before."""
         if not self._asked:
             return []

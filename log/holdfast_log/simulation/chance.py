@@ -20,7 +20,7 @@ SLOWEST = 20
 """So many times the usual delay is the delay of a message that is overtaken."""
 
 
-class Weather:
+class NetworkFaults:
     """``loss``, ``doubling`` and ``overtaking`` are shares of all messages."""
 
     def __init__(

@@ -11,8 +11,6 @@ import zlib
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from holdfast_log.journal.flush import FLUSH_HEADER_BYTES, SECTOR_BYTES, decode_flush_header, flush_span
-from holdfast_log.journal.segment import SEGMENT_SUFFIX, BadHeader, decode_segment_header, nonce_seed
 from holdfast_log.record import (
     ENTRY_KIND_MAX,
     FLAG_MOVED,
@@ -20,11 +18,13 @@ from holdfast_log.record import (
     RECORD_HEADER_BYTES,
     BadRecord,
     Bounds,
-    Found,
     RecordKind,
+    ScannedRecord,
     decode_records,
 )
 from holdfast_log.simulated_disk import SimulatedDisk
+from holdfast_log.wal.flush import FLUSH_HEADER_BYTES, SECTOR_BYTES, decode_flush_header, flush_span
+from holdfast_log.wal.segment import SEGMENT_SUFFIX, BadHeader, decode_segment_header, nonce_seed
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,7 +58,7 @@ class DurableGroup:
             self.first, self.trimmed_term = index + 1, term
 
 
-Watch = Callable[[int, DurableGroup, Found, int], None]
+Watch = Callable[[int, DurableGroup, ScannedRecord, int], None]
 """Group number, the group before it takes in the record, the record, the checksum of its payload."""
 
 
@@ -129,7 +129,7 @@ class DurableLog:
             position += span
         self._positions[path] = position
 
-    def _take(self, record: Found, data: bytes) -> None:
+    def _take(self, record: ScannedRecord, data: bytes) -> None:
         if record.partition == NO_PARTITION or record.flags & FLAG_MOVED:
             return
         group = self.group(record.partition)

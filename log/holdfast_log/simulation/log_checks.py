@@ -25,7 +25,7 @@ from holdfast_log.network.messages import Content
 from holdfast_log.raft.message import AppendReply, Message, ReadIndexReply, RequestVote, SnapshotReply, VoteReply
 from holdfast_log.raft.quorum import Vote
 from holdfast_log.raft.raft import Raft
-from holdfast_log.record import ENTRY_KIND_MAX, Bounds, Found, RecordKind
+from holdfast_log.record import ENTRY_KIND_MAX, Bounds, RecordKind, ScannedRecord
 from holdfast_log.simulation.durable_log import DurableEntry, DurableGroup
 from holdfast_log.simulation.history import Milestones, require
 from holdfast_log.types import Entry
@@ -59,7 +59,7 @@ class GroupChecks:
 
     # ------------------------------------------------------------ what arrives on a disk
 
-    def on_record(self, node: str, group: DurableGroup, record: Found, checksum: int) -> None:
+    def on_record(self, node: str, group: DurableGroup, record: ScannedRecord, checksum: int) -> None:
         """``group`` is as it was before."""
         if record.kind <= ENTRY_KIND_MAX:
             self._on_entry(node, group, DurableEntry(record.term, record.index, record.kind, checksum))
@@ -90,7 +90,7 @@ class GroupChecks:
             lost = index <= len(self.committed) and group.term_at(index) == self.committed[index - 1].term
             require(not lost, "majority", f"{node} cuts off entry {index} of {self}, which is committed")
 
-    def _on_state(self, node: str, group: DurableGroup, record: Found) -> None:
+    def _on_state(self, node: str, group: DurableGroup, record: ScannedRecord) -> None:
         require(record.term >= group.term, "never back", f"the term of {node} in {self} goes back to {record.term}")
         vote = record.payload.decode()
         if vote:

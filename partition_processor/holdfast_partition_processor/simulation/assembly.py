@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, cast
 
-from holdfast_log.journal.identity import NodeIdentity
 from holdfast_log.network.transport import Transport
 from holdfast_log.node.log_node import LogNode
 from holdfast_log.node.options import LogOptions
@@ -19,6 +18,7 @@ from holdfast_log.raft.options import RaftOptions
 from holdfast_log.simulation.process import Process, VirtualExecutor
 from holdfast_log.simulation.process_io import ProcessDisk
 from holdfast_log.types import Entry, LogConsumer, PartitionLog, ReadableLog, SnapshotHooks, public_log_group
+from holdfast_log.wal.identity import NodeIdentity
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.invoker.host import Sessions
 from holdfast_partition_processor.invoker.invoker import Invoker

@@ -12,7 +12,7 @@ from functools import partial
 from holdfast_log.network.messages import Parcel
 from holdfast_log.network.transport import Transport
 from holdfast_log.network.transport_memory import MemoryNetwork
-from holdfast_log.record import Found
+from holdfast_log.record import ScannedRecord
 from holdfast_log.simulated_disk import (
     SimulatedDisk,
     Survival,
@@ -25,7 +25,7 @@ from holdfast_log.simulation.durable_log import DurableGroup, DurableLog, Durabl
 from holdfast_log.simulation.history import Violation, require
 from holdfast_log.simulation.process import Process
 from holdfast_log.simulation.process_io import ProcessDisk, ProcessTransport
-from holdfast_log.types import Entry, JournalCorrupted
+from holdfast_log.types import Entry, WalCorrupted
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.leader.clock import SteadyClock
 from holdfast_partition_processor.leader.processor import PartitionProcessor
@@ -168,14 +168,14 @@ class SimulatedNode:
         self._process_disk = ProcessDisk(self.disk, process, self.durable.synced)
         try:
             parts = Assembly(self._ground(process, self._process_disk))
-        except JournalCorrupted as error:
+        except WalCorrupted as error:
             self._refuse(error)
             return
         except OSError as error:
             self._failed(error)
             return
         require(not self.rotten, "rot is found", f"{self.name} starts on a damaged journal")
-        if parts.log.journal.torn_bytes:
+        if parts.log.wal.torn_bytes:
             self._around.milestones.reach("torn tail at restart")
         self.parts = parts
         parts.begin()
@@ -220,7 +220,7 @@ class SimulatedNode:
         assert process is not None
         process.call_soon(lambda: self.crash(Crash(0, self.number)))
 
-    def _refuse(self, error: JournalCorrupted) -> None:
+    def _refuse(self, error: WalCorrupted) -> None:
         """It does not start."""
         if INJECTED in str(error):  # it could not read now, which says nothing about later
             self._failed(error)
@@ -344,7 +344,7 @@ class SimulatedNode:
             if processor.failure is not None and INJECTED not in str(processor.failure):
                 self._around.report(processor.failure)
 
-    def _on_record(self, number: int, before: DurableGroup, record: Found, checksum: int) -> None:
+    def _on_record(self, number: int, before: DurableGroup, record: ScannedRecord, checksum: int) -> None:
         try:
             self._around.groups[number].on_record(self.name, before, record, checksum)
         except Violation as violation:  # the worker that syncs would take it for an error of the disk

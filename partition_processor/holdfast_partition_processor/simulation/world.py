@@ -10,7 +10,7 @@ from functools import partial
 import msgspec
 
 from holdfast_log.network.transport_memory import MemoryNetwork
-from holdfast_log.simulation.chance import Weather
+from holdfast_log.simulation.chance import NetworkFaults
 from holdfast_log.simulation.history import Violation, require
 from holdfast_log.simulation.log_checks import GroupChecks
 from holdfast_partition_processor.catalog.catalog import Settings as HandlerSettings
@@ -82,7 +82,7 @@ class World:
         self.time = around.time
         settings = plan.settings
         self.network = MemoryNetwork(self.time, notice_seconds=NOTICE_SECONDS)
-        self.weather = Weather(self.network, partial(around.dice, "network"), settings.network_ms / 1000)
+        self.weather = NetworkFaults(self.network, partial(around.dice, "network"), settings.network_ms / 1000)
         self.calm()
         self.endpoint = self._make_endpoint()
         policy = HandlerSettings(

@@ -21,11 +21,11 @@ from holdfast_cluster.ingress.grpc_api import CODE_METADATA, INVOCATION_ID_METAD
 from holdfast_cluster.ingress.ingress import Ingress, IngressOptions
 from holdfast_cluster.routing.admin_error import AdminError, NotFound
 from holdfast_cluster.routing.router import Router
-from holdfast_log.journal.identity import NodeIdentity
 from holdfast_log.node.log_node import LogNode
 from holdfast_log.node.options import LogOptions
 from holdfast_log.simulated_disk import SimulatedDisk
 from holdfast_log.simulation.process import Process
+from holdfast_log.wal.identity import NodeIdentity
 from holdfast_partition_processor.catalog.catalog import Catalog, Settings
 from holdfast_partition_processor.catalog.registration import RegistrationOutcome, plan_registration
 from holdfast_partition_processor.endpoints.discovery import validate

@@ -47,7 +47,7 @@ from holdfast_log.raft.message import (
     TimeoutNow,
     VoteReply,
 )
-from holdfast_log.raft.quorum import Voters
+from holdfast_log.raft.quorum import VoterSet
 from holdfast_proto import fabric_pb2
 
 HUGE = 2**63 + 5
@@ -59,7 +59,7 @@ ENTRIES = (
     Entry(7, 14, EntryKind.EMPTY, b""),
     Entry(7, 15, EntryKind.NORMAL, bytes(range(256))),
 )
-JOINT = Configuration(Voters(frozenset("abc"), frozenset("bcd")), frozenset("ef"))
+JOINT = Configuration(VoterSet(frozenset("abc"), frozenset("bcd")), frozenset("ef"))
 MESSAGES: list[Content] = [
     PreVote(*ENVELOPE, HUGE, 3),
     PreVoteReply(*ENVELOPE, True, forgetful=True),

@@ -16,7 +16,7 @@ from holdfast_log.network.message_codec import encode_batch
 from holdfast_log.network.messages import Parcel
 from holdfast_log.network.transport import TransportOptions
 from holdfast_log.network.transport_network import NetworkTransport
-from holdfast_log.network.transport_tcp import HELLO_BYTES_MAX, UNREAD_BYTES_MAX, Frames, TcpTransport
+from holdfast_log.network.transport_tcp import HELLO_BYTES_MAX, UNREAD_BYTES_MAX, TcpBatchStream, TcpTransport
 from holdfast_log.raft.message import Append
 from holdfast_proto import fabric_pb2
 from tests.log.network.test_transport import (
@@ -261,7 +261,7 @@ class Pipe:
 @pytest.mark.parametrize("seed", range(30))
 async def test_frames_are_the_same_however_they_are_cut(seed: int) -> None:
     source = random.Random(seed)
-    frames = Frames(TransportOptions())
+    frames = TcpBatchStream(TransportOptions())
     frames.connection_made(Pipe())  # type: ignore[arg-type]
     frames.frame_bytes_max = 1 << 20
     sent = [fabric_pb2.Batch(hello=fabric_pb2.Hello(node="x" * source.choice((1, 10, 5_000)))) for _ in range(20)]
@@ -277,7 +277,7 @@ async def test_frames_are_the_same_however_they_are_cut(seed: int) -> None:
 
 
 async def test_a_node_that_is_slow_to_take_in_is_not_sent_more_than_it_can_hold() -> None:
-    frames, pipe = Frames(TransportOptions()), Pipe()
+    frames, pipe = TcpBatchStream(TransportOptions()), Pipe()
     frames.connection_made(pipe)  # type: ignore[arg-type]
     frames.frame_bytes_max = 1 << 30
     piece = frame(fabric_pb2.Batch(hello=fabric_pb2.Hello(node="x" * (1 << 20))))

@@ -139,7 +139,7 @@ def test_a_follower_that_was_away_is_caught_up_from_the_journal() -> None:
     payloads = [bytes([number]) * 900 for number in range(200)]
     for start in range(0, 200, 20):
         cluster.propose(*payloads[start : start + 20])
-    assert cluster.nodes[leader].log.journal.segment_count > 5
+    assert cluster.nodes[leader].log.wal.segment_count > 5
     cluster.start(away)
     cluster.settle()
     assert cluster.payloads()[away] == payloads

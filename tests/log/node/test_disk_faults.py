@@ -86,7 +86,7 @@ async def test_a_full_disk_refuses_proposals_goes_on_reading_and_recovers_by_its
     assert len(consumer.payloads) > 20
     assert group.last_index == consumer.entries[-1].index, "what was refused left no trace"
     assert node.log.full
-    assert len(node.log.journal.read(0, 1, 3, 10_000)) == 2
+    assert len(node.log.wal.read(0, 1, 3, 10_000)) == 2
     assert node.failures == []
     disk.capacity_bytes = 1 << 30
     await until(lambda: node.log.full is None)

@@ -136,12 +136,12 @@ def test_what_a_group_leaves_behind_is_no_burden_for_the_journal() -> None:
     for _ in range(20):
         cluster.propose(*[bytes(900)] * 5)
     cluster.settle()
-    before = node.log.journal.segment_count
+    before = node.log.wal.segment_count
     change(cluster, "abc")
     leave(cluster, "d")
     cluster.run(1)
     assert before > 4
-    assert node.log.journal.segment_count == 1
+    assert node.log.wal.segment_count == 1
 
 
 @pytest.mark.parametrize("survive", [keep_nothing, keep_everything])

@@ -262,7 +262,7 @@ async def test_the_journal_stays_small_while_consumers_trim() -> None:
     for _ in range(60):
         await node.append(0, bytes(3000))
         node.log.group(0).trim(node.consumers[0].entries[-1].index)
-    await until(lambda: node.log.journal.segment_count <= 2)
+    await until(lambda: node.log.wal.segment_count <= 2)
     assert len([path for path in disk.paths() if path.endswith(".segment")]) <= 4
     assert node.failures == []
     await node.log.close()

@@ -95,7 +95,7 @@ def test_a_trim_on_demand_leaves_no_tail_is_durable_and_harms_nobody_who_was_awa
     cluster.settle()
     for name in (leader, stays):
         replica = cluster.nodes[name].group()
-        size, last = cluster.nodes[name].log.journal.index(0).bytes, replica.last_index
+        size, last = cluster.nodes[name].log.wal.index(0).bytes, replica.last_index
         assert replica.trim_now(cluster.nodes[name].tables[0].checkpoint() + 100) == size > 0
         cluster.until(lambda replica=replica, last=last: replica.first_index == last + 1)  # type: ignore[misc]
         assert replica.trim_now(last) == 0
@@ -126,7 +126,7 @@ def test_a_crash_after_installing_does_not_turn_what_was_never_committed_into_th
     cluster.until(lambda: bool(cluster.nodes[deposed].tables[0].installed))
     [installed] = cluster.nodes[deposed].tables[0].installed
     cluster.restart(deposed)
-    assert cluster.nodes[deposed].log.journal.index(0).last > installed
+    assert cluster.nodes[deposed].log.wal.index(0).last > installed
     cluster.propose(b"goes on")
     cluster.settle()
     assert len(set(map(tuple, cluster.payloads().values()))) == 1
@@ -145,7 +145,7 @@ def test_a_crash_before_the_note_of_an_installation_is_removed_leaves_out_nothin
     cluster.settle()
     cluster.time.job_seconds = lambda worker: 0.001
     node = cluster.restart(away)
-    assert node.log.journal.index(0).commit > installed
+    assert node.log.wal.index(0).commit > installed
     cluster.propose(b"goes on")
     cluster.settle()
     assert len(set(map(tuple, cluster.payloads().values()))) == 1
@@ -158,7 +158,7 @@ def test_nothing_is_trimmed_on_demand_before_the_journal_knows_of_the_snapshot()
     node = cluster.start(away)
     cluster.until(lambda: bool(node.tables[0].installed))
     [installed] = node.tables[0].installed
-    assert node.log.journal.index(0).last < installed
+    assert node.log.wal.index(0).last < installed
     assert node.group().trim_now(installed) == 0
     cluster.settle()
 
@@ -170,7 +170,7 @@ def test_what_was_installed_is_on_the_disk_and_nothing_else_is_left() -> None:
     cluster.settle()
     cluster.run(1.0)
     assert [path for path in cluster.disks[away].paths() if "/snapshots/" in path] == []
-    index = node.log.journal.index(0)
+    index = node.log.wal.index(0)
     [installed] = node.tables[0].installed
     assert index.first == installed + 1
     assert index.membership_at(installed) != b""

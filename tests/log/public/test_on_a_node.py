@@ -129,9 +129,9 @@ async def test_a_trim_frees_segments_and_readers_are_told() -> None:
         await site.append(0, b"%d" % number + b"x" * 2_000, producer=b"p", sequence=number)
     slow = site.reader(0, 0)
     assert len(await slow.next(1, 1)) == 1
-    segments = site.node.journal.segment_count
+    segments = site.node.wal.segment_count
     await site.trim(0, 90)
-    await until(lambda: site.node.journal.segment_count < segments / 2)
+    await until(lambda: site.node.wal.segment_count < segments / 2)
     with pytest.raises(OffsetTrimmed, match="the log begins at 90"):
         await slow.next(1, 1)
     with pytest.raises(BeyondTail):

@@ -19,7 +19,7 @@ from holdfast_log.raft.membership import (
 )
 from holdfast_log.raft.options import RaftOptions
 from holdfast_log.raft.progress import Inflight, Progress, ProgressState
-from holdfast_log.raft.quorum import Voters
+from holdfast_log.raft.quorum import VoterSet
 from holdfast_log.raft.raft_log import ENTRY_OVERHEAD_BYTES, RaftLog, Unstable
 from holdfast_log.raft.reads import Read, ReadRounds
 from holdfast_log.types import Entry, EntryKind
@@ -39,7 +39,7 @@ def entry(index: int, term: int = 1, payload: bytes = b"x") -> Entry:
 def test_a_membership_survives_its_entry(
     incoming: frozenset[str], outgoing: frozenset[str], learners: frozenset[str]
 ) -> None:
-    configuration = Configuration(Voters(incoming, outgoing), learners - incoming)
+    configuration = Configuration(VoterSet(incoming, outgoing), learners - incoming)
     assert decode_configuration(encode_configuration(configuration)) == configuration
 
 
@@ -209,7 +209,7 @@ def test_the_window_is_limited_in_bytes() -> None:
 
 
 def test_a_read_needs_answers_to_its_own_round_from_a_quorum() -> None:
-    voters = Voters(frozenset("abc"))
+    voters = VoterSet(frozenset("abc"))
     rounds = ReadRounds("a")
     rounds.add(Read("a", 1))
     rounds.begin(commit_index=5)
@@ -226,7 +226,7 @@ def test_a_read_needs_answers_to_its_own_round_from_a_quorum() -> None:
 
 
 def test_in_a_joint_configuration_both_majorities_must_answer() -> None:
-    voters = Voters(frozenset("abc"), frozenset("cde"))
+    voters = VoterSet(frozenset("abc"), frozenset("cde"))
     rounds = ReadRounds("a")
     rounds.add(Read("a", 1))
     rounds.begin(commit_index=5)

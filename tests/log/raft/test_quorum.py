@@ -7,11 +7,11 @@ from itertools import combinations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from holdfast_log.raft.quorum import Vote, Voters
+from holdfast_log.raft.quorum import Vote, VoterSet
 
 NAMES = ("a", "b", "c", "d", "e")
 groups = st.sets(st.sampled_from(NAMES), min_size=1).map(frozenset)
-voters = st.builds(Voters, groups, st.one_of(st.just(frozenset()), groups))
+voters = st.builds(VoterSet, groups, st.one_of(st.just(frozenset()), groups))
 
 
 def quorums(group: frozenset[str]) -> list[set[str]]:
@@ -19,7 +19,7 @@ def quorums(group: frozenset[str]) -> list[set[str]]:
     return [set(some) for size in range(len(group) + 1) for some in combinations(group, size) if size * 2 > len(group)]
 
 
-def decides(group: Voters, agreeing: set[str], forgetful: set[str]) -> bool:
+def decides(group: VoterSet, agreeing: set[str], forgetful: set[str]) -> bool:
     """A quorum of each set agrees, of those who have forgotten nothing or leave; but of two only one may not have."""
     sets = [group.incoming, *([group.outgoing] if group.outgoing else [])]
     forgetful = forgetful & group.incoming
@@ -37,7 +37,7 @@ forgetful_ones = st.sets(st.sampled_from(NAMES), max_size=3)
 
 @given(voters, st.dictionaries(st.sampled_from(NAMES), st.integers(0, 9)), forgetful_ones)
 def test_committed_is_the_highest_index_that_a_quorum_has(
-    group: Voters, match: dict[str, int], forgetful: set[str]
+    group: VoterSet, match: dict[str, int], forgetful: set[str]
 ) -> None:
     def has(index: int) -> set[str]:
         return {name for name in NAMES if match.get(name, 0) >= index}
@@ -48,7 +48,7 @@ def test_committed_is_the_highest_index_that_a_quorum_has(
 
 @given(voters, st.dictionaries(st.sampled_from(NAMES), st.booleans()), forgetful_ones)
 def test_a_vote_is_won_or_lost_as_soon_as_nothing_can_change_it(
-    group: Voters, votes: dict[str, bool], forgetful: set[str]
+    group: VoterSet, votes: dict[str, bool], forgetful: set[str]
 ) -> None:
     granted = {name for name, yes in votes.items() if yes}
     open_or_granted = {name for name in NAMES if votes.get(name, True)}
@@ -62,10 +62,10 @@ def test_a_vote_is_won_or_lost_as_soon_as_nothing_can_change_it(
 
 
 def test_all_are_those_of_both_sets() -> None:
-    assert Voters(frozenset("ab"), frozenset("bc")).all() == frozenset("abc")
+    assert VoterSet(frozenset("ab"), frozenset("bc")).all() == frozenset("abc")
 
 
 def test_without_voters_nothing_is_decided() -> None:
-    nobody = Voters(frozenset())
+    nobody = VoterSet(frozenset())
     assert nobody.committed(lambda name: 9) == 0
     assert nobody.result({"a": True}) is Vote.LOST

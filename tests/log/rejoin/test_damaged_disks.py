@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast_log import JournalCorrupted
+from holdfast_log import WalCorrupted
 from holdfast_log.raft.options import RaftOptions
 from holdfast_log.simulated_disk import SimulatedDisk
 from tests.log.cluster import Cluster, other_than, settle_membership, settled, with_options
@@ -44,7 +44,7 @@ def test_a_flipped_bit_that_is_met_while_running_ends_the_node() -> None:
     for _ in range(20):
         cluster.propose(bytes(900))
     node = cluster.nodes[leader]
-    [place] = node.log.journal.locate(0, 10, 11, 1)
+    [place] = node.log.wal.locate(0, 10, 11, 1)
     cluster.disks[leader].flip(place.segment.path, place.offset + 100)
     cluster.start(away)
     assert cluster.time.run_until(lambda: bool(node.failures), 10.0)
@@ -79,5 +79,5 @@ def test_a_lone_node_refuses_to_start_on_a_damaged_journal() -> None:
     cluster.propose(b"one", b"two")
     cluster.crash("a")
     path = flip_in_the_middle(cluster.disks["a"])
-    with pytest.raises(JournalCorrupted, match=f"{path} is damaged at offset"):
+    with pytest.raises(WalCorrupted, match=f"{path} is damaged at offset"):
         cluster.start("a")

@@ -31,10 +31,10 @@ from holdfast_cluster.ingress.http_api import IngressHttp
 from holdfast_cluster.ingress.id_generator import IdGenerator
 from holdfast_cluster.ingress.ingress import Ingress, IngressOptions
 from holdfast_cluster.routing.router import Router
-from holdfast_log.journal.identity import NodeIdentity
 from holdfast_log.node.log_node import LogNode
 from holdfast_log.node.options import LogOptions
 from holdfast_log.simulated_disk import SimulatedDisk
+from holdfast_log.wal.identity import NodeIdentity
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.invoker.options import InvokerOptions

@@ -1,4 +1,4 @@
-"""The recovery scan: from the bytes of the segments to what is durable. Pure; `journal` reads the files.
+"""The recovery scan: from the bytes of the segments to what is durable. Pure; `wal` reads the files.
 
 The question that matters is what to do where a flush can't be read. A crash in the middle of a write leaves a *torn
 tail*, which nobody was promised and which is cut. *Damage* of something that was durable must never be cut. They are
@@ -16,19 +16,19 @@ from __future__ import annotations
 
 import msgspec
 
-from holdfast_log.journal.flush import FLUSH_HEADER_BYTES, SECTOR_BYTES, FlushHeader, decode_flush_header, flush_span
-from holdfast_log.journal.partition_index import LiveBytes, PartitionIndex
 from holdfast_log.record import (
     ENTRY_KIND_MAX,
     FLAG_MOVED,
     KNOWN_KINDS,
     BadRecord,
-    Found,
     RecordKind,
+    ScannedRecord,
     decode_records,
     run_end,
 )
-from holdfast_log.types import FormatTooNew, JournalCorrupted
+from holdfast_log.types import FormatTooNew, WalCorrupted
+from holdfast_log.wal.flush import FLUSH_HEADER_BYTES, SECTOR_BYTES, FlushHeader, decode_flush_header, flush_span
+from holdfast_log.wal.partition_index import LiveBytes, PartitionIndex
 
 _ZERO_SECTOR = bytes(SECTOR_BYTES)
 _ZEROS = bytes(64 * 1024)
@@ -67,7 +67,7 @@ class Recovery:
 
     def scan(self, path: str, sequence: int, data: bytes, size: int) -> int:
         """Take in one segment of ``size`` bytes, of which those behind ``data`` are zeros; returns where its last whole
-        flush ends. Raises JournalCorrupted."""
+        flush ends. Raises WalCorrupted."""
         follows = sequence == self._last_sequence + 1
         position = SECTOR_BYTES
         while True:
@@ -89,19 +89,19 @@ class Recovery:
         return position
 
     def finish(self) -> None:
-        """Check that nothing is missing. Raises JournalCorrupted."""
+        """Check that nothing is missing. Raises WalCorrupted."""
         for partition, index in sorted(self.indexes.items()):
             missing = index.first_missing()
             if missing is not None:
                 what = f"entry {missing} of partition {partition} is in no segment; was one removed?"
-                raise JournalCorrupted("(all)", 0, what)
+                raise WalCorrupted("(all)", 0, what)
             if index.commit > index.last:
                 what = f"partition {partition} has committed entry {index.commit}, but ends at {index.last}"
-                raise JournalCorrupted("(all)", 0, what)
+                raise WalCorrupted("(all)", 0, what)
 
     # ------------------------------------------------------------ one flush
 
-    def _read_flush(self, data: bytes, position: int, follows: bool) -> tuple[list[Found], int]:
+    def _read_flush(self, data: bytes, position: int, follows: bool) -> tuple[list[ScannedRecord], int]:
         """The records of the flush at ``position`` and the bytes it takes. Raises BadRecord."""
         header = decode_flush_header(data, position, self._seed)
         if header is None:
@@ -120,7 +120,7 @@ class Recovery:
         self.chain = last_crc
         return found, span
 
-    def _take_in(self, path: str, sequence: int, found: list[Found]) -> None:
+    def _take_in(self, path: str, sequence: int, found: list[ScannedRecord]) -> None:
         if self.torn is not None:
             raise self._damage_behind_torn()
         indexes = self.indexes
@@ -137,7 +137,7 @@ class Recovery:
                 index = indexes[record.partition] = PartitionIndex(self.live_bytes)
             if record.kind <= ENTRY_KIND_MAX and record.index > index.last + 1 and not record.flags & FLAG_MOVED:
                 what = f"entry {record.index} of partition {record.partition} follows entry {index.last}"
-                raise JournalCorrupted(path, record.offset, what)
+                raise WalCorrupted(path, record.offset, what)
             if end > position + 1 and record.index >= index.first:
                 sizes = [each.size for each in found[position:end]]
                 index.append_run(record.term, record.index, sequence, record.offset, sizes)
@@ -154,7 +154,7 @@ class Recovery:
         if self.torn is not None:
             raise self._damage_behind_torn()
         if not self._is_torn(data, position, end, follows):
-            raise JournalCorrupted(path, error.offset, str(error))
+            raise WalCorrupted(path, error.offset, str(error))
         self.torn = TornTail(path, sequence, position, end)
         self._bad = error
 
@@ -181,10 +181,10 @@ class Recovery:
         """Numbers have no gaps, but for segments in between that were removed."""
         return header.number == self.next_flush or (not follows and header.number > self.next_flush)
 
-    def _damage_behind_torn(self) -> JournalCorrupted:
+    def _damage_behind_torn(self) -> WalCorrupted:
         assert self.torn is not None
         assert self._bad is not None
-        return JournalCorrupted(self.torn.path, self._bad.offset, f"{self._bad}, and a later segment was begun")
+        return WalCorrupted(self.torn.path, self._bad.offset, f"{self._bad}, and a later segment was begun")
 
 
 def _end_of_content(data: bytes, position: int) -> int:

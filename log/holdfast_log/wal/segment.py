@@ -18,10 +18,10 @@ from typing import NamedTuple
 import google_crc32c
 import msgspec
 
-from holdfast_log.journal.flush import SECTOR_BYTES
 from holdfast_log.record import BadRecord, decode_record
 from holdfast_log.runtime.files import Disk, create_filled, naming
-from holdfast_log.types import Entry, EntryKind, FormatTooNew, JournalCorrupted, WrongDirectory
+from holdfast_log.types import Entry, EntryKind, FormatTooNew, WalCorrupted, WrongDirectory
+from holdfast_log.wal.flush import SECTOR_BYTES
 
 FORMAT_VERSION = 1
 SEGMENT_SUFFIX = ".segment"
@@ -110,7 +110,7 @@ def create_segment(disk: Disk, plan: SegmentPlan) -> Segment:
 
 def open_segments(disk: Disk, directory: str, cluster: str, node: str) -> tuple[list[Segment], bytes]:
     """The segments in their order, and the journal's nonce; both empty in a fresh directory. What a crash left of a
-    segment that was being made is removed. Raises JournalCorrupted, FormatTooNew, WrongDirectory, OSError."""
+    segment that was being made is removed. Raises WalCorrupted, FormatTooNew, WrongDirectory, OSError."""
     segments: list[Segment] = []
     nonce = b""
     try:
@@ -123,7 +123,7 @@ def open_segments(disk: Disk, directory: str, cluster: str, node: str) -> tuple[
                 segments.append(Segment(0, path, handle, disk.size(handle)))
                 header = _read_header(disk, segments[-1], cluster, node)
                 if nonce and header.nonce != nonce:
-                    raise JournalCorrupted(path, 0, "the segment belongs to another journal than those before it")
+                    raise WalCorrupted(path, 0, "the segment belongs to another journal than those before it")
                 segments[-1].sequence, nonce = header.sequence, header.nonce
     except BaseException:
         close_segments(disk, segments)
@@ -136,7 +136,7 @@ def _read_header(disk: Disk, segment: Segment, cluster: str, node: str) -> Segme
     try:
         header = decode_segment_header(_read(disk, segment, SECTOR_BYTES, 0))
     except BadHeader as error:
-        raise JournalCorrupted(path, 0, str(error)) from error
+        raise WalCorrupted(path, 0, str(error)) from error
     if header.version > FORMAT_VERSION:
         what = f"{path} has format {header.version}, this release knows up to {FORMAT_VERSION}"
         raise FormatTooNew(f"{what}; use a newer release")
@@ -144,13 +144,13 @@ def _read_header(disk: Disk, segment: Segment, cluster: str, node: str) -> Segme
         found, wanted = f"{header.cluster!r}/{header.node!r}", f"{cluster!r}/{node!r}"
         raise WrongDirectory(f"{path} was written by node (cluster/node) {found}, this node is {wanted}")
     if not path.endswith("/" + segment_name(header.sequence)):
-        raise JournalCorrupted(path, 0, f"the file says that it is segment {header.sequence}")
+        raise WalCorrupted(path, 0, f"the file says that it is segment {header.sequence}")
     return header
 
 
 def read_content(disk: Disk, segment: Segment) -> bytes:
     """The segment without most of the zeros behind what was written. These are read in pieces, whose memory serves
-    again: new memory for a whole segment costs a starting node 50 ms. Raises JournalCorrupted, OSError."""
+    again: new memory for a whole segment costs a starting node 50 ms. Raises WalCorrupted, OSError."""
     end = segment.size
     while end > 0:
         start = max(0, end - len(_ZEROS))
@@ -161,14 +161,14 @@ def read_content(disk: Disk, segment: Segment) -> bytes:
 
 
 def _read(disk: Disk, segment: Segment, size: int, offset: int) -> bytes:
-    """A sector that the drive can't read is damage like any other: JournalCorrupted."""
+    """A sector that the drive can't read is damage like any other: WalCorrupted."""
     try:
         with naming(segment.path):
             return disk.read(segment.handle, size, offset)
     except OSError as error:
         if error.errno != errno.EIO:
             raise
-        raise JournalCorrupted(segment.path, offset, f"the disk can't read it ({error})") from error
+        raise WalCorrupted(segment.path, offset, f"the disk can't read it ({error})") from error
 
 
 def close_segments(disk: Disk, segments: list[Segment]) -> None:
@@ -191,7 +191,7 @@ class Place(msgspec.Struct, frozen=True, gc=False):
 
 
 def fetch_entries(disk: Disk, places: Sequence[Place], seed: int) -> list[Entry]:
-    """Read and check the entries at ``places``. Raises JournalCorrupted, OSError."""
+    """Read and check the entries at ``places``. Raises WalCorrupted, OSError."""
     entries = []
     window, start, segment = b"", 0, None
     for place in places:
@@ -211,5 +211,5 @@ def _decode(place: Place, window: bytes, at: int, seed: int) -> Entry:
             raise BadRecord(at, f"entry {found.index} of partition {found.partition} lies there")
     except BadRecord as error:
         what = f"entry {place.index} of partition {place.partition}: {error}"
-        raise JournalCorrupted(place.segment.path, place.offset, what) from error
+        raise WalCorrupted(place.segment.path, place.offset, what) from error
     return Entry(found.term, found.index, EntryKind(found.kind), found.payload)

@@ -9,10 +9,10 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from holdfast_log import Journal
-from holdfast_log.journal.partition_index import LiveBytes, PartitionIndex
+from holdfast_log import Wal
 from holdfast_log.record import FLAG_MOVED, Record, RecordKind
 from holdfast_log.simulated_disk import SimulatedDisk
+from holdfast_log.wal.partition_index import LiveBytes, PartitionIndex
 from tests.log.support import contents, entry, open_journal, trim
 
 SEGMENT = 4096
@@ -57,10 +57,10 @@ class Model:
         return Record(7, RecordKind.SNAPSHOT, term, index, membership)
 
 
-def check(journal: Journal, model: Model) -> None:
-    index = journal.index(7)
+def check(wal: Wal, model: Model) -> None:
+    index = wal.index(7)
     assert (index.first, index.last, index.trimmed_term) == (model.first, model.last, model.trimmed_term)
-    found = journal.read(7, index.first, index.last + 1, 1 << 30) if model.entries else []
+    found = wal.read(7, index.first, index.last + 1, 1 << 30) if model.entries else []
     assert [(e.index, e.term, e.kind, e.payload) for e in found] == [
         (e.index, e.term, e.kind, e.payload) for e in model.entries
     ]
@@ -71,14 +71,14 @@ def check(journal: Journal, model: Model) -> None:
     assert index.bytes == sum(32 + len(e.payload) for e in model.entries)
 
 
-def remove_and_rewrite(journal: Journal) -> None:
-    journal.remove(journal.take_dead())
-    segment = journal.mostly_dead(2, 0.5)
+def remove_and_rewrite(wal: Wal) -> None:
+    wal.remove(wal.take_dead())
+    segment = wal.mostly_dead(2, 0.5)
     if segment is not None:
-        places = journal.places_in(segment)
-        journal.write([
+        places = wal.places_in(segment)
+        wal.write([
             Record(place.partition, e.kind, e.term, e.index, e.payload, FLAG_MOVED)
-            for place, e in zip(places, journal.fetch(places), strict=True)
+            for place, e in zip(places, wal.fetch(places), strict=True)
         ])  # fmt: skip
 
 
@@ -86,8 +86,8 @@ def remove_and_rewrite(journal: Journal) -> None:
 def test_a_log_that_is_replaced_trimmed_and_begun_anew_is_found_as_it_was(seed: int) -> None:
     rng = random.Random(seed)
     disk, model, term, other = SimulatedDisk(), Model(), 1, 0
-    journal = open_journal(disk, segment_bytes=SEGMENT)
-    journal.write([model.reset(0, 0, b"bootstrap")])
+    wal = open_journal(disk, segment_bytes=SEGMENT)
+    wal.write([model.reset(0, 0, b"bootstrap")])
     for step in range(rng.randrange(20, 120)):
         match rng.randrange(10):
             case 0 if model.entries:  # a conflict; the new entry's term may be lower than that of the one it replaces
@@ -96,22 +96,22 @@ def test_a_log_that_is_replaced_trimmed_and_begun_anew_is_found_as_it_was(seed: 
                 replacement = Record(7, RecordKind.NORMAL, other_term, start, rng.randbytes(50))
                 model.append(replacement)
                 term = max(term, other_term) + 1
-                journal.write([replacement])
+                wal.write([replacement])
             case 1 if model.entries:
-                journal.write([model.trim(rng.randrange(model.first, model.last + 1))])
+                wal.write([model.trim(rng.randrange(model.first, model.last + 1))])
             case 2 if rng.random() < 0.3:
                 index = rng.randrange(model.first - 1, model.last + 10)
                 term += 1
-                journal.write([model.reset(index, term, b"snapshot %d" % step)])
+                wal.write([model.reset(index, term, b"snapshot %d" % step)])
             case 3:
                 term += 1
             case 4:
                 config = Record(7, RecordKind.CONFIG, term, model.last + 1, b"members %d" % step)
                 model.append(config)
-                journal.write([config])
+                wal.write([config])
             case 5:  # what keeps old segments from being removed
                 other += 1
-                journal.write([entry(other, bytes(10), partition=9)])
+                wal.write([entry(other, bytes(10), partition=9)])
             case _:
                 records = [
                     Record(7, RecordKind.NORMAL, term, model.last + 1 + number, rng.randbytes(rng.randrange(400)))
@@ -119,47 +119,47 @@ def test_a_log_that_is_replaced_trimmed_and_begun_anew_is_found_as_it_was(seed: 
                 ]
                 for record in records:
                     model.append(record)
-                journal.write(records)
-        remove_and_rewrite(journal)
-        check(journal, model)
+                wal.write(records)
+        remove_and_rewrite(wal)
+        check(wal, model)
         if rng.random() < 0.2:
             disk.crash()
-            journal = open_journal(disk, segment_bytes=SEGMENT)
-            check(journal, model)
-    assert len(contents(journal, 9)) == other
+            wal = open_journal(disk, segment_bytes=SEGMENT)
+            check(wal, model)
+    assert len(contents(wal, 9)) == other
 
 
 def test_entries_that_were_replaced_stay_so_when_the_segment_of_their_replacement_is_gone() -> None:
     """Segment 1 keeps the old entries because another partition still needs it; what replaced them was in segment 2."""
     disk = SimulatedDisk()
-    journal = open_journal(disk, segment_bytes=SEGMENT)
-    journal.write([entry(1, b"needed", partition=9), *[entry(index, b"old") for index in range(1, 11)]])
-    while journal.segment_count == 1:
-        journal.write([entry(journal.index(3).last + 1, bytes(500), partition=3)])
-    journal.write([entry(6, b"new", term=2)])
-    while journal.segment_count == 2:
-        journal.write([entry(journal.index(3).last + 1, bytes(500), partition=3)])
-    journal.write([trim(6, term=2), trim(journal.index(3).last, partition=3)])
-    while journal.segment_count < 4:
-        journal.write([entry(journal.index(3).last + 1, bytes(500), partition=3)])
-    removed = journal.take_dead()
+    wal = open_journal(disk, segment_bytes=SEGMENT)
+    wal.write([entry(1, b"needed", partition=9), *[entry(index, b"old") for index in range(1, 11)]])
+    while wal.segment_count == 1:
+        wal.write([entry(wal.index(3).last + 1, bytes(500), partition=3)])
+    wal.write([entry(6, b"new", term=2)])
+    while wal.segment_count == 2:
+        wal.write([entry(wal.index(3).last + 1, bytes(500), partition=3)])
+    wal.write([trim(6, term=2), trim(wal.index(3).last, partition=3)])
+    while wal.segment_count < 4:
+        wal.write([entry(wal.index(3).last + 1, bytes(500), partition=3)])
+    removed = wal.take_dead()
     assert [segment.sequence for segment in removed] == [2]
-    journal.remove(removed)
+    wal.remove(removed)
     disk.crash()
     index = open_journal(disk, segment_bytes=SEGMENT).index(0)
     assert (index.first, index.last, index.trimmed_term) == (7, 6, 2)
 
 
 def test_the_tail_that_is_kept_is_limited_in_bytes_and_in_entries() -> None:
-    journal = open_journal(SimulatedDisk())
-    journal.write([entry(number, bytes(68)) for number in range(1, 11)])  # 100 bytes each
-    index = journal.index(0)
+    wal = open_journal(SimulatedDisk())
+    wal.write([entry(number, bytes(68)) for number in range(1, 11)])  # 100 bytes each
+    index = wal.index(0)
     assert index.tail_start(1000, 10) == 1
     assert index.tail_start(999, 10) == 2
     assert index.tail_start(1000, 4) == 7
     assert index.tail_start(250, 4) == 9
     assert index.tail_start(0, 4) == 11
-    journal.write([trim(8)])
+    wal.write([trim(8)])
     assert index.tail_start(1000, 10) == 9
 
 

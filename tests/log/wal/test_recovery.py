@@ -11,13 +11,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from holdfast_log import FormatTooNew, Journal, JournalCorrupted, NodeIdentity, WrongDirectory
-from holdfast_log.journal.flush import SECTOR_BYTES, flush_span
-from holdfast_log.journal.journal import Flush
-from holdfast_log.journal.segment import segment_name
+from holdfast_log import FormatTooNew, NodeIdentity, Wal, WalCorrupted, WrongDirectory
 from holdfast_log.record import NO_PARTITION, Record, RecordKind
 from holdfast_log.runtime.files import write_all
 from holdfast_log.simulated_disk import SimulatedDisk, Survival, keep_first, keep_some_sectors
+from holdfast_log.wal.flush import SECTOR_BYTES, flush_span
+from holdfast_log.wal.segment import segment_name
+from holdfast_log.wal.wal import Flush
 from tests.log.support import contents, entry, open_journal
 
 FIRST = "/journal/0000000000000001.segment"
@@ -29,15 +29,15 @@ PAYLOADS = [b"a" * 40, b"b" * 700, bytes(1500), b"d" * 3]
 def _small_pieces() -> Iterator[None]:
     """Zeros at the end of a segment are left out sector by sector, as those of a large one are by larger pieces."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("holdfast_log.journal.segment._ZEROS", bytes(SECTOR_BYTES))
+        patch.setattr("holdfast_log.wal.segment._ZEROS", bytes(SECTOR_BYTES))
         yield
 
 
 def journal_with(payloads: Sequence[bytes], *, segment_bytes: int = 16 * 1024) -> tuple[SimulatedDisk, list[Flush]]:
     """Each payload is an entry in a flush of its own, all durable, the node then killed."""
     disk = SimulatedDisk()
-    journal = open_journal(disk, segment_bytes=segment_bytes)
-    flushes = [journal.write([entry(index, payload)]) for index, payload in enumerate(payloads, 1)]
+    wal = open_journal(disk, segment_bytes=segment_bytes)
+    flushes = [wal.write([entry(index, payload)]) for index, payload in enumerate(payloads, 1)]
     disk.crash()
     return disk, flushes
 
@@ -45,9 +45,9 @@ def journal_with(payloads: Sequence[bytes], *, segment_bytes: int = 16 * 1024) -
 def crash_in_last_flush(survive: Survival, last: Sequence[bytes]) -> SimulatedDisk:
     """PAYLOADS are durable; one more flush was written, and of it is left what ``survive`` keeps."""
     disk, _ = journal_with(PAYLOADS)
-    journal = open_journal(disk)
+    wal = open_journal(disk)
     start = len(PAYLOADS) + 1
-    flush = journal.begin([entry(start + number, payload) for number, payload in enumerate(last)])
+    flush = wal.begin([entry(start + number, payload) for number, payload in enumerate(last)])
     assert flush is not None
     write_all(disk, flush.segment.handle, flush.buffers, flush.offset)
     disk.crash(survive)
@@ -56,9 +56,9 @@ def crash_in_last_flush(survive: Survival, last: Sequence[bytes]) -> SimulatedDi
 
 def check_goes_on(disk: SimulatedDisk, expected: Sequence[bytes]) -> None:
     """The journal opens with ``expected``, takes more, and has all of it after the next start."""
-    journal = open_journal(disk)
-    assert contents(journal) == list(expected)
-    journal.write([entry(len(expected) + 1, b"after the crash")])
+    wal = open_journal(disk)
+    assert contents(wal) == list(expected)
+    wal.write([entry(len(expected) + 1, b"after the crash")])
     disk.crash()
     assert contents(open_journal(disk)) == [*expected, b"after the crash"]
 
@@ -70,16 +70,16 @@ def test_what_a_killed_process_left_in_the_page_cache_is_on_the_disk_before_it_c
 ) -> None:
     """It was written, and perhaps a sync was tried and failed; Linux forgets then that the pages are to be written."""
     disk, _ = journal_with(PAYLOADS, segment_bytes=segment_bytes)
-    journal = open_journal(disk, segment_bytes=segment_bytes)
-    flush = journal.begin([entry(len(PAYLOADS) + 1, b"written, not synced")])
+    wal = open_journal(disk, segment_bytes=segment_bytes)
+    flush = wal.begin([entry(len(PAYLOADS) + 1, b"written, not synced")])
     assert flush is not None
     if sync_fails:
         disk.fail_next("fdatasync", errno.EIO)
         with pytest.raises(OSError, match="injected"):
-            journal.carry_out(flush)
+            wal.carry_out(flush)
     else:
         write_all(disk, flush.segment.handle, flush.buffers, flush.offset)
-    journal.close()
+    wal.close()
     seen = contents(open_journal(disk, segment_bytes=segment_bytes))
     disk.crash()
     assert contents(open_journal(disk, segment_bytes=segment_bytes)) == seen == [*PAYLOADS, b"written, not synced"]
@@ -87,13 +87,13 @@ def test_what_a_killed_process_left_in_the_page_cache_is_on_the_disk_before_it_c
 
 def test_a_segment_whose_name_a_killed_process_had_not_made_durable_outlives_the_next_loss_of_power() -> None:
     disk, _ = journal_with(PAYLOADS, segment_bytes=4096)
-    journal = open_journal(disk, segment_bytes=4096)
-    plan = journal.plan_segment()
+    wal = open_journal(disk, segment_bytes=4096)
+    plan = wal.plan_segment()
     path = f"{plan.directory}/{segment_name(plan.header.sequence)}"
     disk.fail_next("sync_directory", errno.EIO)
     with pytest.raises(OSError, match="injected"):
-        journal.prepare(plan)
-    journal.close()
+        wal.prepare(plan)
+    wal.close()
     open_journal(disk, segment_bytes=4096)
     disk.crash()
     assert path in disk.paths(), "what is written to it would be gone with its name"
@@ -151,7 +151,7 @@ def test_a_flipped_bit_before_the_last_flush_is_refused_with_file_and_offset(dat
     body_end = damaged.offset + 32 + sum(damaged.sizes)
     offset = data.draw(st.integers(damaged.offset, body_end - 1))
     disk.flip(FIRST, offset, data.draw(st.integers(0, 7)))
-    with pytest.raises(JournalCorrupted) as caught:
+    with pytest.raises(WalCorrupted) as caught:
         open_journal(disk)
     assert caught.value.path == FIRST
     assert damaged.offset <= caught.value.offset < body_end
@@ -165,7 +165,7 @@ def test_a_flipped_bit_anywhere_never_changes_an_entry(offset: int, bit: int) ->
     disk.flip(FIRST, offset, bit)
     try:
         found = contents(open_journal(disk))
-    except JournalCorrupted:
+    except WalCorrupted:
         return
     assert found == PAYLOADS, "a flip in padding"
 
@@ -179,7 +179,7 @@ def test_after_an_orderly_stop_no_flip_loses_an_entry(bit: int) -> None:
         damaged.flip(FIRST, offset, bit)
         try:
             assert contents(open_journal(damaged)) == [*PAYLOADS, bytes(4000)]
-        except JournalCorrupted as error:
+        except WalCorrupted as error:
             assert error.offset >= flushes[-1].offset  # noqa: PT017 - either is right, a silent loss is not
 
 
@@ -192,14 +192,14 @@ def zero(disk: SimulatedDisk, path: str, start: int, size: int) -> None:
 def test_a_lost_sector_in_the_middle_is_damage() -> None:
     disk, flushes = journal_with(PAYLOADS)
     zero(disk, FIRST, flushes[1].offset, SECTOR_BYTES)
-    with pytest.raises(JournalCorrupted):
+    with pytest.raises(WalCorrupted):
         open_journal(disk)
 
 
 def test_a_lost_flush_in_the_middle_is_damage() -> None:
     disk, flushes = journal_with(PAYLOADS)
     zero(disk, FIRST, flushes[1].offset, flushes[1].span)
-    with pytest.raises(JournalCorrupted):
+    with pytest.raises(WalCorrupted):
         open_journal(disk)
 
 
@@ -208,7 +208,7 @@ def test_the_end_of_a_segment_is_damage_when_a_later_one_was_begun() -> None:
     last_of_first = [flush for flush in flushes if flush.segment.sequence == 1][-1]
     assert flushes[-1].segment.sequence > 1
     zero(disk, FIRST, last_of_first.offset + SECTOR_BYTES, 2 * SECTOR_BYTES)
-    with pytest.raises(JournalCorrupted) as caught:
+    with pytest.raises(WalCorrupted) as caught:
         open_journal(disk, segment_bytes=8192)
     assert caught.value.path == FIRST
 
@@ -219,7 +219,7 @@ def test_two_flushes_that_changed_places_are_damage() -> None:
     first, second = (content[flush.offset : flush.offset + flush.span] for flush in flushes[:2])
     handle = disk.open(FIRST)
     disk.pwritev(handle, [second, first], flushes[0].offset)
-    with pytest.raises(JournalCorrupted):
+    with pytest.raises(WalCorrupted):
         open_journal(disk)
 
 
@@ -228,14 +228,14 @@ def test_a_segment_that_somebody_removed_is_noticed(missing: int) -> None:
     disk, flushes = journal_with([bytes([number]) * 1500 for number in range(1, 20)], segment_bytes=8192)
     assert flushes[-1].segment.sequence > missing
     disk.unlink(f"/journal/{missing:016x}.segment")
-    with pytest.raises(JournalCorrupted, match="was one removed"):
+    with pytest.raises(WalCorrupted, match="was one removed"):
         open_journal(disk, segment_bytes=8192)
 
 
 def test_a_sector_that_the_drive_cant_read_is_damage() -> None:
     disk, _ = journal_with(PAYLOADS)
     disk.fail_next("read", 5)
-    with pytest.raises(JournalCorrupted, match="can't read"):
+    with pytest.raises(WalCorrupted, match="can't read"):
         open_journal(disk)
 
 
@@ -249,7 +249,7 @@ def test_a_segment_that_was_being_made_is_removed() -> None:
 def test_a_segment_of_another_node_is_refused() -> None:
     disk, _ = journal_with(PAYLOADS)
     with pytest.raises(WrongDirectory, match="'test-cluster'/'node-1', this node is 'test-cluster'/'node-2'"):
-        Journal.open("/journal", disk=disk, identity=NodeIdentity("test-cluster", "node-2"))
+        Wal.open("/journal", disk=disk, identity=NodeIdentity("test-cluster", "node-2"))
 
 
 def test_a_segment_of_another_journal_of_this_node_is_damage() -> None:
@@ -257,14 +257,14 @@ def test_a_segment_of_another_journal_of_this_node_is_damage() -> None:
     other, _ = journal_with([bytes(10_000), bytes(10_000)])
     second = "/journal/0000000000000002.segment"
     disk.pwritev(disk.create(second), [other.content(second)], 0)
-    with pytest.raises(JournalCorrupted, match="another journal"):
+    with pytest.raises(WalCorrupted, match="another journal"):
         open_journal(disk)
 
 
 def test_a_segment_of_a_newer_release_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     disk = SimulatedDisk()
     with monkeypatch.context() as patch:
-        patch.setattr("holdfast_log.journal.journal.FORMAT_VERSION", 2)
+        patch.setattr("holdfast_log.wal.wal.FORMAT_VERSION", 2)
         open_journal(disk)
     with pytest.raises(FormatTooNew, match="has format 2, this release knows up to 1"):
         open_journal(disk)
@@ -272,9 +272,9 @@ def test_a_segment_of_a_newer_release_is_refused(monkeypatch: pytest.MonkeyPatch
 
 def test_a_record_of_a_kind_that_is_not_known_is_refused() -> None:
     disk = SimulatedDisk()
-    journal = open_journal(disk)
-    flush = journal.begin([Record(0, 99, 1, 1)])
+    wal = open_journal(disk)
+    flush = wal.begin([Record(0, 99, 1, 1)])
     assert flush is not None
-    journal.carry_out(flush)
+    wal.carry_out(flush)
     with pytest.raises(FormatTooNew, match="kind 99"):
         open_journal(disk)

@@ -6,7 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from holdfast_log.journal.flush import (
+from holdfast_log.record import BadRecord, Record, RecordKind, decode_record, decode_records, encode_records
+from holdfast_log.wal.flush import (
     FLUSH_HEADER_BYTES,
     SECTOR_BYTES,
     FlushHeader,
@@ -15,8 +16,7 @@ from holdfast_log.journal.flush import (
     flush_padding,
     flush_span,
 )
-from holdfast_log.journal.segment import BadHeader, SegmentHeader, decode_segment_header, encode_segment_header
-from holdfast_log.record import BadRecord, Record, RecordKind, decode_record, decode_records, encode_records
+from holdfast_log.wal.segment import BadHeader, SegmentHeader, decode_segment_header, encode_segment_header
 
 SEED = 12345
 

@@ -24,7 +24,11 @@ from collections.abc import Iterable, Sequence
 
 import msgspec
 
-from holdfast_log.journal.flush import (
+from holdfast_log.record import NO_PARTITION, NORMAL, RECORD_HEADER_BYTES, Record, encode_records, run_end
+from holdfast_log.runtime.files import Disk, naming, write_all
+from holdfast_log.runtime.latency import LatencyCounts
+from holdfast_log.types import Entry, Trimmed
+from holdfast_log.wal.flush import (
     FLUSH_HEADER_BYTES,
     SECTOR_BYTES,
     FlushHeader,
@@ -32,10 +36,10 @@ from holdfast_log.journal.flush import (
     flush_padding,
     flush_span,
 )
-from holdfast_log.journal.identity import NodeIdentity
-from holdfast_log.journal.partition_index import LiveBytes, PartitionIndex
-from holdfast_log.journal.recovery import Recovery
-from holdfast_log.journal.segment import (
+from holdfast_log.wal.identity import NodeIdentity
+from holdfast_log.wal.partition_index import LiveBytes, PartitionIndex
+from holdfast_log.wal.recovery import Recovery
+from holdfast_log.wal.segment import (
     FORMAT_VERSION,
     Place,
     Segment,
@@ -48,10 +52,6 @@ from holdfast_log.journal.segment import (
     open_segments,
     read_content,
 )
-from holdfast_log.record import NO_PARTITION, NORMAL, RECORD_HEADER_BYTES, Record, encode_records, run_end
-from holdfast_log.runtime.files import Disk, naming, write_all
-from holdfast_log.runtime.latency import LatencyCounts
-from holdfast_log.types import Entry, Trimmed
 
 SEGMENT_BYTES = 64 * 1024 * 1024
 
@@ -70,7 +70,7 @@ class Flush(msgspec.Struct, frozen=True):
     sizes: list[int]
 
 
-class Journal:
+class Wal:
     def __init__(
         self, directory: str, disk: Disk, identity: NodeIdentity, segment_bytes: int, reserve_bytes: int
     ) -> None:
@@ -115,18 +115,18 @@ class Journal:
         identity: NodeIdentity,
         segment_bytes: int = SEGMENT_BYTES,
         reserve_bytes: int = 0,
-    ) -> Journal:
+    ) -> Wal:
         """Scan the segments in ``directory``, make the first one in a fresh one. ``reserve_bytes`` of the disk are left
-        free when a segment is made. Raises JournalCorrupted, FormatTooNew, WrongDirectory, OSError."""
-        journal = cls(directory, disk, identity, segment_bytes, reserve_bytes)
+        free when a segment is made. Raises WalCorrupted, FormatTooNew, WrongDirectory, OSError."""
+        wal = cls(directory, disk, identity, segment_bytes, reserve_bytes)
         disk.make_directory(directory)
-        segments, journal._nonce = open_segments(disk, directory, identity.cluster, identity.node)
+        segments, wal._nonce = open_segments(disk, directory, identity.cluster, identity.node)
         try:
-            journal._recover(segments)
+            wal._recover(segments)
         except BaseException:
             close_segments(disk, segments)
             raise
-        return journal
+        return wal
 
     def close(self) -> None:
         """Release the files. Say before, with a CLOSED record, that all was durable."""
@@ -333,7 +333,7 @@ class Journal:
 
     def read(self, partition: int, start: int, end: int, bytes_max: int) -> list[Entry]:
         """Entries ``start`` to ``end`` (exclusive), at least one if there is one, then as many as fit ``bytes_max``.
-        Blocks. Raises Trimmed, JournalCorrupted, OSError."""
+        Blocks. Raises Trimmed, WalCorrupted, OSError."""
         return self.fetch(self.locate(partition, start, end, bytes_max))
 
     def locate(self, partition: int, start: int, end: int, bytes_max: int) -> list[Place]:
@@ -356,7 +356,7 @@ class Journal:
         return Place(partition, index, self._segments[sequence], offset, length)
 
     def fetch(self, places: Sequence[Place]) -> list[Entry]:
-        """Read entries back (any thread). Raises JournalCorrupted, OSError."""
+        """Read entries back (any thread). Raises WalCorrupted, OSError."""
         return fetch_entries(self._disk, places, self._seed)
 
     # ------------------------------------------------------------ recovery

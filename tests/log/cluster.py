@@ -211,7 +211,7 @@ class Cluster:
             members=lambda group: configuration,
         )
         node = self.nodes[name] = Member(log, disk, transport, list(self.time.made))
-        log.begin()
+        log.activate()
         return node
 
     def crash(self, name: str, survive: Survival = keep_nothing, *, noticed: bool = True) -> None:

@@ -9,7 +9,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from holdfast_cluster.cli.main import cli
-from holdfast_log.wal.wal import Journal
+from holdfast_log.wal.wal import Wal
 
 
 def simulate(*arguments: str) -> Result:
@@ -40,7 +40,7 @@ def test_without_a_seed_a_fresh_one_is_drawn_and_printed() -> None:
 def test_a_broken_promise_is_shown_with_the_way_to_see_it_again(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr(Journal, "_make_durable", lambda self, segments, recovery: None)
+    monkeypatch.setattr(Wal, "_make_durable", lambda self, segments, recovery: None)
     scenario = Path(__file__).parent / "scenarios" / "page_cache_after_a_failed_sync.json"
     file = tmp_path / "failing.json"
     shown = simulate("--plan", str(scenario), "--shrink", "--save-plan", str(file))

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from holdfast_log.wal.wal import Journal
+from holdfast_log.wal.wal import Wal
 from holdfast_partition_processor.simulation.plan import (
     ClockJump,
     DiskError,
@@ -45,7 +45,7 @@ def test_shrinking_gives_up_in_time() -> None:
 
 def test_a_failing_plan_becomes_a_small_one_that_fails_in_the_same_way(monkeypatch: pytest.MonkeyPatch) -> None:
     """Of a journal that believes the page cache after a failed sync only that sync is left, and somebody who asks."""
-    monkeypatch.setattr(Journal, "_make_durable", lambda self, segments, recovery: None)
+    monkeypatch.setattr(Wal, "_make_durable", lambda self, segments, recovery: None)
     small = decode_plan(PAGE_CACHE.read_bytes())
     work = [replace(call, at=0.3 + number / 20, number=100 + number) for number, call in enumerate(small.work * 20)]
     noise = (

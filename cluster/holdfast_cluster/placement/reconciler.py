@@ -186,7 +186,7 @@ class Reconciler:
             self._node,
             members.voters.incoming,
             members.learners,
-            changing=replica.settled_members is None or replica.raft.moving,
+            changing=replica.settled_members is None or replica.raft.transferring,
             last_index=replica.last_index,
             progress=replica.member_progress(),
             steady=asyncio.get_running_loop().time() - since >= self.options.steady_seconds,

@@ -158,8 +158,8 @@ class AppendStream:
         while self._unanswered_bytes > UNANSWERED_BYTES_MAX or self._unanswered > UNANSWERED_REQUESTS_MAX:
             self._room.clear()
             await self._room.wait()
-        while not log.has_room:
-            await log.room.wait()
+        while not log.has_capacity:
+            await log.capacity_available.wait()
         if self._ended:
             return
         records, first_sequence = list(request.records), request.first_sequence

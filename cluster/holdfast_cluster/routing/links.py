@@ -48,7 +48,7 @@ class Links:
 
     def begin(self, incarnation: bytes) -> None:
         """From here on there are connections. ``incarnation`` is that of the node's journal."""
-        self._transport.begin(self, incarnation)
+        self._transport.start(self, incarnation)
 
     def connect(self, node: str, address: str) -> None:
         """Keep up a connection with ``node``, from now on at this address."""

@@ -63,7 +63,7 @@ class Transport(Protocol):
     def damaged(self) -> int:
         """How many connections were ended because a message was damaged on its way."""
 
-    def begin(self, events: TransportEvents, incarnation: bytes, boot: bytes = b"") -> None:
+    def start(self, events: TransportEvents, incarnation: bytes, boot: bytes = b"") -> None:
         """From here on ``events`` is told, and those that `connect` named are dialled."""
 
     def connect(self, peer: str, address: str) -> None:

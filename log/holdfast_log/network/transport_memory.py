@@ -173,7 +173,7 @@ class MemoryTransport:
             return True
         return False
 
-    def begin(self, events: TransportEvents, incarnation: bytes, boot: bytes = b"") -> None:
+    def start(self, events: TransportEvents, incarnation: bytes, boot: bytes = b"") -> None:
         self.events = events
         self.hello = Hello(self.hello.cluster, self.node, incarnation, boot=boot)
         self._network.join(self)

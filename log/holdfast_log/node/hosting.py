@@ -105,13 +105,13 @@ class Hosting:
     def hand_over_leadership(self) -> None:
         """Of all groups that have others."""
         for replica in self.replicas.values():
-            if replica.is_leader and not replica.alone and not replica.raft.moving:
+            if replica.is_leader and not replica.alone and not replica.raft.transferring:
                 replica.hand_over_leadership()
 
     async def take_leave(self, scheduler: Scheduler) -> None:
         """Wait until others lead what was handed over: they should not have to wait for an election timeout."""
         deadline = scheduler.now() + LEAVE_SECONDS_MAX
-        while any(replica.raft.moving for replica in self.replicas.values()):
+        while any(replica.raft.transferring for replica in self.replicas.values()):
             if scheduler.now() > deadline:
                 break
             await asyncio.sleep(self._host.options.tick_seconds / 5)

@@ -46,8 +46,8 @@ class PublicLog:
         self.applied_index = 0
         self.grown = asyncio.Event()
         """Wakes those that wait when there are new records, or the log is closed."""
-        self.room = asyncio.Event()
-        """Wakes those that wait when `has_room` may have become true."""
+        self.capacity_available = asyncio.Event()
+        """Wakes those that wait when `has_capacity` may have become true."""
         self.closing = False
         self.readable = False
         """It knows where the log begins and ends, or did at some time: since it started it has read all that it knew to
@@ -78,8 +78,8 @@ class PublicLog:
         return self._proposals is not None
 
     @property
-    def has_room(self) -> bool:
-        """Otherwise wait for `room` before reading more appends; one at a time may still be asked for."""
+    def has_capacity(self) -> bool:
+        """Otherwise wait for `capacity_available` before reading more appends; one at a time may still be asked for."""
         return self._proposals is None or self._proposals.waiting_bytes <= self.options.waiting_bytes_soft
 
     # ------------------------------------------------------------ what clients ask for
@@ -240,8 +240,8 @@ class PublicLog:
         proposals, self._proposals = self._proposals, None
         if proposals is not None:
             proposals.abandon(error)
-        self.room.set()
-        self.room.clear()
+        self.capacity_available.set()
+        self.capacity_available.clear()
 
     def _look_whether_readable(self) -> None:
         if not self.readable and self.state.whole and self.applied_index >= self._commit_known:
@@ -260,9 +260,9 @@ class PublicLog:
         if self._proposals is None:
             return
         self._proposals.flush()
-        if self.has_room:
-            self.room.set()
-            self.room.clear()
+        if self.has_capacity:
+            self.capacity_available.set()
+            self.capacity_available.clear()
 
     def _take(self, entry: Entry) -> None:
         proposal = None if self._proposals is None else self._proposals.take(entry)

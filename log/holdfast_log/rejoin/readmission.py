@@ -165,7 +165,7 @@ class Readmission:
         """It was elected before anybody could tell what its disk had lost."""
         leadership = self._raft.leadership
         to = leadership.replication.successor() if leadership is not None else None
-        if to is not None and not self._raft.moving:
+        if to is not None and not self._raft.transferring:
             self._raft.transfer_leadership(to)
 
     def _change_membership(self) -> None:

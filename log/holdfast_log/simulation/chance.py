@@ -11,7 +11,7 @@ from holdfast_log.network.messages import Parcel, Standing, Verdict
 from holdfast_log.network.transport_memory import MemoryNetwork
 
 
-def dice(seed: int, *concern: object) -> random.Random:
+def seeded_rng(seed: int, *concern: object) -> random.Random:
     """The same for the same arguments, in every process: strings are seeds by their SHA-512, not by `hash`."""
     return random.Random("/".join(map(str, (seed, *concern))))
 
@@ -62,20 +62,20 @@ class NetworkFaults:
     # ------------------------------------------------------------ cuts
 
     def cut(self, links: Iterable[tuple[str, str]], *, noticed: bool) -> int:
-        """From the first to the second of each link nothing arrives any more, until `mend` with the number that is
+        """From the first to the second of each link nothing arrives any more, until `heal` with the number that is
         returned. ``noticed``: the connections break, in both directions."""
         self._next_cut += 1
         self._cuts[self._next_cut] = (tuple(links), noticed)
         self._cut_anew(self._next_cut)
         return self._next_cut
 
-    def mend(self, number: int) -> None:
+    def heal(self, number: int) -> None:
         if self._cuts.pop(number, None) is not None:
             self._network.heal()
             for left in self._cuts:
                 self._cut_anew(left)
 
-    def mend_all(self) -> None:
+    def heal_all(self) -> None:
         self._cuts.clear()
         self._network.heal()
         self.loss = self.doubling = self.overtaking = 0.0

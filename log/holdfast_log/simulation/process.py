@@ -216,7 +216,7 @@ class Process:
     def pause(self) -> None:
         self._paused = True
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         """What was due meanwhile runs now, in its order."""
         self._paused = False
         waiting, self._waiting = self._waiting, deque()

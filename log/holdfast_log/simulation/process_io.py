@@ -25,7 +25,7 @@ class ProcessDisk:
         self._paths: dict[int, str] = {}  # of the open files
         self._locks: set[int] = set()
 
-    def let_go(self) -> None:
+    def release_handles(self) -> None:
         """The process has ended, the machine goes on: handles and locks are free, what was written is in the cache."""
         for handle in [*self._paths, *self._locks]:
             self._disk.close(handle)
@@ -137,8 +137,8 @@ class ProcessTransport:
         self._process = process
         self._on_sent = on_sent
 
-    def begin(self, events: TransportEvents, incarnation: bytes, boot: bytes = b"") -> None:
-        self._inner.begin(_ProcessEvents(events, self._process), incarnation, boot)
+    def start(self, events: TransportEvents, incarnation: bytes, boot: bytes = b"") -> None:
+        self._inner.start(_ProcessEvents(events, self._process), incarnation, boot)
 
     def connect(self, peer: str, address: str) -> None:
         self._inner.connect(peer, address)

@@ -122,7 +122,7 @@ class Assembly:
         for processor in self.processors:
             processor.start()
         self.public_log.start()
-        self.log.begin()
+        self.log.activate()
 
     async def close(self) -> None:
         """In an orderly way."""

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from holdfast_log.simulation.chance import dice
+from holdfast_log.simulation.chance import seeded_rng
 from holdfast_partition_processor.simulation import plan as p
 from holdfast_partition_processor.simulation import program as g
 
@@ -62,15 +62,15 @@ class Focus:
 def draw_plan(seed: int, steps: int, focus: Focus | None = None) -> p.Plan:
     """A pure function of its arguments."""
     seconds, focus = steps * p.STEP_SECONDS, focus or Focus()
-    settings = draw_settings(dice(seed, "settings"), focus)
-    work = draw_work(dice(seed, "work"), seconds, settings, focus)
-    work += draw_schedules(dice(seed, "schedules"), seconds)
-    faults = draw_faults(dice(seed, "faults"), seconds, settings, focus)
+    settings = draw_settings(seeded_rng(seed, "settings"), focus)
+    work = draw_work(seeded_rng(seed, "work"), seconds, settings, focus)
+    work += draw_schedules(seeded_rng(seed, "schedules"), seconds)
+    faults = draw_faults(seeded_rng(seed, "faults"), seconds, settings, focus)
     plan = p.Plan(seed, steps, settings, tuple(work), tuple(faults))
-    rng = dice(seed, "hot key")
+    rng = seeded_rng(seed, "hot key")
     if rng.random() < focus.hot_key_share:
         plan = draw_hot_key(rng, plan)
-    rng = dice(seed, "bursts")
+    rng = seeded_rng(seed, "bursts")
     return draw_bursts(rng, plan) if rng.random() < 0.25 else plan
 
 

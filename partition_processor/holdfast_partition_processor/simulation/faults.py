@@ -76,7 +76,7 @@ def _cut(fault: p.Cut, world: World) -> None:
     names = [(node_name(one), node_name(other)) for one in fault.senders for other in fault.receivers if one != other]
     links = [*names, *((other, one) for one, other in names)] if fault.both else names
     number = world.weather.cut(links, noticed=fault.noticed)
-    world.time.call_later(fault.seconds, lambda: world.weather.mend(number))
+    world.time.call_later(fault.seconds, lambda: world.weather.heal(number))
 
 
 def _pause(fault: p.Pause, node: SimulatedNode, world: World) -> None:

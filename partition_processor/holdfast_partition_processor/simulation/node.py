@@ -235,7 +235,7 @@ class SimulatedNode:
         assert self.process is not None
         assert self._process_disk is not None
         self.process.end()
-        self._process_disk.let_go()
+        self._process_disk.release_handles()
         self.process, self.parts, self._process_disk = None, None, None
 
     # ------------------------------------------------------------ what goes wrong
@@ -253,7 +253,7 @@ class SimulatedNode:
         for image in self.tables:
             image.broken = False
         if self.process is not None:
-            self.process.go_on()
+            self.process.resume()
 
     def fill_disk(self) -> None:
         if f"{DIRECTORY}/identity.json" not in self.disk.paths():

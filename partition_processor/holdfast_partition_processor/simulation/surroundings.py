@@ -7,7 +7,7 @@ import traceback
 from pathlib import Path
 
 from holdfast_log.runtime.virtual_time import VirtualTime
-from holdfast_log.simulation.chance import dice
+from holdfast_log.simulation.chance import seeded_rng
 from holdfast_log.simulation.history import History, Milestones, Violation
 from holdfast_log.simulation.ledger import Ledger
 from holdfast_log.simulation.log_checks import GroupChecks
@@ -31,7 +31,7 @@ class Surroundings:
         self.violation: Violation | None = None
 
     def dice(self, *concern: object) -> random.Random:
-        return dice(self.plan.seed, *concern)
+        return seeded_rng(self.plan.seed, *concern)
 
     def now_ms(self) -> int:
         """The true wall clock."""

@@ -193,7 +193,7 @@ class World:
 
     def mend(self) -> None:
         """All machines are up, and reach each other."""
-        self.weather.mend_all()
+        self.weather.heal_all()
         for node in self.nodes:
             node.heal()
             node.start()

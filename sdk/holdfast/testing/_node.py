@@ -102,7 +102,7 @@ class EngineNode:
         self._ingress = Ingress(self._router, lambda: self._catalog, clock_ms, options)
         self._servicer = GrpcIngress(self._ingress)
         self._processor.start()
-        self._log.begin()
+        self._log.activate()
 
     def _duties(self, processor: PartitionProcessor) -> LeaderDuties:
         options = InvokerOptions(hold_seconds=0.0, run_hold_seconds=0.0)  # Time stands still while they would wait.

@@ -85,7 +85,7 @@ class Net:
                     self._made[other].connect(name, self._addresses[name])
         self._made[name] = transport
         events = Listening()
-        transport.begin(events, incarnation)
+        transport.start(events, incarnation)
         return transport, events
 
     async def end(self, name: str) -> None:

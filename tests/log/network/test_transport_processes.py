@@ -25,7 +25,7 @@ async def main(name, peer, address):
     transport = GrpcTransport("c", name)
     await transport.listen("127.0.0.1", 0)
     transport.connect(peer, address)
-    transport.begin(Listening(), b"disk")
+    transport.start(Listening(), b"disk")
     print(transport.address, flush=True)
     await asyncio.sleep(60)
 
@@ -58,7 +58,7 @@ async def test_a_killed_process_is_noticed_by_the_end_of_its_connection(name: st
     transport, events = await here(name, replace(OPTIONS, silence_seconds_max=600))
     with process(other, name, transport.address) as (running, address):
         transport.connect(other, address)
-        transport.begin(events, b"disk")
+        transport.start(events, b"disk")
         await until(lambda: events.calls == [f"connected {other}"])
         running.kill()
         await until(lambda: events.calls[-1] == f"disconnected {other}")
@@ -71,7 +71,7 @@ async def test_a_process_that_stands_still_is_given_up_and_taken_back(name: str,
     transport, events = await here(name)
     with process(other, name, transport.address) as (running, address):
         transport.connect(other, address)
-        transport.begin(events, b"disk")
+        transport.start(events, b"disk")
         await until(lambda: events.calls == [f"connected {other}"])
         running.send_signal(signal.SIGSTOP)
         await until(lambda: events.calls[1:2] == [f"disconnected {other}"])

@@ -167,7 +167,7 @@ async def test_who_is_silent_is_given_up_sooner_where_clients_wait_than_where_gr
     m, at_m = await net.node("m", options=TransportOptions(silence_seconds_max=600, links_silence_seconds_max=0.1))
     assert isinstance(m, TcpTransport)
     links, at_links = m.for_links(), Listening()
-    links.begin(at_links, b"disk")
+    links.start(at_links, b"disk")
     host, _, port = net._addresses["m"].rpartition(":")
     writers = []
     for beside in (False, True):
@@ -192,7 +192,7 @@ async def test_what_groups_say_leaves_at_once_and_what_links_say_in_one_turn_tog
     links, at_links = [m.for_links(), a.for_links()], [Listening(), Listening()]
     links[1].connect("m", m.address)
     for transport, events in zip(links, at_links, strict=True):
-        transport.begin(events, b"disk")
+        transport.start(events, b"disk")
     await until(connected((at_m, 1), (at_a, 1), *((events, 1) for events in at_links)))
     for transport in (a, links[1]):
         transport.send("m", [beat("a", "m", 1)])
@@ -306,7 +306,7 @@ async def test_a_large_entry_arrives_in_good_time(net: Net) -> None:
 async def test_the_end_of_a_node_closes_what_it_had_taken() -> None:
     transport, events = TcpTransport("c", "m", options=TransportOptions(hello_seconds_max=30)), Listening()
     port = await transport.listen("127.0.0.1", 0)
-    transport.begin(events, b"disk")
+    transport.start(events, b"disk")
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     await asyncio.sleep(0.05)
     await transport.close()

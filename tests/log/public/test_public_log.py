@@ -297,13 +297,13 @@ def test_more_than_may_wait_is_refused_and_leaves_the_producer_where_it_was() ->
     log = world.lead()
     world.groups[0].writable = False
     append(log, b"x" * 150, producer=b"p")
-    assert not log.has_room
+    assert not log.has_capacity
     with pytest.raises(Overloaded, match="waiting_bytes_max"):
         append(log, b"y" * 100, producer=b"p", sequence=1)
     world.groups[0].writable = True
     log.on_writable()
     world.commit()
-    assert log.has_room
+    assert log.has_capacity
     append(log, b"y" * 100, producer=b"p", sequence=1)
     world.commit()
     assert contents(world) == [b"x" * 150, b"y" * 100]
@@ -312,7 +312,7 @@ def test_more_than_may_wait_is_refused_and_leaves_the_producer_where_it_was() ->
 def test_records_without_content_do_not_wait_without_end(world: World, log: PublicLog) -> None:
     world.groups[0].writable = False
     requests = 0
-    while log.has_room and requests < 100:
+    while log.has_capacity and requests < 100:
         append(log, *[b""] * REQUEST_RECORDS_MAX)
         requests += 1
     assert requests < 50

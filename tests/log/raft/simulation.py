@@ -317,7 +317,7 @@ class Simulation:
         if not leaders:
             return False
         leader = max(leaders, key=lambda host: host.raft.term).raft
-        if leader.configuration.joint or leader.moving:
+        if leader.configuration.joint or leader.transferring:
             return False
         members = [self.hosts[name].raft for name in leader.configuration.members]
         return all(

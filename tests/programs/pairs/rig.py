@@ -345,7 +345,7 @@ class _Node(EngineNode):
         self.schedules = ScheduleAdmin(self.processors, self._partitions, lambda: self._catalog)
         for processor in self.processors.values():
             processor.start()
-        self._log.begin()
+        self._log.activate()
 
     def _duties(self, processor: PartitionProcessor) -> LeaderDuties:
         app, catalog = self._sessions, lambda: self._catalog

@@ -1,4 +1,4 @@
-"""The processor of one partition: turns its log into tables, and the tables' changes into work for the outside world.
+"""The processor of one partition: it applies the log to tables, and carries out the resulting side effects.
 
 Theory of operation
 ===================
@@ -7,38 +7,37 @@ Theory of operation
 
     commands ──▶ log ──▶ apply(index, batch) ──▶ rows (every replica)
         ▲                        └─────────────▶ actions (carried out by the leader only)
-        └── clients, endpoints, timers, other partitions: whatever comes of the actions
+        └── clients, endpoints, timers and other partitions, often in response to actions
 
-`state_machine.StateMachine.apply` is a pure function of the log: it reads no clock (the time stands in the batch), no
-randomness, no socket. The same log gives the same rows everywhere, so a follower is a leader that throws its actions
-away. What `apply` promises:
+`machine.state_machine.StateMachine.apply` is a pure function of the log: it uses no clock (the time is in the batch),
+no randomness and no socket. The same log yields the same rows everywhere, so a follower differs from the leader only in
+that it discards the actions. `apply` guarantees:
 
-1. It is total. No batch that can be decoded makes it raise; what makes no sense is ignored or refused with words.
-2. Each accepted message is applied once: by id (calls), by attempt (effects), by row (timers), by sequence (messages
-   of other partitions).
-3. Everything that must happen later stands in a row: RUNNING, TIMERS, OUTBOX. An action that is lost costs time only.
+1. It is total. No decodable batch makes it raise; an invalid command is ignored or refused with a reason.
+2. Each accepted message is applied once. Calls are deduplicated by id, effects by attempt, timers by their row, and
+   messages from other partitions by sequence number.
+3. All pending work is in RUNNING, TIMERS or OUTBOX, so a lost action only causes a delay.
 4. At most one exclusive handler holds a key of a virtual object, from its first attempt to its result.
 
-What the caller must do, in this order:
+The caller of `apply` must:
 
-1. Hand over each committed entry once, in order, and remember the index with the rows (`store`).
-2. Carry out the actions of an entry only while leading, after the entry was applied, in their order.
-3. On becoming leader, when the first entry of the own term is applied: derive from RUNNING, TIMERS and OUTBOX what
-   earlier leaders owe the world (`leadership`).
-4. Check what endpoints send (`invoker.attempt`) and look up whom they call (`catalog`) before proposing it.
+1. Pass each committed entry once, in order, and store the index together with the rows (`tables.store`).
+2. Carry out an entry's actions only as the leader, after the entry was applied, and in order.
+3. As a new leader, derive the pending work from RUNNING, TIMERS and OUTBOX once the first entry of its term is applied
+   (`leader`).
+4. Validate the frames of endpoints (`invoker`) and resolve their calls (`catalog`) before proposing them.
 
-The folders, lowest first; each imports only those before it, and the first four do no IO:
+Each folder imports only those above it in this table. The first four do no IO.
 
-==============  =============================================================================================
-model           commands (all that may stand in the log), actions (all that comes out), rows, the life of one
-                invocation as a picture
-catalog         what is deployed, and who is meant by a call
-legacy          commands of earlier formats
+==============  ==========================================================================
+model           commands, actions, rows, and the diagram of an invocation's statuses
+catalog         the registered deployments, and the resolution of a call to its handler
+legacy          commands and rows of earlier formats
 machine         `apply`
-tables          the rows on disk: LMDB, written behind
+tables          the rows in memory, and their write-back to LMDB
 endpoints       sessions with the processes that run handlers
 invoker         attempts to run an invocation
 leader          the processor itself: proposals, timers, outbox
-simulation      all of it on virtual time
-==============  =============================================================================================
+simulation      all of the above on virtual time
+==============  ==========================================================================
 """

@@ -156,8 +156,8 @@ def _open_message(row: Invocation, text_id: str, key: str, state: EagerState, no
     if key:
         opening.key = key
     if row.stream is not None:
-        opening.items = row.stream.of_handler
-        opening.step_items = bool(row.stream.begun)
+        opening.items = row.stream.handler_items
+        opening.step_items = bool(row.stream.step_offsets)
     for failed in row.failed_steps:
         elapsed_ms = max(0, now_ms - failed.since_ms)
         opening.failed_steps.add(step=failed.step, failures=failed.failures + failed.crashes, elapsed_ms=elapsed_ms)

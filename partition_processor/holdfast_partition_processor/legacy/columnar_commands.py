@@ -24,14 +24,14 @@ def _ids_of(command: c.Many) -> list[bytes]:
         case c.InvokeMany(heads=heads, head_of=head_of, inputs=inputs):
             count = len(inputs)
             fits = len(head_of) == count and (not count or 0 <= min(head_of) <= max(head_of) < len(heads))
-        case c.StepMany(incarnations=incarnations, numbers=numbers, runs=runs, outcomes=outcomes, did=did):
+        case c.StepMany(incarnations=incarnations, numbers=numbers, runs=runs, outcomes=outcomes, preceding=preceding):
             count = len(runs)
-            fits = len(incarnations) == len(numbers) == len(outcomes) == count and len(did) in (0, count)
-        case c.EndMany(incarnations=incarnations, values=values, did=did):
+            fits = len(incarnations) == len(numbers) == len(outcomes) == count and len(preceding) in (0, count)
+        case c.EndMany(incarnations=incarnations, values=values, preceding=preceding):
             count = len(values)
-            fits = len(incarnations) == count and len(did) in (0, count)
-        case c.DoMany(incarnations=incarnations, did=did):
-            count = len(did)
+            fits = len(incarnations) == count and len(preceding) in (0, count)
+        case c.DoMany(incarnations=incarnations, preceding=preceding):
+            count = len(preceding)
             fits = len(incarnations) == count
     ids = command.ids
     if not fits or len(ids) != INVOCATION_ID_BYTES * count:
@@ -48,13 +48,13 @@ def _single(command: c.Many, place: int, invocation_id: bytes) -> c.Command:
     """What it stands for, of the invocation at this place."""
     if isinstance(command, c.InvokeMany):
         return _invoke(command.heads[command.head_of[place]], invocation_id, command.inputs[place])
-    did = command.did[place] if command.did else ()
+    preceding = command.preceding[place] if command.preceding else ()
     if isinstance(command, c.StepMany):
-        frames = _step_frames(command.numbers[place], command.runs[place], command.outcomes[place], did)
+        frames = _step_frames(command.numbers[place], command.runs[place], command.outcomes[place], preceding)
     elif isinstance(command, c.EndMany):
-        frames = _end_frames(command.values[place], did)
+        frames = _end_frames(command.values[place], preceding)
     else:
-        frames = did
+        frames = preceding
     return c.Effects(invocation_id, 1, frames, command.deployment, command.incarnations[place])
 
 
@@ -69,14 +69,14 @@ def _invoke(head: c.CallHead, invocation_id: bytes, body: bytes) -> c.Invoke:
     )
 
 
-def _step_frames(number: int, run: bytes, outcome: bytes, did: Frames = ()) -> Frames:
+def _step_frames(number: int, run: bytes, outcome: bytes, preceding: Frames = ()) -> Frames:
     proposal = pb.ProposeRunCompletionMessage(result_completion_id=number & 0xFFFF_FFFF, value=outcome)
-    return *did, c.StoredFrame(_RUN, run), c.StoredFrame(_PROPOSE, proposal.SerializeToString())
+    return *preceding, c.StoredFrame(_RUN, run), c.StoredFrame(_PROPOSE, proposal.SerializeToString())
 
 
-def _end_frames(value: bytes, did: Frames = ()) -> Frames:
+def _end_frames(value: bytes, preceding: Frames = ()) -> Frames:
     return (
-        *did,
+        *preceding,
         c.StoredFrame(_OUTPUT, pb.OutputCommandMessage(value=pb.Value(content=value)).SerializeToString()),
         _END,
     )

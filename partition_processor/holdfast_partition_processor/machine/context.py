@@ -1,4 +1,4 @@
-"""One entry of the log being applied: what all its commands share."""
+"""The context in which the commands of one log entry are applied."""
 
 from __future__ import annotations
 
@@ -22,8 +22,11 @@ from holdfast_partition_processor.model.tables import Storage
 
 
 class ApplyContext:
-    """``now_ms`` is the leader's clock as it stands in the log. Messages to this partition wait in ``queue`` until the
-    command that sends them is done, all others go through the outbox."""
+    """The tables, time and format for applying one log entry, and the actions and messages that it produces.
+
+    ``now_ms`` is the leader's clock as recorded in the log. Messages to this partition wait in ``queue`` until the
+    command that sends them is done; all others go through the outbox.
+    """
 
     __slots__ = (
         "actions", "format", "freed", "index", "limit_rules", "now_ms", "partition", "partitions", "queue", "storage",
@@ -43,12 +46,12 @@ class ApplyContext:
         self.partitions = partitions
         self.index = index
         self.format = format
-        """Of the entry: what needs a newer one must not happen yet, for some replica may not do it."""
-        self.now_ms = t.in_range(now_ms)
+        """The entry's format. Behaviour of a newer format must not apply yet, since a replica may not have it."""
+        self.now_ms = t.clamp_time(now_ms)
         self.actions: list[Action] = []
         self.queue: deque[Message | Effects] = deque()
         self.freed: dict[bytes, None] = {}
-        """Limits that may have room for somebody who waits, see `permits.serve`."""
+        """The ids of limits that may be able to grant a permit to a waiter; see `permits.serve`."""
         self.limit_rules: RuleBook | None = None
         """The rules in the partition's tables; None until an entry of format 3 has brought them."""
 
@@ -57,7 +60,7 @@ class ApplyContext:
             self.actions.append(Reply(request, outcome, detail))
 
     def send(self, message: Message) -> None:
-        """To the partition that the message belongs to, exactly once."""
+        """Deliver a message to its partition exactly once."""
         target = partition_of_id(_recipient(message), self.partitions)
         if target == self.partition:
             self.queue.append(message)
@@ -67,32 +70,34 @@ class ApplyContext:
         self.actions.append(Ship(target, sequence, message))
 
     def respond(self, sink: ResponseSink, value: bytes | None, failure: Failure | None) -> None:
+        """Send a result to the caller that ``sink`` names."""
         if sink.notification == RUN_ENDED:
-            value = None  # a schedule wants to know only whether it went well
+            value = None  # A schedule needs only the failure, if any.
         if is_well_formed(sink):
             self.send(InvocationResponse(sink, completion(sink.completion_id, value, failure)))
 
     def set_timer(self, due_ms: int, timer: bytes) -> None:
         if not 0 <= due_ms <= t.TIME_MS_MAX:
-            due_ms = t.in_range(due_ms)
+            due_ms = t.clamp_time(due_ms)
         self.storage.put(t.TIMERS, b"", due_ms.to_bytes(8, "big") + timer, b"")  # `timer_key`
         self.actions.append(SetTimer(due_ms, timer))
 
     def drop_timer(self, due_ms: int, timer: bytes) -> None:
-        """The leader may still fire it; without its row that means nothing."""
-        self.storage.delete(t.TIMERS, b"", t.timer_key(t.in_range(due_ms), timer))
+        """Delete a timer's row. The leader may still fire the timer, which is then ignored."""
+        self.storage.delete(t.TIMERS, b"", t.timer_key(t.clamp_time(due_ms), timer))
 
     def next_number(self, name: bytes) -> int:
+        """Increment the counter ``name`` in META and return its new value."""
         number = (self.storage.get(t.META, b"", name) or 0) + 1
         self.storage.put(t.META, b"", name, number)
         return number
 
 
 def is_well_formed(sink: ResponseSink) -> bool:
-    """Its numbers fit where they are to be stored. Those that we made do; a log may hold any."""
+    """Return whether the sink's numbers fit their stored fields. A log may hold any numbers."""
     return 0 <= sink.completion_id < 1 << 32 and 0 <= sink.notification < 1 << 16
 
 
 def _recipient(message: Message) -> bytes:
-    """The invocation whose partition ``message`` belongs to."""
+    """Return the id that determines the partition of ``message``."""
     return message.sink.caller if isinstance(message, InvocationResponse) else message.id

@@ -19,7 +19,7 @@ from holdfast_partition_processor.model import tables as t
 
 PARTITIONS_MAX = 1 << 16
 PRODUCER_BYTES = 16
-"""Of the hash of its name: other producers than outboxes number their messages, too."""
+"""Length of the hash of a producer's name. External producers number their messages as outboxes do."""
 
 
 def apply_ingest(context: ApplyContext, command: c.Ingest) -> None:

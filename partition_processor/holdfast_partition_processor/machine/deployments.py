@@ -1,4 +1,4 @@
-"""What is deployed, as rows of partition 0. All nodes make their `catalog.Catalog` from them."""
+"""Applies changes of the catalog to the rows of partition 0, from which every node builds its `Catalog`."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ CATALOG_PARTITION = 0
 
 
 class CatalogRows(NamedTuple):
-    """``overrides``: what operators set, by "service" and "service/handler". ``limits``: their rules, by pattern."""
+    """The catalog's rows: deployments, operators' options by service or "service/handler", and rules by pattern."""
 
     deployments: list[c.Deployment]
     overrides: dict[str, c.HandlerOptions]
@@ -29,7 +29,7 @@ class CatalogRows(NamedTuple):
 
 
 def read_catalog_rows(storage: Storage) -> CatalogRows:
-    """Of partition 0."""
+    """Read the catalog's rows from the tables of partition 0."""
     return CatalogRows(
         [row for _, row in storage.scan(t.DEPLOYMENTS, b"")],
         {sub.decode(): row for sub, row in storage.scan(t.OVERRIDES, b"")},
@@ -38,7 +38,7 @@ def read_catalog_rows(storage: Storage) -> CatalogRows:
 
 
 def apply_register(context: ApplyContext, command: c.RegisterDeployment) -> None:
-    if not _is_here(context, command.request):
+    if not _check_partition(context, command.request):
         return
     deployment = command.deployment
     registered = [row for _, row in context.storage.scan(t.DEPLOYMENTS, b"")]
@@ -48,13 +48,13 @@ def apply_register(context: ApplyContext, command: c.RegisterDeployment) -> None
             return
     numbered = number_revisions(deployment, registered, keep=command.is_move)
     context.storage.put(t.DEPLOYMENTS, b"", deployment.id.encode(), numbered)
-    _let_schedules_follow(context, registered)
+    _sync_schedules(context, registered)
     context.actions.append(DeploymentsChanged())
     context.reply(command.request, Outcome.DONE, deployment.id)
 
 
 def apply_configure(context: ApplyContext, command: c.ConfigureService) -> None:
-    if not _is_here(context, command.request):
+    if not _check_partition(context, command.request):
         return
     if command.options == c.HandlerOptions():
         context.storage.delete(t.OVERRIDES, b"", command.name.encode())
@@ -65,7 +65,7 @@ def apply_configure(context: ApplyContext, command: c.ConfigureService) -> None:
 
 
 def apply_put_document(context: ApplyContext, command: c.PutDocument) -> None:
-    if not _is_here(context, command.request):
+    if not _check_partition(context, command.request):
         return
     name = command.name.encode()
     if not 0 < len(name) <= t.DOCUMENT_NAME_BYTES_MAX:
@@ -79,7 +79,7 @@ def apply_put_document(context: ApplyContext, command: c.PutDocument) -> None:
 
 
 def apply_set_limit_rule(context: ApplyContext, command: c.SetLimitRule) -> None:
-    if not _is_here(context, command.request):
+    if not _check_partition(context, command.request):
         return
     name = command.pattern.encode()
     before = context.storage.get(t.LIMIT_RULES, b"", name)
@@ -96,7 +96,7 @@ def apply_set_limit_rule(context: ApplyContext, command: c.SetLimitRule) -> None
     context.reply(command.request, Outcome.DONE, str(version))
 
 
-def _is_here(context: ApplyContext, request: int) -> bool:
+def _check_partition(context: ApplyContext, request: int) -> bool:
     if context.partition == CATALOG_PARTITION:
         return True
     context.reply(request, Outcome.INVALID, f"deployments are in partition {CATALOG_PARTITION}")
@@ -109,14 +109,13 @@ def apply_remove(context: ApplyContext, command: c.RemoveDeployment) -> None:
         context.reply(command.request, Outcome.NOT_FOUND)
         return
     context.storage.delete(t.DEPLOYMENTS, b"", command.id.encode())
-    _let_schedules_follow(context, registered)
+    _sync_schedules(context, registered)
     context.actions.append(DeploymentsChanged())
     context.reply(command.request, Outcome.DONE, command.id)
 
 
-def _let_schedules_follow(context: ApplyContext, before: list[c.Deployment]) -> None:
-    """Those that stand in code are what the latest code of each service says. They live in other partitions, which hear
-    of changes only."""
+def _sync_schedules(context: ApplyContext, before: list[c.Deployment]) -> None:
+    """Send the changes of the schedules that are declared in code to the partitions that own those schedules."""
     old, new = schedules_of(before), schedules_of(row for _, row in context.storage.scan(t.DEPLOYMENTS, b""))
     for name in sorted(old.keys() - new.keys()):
         context.send(c.DropSchedule(schedule_id(name), old[name][0]))
@@ -127,7 +126,7 @@ def _let_schedules_follow(context: ApplyContext, before: list[c.Deployment]) -> 
 
 
 def schedules_of(deployments: Iterable[c.Deployment]) -> dict[str, tuple[str, c.ScheduleSpec]]:
-    """With the service in whose code it stands, by name."""
+    """Return the schedules that the latest revision of each service declares, as (service, spec) by name."""
     latest: dict[str, tuple[int, str, c.Service]] = {}
     for deployment in deployments:
         for service, revision in zip(deployment.services, revisions_of(deployment), strict=True):

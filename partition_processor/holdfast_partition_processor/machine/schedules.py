@@ -1,7 +1,7 @@
-"""Schedules: what they begin, and when the next run has to wait for the last one. `model.schedule` has a picture.
+"""Starts the runs of schedules, and applies their overlap policy. `model.schedule` has a diagram.
 
-A run is an invocation like any other. Its id is made from the schedule's name and the due time, so the same run can't
-begin twice, whoever asks for it.
+A run is an ordinary invocation. Its id is derived from the schedule's name and the due time, so the same run can't
+start twice.
 
 The overlap policy is meant for a run that takes longer than its interval. A run can also be active at the next due time
 merely because it started late: it belongs to a backfill or a catch-up, waited behind one, or was held up by a
@@ -38,7 +38,7 @@ from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.identifiers import DUE_HEADER, INVOCATION_ID_BYTES, SCHEDULE_HEADER, encode_invocation_id
 
 DEFERRED_MAX = 2 * WAITING_MAX
-"""Limit on waiting runs when a regular run joins them. It leaves room behind a backfill of the maximum size."""
+"""Maximum number of queued runs when a regular run joins them. It leaves space behind the largest backfill."""
 PUNCTUAL_MS = 250
 """A run that starts within this time of its due time is not late."""
 _FAILURE_CHARACTERS_MAX = 500
@@ -59,13 +59,13 @@ def apply_put_schedule(context: ApplyContext, command: c.PutSchedule) -> None:
         context.reply(command.request, Outcome.CONFLICT, found.service)
         return
     else:
-        _sleep(context, found, 0)
-        # What was due a moment ago and has not begun yet is not forgotten with the old plan.
+        _set_timer(context, found, 0)
+        # A due time that has just passed, and has not run yet, still runs under the new spec.
         is_late = 0 < found.next_ms <= context.now_ms and not found.paused
         done_ms = found.next_ms - 1 if is_late else context.now_ms
         row = replace(found, spec=command.spec, modified_ms=context.now_ms, version=context.index, done_ms=done_ms)
         row = replace(row, next_ms=0, call=None, problem="")
-    _save(context, row if row.paused else _sleep(context, row, context.now_ms))
+    _save(context, row if row.paused else _set_timer(context, row, context.now_ms))
     context.reply(command.request, Outcome.DONE)
 
 
@@ -76,7 +76,7 @@ def apply_drop_schedule(context: ApplyContext, command: c.DropSchedule) -> None:
     elif found.service != command.service:
         context.reply(command.request, Outcome.CONFLICT, found.service)
     else:
-        _sleep(context, found, 0)
+        _set_timer(context, found, 0)
         context.actions.append(ScheduleChanged(found, None))
         context.storage.delete(t.SCHEDULES, b"", command.id)
         context.reply(command.request, Outcome.DONE)
@@ -88,9 +88,11 @@ def apply_pause_schedule(context: ApplyContext, command: c.PauseSchedule) -> Non
         context.reply(command.request, Outcome.NOT_FOUND)
         return
     if row.paused != command.paused:
-        row = replace(_sleep(context, row, 0), paused=command.paused, version=context.index, modified_ms=context.now_ms)
+        row = replace(
+            _set_timer(context, row, 0), paused=command.paused, version=context.index, modified_ms=context.now_ms
+        )
         if not command.paused:
-            row = _begin_waiting(context, _sleep(context, replace(row, done_ms=context.now_ms), context.now_ms))
+            row = _start_next_queued(context, _set_timer(context, replace(row, done_ms=context.now_ms), context.now_ms))
         _save(context, replace(row, next_ms=0))
     context.reply(command.request, Outcome.DONE)
 
@@ -100,13 +102,13 @@ def apply_schedule_fired(context: ApplyContext, command: c.ScheduleFired) -> Non
     if row is None or row.version != command.version or not row.wake_ms or row.wake_ms != command.woke_ms:
         return
     row = replace(
-        _sleep(context, _discount_delay(context, row), command.wake_ms),
+        _set_timer(context, _discount_delay(context, row), command.wake_ms),
         done_ms=max(row.done_ms, command.done_ms), next_ms=command.next_ms, call=command.call or row.call,
         gap=command.gap or row.gap, problem=command.problem,
     )  # fmt: skip
     if context.format < 3:
         for due_ms in command.due:
-            row = _due(context, row, due_ms, command.queued)
+            row = _handle_due_time(context, row, due_ms, command.queued)
     else:
         row = _handle_due_times(context, row, command)
     _save(context, row)
@@ -122,7 +124,7 @@ def apply_run_schedule(context: ApplyContext, command: c.RunSchedule) -> None:
         return
     before = row = replace(row, call=command.call or row.call)
     for due_ms in command.due or (context.now_ms,):
-        row = _due(context, row, due_ms, queued=bool(command.due))
+        row = _handle_due_time(context, row, due_ms, queued=bool(command.due))
     if row.started == before.started and row.waiting == before.waiting:
         context.reply(command.request, Outcome.CONFLICT, encode_invocation_id(row.running_id))
         return
@@ -147,20 +149,20 @@ def run_ended(context: ApplyContext, command: c.InvocationResponse) -> None:
     if row.running == sink.completion_id:
         row = replace(_skip_overlapped(context, row), running=0, running_id=b"")
         if not row.paused:
-            row = _begin_waiting(context, row)
+            row = _start_next_queued(context, row)
     _save(context, row)
 
 
 def _with_result(row: Schedule, notification: bytes) -> Schedule:
     try:
         result = pb.Notification.FromString(notification)
-    except DecodeError:  # none of ours
+    except DecodeError:  # A log may hold any bytes.
         return row
     if result.WhichOneof("result") != "failure":
         return replace(row, last_failure="")
     failure = failure_of(result.failure)
-    words = f"[{failure.code}] {failure.message}"[:_FAILURE_CHARACTERS_MAX]
-    return replace(row, failed=row.failed + 1, last_failure=words)
+    message = f"[{failure.code}] {failure.message}"[:_FAILURE_CHARACTERS_MAX]
+    return replace(row, failed=row.failed + 1, last_failure=message)
 
 
 def _discount_delay(context: ApplyContext, row: Schedule) -> Schedule:
@@ -184,11 +186,11 @@ def _handle_due_times(context: ApplyContext, row: Schedule, command: c.ScheduleF
     overlap = row.spec.overlap
     for due_ms in command.due:
         if command.queued or _defers(context, row, due_ms, command.next_ms):
-            row = _due(context, row, due_ms, queued=True, waiting_max=DEFERRED_MAX)
+            row = _handle_due_time(context, row, due_ms, queued=True, waiting_max=DEFERRED_MAX)
             continue
         if overlap is c.Overlap.CANCEL and row.running and not row.takes_over and not _has_backlog(row):
             row = _skip(context, replace(row, waiting=()), len(row.waiting))  # The newest run replaces deferred ones.
-        row = _due(context, row, due_ms, queued=False)
+        row = _handle_due_time(context, row, due_ms, queued=False)
     if command.queued and row.spec.missed is c.Missed.ALL:
         row = replace(row, backlog_last_ms=command.due[-1])
     return _skip_overlapped(context, row)
@@ -227,12 +229,13 @@ def _skip(context: ApplyContext, row: Schedule, count: int = 1) -> Schedule:
     return replace(row, skipped=row.skipped + count, skipped_at_ms=context.now_ms if context.format >= 3 else 0)
 
 
-def _due(context: ApplyContext, row: Schedule, due_ms: int, queued: bool, waiting_max: int = WAITING_MAX) -> Schedule:
-    """A run for ``due_ms``, now or when its turn comes. ``queued``: it waits for the one before, whatever the spec
-    says."""
+def _handle_due_time(
+    context: ApplyContext, row: Schedule, due_ms: int, queued: bool, waiting_max: int = WAITING_MAX
+) -> Schedule:
+    """Start, queue or skip the run for ``due_ms``. With ``queued`` it waits, regardless of the overlap policy."""
     overlap = row.spec.overlap
     if not row.running or overlap is c.Overlap.PARALLEL:
-        return _begin(context, row, due_ms)
+        return _start_run(context, row, due_ms)
     if overlap is c.Overlap.CANCEL and not queued:
         if row.takes_over:
             return _skip(context, replace(row, waiting=(due_ms, *row.waiting[1:])))
@@ -243,27 +246,27 @@ def _due(context: ApplyContext, row: Schedule, due_ms: int, queued: bool, waitin
     return _skip(context, row)
 
 
-def _begin_waiting(context: ApplyContext, row: Schedule) -> Schedule:
+def _start_next_queued(context: ApplyContext, row: Schedule) -> Schedule:
     if row.running or not row.waiting:
         return row
-    begun = _begin(context, replace(row, waiting=row.waiting[1:], takes_over=False), row.waiting[0])
-    return replace(begun, running_since_ms=0) if row.takes_over else begun  # A slow cancellation defers nothing.
+    started = _start_run(context, replace(row, waiting=row.waiting[1:], takes_over=False), row.waiting[0])
+    return replace(started, running_since_ms=0) if row.takes_over else started  # A slow cancellation defers nothing.
 
 
-def _begin(context: ApplyContext, row: Schedule, due_ms: int) -> Schedule:
+def _start_run(context: ApplyContext, row: Schedule, due_ms: int) -> Schedule:
     spec, call, text = row.spec, row.call or c.ResolvedCall(row.spec.target), format_due_time(due_ms)
     target = replace(call.target, key=spec.target.key and spec.target.key.replace(DUE, text))
     idempotency_key = None if target.type is c.HandlerType.WORKFLOW_RUN else f"{spec.name} {text}"
     invocation_id = invocation_id_of(target, idempotency_key, bytes(INVOCATION_ID_BYTES))
     number = row.started % _NUMBER_MAX + 1
-    told = pb.InputCommandMessage(
+    headers = pb.InputCommandMessage(
         headers=[pb.Header(key=SCHEDULE_HEADER, value=spec.name), pb.Header(key=DUE_HEADER, value=text)]
     )
     context.send(
         c.Invoke(
             id=invocation_id,
             target=target,
-            input=spec.input + told.SerializeToString(),  # fields of one message may come one after the other
+            input=spec.input + headers.SerializeToString(),  # Concatenated protobuf messages are merged.
             by=c.InvokedBy.SCHEDULE,
             by_id=spec.name.encode(),
             sink=c.ResponseSink(row.id, number, RUN_ENDED, row.incarnation),
@@ -290,12 +293,12 @@ def _save(context: ApplyContext, row: Schedule) -> None:
     context.storage.put(t.SCHEDULES, b"", row.id, row)
 
 
-def _sleep(context: ApplyContext, row: Schedule, wake_ms: int) -> Schedule:
-    """Until then, instead of whenever it was; 0: for good."""
+def _set_timer(context: ApplyContext, row: Schedule, wake_ms: int) -> Schedule:
+    """Replace the schedule's timer by one at ``wake_ms``, or by none if that is 0."""
     timer = t.timer(TimerKind.SCHEDULE, row.id)
     if row.wake_ms:
         context.drop_timer(row.wake_ms, timer)
-    wake_ms = t.in_range(wake_ms)
+    wake_ms = t.clamp_time(wake_ms)
     if wake_ms:
         context.set_timer(wake_ms, timer)
     return replace(row, wake_ms=wake_ms)

@@ -1,9 +1,10 @@
-"""`apply`: the one function that changes state, the same on every replica.
+"""`apply`: the only function that changes state. It yields the same result on every replica.
 
-It is total: whatever a batch holds that can be decoded, it ends with rows and actions, never with an exception. What
-makes no sense any more (an old attempt's effects, a timer whose row is gone, a message that came before) is ignored,
-and what an endpoint or a client made up is refused before anything of it is stored. An exception out of here is a bug
-of our own.
+It is total: any decodable batch produces rows and actions, never an exception. Obsolete commands (an old attempt's
+effects, a timer without a row, a duplicate message) are ignored, and invalid input from an endpoint or a client is
+refused before any of it is stored. An exception from `apply` is a bug in Holdfast.
+
+The text of a failure that `apply` stores is part of the tables, so changing it needs a new format; see `model.release`.
 """
 
 from __future__ import annotations
@@ -63,19 +64,22 @@ from holdfast_partition_processor.model.tables import Storage
 
 
 class StateMachine:
-    """One partition of ``partitions``."""
+    """Applies the log of one partition to its tables."""
 
     def __init__(self, storage: Storage, partition: int, partitions: int) -> None:
         assert 0 <= partition < partitions, (partition, partitions)
         self._storage = storage
         self._partition = partition
         self._partitions = partitions
-        self._format = c.FIRST_FORMAT  # the tables say this one, or a later one: it never goes back
-        self._limit_rules: RuleBook | None = None  # a cache, checked for each entry: a snapshot may replace the tables
+        self._format = c.FIRST_FORMAT  # The tables have this format or a later one; it never decreases.
+        # A cache. Each entry checks it, as a snapshot may replace the tables.
+        self._limit_rules: RuleBook | None = None
 
     def apply(self, index: int, batch: c.Batch) -> list[Action]:
-        """Apply all commands of the log entry at ``index``. What they send to this same partition is applied before the
-        next command, so that no other command sees it half done."""
+        """Apply all commands of the log entry at ``index``, and return the resulting actions.
+
+        Messages to this partition are applied before the next command, so that no command sees a partial result.
+        """
         context = ApplyContext(self._storage, self._partition, self._partitions, index, batch.now_ms, batch.version)
         context.limit_rules = self._limit_rules = read_rules(self._storage, self._limit_rules)
         queue = context.queue
@@ -94,7 +98,7 @@ class StateMachine:
         return context.actions
 
     def _deliver(self, context: ApplyContext) -> None:
-        """What was sent to this same partition."""
+        """Apply the messages that were sent to this partition."""
         queue = context.queue
         while queue:
             sent = queue.popleft()

@@ -1,7 +1,7 @@
-"""Actions: what applying a command asks of the outside world. Only the leader of the current term carries them out.
+"""Actions: the side effects that applying a command requests. Only the leader of the current term carries them out.
 
-An action never decides anything: whatever it leads to comes back as a command. Losing one is harmless, because the
-tables hold what is needed to derive it again when a replica becomes leader (running invocations, timers, outbox).
+An action never changes state directly; its consequences return as commands. Losing an action is harmless, because a new
+leader derives it again from the tables (running invocations, timers, outbox).
 """
 
 from __future__ import annotations
@@ -17,16 +17,19 @@ from holdfast_partition_processor.model.schedule import Schedule
 
 
 class StartAttempt(msgspec.Struct, frozen=True, gc=False):
-    """Run the next attempt of this invocation. ``journal`` holds its frames when they are at hand, so that a first
-    attempt reads nothing; otherwise they are read from the tables. By then there may be more than the row says: those
-    are notifications that ForwardNotifications hands over as well, see ``first_index`` there."""
+    """Run the next attempt of an invocation.
+
+    ``journal`` holds the frames if they are at hand, so that a first attempt reads nothing. Otherwise they are read
+    from the tables, which may by then hold more notifications than the row counts. `ForwardNotifications` delivers
+    those too, and its ``first_index`` lets the attempt skip them.
+    """
 
     invocation: Invocation
     journal: bytes | None = None
 
 
 class AbortAttempt(msgspec.Struct, frozen=True):
-    """Whatever attempt of this invocation is under way is over: close its stream, forget it."""
+    """Close the stream of the invocation's running attempt, if any, and discard the attempt."""
 
     id: bytes
 
@@ -38,8 +41,10 @@ class InboxInterrupted(msgspec.Struct, frozen=True, gc=False):
 
 
 class SuspendAttempt(msgspec.Struct, frozen=True):
-    """The invocation is to be paused: ask its attempt to leave as soon as it has to wait. Or, when it is not ``wanted``
-    any more: the invocation was resumed before that."""
+    """Ask an attempt to suspend at its next wait, because its invocation is to be paused.
+
+    If ``wanted`` is false, withdraw that request: the invocation was resumed first.
+    """
 
     id: bytes
     attempt: int
@@ -47,8 +52,10 @@ class SuspendAttempt(msgspec.Struct, frozen=True):
 
 
 class ForwardNotifications(msgspec.Struct, frozen=True, gc=False):
-    """These frames were appended to the journal: hand them to the attempt, if it is under way. ``first_index`` is the
-    place of the first of them in the journal: an attempt that was sent that many frames at its start or more has it."""
+    """Send frames that were appended to the journal to the attempt, if it is running.
+
+    ``first_index`` is the journal index of the first frame. An attempt whose replay went beyond it has that frame.
+    """
 
     id: bytes
     attempt: int
@@ -57,7 +64,7 @@ class ForwardNotifications(msgspec.Struct, frozen=True, gc=False):
 
 
 class StepAdmitted(msgspec.Struct, frozen=True, gc=False):
-    """A step has room under its limit: tell the attempt, if it is under way. One that begins later asks again."""
+    """Notify a running attempt that a step was granted its permit. A later attempt requests the permit again."""
 
     id: bytes
     attempt: int
@@ -65,7 +72,7 @@ class StepAdmitted(msgspec.Struct, frozen=True, gc=False):
 
 
 class EffectsStored(msgspec.Struct, frozen=True, gc=False):
-    """So many bytes of frames of this attempt are in the log now: give the endpoint credit for them."""
+    """Return flow-control credit to the endpoint, because ``size`` bytes of the attempt's frames are in the log."""
 
     id: bytes
     attempt: int
@@ -73,13 +80,13 @@ class EffectsStored(msgspec.Struct, frozen=True, gc=False):
 
 
 class StreamGrew(msgspec.Struct, frozen=True, gc=False):
-    """An invocation emitted something: tell those who read its stream on this node."""
+    """Wake the readers of an invocation's stream on this node."""
 
     id: bytes
 
 
 class InvocationCompleted(msgspec.Struct, frozen=True, gc=False):
-    """Answer whoever waits for this invocation on this node. Exactly one of value and failure is set."""
+    """Respond to the clients that wait for an invocation on this node. Exactly one of value and failure is set."""
 
     id: bytes
     value: bytes | None
@@ -87,7 +94,7 @@ class InvocationCompleted(msgspec.Struct, frozen=True, gc=False):
 
 
 class InvocationStopped(msgspec.Struct, frozen=True):
-    """An invocation that belongs to a trace was ended from outside, not by its code. ``input``: see `trace`."""
+    """A traced invocation was ended from outside its code. ``input`` is its first frame, with the trace context."""
 
     invocation: Invocation
     input: bytes
@@ -95,7 +102,7 @@ class InvocationStopped(msgspec.Struct, frozen=True):
 
 
 class InvocationTimed(msgspec.Struct, frozen=True, gc=False):
-    """For the history: how long an invocation took, from its acceptance to its end."""
+    """Record the time from an invocation's acceptance to its completion, for the metrics history."""
 
     target: Target
     took_ms: int
@@ -110,14 +117,14 @@ class ScheduleChanged(msgspec.Struct, frozen=True):
 
 
 class LimitWaited(msgspec.Struct, frozen=True, gc=False):
-    """For the metrics: how long an invocation waited for room under its limits."""
+    """Record how long an invocation waited for its permits, for the metrics."""
 
     service: str
     waited_ms: int
 
 
 class LimitServed(msgspec.Struct, frozen=True, gc=False):
-    """So many that waited for room got it, and others wait on."""
+    """A limit granted permits to ``count`` waiters, and its queue is not empty yet."""
 
     limit: bytes
     count: int
@@ -143,6 +150,8 @@ class DetachedStepsKilled(msgspec.Struct, frozen=True, gc=False):
 
 
 class Outcome(Enum):
+    """The result of a command, as reported in a `Reply`."""
+
     ACCEPTED = "accepted"
     PREVIOUSLY_ACCEPTED = "previously accepted"
     DONE = "done"
@@ -158,7 +167,7 @@ class Outcome(Enum):
 
 
 class Reply(msgspec.Struct, frozen=True, gc=False):
-    """The answer to a command that carried a correlation number."""
+    """The response to a command that carried a correlation number."""
 
     request: int
     outcome: Outcome
@@ -166,6 +175,8 @@ class Reply(msgspec.Struct, frozen=True, gc=False):
 
 
 class SetTimer(msgspec.Struct, frozen=True, gc=False):
+    """A row was added to TIMERS: propose a command when it is due."""
+
     due_ms: int
     timer: bytes
 
@@ -179,13 +190,16 @@ class Ship(msgspec.Struct, frozen=True):
 
 
 class StallChanged(msgspec.Struct, frozen=True, gc=False):
-    """An invocation fails or is paused, or was until now; or it is new and has to wait: see `stalled`."""
+    """An invocation's row, for the leader's tracking of stalled invocations.
+
+    It is reported when the invocation is or just was failing or paused, and when it is new and has to wait.
+    """
 
     invocation: Invocation
 
 
 class DeploymentsChanged(msgspec.Struct, frozen=True):
-    """Partition 0: read the rows of deployments again. Followers carry this out as well: it is only a view."""
+    """Reload the catalog from partition 0. Followers do this too, since the catalog is only a view of the tables."""
 
 
 Action: TypeAlias = (

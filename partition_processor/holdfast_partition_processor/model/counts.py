@@ -1,4 +1,4 @@
-"""What is counted while invocations go their way: plain numbers that are read when somebody asks for metrics."""
+"""Counters of invocations and attempts: plain numbers that are read when metrics are collected."""
 
 from __future__ import annotations
 
@@ -12,24 +12,24 @@ from holdfast_partition_processor.model.invocation import Invocation
 
 
 class FailureClass(StrEnum):
-    """Why an attempt ended without result, in classes that call for different people."""
+    """Why an attempt ended without a result. Each class has a different remedy."""
 
     HANDLER = "handler"
-    """The handler raised something that is not final."""
+    """The handler raised an exception that is not terminal."""
     CONNECTION = "connection"
     """The endpoint can't be reached, or the session broke."""
     ENDPOINT = "endpoint"
-    """The endpoint gave the attempt up by itself, for instance because it stops."""
+    """The endpoint aborted the attempt, for example because it is shutting down."""
     PROTOCOL = "protocol"
-    """What went to or came from the endpoint breaks a rule or a limit."""
+    """A frame to or from the endpoint violated the protocol or a limit."""
     SILENCE = "silence"
-    """abort_timeout is over."""
+    """The endpoint sent nothing until `abort_timeout` had passed."""
     UNKNOWN_HANDLER = "unknown_handler"
-    """No deployment, or not the one that it began with, has the handler."""
+    """The handler is not in the pinned deployment, or not in any."""
 
 
 class PartitionCounts:
-    """One partition on this node, since the node's start."""
+    """The counters of one partition on this node, since the node started."""
 
     __slots__ = (
         "accepted",
@@ -44,17 +44,17 @@ class PartitionCounts:
     )
 
     def __init__(self) -> None:
-        self.accepted = 0  # commands taken by this node as the leader
-        self.appended = 0  # of those, how many were given to the log
-        self.applied = 0  # commands applied to the tables, whoever took them
-        self.succeeded = 0  # invocations that ended while this node led
+        self.accepted = 0  # Commands that this node accepted as the leader.
+        self.appended = 0  # Accepted commands that were appended to the log.
+        self.applied = 0  # Commands applied to the tables, including those of other leaders.
+        self.succeeded = 0  # Invocations that succeeded while this node was the leader.
         self.failed = 0
-        self.commit_latency = LatencyCounts()  # of a batch, from the append to the tables
+        self.commit_latency = LatencyCounts()  # The time from appending a batch to applying it.
         self.on_ended: Callable[[str, str, int, bool, int], None] | None = None
-        """Is told service, handler, milliseconds, and whether it failed, of each invocation that ends here, and how
-        many were like it."""
+        """Called for invocations that end here, with service, handler, duration in ms, whether they failed, and count.
+        """
         self.limit_waits: dict[str, LatencyCounts] = {}
-        """By service: of invocations that had to wait for room under a limit, how long."""
+        """For each service, how long invocations waited for permits."""
         self.schedule_runs = Counter[tuple[str, str, str]]()
         """Runs of schedules while this node led, by service, handler and outcome."""
 
@@ -66,12 +66,12 @@ class PartitionCounts:
 
 
 class HandlerAttempts:
-    """How the attempts of one handler ended."""
+    """Counts how the attempts of one handler ended."""
 
     __slots__ = ("failed", "failed_in_a_row", "failing_since_ms", "last_failure", "succeeded")
 
     def __init__(self) -> None:
-        self.succeeded = 0  # with a result, or suspended
+        self.succeeded = 0  # Attempts that ended with a result or a suspension.
         self.failed = 0
         self.failed_in_a_row = 0
         self.failing_since_ms = 0
@@ -86,7 +86,7 @@ class HandlerAttempts:
 
 
 class AttemptCounts:
-    """The attempts of all partitions that a node leads, or has led."""
+    """Counts the attempts of all partitions that a node leads or has led."""
 
     __slots__ = ("duration", "failures", "handlers", "on_failed", "started")
 
@@ -95,9 +95,9 @@ class AttemptCounts:
         self.duration = LatencyCounts()
         self.failures = dict.fromkeys(FailureClass, 0)
         self.handlers: dict[tuple[str, str], HandlerAttempts] = {}
-        """By service and handler."""
+        """The counters by service and handler."""
         self.on_failed: Callable[[Invocation, AttemptFailed], None] | None = None
-        """Is told of each failed attempt, for whoever watches."""
+        """Called for each failed attempt."""
 
     def of(self, target: Target) -> HandlerAttempts:
         name = target.service, target.handler

@@ -1,4 +1,4 @@
-"""What the store reads from a table in its file, however the rows are laid out there."""
+"""The interface through which the store reads a table from its file, independent of the layout of the rows."""
 
 from __future__ import annotations
 
@@ -7,8 +7,10 @@ from typing import Any, Protocol
 
 
 class FileTable(Protocol):
-    """Every method is given the transaction. A callable ``reader`` returns the current one, which may be replaced
-    between two steps of an iteration."""
+    """A table in the store's file. Every method takes the read transaction.
+
+    A callable ``reader`` returns the current transaction, which may be replaced between two steps of an iteration.
+    """
 
     def get(self, reader: Any, group: bytes, sub: bytes) -> Any | None: ...
 
@@ -24,4 +26,4 @@ class FileTable(Protocol):
         """Yield the groups that begin with ``prefix`` and have rows, ascending, from ``start`` on."""
 
     def twin(self) -> FileTable:
-        """Return the same table for another thread."""
+        """Return a copy of this table object for use in another thread."""

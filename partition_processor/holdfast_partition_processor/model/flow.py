@@ -1,9 +1,9 @@
-"""What an invocation needs before it may run: room under limits, by name.
+"""Flow control: the named limits whose permits an invocation needs before it may run.
 
-A limit says how many may run at once, how many may begin in a time, or both. Its name says what it is for: a service
-(``greeter``), a handler (``greeter/greet``), a scope (``@acme``), or whatever else calls have in common
+A limit bounds how many invocations run at once, how many start per period, or both. Its name identifies what it applies
+to: a service (``greeter``), a handler (``greeter/greet``), a scope (``@acme``), or anything else that calls share
 (``tenant:42``). The numbers come from `LimitRules`, which the limit's partition reads when it grants a permit; see
-`machine.limit_rules`.
+`machine.limits.rules`.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import msgspec
 
 PRIORITY_FIRST, PRIORITY_DEFAULT, PRIORITY_LAST = 1, 3, 5
 PRIORITY_RESUMED = 0
-"""Before all priorities: what ran already and goes on."""
+"""The priority of an invocation that has already run. It precedes all other priorities."""
 LOW_PRIORITY_INTERVAL = 10
 """One in this many permits goes to a lower priority, so that no call starves."""
 AT_ONCE_MAX = RATE_MAX = 1_000_000_000
@@ -22,7 +22,7 @@ UNLIMITED_AT_ONCE, UNLIMITED_RATE = AT_ONCE_MAX, (RATE_MAX, 1)
 UNLIMITED = "unlimited"
 """How operators write either of those."""
 NAME_CHARACTERS_MAX = 256
-"""Longer names of limits are cut."""
+"""Longer names of limits are truncated."""
 SCOPE = "@"
 """Prefix of the names of scopes and their limit keys: ``@acme``, ``@acme/api/user42``."""
 PLACEHOLDER = "{}"
@@ -32,8 +32,11 @@ ALL_STEPS = 0
 
 
 class Limit(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """``at_once`` None: any number; 0: nothing begins. ``rate`` 0: as many as come, else so many in ``period_ms``, and
-    no more than ``burst`` of them in one go, if that is not 0."""
+    """The numbers of a limit.
+
+    ``at_once`` is the maximum concurrency: None for unlimited, 0 to stop all starts. ``rate`` is the maximum number of
+    starts per ``period_ms``, and ``burst`` the maximum number of simultaneous starts; 0 means unlimited for both.
+    """
 
     at_once: int | None = None
     rate: int = 0
@@ -42,7 +45,7 @@ class Limit(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def has_rate(self) -> bool:
-        """A log may hold any numbers."""
+        """Whether the limit has a valid rate. The ranges are checked because a log may hold any numbers."""
         return 0 < self.rate <= RATE_MAX and 0 < self.period_ms <= PERIOD_MS_MAX
 
     @property
@@ -66,7 +69,7 @@ NO_LIMIT = Limit()
 
 
 class LimitRule(msgspec.Struct, frozen=True, array_like=True):
-    """What operators set for a limit, or for all whose names fit a pattern. ``version`` counts its changes."""
+    """An operator's rule for one limit, or for all limits that match a pattern. ``version`` counts its changes."""
 
     limit: Limit
     description: str = ""
@@ -76,7 +79,7 @@ class LimitRule(msgspec.Struct, frozen=True, array_like=True):
 
 
 class LimitRules(msgspec.Struct, frozen=True, array_like=True):
-    """Everything that the catalog says about limits after entry ``version`` of partition 0. See `RuleBook`."""
+    """All limit rules of the catalog after entry ``version`` of partition 0. See `RuleBook`."""
 
     version: int
     overrides: tuple[tuple[str, Limit], ...] = ()
@@ -88,19 +91,19 @@ class LimitRules(msgspec.Struct, frozen=True, array_like=True):
 
 
 class StepDeclaration(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The numbers that a step gave a limit most recently."""
+    """The numbers that a step most recently declared for a limit."""
 
     limit: Limit
     declared_ms: int
 
 
 class Use(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A limit that an invocation comes under, with its numbers at the time when the invocation arrived."""
+    """A limit that applies to an invocation, with its numbers at the time when the invocation arrived."""
 
     name: str
-    declared: Limit = Limit()  # by the code
-    rule: Limit | None = None  # `declared` as changed by operators; None: no rule matches
-    version: int = 0  # entry of partition 0 after which that was so; 0: the numbers replace no others
+    declared: Limit = Limit()  # The numbers in the code.
+    rule: Limit | None = None  # `declared` as changed by operators; None if no rule matches.
+    version: int = 0  # The entry of partition 0 that the numbers reflect. With 0, they replace no others.
 
     @property
     def limit(self) -> Limit:
@@ -108,26 +111,26 @@ class Use(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Flow(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """``uses`` are taken in this order, which is the same for all: so nobody waits in a circle."""
+    """The flow control of one invocation. All invocations acquire ``uses`` in the same order, to avoid deadlock."""
 
     uses: tuple[Use, ...] = ()
-    priority: int = PRIORITY_DEFAULT  # among those that wait for the same limit; the smallest goes first
-    key: str = ""  # those with the same take turns with all others
-    expires_ms: int = 0  # if it has not begun after so long, it ends without; 0: it waits
-    scope: str = ""  # that it was called in
-    limit_key: str = ""  # within the scope
+    priority: int = PRIORITY_DEFAULT  # Orders the waiters of a limit; the lowest number is served first.
+    key: str = ""  # The fairness key. A limit serves its keys round robin.
+    expires_ms: int = 0  # The invocation fails if it has not started within this time; 0 for never.
+    scope: str = ""  # The scope in which it was called.
+    limit_key: str = ""  # The limit key within the scope.
 
 
 class StepPermit(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What a step that runs under a limit of its own has there, see `step_limits`."""
+    """A permit that a step holds or waits for; see `machine.limits.step_permits`."""
 
-    step: int  # its completion id
-    name: str  # of the limit
-    waits_since_ms: int = 0  # 0: it has room
+    step: int  # The step's completion id.
+    name: str  # The limit's name.
+    waits_since_ms: int = 0  # 0 if the permit has been granted.
 
 
 class LimitState(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A limit where it is kept: who has room, and how many wait."""
+    """The row of a limit in the partition that owns it: its numbers, used permits and waiters."""
 
     name: str
     declared: Limit
@@ -135,11 +138,11 @@ class LimitState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     version: int
     used: int = 0
     waiting: int = 0
-    last: int = 0  # number given out last to one that waits
-    rounds: tuple[int, ...] = ()  # by priority: the round in which one was served last
-    starts: tuple[tuple[int, int], ...] = ()  # see `pace`
+    last: int = 0  # The sequence number of the most recent waiter.
+    rounds: tuple[int, ...] = ()  # For each priority, the round that was served last.
+    starts: tuple[tuple[int, int], ...] = ()  # Recent starts as (expiry time, count); see `machine.limits.rate`.
     paced_us: int = 0
-    wake_ms: int = 0  # a timer is set for then; 0: none
+    wake_ms: int = 0  # The due time of the limit's timer; 0 if it has none.
 
     @property
     def limit(self) -> Limit:
@@ -147,17 +150,17 @@ class LimitState(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Waiter(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """An invocation in the queue of a limit."""
+    """An invocation or a step in the queue of a limit."""
 
     id: bytes
     since_ms: int
-    key: bytes  # of its row in LIMIT_TURNS
-    counts: bool  # for the rate: it begins, or tries again
-    step: int = 0  # that wants to run, if it is not the invocation itself
+    key: bytes  # The sub key of its row in LIMIT_FAIR_SHARES.
+    counts: bool  # Whether it counts toward the rate, as a first start or a retry does.
+    step: int = 0  # The completion id of the waiting step; 0 for the invocation itself.
 
 
 class FairShare(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Of one fairness key: how many wait, and in which round the last of them is served."""
+    """The number of waiters with one fairness key, and the round in which the last of them will be served."""
 
     waiting: int
     last: int

@@ -1,4 +1,4 @@
-"""Reading the body of a frame that an endpoint sent, and how long the names in it may be."""
+"""Decodes the body of a frame from an endpoint, and limits the length of the names in it."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import TypeVar
 from google.protobuf.message import DecodeError, Message
 
 STATE_KEY_BYTES_MAX = 1_024
-"""All names of an object are sent with the start of each attempt."""
+"""Maximum length of a state key. All keys of an object are sent at the start of each attempt."""
 PROMISE_NAME_BYTES_MAX = 1_024
 SIGNAL_NAME_BYTES_MAX = 1_024
 
@@ -15,11 +15,14 @@ M = TypeVar("M", bound=Message)
 
 
 class InvalidFrame(ValueError):
-    """The endpoint sent what its handler may not send, or what can't be read: the attempt fails with these words."""
+    """An endpoint sent a frame that is malformed or not allowed. The attempt fails with this message.
+
+    If `apply` raises it, the message is stored in the tables, so its wording is part of the log format.
+    """
 
 
 def decode(kind: type[M], name: str, body: bytes) -> M:
-    """Raises InvalidFrame."""
+    """Decode the body of the frame ``name`` as a message of type ``kind``, or raise InvalidFrame."""
     try:
         return kind.FromString(body)
     except DecodeError as error:
@@ -27,6 +30,6 @@ def decode(kind: type[M], name: str, body: bytes) -> M:
 
 
 def check_length(name: str, what: str, size: int, limit: int) -> None:
-    """Raises InvalidFrame."""
+    """Raise InvalidFrame if ``size`` exceeds ``limit``. ``name`` is the frame, and ``what`` the field."""
     if size > limit:
         raise InvalidFrame(f"{name}: {what} has {size} bytes, the limit is {limit}")

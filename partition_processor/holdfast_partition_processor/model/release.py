@@ -110,6 +110,6 @@ class UpgradeIncomplete(LogError):
     def __init__(self, behind: list[str]) -> None:
         which = f"{', '.join(behind)} {'runs' if len(behind) == 1 else 'run'}"
         super().__init__(
-            f"not yet: {which} an earlier release, or did not connect since this node started;"
-            " this needs every node of the cluster on the present one"
+            f"{which} an earlier release, or did not connect since this node started;"
+            " this feature needs every node of the cluster on the current release"
         )

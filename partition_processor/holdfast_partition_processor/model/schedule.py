@@ -1,21 +1,21 @@
-"""The life of a schedule, and the row that holds it.
+"""The lifecycle of a schedule, and the row that stores it.
 
 ::
 
-    put, resumed ──▶ its timer goes off at once ──▶ the leader looks into the calendar ──▶ ScheduleWoke
-                                 ▲                                                            │ runs begin
+    put, resumed ──▶ its timer fires immediately ──▶ the leader computes due times ──▶ ScheduleFired
+                                 ▲                                                            │ runs start
                                  └────────────── timer for the next due time ◀────────────────┘
 
-``done_ms`` goes on with each look, and only due times after it ever run by themselves: so none is lost or doubled,
-whatever leaders, clocks and time zone databases do meanwhile.
+``done_ms`` advances with each firing, and only later due times run automatically. So no run is lost or duplicated,
+regardless of changes of leader, clock or time zone database.
 
 ::
 
     due times    ──┼─────┼─────┼─────┼─────┼──▶
                        done_ms ▲     ▲ now
-                               |─────| due: what the spec says about missed ones decides
+                               |─────| due: the spec's `missed` policy decides which of these run
 
-A run tells when it has ended, as a callee does (`ResponseSink`): by that the next one knows whether it may begin.
+A run reports its completion through a `ResponseSink`, like a callee, which lets the next run start.
 """
 
 from __future__ import annotations
@@ -28,43 +28,43 @@ from holdfast_partition_processor.model.command import ResolvedCall, ScheduleSpe
 from holdfast_proto.recurrence import Recurrence
 
 RUN_ENDED = 0
-"""In place of a notification's type, in the `ResponseSink` of a run: its caller is a schedule."""
+"""The value of `ResponseSink.notification` if the caller is a schedule."""
 DUE = "{due}"
-"""In a key: the due time, see `format_due_time`."""
+"""The placeholder for the due time in a target's key; see `format_due_time`."""
 SCHEDULE_NAME_BYTES_MAX = 200
 LATE_MS = 60_000
-"""A run that begins so much later is on time: another node took the lead meanwhile, or many were due at once."""
+"""A run that is at most this late does not count as missed. This covers a fail-over, or many runs due at once."""
 WAITING_MAX = 1_000
-"""Runs of one schedule that wait for each other: more are a mistake, or will never be caught up with."""
+"""Maximum number of queued runs of one schedule. A longer queue is a mistake, or would never be worked off."""
 
 
 class Schedule(msgspec.Struct, frozen=True, array_like=True):
-    """One row per schedule, replaced as a whole."""
+    """A schedule's row, which is replaced as a whole."""
 
     id: bytes
     spec: ScheduleSpec
-    service: str  # in whose code it stands; empty: an operator made it
+    service: str  # The service whose code declares it; empty if an operator created it.
     created_ms: int
-    modified_ms: int  # by people or code, not by running
-    incarnation: int  # log index of the PutSchedule that made it: runs of an earlier one with this name are not its own
-    version: int  # log index of the last change: what the leader planned before does not count
+    modified_ms: int  # When an operator or a deployment last changed it. Runs don't count.
+    incarnation: int  # The log index of its creation. Results for an earlier schedule of this name are ignored.
+    version: int  # The log index of its last change. Due times computed before that are ignored.
     done_ms: int
-    next_ms: int = 0  # the next due time, 0: not known yet, or there is none
-    wake_ms: int = 0  # of its timer, 0: it has none
+    next_ms: int = 0  # The next due time; 0 if it is unknown or there is none.
+    wake_ms: int = 0  # The due time of its timer; 0 if it has none.
     paused: bool = False
-    call: ResolvedCall | None = None  # of its handler, as it was registered last
-    started: int = 0  # runs
+    call: ResolvedCall | None = None  # The most recent catalog lookup of its handler.
+    started: int = 0  # The number of runs that were started.
     failed: int = 0
-    skipped: int = 0  # runs that did not begin, because another one went on
-    running: int = 0  # number of the run that others wait for, 0: none
+    skipped: int = 0  # Runs that were skipped because another one was active.
+    running: int = 0  # The number of the active run, which later runs wait for; 0 if none.
     running_id: bytes = b""
-    waiting: tuple[int, ...] = ()  # due times whose runs wait for it
-    takes_over: bool = False  # the first of them: the run that it waits for was cancelled
-    last_due_ms: int = 0  # of the run that began last
+    waiting: tuple[int, ...] = ()  # The due times of the queued runs.
+    takes_over: bool = False  # Whether the first queued run has cancelled the active one.
+    last_due_ms: int = 0  # The due time of the run that started last.
     last_id: bytes = b""
-    last_failure: str = ""  # of the latest run that ended; empty: it succeeded
-    gap: tuple[int, int] | None = None  # the latest due times that nobody made up for: first and last
-    problem: str = ""  # why its calendar or its limits can't be read at present
+    last_failure: str = ""  # The failure of the run that ended last; empty if it succeeded.
+    gap: tuple[int, int] | None = None  # The first and last of the most recent missed due times that were not run.
+    problem: str = ""  # The error, if its due times or limits can't be computed at present.
     # The remaining fields are set only by entries of format 3 or later.
     running_since_ms: int = 0  # When the active run started; 0 if the overlap policy applies however late it was.
     backlog_last_ms: int = 0  # The due time of the last run of the latest backfill or catch-up.
@@ -73,11 +73,11 @@ class Schedule(msgspec.Struct, frozen=True, array_like=True):
 
 
 _LAST_MS = 253_402_300_799_999
-"""Of the year 9999, where calendars end. A log may hold any number."""
+"""The end of the year 9999, the last time that `datetime` supports. A log may hold any number."""
 
 
 def format_due_time(due_ms: int) -> str:
-    """What names a run: "2026-12-20T07:00:00Z"."""
+    """Return a due time in the form that identifies a run, such as "2026-12-20T07:00:00Z"."""
     due_ms = min(max(due_ms, 0), _LAST_MS)
     text = datetime.fromtimestamp(due_ms // 1000, UTC).isoformat()[:19]
     return f"{text}.{due_ms % 1000:03}Z" if due_ms % 1000 else f"{text}Z"

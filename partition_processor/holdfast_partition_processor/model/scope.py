@@ -1,10 +1,10 @@
 """Scopes: namespaces for the keys of virtual objects, workflows and calls.
 
-The same key in two scopes is two objects. So a key that stands in a scope is stored with it, as one text, and all that
-goes by keys (ids, partitions, locks, state) keeps them apart without knowing of scopes::
+The same key in two scopes names two objects. A scoped key is stored with its scope as one string, so everything that
+depends on keys (ids, partitions, locks, state) separates scopes without knowing about them::
 
-    \\x1f acme \\x1f ada        ada in the scope acme
-    ada                       ada
+    \\x1f acme \\x1f ada        the key ada in the scope acme
+    ada                       the key ada without a scope
 """
 
 from __future__ import annotations
@@ -12,16 +12,16 @@ from __future__ import annotations
 import re
 
 MARK = "\x1f"
-"""Where people write names, nobody writes this."""
+"""The separator around a scope: the ASCII unit separator, which does not occur in names that people write."""
 _NAME = re.compile(r"[a-zA-Z0-9_.-]{1,36}")
 
 
 class BadScope(ValueError):
-    """The message names what is wrong, and what is allowed."""
+    """A scope or limit key is invalid. The message names the problem and the allowed form."""
 
 
 def check(scope: str, limit_key: str) -> None:
-    """Raises BadScope."""
+    """Validate a scope and a limit key, or raise BadScope."""
     if not scope:
         if limit_key:
             raise BadScope("a limit key needs a scope: /restate/scope/SCOPE/call/service/handler")
@@ -34,12 +34,12 @@ def check(scope: str, limit_key: str) -> None:
 
 
 def within(scope: str, key: str) -> str:
-    """``key`` as it is stored."""
+    """Return ``key`` in its stored form, prefixed with ``scope`` if there is one."""
     return f"{MARK}{scope}{MARK}{key}" if scope else key
 
 
 def split(stored: str) -> tuple[str, str]:
-    """Scope, empty where there is none, and key."""
+    """Split a stored key into its scope, which may be empty, and the key itself."""
     if not stored.startswith(MARK):
         return "", stored
     scope, found, key = stored[1:].partition(MARK)

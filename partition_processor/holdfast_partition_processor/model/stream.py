@@ -1,14 +1,14 @@
-"""What an invocation emits while it runs: items for whoever reads them, stored beside its journal.
+"""An invocation's stream: the items that it emits for readers, stored beside its journal.
 
 ::
 
-    offset   0   1   2   3   4   5     6     7   8   9
-           | a   b | c | x   y   z | begin | x'  y' | d |        a step that had emitted x, y, z was run again
-    index    0   1   2   3   4   5    3      3   4   5
+    offset   0   1   2   3   4   5     6      7   8   9
+           | a   b | c | x   y   z | rewind | x'  y' | d |        a step that had emitted x, y, z ran again
+    index    0   1   2   3   4   5     3      3   4   5
 
-Offsets name places: they only grow, so that a reader can go on behind the last one that it got. Indices count the items
-that hold. When a step is run again, the rows of what it emitted are deleted, and a mark tells those who read them how
-many of their items still hold.
+Offsets only grow, so a reader can continue after the last one that it received. Indices count the valid items. When a
+step runs again, the rows of its earlier items are deleted, and a rewind marker informs readers how many of the items
+that they have received are still valid.
 """
 
 from __future__ import annotations
@@ -17,43 +17,47 @@ import msgspec
 
 ITEM_BYTES_MAX = 1024 * 1024
 STREAM_BYTES_MAX = 64 * 1024 * 1024
-"""Of one invocation. The oldest items make room for new ones: what never ends may emit for ever."""
+"""Maximum size of one stream. The oldest items are dropped beyond it, since an invocation may emit for ever."""
 ITEM_OVERHEAD_BYTES = 32
-"""Counted for each item, so that empty ones are limited too."""
-BEGUN_MAX = 16
-"""Steps whose first item is remembered. One that is run again is among the last, as the others have their results."""
-FORGOTTEN = (0, 0)
-"""In the place of those before."""
-KEPT_MS = 24 * 3_600_000
-"""After the end of the invocation, unless its handler says something else."""
+"""Added to the size of each item, so that empty items are limited too."""
+STEP_OFFSETS_MAX = 16
+"""Number of steps whose first offset is stored. A step that runs again is a recent one; older ones have results."""
+DROPPED_STEPS = (0, 0)
+"""The entry in `StreamState.step_offsets` that stands for the steps that were dropped from it."""
+DEFAULT_RETENTION_MS = 24 * 3_600_000
+"""How long a stream is retained after its invocation completes, unless the handler sets another time."""
 
 
 class StreamState(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """In the row of an invocation that has emitted something."""
+    """The counters of an invocation's stream, stored in the invocation's row."""
 
-    next: int = 0  # offset of what comes next
-    index: int = 0  # items that hold
-    of_handler: int = 0  # of them, how many its handler emitted itself since its input
-    begun: tuple[tuple[int, int], ...] = ()  # steps that emitted something, and the offset of their first item
+    next: int = 0  # The offset of the next item.
+    index: int = 0  # The number of valid items.
+    handler_items: int = 0  # The items that the handler emitted outside steps since its input or last checkpoint.
+    step_offsets: tuple[tuple[int, int], ...] = ()  # Steps that emitted items, each with its first offset.
     bytes: int = 0
-    settled: int = 0  # before this offset nothing is taken back any more
-    kept_ms: int = KEPT_MS
+    settled: int = 0  # Items before this offset can no longer be retracted.
+    kept_ms: int = DEFAULT_RETENTION_MS
     purged: bool = False
 
 
 class EmittedItems(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Items that came together, stored under the offset of the last of them: so a scan from any offset on begins with
-    those that hold it. Without values it is a mark, see the module."""
+    """Items that arrived together, or a rewind marker if ``values`` is empty.
 
-    index: int  # of the first item
+    The row is stored under the offset of its last item, so a scan from any offset starts with the row that holds it.
+    """
+
+    index: int  # The index of the first item.
     values: tuple[bytes, ...] = ()
-    step: int = 0  # that emitted them; 0: the handler itself
-    void: int = 0  # of a mark: what was sent from this offset on does not hold
+    step: int = 0  # The step that emitted the items; 0 for the handler itself.
+    void: int = 0  # In a rewind marker, the offset of the first retracted item.
 
 
 class StreamPart(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Items that follow each other, as a reader gets them. Without any: of those that it has only the first ``index``
-    still hold."""
+    """Consecutive items as a reader receives them.
+
+    A part without values is a rewind: only the first ``index`` items that the reader has received are still valid.
+    """
 
     offset: int
     index: int

@@ -1,47 +1,47 @@
-"""The tables of one partition: what is stored under which key, over any `Storage`.
+"""The tables of one partition: which row is stored under which key, in any `Storage`.
 
-Each row has a two-part key: ``group`` holds what is read together (all journal frames of an invocation, all state
-of an object), ``sub`` orders and names the rows within it. Tables that are scanned in order as a whole (timers,
-outbox, deployments) have one group, the empty one.
+Each row has a two-part key. ``group`` holds the rows that are read together, such as an invocation's journal or an
+object's state; ``sub`` names and orders the rows within a group. Tables that are scanned in order as a whole (timers,
+deployments) have only the empty group.
 
-====================  =====================  ==============================  =================================
-table                 group                  sub                             row
-====================  =====================  ==============================  =================================
-INVOCATIONS           b""                    sortable invocation id          Invocation
-JOURNAL               sortable invocation id index u32                       Frame (raw frame, time)
-COMPLETED_COMMANDS    sortable invocation id completion id u32, or signal    index of its (last) notification
-EVENTS                sortable invocation id number u8, a ring               Event
-LOGS                  sortable invocation id number u32                      LoggedLines
-ATTRIBUTES            attribute              sortable invocation id          empty
-OUTPUT                sortable invocation id b""                             value bytes of a completed one
-STREAMS               sortable invocation id offset u64 of the last item     Emitted
-STATE                 object                 state key                       value bytes, or Expiring
-EXPIRING              b""                    timer of the value              Named: which one it is
-PROMISES              object                 promise name                    Promise
-RUNNING               b""                    invocation id                   empty; status is INVOKED
-LOCKS                 b""                    object                          Lock: who holds it, who is next
-INBOX                 object                 sequence u64                    invocation id
-TIMERS                b""                    due u64, kind u8, id, extra u32 empty, see `timer`
-OUTBOX                target partition u16   sequence u64                    Message
-DEDUP                 b""                    partition u16, or producer      highest sequence applied
-DEPLOYMENTS           b""                    deployment id                   Deployment
-OVERRIDES             b""                    service, or service/handler     HandlerOptions set by operators
-META                  b""                    name                            int: outbox counter, format, rules' version
-SCHEDULES             b""                    schedule id                     Schedule
-LARGE_READS           sortable invocation id index u32 of the command        index of the entry with the value
-DOCUMENTS             b""                    name                            bytes, of programs beside the nodes
-LIMIT_RULES           b""                    name or pattern                 LimitRule set by operators
-LIMITS                b""                    limit id                        LimitState: who has room
-LIMIT_QUEUE           limit id               priority, round, number         Waiter
-LIMIT_PLACES          limit id               invocation id, step             its sub in LIMIT_QUEUE
-LIMIT_TURNS           limit id               priority, hash of fairness key  Turns
-LIMIT_RULE_BOOK       b""                    one fixed name                  LimitRules that this partition applies
-STEP_DECLARATIONS     b""                    limit id                        StepDeclaration
-RETAINED_PERMITS      b""                    invocation id, step u32         names of limits, for each thread
-====================  =====================  ==============================  =================================
+==================  =======================  ==============================  =======================================
+table               group                    sub                             row
+==================  =======================  ==============================  =======================================
+INVOCATIONS         b""                      sortable invocation id          Invocation
+JOURNAL             sortable invocation id   index u32                       Frame (raw frame, time)
+COMPLETED_COMMANDS  sortable invocation id   completion id u32, or signal    index of its (last) notification
+EVENTS              sortable invocation id   slot u8 of a ring buffer        Event
+LOGS                sortable invocation id   number u32                      LoggedLines
+ATTRIBUTES          attribute                sortable invocation id          empty
+OUTPUT              sortable invocation id   b""                             the result value
+STREAMS             sortable invocation id   offset u64 of the last item     EmittedItems
+STATE               object                   state key                       value bytes, or Expiring
+EXPIRING            b""                      timer of the value              StateKey
+PROMISES            object                   promise name                    Promise
+RUNNING             b""                      invocation id                   empty; the status is INVOKED
+LOCKS               b""                      object                          Lock
+INBOX               object                   sequence u64                    invocation id
+TIMERS              b""                      due u64, kind u8, id, extra u32 empty; see `timer`
+OUTBOX              target partition u16     sequence u64                    Message
+DEDUP               b""                      partition u16, or producer      highest sequence applied
+DEPLOYMENTS         b""                      deployment id                   Deployment
+OVERRIDES           b""                      service, or service/handler     HandlerOptions set by operators
+META                b""                      name                            outbox counter, format, rules version
+SCHEDULES           b""                      schedule id                     Schedule
+LARGE_READS         sortable invocation id   index u32 of the command        index of the entry with the value
+DOCUMENTS           b""                      name                            bytes; see `PutDocument`
+LIMIT_RULES         b""                      name or pattern                 LimitRule set by operators
+LIMITS              b""                      limit id                        LimitState
+LIMIT_QUEUE         limit id                 priority, round, number         Waiter
+LIMIT_POSITIONS     limit id                 invocation id, step             the waiter's sub in LIMIT_QUEUE
+LIMIT_FAIR_SHARES   limit id                 priority, hash of fairness key  FairShare
+LIMIT_RULE_BOOK     b""                      one fixed name                  LimitRules that this partition applies
+STEP_DECLARATIONS   b""                      limit id                        StepDeclaration
+RETAINED_PERMITS    b""                      invocation id, step u32         names of limits, for each thread
+==================  =======================  ==============================  =======================================
 
-``object`` is service and key, ``attribute`` name and value, the first behind its length. All numbers are big-endian, so
-that they sort.
+``object`` is a length-prefixed service name followed by the key; ``attribute`` is a length-prefixed name followed by
+the value. All numbers are big-endian, so that keys sort numerically.
 """
 
 from __future__ import annotations
@@ -79,21 +79,21 @@ class Frame(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Expiring(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A value that is stored for a time."""
+    """A state value with an expiry time."""
 
     value: bytes
     until_ms: int
 
 
 class StateKey(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A value of an object."""
+    """Identifies one state value: the object's group and the value's name."""
 
     group: bytes
     name: bytes
 
 
 class Promise(msgspec.Struct, frozen=True, array_like=True):
-    """``value`` and ``failure`` both None: pending, with those who wait for it."""
+    """A workflow's durable promise. It is pending, with waiters, while ``value`` and ``failure`` are both None."""
 
     value: bytes | None = None
     failure: Failure | None = None
@@ -101,18 +101,21 @@ class Promise(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Lock(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Of an object: who holds it, and its inbox, so that the next one is found without a search."""
+    """The lock of a virtual object, with the bounds of its inbox so that the next call is found without a scan."""
 
     holder: bytes
-    waiting: int = 0  # rows in the inbox
-    first: int = 1  # nobody waits at a smaller number
-    last: int = 0  # number given out last
-    interruptions: int = 0  # events that have invalidated speculative attempts, see `machine.virtual_object`
-    holder_interruptions: int = 0  # value of `interruptions` when the holder got the object
+    waiting: int = 0  # The number of rows in the inbox.
+    first: int = 1  # No inbox row has a lower sequence number.
+    last: int = 0  # The sequence number that was assigned last.
+    interruptions: int = 0  # Events that have invalidated speculative attempts; see `machine.objects.locks`.
+    holder_interruptions: int = 0  # The value of `interruptions` when the holder acquired the lock.
 
 
 class Event(msgspec.Struct, frozen=True, array_like=True):
-    """What befell an invocation beside its journal. ``journal_length``: after so many entries."""
+    """A failed attempt or an operator's action, recorded beside the journal.
+
+    ``journal_length`` is the journal's length at that time, and ``then`` is the status that followed.
+    """
 
     number: int
     at_ms: int
@@ -123,9 +126,9 @@ class Event(msgspec.Struct, frozen=True, array_like=True):
 
 
 class LoggedLines(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What came at once."""
+    """The log lines that arrived in one frame."""
 
-    lines: bytes  # body of the LogLines frame
+    lines: bytes  # The body of the LogLines frame.
     attempt: int
 
 
@@ -163,7 +166,7 @@ OVERRIDES: Table[HandlerOptions] = Table("overrides", HandlerOptions)
 META: Table[int] = Table("meta", int)
 LARGE_READS: Table[int] = Table("large_reads", int)
 FORMAT = b"format"
-"""In META: the newest of the entries that were applied; without a row it is the first."""
+"""The key in META of the newest format among the applied entries. Without this row, the format is 1."""
 SCHEDULES: Table[Schedule] = Table("schedules", Schedule)
 DOCUMENTS: Table[bytes] = Table("documents", bytes)
 DOCUMENT_NAME_BYTES_MAX = 256
@@ -191,43 +194,47 @@ CHUNKED_TABLES = tuple(table for table in ALL_TABLES if table.is_chunked)
 
 
 class TablesDigest(msgspec.Struct, frozen=True):
-    """Equal for replicas that have applied the same log."""
+    """A hash of all rows. It is equal on replicas that have applied the same log."""
 
     index: int
-    """The last entry."""
+    """The index of the last applied entry."""
     rows: int
     digest: str
 
 
 class TableReader(Protocol):
-    """Rows by table, group and sub key."""
+    """Read access to rows by table, group and sub key."""
 
     def get(self, table: Table[V], group: bytes, sub: bytes) -> V | None: ...
 
     def scan(
         self, table: Table[V], group: bytes, start: bytes = b"", limit: int | None = None
     ) -> Iterator[tuple[bytes, V]]:
-        """(sub, row) in ascending order of sub, from ``start`` on (inclusive), as of now: what is put or deleted
-        while the caller iterates may or may not be seen."""
+        """Yield (sub, row) in ascending order of sub, from ``start`` inclusive.
+
+        Rows that are put or deleted during the iteration may or may not be seen.
+        """
 
     def scan_groups(self, table: Table[Any], prefix: bytes, start: bytes = b"") -> Iterator[bytes]:
-        """The groups that begin with ``prefix`` and hold at least one row, ascending, from ``start`` on."""
+        """Yield the non-empty groups that start with ``prefix``, in ascending order from ``start``."""
 
 
 class Storage(TableReader, Protocol):
-    """Rows are immutable values: a change is a `put` of another one."""
+    """Read and write access to the tables. Rows are immutable: to change one, `put` a new value."""
 
     def put(self, table: Table[V], group: bytes, sub: bytes, row: V) -> None: ...
 
     def delete(self, table: Table[Any], group: bytes, sub: bytes) -> None:
-        """Deleting what is not there is allowed."""
+        """Delete a row, if it exists."""
 
     def delete_group(self, table: Table[Any], group: bytes) -> None: ...
 
 
 def sortable_id(invocation_id: bytes) -> bytes:
-    """The invocation id with its time-ordered part first: fresh invocations are then appended at one place of the
-    tree instead of all over it. `from_sortable_id` is its inverse."""
+    """Return the invocation id with its time-ordered part first. `from_sortable_id` is the inverse.
+
+    New invocations are then appended at one place in the B-tree instead of all over it.
+    """
     return invocation_id[8:] + invocation_id[:8]
 
 
@@ -237,18 +244,18 @@ def from_sortable_id(sub: bytes) -> bytes:
 
 @lru_cache(maxsize=1_024)
 def object_group(service: str, key: str) -> bytes:
-    """Group of one virtual object or workflow key. Whoever asks for it does so several times in a row."""
+    """Return the group of one virtual object or workflow key. Cached, since callers need it several times in a row."""
     return service_prefix(service) + key.encode()
 
 
 def service_prefix(service: str) -> bytes:
-    """Prefix of the groups of all keys of a service."""
+    """Return the prefix of the groups of all keys of a service."""
     raw = service.encode()
     return len(raw).to_bytes(4, "big") + raw
 
 
 def attribute_group(name: str, text: str) -> bytes:
-    """Group of the invocations that have this attribute."""
+    """Return the group of the invocations that have this attribute."""
     return object_group(name, text)
 
 
@@ -257,51 +264,51 @@ def key_of_group(service: str, group: bytes) -> str:
 
 
 def state_value(row: bytes | Expiring | None, now_ms: int = 0) -> bytes | None:
-    """What a row of STATE holds; None when its time is over by ``now_ms``."""
+    """Return the value in a row of STATE, or None if it is missing or has expired by ``now_ms``."""
     if type(row) is not Expiring:
-        return row  # type: ignore[return-value]  # which is how a check of the type is quickest
+        return row  # type: ignore[return-value]  # mypy does not narrow this, the fastest type check.
     return None if row.until_ms <= now_ms else row.value
 
 
 # ------------------------------------------------------------ keys of timers
 
 TIME_MS_MAX = 2**63 - 1
-"""Later than this nothing is due: whatever adds to a time stays storable."""
+"""The latest storable due time. Computed times are clamped to it."""
 _TIMER_BYTES = 1 + INVOCATION_ID_BYTES + 4
 
 
 class TimerKind(IntEnum):
-    """The numbers are stored."""
+    """The purpose of a timer, which determines the meaning of its id and ``extra``. The numbers are stored."""
 
-    SLEEP = 0  # extra: completion id
-    START = 1  # of a delayed invocation
-    RETRY = 2  # extra: attempt that failed
-    PURGE = 3  # all retention is over
-    PURGE_JOURNAL = 4  # before the rest
-    PURGE_OBJECT = 5  # state and promises of a workflow, before the rest
-    SCHEDULE = 7  # its id stands in the place of the invocation's; fires as ScheduleWoke
-    PURGE_STREAM = 11  # what it emitted, before the rest
-    EXPIRE_STATE = 12  # instead of an invocation's id there is a hash, see `expiry`
-    LIMIT = 9  # of a limit, whose id stands in the place of the invocation's: there may be room again
-    EXPIRY = 10  # of an invocation that has not begun; extra: its incarnation's last bits
+    SLEEP = 0  # `extra` is the completion id.
+    START = 1  # Starts a delayed invocation.
+    RETRY = 2  # `extra` is the attempt that failed.
+    PURGE = 3  # All retention periods of the invocation have ended.
+    PURGE_JOURNAL = 4  # The journal's retention ends before the others.
+    PURGE_OBJECT = 5  # The retention of a workflow's state and promises ends before the others.
+    SCHEDULE = 7  # The id is a schedule's. The timer fires as `ScheduleFired`.
+    PURGE_STREAM = 11  # The stream's retention ends before the others.
+    EXPIRE_STATE = 12  # The id is a hash of the value's key; see `state_expiry`.
+    LIMIT = 9  # The id is a limit's, which may be able to grant permits again.
+    EXPIRY = 10  # Expires an invocation that has not started. `extra` is the low 32 bits of its incarnation.
 
 
 def timer(kind: TimerKind, invocation_id: bytes, extra: int = 0) -> bytes:
-    """What a timer is for: its key without the time."""
+    """Return a timer's key without the due time."""
     return bytes((kind,)) + invocation_id + extra.to_bytes(4, "big")
 
 
 def parts_of_timer(timer: bytes) -> tuple[TimerKind, bytes, int]:
-    """``timer`` was in the table."""
+    """Split a timer that was read from TIMERS into its kind, id and extra."""
     assert len(timer) == _TIMER_BYTES, timer
     return TimerKind(timer[0]), timer[1:-4], int.from_bytes(timer[-4:], "big")
 
 
 def timer_key(due_ms: int, timer: bytes) -> bytes:
-    """``due_ms`` is `in_range`."""
+    """Return the key in TIMERS. ``due_ms`` must have passed `clamp_time`."""
     return due_ms.to_bytes(8, "big") + timer
 
 
-def in_range(time_ms: int) -> int:
-    """The nearest time that can be stored: a log may hold any number."""
+def clamp_time(time_ms: int) -> int:
+    """Return the nearest storable time, since a log may hold any number."""
     return min(max(time_ms, 0), TIME_MS_MAX)

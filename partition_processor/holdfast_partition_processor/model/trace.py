@@ -1,11 +1,11 @@
-"""Traces: W3C's trace context, where an invocation keeps it, and spans as values.
+"""W3C trace contexts, their place in an invocation's input, and spans as values.
 
-An invocation that belongs to a trace has the context as the first headers of its input, so it is in the log, survives
-every leader, and costs no other invocation anything::
+A traced invocation has its context in the first headers of its input. The context is therefore in the log, survives a
+change of leader, and costs untraced invocations nothing::
 
     Input frame   | header traceparent | header tracestate, if any | other headers | value |
 
-The ids of an invocation's spans follow from its own id: whoever leads its partition gives the same ones.
+The ids of an invocation's spans are derived from the invocation's id, so every leader uses the same ones.
 """
 
 from __future__ import annotations
@@ -21,17 +21,17 @@ from holdfast_proto.framing import HEADER, HEADER_BYTES
 
 TRACEPARENT, TRACESTATE = "traceparent", "tracestate"
 STATE_CHARACTERS_MAX = 4_096
-"""Of a tracestate that is passed on. W3C asks for 512 at least; a longer one is left out, as it says."""
+"""Maximum length of a tracestate that is propagated; a longer one is omitted. W3C requires at least 512."""
 SAMPLED = 1
 
 _TRACEPARENT = re.compile(r"([0-9a-f]{2})-([0-9a-f]{32})-([0-9a-f]{16})-([0-9a-f]{2})(-.*)?")
 
 
 class TraceContext(msgspec.Struct, frozen=True, gc=False):
-    """A span, as those below it know it."""
+    """The identity of a span, as it is propagated to its children."""
 
-    trace_id: bytes  # 16
-    span_id: bytes  # 8
+    trace_id: bytes  # 16 bytes
+    span_id: bytes  # 8 bytes
     flags: int
     state: str = ""
 
@@ -45,7 +45,7 @@ class TraceContext(msgspec.Struct, frozen=True, gc=False):
 
 
 def parse_context(traceparent: str, tracestate: str = "") -> TraceContext | None:
-    """None for what is no trace context: then the trace begins anew, as W3C asks for."""
+    """Parse the two headers. Return None if they are invalid, in which case W3C requires a new trace."""
     found = _TRACEPARENT.fullmatch(traceparent.strip())
     if found is None or found[1] == "ff" or (found[1] == "00" and found[5]):
         return None
@@ -60,7 +60,7 @@ def parse_context(traceparent: str, tracestate: str = "") -> TraceContext | None
 
 
 def _header(name: str, value: str) -> bytes:
-    """Serialised messages may be joined, so an input may begin with this."""
+    """Encode one header. Serialized protobuf messages can be concatenated, so an input may start with the result."""
     return pb.InputCommandMessage(headers=[pb.Header(key=name, value=value)]).SerializeToString()
 
 
@@ -69,17 +69,17 @@ _BEGINNING = _header(TRACEPARENT, "0" * _PARENT_BYTES)[:-_PARENT_BYTES]
 _FIRST_BYTES = len(_BEGINNING) + _PARENT_BYTES
 _NAME, _STATE = TRACEPARENT.encode(), TRACESTATE.encode()
 _STATE_WITHIN = 8 + len(_STATE)
-"""Tags and lengths that may stand before the name."""
+"""The name of the tracestate header, with the tags and lengths before it, fits into this many bytes."""
 
 
 def context_headers(context: TraceContext) -> bytes:
-    """What the input of an invocation begins with that belongs below ``context``."""
+    """Return the encoded headers that start the input of an invocation whose parent span is ``context``."""
     first = _BEGINNING + context.traceparent.encode()
     return first + _header(TRACESTATE, context.state) if context.state else first
 
 
 def context_of(journal: bytes) -> TraceContext | None:
-    """Of the invocation whose input is the first frame of ``journal``."""
+    """Return the trace context in the Input frame at the start of ``journal``, or None if there is none."""
     if not journal.startswith(_BEGINNING, HEADER_BYTES):
         return None
     end = HEADER_BYTES + _FIRST_BYTES
@@ -92,7 +92,7 @@ def context_of(journal: bytes) -> TraceContext | None:
 
 
 def split_context(headers: bytes) -> tuple[TraceContext | None, bytes]:
-    """The context that a client sent among ``headers``, which are encoded one by one, and the others."""
+    """Split a client's encoded headers into the trace context and the remaining headers."""
     if _NAME not in headers:
         return None, headers
     message = pb.InputCommandMessage.FromString(headers)
@@ -107,26 +107,28 @@ def split_context(headers: bytes) -> tuple[TraceContext | None, bytes]:
 _THREE_WORDS = Struct(">QQQ")
 _IDS = 1 << 64
 _SPREAD = 0x9E3779B97F4A7C15
-"""Odd, so that no two numbers give the same id; and few bits stay as they are."""
+"""A multiplier that mixes the bits well. It is odd, so that no two numbers map to the same id."""
 
 
 def span_id_of(invocation_id: bytes, created_ms: int, number: int) -> bytes:
-    """``number`` tells the spans of one invocation apart: an attempt has its own. The time of its acceptance tells it
-    from an earlier one with the same id, and stays when it begins anew at a checkpoint."""
+    """Return the id of span ``number`` of an invocation; each attempt has its own number.
+
+    ``created_ms`` distinguishes it from an earlier invocation with the same id, and does not change at a checkpoint.
+    """
     first, _, last = _THREE_WORDS.unpack(invocation_id)
     mixed = (first ^ last) + _SPREAD * (number + _SPREAD * created_ms)
     return (mixed % _IDS or 1).to_bytes(8, "big")
 
 
 def untraced(invocation_id: bytes) -> str:
-    """The traceparent of an invocation that belongs to no trace: it tells those below not to begin one."""
+    """Return an unsampled traceparent for an untraced invocation, so that its callees don't start a trace."""
     return f"00-{invocation_id[-16:].hex()}-{invocation_id[-8:].hex()}-00"
 
 
 # ---------------------------------------------------------------- spans
 
 INTERNAL, SERVER, CONSUMER = 1, 2, 5
-"""Kinds, as OTLP numbers them."""
+"""Span kinds, as numbered by OTLP."""
 
 Attributes = tuple[tuple[str, str | int], ...]
 
@@ -138,10 +140,10 @@ class SpanEvent(msgspec.Struct, frozen=True, gc=False):
 
 
 class Span(msgspec.Struct, frozen=True, gc=False):
-    """One that has ended."""
+    """A finished span."""
 
     context: TraceContext
-    parent_id: bytes  # empty: it begins its trace
+    parent_id: bytes  # Empty for the root span of a trace.
     name: str
     kind: int
     start_ns: int
@@ -153,7 +155,7 @@ class Span(msgspec.Struct, frozen=True, gc=False):
 
 
 class Spans(Protocol):
-    """Where they go: to a collector, or nowhere if it is away."""
+    """A sink for finished spans. It sends them to a collector, and drops them if that is unreachable."""
 
     def add(self, span: Span) -> None:
-        """Never waits."""
+        """Queue a span without blocking."""

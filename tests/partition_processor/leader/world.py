@@ -13,7 +13,7 @@ from pathlib import Path
 from holdfast_log.types import Entry, EntryKind, NotLeader
 from holdfast_partition_processor.leader.leadership import Host, LeaderDuties
 from holdfast_partition_processor.leader.processor import PartitionProcessor, ProcessorOptions
-from holdfast_partition_processor.machine.journal.commands import NEAR_MAX
+from holdfast_partition_processor.machine.journal.commands import LOCAL_CALLS_MAX
 from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model.action import InvocationCompleted, StartAttempt
 from holdfast_partition_processor.model.command import (
@@ -131,18 +131,18 @@ class Handlers:
         resolved = ResolvedCall(SERVICE, RETENTION_MS, RETENTION_MS)
         if kind == 5:
             send = pb.OneWayCallCommandMessage(
-                service_name="greeter", handler_name="greet", invocation_id_notification_idx=NEAR_MAX + 1
+                service_name="greeter", handler_name="greet", invocation_id_notification_idx=LOCAL_CALLS_MAX + 1
             )
             frame = StoredFrame(MessageType.ONE_WAY_CALL, send.SerializeToString(), resolved)
             return Effects(row.id, row.attempt, (frame, *output(action, self.rng.randbytes(8)).frames))
         call = pb.CallCommandMessage(
             service_name="greeter",
             handler_name="greet",
-            invocation_id_notification_idx=NEAR_MAX + 1,
-            result_completion_id=NEAR_MAX + 2,
+            invocation_id_notification_idx=LOCAL_CALLS_MAX + 1,
+            result_completion_id=LOCAL_CALLS_MAX + 2,
         )
         return self._suspend(
-            row.id, row.attempt, StoredFrame(MessageType.CALL, call.SerializeToString(), resolved), NEAR_MAX + 2
+            row.id, row.attempt, StoredFrame(MessageType.CALL, call.SerializeToString(), resolved), LOCAL_CALLS_MAX + 2
         )
 
     def _suspend(self, id: bytes, attempt: int, frame: StoredFrame, waits_for: int) -> Effects:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from holdfast_partition_processor.machine.journal.large_reads import KEPT_BYTES_MAX
+from holdfast_partition_processor.machine.journal.large_reads import RETAINED_VALUE_BYTES_MAX
 from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
@@ -12,7 +12,7 @@ from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import HEADER_BYTES, MessageType
 
 ID, NEW_ID = bytes(24), bytes(8) + b"n" * 16
-LARGE, SMALL = b"v" * (KEPT_BYTES_MAX + 1), b"v" * KEPT_BYTES_MAX
+LARGE, SMALL = b"v" * (RETAINED_VALUE_BYTES_MAX + 1), b"v" * RETAINED_VALUE_BYTES_MAX
 CART = c.Target("Cart", "show", "k", c.HandlerType.EXCLUSIVE)
 
 
@@ -82,7 +82,7 @@ def test_a_restart_can_keep_what_came_before_it(keep_through, outcome):
     actions = partition.apply(c.RestartInvocation(ID, NEW_ID, keep_through, request=7))
     (reply,) = (action for action in actions if isinstance(action, Reply))
     assert reply.outcome is outcome
-    assert ("entry 2 read a large value" in reply.detail) is (outcome is Outcome.INVALID)
+    assert ("entry 2" in reply.detail) is (outcome is Outcome.INVALID)
 
 
 def test_a_purge_leaves_nothing():

@@ -65,7 +65,7 @@ def test_a_tree_is_over_when_all_that_came_says_so(seed: int) -> None:
     dice.shuffle(numbers)
     for number in numbers:
         there[number] = dice.random() < 0.6
-        left = suspension.left_after(waiting, [completion_key(number)], [result(number, there[number])])
+        left = suspension.remaining_after(waiting, [completion_key(number)], [result(number, there[number])])
         assert (left is None) == (judged(tree, there) is not None), (seed, there)
         if left is None:
             return
@@ -79,11 +79,11 @@ def test_what_comes_at_once_counts_as_in_its_order(seed: int) -> None:
     numbers = list(range(1, dice.randrange(3, 12)))
     waiting = suspension.parse(pb.SuspensionMessage(awaiting_on=drawn(dice, numbers)).SerializeToString())
     came = [(completion_key(number), result(number, dice.random() < 0.6)) for number in dice.sample(numbers, 2)]
-    at_once = suspension.left_after(waiting, [key for key, _ in came], [frame for _, frame in came])
+    at_once = suspension.remaining_after(waiting, [key for key, _ in came], [frame for _, frame in came])
     one_by_one: Waiting | None = waiting
     for key, frame in came:
         if one_by_one is not None:
-            one_by_one = suspension.left_after(one_by_one, [key], [frame])
+            one_by_one = suspension.remaining_after(one_by_one, [key], [frame])
     assert at_once == one_by_one
 
 

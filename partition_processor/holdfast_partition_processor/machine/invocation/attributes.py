@@ -1,7 +1,7 @@
-"""Attributes: what people know an invocation by, such as ``customer`` being ``c-7``.
+"""Attributes: searchable labels of an invocation, such as ``customer`` = ``c-7``.
 
-They stand in the invocation's row, and each is a row of ATTRIBUTES besides, so that whoever has one finds the
-invocations without reading all others. Both are kept as long as the invocation is.
+They are stored in the invocation's row, and indexed in ATTRIBUTES so that a search does not read all invocations. Both
+are retained as long as the invocation.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.text import attribute_text
 
 ATTRIBUTES_MAX = 32
-"""Of one invocation: its row is written anew at each step."""
+"""Maximum number of attributes of one invocation. They are in its row, which every step rewrites."""
 NAME_BYTES_MAX = 64
 TEXT_BYTES_MAX = 1_024
 
 
 def check(name: str, message: pb.SetAttributesCommandMessage) -> None:
-    """Raises InvalidFrame."""
+    """Validate the names and values of a SetAttributes command, or raise InvalidFrame."""
     for each in message.attributes:
         if not each.name or "=" in each.name:
             raise InvalidFrame(f"{name}: {each.name!r} can't be the name of an attribute")
@@ -40,7 +40,7 @@ def check(name: str, message: pb.SetAttributesCommandMessage) -> None:
 
 
 def set_attributes(context: ApplyContext, update: InvocationUpdate, message: pb.SetAttributesCommandMessage) -> None:
-    """Raises InvalidFrame."""
+    """Set or remove attributes and update the index. Raise InvalidFrame if there would be too many."""
     after: dict[str, Attribute] = dict(update.row.attributes)
     for each in message.attributes:
         which = each.WhichOneof("value")
@@ -50,17 +50,17 @@ def set_attributes(context: ApplyContext, update: InvocationUpdate, message: pb.
             after[each.name] = getattr(each, which)
     if len(after) > ATTRIBUTES_MAX:
         raise InvalidFrame(f"SetAttributes: the invocation would have {len(after)}, the limit is {ATTRIBUTES_MAX}")
-    forget(context, update.row)
+    remove_from_index(context, update.row)
     update.row = replace(update.row, attributes=tuple(after.items()))
-    list_by_attributes(context, update.row)
+    add_to_index(context, update.row)
 
 
-def list_by_attributes(context: ApplyContext, row: Invocation) -> None:
+def add_to_index(context: ApplyContext, row: Invocation) -> None:
     for group in _groups(row.attributes):
         context.storage.put(t.ATTRIBUTES, group, t.sortable_id(row.id), b"")
 
 
-def forget(context: ApplyContext, row: Invocation) -> None:
+def remove_from_index(context: ApplyContext, row: Invocation) -> None:
     for group in _groups(row.attributes):
         context.storage.delete(t.ATTRIBUTES, group, t.sortable_id(row.id))
 

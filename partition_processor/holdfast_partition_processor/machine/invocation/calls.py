@@ -1,8 +1,8 @@
-"""Calls: who begins an invocation, who meets one that exists already, and how its result comes back to a caller.
+"""Calls: starting an invocation, attaching to an existing one, and returning its result to the caller.
 
-An id says which one is meant: a workflow's run and a call with an idempotency key have ids made from their coordinates,
-so a second call finds the first by id and gets its result; a call that an ingress sends again after its leader vanished
-does too.
+Calls are deduplicated by id. The id of a workflow run or of a call with an idempotency key is a hash of its target and
+key, so a repeated call finds the first invocation and receives its result. An ingress that sends a call again after
+losing its leader also reuses the id.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from holdfast_partition_processor.machine.context import ApplyContext, is_well_f
 from holdfast_partition_processor.machine.invocation import lifecycle, retention
 from holdfast_partition_processor.machine.invocation.queries import result_of
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
-from holdfast_partition_processor.machine.objects import locks as locks
+from holdfast_partition_processor.machine.objects import locks
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model.action import InvocationCompleted, Outcome
 from holdfast_partition_processor.model.invocation import Status
@@ -22,7 +22,7 @@ from holdfast_proto.identifiers import INVOCATION_ID_BYTES
 NOT_FOUND = c.Failure(404, "invocation not found")
 SECOND_RUN = c.Failure(409, "the workflow method was already invoked")
 SENT_AGAIN = "sent again"
-"""Beside ACCEPTED: it was before already."""
+"""The detail of an ACCEPTED reply if the same request had been accepted before."""
 
 
 def apply_invoke(context: ApplyContext, command: c.Invoke) -> None:
@@ -31,48 +31,52 @@ def apply_invoke(context: ApplyContext, command: c.Invoke) -> None:
         return
     update = load(context, command.id)
     if update is not None and _is_sent_again(update, command):
-        _meet(context, update, command, Outcome.ACCEPTED, SENT_AGAIN)
+        _attach_to_existing(context, update, command, Outcome.ACCEPTED, SENT_AGAIN)
         return
-    if update is not None and _is_made_again(update, command):
-        update = _adopted(context, update, command.by_id)
+    if update is not None and _is_repeated_by_restart(update, command):
+        update = _adopt(context, update, command.by_id)
     elif update is not None and retention.is_expired(update.row, context.now_ms):
         retention.purge(context, update)
         update = None
     if update is None and _waits_for_itself(context, command):
         assert command.sink is not None
-        context.respond(command.sink, None, locks.own_key(command.target))
+        context.respond(command.sink, None, locks.self_deadlock(command.target))
     elif update is None:
-        lifecycle.begin(context, command)
+        lifecycle.create(context, command)
         context.reply(command.request, Outcome.ACCEPTED)
     elif retention.is_workflow(update.row) and command.by is c.InvokedBy.SCHEDULE and context.format >= 3:
         _repeat_scheduled_workflow(context, update, command)
     elif retention.is_workflow(update.row):
         _refuse_second_run(context, command)
     else:
-        _meet(context, update, command, Outcome.PREVIOUSLY_ACCEPTED)
+        _attach_to_existing(context, update, command, Outcome.PREVIOUSLY_ACCEPTED)
 
 
 def _is_sent_again(update: InvocationUpdate, command: c.Invoke) -> bool:
-    """The very same call, by an ingress that lost its leader before the answer. An id that was made for one call alone
-    says so by itself; other calls name themselves."""
+    """Return whether an ingress is repeating the request that started the invocation, after losing its leader.
+
+    A unique id suffices to recognize the request. Requests with a hashed id carry a token in ``by_id``.
+    """
     row = update.row
     if command.by is not c.InvokedBy.INGRESS or row.by is not c.InvokedBy.INGRESS or command.by_id != row.by_id:
         return False
     return bool(command.by_id) or (command.idempotency_key is None and not retention.is_workflow(row))
 
 
-def _is_made_again(update: InvocationUpdate, command: c.Invoke) -> bool:
-    """By a restarted invocation. Nobody else can meet a callee whose id was made for one call alone."""
-    return _is_for_one_call(update) and command.by is c.InvokedBy.SERVICE
+def _is_repeated_by_restart(update: InvocationUpdate, command: c.Invoke) -> bool:
+    """Return whether a restarted invocation is repeating its call. No other caller knows a callee's unique id."""
+    return _has_unique_id(update) and command.by is c.InvokedBy.SERVICE
 
 
-def _is_for_one_call(update: InvocationUpdate) -> bool:
+def _has_unique_id(update: InvocationUpdate) -> bool:
     return update.row.idempotency_key is None and not retention.is_workflow(update.row)
 
 
-def _adopted(context: ApplyContext, update: InvocationUpdate, caller: bytes) -> InvocationUpdate | None:
-    """The callee of the first run belongs to the new one, so that a kill reaches it. None when it ended with the first
-    run: then the new one calls it anew."""
+def _adopt(context: ApplyContext, update: InvocationUpdate, caller: bytes) -> InvocationUpdate | None:
+    """Make the restarted ``caller`` the callee's parent, so that a kill reaches the callee.
+
+    If the callee was killed or cancelled with the first run, purge it and return None, so that it is called again.
+    """
     if update.row.status is not Status.COMPLETED:
         update.save(context, update.row.status, by_id=caller)
     elif update.row.failure in (lifecycle.KILLED, lifecycle.CANCELLED):
@@ -82,8 +86,10 @@ def _adopted(context: ApplyContext, update: InvocationUpdate, caller: bytes) -> 
 
 
 def _waits_for_itself(context: ApplyContext, command: c.Invoke) -> bool:
-    """Does an exclusive handler want a result of its own key? It holds the key until it has the result. Over HTTP it
-    may wait for that until somebody cancels it, as SDKs of Restate expect."""
+    """Return whether an exclusive handler calls its own object and waits for the result, which is a deadlock.
+
+    A handler at an HTTP endpoint is left to wait until it is cancelled, as Restate's SDKs expect.
+    """
     if command.sink is None or command.target.type is not c.HandlerType.EXCLUSIVE:
         return False
     if locks.holder(context, command.target) != command.sink.caller:
@@ -102,14 +108,14 @@ def _repeat_scheduled_workflow(context: ApplyContext, update: InvocationUpdate, 
     """Handle a scheduled run whose workflow key is in use. A backfill may find the schedule's own earlier run."""
     first = update.row
     if (first.by, first.by_id) == (command.by, command.by_id):
-        _meet(context, update, command, Outcome.PREVIOUSLY_ACCEPTED)
+        _attach_to_existing(context, update, command, Outcome.PREVIOUSLY_ACCEPTED)
     elif command.sink is not None:
         user = f"schedule {first.by_id.decode(errors='replace')!r}" if first.by is command.by else "a caller"
         message = f"{user} already used the workflow key {first.target.key!r}; give this schedule a key of its own"
         context.respond(command.sink, None, c.Failure(SECOND_RUN.code, message))
 
 
-def _meet(
+def _attach_to_existing(
     context: ApplyContext, update: InvocationUpdate, command: c.Invoke, outcome: Outcome, detail: str = ""
 ) -> None:
     context.reply(command.request, outcome, detail)
@@ -124,7 +130,7 @@ def apply_attach(context: ApplyContext, command: c.Attach) -> None:
     if update is None:
         context.respond(command.sink, None, NOT_FOUND if command.wait or command.must_exist else None)
     elif command.wait or update.row.status is Status.COMPLETED:
-        if command.adopts and _is_for_one_call(update) and update.row.status is not Status.COMPLETED:
+        if command.adopts and _has_unique_id(update) and update.row.status is not Status.COMPLETED:
             update.save(context, update.row.status, by_id=command.sink.caller)
         _subscribe(context, update, command.sink)
     else:
@@ -132,7 +138,7 @@ def apply_attach(context: ApplyContext, command: c.Attach) -> None:
 
 
 def _subscribe(context: ApplyContext, update: InvocationUpdate, sink: c.ResponseSink) -> None:
-    """``sink`` gets the result too: now if it is there, else with the others."""
+    """Send the invocation's result to ``sink``, immediately or when the invocation completes."""
     if update.row.status is Status.COMPLETED:
         result = _result(context, update)
         context.respond(sink, result.value, result.failure)
@@ -142,13 +148,12 @@ def _subscribe(context: ApplyContext, update: InvocationUpdate, sink: c.Response
 
 def _result(context: ApplyContext, update: InvocationUpdate) -> InvocationCompleted:
     result = result_of(context.storage, update.row)
-    assert result is not None, "it is completed"
+    assert result is not None, "the invocation is completed"
     return result
 
 
 def apply_response(context: ApplyContext, command: c.InvocationResponse) -> None:
-    """A result for the journal of the invocation that asked for it. Dropped when that is done, or is another one
-    by now under the same id."""
+    """Append a result to the caller's journal. Drop it if the caller has completed or is another incarnation."""
     sink = command.sink
     if sink.notification == RUN_ENDED:
         schedules.run_ended(context, command)
@@ -159,4 +164,4 @@ def apply_response(context: ApplyContext, command: c.InvocationResponse) -> None
     if sink.incarnation and sink.incarnation != update.row.incarnation:
         return
     update.complete(context, sink.notification, sink.completion_id, command.notification)
-    lifecycle.settle(context, update)
+    lifecycle.save_and_wake(context, update)

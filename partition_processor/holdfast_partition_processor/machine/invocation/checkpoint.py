@@ -1,13 +1,13 @@
-"""Checkpoints: an invocation begins anew with other input and an empty journal, and stays what it is to everybody else.
+"""`ctx.checkpoint`: an invocation restarts with new input and an empty journal, but keeps its identity.
 
 ::
 
-    journal   | Input | Run | done | signal a | Signal b | ... | Checkpoint(state, 1 signal taken)
-    goes on   | state | signal b | ...
+    before    | Input | Run | done | signal a | signal b | ... | Checkpoint(state, 1 signal consumed)
+    after     | state | signal b | ...
 
-Its id, callers, object, state and stream stay. What it had begun and not waited for goes on, but nothing of it comes
-back: it is another incarnation. Signals that the handler has not taken are handed to it again. It may go on at another
-deployment, as it has not done anything yet.
+Its id, callers, object, state and stream remain. Calls that it did not await continue, but their results are dropped,
+because it is a new incarnation. Signals that the handler has not consumed are delivered again. With its journal empty,
+the invocation may continue on another deployment.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.invocation import lifecycle
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
-from holdfast_partition_processor.machine.journal import large_reads as large_reads
+from holdfast_partition_processor.machine.journal import large_reads
 from holdfast_partition_processor.machine.journal.notification import key_of
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.invocation import Status
@@ -29,18 +29,19 @@ from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import HEADER, HEADER_BYTES, SIGNAL_CANCEL, MessageType
 
-SENT_KEPT_MS = 3_600_000
-"""For so long after it came a signal that is sent again is known to be the same."""
+SIGNAL_ID_RETENTION_MS = 3_600_000
+"""How long after its arrival a signal's id is carried across checkpoints, to recognize duplicates."""
 _INDEX_0 = bytes(4)
 _SENT = b"sent "
 
 
-def begin_anew(context: ApplyContext, update: InvocationUpdate, message: ep.Checkpoint) -> None:
-    signals = _not_taken(context, update, message)
-    sent = _lately_sent(context, update)
-    begun = context.storage.get(t.JOURNAL, update.sub, _INDEX_0)
-    assert begun is not None, "an invocation that runs has its input"
-    entry = pb.InputCommandMessage.FromString(begun.raw[HEADER_BYTES:])
+def apply_checkpoint(context: ApplyContext, update: InvocationUpdate, message: ep.Checkpoint) -> None:
+    """Replace the journal by the checkpoint's input and the unconsumed signals, and start a new attempt."""
+    signals = _unconsumed_signals(context, update, message)
+    signal_ids = _recent_signal_ids(context, update)
+    input_frame = context.storage.get(t.JOURNAL, update.sub, _INDEX_0)
+    assert input_frame is not None, "a running invocation has its input"
+    entry = pb.InputCommandMessage.FromString(input_frame.raw[HEADER_BYTES:])
     entry.value.content = message.input
     body = entry.SerializeToString()
     raw = HEADER.pack(MessageType.INPUT, 0, len(body)) + body
@@ -50,7 +51,7 @@ def begin_anew(context: ApplyContext, update: InvocationUpdate, message: ep.Chec
     context.storage.delete_group(t.JOURNAL, update.sub)
     context.storage.delete_group(t.COMPLETED_COMMANDS, update.sub)
     context.storage.put(t.JOURNAL, update.sub, _INDEX_0, Frame(raw, context.now_ms))
-    for key, at_ms in sent:
+    for key, at_ms in signal_ids:
         context.storage.put(t.COMPLETED_COMMANDS, update.sub, key, at_ms)
     update.row = replace(
         update.row,
@@ -65,19 +66,24 @@ def begin_anew(context: ApplyContext, update: InvocationUpdate, message: ep.Chec
     update.completed_max = update.output_index = 0
     update.deployment = ""
     if update.stream is not None:
-        update.stream = replace(update.stream, of_handler=0, begun=(), settled=update.stream.next)
-    update.fresh, update.fresh_keys = [], []
+        update.stream = replace(update.stream, handler_items=0, step_offsets=(), settled=update.stream.next)
+    update.unsent, update.unsent_keys = [], []
     for signal in signals:
         update.notify(context, key_of(signal), MessageType.SIGNAL, signal.SerializeToString())
-    anew = {"retry_count": 0, "unreached": 0, "failed_in_steps": 0, "last_progress_ms": context.now_ms}
+    reset = {"retry_count": 0, "unreached": 0, "failed_in_steps": 0, "last_progress_ms": context.now_ms}
     if update.row.pause_requested:
-        update.save(context, Status.PAUSED, **anew)
+        update.save(context, Status.PAUSED, **reset)
     else:
-        lifecycle.start_attempt(context, update, **anew)
+        lifecycle.start_attempt(context, update, **reset)
 
 
-def _not_taken(context: ApplyContext, update: InvocationUpdate, message: ep.Checkpoint) -> list[pb.Notification]:
-    """Signals by name, and cancellations, that the handler did not know of. Who waited for an awakeable is gone."""
+def _unconsumed_signals(
+    context: ApplyContext, update: InvocationUpdate, message: ep.Checkpoint
+) -> list[pb.Notification]:
+    """Return the named signals and cancellations that the handler has not consumed.
+
+    Awakeables are dropped, since the code that waited for them has ended.
+    """
     seen: Counter[str] = Counter()
     unread = {(signal.name, signal.position) for signal in message.unread_signals}
     cancels = message.cancels
@@ -99,20 +105,23 @@ def _not_taken(context: ApplyContext, update: InvocationUpdate, message: ep.Chec
     return found
 
 
-def _lately_sent(context: ApplyContext, update: InvocationUpdate) -> list[tuple[bytes, int]]:
-    """Under which ids signals came, and when: once the journal that a row points into is gone, the row holds that."""
+def _recent_signal_ids(context: ApplyContext, update: InvocationUpdate) -> list[tuple[bytes, int]]:
+    """Return the keys and arrival times of the recent signal ids.
+
+    Such a row holds a journal index. After a checkpoint it holds the time instead, which is at least 2**32.
+    """
     found: list[tuple[bytes, int]] = []
     for key, value in context.storage.scan(t.COMPLETED_COMMANDS, update.sub, _SENT):
         if not key.startswith(_SENT):
             break
         frame = context.storage.get(t.JOURNAL, update.sub, value.to_bytes(4, "big")) if value < 1 << 32 else None
         at_ms = value if frame is None else frame.appended_ms
-        if context.now_ms - at_ms < SENT_KEPT_MS:
+        if context.now_ms - at_ms < SIGNAL_ID_RETENTION_MS:
             found.append((key, max(at_ms, 1 << 32)))
     return found
 
 
 def _seed(invocation_id: bytes, index: int) -> int:
-    """Other random numbers than before: references that were made of those are used up."""
+    """Return a new random seed, so that the handler does not repeat the ids and references that it generated."""
     digest = hashlib.blake2b(invocation_id + index.to_bytes(8, "big"), digest_size=8).digest()
     return int.from_bytes(digest, "big") or 1

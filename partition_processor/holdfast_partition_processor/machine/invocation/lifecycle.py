@@ -1,5 +1,7 @@
-"""The steps of an invocation's life: begin, run, suspend, fail, complete; and what timers do to it. `invocation` has a
-picture."""
+"""The transitions of an invocation: start, suspend, retry, pause, complete, and the effects of its timers.
+
+`model.invocation` has the diagram of the statuses.
+"""
 
 from __future__ import annotations
 
@@ -9,16 +11,14 @@ from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.invocation import retention, suspension
-from holdfast_partition_processor.machine.invocation.attributes import list_by_attributes
+from holdfast_partition_processor.machine.invocation.attributes import add_to_index
 from holdfast_partition_processor.machine.invocation.queries import callees
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
-from holdfast_partition_processor.machine.journal import large_reads as large_reads
+from holdfast_partition_processor.machine.journal import large_reads
 from holdfast_partition_processor.machine.journal.notification import completion
-from holdfast_partition_processor.machine.limits import permits as permits
-from holdfast_partition_processor.machine.limits import retained_permits
+from holdfast_partition_processor.machine.limits import permits, retained_permits
 from holdfast_partition_processor.machine.limits.rules import changed_flow
-from holdfast_partition_processor.machine.objects import locks as locks
-from holdfast_partition_processor.machine.objects import state_expiry as state_expiry
+from holdfast_partition_processor.machine.objects import locks, state_expiry
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import (
     AbortAttempt,
@@ -49,25 +49,27 @@ from holdfast_proto.framing import DETACHED_STEP_MS, HEADER, HEADER_BYTES, Messa
 
 CANCELLED = Failure(409, "cancelled")
 KILLED = Failure(409, "killed")
-EXPIRED = Failure(408, "expired: it was to begin within a time, and had to wait for longer")
-_BEFORE_ITS_OBJECT = frozenset({Status.SCHEDULED, Status.INBOXED})
-_AT_REST = frozenset({Status.SUSPENDED, Status.PAUSED})
-"""From there an invocation goes on; all else begins it, or tries it again."""
+EXPIRED = Failure(408, "expired: the invocation did not start within its time limit")
+_EXPIRED_BEFORE_FORMAT_3 = Failure(408, "expired: it was to begin within a time, and had to wait for longer")
+"""The failure is stored, so replicas of an earlier release must find the same wording in their tables."""
+_BEFORE_LOCK = frozenset({Status.SCHEDULED, Status.INBOXED})
+_IDLE = frozenset({Status.SUSPENDED, Status.PAUSED})
+"""Leaving one of these statuses continues an invocation. Leaving any other is a first start or a retry."""
 _INDEX_0 = bytes(4)
 _INPUT = int(MessageType.INPUT)
 
 
-def begin(context: ApplyContext, command: Invoke) -> None:
-    """A fresh invocation. Its input is journal entry 0. It runs now, when its object is free, or at its time."""
+def create(context: ApplyContext, command: Invoke) -> None:
+    """Create an invocation with its input as journal entry 0, and run it unless it is delayed, queued or limited."""
     target = command.target
     status, inbox_sequence = Status.INVOKED, 0
     if command.execute_at_ms > context.now_ms:
         status = Status.SCHEDULED
         context.set_timer(command.execute_at_ms, t.timer(TimerKind.START, command.id))
     elif target.type is HandlerType.EXCLUSIVE:
-        place = locks.enter(context, t.object_group(target.service, target.key or ""), command.id)
-        if place is not None:
-            status, inbox_sequence = Status.INBOXED, place
+        position = locks.enter(context, t.object_group(target.service, target.key or ""), command.id)
+        if position is not None:
+            status, inbox_sequence = Status.INBOXED, position
     runs = status is Status.INVOKED and command.flow is None
     raw = HEADER.pack(_INPUT, 0, len(command.input)) + command.input
     row = Invocation(
@@ -97,12 +99,12 @@ def begin(context: ApplyContext, command: Invoke) -> None:
         attributes=command.attributes,
     )
     if command.attributes:
-        list_by_attributes(context, row)
+        add_to_index(context, row)
     if row.status is Status.LIMITED:
-        row = _with_room(context, row)
+        row = _with_permits(context, row)
         runs = row.status is Status.INVOKED
     if command.flow is not None and command.flow.expires_ms > 0 and not runs:
-        context.set_timer(_expiry_ms(row), _expiry(row))
+        context.set_timer(_expiry_ms(row), _expiry_timer(row))
     sub = command.id[8:] + command.id[:8]  # `sortable_id`
     context.storage.put(t.JOURNAL, sub, _INDEX_0, Frame(raw, context.now_ms))
     context.storage.put(t.INVOCATIONS, b"", sub, row)
@@ -113,27 +115,27 @@ def begin(context: ApplyContext, command: Invoke) -> None:
         context.actions.append(StallChanged(row))
 
 
-def _with_room(context: ApplyContext, row: Invocation) -> Invocation:
-    """A fresh invocation whose limits let it begin at once, or that waits for one of them."""
+def _with_permits(context: ApplyContext, row: Invocation) -> Invocation:
+    """Acquire a new invocation's permits. Return its row as INVOKED, or still LIMITED if it must wait for one."""
     assert row.flow is not None
-    room = permits.take(context, row, 0)
-    if room < len(row.flow.uses):
-        return replace(row, permits_held=room)
-    return replace(row, permits_held=room, status=Status.INVOKED, attempt=1, replayed=1)
+    held = permits.acquire_all(context, row, 0)
+    if held < len(row.flow.uses):
+        return replace(row, permits_held=held)
+    return replace(row, permits_held=held, status=Status.INVOKED, attempt=1, replayed=1)
 
 
 def admit(context: ApplyContext, update: InvocationUpdate) -> None:
-    """A delayed invocation's time has come: run it, or let it wait until its virtual object is free."""
+    """Run a delayed invocation that is due, or queue it until its virtual object is free."""
     if update.row.target.type is HandlerType.EXCLUSIVE:
-        place = locks.enter(context, update.object, update.id)
-        if place is not None:
-            update.save(context, Status.INBOXED, inbox_sequence=place)
+        position = locks.enter(context, update.object, update.id)
+        if position is not None:
+            update.save(context, Status.INBOXED, inbox_sequence=position)
             return
     start_attempt(context, update)
 
 
 def start_attempt(context: ApplyContext, update: InvocationUpdate, **changes: Any) -> None:
-    """Unless a limit is in the way: then as soon as there is room."""
+    """Start the next attempt, or queue for permits if a limit does not allow it yet."""
     row = update.row
     if row.status is Status.BACKING_OFF and row.detached_until_ms and permits.holds_stopped_limit(context, row):
         update.save(context, Status.BACKING_OFF, detached_until_ms=0)  # This releases the permits, so the retry queues.
@@ -141,11 +143,11 @@ def start_attempt(context: ApplyContext, update: InvocationUpdate, **changes: An
         _start_attempt(context, update, **changes)
     else:
         is_resumed_retry = update.row.status is Status.PAUSED and _is_resumed_retry(context, update.row)
-        _acquire_permits(context, update, update.row.status not in _AT_REST or is_resumed_retry, **changes)
+        _acquire_permits(context, update, update.row.status not in _IDLE or is_resumed_retry, **changes)
 
 
 def _is_resumed_retry(context: ApplyContext, row: Invocation) -> bool:
-    """A rate counts the attempt that follows a failure also when an operator has resumed the invocation in between."""
+    """Return whether a resumed invocation retries a failure, in which case the attempt counts toward rates."""
     return context.format >= 3 and row.has_failed_since_progress
 
 
@@ -159,7 +161,7 @@ def _acquire_permits(context: ApplyContext, update: InvocationUpdate, counts: bo
     else:
         if row.status is Status.INBOXED:  # A speculative attempt has run without permits.
             locks.interrupt(context, update.object, including_holder=True)
-        _begin_under(context, update, row.flow, permits.take(context, row, 0, counts=counts), **changes)
+        _start_if_permitted(context, update, row.flow, permits.acquire_all(context, row, 0, counts=counts), **changes)
 
 
 def apply_withdraw(context: ApplyContext, command: WithdrawAttempt) -> None:
@@ -174,21 +176,22 @@ def apply_withdraw(context: ApplyContext, command: WithdrawAttempt) -> None:
         update.save(context, Status.PAUSED)
         return
     if row.may_expire:
-        context.set_timer(_expiry_ms(row), _expiry(row))
-    # An invocation with stored commands has begun, also if this is still its first attempt under a new leader.
+        context.set_timer(_expiry_ms(row), _expiry_timer(row))
+    # An invocation with stored commands has started, even if this is still its first attempt under a new leader.
     update.save(context, Status.SUSPENDED, attempt=row.attempt - (row.commands == 1))
     _acquire_permits(context, update, counts=row.commands == 1 or row.retry_count > 0)
 
 
-def _begin_under(context: ApplyContext, update: InvocationUpdate, flow: Flow, room: int, **changes: Any) -> None:
-    if room < len(flow.uses):
+def _start_if_permitted(context: ApplyContext, update: InvocationUpdate, flow: Flow, held: int, **changes: Any) -> None:
+    """Start an attempt if the invocation holds all permits of ``flow``; otherwise save it as LIMITED."""
+    if held < len(flow.uses):
         update.save(
-            context, Status.LIMITED, waiting=None, next_retry_ms=0, pause_requested=False, permits_held=room, **changes
+            context, Status.LIMITED, waiting=None, next_retry_ms=0, pause_requested=False, permits_held=held, **changes
         )
         return
     if flow.expires_ms > 0:
-        context.drop_timer(_expiry_ms(update.row), _expiry(update.row))
-    _start_attempt(context, update, permits_held=room, **changes)
+        context.drop_timer(_expiry_ms(update.row), _expiry_timer(update.row))
+    _start_attempt(context, update, permits_held=held, **changes)
 
 
 def _start_attempt(context: ApplyContext, update: InvocationUpdate, **changes: Any) -> None:
@@ -203,7 +206,7 @@ def _start_attempt(context: ApplyContext, update: InvocationUpdate, **changes: A
 
 
 def apply_limit_taken(context: ApplyContext, command: LimitTaken) -> None:
-    """It has room under the limit that it waited for. Perhaps it has to wait for the next."""
+    """Accept a granted permit and acquire the remaining ones. Release it if the invocation no longer waits for it."""
     update = load(context, command.id)
     if update is None or not permits.waits_for(update.row, command.limit):
         context.send(LeaveLimit(command.limit))
@@ -215,26 +218,26 @@ def apply_limit_taken(context: ApplyContext, command: LimitTaken) -> None:
     row = update.row
     assert row.flow is not None
     held = permits.keep_until_stopped(context, row, held)
-    # An invocation that was at rest without having failed only continues.
+    # An invocation that was suspended or paused without a failure does not count toward rates.
     counts = not row.has_started or row.retry_count > 0 or _is_resumed_retry(context, row)
-    _begin_under(context, update, row.flow, permits.take(context, row, held, counts=counts))
+    _start_if_permitted(context, update, row.flow, permits.acquire_all(context, row, held, counts=counts))
 
 
 def suspend(context: ApplyContext, update: InvocationUpdate, waiting: Waiting) -> None:
-    """Park it until one of the things that it waits for is in its journal; run it again at once if one is already."""
+    """Suspend until an awaited notification is in the journal, or start a new attempt if one already is."""
     if update.row.pause_requested:
         update.save(context, Status.PAUSED, waiting=waiting)
-    elif (left := suspension.left_of(context, update, waiting)) is None:
+    elif (left := suspension.remaining(context, update, waiting)) is None:
         start_attempt(context, update)
     else:
         update.save(context, Status.SUSPENDED, waiting=left)
 
 
-def settle(context: ApplyContext, update: InvocationUpdate, **changes: Any) -> None:
-    """Notifications were appended: store them, and wake the invocation if it waits for one."""
+def save_and_wake(context: ApplyContext, update: InvocationUpdate, **changes: Any) -> None:
+    """Save the row after notifications were appended, and wake the invocation if it waits for one of them."""
     waiting = update.row.waiting
     if update.row.status is Status.SUSPENDED and waiting is not None:
-        changes["waiting"] = waiting = suspension.left_after(waiting, update.fresh_keys, update.fresh)
+        changes["waiting"] = waiting = suspension.remaining_after(waiting, update.unsent_keys, update.unsent)
         if waiting is None:
             start_attempt(context, update)
             return
@@ -251,11 +254,14 @@ def back_off(
     limited: bool = True,
     detached: bool = False,
 ) -> None:
-    """The keywords are as in AttemptFailed. A failure that is not ``reached`` or not ``limited`` does not count for the
-    end of the retries. Detached steps keep their permits if the next attempt is due before their app cancels them."""
-    due_ms = t.in_range(retry_at_ms)
+    """Record a failed attempt and schedule the next one. The keyword arguments are as in `AttemptFailed`.
+
+    A failure that is not ``reached`` or not ``limited`` does not count toward the maximum number of attempts. Detached
+    steps keep their permits if the next attempt is due before their app cancels them.
+    """
+    due_ms = t.clamp_time(retry_at_ms)
     if not reached and update.row.may_expire and context.format >= 3:
-        context.set_timer(_expiry_ms(update.row), _expiry(update.row))
+        context.set_timer(_expiry_ms(update.row), _expiry_timer(update.row))
     failed: dict[str, Any] = {
         "last_failure": last,
         "retry_count": update.retry_count + 1,
@@ -277,19 +283,19 @@ def back_off(
 
 
 def retry_now(context: ApplyContext, update: InvocationUpdate, **changes: Any) -> None:
-    """Begin the next attempt of what backs off or is paused, whatever its timer says."""
+    """Start the next attempt of a backing-off or paused invocation without waiting for its timer."""
     _drop_retry(context, update.row)
     start_attempt(context, update, **changes)
 
 
-def rest(context: ApplyContext, update: InvocationUpdate) -> None:
-    """Pause what has no attempt under way, because an operator wants it."""
+def pause_idle(context: ApplyContext, update: InvocationUpdate) -> None:
+    """Pause an invocation that has no running attempt, on an operator's request."""
     _drop_retry(context, update.row)
     update.save(context, Status.PAUSED, next_retry_ms=0, pause_requested=True)
 
 
 def pause(context: ApplyContext, update: InvocationUpdate, last: LastFailure) -> None:
-    """Its attempts are used up, or its endpoint wants it."""
+    """Pause after a failed attempt, because the attempts are used up or the endpoint asked for it."""
     count = update.retry_count + 1
     if not update.row.pause_requested and suspension.is_cancelled_meanwhile(context, update):
         start_attempt(context, update, last_failure=last, retry_count=count)
@@ -305,14 +311,15 @@ def finish(
     *,
     by_end: bool = False,
 ) -> None:
-    """It has its result: tell everybody who waits, free its object, start the retention.
+    """Complete an invocation: deliver its result, release its permits and its object, and start its retention.
 
-    ``by_end``: the result comes from the handler's own End."""
+    ``by_end`` is true if the result comes from the handler's own End frame.
+    """
     row = update.row
     is_exclusive = row.target.type is HandlerType.EXCLUSIVE
     if is_exclusive and not (by_end and row.attempt == 1) and row.status is not Status.SCHEDULED:
         locks.interrupt(context, update.object)
-    if update.stream is not row.stream:  # what it emitted last came with its end
+    if update.stream is not row.stream:  # Items were emitted in the same command as the result.
         update.row = row = replace(row, stream=update.stream)
     context.actions.append(InvocationCompleted(row.id, value, failure))
     context.actions.append(InvocationTimed(row.target, context.now_ms - row.created_ms, failure is not None))
@@ -320,43 +327,43 @@ def finish(
         context.respond(sink, value, failure)
     if row.status is not Status.INVOKED or update.sleeps > 0:
         _drop_pending(context, update)
-    if retention.is_kept(row):
-        large_reads.forget(context, update)
+    if retention.is_retained(row):
+        large_reads.drop_values(context, update)
         update.save(
             context, Status.COMPLETED,
             completed_ms=context.now_ms, failure=failure, sinks=(), waiting=None, next_retry_ms=0,
         )  # fmt: skip
-        retention.keep(context, update, value)
+        retention.retain(context, update, value)
     else:
         if row.status is Status.INVOKED:
             context.storage.delete(t.RUNNING, b"", row.id)
         if row.retry_count or row.status is Status.PAUSED:
             context.actions.append(StallChanged(replace(row, status=Status.COMPLETED)))
-        permits.leave(context, row)
-        update.leave_limits(context)
+        permits.release_all(context, row)
+        update.release_step_permits(context)
         retention.remove(context, update)
-    if is_exclusive and row.status not in _BEFORE_ITS_OBJECT:
-        pass_on(context, update.object, update.id)
+    if is_exclusive and row.status not in _BEFORE_LOCK:
+        release_object(context, update.object, update.id)
 
 
-def pass_on(context: ApplyContext, object_group: bytes, invocation_id: bytes) -> None:
-    """The holder of the object is done: whoever waits for it begins."""
+def release_object(context: ApplyContext, object_group: bytes, invocation_id: bytes) -> None:
+    """Release an object's lock, and start the next call in its inbox."""
     successor_id = locks.leave(context, object_group, invocation_id)
     if successor_id is not None:
         successor = load(context, successor_id)
-        assert successor is not None, "whoever is in an inbox has a row"
+        assert successor is not None, "every call in an inbox has a row"
         start_attempt(context, successor)
 
 
 def kill(context: ApplyContext, update: InvocationUpdate) -> None:
-    """End it now, without its code, and everything that it called, delayed or not."""
-    tell_trace(context, update, KILLED)
+    """Complete an invocation without running its code, and kill all its callees, including delayed ones."""
+    report_to_trace(context, update, KILLED)
     if update.row.status is Status.INVOKED:
         retained_permits.retain_for_kill(context, update)
         context.actions.append(AbortAttempt(update.id))
     elif update.row.retry_count and not update.row.protocol and _may_have_detached_steps(context, update):
         context.actions.append(DetachedStepsKilled(update.row))
-    if update.length > update.commands:  # each call comes with a notification
+    if update.length > update.commands:  # Each call has a notification, so without any there are no callees.
         for callee in callees(context.storage, update.id):
             context.send(Kill(callee, parent=update.id))
     finish(context, update, None, KILLED)
@@ -368,15 +375,15 @@ def _may_have_detached_steps(context: ApplyContext, update: InvocationUpdate) ->
     return is_recent and retained_permits.has_open_step(context, update)
 
 
-def tell_trace(context: ApplyContext, update: InvocationUpdate, failure: Failure) -> None:
-    """That it is about to be ended from outside."""
+def report_to_trace(context: ApplyContext, update: InvocationUpdate, failure: Failure) -> None:
+    """Report that the invocation is about to be ended from outside its code, if it is traced."""
     first = context.storage.get(t.JOURNAL, update.sub, _INDEX_0)
     if first is not None and context_of(first.raw) is not None:
         context.actions.append(InvocationStopped(update.row, first.raw, failure))
 
 
 def _drop_pending(context: ApplyContext, update: InvocationUpdate) -> None:
-    """Nothing that was to happen to it later may meet a later invocation with the same id."""
+    """Delete the invocation's timers and inbox row, so that they can't affect a later invocation with the same id."""
     row = update.row
     if row.status is Status.SCHEDULED:
         context.drop_timer(row.execute_at_ms, t.timer(TimerKind.START, row.id))
@@ -385,13 +392,13 @@ def _drop_pending(context: ApplyContext, update: InvocationUpdate) -> None:
     elif row.status is Status.BACKING_OFF:
         _drop_retry(context, row)
     if row.flow is not None and row.flow.expires_ms > 0:
-        context.drop_timer(_expiry_ms(row), _expiry(row))
+        context.drop_timer(_expiry_ms(row), _expiry_timer(row))
     if update.sleeps > 0:
         drop_sleeps(context, update)
 
 
 def _expiry_ms(row: Invocation) -> int:
-    return t.in_range(row.expiry_ms)
+    return t.clamp_time(row.expiry_ms)
 
 
 def _expires_now(row: Invocation, incarnation_bits: int) -> bool:
@@ -400,7 +407,7 @@ def _expires_now(row: Invocation, incarnation_bits: int) -> bool:
     return is_waiting and row.incarnation & 0xFFFFFFFF == incarnation_bits
 
 
-def _expiry(row: Invocation) -> bytes:
+def _expiry_timer(row: Invocation) -> bytes:
     return t.timer(TimerKind.EXPIRY, row.id, row.incarnation & 0xFFFFFFFF)
 
 
@@ -425,33 +432,36 @@ _NO_EXTRA = bytes(4)
 
 
 def _purge(context: ApplyContext, timer: bytes, due_ms: int) -> None:
-    """This happens to nearly every invocation, and its row says the same as the timer's: that is not looked up."""
-    update = load(context, timer[1:-4])  # first: the rows of a held call are made by this, the timer's too
+    """Handle a PURGE timer. These are frequent, so the invocation's row validates it and TIMERS is not read."""
+    update = load(context, timer[1:-4])
     context.storage.delete(t.TIMERS, b"", t.timer_key(due_ms, timer))
     if update is None or update.row.status is not Status.COMPLETED:
         return
-    kept_ms = retention.retention_ms(update.row)
-    if kept_ms > 0 and due_ms == t.in_range(update.row.completed_ms + kept_ms) and timer.endswith(_NO_EXTRA):
-        retention.end(context, update, kept_ms)
+    retention_ms = retention.retention_ms(update.row)
+    if (
+        retention_ms > 0
+        and due_ms == t.clamp_time(update.row.completed_ms + retention_ms)
+        and timer.endswith(_NO_EXTRA)
+    ):
+        retention.delete_retained(context, update, retention_ms)
 
 
 def apply_timer_fired(context: ApplyContext, command: TimerFired) -> None:
-    """Do what its row asks for, if that still makes sense. The leader may fire a timer twice, or one that was dropped:
-    its row is gone then."""
-    due_ms = t.in_range(command.due_ms)
+    """Carry out a timer if it still applies. A timer that fires twice, or was dropped, has no row and is ignored."""
+    due_ms = t.clamp_time(command.due_ms)
     if command.timer.startswith(_PURGE):
         _purge(context, command.timer, due_ms)
         return
     key = t.timer_key(due_ms, command.timer)
     if context.storage.get(t.TIMERS, b"", key) is None or command.timer[0] == TimerKind.SCHEDULE:
-        return  # a schedule's is fired by ScheduleWoke
+        return  # A schedule's timer fires as `ScheduleFired`.
     context.storage.delete(t.TIMERS, b"", key)
     kind, invocation_id, extra = t.parts_of_timer(command.timer)
     if kind is TimerKind.EXPIRE_STATE:
         state_expiry.remove_expired(context, command.due_ms, command.timer)
         return
     if kind is TimerKind.LIMIT:
-        permits.woken(context, invocation_id)
+        permits.on_timer(context, invocation_id)
         return
     update = load(context, invocation_id)
     if update is None:
@@ -462,7 +472,7 @@ def apply_timer_fired(context: ApplyContext, command: TimerFired) -> None:
         case TimerKind.RETRY, Status.BACKING_OFF if update.row.attempt == extra:
             start_attempt(context, update)
         case TimerKind.EXPIRY, _ if _expires_now(update.row, extra):
-            finish(context, update, None, EXPIRED)
+            finish(context, update, None, EXPIRED if context.format >= 3 else _EXPIRED_BEFORE_FORMAT_3)
         case TimerKind.PURGE_JOURNAL, Status.COMPLETED:
             retention.purge_journal(context, update)
         case TimerKind.PURGE_STREAM, Status.COMPLETED:
@@ -472,4 +482,4 @@ def apply_timer_fired(context: ApplyContext, command: TimerFired) -> None:
         case TimerKind.SLEEP, status if status is not Status.COMPLETED:
             update.sleeps -= 1
             update.complete(context, MessageType.SLEEP_COMPLETION, extra, completion(extra, None, None))
-            settle(context, update)
+            save_and_wake(context, update)

@@ -1,13 +1,13 @@
-"""What operators do to invocations and state.
+"""Operators' commands on invocations and state: kill, purge, edit state, pause and resume.
 
-Pause and resume::
+::
 
-    INVOKED      ── pause ──▶ INVOKED, asked to leave ── suspends, fails ──▶ PAUSED
-    BACKING_OFF, SUSPENDED ── pause ───────────────────────────────────────▶ PAUSED
-    PAUSED, BACKING_OFF, SUSPENDED ── resume ──▶ INVOKED, its failures are counted from zero again
+    INVOKED      ── pause ──▶ INVOKED, asked to suspend ── suspends, fails ──▶ PAUSED
+    BACKING_OFF, SUSPENDED ── pause ─────────────────────────────────────────▶ PAUSED
+    PAUSED, BACKING_OFF, SUSPENDED ── resume ──▶ INVOKED, with its failure counts reset
 
-A handler that is under way is not cut off: what it did since its last wait would have to be done again. It may also
-complete meanwhile. A paused invocation keeps its virtual object, and what it waits for goes on arriving.
+A pause does not abort a running handler, because its work since the last wait would have to be repeated. The handler
+may therefore complete first. A paused invocation keeps its virtual object, and continues to receive notifications.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import assert_never
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.invocation import lifecycle, retention
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
-from holdfast_partition_processor.machine.objects import locks as locks
+from holdfast_partition_processor.machine.objects import locks
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome, SuspendAttempt
@@ -78,7 +78,7 @@ def _pause(context: ApplyContext, update: InvocationUpdate) -> Outcome:
             return Outcome.DONE
         case Status.BACKING_OFF | Status.SUSPENDED | Status.LIMITED:
             update.record(context, Status.PAUSED)
-            lifecycle.rest(context, update)
+            lifecycle.pause_idle(context, update)
             return Outcome.DONE
         case Status.INVOKED:
             update.record(context, Status.PAUSED)
@@ -121,7 +121,7 @@ def _resume(context: ApplyContext, update: InvocationUpdate, deployment: str) ->
             update.deployment = deployment or update.deployment
             update.record(context, Status.INVOKED)
             if context.format >= 3 and not update.row.has_reached_app:
-                # It has used up no attempts, and its counts are what shows that it may still expire.
+                # It has used up no attempts, and its counts are needed to show that it may still expire.
                 lifecycle.retry_now(context, update)
             else:
                 lifecycle.retry_now(context, update, retry_count=0, unreached=0, failed_in_steps=0, failed_steps=())

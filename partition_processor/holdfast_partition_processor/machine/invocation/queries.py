@@ -1,4 +1,4 @@
-"""What the tables remember of one invocation, for those who ask later: whom it called, what befell it, its result."""
+"""Read-only queries about one invocation: its result, events, stream and callees."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from holdfast_proto.identifiers import (
 
 
 def result_of(storage: TableReader, row: Invocation) -> InvocationCompleted | None:
-    """None while it is not completed."""
+    """Return the invocation's result, or None if it has not completed."""
     if row.status is not Status.COMPLETED:
         return None
     if row.failure is not None:
@@ -33,7 +33,7 @@ def result_of(storage: TableReader, row: Invocation) -> InvocationCompleted | No
 
 
 def events_of(storage: TableReader, invocation_id: bytes) -> list[Event]:
-    """The oldest first."""
+    """Return the invocation's events, oldest first."""
     found = [event for _, event in storage.scan(t.EVENTS, t.sortable_id(invocation_id))]
     return sorted(found, key=lambda event: event.number)
 
@@ -41,8 +41,10 @@ def events_of(storage: TableReader, invocation_id: bytes) -> list[Event]:
 def read_stream(
     storage: TableReader, invocation_id: bytes, offset: int, bytes_max: int
 ) -> tuple[list[StreamPart], int]:
-    """What it emitted, for one who has got everything before ``offset``; and the offset to go on with. When the parts
-    hold ``bytes_max`` or more, there may be more."""
+    """Return the stream's items from ``offset`` on, and the offset at which to continue.
+
+    Reading stops once the parts hold at least ``bytes_max``, in which case more items may follow.
+    """
     found: list[StreamPart] = []
     size = 0
     for sub, row in storage.scan(t.STREAMS, t.sortable_id(invocation_id), offset.to_bytes(8, "big")):
@@ -65,12 +67,12 @@ def read_stream(
     return found, offset
 
 
-# Few ask whom an invocation called (a kill, a restart, an operator), and calls are many: so no table keeps it a second
-# time. The journal says it: behind each call stands the notification that told the handler the callee's id.
+# Calls are frequent, and only a kill, a restart or an operator needs an invocation's callees, so no table indexes them.
+# They are read from the journal, where each call is followed by a notification with the callee's id.
 
 
 def callee_notification(number: int, callee: bytes) -> bytes:
-    """Body of the notification that completes ``number`` with the callee's id."""
+    """Return the body of the notification that completes ``number`` with the callee's id."""
     return _before_callee(number) + invocation_id_bytes(callee)
 
 
@@ -81,7 +83,7 @@ def _before_callee(number: int) -> bytes:
 
 
 def callee_of(storage: TableReader, caller: bytes, number: int) -> bytes | None:
-    """The callee of the call whose ``invocation_id_notification_idx`` is ``number``; None: there is no such call."""
+    """Return the callee of the call whose ``invocation_id_notification_idx`` is ``number``, or None."""
     group = t.sortable_id(caller)
     index = storage.get(t.COMPLETED_COMMANDS, group, completion_key(number))
     frame = None if index is None else storage.get(t.JOURNAL, group, index.to_bytes(4, "big"))
@@ -89,7 +91,7 @@ def callee_of(storage: TableReader, caller: bytes, number: int) -> bytes | None:
 
 
 def callees(storage: TableReader, caller: bytes) -> Iterator[bytes]:
-    """All of them, in the order of the calls."""
+    """Yield the ids of all callees, in the order of the calls."""
     for _, frame in storage.scan(t.JOURNAL, t.sortable_id(caller)):
         callee = _callee_in(frame.raw)
         if callee is not None:

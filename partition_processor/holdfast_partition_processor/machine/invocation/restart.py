@@ -1,16 +1,19 @@
-"""Restart as new: a completed invocation runs again under another id, from its start or from a place in its journal.
+"""Restart as new: a completed invocation runs again under another id, from its start or from a journal entry.
 
 ::
 
-    journal   | Input | Run 1 | Run 1 done | Call 2 | Sleep 3 | Sleep 3 done | Call 2 done | ... | Output |
+    original  | Input | Run 1 | Run 1 done | Call 2 | Sleep 3 | Sleep 3 done | Call 2 done | ... | Output |
                                              ^ keep_through
-    the new   | Input | Run 1 | Run 1 done | Call 2 | Call 2 done |      and goes on from there
+    restart   | Input | Run 1 | Run 1 done | Call 2 | Call 2 done |      and continues from there
 
-What is kept is everything up to that entry, in its order, and the later results of the commands among it: the handler
-asked for them already. A command of the kept ones that never got its result waits for it anew. Was the first run killed
-or cancelled, a call is made again, under the id that the journal has for it, unless its callee still runs or came to a
-result. After any other end the callees went on: of one that is forgotten nobody knows that it did nothing. Signals that
-came later are not kept, and state is what it is now: what the first run wrote stays written.
+The new journal has all entries up to ``keep_through``, followed by the later results of the commands among them. A
+copied command that never got a result waits for it again.
+
+If the original was killed or cancelled, such a call is repeated under its recorded id, unless the callee is still
+running or has produced a result. After any other ending the callees continued, so a purged one may have had effects and
+is not called again.
+
+Later signals are not copied. State is not rolled back: the original's writes remain.
 """
 
 from __future__ import annotations
@@ -22,10 +25,10 @@ from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.invocation import lifecycle
-from holdfast_partition_processor.machine.invocation.attributes import list_by_attributes
+from holdfast_partition_processor.machine.invocation.attributes import add_to_index
 from holdfast_partition_processor.machine.invocation.queries import callee_of
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
-from holdfast_partition_processor.machine.journal import large_reads as large_reads
+from holdfast_partition_processor.machine.journal import large_reads
 from holdfast_partition_processor.machine.journal.commands import attach, call, sleep
 from holdfast_partition_processor.machine.journal.notification import completion_key, key_of, signal_key
 from holdfast_partition_processor.machine.journal.validation import RULES
@@ -39,24 +42,26 @@ from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import HEADER, HEADER_BYTES, SIGNAL_CANCEL, MessageType, is_notification
 from holdfast_proto.identifiers import seed_of
 
-KEPT_MAX = 10_000
-"""Entries that a new invocation begins with: they are copied in one go, and all others of the partition wait."""
+COPIED_ENTRIES_MAX = 10_000
+"""Maximum number of entries that a restart copies. One command copies them all, which blocks the partition."""
 WORKFLOW_REFUSED = (
-    "handlers of workflows can't be restarted, as a workflow runs once per key; purge its run, which forgets its state "
-    "and promises too, then start it again"
+    "a workflow runs once per key, so its handlers can't be restarted; purge its run, which also deletes its state "
+    "and promises, and then start it again"
 )
 _INDEX_0, _INDEX_1 = bytes(4), (1).to_bytes(4, "big")
 _WORKFLOW = frozenset({c.HandlerType.WORKFLOW_RUN, c.HandlerType.WORKFLOW_SHARED})
 
 
 def lost_calls(storage: Storage, row: Invocation, keep_through: int) -> Iterator[pb.CallCommandMessage]:
-    """Calls that a restart would keep, and that were ended with the first run, as far as that is known. Whoever orders
-    it has to say what they mean now."""
+    """Yield the copied calls that have no result and were presumably killed or cancelled with the original.
+
+    The requester of the restart must resolve them against the current catalog, for `RestartInvocation.calls`.
+    """
     sub = t.sortable_id(row.id)
     cancelled = storage.get(t.COMPLETED_COMMANDS, sub, signal_key(SIGNAL_CANCEL)) is not None
     if not cancelled and row.failure != lifecycle.KILLED:
         return
-    for _, frame in storage.scan(t.JOURNAL, sub, _INDEX_1, min(keep_through, KEPT_MAX)):
+    for _, frame in storage.scan(t.JOURNAL, sub, _INDEX_1, min(keep_through, COPIED_ENTRIES_MAX)):
         if HEADER.unpack_from(frame.raw)[0] == MessageType.CALL:
             call = pb.CallCommandMessage.FromString(frame.raw[HEADER_BYTES:])
             if storage.get(t.COMPLETED_COMMANDS, sub, completion_key(call.result_completion_id)) is None:
@@ -73,7 +78,7 @@ def apply_restart(context: ApplyContext, command: c.RestartInvocation) -> None:
         context.reply(command.request, *refused)
         return
     new = _copy(context, old, command)
-    context.actions.append(StallChanged(new.row))  # that it is new
+    context.actions.append(StallChanged(new.row))  # Report the new invocation to the leader.
     lifecycle.admit(context, new)
     context.reply(command.request, Outcome.DONE)
 
@@ -89,20 +94,20 @@ def _refusal(context: ApplyContext, old: InvocationUpdate, command: c.RestartInv
     last = (row.output_index or row.journal_length) - 1
     if not 0 <= command.keep_through <= last:
         return Outcome.INVALID, f"keep_through is {command.keep_through}, the last entry before the result is {last}"
-    if command.keep_through > KEPT_MAX:
-        return Outcome.INVALID, f"keep_through is {command.keep_through}, the limit is {KEPT_MAX}"
-    dropped = large_reads.first(context, old) if command.keep_through else None
+    if command.keep_through > COPIED_ENTRIES_MAX:
+        return Outcome.INVALID, f"keep_through is {command.keep_through}, the limit is {COPIED_ENTRIES_MAX}"
+    dropped = large_reads.first_dropped(context, old) if command.keep_through else None
     if dropped is not None and dropped <= command.keep_through:
-        what = f"entry {dropped} read a large value of state, which is not kept after an invocation's end"
-        return Outcome.INVALID, f"keep_through is {command.keep_through}, but {what}: keep less than that"
+        what = f"entry {dropped} read a large state value, which is not retained after the invocation completes"
+        return Outcome.INVALID, f"keep_through is {command.keep_through}, but {what}; choose an earlier entry"
     same_key = command.new_id[:PARTITION_KEY_BYTES] == row.id[:PARTITION_KEY_BYTES]
     if not same_key or len(command.new_id) != len(row.id) or load(context, command.new_id) is not None:
-        return Outcome.INVALID, "new_id is taken, or not one of the same partition key"
+        return Outcome.INVALID, "new_id is already in use, or has a different partition key"
     return None
 
 
 def _copy(context: ApplyContext, old: InvocationUpdate, command: c.RestartInvocation) -> InvocationUpdate:
-    """The new invocation with its journal, not begun yet."""
+    """Create the new invocation and its journal, without starting it."""
     row = old.row
     new = InvocationUpdate(
         Invocation(
@@ -132,11 +137,11 @@ def _copy(context: ApplyContext, old: InvocationUpdate, command: c.RestartInvoca
         ),
         t.sortable_id(command.new_id),
     )
-    list_by_attributes(context, new.row)
-    begun = context.storage.get(t.JOURNAL, old.sub, _INDEX_0)
-    assert begun is not None, "a journal that is not purged has its input"
-    context.storage.put(t.JOURNAL, new.sub, _INDEX_0, Frame(begun.raw, context.now_ms))
-    new.bytes = len(begun.raw)
+    add_to_index(context, new.row)
+    input_frame = context.storage.get(t.JOURNAL, old.sub, _INDEX_0)
+    assert input_frame is not None, "a journal that is not purged has its input"
+    context.storage.put(t.JOURNAL, new.sub, _INDEX_0, Frame(input_frame.raw, context.now_ms))
+    new.bytes = len(input_frame.raw)
     if command.keep_through:
         _copy_entries(context, old, new, command.keep_through, dict(command.calls))
     return new
@@ -149,7 +154,7 @@ def _copy_entries(
     keep_through: int,
     calls: Mapping[int, c.ResolvedCall],
 ) -> None:
-    open_commands: dict[int, Message] = {}  # by the number of the completion that each waits for
+    open_commands: dict[int, Message] = {}  # The commands without a result, by completion id.
     for _, frame in context.storage.scan(t.JOURNAL, old.sub, _INDEX_1, keep_through):
         code, body = HEADER.unpack_from(frame.raw)[0], frame.raw[HEADER_BYTES:]
         if is_notification(code):
@@ -163,15 +168,15 @@ def _copy_entries(
     for number in _copy_later_results(context, old, new, open_commands):
         del open_commands[number]
     for command in open_commands.values():
-        _wait_anew(context, old, new, command, calls)
+        _await_result(context, old, new, command, calls)
 
 
 def _copy_later_results(
     context: ApplyContext, old: InvocationUpdate, new: InvocationUpdate, open_commands: Iterable[int]
 ) -> list[int]:
-    """Those that stand behind what is kept, in their order. Returns the numbers of the completions that there are."""
-    places = [(context.storage.get(t.COMPLETED_COMMANDS, old.sub, completion_key(n)), n) for n in open_commands]
-    found = sorted((index, number) for index, number in places if index is not None)
+    """Copy the results that follow ``keep_through``, in journal order. Return their completion ids."""
+    indexes = [(context.storage.get(t.COMPLETED_COMMANDS, old.sub, completion_key(n)), n) for n in open_commands]
+    found = sorted((index, number) for index, number in indexes if index is not None)
     for index, number in found:
         frame = context.storage.get(t.JOURNAL, old.sub, index.to_bytes(4, "big"))
         assert frame is not None, "a journal has no gaps"
@@ -179,14 +184,17 @@ def _copy_later_results(
     return [number for _, number in found]
 
 
-def _wait_anew(
+def _await_result(
     context: ApplyContext,
     old: InvocationUpdate,
     new: InvocationUpdate,
     command: Message,
     calls: Mapping[int, c.ResolvedCall],
 ) -> None:
-    """``command`` has no result yet. A step is run again by the handler; all others were answered at once."""
+    """Arrange for a copied command without a result to get one.
+
+    A step is run again by the handler. The other commands that are not handled here always complete immediately.
+    """
     match command:
         case pb.SleepCommandMessage():
             sleep(context, new, command)
@@ -195,7 +203,7 @@ def _wait_anew(
             assert called is not None, "each call in a journal has its callee"
             number = command.result_completion_id
             resolved = calls.get(number)
-            if resolved is None or resolved.target.type is c.HandlerType.WORKFLOW_RUN:  # which runs once per key
+            if resolved is None or resolved.target.type is c.HandlerType.WORKFLOW_RUN:  # A workflow runs once per key.
                 sink = c.ResponseSink(new.id, number, MessageType.CALL_COMPLETION, new.row.incarnation)
                 context.send(c.Attach(called, sink, wait=True, adopts=True))
             else:

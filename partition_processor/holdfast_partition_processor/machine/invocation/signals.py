@@ -1,7 +1,7 @@
-"""Signals: what others tell an invocation that runs. By number (1 cancels, from 17 on awakeables) or by name.
+"""Signals: messages to an invocation, addressed by name or by index (1 cancels; awakeables start at 17).
 
-One that has not started gets those by name when it starts. It has made no awakeables yet, so whoever completes one
-means an earlier invocation with the same id; and a cancellation ends it at once.
+An invocation that has not started receives its named signals when it starts, and a cancellation ends it immediately. It
+has no awakeables yet, so a signal by index must be meant for an earlier invocation with the same id, and is refused.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.invocation import lifecycle
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
 from holdfast_partition_processor.machine.journal.notification import named_signal_key, sent_key, signal_key
-from holdfast_partition_processor.machine.objects import locks as locks
+from holdfast_partition_processor.machine.objects import locks
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome, SuspendAttempt
@@ -50,14 +50,13 @@ def _notify(context: ApplyContext, command: c.NotifySignal, key: bytes, only_onc
         return
     context.reply(command.request, Outcome.APPENDED)
     if only_once and context.storage.get(t.COMPLETED_COMMANDS, update.sub, key) is not None:
-        return  # whoever completes an awakeable may do so twice, for want of an answer; the first counts
+        return  # A client that got no response may complete an awakeable twice. The first result counts.
     update.notify(context, key, MessageType.SIGNAL, command.notification)
-    lifecycle.settle(context, update)
+    lifecycle.save_and_wake(context, update)
 
 
 def _notify_by_name(context: ApplyContext, command: c.NotifySignal, name: str) -> None:
-    """Each counts, unless it is the same one again, for want of an answer: that is answered as before, also when the
-    invocation has ended since."""
+    """Deliver a named signal. A duplicate gets the same reply as the original, even after the invocation ended."""
     sub, sent = t.sortable_id(command.id), sent_key(command.sent_id)
     if command.sent_id and context.storage.get(t.COMPLETED_COMMANDS, sub, sent) is not None:
         context.reply(command.request, Outcome.APPENDED)
@@ -71,7 +70,7 @@ def _notify_by_name(context: ApplyContext, command: c.NotifySignal, name: str) -
     if command.sent_id:
         context.storage.put(t.COMPLETED_COMMANDS, sub, sent, update.length)
     update.notify(context, named_signal_key(name), MessageType.SIGNAL, command.notification)
-    lifecycle.settle(context, update)
+    lifecycle.save_and_wake(context, update)
 
 
 def apply_cancel(context: ApplyContext, command: c.Cancel) -> None:
@@ -79,7 +78,7 @@ def apply_cancel(context: ApplyContext, command: c.Cancel) -> None:
     if update is None:
         return
     if not update.row.has_started:
-        lifecycle.tell_trace(context, update, lifecycle.CANCELLED)
+        lifecycle.report_to_trace(context, update, lifecycle.CANCELLED)
         lifecycle.finish(context, update, None, lifecycle.CANCELLED)
         context.reply(command.request, Outcome.DONE)
         return
@@ -90,11 +89,11 @@ def apply_cancel(context: ApplyContext, command: c.Cancel) -> None:
     if update.row.status in (Status.BACKING_OFF, Status.PAUSED):
         lifecycle.retry_now(context, update)
     else:
-        lifecycle.settle(context, update, pause_requested=False)  # what is to end must go on for that
+        lifecycle.save_and_wake(context, update, pause_requested=False)  # A cancellation overrides a pause.
 
 
 def _recipient(context: ApplyContext, command: c.NotifySignal | c.Cancel) -> InvocationUpdate | None:
-    """None when it is gone or done, which is then replied."""
+    """Load the addressed invocation. If it is missing or completed, reply accordingly and return None."""
     update = load(context, command.id)
     if update is None:
         context.reply(command.request, Outcome.NOT_FOUND)

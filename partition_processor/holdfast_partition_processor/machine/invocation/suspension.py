@@ -1,18 +1,18 @@
-"""What a suspended invocation waits for, and when that is there.
+"""The condition that a suspended invocation waits for, and its evaluation.
 
-As a rule any one of the things listed ends the suspension. An endpoint that speaks version 7 of the protocol may
-combine them, as `Promise.all` does, in a tree of futures::
+Normally any one of the listed notifications ends the suspension. With version 7 of the protocol an endpoint may combine
+them in a tree of futures, as `Promise.all` does::
 
     first completed ─┬─ signal 1 (a cancellation)
                      └─ all succeeded or first failed ─┬─ completion 2
                                                        └─ completion 4
 
-What has come is taken out of the tree, so each notification is compared with what is still missing only.
+Notifications that have arrived are removed from the tree, so each new one is compared only with the missing ones.
 
-A completion is there once its notification is stored. A signal may be sent more than once, and each is taken once: one
-that the endpoint got with the start of the attempt that now suspends was taken by it, otherwise it would not wait. (A
-handler that catches its cancellation goes on to list signal 1 in every suspension; to count the old one would run it
-again for ever.)
+A completion counts once its notification is stored. A signal may be sent several times, and each one is consumed once.
+A signal that was replayed to the suspending attempt does not count, because the handler has consumed it, or it would
+not be waiting. For example, a handler that catches its cancellation lists signal 1 in every later suspension, and
+counting the old signal would wake it for ever.
 """
 
 from __future__ import annotations
@@ -36,30 +36,30 @@ from holdfast_proto.framing import HEADER_BYTES, SIGNAL_CANCEL
 
 DEPTH_MAX = 1_000
 NESTED_BYTES_MAX = 64 * 1024 * 1024
-"""Of all levels together: each is copied out of the one above it."""
-_KNOWN = (pb.ALL_COMPLETED, pb.FIRST_SUCCEEDED_OR_ALL_FAILED, pb.ALL_SUCCEEDED_OR_FIRST_FAILED)
-"""All others mean: the first that completes."""
+"""Maximum total size of all nesting levels. Decoding copies each level out of its parent."""
+_COMBINATORS = (pb.ALL_COMPLETED, pb.FIRST_SUCCEEDED_OR_ALL_FAILED, pb.ALL_SUCCEEDED_OR_FIRST_FAILED)
+"""The combinators with rules of their own. Any other type completes with its first result."""
 
 
 _DECISIVE: dict[int, bool] = {pb.FIRST_SUCCEEDED_OR_ALL_FAILED: True, pb.ALL_SUCCEEDED_OR_FIRST_FAILED: False}
-"""The kind of result that needs no other."""
+"""For each short-circuiting combinator, whether a success (True) or a failure (False) decides it."""
 
 
 class Result(NamedTuple):
-    """Of something that is waited for."""
+    """The outcome of an awaited notification or of a combination."""
 
-    place: int  # when it came: place in the journal
-    good: bool
+    index: int  # Its journal index, which orders results by arrival.
+    succeeded: bool
 
 
 class TooDeep(InvalidFrame):
-    """To try again would lead to the same."""
+    """A tree of futures exceeds the limits. A retry would send the same tree."""
 
 
 def parse(body: bytes) -> Waiting:
-    """Raises InvalidFrame."""
+    """Parse the body of a Suspension frame, or raise InvalidFrame."""
     level, depth, size = [(0, body)], 0, 0
-    nodes: list[tuple[int, pb.FutureLevel]] = []  # with the place of the one that each is nested in
+    nodes: list[tuple[int, pb.FutureLevel]] = []  # Each node with the index of its parent.
     while level:
         depth += 1
         size += sum(len(nested) for _, nested in level)
@@ -80,7 +80,7 @@ def parse(body: bytes) -> Waiting:
     )
     if waiting == Waiting():
         raise InvalidFrame("Suspension: it names nothing that it waits for")
-    if all(node.combinator_type not in _KNOWN for _, node in nodes):
+    if all(node.combinator_type not in _COMBINATORS for _, node in nodes):
         return waiting
     tree = tuple(Combination(parent, node.combinator_type, tuple(_keys(node))) for parent, node in nodes)
     return Waiting(waiting.completions, waiting.signals, waiting.named_signals, tree)
@@ -92,17 +92,17 @@ def _keys(node: pb.FutureLevel) -> Iterator[bytes]:
     yield from map(named_signal_key, node.waiting_named_signals)
 
 
-def left_of(context: ApplyContext, update: InvocationUpdate, waiting: Waiting) -> Waiting | None:
-    """What is not stored yet; None when that is no reason to wait any longer."""
+def remaining(context: ApplyContext, update: InvocationUpdate, waiting: Waiting) -> Waiting | None:
+    """Return the part of ``waiting`` that is not in the journal yet, or None if the invocation can continue."""
     if waiting.tree:
-        came = {}
+        arrived = {}
         for key in (key for node in waiting.tree for key in node.keys):
             index = context.storage.get(t.COMPLETED_COMMANDS, update.sub, key)
             if index is not None and (is_completion(key) or index >= update.row.replayed):
                 frame = context.storage.get(t.JOURNAL, update.sub, index.to_bytes(4, "big"))
                 assert frame is not None, "a journal has no gaps"
-                came[key] = Result(index, _succeeded(frame.raw))
-        return _advance(waiting, came)
+                arrived[key] = Result(index, _succeeded(frame.raw))
+        return _advance(waiting, arrived)
     for number in waiting.completions:
         if update.is_completed(context, number):
             return None
@@ -113,19 +113,21 @@ def left_of(context: ApplyContext, update: InvocationUpdate, waiting: Waiting) -
     return waiting
 
 
-def left_after(waiting: Waiting, keys: list[bytes], frames: list[bytes]) -> Waiting | None:
-    """The same when the notifications ``frames`` have come, which have these ``keys``."""
+def remaining_after(waiting: Waiting, keys: list[bytes], frames: list[bytes]) -> Waiting | None:
+    """Like `remaining`, but consider only the new notifications ``frames``, which have the given ``keys``."""
     if waiting.tree:
-        came = enumerate(zip(keys, frames, strict=True))
-        return _advance(waiting, {key: Result(index, _succeeded(frame)) for index, (key, frame) in came})
+        arrived = enumerate(zip(keys, frames, strict=True))
+        return _advance(waiting, {key: Result(index, _succeeded(frame)) for index, (key, frame) in arrived})
     awaited = [completion_key(number) for number in waiting.completions]
     awaited += _signal_keys(waiting)
     return waiting if set(keys).isdisjoint(awaited) else None
 
 
 def is_cancelled_meanwhile(context: ApplyContext, update: InvocationUpdate) -> bool:
-    """Has it been cancelled while this attempt ran, which may not have seen it? Then one more attempt begins at once,
-    though this one failed: a cancellation ends every wait, the one for a retry too."""
+    """Return whether a cancellation arrived during this attempt, which may not have seen it.
+
+    If so, the next attempt starts immediately although this one failed: a cancellation also ends a back-off.
+    """
     index = context.storage.get(t.COMPLETED_COMMANDS, update.sub, signal_key(SIGNAL_CANCEL))
     return index is not None and index >= update.row.replayed
 
@@ -144,55 +146,60 @@ def _succeeded(frame: bytes) -> bool:
 # ------------------------------------------------------------ trees
 
 
-def _advance(waiting: Waiting, came: Mapping[bytes, Result]) -> Waiting | None:
-    """``came``: what is there now. A node stands behind the one that it is nested in, so from the end each is judged
-    when all that it combines is."""
+def _advance(waiting: Waiting, arrived: Mapping[bytes, Result]) -> Waiting | None:
+    """Remove the ``arrived`` notifications from a tree. Return None if its root is complete.
+
+    A node follows its parent in the tuple, so a backward pass evaluates each node after its children.
+    """
     tree = waiting.tree
     results: list[list[Result]] = [[] for _ in tree]
-    open_ = [len(node.keys) for node in tree]
+    pending = [len(node.keys) for node in tree]
     left: dict[int, Combination] = {}
     for number in range(len(tree) - 1, -1, -1):
         node = tree[number]
-        if not came.keys().isdisjoint(node.keys):
-            results[number] += [came[key] for key in node.keys if key in came]
-            node = Combination(node.parent, node.type, tuple(key for key in node.keys if key not in came))
-            open_[number] += len(node.keys) - len(tree[number].keys)
-        result = _result(node.type, results[number], open_[number])
+        if not arrived.keys().isdisjoint(node.keys):
+            results[number] += [arrived[key] for key in node.keys if key in arrived]
+            node = Combination(node.parent, node.type, tuple(key for key in node.keys if key not in arrived))
+            pending[number] += len(node.keys) - len(tree[number].keys)
+        result = _result(node.type, results[number], pending[number])
         if result is None:
             left[number] = node
             if number:
-                open_[node.parent] += 1
+                pending[node.parent] += 1
         elif number:
             results[node.parent].append(result)
         else:
             return None
     return Waiting(
-        tuple(number for number in waiting.completions if completion_key(number) not in came),
-        tuple(number for number in waiting.signals if signal_key(number) not in came),
-        tuple(name for name in waiting.named_signals if named_signal_key(name) not in came),
-        _closed_up(left),
+        tuple(number for number in waiting.completions if completion_key(number) not in arrived),
+        tuple(number for number in waiting.signals if signal_key(number) not in arrived),
+        tuple(name for name in waiting.named_signals if named_signal_key(name) not in arrived),
+        _compact(left),
     )
 
 
-def _result(type_: int, results: list[Result], open_: int) -> Result | None:
-    """Of a combination; None while it is open. A race is decided by what came first, whatever is there by now: the
-    handler sees it in that order, and would wait again."""
-    if type_ not in _KNOWN:
+def _result(type_: int, results: list[Result], pending: int) -> Result | None:
+    """Return the result of a combination, or None while it is pending.
+
+    A race is decided by the result that arrived first, even if others are present. The handler sees them in that order,
+    and would otherwise suspend again.
+    """
+    if type_ not in _COMBINATORS:
         return min(results, default=None)
     decisive = _DECISIVE.get(type_)
-    early = min((result for result in results if result.good is decisive), default=None)
-    if early is not None or open_:
+    early = min((result for result in results if result.succeeded is decisive), default=None)
+    if early is not None or pending:
         return early
-    return Result(max((result.place for result in results), default=0), decisive is not True)
+    return Result(max((result.index for result in results), default=0), decisive is not True)
 
 
-def _closed_up(left: Mapping[int, Combination]) -> tuple[Combination, ...]:
-    """The nodes that are open, in new places. What hangs below one that is over is over with it."""
-    places: dict[int, int] = {}
+def _compact(left: Mapping[int, Combination]) -> tuple[Combination, ...]:
+    """Renumber the pending nodes, and drop those whose parent is complete."""
+    new_indexes: dict[int, int] = {}
     tree: list[Combination] = []
     for number in sorted(left):
         node = left[number]
-        if not number or node.parent in places:
-            places[number] = len(tree)
-            tree.append(Combination(places.get(node.parent, 0), node.type, node.keys))
+        if not number or node.parent in new_indexes:
+            new_indexes[number] = len(tree)
+            tree.append(Combination(new_indexes.get(node.parent, 0), node.type, node.keys))
     return tuple(tree)

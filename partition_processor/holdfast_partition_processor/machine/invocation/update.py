@@ -1,12 +1,12 @@
-"""An invocation while a command works on it: its row, and what was appended to its journal since the row was written.
+"""The changes that one command makes to an invocation: its row, and the frames appended to its journal.
 
 ::
 
     journal   | Input | Command | Notification | Command | ...
                 0       1         2              3        length
-                                  ^ fresh: not yet handed to the attempt that is under way
+                                  ^ unsent: not yet forwarded to the running attempt
 
-The row is written once, by `save`, when the command is done with it.
+Frames are stored immediately. The row is written once, by `InvocationUpdate.save`, at the end of the command.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.journal.notification import COMPLETION_KEY_BYTES, completion_key
-from holdfast_partition_processor.machine.limits import permits as permits
+from holdfast_partition_processor.machine.limits import permits
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import ForwardNotifications, StallChanged
 from holdfast_partition_processor.model.command import Failure
@@ -27,31 +27,34 @@ from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import HEADER
 
 EVENTS_MAX = 10
-"""They lie in a ring: an invocation that fails for days keeps as much as one that failed ten times."""
+"""Size of an invocation's ring buffer of events, so that one that fails for days does not grow."""
 EVENT_CHARACTERS_MAX = 500
-"""The last failure stands in the invocation's row as a whole."""
+"""Maximum length of the message in an event. The invocation's row has the last failure in full."""
 _INVOKED, _PAUSED = Status.INVOKED, Status.PAUSED  # Reading a member of an enum is slow before Python 3.12.
 _UNDER_LIMITS = frozenset({Status.INVOKED, Status.LIMITED})
-"""It has room under them, or wants it."""
+"""The statuses in which an invocation holds permits or waits for them."""
 
 
 def load(context: ApplyContext, invocation_id: bytes) -> InvocationUpdate | None:
+    """Start an update of the invocation with this id. Return None if it does not exist."""
     sub = invocation_id[8:] + invocation_id[:8]  # `sortable_id`
     row = context.storage.get(t.INVOCATIONS, b"", sub)
     return None if row is None else InvocationUpdate(row, sub)
 
 
 class InvocationUpdate:
+    """A mutable copy of the often-changed fields of an invocation's row. ``row`` is the row as of the last `save`."""
+
     __slots__ = (
-        "_object", "bytes", "commands", "completed_max", "deployment", "events", "fresh", "fresh_index", "fresh_keys",
-        "id", "length", "output", "output_index", "row", "sleeps", "steps", "stream", "sub",
+        "_object", "bytes", "commands", "completed_max", "deployment", "events", "id", "length", "output",
+        "output_index", "row", "sleeps", "steps", "stream", "sub", "unsent", "unsent_index", "unsent_keys",
     )  # fmt: skip
 
     def __init__(self, row: Invocation, sub: bytes) -> None:
         self.row = row
         self.id = row.id
         self.sub = sub
-        """Sub or group of its rows: its `sortable_id`."""
+        """The invocation's `sortable_id`, which is the sub key or the group of its rows."""
         self.length = row.journal_length
         self.bytes = row.journal_bytes
         self.commands = row.commands
@@ -62,15 +65,15 @@ class InvocationUpdate:
         self.sleeps = row.sleeps
         self.stream = row.stream
         self.steps = row.steps
-        self.output: pb.OutputCommandMessage | None = None  # decoded, when it came with this command
-        self.fresh: list[bytes] = []
-        self.fresh_index = 0  # where the first of them stands in the journal
-        self.fresh_keys: list[bytes] = []
+        self.output: pb.OutputCommandMessage | None = None  # The decoded Output, if it came with this command.
+        self.unsent: list[bytes] = []
+        self.unsent_index = 0  # The journal index of the first unsent notification.
+        self.unsent_keys: list[bytes] = []
         self._object: bytes | None = None
 
     @property
     def object(self) -> bytes:
-        """Group of the tables' rows of its virtual object or workflow."""
+        """The group of the rows of the invocation's virtual object or workflow."""
         if self._object is None:
             self._object = t.object_group(self.row.target.service, self.row.target.key or "")
         return self._object
@@ -82,12 +85,12 @@ class InvocationUpdate:
 
     @property
     def unreached(self) -> int:
-        """Of those, the ones that never reached their endpoint."""
+        """The attempts in `retry_count` that never reached their endpoint."""
         return self.row.unreached if self.commands == self.row.commands else 0
 
     @property
     def failed_in_steps(self) -> int:
-        """And those that failed in a step with limits of its own."""
+        """The attempts in `retry_count` that failed in a step with its own retry limits."""
         return self.row.failed_in_steps if self.commands == self.row.commands else 0
 
     def append_command(self, context: ApplyContext, code: int, body: bytes) -> None:
@@ -98,47 +101,51 @@ class InvocationUpdate:
         self.commands += 1
 
     def complete(self, context: ApplyContext, code: int, completion_id: int, body: bytes) -> None:
-        """Append the completion of a command, unless it has one already: a durable step that ran twice has two
-        outcomes, and the first counts."""
+        """Append the completion of a command, unless it has one. If a step ran twice, its first result counts."""
         if not self.is_completed(context, completion_id):
             self.notify(context, completion_key(completion_id), code, body)
 
     def is_completed(self, context: ApplyContext, completion_id: int) -> bool:
-        """SDKs count upwards, so most are new and need no look into the table."""
+        """Return whether a completion is stored. SDKs number them upward, so a new id rarely needs a lookup."""
         if completion_id > self.completed_max:
             return False
         return context.storage.get(t.COMPLETED_COMMANDS, self.sub, completion_key(completion_id)) is not None
 
     def notify(self, context: ApplyContext, key: bytes, code: int, body: bytes) -> None:
+        """Append a notification to the journal, and index it under ``key`` in COMPLETED_COMMANDS."""
         raw = HEADER.pack(code, 0, len(body)) + body
         if len(key) == COMPLETION_KEY_BYTES and (number := int.from_bytes(key, "big")) > self.completed_max:
             self.completed_max = number
-        if not self.fresh:
-            self.fresh_index = self.length
+        if not self.unsent:
+            self.unsent_index = self.length
         context.storage.put(t.COMPLETED_COMMANDS, self.sub, key, self.length)
         context.storage.put(t.JOURNAL, self.sub, self.length.to_bytes(4, "big"), Frame(raw, context.now_ms))
         self.length += 1
         self.bytes += len(raw)
-        self.fresh.append(raw)
-        self.fresh_keys.append(key)
+        self.unsent.append(raw)
+        self.unsent_keys.append(key)
 
     def record(self, context: ApplyContext, then: Status, failure: Failure | None = None) -> None:
-        """Remember, until `save`, what befell it beside its journal: a failed attempt or, without ``failure``, what an
-        operator did. ``then``: what it is after that."""
+        """Record an event: a failed attempt or, without ``failure``, an operator's action. The caller must `save`.
+
+        ``then`` is the status that follows the event.
+        """
         short = None if failure is None else Failure(failure.code, failure.message[:EVENT_CHARACTERS_MAX])
         event = Event(self.events, context.now_ms, self.row.attempt, self.length, then, short)
         context.storage.put(t.EVENTS, self.sub, bytes((self.events % EVENTS_MAX,)), event)
         self.events += 1
 
-    def leave_limits(self, context: ApplyContext) -> None:
-        """Its steps do, as its attempt is over."""
-        for room in self.steps:
-            permits.leave_step(context, self.id, room)
+    def release_step_permits(self, context: ApplyContext) -> None:
+        """Release the permits of all steps, and remove those that wait from their queues."""
+        for permit in self.steps:
+            permits.leave_step(context, self.id, permit)
         self.steps = ()
 
     def save(self, context: ApplyContext, status: Status, **changes: Any) -> None:
-        """Write the row. What is fresh goes to the attempt that is under way, if it is the same as before; another one
-        is sent the whole journal."""
+        """Write the row, and forward the unsent notifications if the same attempt is still running.
+
+        A new attempt is sent the whole journal instead.
+        """
         before = self.row
         has_progressed = self.commands != before.commands
         if has_progressed and (before.retry_count or before.unreached or before.failed_in_steps):
@@ -166,14 +173,14 @@ class InvocationUpdate:
         context.storage.put(t.INVOCATIONS, b"", self.sub, self.row)
         if before.retry_count or self.row.failed_steps or status in STALLED or before.status is _PAUSED:
             context.actions.append(StallChanged(self.row))
-        if self.fresh:
+        if self.unsent:
             if status is before.status is _INVOKED and self.row.attempt == before.attempt:
-                frames = b"".join(self.fresh)
-                context.actions.append(ForwardNotifications(self.id, before.attempt, frames, self.fresh_index))
-            self.fresh, self.fresh_keys = [], []
+                frames = b"".join(self.unsent)
+                context.actions.append(ForwardNotifications(self.id, before.attempt, frames, self.unsent_index))
+            self.unsent, self.unsent_keys = [], []
 
     def _change_status(self, context: ApplyContext, status: Status, changes: dict[str, Any]) -> None:
-        """Do what follows from a new status or attempt, and add what that means for the row to ``changes``."""
+        """Update the permits and RUNNING for a new status or attempt, and add the affected fields to ``changes``."""
         before = self.row
         assert status is before.status or status in TRANSITIONS[before.status], (before.status, status)
         if status is not before.status or "attempt" in changes:
@@ -184,10 +191,10 @@ class InvocationUpdate:
         keeps_permits = detached and Status.BACKING_OFF in (before.status, status)
         holds = before.flow is not None and (before.status in _UNDER_LIMITS or before.detached_until_ms)
         if holds and status not in _UNDER_LIMITS and not keeps_permits:
-            permits.leave(context, before)
+            permits.release_all(context, before)
             changes["permits_held"] = 0
         if self.steps and (status is not _INVOKED or "attempt" in changes) and not keeps_permits:
-            self.leave_limits(context)
+            self.release_step_permits(context)
         was_running, runs = before.status is _INVOKED, status is _INVOKED
         if runs and not was_running:
             context.storage.put(t.RUNNING, b"", self.id, b"")

@@ -1,7 +1,7 @@
-"""What each command of a handler does when it is appended to its journal.
+"""The effect of each journal command.
 
-The journal gets the command unmodified, then its effect is carried out. What is known at once completes it in the same
-step, all else comes later as a notification: the result of a call, of a sleep, of a promise.
+A command is appended to the journal unmodified, and then carried out. If its result is known, it is completed
+immediately. The results of calls, sleeps and pending promises arrive later as notifications.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from google.protobuf.message import Message
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.invocation.queries import callee_notification
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
-from holdfast_partition_processor.machine.journal import large_reads as large_reads
+from holdfast_partition_processor.machine.journal import large_reads
 from holdfast_partition_processor.machine.journal.notification import completion, completion_key, failure_of
 from holdfast_partition_processor.machine.journal.validation import CallMessage, attached_id, awakeable, invocation_id
 from holdfast_partition_processor.machine.objects.state_expiry import store_for
@@ -46,9 +46,10 @@ from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import SIGNAL_CANCEL, completion_of, value_prefix
 from holdfast_proto.framing import MessageType as M
 
-NEAR_MAX = 16
-"""The first services that a handler calls run in its own partition, which costs least. One that calls many may want
-them to run at the same time: the others are spread over all."""
+LOCAL_CALLS_MAX = 16
+"""Calls without a key run in the caller's partition, which is cheapest, up to this completion id. Later calls are
+spread over all partitions, since a handler that makes many may want them to run in parallel.
+"""
 CALLS = frozenset({int(M.CALL), int(M.ONE_WAY_CALL)})
 PROMISE_COMPLETED = Failure(409, "the promise was already completed")
 _PENDING = Promise()
@@ -56,14 +57,14 @@ _RUN_COMPLETION = int(M.RUN_COMPLETION)
 
 
 def apply_command(context: ApplyContext, update: InvocationUpdate, frame: StoredFrame, message: Any) -> None:
-    """``message`` is what ``frame`` says, valid. Raises InvalidFrame, and then nothing of it is stored."""
+    """Append and carry out a command whose validated body is ``message``. On InvalidFrame, nothing is stored."""
     if frame.type in CALLS:
         resolved = _check_call(context, update, message, frame.resolved)
         update.append_command(context, frame.type, frame.body)
         _call(context, update, message, resolved)
         return
     update.append_command(context, frame.type, frame.body)
-    effect = _EFFECTS.get(frame.type)
+    effect = EFFECTS.get(frame.type)
     if effect is not None:
         effect(context, update, message)
 
@@ -81,7 +82,7 @@ def _complete(
 
 
 def _sink(update: InvocationUpdate, code: int, message: Any) -> ResponseSink:
-    """Where the result of this command goes."""
+    """Return the sink that delivers this command's result to the journal."""
     return ResponseSink(update.id, message.result_completion_id, completion_of(code), update.row.incarnation)
 
 
@@ -89,14 +90,13 @@ def _sink(update: InvocationUpdate, code: int, message: Any) -> ResponseSink:
 
 
 def _output(context: ApplyContext, update: InvocationUpdate, message: pb.OutputCommandMessage) -> None:
-    """It counts once the attempt ends with End; until then a later Output replaces it."""
+    """Record the result. It takes effect with the End frame; until then a later Output replaces it."""
     update.output = message
     update.output_index = update.length - 1
 
 
 def apply_proposal(context: ApplyContext, update: InvocationUpdate, proposal: pb.ProposeRunCompletionMessage) -> None:
-    """The outcome of a durable step. The proposal itself is not stored, it becomes the step's completion; when a step
-    ran twice, the first outcome that is stored counts."""
+    """Store a step's proposed result as its completion. If the step ran twice, the first stored result counts."""
     number = proposal.result_completion_id
     if proposal.HasField("failure"):
         outcome = pb.Notification(completion_id=number, failure=proposal.failure).SerializeToString()
@@ -106,7 +106,7 @@ def apply_proposal(context: ApplyContext, update: InvocationUpdate, proposal: pb
 
 
 def sleep(context: ApplyContext, update: InvocationUpdate, message: pb.SleepCommandMessage) -> None:
-    """A timer that outlives every process completes it, see `lifecycle.apply_timer_fired`."""
+    """Set a durable timer that completes the sleep; see `lifecycle.apply_timer_fired`."""
     number = message.result_completion_id
     if message.wake_up_time <= context.now_ms:
         update.complete(context, M.SLEEP_COMPLETION, number, completion(number, None, None))
@@ -115,7 +115,7 @@ def sleep(context: ApplyContext, update: InvocationUpdate, message: pb.SleepComm
     context.set_timer(message.wake_up_time, t.timer(TimerKind.SLEEP, update.id, number))
 
 
-# ------------------------------------------------------------ state: in force at once, whatever becomes of the handler
+# ------------------------------------------------------------ state: writes take effect even if the handler fails
 
 
 def _state(context: ApplyContext, update: InvocationUpdate, name: bytes) -> bytes | None:
@@ -126,11 +126,11 @@ def _get_state(context: ApplyContext, update: InvocationUpdate, message: pb.GetL
     command, value = update.length - 1, _state(context, update, message.key)
     _complete(context, update, M.GET_LAZY_STATE, message, value)
     if value is not None and update.length > command + 1:
-        large_reads.note(context, update, value, command)
+        large_reads.record(context, update, value, command)
 
 
-def _have_state(context: ApplyContext, update: InvocationUpdate, message: pb.GetEagerStateCommandMessage) -> None:
-    large_reads.note(context, update, message.value.content, update.length - 1)
+def _get_eager_state(context: ApplyContext, update: InvocationUpdate, message: pb.GetEagerStateCommandMessage) -> None:
+    large_reads.record(context, update, message.value.content, update.length - 1)
 
 
 def _get_state_keys(
@@ -158,11 +158,11 @@ def _clear_all_state(context: ApplyContext, update: InvocationUpdate, message: M
     context.storage.delete_group(t.STATE, update.object)
 
 
-# ------------------------------------------------------------ promises of a workflow key: pending until completed, once
+# ------------------------------------------------------------ promises of a workflow key: each is completed once
 
 
 def _promise(context: ApplyContext, update: InvocationUpdate, name: str) -> tuple[Promise, bool]:
-    """The row, and whether it is completed."""
+    """Return the promise's row, and whether it is completed."""
     promise = context.storage.get(t.PROMISES, update.object, name.encode()) or _PENDING
     return promise, promise.value is not None or promise.failure is not None
 
@@ -198,21 +198,21 @@ def _complete_promise(
     _complete(context, update, M.COMPLETE_PROMISE, message)
 
 
-# ------------------------------------------------------------ calls: the callee's id is made here, and told at once
+# ------------------------------------------------------------ calls: the caller receives the callee's id immediately
 
 
 def _check_call(
     context: ApplyContext, update: InvocationUpdate, message: CallMessage, resolved: ResolvedCall | None
 ) -> ResolvedCall:
-    """What the leader looked up. Raises InvalidFrame when it did not, or when the call can't be made."""
+    """Return the leader's lookup of a call. Raise InvalidFrame if it is missing or the call is invalid."""
     name = "Call" if isinstance(message, pb.CallCommandMessage) else "OneWayCall"
     number = message.invocation_id_notification_idx
     if update.is_completed(context, number):
         raise InvalidFrame(f"{name}: completion id {number} belongs to an earlier command")
     if resolved is None:
         raise InvalidFrame(f"{name}: {message.service_name}/{message.handler_name} was not resolved")
-    needless = resolved.target.type is HandlerType.WORKFLOW_RUN and message.HasField("idempotency_key")
-    if needless and not update.row.protocol:  # SDKs of Restate may send one, which says nothing
+    has_needless_key = resolved.target.type is HandlerType.WORKFLOW_RUN and message.HasField("idempotency_key")
+    if has_needless_key and not update.row.protocol:  # Restate's SDKs may send one, which is ignored.
         raise InvalidFrame(f"{name}: a workflow runs once per key, a call to it takes no idempotency key")
     return resolved
 
@@ -220,28 +220,28 @@ def _check_call(
 def _call(context: ApplyContext, update: InvocationUpdate, message: CallMessage, resolved: ResolvedCall) -> None:
     number = message.invocation_id_notification_idx
     fresh = derived_fresh_id(update.id, number, update.row.incarnation)
-    if context.format > FIRST_FORMAT and number <= NEAR_MAX:
+    if context.format > FIRST_FORMAT and number <= LOCAL_CALLS_MAX:
         fresh = update.id[:PARTITION_KEY_BYTES] + fresh[PARTITION_KEY_BYTES:]
     fresh = colocate_with_limit(fresh, resolved.flow)
     callee = invocation_id_of(resolved.target, _idempotency_key(message, resolved), fresh)
-    told = callee_notification(number, callee)
-    update.notify(context, completion_key(number), M.CALL_INVOCATION_ID_COMPLETION, told)
+    notification = callee_notification(number, callee)
+    update.notify(context, completion_key(number), M.CALL_INVOCATION_ID_COMPLETION, notification)
     call(context, update, callee, message, resolved)
 
 
 def call(
     context: ApplyContext, update: InvocationUpdate, callee: bytes, message: CallMessage, resolved: ResolvedCall
 ) -> None:
-    """``callee`` is the id by which the caller knows it."""
+    """Send the `Invoke` for a call. ``callee`` is the id that the caller's journal has for it."""
     value, headers = message.parameter, message.headers[:]
-    if resolved.trace:  # whatever its SDK says of it: the node has the whole trace
+    if resolved.trace:  # The node's trace context replaces the one from the SDK.
         headers = [header for header in headers if header.key not in (TRACEPARENT, TRACESTATE)]
-    said = pb.InputCommandMessage(headers=headers).SerializeToString() if headers else b""
+    encoded_headers = pb.InputCommandMessage(headers=headers).SerializeToString() if headers else b""
     context.send(
         Invoke(
             id=callee,
             target=resolved.target,
-            input=resolved.trace + said + value_prefix(len(value)) + value,
+            input=resolved.trace + encoded_headers + value_prefix(len(value)) + value,
             by=InvokedBy.SERVICE,
             by_id=update.id,
             sink=_sink(update, M.CALL, message) if isinstance(message, pb.CallCommandMessage) else None,
@@ -266,7 +266,7 @@ def attach(context: ApplyContext, update: InvocationUpdate, message: pb.AttachIn
 
 
 def _get_output(context: ApplyContext, update: InvocationUpdate, message: pb.GetInvocationOutputCommandMessage) -> None:
-    """Void if there is none yet. SDKs of Restate want to hear when there is no such invocation."""
+    """Request another invocation's result; void if it has none yet. Restate's SDKs expect an unknown id to fail."""
     target = attached_id("GetInvocationOutput", message)
     sink = _sink(update, M.GET_INVOCATION_OUTPUT, message)
     context.send(Attach(target, sink, wait=False, must_exist=update.row.protocol > 0))
@@ -308,10 +308,10 @@ def _complete_awakeable(
 
 Effect: TypeAlias = Callable[[ApplyContext, InvocationUpdate, Any], None]
 
-_EFFECTS: Mapping[int, Effect] = {
+EFFECTS: Mapping[int, Effect | None] = {
     M.OUTPUT: _output,
     M.GET_LAZY_STATE: _get_state,
-    M.GET_EAGER_STATE: _have_state,
+    M.GET_EAGER_STATE: _get_eager_state,
     M.SET_STATE: _set_state,
     M.CLEAR_STATE: _clear_state,
     M.CLEAR_ALL_STATE: _clear_all_state,
@@ -324,5 +324,7 @@ _EFFECTS: Mapping[int, Effect] = {
     M.ATTACH_INVOCATION: attach,
     M.GET_INVOCATION_OUTPUT: _get_output,
     M.COMPLETE_AWAKEABLE: _complete_awakeable,
+    M.GET_EAGER_STATE_KEYS: None,
+    M.RUN: None,
 }
-"""Those that are not here are calls, or kept for replay only, as a step that begins."""
+"""The effect of each command other than the calls. None means that the command is only recorded for replay."""

@@ -1,7 +1,7 @@
-"""What an attempt sent, and how it ended.
+"""Applies the frames that an attempt sent, and the failure of an attempt.
 
-Only the current attempt of the current incarnation counts: whatever an aborted attempt or an earlier leader's endpoint
-still sends finds another number in the row.
+Only the current attempt of the current incarnation counts. Late frames of an aborted attempt, or of an earlier leader's
+endpoint, carry another number than the row and are ignored.
 """
 
 from __future__ import annotations
@@ -14,13 +14,12 @@ from msgspec.structs import replace
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.invocation import attributes, checkpoint, lifecycle, step_failures
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
-from holdfast_partition_processor.machine.journal import log_lines as log_lines
-from holdfast_partition_processor.machine.journal import streams
+from holdfast_partition_processor.machine.journal import log_lines, streams
 from holdfast_partition_processor.machine.journal.commands import apply_command, apply_proposal
 from holdfast_partition_processor.machine.journal.notification import failure_of
 from holdfast_partition_processor.machine.journal.validation import validate
-from holdfast_partition_processor.machine.limits import step_permits as step_permits
-from holdfast_partition_processor.machine.objects import locks as locks
+from holdfast_partition_processor.machine.limits import step_permits
+from holdfast_partition_processor.machine.objects import locks
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import AbortAttempt, EffectsStored
@@ -35,7 +34,9 @@ _LOG = int(MessageType.LOG)
 _INVOKED = Status.INVOKED
 REFUSED_RETRY_MS = 1_000
 REFUSED_RETRY_MS_MAX = 60_000
-"""Apply can't ask the service's retry policy. It is asked for all that the leader finds wrong, which is nearly all."""
+"""The back-off after `apply` refuses a frame. It can't read the service's retry policy, but the leader, which can,
+rejects nearly all invalid frames first.
+"""
 
 _AFTER = {c.Retry: Status.BACKING_OFF, c.Pause: Status.PAUSED, c.GiveUp: Status.COMPLETED}
 
@@ -65,6 +66,7 @@ def apply_effects(context: ApplyContext, command: c.Effects) -> None:
 
 
 def _current(context: ApplyContext, command: c.Effects | c.AttemptFailed) -> InvocationUpdate | None:
+    """Load the invocation and pin its deployment. Return None unless the command is from its current attempt."""
     update = load(context, command.id)
     if update is None:
         return None
@@ -76,7 +78,7 @@ def _current(context: ApplyContext, command: c.Effects | c.AttemptFailed) -> Inv
         return None
     if command.incarnation and command.incarnation != row.incarnation:
         return None
-    if command.deployment and (not row.deployment or row.commands == 1):  # what did nothing yet may move
+    if command.deployment and (not row.deployment or row.commands == 1):  # Without progress, it may move.
         update.deployment = command.deployment
         if command.protocol != row.protocol:
             update.row = replace(row, protocol=command.protocol)
@@ -99,7 +101,7 @@ def _suspension(context: ApplyContext, update: InvocationUpdate, frame: c.Stored
 
 
 def _checkpoint(context: ApplyContext, update: InvocationUpdate, frame: c.StoredFrame, message: ep.Checkpoint) -> bool:
-    checkpoint.begin_anew(context, update, message)
+    checkpoint.apply_checkpoint(context, update, message)
     return True
 
 
@@ -108,13 +110,13 @@ def _proposal(
 ) -> None:
     apply_proposal(context, update, message)
     if update.steps:
-        step_permits.leave(context, update, message.result_completion_id)
+        step_permits.release(context, update, message.result_completion_id)
     if update.row.failed_steps:
         step_failures.forget(context, update, message.result_completion_id)
 
 
 def _step_limit(context: ApplyContext, update: InvocationUpdate, frame: c.StoredFrame, message: ep.StepLimit) -> None:
-    step_permits.ask(context, update, message, None if frame.resolved is None else frame.resolved.flow)
+    step_permits.apply_step_limit(context, update, message, None if frame.resolved is None else frame.resolved.flow)
 
 
 def _attributes(
@@ -131,18 +133,16 @@ _FRAMES: dict[int, Callable[[ApplyContext, InvocationUpdate, c.StoredFrame, Any]
     MessageType.PROPOSE_RUN_COMPLETION: _proposal,
     MessageType.STEP_LIMIT: _step_limit,
     MessageType.SET_ATTRIBUTES: _attributes,
-    MessageType.STEP_REPORT: lambda context, update, frame, message: step_failures.apply_report(
-        context, update, message
-    ),
+    MessageType.STEP_REPORT: lambda context, update, _, report: step_failures.apply_report(context, update, report),
     MessageType.ITEMS: lambda context, update, frame, message: streams.emit(context, update, message),
-    MessageType.LOG: lambda context, update, frame, message: log_lines.keep(context, update, frame.body),
+    MessageType.LOG: lambda context, update, frame, message: log_lines.store(context, update, frame.body),
 }
 """How frames other than plain commands are applied. A function returns True if its frame ends the attempt. If it raises
 InvalidFrame, it has stored nothing of the frame."""
 
 
 def _end(context: ApplyContext, update: InvocationUpdate) -> None:
-    """The result is the last Output, which came with this End or in an earlier record."""
+    """Complete the invocation with its last Output, from this command or an earlier one."""
     message = update.output
     if message is None:
         if update.output_index == 0:
@@ -157,7 +157,7 @@ def _end(context: ApplyContext, update: InvocationUpdate) -> None:
 
 
 def _refuse(context: ApplyContext, update: InvocationUpdate, problem: str) -> None:
-    """A frame that can't be applied came through all the same. What came before it counts; the attempt fails."""
+    """Fail the attempt because of an invalid frame that the leader let through. Earlier frames remain applied."""
     failure = c.Failure(PROTOCOL_VIOLATION, f"the endpoint sent a frame that can't be applied: {problem}")
     delay_ms = min(REFUSED_RETRY_MS << min(update.retry_count, 16), REFUSED_RETRY_MS_MAX)
     context.actions.append(AbortAttempt(update.id))

@@ -1,7 +1,7 @@
-"""Large values of state that a handler has read: they stand in its journal until it has ended.
+"""Large state values that a handler has read. They stay in its journal only until the invocation completes.
 
-A replay needs them while there may be one. A completed invocation keeps its journal for people, a day by default, and
-an object that is read a thousand times would be kept a thousand times.
+A replay needs the values. The journal of a completed invocation is retained only for inspection, by default for a day,
+and would hold a thousand copies of a value that was read a thousand times.
 """
 
 from __future__ import annotations
@@ -13,23 +13,23 @@ from holdfast_partition_processor.model.tables import Frame
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import HEADER, HEADER_BYTES, MessageType
 
-KEPT_BYTES_MAX = 16 * 1024
-"""Of one value; smaller ones stay in the journal."""
+RETAINED_VALUE_BYTES_MAX = 16 * 1024
+"""Values up to this size stay in the journal after completion."""
 
 
-def note(context: ApplyContext, update: InvocationUpdate, value: bytes, command: int) -> None:
-    """The last entry of its journal has ``value``, which the command at this index has read."""
-    if len(value) > KEPT_BYTES_MAX and context.format > 1:
+def record(context: ApplyContext, update: InvocationUpdate, value: bytes, command: int) -> None:
+    """If ``value`` is large, record that the last journal entry holds it, read by the command at index ``command``."""
+    if len(value) > RETAINED_VALUE_BYTES_MAX and context.format > 1:
         context.storage.put(t.LARGE_READS, update.sub, command.to_bytes(4, "big"), update.length - 1)
 
 
-def forget(context: ApplyContext, update: InvocationUpdate) -> None:
-    """It has ended."""
-    if update.bytes <= KEPT_BYTES_MAX:
+def drop_values(context: ApplyContext, update: InvocationUpdate) -> None:
+    """Replace the large values in the journal of a completed invocation by their sizes."""
+    if update.bytes <= RETAINED_VALUE_BYTES_MAX:
         return
     for _, index in list(context.storage.scan(t.LARGE_READS, update.sub)):
-        place = index.to_bytes(4, "big")
-        frame = context.storage.get(t.JOURNAL, update.sub, place)
+        sub = index.to_bytes(4, "big")
+        frame = context.storage.get(t.JOURNAL, update.sub, sub)
         assert frame is not None, "a journal has no gaps"
         code = HEADER.unpack_from(frame.raw)[0]
         kind = pb.GetEagerStateCommandMessage if code == MessageType.GET_EAGER_STATE else pb.Notification
@@ -38,16 +38,16 @@ def forget(context: ApplyContext, update: InvocationUpdate) -> None:
         message.ClearField("value")
         body = message.SerializeToString()
         raw = HEADER.pack(code, 0, len(body)) + body
-        context.storage.put(t.JOURNAL, update.sub, place, Frame(raw, frame.appended_ms))
+        context.storage.put(t.JOURNAL, update.sub, sub, Frame(raw, frame.appended_ms))
 
 
-def first(context: ApplyContext, update: InvocationUpdate) -> int | None:
-    """Of a completed invocation: index of the first command whose value is not kept."""
+def first_dropped(context: ApplyContext, update: InvocationUpdate) -> int | None:
+    """Return the index of a completed invocation's first command whose value was dropped, or None."""
     commands = (int.from_bytes(sub, "big") for sub, _ in context.storage.scan(t.LARGE_READS, update.sub, limit=1))
     return next(commands, None)
 
 
 def purge(context: ApplyContext, update: InvocationUpdate) -> None:
-    """With its journal."""
-    if update.bytes > KEPT_BYTES_MAX:
+    """Delete the invocation's rows in LARGE_READS, when its journal is deleted."""
+    if update.bytes > RETAINED_VALUE_BYTES_MAX:
         context.storage.delete_group(t.LARGE_READS, update.sub)

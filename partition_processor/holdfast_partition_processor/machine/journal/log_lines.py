@@ -1,8 +1,8 @@
-"""What handlers and steps have logged: kept beside an invocation's journal, as long as that, and in bounds.
+"""The log lines of handlers and steps. They are bounded in size, and retained as long as the invocation's journal.
 
 ::
 
-    LOGS   | 4: lines | 5: lines | 6: lines |        a row for what came at once; the oldest go when there is too much
+    LOGS   | 4: lines | 5: lines | 6: lines |        one row per frame; the oldest are deleted beyond the limit
              ^ first                          ^ next
 """
 
@@ -16,11 +16,11 @@ from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.invocation import LogRange
 
 LOGGED_BYTES_MAX = 64 * 1024
-"""Of one invocation. What comes at once may be as much more."""
+"""Maximum size of one invocation's log lines. The newest frame is stored even if it exceeds the limit."""
 
 
-def keep(context: ApplyContext, update: InvocationUpdate, lines: bytes) -> None:
-    """``lines`` is the body of a LogLines frame. Nobody reads it here: whoever shows it can live with anything."""
+def store(context: ApplyContext, update: InvocationUpdate, lines: bytes) -> None:
+    """Store the body of a LogLines frame. It is not decoded here, so readers must tolerate any bytes."""
     logged = update.row.logged or LogRange()
     storage, first, size = context.storage, logged.first, logged.bytes + len(lines)
     while size > LOGGED_BYTES_MAX and first < logged.next:

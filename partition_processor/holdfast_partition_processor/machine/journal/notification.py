@@ -1,4 +1,4 @@
-"""Bodies of Notification frames: what a command's completion or a signal looks like in the journal."""
+"""Encodes Notification frames, which hold completions and signals, and their keys in COMPLETED_COMMANDS."""
 
 from __future__ import annotations
 
@@ -25,17 +25,17 @@ def failure_message(failure: Failure) -> pb.Failure:
 
 
 def completion(completion_id: int, value: bytes | None, failure: Failure | None) -> bytes:
-    """Neither value nor failure: void."""
+    """Return the body of a completion. With neither a value nor a failure, the result is void."""
     if failure is not None:
         return pb.Notification(completion_id=completion_id, failure=failure_message(failure)).SerializeToString()
     if value is None:
         return _ID_TAG + varint(completion_id) + _VOID
-    # Nearly every step and call ends here. Protobuf would copy the value four times.
+    # Nearly every step and call passes here. Protobuf would copy the value four times.
     return b"".join((_ID_TAG, varint(completion_id), _VALUE_TAG, value_prefix(len(value))[1:], value))
 
 
 def key_of(notification: pb.Notification) -> bytes:
-    """Sub key in COMPLETED_COMMANDS of any notification that a journal holds."""
+    """Return the sub key of any notification in COMPLETED_COMMANDS."""
     match notification.WhichOneof("id"):
         case "signal_id":
             return signal_key(notification.signal_id)
@@ -46,7 +46,7 @@ def key_of(notification: pb.Notification) -> bytes:
 
 
 def completion_key(completion_id: int) -> bytes:
-    """Sub key in COMPLETED_COMMANDS. Those of signals begin with a letter and have another length."""
+    """Return the sub key of a completion. The keys of signals start with a letter and have other lengths."""
     return completion_id.to_bytes(COMPLETION_KEY_BYTES, "big")
 
 
@@ -66,10 +66,10 @@ def named_signal_key(name: str) -> bytes:
 
 
 def name_of_signal(key: bytes) -> str | None:
-    """None: it has a number."""
+    """Return the name in a signal's key, or None if the signal is addressed by index."""
     return key.removeprefix(_NAMED).decode() if key.startswith(_NAMED) else None
 
 
 def sent_key(sent_id: bytes) -> bytes:
-    """Of the signal that somebody sent under this id."""
+    """Return the key that deduplicates a signal with this `NotifySignal.sent_id`."""
     return b"sent " + sent_id

@@ -1,4 +1,6 @@
-"""The frames that an endpoint may send, and what is wrong with one that can't be applied.
+"""Validates the frames that an endpoint sends. `RULES` has one entry for each type of frame.
+
+Some commands are allowed only in certain handlers:
 
 =============  ==================================================================
 state reads    handlers of virtual objects and workflows
@@ -40,9 +42,11 @@ AttachMessage: TypeAlias = pb.AttachInvocationCommandMessage | pb.GetInvocationO
 
 
 def validate(code: int, body: bytes, handler: HandlerType) -> Message | Waiting:
-    """What a frame says that may stand in Effects: a command, a proposal, a suspension or the end. Raises
-    InvalidFrame, whose words name the command and what is wrong with it. The leader asks before it proposes, and
-    `apply` again: a leader of another release may have let more through."""
+    """Decode and check a frame for `Effects`. Raise InvalidFrame with the frame's name and the problem.
+
+    The leader calls this before it proposes a frame. `apply` calls it again, because a leader of another release may
+    have been less strict.
+    """
     rule = RULES.get(code)
     if rule is None:
         if code == M.SUSPENSION:
@@ -59,31 +63,31 @@ def validate(code: int, body: bytes, handler: HandlerType) -> Message | Waiting:
     return message
 
 
-# ------------------------------------------------------------ what must hold of a message; all raise InvalidFrame
+# ------------------------------------------------------------ checks of single messages; all raise InvalidFrame
 
 
-def _has_result(name: str, message: Any) -> None:
+def _check_result(name: str, message: Any) -> None:
     if message.WhichOneof("result") is None:
         raise InvalidFrame(f"{name}: neither value nor failure is set")
 
 
-def _names_state(name: str, message: Any) -> None:
+def _check_state_key(name: str, message: Any) -> None:
     if len(message.key) > STATE_KEY_BYTES_MAX:
         check_length(name, "the state key", len(message.key), STATE_KEY_BYTES_MAX)
 
 
-def _names_promise(name: str, message: Any) -> None:
+def _check_promise_name(name: str, message: Any) -> None:
     check_length(name, "the promise's name", len(message.key.encode()), PROMISE_NAME_BYTES_MAX)
 
 
-def _completes_promise(name: str, message: pb.CompletePromiseCommandMessage) -> None:
-    _names_promise(name, message)
+def _check_complete_promise(name: str, message: pb.CompletePromiseCommandMessage) -> None:
+    _check_promise_name(name, message)
     if message.WhichOneof("completion") is None:
         raise InvalidFrame(f"{name}: neither value nor failure is set")
 
 
-def _names_callee(name: str, message: CallMessage) -> None:
-    """Whether the target exists is for the catalog to say."""
+def _check_call(name: str, message: CallMessage) -> None:
+    """Check the form of a call. The catalog checks that its target exists."""
     if not message.service_name or not message.handler_name:
         raise InvalidFrame(f"{name}: service and handler must be named")
     if message.HasField("idempotency_key") and not message.idempotency_key:
@@ -92,24 +96,24 @@ def _names_callee(name: str, message: CallMessage) -> None:
         _check_scope(name, message.scope, message.limit_key)
 
 
-def _names_step(name: str, message: ep.StepLimit) -> None:
+def _check_step_limit(name: str, message: ep.StepLimit) -> None:
     if not message.step:
         raise InvalidFrame(f"{name}: no step is named")
 
 
-def _reports_step(name: str, message: ep.StepReport) -> None:
+def _check_step_report(name: str, message: ep.StepReport) -> None:
     if message.step and not message.failures:
         raise InvalidFrame(f"{name}: step {message.step} has no failures")
     decode(pb.ErrorMessage, name, message.error)
 
 
-def _emits(name: str, message: ep.Items) -> None:
+def _check_items(name: str, message: ep.Items) -> None:
     longest = max(map(len, message.values), default=0)
     if longest > ITEM_BYTES_MAX:
         raise InvalidFrame(f"{name}: one has {longest} bytes, the limit is {ITEM_BYTES_MAX}")
 
 
-def _sends_signal(name: str, message: pb.SendSignalCommandMessage) -> None:
+def _check_send_signal(name: str, message: pb.SendSignalCommandMessage) -> None:
     if message.WhichOneof("signal_id") is None:
         raise InvalidFrame(f"{name}: neither number nor name of the signal is set")
     if message.WhichOneof("signal_id") == "name":
@@ -117,8 +121,8 @@ def _sends_signal(name: str, message: pb.SendSignalCommandMessage) -> None:
     invocation_id(name, message.target_invocation_id)
 
 
-def _completes_awakeable(name: str, message: pb.CompleteAwakeableCommandMessage) -> None:
-    _has_result(name, message)
+def _check_complete_awakeable(name: str, message: pb.CompleteAwakeableCommandMessage) -> None:
+    _check_result(name, message)
     awakeable(name, message.awakeable_id)
 
 
@@ -130,7 +134,7 @@ def invocation_id(name: str, text: str) -> bytes:
 
 
 def awakeable(name: str, text: str) -> tuple[bytes, int]:
-    """The invocation that made it, and the number of its signal."""
+    """Decode an awakeable id into the invocation that created it and the index of its signal."""
     try:
         target, signal = decode_awakeable_id(text)
     except MalformedIdentifier as error:
@@ -141,7 +145,7 @@ def awakeable(name: str, text: str) -> tuple[bytes, int]:
 
 
 def attached_id(name: str, message: AttachMessage) -> bytes:
-    """The invocation that is meant: by id, by workflow, or by idempotency key."""
+    """Return the id of the invocation that a command names by id, by workflow key or by idempotency key."""
     match message.WhichOneof("target"):
         case "invocation_id":
             return invocation_id(name, message.invocation_id)
@@ -172,13 +176,13 @@ def _check_scope(name: str, given: str, limit_key: str = "") -> None:
 
 
 class Rule(NamedTuple):
-    """``refusal`` completes the sentence that tells a handler not among ``handlers`` why."""
+    """How to validate one type of frame. ``refusal`` is the error for a handler whose type is not in ``handlers``."""
 
     name: str
     message: type[Message]
     check: Callable[[str, Any], object] | None = None
     completions: tuple[str, ...] = ()
-    """Fields under which the command says how its completions will be numbered."""
+    """The fields of the command that hold its completion ids."""
     handlers: frozenset[HandlerType] = frozenset(HandlerType)
     refusal: str = ""
 
@@ -194,31 +198,31 @@ _CALLEE = ("invocation_id_notification_idx",)
 
 RULES: Mapping[int, Rule] = {
     M.END: Rule("End", pb.EndMessage),
-    M.PROPOSE_RUN_COMPLETION: Rule("ProposeRunCompletion", pb.ProposeRunCompletionMessage, _has_result),
-    M.OUTPUT: Rule("Output", pb.OutputCommandMessage, _has_result),
-    M.GET_LAZY_STATE: Rule("GetLazyState", pb.GetLazyStateCommandMessage, _names_state, _RESULT, *_KEYED),
-    M.SET_STATE: Rule("SetState", pb.SetStateCommandMessage, _names_state, (), *_WRITERS),
-    M.CLEAR_STATE: Rule("ClearState", pb.ClearStateCommandMessage, _names_state, (), *_WRITERS),
+    M.PROPOSE_RUN_COMPLETION: Rule("ProposeRunCompletion", pb.ProposeRunCompletionMessage, _check_result),
+    M.OUTPUT: Rule("Output", pb.OutputCommandMessage, _check_result),
+    M.GET_LAZY_STATE: Rule("GetLazyState", pb.GetLazyStateCommandMessage, _check_state_key, _RESULT, *_KEYED),
+    M.SET_STATE: Rule("SetState", pb.SetStateCommandMessage, _check_state_key, (), *_WRITERS),
+    M.CLEAR_STATE: Rule("ClearState", pb.ClearStateCommandMessage, _check_state_key, (), *_WRITERS),
     M.CLEAR_ALL_STATE: Rule("ClearAllState", pb.ClearAllStateCommandMessage, None, (), *_WRITERS),
     M.GET_LAZY_STATE_KEYS: Rule("GetLazyStateKeys", pb.GetLazyStateKeysCommandMessage, None, _RESULT, *_KEYED),
-    M.GET_EAGER_STATE: Rule("GetEagerState", pb.GetEagerStateCommandMessage, _names_state, (), *_KEYED),
+    M.GET_EAGER_STATE: Rule("GetEagerState", pb.GetEagerStateCommandMessage, _check_state_key, (), *_KEYED),
     M.GET_EAGER_STATE_KEYS: Rule("GetEagerStateKeys", pb.GetEagerStateKeysCommandMessage, None, (), *_KEYED),
-    M.GET_PROMISE: Rule("GetPromise", pb.GetPromiseCommandMessage, _names_promise, _RESULT, *_WORKFLOW),
-    M.PEEK_PROMISE: Rule("PeekPromise", pb.PeekPromiseCommandMessage, _names_promise, _RESULT, *_WORKFLOW),
+    M.GET_PROMISE: Rule("GetPromise", pb.GetPromiseCommandMessage, _check_promise_name, _RESULT, *_WORKFLOW),
+    M.PEEK_PROMISE: Rule("PeekPromise", pb.PeekPromiseCommandMessage, _check_promise_name, _RESULT, *_WORKFLOW),
     M.COMPLETE_PROMISE: Rule(
-        "CompletePromise", pb.CompletePromiseCommandMessage, _completes_promise, _RESULT, *_WORKFLOW
+        "CompletePromise", pb.CompletePromiseCommandMessage, _check_complete_promise, _RESULT, *_WORKFLOW
     ),
     M.SLEEP: Rule("Sleep", pb.SleepCommandMessage, None, _RESULT),
-    M.CALL: Rule("Call", pb.CallCommandMessage, _names_callee, _CALLEE + _RESULT),
-    M.ONE_WAY_CALL: Rule("OneWayCall", pb.OneWayCallCommandMessage, _names_callee, _CALLEE),
-    M.SEND_SIGNAL: Rule("SendSignal", pb.SendSignalCommandMessage, _sends_signal),
+    M.CALL: Rule("Call", pb.CallCommandMessage, _check_call, _CALLEE + _RESULT),
+    M.ONE_WAY_CALL: Rule("OneWayCall", pb.OneWayCallCommandMessage, _check_call, _CALLEE),
+    M.SEND_SIGNAL: Rule("SendSignal", pb.SendSignalCommandMessage, _check_send_signal),
     M.RUN: Rule("Run", pb.RunCommandMessage, None, _RESULT),
     M.ATTACH_INVOCATION: Rule("AttachInvocation", pb.AttachInvocationCommandMessage, attached_id, _RESULT),
     M.GET_INVOCATION_OUTPUT: Rule("GetInvocationOutput", pb.GetInvocationOutputCommandMessage, attached_id, _RESULT),
-    M.COMPLETE_AWAKEABLE: Rule("CompleteAwakeable", pb.CompleteAwakeableCommandMessage, _completes_awakeable),
+    M.COMPLETE_AWAKEABLE: Rule("CompleteAwakeable", pb.CompleteAwakeableCommandMessage, _check_complete_awakeable),
     M.SET_ATTRIBUTES: Rule("SetAttributes", pb.SetAttributesCommandMessage, attributes.check),
-    M.ITEMS: Rule("Items", ep.Items, _emits),
-    M.STEP_LIMIT: Rule("StepLimit", ep.StepLimit, _names_step),
-    M.STEP_REPORT: Rule("StepReport", ep.StepReport, _reports_step),
+    M.ITEMS: Rule("Items", ep.Items, _check_items),
+    M.STEP_LIMIT: Rule("StepLimit", ep.StepLimit, _check_step_limit),
+    M.STEP_REPORT: Rule("StepReport", ep.StepReport, _check_step_report),
     M.CHECKPOINT: Rule("Checkpoint", ep.Checkpoint),
 }

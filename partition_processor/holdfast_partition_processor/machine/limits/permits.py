@@ -1,18 +1,18 @@
-"""Who has room under a limit, and who of those that wait is next.
+"""Grants and releases the permits of limits, and orders their waiters.
 
-A limit is kept in one partition, whatever partitions its invocations live in. It counts whom it gave room, so it is
-never exceeded, and room comes back by a message that arrives once::
+One partition owns each limit, wherever its invocations are. It counts the permits that it grants, so the limit is never
+exceeded. Permits are released by messages that arrive exactly once::
 
     invocation's partition                       limit's partition
-    LIMITED  ── TakeLimit ─────────────────────▶ room, and nobody before it? else LIMIT_QUEUE
+    LIMITED  ── TakeLimit ─────────────────────▶ a free permit and no waiters? Otherwise LIMIT_QUEUE
     INVOKED  ◀──────────────────── LimitTaken ── used + 1
-    at rest, completed ── LeaveLimit ──────────▶ used - 1, and room for the next
+    stops running ── LeaveLimit ───────────────▶ used - 1, and the next waiter is served
 
-Where both are the same partition all of that is one entry. An invocation that was ended or paused while `LimitTaken`
-was on its way gives the room back when it comes.
+If both are the same partition, no further log entry is needed. An invocation that ended or was paused while
+`LimitTaken` was in flight releases the permit on arrival.
 
-The queue is ordered by priority, then by round: of each fairness key one is served in each round. A key that had
-nothing waiting joins the round that comes next, so it waits for one or two calls of each other key, not for all::
+The queue is ordered by priority and then by round; each round serves one waiter of each fairness key. A key without
+waiters joins the next round, so it waits for one or two calls of each other key, not for their whole backlog::
 
     tenant a  | round 7 | round 8 | round 9 | ... 100,000 more
     tenant b            | round 8 |
@@ -25,7 +25,7 @@ from hashlib import blake2b
 from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
-from holdfast_partition_processor.machine.limits import rate as rate
+from holdfast_partition_processor.machine.limits import rate
 from holdfast_partition_processor.machine.limits.rules import record_step_declaration, with_current_rule
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
@@ -47,39 +47,42 @@ from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.tables import TimerKind
 from holdfast_proto.identifiers import INVOCATION_ID_BYTES
 
-SERVED_AT_ONCE = 32
-"""In one entry of the log. When a limit is lifted for many that wait, others have their turn in between."""
+SERVED_PER_PASS_MAX = 32
+"""Maximum number of waiters served at a time, so that lifting a limit with a long queue does not block the partition.
+"""
 _NO_ROUNDS = (0,) * (PRIORITY_LAST + 1)
 
 
-# ------------------------------------------------------------ for invocations
+# ------------------------------------------------------------ in the invocation's partition
 
 
-def take(context: ApplyContext, row: Invocation, room: int, *, counts: bool = True) -> int:
-    """``row`` has room under so many of its limits: take the others, in order. Returns how many it has now; if that is
-    not all, it waits for the next. ``counts``: for the rate; what was suspended only goes on."""
+def acquire_all(context: ApplyContext, row: Invocation, held: int, *, counts: bool = True) -> int:
+    """Acquire, in order, the permits that follow the first ``held``. Return how many the invocation then holds.
+
+    If that is not all, it waits for the next one. ``counts`` is whether the start counts toward rates.
+    """
     flow = row.flow
     assert flow is not None
     # Attempts that found the app down don't count, or an outage would put a whole backlog ahead of all priorities.
     has_started = row.has_reached_app if context.format >= 3 else row.has_started
     priority = PRIORITY_RESUMED if has_started else flow.priority
-    for use in flow.uses[room:]:
-        if not ask(context, c.TakeLimit(limit_id(use.name), row.id, use, priority, flow.key, counts)):
-            return room
-        room += 1
-    return room
+    for use in flow.uses[held:]:
+        if not acquire(context, c.TakeLimit(limit_id(use.name), row.id, use, priority, flow.key, counts)):
+            return held
+        held += 1
+    return held
 
 
-def ask(context: ApplyContext, wanted: c.TakeLimit) -> bool:
-    """False: it has to wait until `LimitTaken` comes."""
-    if partition_of_id(wanted.id, context.partitions) == context.partition:
-        return _admitted(context, wanted)
-    context.send(wanted)
+def acquire(context: ApplyContext, request: c.TakeLimit) -> bool:
+    """Request one permit. Return True if it is granted immediately; otherwise `LimitTaken` follows."""
+    if partition_of_id(request.id, context.partitions) == context.partition:
+        return _grant_or_enqueue(context, request)
+    context.send(request)
     return False
 
 
-def leave(context: ApplyContext, row: Invocation) -> None:
-    """``row`` runs no more, or does not want to."""
+def release_all(context: ApplyContext, row: Invocation) -> None:
+    """Release the invocation's permits, and remove it from the queue in which it waits, if any."""
     flow = row.flow
     if flow is None:
         return
@@ -120,7 +123,7 @@ def keep_until_stopped(context: ApplyContext, row: Invocation, held: int) -> int
 def holds_stopped_limit(context: ApplyContext, row: Invocation) -> bool:
     """Return whether ``row``, or one of its steps, holds a permit of a limit that the current rules set to 0."""
     uses = () if row.flow is None else row.flow.uses[: row.permits_held]
-    names = [use.name for use in uses] + [room.name for room in row.steps if not room.waits_since_ms]
+    names = [use.name for use in uses] + [permit.name for permit in row.steps if not permit.waits_since_ms]
     return any(_is_stopped(context, name) for name in names)
 
 
@@ -128,12 +131,13 @@ def _is_stopped(context: ApplyContext, name: str) -> bool:
     return context.limit_rules is not None and context.limit_rules.use(name).limit.at_once == 0
 
 
-def leave_step(context: ApplyContext, who: bytes, room: StepPermit) -> None:
-    send(context, c.LeaveLimit(limit_id(room.name), who if room.waits_since_ms else b"", room.step))
+def leave_step(context: ApplyContext, invocation_id: bytes, permit: StepPermit) -> None:
+    """Release a step's permit, or remove the step from the queue if it is still waiting."""
+    send(context, c.LeaveLimit(limit_id(permit.name), invocation_id if permit.waits_since_ms else b"", permit.step))
 
 
 def send(context: ApplyContext, command: c.LeaveLimit | c.RetainPermit) -> None:
-    """Deliver a command to its limit: immediately if this partition keeps the limit, and otherwise as a message."""
+    """Deliver a command to its limit: immediately if this partition owns the limit, and otherwise as a message."""
     if partition_of_id(command.id, context.partitions) != context.partition:
         context.send(command)
     elif isinstance(command, c.LeaveLimit):
@@ -152,41 +156,41 @@ def waits_for(row: Invocation, limit: bytes) -> bool:
     )
 
 
-# ------------------------------------------------------------ the limit
+# ------------------------------------------------------------ in the limit's partition
 
 
 def apply_take(context: ApplyContext, command: c.TakeLimit) -> None:
-    if len(command.id) == len(command.who) == INVOCATION_ID_BYTES and _admitted(context, command):
+    if len(command.id) == len(command.who) == INVOCATION_ID_BYTES and _grant_or_enqueue(context, command):
         context.send(c.LimitTaken(command.who, command.id, command.step))
 
 
-def _admitted(context: ApplyContext, wanted: c.TakeLimit) -> bool:
-    """True: it has room. Else it waits."""
-    use = wanted.use
-    if wanted.step and context.limit_rules is not None:
-        record_step_declaration(context, wanted.id, use)
+def _grant_or_enqueue(context: ApplyContext, request: c.TakeLimit) -> bool:
+    """Grant a permit and return True, or queue the request and return False."""
+    use = request.use
+    if request.step and context.limit_rules is not None:
+        record_step_declaration(context, request.id, use)
         use = replace(use, version=0)  # The rules decide whether the step's numbers count.
-    state = _state(context, wanted.id, use)
-    if _admits(context, state, wanted.counts):
-        context.storage.put(t.LIMITS, b"", wanted.id, _with_one_more(context, state, wanted.counts))
+    state = _state(context, request.id, use)
+    if _can_grant(context, state, request.counts):
+        context.storage.put(t.LIMITS, b"", request.id, _with_permit_granted(context, state, request.counts))
         return True
-    asked = context.storage.get(t.LIMIT_POSITIONS, wanted.id, _asker(wanted.who, wanted.step))
-    if asked is None:  # else it left and came back
-        state = _line_up(context, state, wanted)
-    _keep(context, wanted.id, state)
+    queued = context.storage.get(t.LIMIT_POSITIONS, request.id, _waiter_key(request.who, request.step))
+    if queued is None:  # Otherwise it is still queued from an earlier request.
+        state = _enqueue(context, state, request)
+    _store(context, request.id, state)
     return False
 
 
 def _state(context: ApplyContext, limit: bytes, use: Use) -> LimitState:
-    return _current(context, limit, _heard(context.storage.get(t.LIMITS, b"", limit), use))
+    return _current(context, limit, _merge_use(context.storage.get(t.LIMITS, b"", limit), use))
 
 
 def _current(context: ApplyContext, limit: bytes, state: LimitState) -> LimitState:
     return with_current_rule(context.limit_rules, context.storage, limit, state)
 
 
-def _heard(state: LimitState | None, use: Use) -> LimitState:
-    """What the limit is when somebody comes with ``use``."""
+def _merge_use(state: LimitState | None, use: Use) -> LimitState:
+    """Return the limit's row, created from ``use`` or updated with its numbers if they are newer."""
     if state is None:
         return LimitState(use.name, use.declared, use.rule, use.version)
     if use.version > state.version:
@@ -199,16 +203,16 @@ def apply_leave(context: ApplyContext, command: c.LeaveLimit) -> None:
     if state is None:
         return
     if command.who:
-        place = context.storage.get(t.LIMIT_POSITIONS, command.id, _asker(command.who, command.step))
-        if place is None:
-            return  # it has room by now, and will give it back
-        waiter = context.storage.get(t.LIMIT_QUEUE, command.id, place)
-        assert waiter is not None, "who has a place is in the queue"
-        _take_out(context, command.id, place, waiter)
+        position = context.storage.get(t.LIMIT_POSITIONS, command.id, _waiter_key(command.who, command.step))
+        if position is None:
+            return  # The permit has been granted meanwhile, and will be released on arrival.
+        waiter = context.storage.get(t.LIMIT_QUEUE, command.id, position)
+        assert waiter is not None, "every position refers to a row of the queue"
+        _dequeue(context, command.id, position, waiter)
         state = replace(state, waiting=state.waiting - 1)
     else:
         state = replace(state, used=max(0, state.used - 1))
-    _keep(context, command.id, state)
+    _store(context, command.id, state)
 
 
 def apply_retain(context: ApplyContext, command: c.RetainPermit) -> None:
@@ -222,32 +226,35 @@ def apply_change(context: ApplyContext, command: c.ChangeLimit) -> None:
     if state is None:
         return
     if context.limit_rules is not None:
-        _keep(context, command.id, _current(context, command.id, state))
+        _store(context, command.id, _current(context, command.id, state))
     elif command.version > state.version:
         declared = state.declared if command.declared is None else command.declared
-        _keep(context, command.id, replace(state, declared=declared, rule=command.rule, version=command.version))
+        _store(context, command.id, replace(state, declared=declared, rule=command.rule, version=command.version))
 
 
-def woken(context: ApplyContext, limit: bytes) -> None:
-    """Its timer fired."""
+def on_timer(context: ApplyContext, limit: bytes) -> None:
+    """Handle the firing of a limit's timer."""
     state = context.storage.get(t.LIMITS, b"", limit)
     if state is not None:
-        _keep(context, limit, replace(state, wake_ms=0))
+        _store(context, limit, replace(state, wake_ms=0))
 
 
-def _keep(context: ApplyContext, limit: bytes, state: LimitState) -> None:
-    """Store it, and have `serve` look at it if there is something to do."""
+def _store(context: ApplyContext, limit: bytes, state: LimitState) -> None:
+    """Store a limit's row, or delete it if it is idle. Mark the limit for `serve` if that has work to do."""
     if not (state.used or state.waiting or state.starts or state.wake_ms):
         context.storage.delete(t.LIMITS, b"", limit)
         return
     context.storage.put(t.LIMITS, b"", limit, state)
-    if _has_room(state, state.limit) if state.waiting else not state.used:
+    if _has_free_permit(state, state.limit) if state.waiting else not state.used:
         context.freed[limit] = None
 
 
 def serve(context: ApplyContext) -> None:
-    """Room that became free goes to those who are next: when all of an entry is applied, so that many who leave
-    together cost one look into the queue, and it does not matter in which order they left."""
+    """Grant the freed permits to the next waiters.
+
+    This runs after all commands of an entry, so that many releases cost one scan of the queue and their order does not
+    matter.
+    """
     freed, context.freed = context.freed, {}
     for limit in freed:
         state = context.storage.get(t.LIMITS, b"", limit)
@@ -256,25 +263,25 @@ def serve(context: ApplyContext) -> None:
 
 
 def _serve(context: ApplyContext, limit: bytes, state: LimitState) -> None:
-    in_force = state.limit
-    room = SERVED_AT_ONCE
-    if in_force.at_once is not None:
-        room = min(room, in_force.at_once - state.used)
-    if room > 1 and rate.due_ms(state, in_force, context.now_ms):
-        room = 1  # who goes on does not count for the rate, and comes first
+    numbers = state.limit
+    available = SERVED_PER_PASS_MAX
+    if numbers.at_once is not None:
+        available = min(available, numbers.at_once - state.used)
+    if available > 1 and rate.due_ms(state, numbers, context.now_ms):
+        available = 1  # A resumed invocation may be first in the queue, and does not count toward the rate.
     due_ms = served = 0
     rounds = list(state.rounds or _NO_ROUNDS)
-    next_ones = context.storage.scan(t.LIMIT_QUEUE, limit, limit=room) if state.waiting and room > 0 else ()
-    for place, waiter in list(next_ones):
-        if waiter.counts and in_force.has_rate:
-            due_ms = rate.due_ms(state, in_force, context.now_ms)
+    waiters = context.storage.scan(t.LIMIT_QUEUE, limit, limit=available) if state.waiting and available > 0 else ()
+    for position, waiter in list(waiters):
+        if waiter.counts and numbers.has_rate:
+            due_ms = rate.due_ms(state, numbers, context.now_ms)
             if due_ms:
                 break
-            starts, paced_us = rate.started(state, in_force, context.now_ms)
+            starts, paced_us = rate.started(state, numbers, context.now_ms)
             state = replace(state, starts=starts, paced_us=paced_us)
         served += 1
-        rounds[place[0]] = int.from_bytes(place[1:9], "big")
-        _take_out(context, limit, place, waiter)
+        rounds[position[0]] = int.from_bytes(position[1:9], "big")
+        _dequeue(context, limit, position, waiter)
         context.send(c.LimitTaken(waiter.id, limit, waiter.step))
     if served:
         state = replace(state, used=state.used + served, waiting=state.waiting - served, rounds=tuple(rounds))
@@ -286,9 +293,9 @@ def _serve(context: ApplyContext, limit: bytes, state: LimitState) -> None:
                 context.drop_timer(state.wake_ms, t.timer(TimerKind.LIMIT, limit))
             context.storage.delete(t.LIMITS, b"", limit)
             return
-        due_ms = state.starts[-1][0]  # then it can be forgotten
-    elif not due_ms and state.waiting and _has_room(state, in_force):
-        due_ms = max(context.now_ms, 1)  # others have their turn first
+        due_ms = state.starts[-1][0]  # The row can be deleted when its last start has left the window.
+    elif not due_ms and state.waiting and _has_free_permit(state, numbers):
+        due_ms = max(context.now_ms, 1)  # Continue in a later entry, after other commands.
     if due_ms and (not state.wake_ms or due_ms < state.wake_ms):
         if state.wake_ms:
             context.drop_timer(state.wake_ms, t.timer(TimerKind.LIMIT, limit))
@@ -297,23 +304,23 @@ def _serve(context: ApplyContext, limit: bytes, state: LimitState) -> None:
     context.storage.put(t.LIMITS, b"", limit, state)
 
 
-def _asker(who: bytes, step: int) -> bytes:
+def _waiter_key(who: bytes, step: int) -> bytes:
     return who + step.to_bytes(8, "big") if 0 < step < 1 << 64 else who
 
 
-def _has_room(state: LimitState, limit: Limit) -> bool:
+def _has_free_permit(state: LimitState, limit: Limit) -> bool:
     return limit.at_once is None or state.used < limit.at_once
 
 
-def _admits(context: ApplyContext, state: LimitState, counts: bool = True) -> bool:
-    """Whoever comes now."""
+def _can_grant(context: ApplyContext, state: LimitState, counts: bool = True) -> bool:
+    """Return whether a new request can be granted immediately."""
     if state.waiting:
         return False
     limit = state.limit
-    return _has_room(state, limit) and not (counts and limit.rate and rate.due_ms(state, limit, context.now_ms))
+    return _has_free_permit(state, limit) and not (counts and limit.rate and rate.due_ms(state, limit, context.now_ms))
 
 
-def _with_one_more(context: ApplyContext, state: LimitState, counts: bool) -> LimitState:
+def _with_permit_granted(context: ApplyContext, state: LimitState, counts: bool) -> LimitState:
     limit = state.limit
     if counts and limit.rate and limit.has_rate:
         starts, paced_us = rate.started(state, limit, context.now_ms)
@@ -321,34 +328,35 @@ def _with_one_more(context: ApplyContext, state: LimitState, counts: bool) -> Li
     return replace(state, used=state.used + 1)
 
 
-def _line_up(context: ApplyContext, state: LimitState, wanted: c.TakeLimit) -> LimitState:
-    limit = wanted.id
+def _enqueue(context: ApplyContext, state: LimitState, request: c.TakeLimit) -> LimitState:
+    """Add a request to the queue, in the next round of its fairness key. Return the limit's new row."""
+    limit = request.id
     priority = (
-        wanted.priority
-        if wanted.priority == PRIORITY_RESUMED
-        else min(max(wanted.priority, PRIORITY_FIRST), PRIORITY_LAST)
+        request.priority
+        if request.priority == PRIORITY_RESUMED
+        else min(max(request.priority, PRIORITY_FIRST), PRIORITY_LAST)
     )
-    key = bytes((priority,)) + blake2b(wanted.key.encode(), digest_size=16).digest()
-    turns = context.storage.get(t.LIMIT_FAIR_SHARES, limit, key)
+    key = bytes((priority,)) + blake2b(request.key.encode(), digest_size=16).digest()
+    share = context.storage.get(t.LIMIT_FAIR_SHARES, limit, key)
     served = (state.rounds or _NO_ROUNDS)[priority]
-    round_ = max(served, turns.last if turns is not None else 0) + 1
-    context.storage.put(t.LIMIT_FAIR_SHARES, limit, key, FairShare(1 if turns is None else turns.waiting + 1, round_))
+    round_ = max(served, share.last if share is not None else 0) + 1
+    context.storage.put(t.LIMIT_FAIR_SHARES, limit, key, FairShare(1 if share is None else share.waiting + 1, round_))
     number = state.last + 1
-    place = bytes((priority,)) + round_.to_bytes(8, "big") + number.to_bytes(8, "big")
+    position = bytes((priority,)) + round_.to_bytes(8, "big") + number.to_bytes(8, "big")
     context.storage.put(
-        t.LIMIT_QUEUE, limit, place, Waiter(wanted.who, context.now_ms, key, wanted.counts, wanted.step)
+        t.LIMIT_QUEUE, limit, position, Waiter(request.who, context.now_ms, key, request.counts, request.step)
     )
-    context.storage.put(t.LIMIT_POSITIONS, limit, _asker(wanted.who, wanted.step), place)
+    context.storage.put(t.LIMIT_POSITIONS, limit, _waiter_key(request.who, request.step), position)
     return replace(state, waiting=state.waiting + 1, last=number)
 
 
-def _take_out(context: ApplyContext, limit: bytes, place: bytes, waiter: Waiter) -> None:
-    """Whoever waited there does no more."""
-    turns = context.storage.get(t.LIMIT_FAIR_SHARES, limit, waiter.key)
-    assert turns is not None, "who waits has a turn"
-    if turns.waiting == 1:
+def _dequeue(context: ApplyContext, limit: bytes, position: bytes, waiter: Waiter) -> None:
+    """Remove a waiter from the queue and its indexes."""
+    share = context.storage.get(t.LIMIT_FAIR_SHARES, limit, waiter.key)
+    assert share is not None, "every waiter is counted under its fairness key"
+    if share.waiting == 1:
         context.storage.delete(t.LIMIT_FAIR_SHARES, limit, waiter.key)
     else:
-        context.storage.put(t.LIMIT_FAIR_SHARES, limit, waiter.key, replace(turns, waiting=turns.waiting - 1))
-    context.storage.delete(t.LIMIT_QUEUE, limit, place)
-    context.storage.delete(t.LIMIT_POSITIONS, limit, _asker(waiter.id, waiter.step))
+        context.storage.put(t.LIMIT_FAIR_SHARES, limit, waiter.key, replace(share, waiting=share.waiting - 1))
+    context.storage.delete(t.LIMIT_QUEUE, limit, position)
+    context.storage.delete(t.LIMIT_POSITIONS, limit, _waiter_key(waiter.id, waiter.step))

@@ -1,12 +1,12 @@
-"""How many may begin in a time: never more than the rate in any stretch of its period, and at least 95 % of it.
+"""Rate limiting: at most the rate in any window of one period, and at least 95 % of it under load.
 
-What began of late is counted in slots, a twenty-fifth of the period long::
+Recent starts are counted in slots that are 1/25 of the period long::
 
     now - period                                    now
         |  3 |    | 10 |  1 |    | ... |    |  2 |  4 |
-     ^ counted until the last that may have begun in it is a period old
+     ^ a slot counts until its last possible start is one period old
 
-A burst, where one is named, lets so many begin in one go and spaces what follows evenly.
+If the limit has a burst size, that many may start together, and further starts are spaced evenly.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from holdfast_partition_processor.model.flow import Limit, LimitState
 
 SLOTS = 25
 PACED_US_MAX = 2**63 - 1
-"""What a row can hold; a log may have any time."""
+"""The largest value that a row can hold. A log may hold any time."""
 
 
 def due_ms(state: LimitState, limit: Limit, now_ms: int) -> int:
-    """When the next one may begin: 0 is now."""
+    """Return the earliest time of the next start, or 0 if it may start now."""
     if not limit.has_rate:
         return 0
     due = 0
@@ -36,7 +36,7 @@ def due_ms(state: LimitState, limit: Limit, now_ms: int) -> int:
 
 
 def started(state: LimitState, limit: Limit, now_ms: int) -> tuple[tuple[tuple[int, int], ...], int]:
-    """``starts`` and ``paced_us`` after one more began now."""
+    """Return the new ``starts`` and ``paced_us`` of the limit's row after one more start at ``now_ms``."""
     if not limit.has_rate:
         return (), 0
     slot_ms = max(1, limit.period_ms // SLOTS) if limit.rate > SLOTS else 1

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
-from holdfast_partition_processor.machine.limits import permits as permits
+from holdfast_partition_processor.machine.limits import permits
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import PermitsRetained
@@ -68,7 +68,9 @@ def all_releases(storage: t.TableReader) -> list[c.ReleasePermits]:
 
 def _permits(update: InvocationUpdate, step: int) -> tuple[str, ...]:
     own = () if update.row.flow is None else update.row.flow.uses[: update.row.permits_held]
-    of_steps = [room.name for room in update.steps if not room.waits_since_ms and step in (ALL_STEPS, room.step)]
+    of_steps = [
+        permit.name for permit in update.steps if not permit.waits_since_ms and step in (ALL_STEPS, permit.step)
+    ]
     return (*(use.name for use in own), *of_steps)
 
 

@@ -5,8 +5,8 @@ Calls and `LimitState` rows also hold a limit's numbers, with the version of the
 copy counts only while it is newer than the partition's rules: for a moment after a change, and for as long as the
 cluster has a node that can't read format 3.
 
-Steps declare their limits when they run, so the catalog does not know those. The partition that keeps a limit
-remembers the latest such declaration.
+Steps declare their limits when they run, so the catalog does not know those. The partition that owns a limit stores the
+latest such declaration.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ def apply_update_rules(context: ApplyContext, command: c.UpdateLimitRules) -> No
     context.storage.put(t.META, b"", _VERSION, rules.version)
     context.limit_rules = book = RuleBook(rules)
     if before is None:
-        # Format 2 does not record who declared a limit. Without this, the queue of a step limit would be let loose.
+        # Format 2 does not record what declared a limit. Without this, a step limit would lose its numbers.
         for limit, state in list(context.storage.scan(t.LIMITS, b"")):
             if not state.declared.is_none and book.use(state.name).declared.is_none:
                 context.storage.put(t.STEP_DECLARATIONS, b"", limit, StepDeclaration(state.declared, context.now_ms))
@@ -75,7 +75,7 @@ def with_current_rule(book: RuleBook | None, storage: t.TableReader, limit: byte
 
 
 def record_step_declaration(context: ApplyContext, limit: bytes, use: Use) -> None:
-    """Remember the numbers that a step gives a limit. Superseded code, whose version is 0, replaces no declaration."""
+    """Store the numbers that a step declares for a limit. Superseded code (version 0) replaces no declaration."""
     if use.declared.is_none:
         return
     storage = context.storage
@@ -91,7 +91,7 @@ def record_step_declaration(context: ApplyContext, limit: bytes, use: Use) -> No
 
 
 def _delete_expired_declarations(context: ApplyContext, near: bytes) -> None:
-    """Limit ids are hashes, so the rows that follow ``near`` are a random sample."""
+    """Check a few declarations for expiry. Limit ids are hashes, so the rows after ``near`` are a random sample."""
     storage = context.storage
     following = (storage.scan(t.STEP_DECLARATIONS, b"", start, DECLARATIONS_SAMPLED) for start in (near, b""))
     for limit, row in list(islice(chain.from_iterable(following), DECLARATIONS_SAMPLED)):

@@ -1,14 +1,14 @@
-"""Steps that run under a limit of their own: each has room there while it runs, and only as long as its attempt lasts.
+"""Permits for steps with a limit of their own. A step holds its permit while it runs.
 
 ::
 
     app                           partition of the invocation     partition of the limit
-    StepLimit(step, limit) ─────▶ it waits ── TakeLimit ────────▶ room? else LIMIT_QUEUE
-    the step begins ◀──────────── it has room ◀── LimitTaken ──── used + 1
-    its outcome ────────────────▶ ─────────────── LeaveLimit ───▶ used - 1, and room for the next
+    StepLimit(step, limit) ─────▶ waiting ── TakeLimit ─────────▶ a free permit? Otherwise LIMIT_QUEUE
+    the step starts ◀──────────── granted ◀── LimitTaken ──────── used + 1
+    the step's result ──────────▶ ─────────────── LeaveLimit ───▶ used - 1, and the next waiter is served
 
-When the attempt is over, however it ends, `InvocationUpdate.save` gives back what
-its steps have. The next attempt asks again.
+When the attempt ends, `InvocationUpdate.save` releases the permits of its steps, unless they are detached. The next
+attempt requests them again.
 """
 
 from __future__ import annotations
@@ -17,8 +17,7 @@ from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
-from holdfast_partition_processor.machine.limits import permits as permits
-from holdfast_partition_processor.machine.limits import retained_permits
+from holdfast_partition_processor.machine.limits import permits, retained_permits
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model.action import LimitWaited, StepAdmitted
 from holdfast_partition_processor.model.flow import PRIORITY_RESUMED, Flow, StepPermit, Use
@@ -26,35 +25,43 @@ from holdfast_partition_processor.model.frame_body import InvalidFrame
 from holdfast_partition_processor.model.ids import limit_id
 from holdfast_proto import endpoint_pb2 as ep
 
-AT_ONCE_MAX = 1_000
-"""Of one attempt. They stand in the invocation's row. Our SDK asks for fewer, and for more when some have ended."""
+STEP_PERMITS_MAX = 1_000
+"""Maximum number of step permits that one attempt holds or awaits; they are in its row. Our SDK stays below it."""
 _STEPS = "\0steps "
-"""Prefix of the fairness keys of steps. Steps take turns with queued calls, rather than wait behind their backlog."""
+"""Prefix of the fairness keys of steps, so that steps alternate with queued calls instead of following their backlog.
+"""
 
 
-def ask(context: ApplyContext, update: InvocationUpdate, message: ep.StepLimit, flow: Flow | None) -> None:
-    """``flow`` has the one limit that is meant, as it is in force; None: nothing limits it. Raises InvalidFrame."""
+def apply_step_limit(context: ApplyContext, update: InvocationUpdate, message: ep.StepLimit, flow: Flow | None) -> None:
+    """Apply a StepLimit frame: request or release a step's permit. Raise InvalidFrame if there are too many.
+
+    ``flow`` holds the step's one limit with its current numbers, or is None if the step is unlimited.
+    """
     number = message.step
     if message.thread_runs and context.format >= 3:
         retained_permits.retain(context, update, number)
     if not message.limit:
-        leave(context, update, number)
+        release(context, update, number)
         return
     use = flow.uses[0] if flow is not None and flow.uses else None
-    asked = _of(update, number)
-    if asked is not None and (use is None or asked.name != use.name):
-        leave(context, update, number)
-        asked = None
+    existing = _permit_of(update, number)
+    if existing is not None and (use is None or existing.name != use.name):
+        release(context, update, number)
+        existing = None
     if use is not None and context.format >= 3:
         _give_up_permit_without_numbers(context, update, use)
     own = update.row.flow
-    if asked is None and use is not None and not (own is not None and any(each.name == use.name for each in own.uses)):
-        if len(update.steps) >= AT_ONCE_MAX:
-            raise InvalidFrame(f"StepLimit: {AT_ONCE_MAX} steps of this attempt have room or wait for it already")
-        wanted = c.TakeLimit(limit_id(use.name), update.id, use, *_queue_position(context, own or Flow()), step=number)
-        asked = StepPermit(number, use.name, 0 if permits.ask(context, wanted) else max(context.now_ms, 1))
-        update.steps = (*update.steps, asked)
-    if asked is None or not asked.waits_since_ms:
+    if (
+        existing is None
+        and use is not None
+        and not (own is not None and any(each.name == use.name for each in own.uses))
+    ):
+        if len(update.steps) >= STEP_PERMITS_MAX:
+            raise InvalidFrame(f"StepLimit: {STEP_PERMITS_MAX} steps of this attempt have room or wait for it already")
+        request = c.TakeLimit(limit_id(use.name), update.id, use, *_queue_position(context, own or Flow()), step=number)
+        existing = StepPermit(number, use.name, 0 if permits.acquire(context, request) else max(context.now_ms, 1))
+        update.steps = (*update.steps, existing)
+    if existing is None or not existing.waits_since_ms:
         context.actions.append(StepAdmitted(update.id, update.row.attempt, number))
 
 
@@ -78,26 +85,26 @@ def _queue_position(context: ApplyContext, flow: Flow) -> tuple[int, str]:
     return flow.priority, _STEPS + flow.key
 
 
-def leave(context: ApplyContext, update: InvocationUpdate, number: int) -> None:
-    """The step has ended, or will be tried again later."""
-    room = _of(update, number)
-    if room is not None:
-        update.steps = tuple([each for each in update.steps if each is not room])
-        permits.leave_step(context, update.id, room)
+def release(context: ApplyContext, update: InvocationUpdate, number: int) -> None:
+    """Release the permit of a step that has ended or waits for a retry."""
+    permit = _permit_of(update, number)
+    if permit is not None:
+        update.steps = tuple([each for each in update.steps if each is not permit])
+        permits.leave_step(context, update.id, permit)
 
 
 def apply_taken(context: ApplyContext, command: c.LimitTaken) -> None:
     update = load(context, command.id)
-    room = None if update is None else _of(update, command.step)
-    if update is None or room is None or not room.waits_since_ms or limit_id(room.name) != command.limit:
+    permit = None if update is None else _permit_of(update, command.step)
+    if update is None or permit is None or not permit.waits_since_ms or limit_id(permit.name) != command.limit:
         context.send(c.LeaveLimit(command.limit))
         return
-    has_room = replace(room, waits_since_ms=0)
-    update.steps = tuple([has_room if each is room else each for each in update.steps])
+    granted = replace(permit, waits_since_ms=0)
+    update.steps = tuple([granted if each is permit else each for each in update.steps])
     update.save(context, update.row.status)
-    context.actions.append(LimitWaited(update.row.target.service, context.now_ms - room.waits_since_ms))
+    context.actions.append(LimitWaited(update.row.target.service, context.now_ms - permit.waits_since_ms))
     context.actions.append(StepAdmitted(update.id, update.row.attempt, command.step))
 
 
-def _of(update: InvocationUpdate, number: int) -> StepPermit | None:
-    return next((room for room in update.steps if room.step == number), None)
+def _permit_of(update: InvocationUpdate, number: int) -> StepPermit | None:
+    return next((permit for permit in update.steps if permit.step == number), None)

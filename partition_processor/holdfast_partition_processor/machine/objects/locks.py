@@ -25,8 +25,8 @@ SPECULATION_FORMAT = 3
 """The first log format in which interruptions are counted."""
 
 
-def own_key(target: Target) -> Failure:
-    """For the exclusive handler that called ``target`` while it held that very key."""
+def self_deadlock(target: Target) -> Failure:
+    """Return the failure for an exclusive handler that calls ``target`` while it holds the same key."""
     key = f"{target.service}/{target.key}"
     return Failure(
         508,
@@ -41,7 +41,7 @@ def holder(context: ApplyContext, target: Target) -> bytes | None:
 
 
 def enter(context: ApplyContext, group: bytes, invocation_id: bytes) -> int | None:
-    """Take the object if it is free (None), else join the inbox at the number returned."""
+    """Acquire the lock and return None if the object is free. Otherwise join the inbox and return the position."""
     lock = context.storage.get(t.LOCKS, b"", group)
     if lock is None:
         context.storage.put(t.LOCKS, b"", group, Lock(invocation_id))
@@ -54,7 +54,7 @@ def enter(context: ApplyContext, group: bytes, invocation_id: bytes) -> int | No
 
 
 def leave(context: ApplyContext, group: bytes, invocation_id: bytes) -> bytes | None:
-    """The holder is done. Returns who holds the object now."""
+    """Release the lock, pass it to the first call in the inbox, and return that call's id, if there is one."""
     lock = context.storage.get(t.LOCKS, b"", group)
     assert lock is not None, "the object was held"
     assert lock.holder == invocation_id, (lock.holder, invocation_id)
@@ -63,7 +63,7 @@ def leave(context: ApplyContext, group: bytes, invocation_id: bytes) -> bytes | 
         return None
     sub = _sub(lock.first)
     successor = context.storage.get(t.INBOX, group, sub)
-    if successor is None:  # whoever waited there was ended before its turn
+    if successor is None:  # That call ended while it was queued.
         sub, successor = next(iter(context.storage.scan(t.INBOX, group, sub, limit=1)))
     context.storage.delete(t.INBOX, group, sub)
     passed = Lock(successor, lock.waiting - 1, _number(sub) + 1, lock.last, lock.interruptions, lock.interruptions)
@@ -72,17 +72,19 @@ def leave(context: ApplyContext, group: bytes, invocation_id: bytes) -> bytes | 
 
 
 def leave_inbox(context: ApplyContext, group: bytes, number: int) -> None:
-    """Whoever waited at this number was ended before its turn."""
+    """Remove a call that ended while it was queued at position ``number``."""
     lock = context.storage.get(t.LOCKS, b"", group)
-    assert lock is not None, "who waits, waits for somebody"
+    assert lock is not None, "an object with an inbox is locked"
     assert lock.waiting > 0, lock
     context.storage.delete(t.INBOX, group, _sub(number))
     context.storage.put(t.LOCKS, b"", group, replace(lock, waiting=lock.waiting - 1))
 
 
 def interrupt(context: ApplyContext, group: bytes, *, including_holder: bool = False) -> None:
-    """Invalidate the speculative attempts of all queued calls. ``including_holder``: and that of the call that is
-    getting the object just now."""
+    """Invalidate the speculative attempts of all queued calls.
+
+    ``including_holder`` also invalidates that of the call that is acquiring the lock.
+    """
     lock = context.storage.get(t.LOCKS, b"", group)
     if lock is None or not (lock.waiting or including_holder) or context.format < SPECULATION_FORMAT:
         return

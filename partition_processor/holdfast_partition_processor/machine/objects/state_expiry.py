@@ -1,7 +1,7 @@
-"""State that is stored for a time: it counts as gone from then on, and a timer removes it.
+"""State values with an expiry time. An expired value reads as missing, and a timer deletes it.
 
-The value's own row says until when, so whatever is stored in its place without a time stays. The timer finds the value
-by a hash of its names, as all timers' keys are of one length; a value has one, however often it is stored anew.
+The expiry time is in the value's own row, so a value that replaces it without an expiry remains. All timer keys have
+the same length, so the timer identifies the value by a hash of its key. A value has one timer, however often it is set.
 """
 
 from __future__ import annotations
@@ -15,28 +15,28 @@ from holdfast_proto.identifiers import INVOCATION_ID_BYTES
 
 
 def store_for(context: ApplyContext, group: bytes, name: bytes, value: bytes, milliseconds: int) -> None:
-    """``value`` of the object ``group``, for so long."""
-    until_ms = t.in_range(context.now_ms + milliseconds)
-    which = _timer_of(group, name)
+    """Store a state value of the object ``group`` that expires after ``milliseconds``."""
+    until_ms = t.clamp_time(context.now_ms + milliseconds)
+    timer = _timer_of(group, name)
     before = context.storage.get(t.STATE, group, name)
     if isinstance(before, Expiring):
-        context.drop_timer(before.until_ms, which)
+        context.drop_timer(before.until_ms, timer)
     context.storage.put(t.STATE, group, name, Expiring(value, until_ms))
-    context.storage.put(t.EXPIRING, b"", which, StateKey(group, name))
-    context.set_timer(until_ms, which)
+    context.storage.put(t.EXPIRING, b"", timer, StateKey(group, name))
+    context.set_timer(until_ms, timer)
 
 
-def remove_expired(context: ApplyContext, due_ms: int, which: bytes) -> None:
-    """The timer of a value has gone off. There may be another value by now, or none."""
-    named = context.storage.get(t.EXPIRING, b"", which)
-    if named is None:
+def remove_expired(context: ApplyContext, due_ms: int, timer: bytes) -> None:
+    """Delete the value whose timer has fired, unless it has been replaced or cleared since."""
+    key = context.storage.get(t.EXPIRING, b"", timer)
+    if key is None:
         return
-    row = context.storage.get(t.STATE, named.group, named.name)
+    row = context.storage.get(t.STATE, key.group, key.name)
     if isinstance(row, Expiring) and row.until_ms > due_ms:
-        return  # it was stored anew, and has another timer
-    context.storage.delete(t.EXPIRING, b"", which)
+        return  # The value was set again, with a later timer.
+    context.storage.delete(t.EXPIRING, b"", timer)
     if isinstance(row, Expiring):
-        context.storage.delete(t.STATE, named.group, named.name)
+        context.storage.delete(t.STATE, key.group, key.name)
 
 
 def _timer_of(group: bytes, name: bytes) -> bytes:

@@ -8,14 +8,16 @@ import inspect
 import re
 import sys
 import textwrap
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import lru_cache
 from itertools import chain, pairwise
-from typing import is_typeddict
+from typing import Any, is_typeddict
 
 import click
 
 import holdfast
+from holdfast_cluster.cli.common import options as cli_options
+from holdfast_cluster.cli.common.selection import filter_options
 from holdfast_cluster.cli.main import cli
 
 API_MODULES = ("holdfast", "holdfast.testing", "holdfast.log", "holdfast.telemetry")
@@ -24,19 +26,54 @@ NOTE = "<!-- Written by HOLDFAST_WRITE_DOCS=1 pytest tests/repository/test_refer
 # ---------------------------------------------------------------- commands
 
 
+OPTION_GROUPS: dict[str, Callable[[Any], Any]] = {
+    "connection options": cli_options.connection_options,
+    "request options": cli_options.request_options,
+    "filter options": filter_options,
+    "node options": cli_options.node_settings,
+}
+"""Decorators whose options are described once, at the top of the page."""
+COMMON_FLAGS = ("--json", "--dry-run", "--yes")
+
+
 def cli_page() -> str:
     parts = [
         "# Commands\n",
         NOTE,
-        "`holdfast COMMAND --help` says the same. [Operations](operations.md#commands-in-scripts) lists exit codes.\n",
+        "`holdfast COMMAND --help` prints the same text. [Operations](operations.md#commands-in-scripts) lists the "
+        "exit codes.\n",
+        "## Common options\n",
+        "Each command names the common options that it accepts.\n",
     ]
+    groups = {title: _rows_added_by(decorator) for title, decorator in OPTION_GROUPS.items()}
+    generic = {**_rows_added_by(cli_options.client_options), **_rows_added_by(cli_options.dry_run_option)}
+    generic |= _rows_added_by(cli_options.yes_option)
+    parts.append(_table("option", [generic[flag] for flag in COMMON_FLAGS]))
+    parts += [_table(title, rows.values()) for title, rows in groups.items()]
+    groups |= {f"`{flag}`": {flag: generic[flag]} for flag in COMMON_FLAGS}
     for path, command in _commands(cli, ()):
-        parts.append(f"## holdfast {' '.join(path)}\n")
+        parts.append(f"{'#' * (len(path) + 1)} holdfast {' '.join(path)}\n")
         parts.append(f"{_command_text(command)}\n")
-        rows = [row for parameter in command.params if (row := _parameter(parameter))]
-        if rows:
-            parts.append("\n".join(["| | |", "|---|---|", *rows]) + "\n")
+        rows = _rows(command)
+        common = [title for title, group in groups.items() if group.items() <= rows.items()]
+        if own := [row for name, row in rows.items() if not any(name in groups[title] for title in common)]:
+            parts.append(_table("option", own))
+        if common:
+            parts.append(f"Accepts {', '.join(common)}.\n")
     return "\n".join(parts)
+
+
+def _rows(command: click.Command) -> dict[str, str]:
+    """Return the table row of each of a command's options, by the option's name."""
+    return {parameter.opts[0]: row for parameter in command.params if (row := _parameter(parameter))}
+
+
+def _rows_added_by(decorator: Callable[[Any], Any]) -> dict[str, str]:
+    return _rows(click.command("sample")(decorator(lambda: None)))
+
+
+def _table(title: str, rows: Iterable[str]) -> str:
+    return "\n".join([f"| {title} | meaning |", "|---|---|", *rows]) + "\n"
 
 
 def _commands(group: click.Group, path: tuple[str, ...]) -> Iterator[tuple[tuple[str, ...], click.Command]]:
@@ -50,12 +87,15 @@ def _commands(group: click.Group, path: tuple[str, ...]) -> Iterator[tuple[tuple
 
 
 def _command_text(command: click.Command) -> str:
-    """Paragraphs flow, what click must not wrap (after a backspace) is shown as it is."""
+    """Convert a help text to Markdown. Paragraphs that click does not wrap become code blocks, without a heading."""
     paragraphs = inspect.cleandoc(command.help or "").split("\n\n")
     return "\n\n".join(
-        f"```text\n{text.removeprefix(chr(8)).strip(chr(10))}\n```" if text.startswith("\b") else _angled(text)
-        for text in paragraphs
+        f"```text\n{_preformatted(text)}\n```" if text.startswith("\b") else _angled(text) for text in paragraphs
     )
+
+
+def _preformatted(paragraph: str) -> str:
+    return textwrap.dedent(re.sub(r"^\x08\n(Examples?:\n)?", "", paragraph))
 
 
 def _parameter(parameter: click.Parameter) -> str:

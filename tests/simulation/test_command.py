@@ -21,7 +21,7 @@ def test_a_run_says_its_seed_its_hash_and_its_verdict() -> None:
     assert shown.exit_code == 0, shown.output
     assert "seed" in shown.output
     assert "3, 50 steps" in shown.output
-    assert "every promise was kept" in shown.output
+    assert "all invariants held" in shown.output
     assert shown.output == simulate("--seed", "3", "--steps", "50").output
 
 
@@ -46,7 +46,7 @@ def test_a_broken_promise_is_shown_with_the_way_to_see_it_again(
     shown = simulate("--plan", str(scenario), "--shrink", "--save-plan", str(file))
     assert shown.exit_code == 1
     assert "BROKEN: majority" in shown.output
-    assert "again: holdfast simulate" in shown.output
+    assert "reproduce with: holdfast simulate" in shown.output
     assert "DiskError" in shown.output
     again = simulate("--plan", str(file))
     assert again.exit_code == 1

@@ -19,7 +19,7 @@ def test_a_dead_node_needs_attention(tmp_path):
 
     try:
         cluster.start()
-        eventually(lambda: "all is well" in holdfast("cluster", "status"), "the cluster has formed", 60)
+        eventually(lambda: "no problems found" in holdfast("cluster", "status"), "the cluster has formed", 60)
         cluster.nodes[2].kill()
         eventually(lambda: "node-3 has been silent" in holdfast("status"), "the status names the node", 60)
     finally:

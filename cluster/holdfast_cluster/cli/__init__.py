@@ -1,7 +1,8 @@
-"""The command line: ``holdfast --help``.
+"""The ``holdfast`` command line.
 
-Every command that asks a node is a client of its gRPC interface like any other program. Modules import nothing heavy at
-their top (gRPC, rich, the node), so that help and usage errors come at once.
+Commands that contact a node are ordinary clients of its gRPC interface. Heavy modules (gRPC, rich, the node) are
+imported inside functions, so that help and usage errors appear without delay.
 
-Exit codes: 0 done; 1 what was asked failed; 2 wrong usage; 3 not found; 4 the node can't be reached or is not ready.
+Commands and their helpers report errors by raising `CommandFailed`, which carries the exit code: 1 the operation
+failed, 2 wrong usage, 3 not found, 4 the node can't be reached or is not ready.
 """

@@ -1,6 +1,6 @@
-"""``holdfast``: the commands by name.
+"""The entry point and the table of top-level commands.
 
-A command's module is imported when it is used; its line in the help stands here.
+A command's module is imported only when the command is used, so its one-line summary is declared here.
 """
 
 from __future__ import annotations
@@ -52,11 +52,11 @@ COMMANDS = {
     "config": Entry("node.config", "List the settings of a node."),
     "token": Entry("node.token", "Create a token for a client or an operator."),
     "identity": Entry("node.identity", "Create the key that signs requests to HTTP endpoints."),
-    "simulate": Entry("dev.simulate", "Run nodes in a simulated world of faults."),
+    "simulate": Entry("dev.simulate", "Run nodes in a simulation with injected faults."),
 }
 
-WITH_A_LOG = ("server", "simulate", "kafka", "outbox")
-"""What they did not expect belongs there with its traceback. Others speak to somebody who has typed something."""
+LONG_RUNNING_COMMANDS = ("server", "simulate", "kafka", "outbox")
+"""Commands that write a log, where an unexpected exception belongs with its traceback. Others print one line."""
 
 EPILOG = """\b
 Exit codes: 0 done, 1 the operation failed, 2 wrong usage, 3 not found,
@@ -71,6 +71,8 @@ Examples:
 
 
 class LazyCommands(click.Group):
+    """A group that imports its commands on demand, and converts their errors to `CommandFailed`."""
+
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(COMMANDS)
 
@@ -95,8 +97,8 @@ class LazyCommands(click.Group):
             return super().invoke(ctx)
         except click.UsageError as error:
             if isinstance(error, click.NoSuchOption) and error.option_name[1:].isdecimal():
-                words = f"{error.format_message()} If it is a negative number, put -- before it."
-                error = click.UsageError(words, error.ctx)
+                message = f"{error.format_message()} If it is a negative number, put -- before it."
+                error = click.UsageError(message, error.ctx)
             if not ctx.meta[AS_JSON]:
                 raise error from None
             with error.ctx or ctx:
@@ -104,15 +106,15 @@ class LazyCommands(click.Group):
         except (click.ClickException, click.Abort, click.exceptions.Exit):
             raise
         except Exception as error:
-            closed_pipe = isinstance(error, OSError) and error.errno == errno.EPIPE  # which click deals with
-            if closed_pipe or ctx.invoked_subcommand in WITH_A_LOG:
+            closed_pipe = isinstance(error, OSError) and error.errno == errno.EPIPE  # Click handles this error.
+            if closed_pipe or ctx.invoked_subcommand in LONG_RUNNING_COMMANDS:
                 raise
-            if isinstance(error, UnicodeEncodeError):  # of what was typed: `main` sees to what is printed
-                words = f"{error.object!a} is not UTF-8: let the terminal, and LANG, say which characters are typed"
-                raise CommandFailed(words, USAGE) from None
-            place = traceback.extract_tb(error.__traceback__)[-1]
-            where = f"{os.path.basename(place.filename)}:{place.lineno}"
-            raise CommandFailed(f"the command itself failed, in {where}; please report it: {error}") from error
+            if isinstance(error, UnicodeEncodeError):  # The input is at fault, since `main` escapes the output.
+                message = f"{error.object!a} is not UTF-8; check the encoding of the terminal and the LANG variable"
+                raise CommandFailed(message, USAGE) from None
+            frame = traceback.extract_tb(error.__traceback__)[-1]
+            location = f"{os.path.basename(frame.filename)}:{frame.lineno}"
+            raise CommandFailed(f"internal error in {location}; please report it: {error}") from error
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
@@ -120,7 +122,7 @@ class LazyCommands(click.Group):
         name = args[0]
         if name not in COMMANDS and not name.startswith("-"):
             close = get_close_matches(name, COMMANDS, n=2)
-            ctx.fail(f"there is no command {name!r}" + (f"; did you mean {' or '.join(close)}?" if close else ""))
+            ctx.fail(f"unknown command {name!r}" + (f"; did you mean {' or '.join(close)}?" if close else ""))
         return super().resolve_command(ctx, args)
 
 
@@ -138,9 +140,9 @@ def cli() -> None:
 
 def main(arguments: list[str] | None = None) -> Any:
     """Entry point of the ``holdfast`` script. Never returns."""
-    # Otherwise gRPC writes a line of its own for each failed TLS handshake, also amid JSON, and without an address.
+    # Otherwise gRPC logs each failed TLS handshake, without an address and even in the middle of JSON output.
     os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
-            stream.reconfigure(errors="backslashreplace")  # names hold more characters than some terminals have
+            stream.reconfigure(errors="backslashreplace")  # The terminal may lack characters that names contain.
     return cli.main(args=arguments, prog_name="holdfast")

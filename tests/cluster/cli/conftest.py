@@ -1,7 +1,8 @@
-"""Endpoints of `tests.cluster.versioned_app`, in as many versions as a test starts."""
+"""Fixtures that start endpoints of `tests.cluster.versioned_app`, in as many versions as a test needs."""
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Callable, Iterator
 
 import pytest
@@ -14,7 +15,7 @@ Deploy = Callable[..., tuple[str, str]]
 
 @pytest.fixture
 def processes() -> Iterator[dict[str, Process]]:
-    """By address."""
+    """The endpoint processes that a test has started, by address."""
     started: dict[str, Process] = {}
     yield started
     for process in started.values():
@@ -23,7 +24,7 @@ def processes() -> Iterator[dict[str, Process]]:
 
 @pytest.fixture
 def deploy(real: RealNode, key: str, processes: dict[str, Process]) -> Deploy:
-    """Start an endpoint; gives the service's name and the endpoint's address, which is not registered yet."""
+    """Return a function that starts an unregistered endpoint, and returns its service's name and its address."""
 
     def start(answer: str, **environment: str) -> tuple[str, str]:
         name = f"shop{key[:8]}"
@@ -33,3 +34,11 @@ def deploy(real: RealNode, key: str, processes: dict[str, Process]) -> Deploy:
         return name, f"unix:{path}"
 
     return start
+
+
+@pytest.fixture
+def dead_address() -> Iterator[str]:
+    """An address that refuses connections, and that stays reserved so that no other process can take it."""
+    with socket.socket() as bound:
+        bound.bind(("127.0.0.1", 0))
+        yield f"127.0.0.1:{bound.getsockname()[1]}"

@@ -12,9 +12,9 @@ from tests.cluster.real_node import RealNode
 from tests.waiting import eventually
 
 
-def test_a_call_prints_the_result_as_it_is(real: RealNode) -> None:
-    told = real.cli("call", "greeter/greet", '"Ada"')
-    assert (told.code, told.out, told.err) == (0, '"Hello Ada"\n', "")
+def test_a_call_prints_the_result_unchanged(real: RealNode) -> None:
+    result = real.cli("call", "greeter/greet", '"Ada"')
+    assert (result.code, result.out, result.err) == (0, '"Hello Ada"\n', "")
 
 
 def test_a_call_as_json_holds_the_value_and_the_id(real: RealNode) -> None:
@@ -28,26 +28,26 @@ def test_a_handler_without_result_prints_nothing(real: RealNode) -> None:
     assert real.json("call", "greeter/ping")["value"] is None
 
 
-def test_a_failed_call_says_how_on_stderr_and_ends_with_1(real: RealNode) -> None:
-    told = real.cli("call", "greeter/refuse", '"no money"')
-    assert (told.code, told.out) == (1, "")
-    assert "failed with 418: no money" in told.err
-    told = real.cli("call", "greeter/refuse", '"no money"', "--json")
-    assert told.code == 1
-    assert told.json["failure"] == {
+def test_a_failed_call_prints_the_failure_on_stderr_and_exits_with_1(real: RealNode) -> None:
+    result = real.cli("call", "greeter/refuse", '"no money"')
+    assert (result.code, result.out) == (1, "")
+    assert "failed with 418: no money" in result.err
+    result = real.cli("call", "greeter/refuse", '"no money"', "--json")
+    assert result.code == 1
+    assert result.json["failure"] == {
         "code": 418, "message": "no money", "metadata": [{"key": "shop", "value": "closed"}]
     }  # fmt: skip
 
 
-def test_what_a_handler_emits_is_printed_line_by_line(real: RealNode) -> None:
-    tells = "call", "greeter/tells", '{"words": ["a", "b"]}', "--stream"
-    assert real.done(*tells) == '"a"\n"b"\n2'
-    lines = real.done(*tells, "--json").split("\n", 2)
+def test_emitted_items_are_printed_one_per_line(real: RealNode) -> None:
+    command = "call", "greeter/tells", '{"words": ["a", "b"]}', "--stream"
+    assert real.done(*command) == '"a"\n"b"\n2'
+    lines = real.done(*command, "--json").split("\n", 2)
     assert [json.loads(line) for line in lines[:2]] == [{"item": "a"}, {"item": "b"}]
     assert json.loads(lines[2])["value"] == 2
 
 
-def test_keys_lead_to_the_object(real: RealNode, key: str) -> None:
+def test_the_key_in_a_target_selects_the_object(real: RealNode, key: str) -> None:
     assert [real.done("call", f"counter/{key}/add", "5") for _ in range(2)] == ["5", "10"]
     assert real.done("call", f"counter/{key}/a/b/add", "1") == "1"
     assert real.done("call", f"counter/{key}/a/b/value") == "1"
@@ -61,11 +61,11 @@ def test_the_body_may_come_from_stdin_or_a_file(real: RealNode, tmp_path: Path) 
     assert real.done("call", "greeter/greet", f"@{file}") == '"Hello Grace"'
 
 
-def test_raw_bodies_are_passed_as_they_are(real: RealNode) -> None:
+def test_raw_bodies_are_passed_unchanged(real: RealNode) -> None:
     assert real.done("call", "greeter/echo", "not JSON", "--raw") == "not JSON"
     assert real.json("call", "greeter/echo", "-", "--raw")["value"] is None
-    told = real.cli("call", "greeter/echo", "-", "--raw", "--json", input=b"\xff\x00")
-    assert told.json["value"] == {"base64": "/wA="}
+    result = real.cli("call", "greeter/echo", "-", "--raw", "--json", input=b"\xff\x00")
+    assert result.json["value"] == {"base64": "/wA="}
 
 
 def test_headers_reach_the_handler(real: RealNode) -> None:
@@ -73,7 +73,7 @@ def test_headers_reach_the_handler(real: RealNode) -> None:
     assert document["value"] == {"x-tenant": "a=b", "traceparent": "00-1"}
 
 
-def test_an_idempotency_key_gives_the_same_result_and_refuses_another_body(real: RealNode, key: str) -> None:
+def test_an_idempotency_key_returns_the_same_result_and_refuses_another_body(real: RealNode, key: str) -> None:
     add = ("call", f"counter/{key}/add", "5", "--idempotency-key", key)
     assert real.done(*add) == real.done(*add) == "5"
     assert real.json(*add)["invocation_id"] == real.json(*add)["invocation_id"]
@@ -83,13 +83,13 @@ def test_an_idempotency_key_gives_the_same_result_and_refuses_another_body(real:
     assert real.done("call", f"counter/{key}/value") == "5"
 
 
-def test_a_call_that_takes_too_long_is_left_to_itself(real: RealNode, key: str) -> None:
-    told = real.cli("call", f"desk/{key}/wait", '"x"', "--timeout", "1s")
-    assert told.code == 4
-    assert "no result within 1 s; the invocation goes on" in told.err
-    [left] = real.json("invocations", "list", "--service", "desk", "--key", key)["invocations"]
-    assert left["status"] == "running"
-    real.done("invocations", "kill", left["id"])
+def test_an_invocation_continues_after_the_call_times_out(real: RealNode, key: str) -> None:
+    result = real.cli("call", f"desk/{key}/wait", '"x"', "--timeout", "1s")
+    assert result.code == 4
+    assert "no result within 1 s" in result.err
+    [invocation] = real.json("invocations", "list", "--service", "desk", "--key", key)["invocations"]
+    assert invocation["status"] == "running"
+    real.done("invocations", "kill", invocation["id"])
 
 
 def test_a_workflow_runs_once_per_key(real: RealNode, key: str) -> None:
@@ -105,25 +105,25 @@ def test_a_workflow_runs_once_per_key(real: RealNode, key: str) -> None:
 
 
 def test_a_send_prints_the_id_to_attach_to(real: RealNode) -> None:
-    told = real.cli("send", "greeter/greet", '"Ada"')
-    assert (told.code, told.err) == (0, "")
-    assert real.done("invocations", "attach", told.out.strip()) == '"Hello Ada"'
-    assert real.json("invocations", "attach", told.out.strip())["value"] == "Hello Ada"
+    result = real.cli("send", "greeter/greet", '"Ada"')
+    assert (result.code, result.err) == (0, "")
+    assert real.done("invocations", "attach", result.out.strip()) == '"Hello Ada"'
+    assert real.json("invocations", "attach", result.out.strip())["value"] == "Hello Ada"
 
 
-def test_a_delayed_send_says_when_it_starts(real: RealNode) -> None:
-    told = real.cli("send", "greeter/greet", '"later"', "--delay", "2h 30m")
-    assert told.err.startswith("starts at 20")
-    described = real.json("invocations", "describe", told.out.strip())["invocation"]
+def test_a_delayed_send_prints_its_start_time(real: RealNode) -> None:
+    result = real.cli("send", "greeter/greet", '"later"', "--delay", "2h 30m")
+    assert result.err.startswith("starts at 20")
+    described = real.json("invocations", "describe", result.out.strip())["invocation"]
     assert described["status"] == "scheduled"
     assert described["scheduled_for_ms"] - described["created_at_ms"] == pytest.approx(2.5 * 3_600_000, abs=5_000)
     assert real.json("send", "greeter/greet", '"x"', "--delay", "PT1H")["execution_time_ms"] > 0
     at = real.json("send", "greeter/greet", '"x"', "--delay", "2090-01-31T08:00+01:00")["execution_time_ms"]
     assert at == datetime(2090, 1, 31, 7, tzinfo=UTC).timestamp() * 1000
-    real.done("invocations", "kill", told.out.strip())
+    real.done("invocations", "kill", result.out.strip())
 
 
-def test_a_short_delay_passes(real: RealNode) -> None:
+def test_a_send_runs_after_a_short_delay(real: RealNode) -> None:
     assert real.done("invocations", "attach", real.done("send", "greeter/greet", '"x"', "--delay", "50ms")) == (
         '"Hello x"'
     )
@@ -131,9 +131,9 @@ def test_a_short_delay_passes(real: RealNode) -> None:
 
 def test_attach_gives_up_after_its_timeout(real: RealNode, key: str) -> None:
     waiting = real.done("send", f"desk/{key}/wait", '"x"')
-    told = real.cli("invocations", "attach", waiting, "--timeout", "200ms")
-    assert told.code == 4
-    assert "goes on" in told.err
+    result = real.cli("invocations", "attach", waiting, "--timeout", "200ms")
+    assert result.code == 4
+    assert "no result within" in result.err
     real.done("invocations", "kill", waiting)
     killed = real.cli("invocations", "attach", waiting)
     assert killed.code == 1
@@ -141,12 +141,12 @@ def test_attach_gives_up_after_its_timeout(real: RealNode, key: str) -> None:
 
 
 def awakeable_of(real: RealNode, key: str) -> tuple[str, str]:
-    """An invocation that waits, and the id of what it waits for."""
+    """Start an invocation that waits for an awakeable, and return the ids of both."""
     waiting = real.done("send", f"desk/{key}/wait", '"x"')
     return waiting, str(eventually(lambda: real.json("call", f"desk/{key}/awakeable")["value"], "the awakeable"))
 
 
-def test_awakeables_are_resolved_with_json_and_rejected_with_words(real: RealNode, key: str) -> None:
+def test_awakeables_are_resolved_with_json_and_rejected_with_a_message(real: RealNode, key: str) -> None:
     waiting, awakeable = awakeable_of(real, key)
     assert real.done("awakeables", "resolve", awakeable, '"yes"') == f"resolved {awakeable}"
     assert real.done("invocations", "attach", waiting) == '"yes"'
@@ -154,15 +154,15 @@ def test_awakeables_are_resolved_with_json_and_rejected_with_words(real: RealNod
     waiting, awakeable = awakeable_of(real, key + "2")
     document = real.json("awakeables", "reject", awakeable, "not today")
     assert document == {"awakeable_id": awakeable, "outcome": "rejected"}
-    told = real.cli("invocations", "attach", waiting)
-    assert told.code == 1
-    assert "failed with 500: not today" in told.err
+    result = real.cli("invocations", "attach", waiting)
+    assert result.code == 1
+    assert "failed with 500: not today" in result.err
 
 
-def test_signals_are_sent_with_json_and_rejected_with_words(real: RealNode, key: str) -> None:
+def test_signals_are_sent_with_json_and_rejected_with_a_message(real: RealNode, key: str) -> None:
     invocation = real.done("send", f"desk/{key}/hear", '"news"')
     remedy = f"holdfast invocations signal {invocation} news VALUE"
-    eventually(lambda: remedy in real.done("invocations", "why", invocation), "it says what to do")
+    eventually(lambda: remedy in real.done("invocations", "why", invocation), "the remedy is shown")
     assert real.done("invocations", "signal", invocation, "news", '"good"') == f"sent news to {invocation}"
     assert real.done("invocations", "attach", invocation) == '"good"'
     late = real.cli("invocations", "signal", invocation, "news", '"late"')
@@ -183,7 +183,7 @@ def test_only_the_first_completion_of_an_awakeable_counts(real: RealNode, key: s
 
 
 @pytest.mark.parametrize(
-    ("arguments", "code", "words"),
+    ("arguments", "code", "expected"),
     [
         (("call", "greeter/greet"), 2, "greeter/greet needs a JSON body, but it is empty"),
         (("call", "greeter/greet", "-500"), 2, "put -- before it"),
@@ -203,7 +203,7 @@ def test_only_the_first_completion_of_an_awakeable_counts(real: RealNode, key: s
         (("call", "greeter/greet", '"x"', "--idempotency-key", ""), 2, "empty"),
         (("call",), 2, "Missing argument 'TARGET'"),
         (("send", "greeter/greet", '"x"', "--delay", "soon"), 2, "'soon' is not a duration"),
-        (("send", "greeter/greet", '"x"', "--delay", "2030-01-31"), 2, "does not say in which time zone it is"),
+        (("send", "greeter/greet", '"x"', "--delay", "2030-01-31"), 2, "has no time zone"),
         (("send", "nope/greet"), 3, "service 'nope' is not registered"),
         (("invocations", "attach", "inv_1zzz"), 2, "not an invocation id"),
         (("invocations", "attach", "inv_1" + "0" * 33), 3, "not found"),
@@ -213,8 +213,10 @@ def test_only_the_first_completion_of_an_awakeable_counts(real: RealNode, key: s
     ],
     ids=lambda value: " ".join(value) if isinstance(value, tuple) else "",
 )
-def test_what_is_wrong_is_said_in_one_line(real: RealNode, arguments: tuple[str, ...], code: int, words: str) -> None:
-    told = real.cli(*arguments)
-    assert told.code == code, told
-    assert words in told.err
-    assert told.out == ""
+def test_errors_have_an_exit_code_and_name_the_cause(
+    real: RealNode, arguments: tuple[str, ...], code: int, expected: str
+) -> None:
+    result = real.cli(*arguments)
+    assert result.code == code, result
+    assert expected in result.err
+    assert result.out == ""

@@ -1,4 +1,4 @@
-"""`holdfast cluster up` and what shows a cluster, with three real nodes."""
+"""`holdfast cluster up` and the commands that inspect and change a cluster, on three real nodes."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ WAIT_SECONDS_MAX = 90.0
 pytestmark = [pytest.mark.slow(40), pytest.mark.timeout(300)]
 
 
-class Local:
+class LocalCluster:
     def __init__(self, directory: Path) -> None:
         self.port = free_ports(20)
         self.log, self.data = directory / "up.log", directory / "data"
@@ -54,35 +54,35 @@ class Local:
 
 
 @pytest.fixture
-def local(tmp_path: Path) -> Iterator[Local]:
-    made = Local(tmp_path)
+def local(tmp_path: Path) -> Iterator[LocalCluster]:
+    cluster = LocalCluster(tmp_path)
     try:
-        yield made
+        yield cluster
     finally:
-        made.up.kill()  # its nodes die with it
-        made.up.wait()
-        print(made.log.read_text())
+        cluster.up.kill()  # Its nodes exit with it.
+        cluster.up.wait()
+        print(cluster.log.read_text())
 
 
 def pid_of(data_dir: Path) -> int:
-    """Of the node that has its data there."""
+    """Return the pid of the node that uses this data directory."""
     for process in Path("/proc").glob("[0-9]*"):
         try:
             if str(data_dir) in (process / "cmdline").read_text().split("\0"):
                 return int(process.name)
         except OSError:
-            continue  # it ended while we looked
-    raise AssertionError(f"nobody works on {data_dir}")
+            continue  # The process exited during the scan.
+    raise AssertionError(f"no process uses {data_dir}")
 
 
-def test_a_local_cluster_shows_its_state_survives_a_kill_and_stops_in_order(local: Local) -> None:
-    local.until(lambda: "all is well" in local.log.read_text())
+def test_a_local_cluster_shows_its_state_survives_a_kill_and_stops_in_order(local: LocalCluster) -> None:
+    local.until(lambda: "no problems found" in local.log.read_text())
     rows = local.json("nodes", "list", node=1)
     assert [(row["name"], row["state"], row["alive"], row["keeps"]) for row in rows] == [
         (f"node-{number}", "active", True, 4) for number in (1, 2, 3)
     ]
     assert all(len(partition["replicas"]) == 3 for partition in local.json("partitions", node=2))
-    assert "3 of 3 nodes there, 4 of 4 partitions led" in local.run("cluster", "status").stdout
+    assert "3 of 3 nodes up, 4 of 4 partitions" in local.run("cluster", "status").stdout
 
     everywhere = [(partition, f"node-{node}") for partition in range(4) for node in (1, 2, 3)]
     saved = local.json("cluster", "snapshot", node=1)
@@ -91,41 +91,41 @@ def test_a_local_cluster_shows_its_state_survives_a_kill_and_stops_in_order(loca
     trimmed = local.json("cluster", "trim", node=2)
     assert [(each["partition"], each["node"]) for each in trimmed] == everywhere
     for before, after in zip(saved, trimmed, strict=True):
-        assert after["from_index"] == 1, "too little was done for it to be trimmed by itself"
+        assert after["from_index"] == 1, "the log is too short for automatic trimming"
         assert before["index"] < after["first_index"] <= after["snapshot_index"] + 1, (before, after)
         assert after["freed_bytes"]
     again = local.run("cluster", "trim", "--partition", "2", "--node", "node-2")
     assert "nothing" in again.stdout, again
-    for arguments, code, words in (
-        ((), 3, "node-9 keeps no partition"),
+    for arguments, code, expected in (
+        ((), 3, "node-9 holds no partition"),
         (("--partition", "0"), 2, "'node-9' does not keep partition 0; node-1, node-2, node-3 do"),
     ):
         unknown = local.run("cluster", "snapshot", "--node", "node-9", *arguments)
         assert (unknown.returncode, unknown.stdout) == (code, "")
-        assert words in unknown.stderr
+        assert expected in unknown.stderr
 
-    # Not the one that coordinates: the next one gives it some seconds, and it is back before that.
+    # Don't kill the coordinator: its successor allows a grace period, and the node would be back before that ends.
     name = next(name for name in ("node-3", "node-2") if name != local.json("cluster", "status")["controller"])
     killed = pid_of(local.data / name)
     os.kill(killed, signal.SIGKILL)
-    # By its log: on a busy machine a command may take longer to start than the node is away.
+    # Read the log, because on a busy machine a command may take longer to start than the node is down.
     warning = local.until(lambda: re.search(f"warning: {name} has been silent for .*", local.log.read_text()))
     assert "its 4 partitions go on with 2 of 3 replicas" in warning[0]
     local.until(lambda: not local.warnings())
-    assert f"{name} was ended by SIGKILL; it is started again" in local.log.read_text()
+    assert f"{name} was killed by SIGKILL" in local.log.read_text()
     assert pid_of(local.data / name) != killed
 
-    assert f"{name} keeps no partition any more" in local.run("cluster", "drain", name).stdout
+    assert f"{name} holds no more partitions" in local.run("cluster", "drain", name).stdout
     assert not any(replica["node"] == name for one in local.json("partitions") for replica in one["replicas"])
     assert local.run("cluster", "remove", name).stderr.strip() == f"holdfast: {name} is running: stop it first"
     assert local.run("cluster", "add", name).returncode == 0
     local.until(lambda: all(len(partition["replicas"]) == 3 for partition in local.json("partitions")))
-    assert "only 3 can keep partitions now" in local.run("cluster", "configure", "--replication", "5").stdout
-    assert "all partitions have followed" in local.run("cluster", "configure", "--replication", "3").stdout
+    assert "only 3 can hold partitions" in local.run("cluster", "configure", "--replication", "5").stdout
+    assert "all partitions have that many replicas" in local.run("cluster", "configure", "--replication", "3").stdout
     leader = local.json("partitions")[0]["leader"]
     other = "node-1" if leader != "node-1" else "node-2"
     assert local.run("cluster", "transfer", "0", other).stdout == f"{other} leads partition 0\n"
 
     local.up.send_signal(signal.SIGINT)
     assert local.up.wait(WAIT_SECONDS_MAX) == 0
-    assert local.run("nodes").returncode == 4, "a node is left"
+    assert local.run("nodes").returncode == 4, "a node is still running"

@@ -1,4 +1,4 @@
-"""`holdfast deployments` and `services`: new versions come, old ones finish what they began and go."""
+"""`holdfast deployments` and `holdfast services`: registering, draining and removing versions of a service."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.waiting import eventually
 
 
 def register(real: RealNode, address: str, *options: str) -> tuple[str, str]:
-    """Outcome and id."""
+    """Register an endpoint, and return the outcome and the deployment's id."""
     document = real.json("deployments", "register", address, *options)
     return document["outcome"], document["deployment"]["id"]
 
@@ -41,19 +41,19 @@ def test_a_new_endpoint_is_created_and_serves(real: RealNode, deploy: Deploy) ->
     assert f"{name} 1" in next(line for line in real.done("deployments", "list").splitlines() if deployment in line)
 
 
-def test_the_same_address_again_is_unchanged_while_it_runs_the_same(real: RealNode, deploy: Deploy) -> None:
+def test_registering_the_same_code_again_changes_nothing(real: RealNode, deploy: Deploy) -> None:
     name, address = deploy("one")
     created = register(real, address)
-    told = real.cli("deployments", "register", address)
-    assert told.out.startswith(f"unchanged: {created[1]}")
+    result = real.cli("deployments", "register", address)
+    assert result.out.startswith(f"unchanged: {created[1]}")
     assert register(real, address, "--force") == ("overwritten", created[1])
     assert real.json("services", "describe", name)["revision"] == 2
 
 
-def test_a_dry_run_shows_what_would_be_and_changes_nothing(real: RealNode, deploy: Deploy) -> None:
+def test_a_dry_run_shows_the_outcome_and_changes_nothing(real: RealNode, deploy: Deploy) -> None:
     name, address = deploy("one")
-    told = real.cli("deployments", "register", address, "--dry-run")
-    assert told.out.startswith("would be created: dp_")
+    result = real.cli("deployments", "register", address, "--dry-run")
+    assert result.out.startswith("would be created: dp_")
     assert real.cli("services", "describe", name).code == 3
     register(real, address)
     assert real.done("deployments", "register", address, "--dry-run", "--force").startswith("would be overwritten")
@@ -65,22 +65,22 @@ def test_a_change_of_type_is_refused_unless_it_is_accepted(real: RealNode, deplo
     name, first = deploy("one")
     register(real, first)
     _, second = deploy("two", KIND="object")
-    told = real.cli("deployments", "register", second)
-    assert told.code == 1
+    result = real.cli("deployments", "register", second)
+    assert result.code == 1
     for word in (name, "virtual object", "breaking"):
-        assert word in told.err
+        assert word in result.err
     assert real.done("call", f"{name}/say") == '"one"'
-    told = real.cli("deployments", "register", second, "--breaking")
-    assert told.code == 0, told
+    result = real.cli("deployments", "register", second, "--breaking")
+    assert result.code == 0, result
     assert real.done("call", f"{name}/key/say") == '"two"'
 
 
-def test_handlers_that_are_gone_are_noted(real: RealNode, deploy: Deploy) -> None:
+def test_removed_handlers_are_reported(real: RealNode, deploy: Deploy) -> None:
     name, first = deploy("one")
     register(real, first)
     _, second = deploy("two", KIND="object")
-    told = real.cli("deployments", "register", second, "--breaking")
-    assert f"note: service '{name}' no longer has: ask, pay, wait" in told.err
+    result = real.cli("deployments", "register", second, "--breaking")
+    assert f"note: service '{name}' no longer has: ask, pay, wait" in result.err
 
 
 # ---------------------------------------------------------------- several versions
@@ -91,8 +91,8 @@ def test_invocations_stay_with_their_deployment_and_new_ones_go_to_the_latest(
 ) -> None:
     name, first = deploy("one")
     _, old = register(real, first)
-    begun = real.done("send", f"{name}/wait")
-    awakeable = awakeable_of(real, begun)
+    invocation = real.done("send", f"{name}/wait")
+    awakeable = awakeable_of(real, invocation)
 
     _, second = deploy("two")
     assert register(real, second)[0] == "created"
@@ -105,8 +105,8 @@ def test_invocations_stay_with_their_deployment_and_new_ones_go_to_the_latest(
     assert "1 invocation is pinned to it" in refused.err
 
     real.done("awakeables", "resolve", awakeable, '"done"')
-    assert real.done("invocations", "attach", begun) == '"one: done"'
-    assert real.json("invocations", "describe", begun)["invocation"]["deployment_id"] == old
+    assert real.done("invocations", "attach", invocation) == '"one: done"'
+    assert real.json("invocations", "describe", invocation)["invocation"]["deployment_id"] == old
     assert real.done("deployments", "remove", old) == f"removed {old}"
     assert real.cli("deployments", "describe", old).code == 3
     processes[first].stop()
@@ -117,9 +117,9 @@ def awakeable_of(real: RealNode, invocation: str) -> str:
     def waiting_for() -> list[str]:
         return list(real.json("invocations", "describe", invocation)["invocation"]["waiting_for"])
 
-    [words] = eventually(waiting_for, "the handler waits")
-    assert words.startswith("awakeable sign_1")
-    return words.split()[1]
+    [awaited] = eventually(waiting_for, "the handler waits")
+    assert awaited.startswith("awakeable sign_1")
+    return awaited.split()[1]
 
 
 def test_a_deployment_in_use_is_removed_by_force_only(real: RealNode, deploy: Deploy) -> None:
@@ -135,35 +135,37 @@ def test_a_deployment_in_use_is_removed_by_force_only(real: RealNode, deploy: De
     assert real.cli("call", f"{name}/say").code == 3
 
 
-def test_what_is_pinned_to_a_removed_deployment_says_so_and_can_be_killed(real: RealNode, deploy: Deploy) -> None:
+def test_an_invocation_pinned_to_a_removed_deployment_reports_it_and_can_be_killed(
+    real: RealNode, deploy: Deploy
+) -> None:
     name, address = deploy("one")
     _, deployment = register(real, address)
-    begun = real.done("send", f"{name}/wait")
-    awakeable = awakeable_of(real, begun)
+    invocation = real.done("send", f"{name}/wait")
+    awakeable = awakeable_of(real, invocation)
     real.done("deployments", "remove", deployment, "--force", "--yes")
     real.done("awakeables", "resolve", awakeable, '"late"')
 
     def last_failure() -> str:
-        return str(real.json("invocations", "describe", begun)["invocation"]["last_failure"])
+        return str(real.json("invocations", "describe", invocation)["invocation"]["last_failure"])
 
     assert deployment in eventually(last_failure, "an attempt fails")
     assert register(real, address)[1] != deployment, "an id is never used again"
-    real.done("invocations", "kill", begun)
-    assert real.cli("invocations", "attach", begun).code == 1
+    real.done("invocations", "kill", invocation)
+    assert real.cli("invocations", "attach", invocation).code == 1
 
 
 def test_invocations_of_a_removed_service_stay_selectable(real: RealNode, deploy: Deploy) -> None:
     name, address = deploy("one")
     _, deployment = register(real, address)
-    begun = real.done("send", f"{name}/wait")
-    awakeable_of(real, begun)
+    invocation = real.done("send", f"{name}/wait")
+    awakeable_of(real, invocation)
     real.done("deployments", "remove", deployment, "--force", "--yes")
     kill = ("invocations", "kill", "--service", name, "--handler", "wait", "--deployment", deployment, "--yes")
-    assert real.json(*kill)["done"] == [begun]
+    assert real.json(*kill)["done"] == [invocation]
     assert real.json(*kill)["done"] == []
 
 
-def test_removing_the_latest_by_force_brings_the_one_before_back(real: RealNode, deploy: Deploy) -> None:
+def test_removing_the_latest_deployment_restores_the_previous_one(real: RealNode, deploy: Deploy) -> None:
     name, first = deploy("one")
     register(real, first)
     _, second = deploy("two")
@@ -175,8 +177,8 @@ def test_removing_the_latest_by_force_brings_the_one_before_back(real: RealNode,
 def test_drained_deployments_are_listed_and_removed(real: RealNode, deploy: Deploy) -> None:
     name, first = deploy("one")
     _, old = register(real, first)
-    begun = real.done("send", f"{name}/wait")
-    awakeable = awakeable_of(real, begun)
+    invocation = real.done("send", f"{name}/wait")
+    awakeable = awakeable_of(real, invocation)
     _, second = deploy("two")
     _, new = register(real, second)
 
@@ -187,35 +189,33 @@ def test_drained_deployments_are_listed_and_removed(real: RealNode, deploy: Depl
     [counted] = [item for item in real.json("deployments", "list", "--count")["deployments"] if item["id"] == old]
     assert counted["pinned_invocations"] == 1
     real.done("awakeables", "resolve", awakeable, '"go"')
-    assert real.done("invocations", "attach", begun) == '"one: go"'
+    assert real.done("invocations", "attach", invocation) == '"one: go"'
     assert old in drained()
     removed = real.json("deployments", "remove", "--drained")["removed"]
     assert (old in removed, new in removed) == (True, False)
 
 
-def test_a_deployment_moves_with_what_it_has_begun(
-    real: RealNode, deploy: Deploy, processes: dict[str, Process]
-) -> None:
+def test_a_deployment_moves_with_its_invocations(real: RealNode, deploy: Deploy, processes: dict[str, Process]) -> None:
     name, first = deploy("one")
     _, deployment = register(real, first)
-    begun = real.done("send", f"{name}/wait")
-    awakeable = awakeable_of(real, begun)
+    invocation = real.done("send", f"{name}/wait")
+    awakeable = awakeable_of(real, invocation)
     _, second = deploy("repaired")
     assert real.done("deployments", "move", deployment, second) == f"moved {deployment} to {second}"
     processes[first].kill()
     real.done("awakeables", "resolve", awakeable, '"go"')
-    assert real.done("invocations", "attach", begun) == '"repaired: go"'
+    assert real.done("invocations", "attach", invocation) == '"repaired: go"'
 
 
 # ---------------------------------------------------------------- services
 
 
-def test_operators_overrule_the_code(real: RealNode, deploy: Deploy) -> None:
+def test_operator_settings_override_the_code(real: RealNode, deploy: Deploy) -> None:
     name, address = deploy("one")
     register(real, address)
     real.done("services", "configure", name, "private=true", "inactivity_timeout=5m")
-    told = real.cli("call", f"{name}/say")
-    assert (told.code, "private" in told.err) == (2, True), told
+    result = real.cli("call", f"{name}/say")
+    assert (result.code, "private" in result.err) == (2, True), result
     shown = real.done("services", "configure", f"{name}/wait")
     lines = {line.split()[1]: " ".join(line.split()[2:]) for line in shown.splitlines()[2:]}
     assert lines["private"] == "true an operator, for the service"
@@ -255,11 +255,11 @@ def test_services_are_listed_and_described(real: RealNode) -> None:
     }  # fmt: skip
 
 
-# ---------------------------------------------------------------- what is refused
+# ---------------------------------------------------------------- errors
 
 
 @pytest.mark.parametrize(
-    ("arguments", "code", "words"),
+    ("arguments", "code", "expected"),
     [
         (("deployments", "register", "here"), 2, "'here' is not of the form host:port"),
         (("deployments", "register", "ftp://127.0.0.1:9080"), 2, "is not of the form"),
@@ -270,7 +270,7 @@ def test_services_are_listed_and_described(real: RealNode) -> None:
         (("deployments", "register"), 2, "Missing argument 'ENDPOINT'"),
         (("deployments", "describe", "dp_1"), 3, "deployment 'dp_1' is not registered"),
         (("deployments", "remove", "dp_1"), 3, "deployment 'dp_1' is not registered"),
-        (("deployments", "remove"), 2, "name one deployment by ID, or all"),
+        (("deployments", "remove"), 2, "pass either a deployment ID, or --drained"),
         (("services", "describe", "shop"), 3, "service 'shop' is not registered"),
         (("services", "configure", "greeter", "speed=1"), 2, "'speed=1' is not NAME=VALUE with one of the names"),
         (("services", "configure", "greeter", "private=maybe"), 2, "private: 'maybe' is not true or false"),
@@ -285,21 +285,23 @@ def test_services_are_listed_and_described(real: RealNode) -> None:
     ],
     ids=lambda value: " ".join(value) if isinstance(value, tuple) else "",
 )
-def test_what_is_wrong_is_said_in_one_line(real: RealNode, arguments: tuple[str, ...], code: int, words: str) -> None:
-    told = real.cli(*arguments)
-    assert told.code == code, told
-    assert words in told.err
-    assert told.out == ""
+def test_errors_have_an_exit_code_and_name_the_cause(
+    real: RealNode, arguments: tuple[str, ...], code: int, expected: str
+) -> None:
+    result = real.cli(*arguments)
+    assert result.code == code, result
+    assert expected in result.err
+    assert result.out == ""
 
 
-def test_what_is_no_endpoint_is_told_apart(real: RealNode) -> None:
+def test_servers_that_are_not_endpoints_are_diagnosed(real: RealNode) -> None:
     http = real.cli("deployments", "register", f"127.0.0.1:{real.http}")
     assert (http.code, f"registered as http://127.0.0.1:{real.http}" in http.err) == (1, True), http
     grpc = real.cli("deployments", "register", real.address)
     assert (grpc.code, "answers, but is not a Holdfast endpoint" in grpc.err) == (1, True)
 
 
-def test_many_are_removed_at_once_and_each_that_is_not_says_why(real: RealNode, deploy: Deploy) -> None:
+def test_bulk_removal_reports_a_reason_for_each_failure(real: RealNode, deploy: Deploy) -> None:
     old, new = (register(real, deploy(each)[1])[1] for each in ("old", "new"))
     unknown = "dp_1nothing"
 
@@ -307,9 +309,9 @@ def test_many_are_removed_at_once_and_each_that_is_not_says_why(real: RealNode, 
         body = {"deployment_ids": given, "force": force}
         return httpx.post(f"http://127.0.0.1:{real.admin}/deployments/bulk-delete", json=body)
 
-    answer = remove(old, new, old, unknown).json()
-    reasons = {each["deployment_id"]: each["reason"] for each in answer["failed"]}
-    assert (answer["succeeded"], reasons) == ([old], {new: "in_use", unknown: "not_found"})
+    response = remove(old, new, old, unknown).json()
+    reasons = {each["deployment_id"]: each["reason"] for each in response["failed"]}
+    assert (response["succeeded"], reasons) == ([old], {new: "in_use", unknown: "not_found"})
     assert remove(new, force=True).json() == {"succeeded": [new], "failed": []}
     assert not {each["id"] for each in real.json("deployments", "list")["deployments"]} & {old, new}
     assert remove("nonsense").status_code == 400

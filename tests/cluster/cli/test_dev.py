@@ -1,4 +1,4 @@
-"""`holdfast dev`: a node and the user's app, which is edited, broken, repaired and crashes."""
+"""`holdfast dev` with an app that is edited, broken and repaired, and that crashes."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ _NODE = re.compile(
 
 
 class Dev:
-    """`holdfast dev`, and what it said so far."""
+    """A `holdfast dev` process and its output."""
 
     def __init__(self, directory: Path, target: str, *options: str) -> None:
         self.directory = directory
@@ -54,21 +54,21 @@ class Dev:
     def start(self) -> None:
         self._read = len(self.process.log.read_text()) if self.process.log.exists() else 0
         self.process.start()
-        found = self.says(_NODE.search)
+        found = self.expect(_NODE.search)
         self.node.http, self.node.grpc, self.node.admin = map(int, found.groups())
 
     @property
-    def said(self) -> str:
-        """Since the last `says`."""
+    def unread_output(self) -> str:
+        """The output after the last match of `expect`."""
         return self.process.log.read_text()[self._read :]
 
-    def says(self, wanted: str | Callable[[str], re.Match[str] | None]) -> re.Match[str]:
-        """Wait until it says so, after what was waited for before."""
-        search = re.compile(re.escape(wanted)).search if isinstance(wanted, str) else wanted
+    def expect(self, pattern: str | Callable[[str], re.Match[str] | None]) -> re.Match[str]:
+        """Wait for matching output that follows the previous match."""
+        search = re.compile(re.escape(pattern)).search if isinstance(pattern, str) else pattern
         try:
-            found = eventually(lambda: search(self.said), f"it says {wanted!r}", process=self.process)
+            found = eventually(lambda: search(self.unread_output), f"it prints {pattern!r}", process=self.process)
         except AssertionError as error:
-            raise AssertionError(f"{error}; it said\n{self.process.log.read_text()}") from None
+            raise AssertionError(f"{error}; its output was\n{self.process.log.read_text()}") from None
         assert found is not None
         self._read += found.end()
         return found
@@ -85,7 +85,7 @@ class Dev:
 
 @pytest.fixture
 def app(tmp_path: Path) -> Path:
-    """A directory with an app that says "one"."""
+    """A directory with an app whose handler returns "one"."""
     directory = tmp_path / "project"
     directory.mkdir()
     (directory / "app.py").write_text(APP)
@@ -97,13 +97,13 @@ def app(tmp_path: Path) -> Path:
 def start(app: Path) -> Iterator[Callable[..., Dev]]:
     started: list[Dev] = []
 
-    def begin(target: str = "app.py", *options: str) -> Dev:
+    def start_dev(target: str = "app.py", *options: str) -> Dev:
         dev = Dev(app, target, *options)
         started.append(dev)
         dev.start()
         return dev
 
-    yield begin
+    yield start_dev
     for dev in started:
         dev.process.stop()
         print(dev.process.log.read_text())
@@ -111,18 +111,18 @@ def start(app: Path) -> Iterator[Callable[..., Dev]]:
 
 @pytest.fixture
 def dev(start: Callable[..., Dev]) -> Dev:
-    begun = start()
-    begun.says("app.py serves shop (say)")
-    return begun
+    started = start()
+    started.expect("app.py serves shop (say)")
+    return started
 
 
-def test_an_edit_is_served_at_once_and_what_was_begun_goes_on(dev: Dev) -> None:
-    dev.says("holdfast call shop/say")
+def test_an_edit_is_served_as_a_new_revision(dev: Dev) -> None:
+    dev.expect("holdfast call shop/say")
     assert dev.call() == '"one"'
     dev.write("words.py", "WORD = 'two'\n")
-    dev.says("words.py changed")
-    dev.says(f"serving shop on unix:{dev.directory}/.holdfast/app.sock")
-    dev.says("app.py serves shop (say)")
+    dev.expect("words.py changed")
+    dev.expect(f"serving shop on unix:{dev.directory}/.holdfast/app.sock")
+    dev.expect("app.py serves shop (say)")
     assert dev.call() == '"two"'
     [deployment] = dev.node.json("deployments", "list")["deployments"]
     assert deployment["services"] == [{"name": "shop", "revision": 2, "latest": True}]
@@ -135,25 +135,25 @@ def test_the_commands_that_it_suggests_work(app: Path, start: Callable[..., Dev]
     )
     (app / "app.py").write_text(takes_a_name)
     dev = start()
-    dev.says("app.py serves shop (say)")
-    curl = dev.says(re.compile(r"try   (curl .*)").search)[1]
-    call = dev.says(re.compile(r"or    (holdfast .*)").search)[1]
+    dev.expect("app.py serves shop (say)")
+    curl = dev.expect(re.compile(r"try   (curl .*)").search)[1]
+    call = dev.expect(re.compile(r"or    (holdfast .*)").search)[1]
     assert subprocess.run(curl, shell=True, capture_output=True, text=True, check=True).stdout == '"Hello Ada"'
     assert script("", *shlex.split(call)[1:]).stdout == '"Hello Ada"\n'
 
 
 @pytest.mark.slow
-def test_the_command_that_lets_a_paused_invocation_go_on_works(app: Path, start: Callable[..., Dev]) -> None:
+def test_the_suggested_command_resumes_a_paused_invocation(app: Path, start: Callable[..., Dev]) -> None:
     once = '@shop.handler(retry=RetryPolicy(max_attempts=1), on_max_attempts="pause")'
     text = APP.replace("import C", "import RetryPolicy, C").replace("@shop.handler", once)
     (app / "app.py").write_text(text.replace("return WORD", "return WORD.lower()"))
     (app / "words.py").write_text("WORD = 1\n")
     dev = start()
-    dev.says("app.py serves shop (say)")
+    dev.expect("app.py serves shop (say)")
     invocation = dev.node.done("send", "shop/say")
-    resume = dev.says(re.compile(r"it is paused now; `(holdfast .*)`").search)[1]
+    resume = dev.expect(re.compile(r"it is paused; run `(holdfast .*)`").search)[1]
     dev.write("words.py", "WORD = 'one'\n")
-    dev.says("app.py serves shop (say)")
+    dev.expect("app.py serves shop (say)")
     assert script("", *shlex.split(resume)[1:]).returncode == 0
     assert dev.node.done("invocations", "attach", invocation) == '"one"'
 
@@ -161,30 +161,30 @@ def test_the_command_that_lets_a_paused_invocation_go_on_works(app: Path, start:
 @pytest.mark.slow
 def test_a_syntax_error_is_shown_and_repaired(dev: Dev) -> None:
     dev.write("app.py", APP + "\ndef (\n")
-    dev.says("SyntaxError")
-    dev.says("app.py ended with code 1 before it served anything")
+    dev.expect("SyntaxError")
+    dev.expect("app.py exited with code 1 before it served anything")
     waiting = dev.node.done("send", "shop/say")
     dev.write("app.py", APP.replace("return WORD", "return WORD + '!'"))
-    dev.says("app.py serves shop")
-    assert dev.node.done("invocations", "attach", waiting) == '"one!"', "what came meanwhile was kept"
+    dev.expect("app.py serves shop")
+    assert dev.node.done("invocations", "attach", waiting) == '"one!"', "calls sent meanwhile are retained"
 
 
 @pytest.mark.slow
-def test_handlers_come_and_go(dev: Dev) -> None:
+def test_handlers_can_be_added_and_removed(dev: Dev) -> None:
     dev.write("app.py", APP.replace("def say", "def tell"))
-    dev.says("app.py serves shop (tell)")
-    dev.says("service 'shop' no longer has: say")
+    dev.expect("app.py serves shop (tell)")
+    dev.expect("service 'shop' no longer has: say")
     assert dev.call("shop/tell") == '"one"'
     assert dev.cli("call", "shop/say").code == 3
 
 
 @pytest.mark.slow
-def test_an_app_that_crashes_is_started_again(dev: Dev) -> None:
+def test_a_crashed_app_is_restarted(dev: Dev) -> None:
     dev.write("app.py", APP.replace("    return WORD", CRASH_ONCE + "    return WORD"))
-    dev.says("app.py serves shop")
+    dev.expect("app.py serves shop")
     waiting = dev.node.done("send", "shop/say")
-    dev.says("app.py ended with code 7; it starts again in 0.5 s")
-    dev.says("app.py serves shop")
+    dev.expect("app.py exited with code 7; restarting in 0.5 s")
+    dev.expect("app.py serves shop")
     assert dev.node.done("invocations", "attach", waiting) == '"one"'
 
 
@@ -192,8 +192,8 @@ def test_an_app_that_crashes_is_started_again(dev: Dev) -> None:
 def test_a_service_may_become_an_object(dev: Dev) -> None:
     changed = APP.replace("Service", "VirtualObject").replace("Context", "ObjectContext")
     dev.write("app.py", changed)
-    dev.says("app.py serves shop (say)")
-    dev.says("service 'shop' changes from service to virtual object")
+    dev.expect("app.py serves shop (say)")
+    dev.expect("service 'shop' changes from service to virtual object")
     assert dev.call("shop/key/say") == '"one"'
 
 
@@ -203,11 +203,11 @@ def test_a_handler_that_hangs_does_not_hold_up_an_edit(dev: Dev) -> None:
         "async def say(ctx: Context) -> str:", "def say(ctx: Context) -> str:\n    import time; time.sleep(600)"
     )
     dev.write("app.py", hangs)
-    dev.says("app.py serves shop")
+    dev.expect("app.py serves shop")
     stuck = dev.node.done("send", "shop/say")
     eventually(lambda: running(dev.node), "it hangs")
     dev.write("app.py", APP)
-    dev.says("app.py serves shop")
+    dev.expect("app.py serves shop")
     assert dev.node.done("invocations", "attach", stuck, "--timeout", "20s") == '"one"'
 
 
@@ -219,17 +219,17 @@ def running(node: RealNode) -> bool:
 def test_a_new_file_in_a_new_folder_belongs_to_the_app(dev: Dev) -> None:
     (dev.directory / "more").mkdir()
     dev.write("more/deep.py", "WORD = 'deep'\n")
-    dev.says("deep.py changed")
-    dev.says("app.py serves shop")
+    dev.expect("deep.py changed")
+    dev.expect("app.py serves shop")
     dev.write("words.py", "from more.deep import WORD as WORD\n")
-    dev.says("words.py changed")
-    dev.says("app.py serves shop")
+    dev.expect("words.py changed")
+    dev.expect("app.py serves shop")
     assert dev.call() == '"deep"'
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("how", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
-def test_invocations_outlive_it(dev: Dev, how: signal.Signals) -> None:
+def test_invocations_survive_a_restart_of_the_command(dev: Dev, how: signal.Signals) -> None:
     later = dev.node.done("send", "shop/say", "--delay", "1s")
     dev.process.end(how)
     dev.start()
@@ -242,16 +242,16 @@ def test_invocations_outlive_it(dev: Dev, how: signal.Signals) -> None:
 def test_an_attribute_is_served_without_a_main_program(app: Path, start: Callable[..., Dev], target: str) -> None:
     (app / "app.py").write_text(APP.partition("if __name__")[0] + "everything = [shop]\n")
     dev = start(target)
-    dev.says(f"{target} serves shop (say)")
+    dev.expect(f"{target} serves shop (say)")
     assert dev.call() == '"one"'
 
 
 @pytest.mark.slow
-def test_ephemeral_data_is_gone_afterwards(app: Path, start: Callable[..., Dev]) -> None:
+def test_ephemeral_data_is_deleted_on_exit(app: Path, start: Callable[..., Dev]) -> None:
     dev = start("app.py", "--ephemeral")
     directory = Path(re.findall(r"data in (\S+)", dev.process.log.read_text())[0])
     assert directory.is_dir()
-    dev.says("app.py serves shop")
+    dev.expect("app.py serves shop")
     dev.process.stop()
     assert not directory.exists()
     assert not (app / ".holdfast").exists()
@@ -259,25 +259,27 @@ def test_ephemeral_data_is_gone_afterwards(app: Path, start: Callable[..., Dev])
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("text", "words"),
+    ("text", "expected"),
     [
-        ("print('hello')\n", "it must call serve([...]), or say what to serve with FILE:ATTRIBUTE"),
+        ("print('hello')\n", "it must call serve([...]), or be passed as FILE:ATTRIBUTE"),
         ("raise RuntimeError('not today')\n", "RuntimeError: not today"),
         ("import nothing_like_that\n", "No module named 'nothing_like_that'"),
         ("from holdfast import serve\nserve([])\n", "there is nothing to serve"),
     ],
 )
-def test_an_app_that_does_not_serve_is_explained(app: Path, start: Callable[..., Dev], text: str, words: str) -> None:
+def test_an_app_that_does_not_serve_is_explained(
+    app: Path, start: Callable[..., Dev], text: str, expected: str
+) -> None:
     (app / "app.py").write_text(text)
     dev = start()
-    dev.says(words)
-    dev.says("Waiting for a change.") if "serve([...])" in words else dev.says("before it served anything")
+    dev.expect(expected)
+    dev.expect("Waiting for a change.") if "serve([...])" in expected else dev.expect("before it served anything")
     (app / "app.py").write_text(APP)
-    dev.says("app.py serves shop")
+    dev.expect("app.py serves shop")
 
 
 @pytest.mark.slow
-def test_the_examples_run_as_they_say(tmp_path: Path) -> None:
+def test_the_examples_run_as_documented(tmp_path: Path) -> None:
     data = ("--data-dir", str(tmp_path / "data"))
     greeter = Dev(ROOT, "examples/greeter.py", *data)
     podcast = Dev(ROOT, "examples.podcast.app:services", *data)
@@ -286,11 +288,11 @@ def test_the_examples_run_as_they_say(tmp_path: Path) -> None:
     podcast.process.environment = {"PODCAST_DIRECTORY": str(tmp_path)}
     try:
         greeter.start()
-        greeter.says("greeter.py serves greeter (greet), counter (add)")
+        greeter.expect("greeter.py serves greeter (greet), counter (add)")
         assert greeter.node.done("call", "greeter/greet", '"Ada"') == '"Hello Ada, this is visit 1"'
         greeter.process.stop()
         podcast.start()
-        podcast.says("serves show (add, episodes), episode (run, review)")
+        podcast.expect("serves show (add, episodes), episode (run, review)")
         job = '{"show": "sea", "title": "Kelp", "cents": 500}'
         started = podcast.node.done("send", "episode/e-1/run", job)
         podcast.node.done("call", "episode/e-1/review", "true")
@@ -300,24 +302,24 @@ def test_the_examples_run_as_they_say(tmp_path: Path) -> None:
             dev.process.stop()
 
 
-# ---------------------------------------------------------------- what it does not start with
+# ---------------------------------------------------------------- startup errors
 
 
 @pytest.mark.parametrize(
-    ("arguments", "words"),
+    ("arguments", "expected"),
     [
         (("nowhere.py",), "there is no file nowhere.py"),
         (("nowhere",), "'nowhere' is neither a file like app.py nor an attribute"),
         (("app.py:",), "is neither a file"),
         (("nowhere.py:shop",), "there is no file nowhere.py"),
-        (("app.py", "--ephemeral", "--data-dir", "x"), "--ephemeral and --data-dir exclude each other"),
+        (("app.py", "--ephemeral", "--data-dir", "x"), "--ephemeral and --data-dir can't be used together"),
         (("app.py", "--set", "node.partitons=3"), "did you mean node.partitions?"),
         (("app.py", "--port-base", "70000"), "from 0 to 65535"),
         ((), "Missing argument 'APP'"),
     ],
     ids=" ".join,
 )
-def test_wrong_usage_is_code_2(app: Path, arguments: tuple[str, ...], words: str) -> None:
+def test_wrong_usage_is_code_2(app: Path, arguments: tuple[str, ...], expected: str) -> None:
     import contextlib
 
     from click.testing import CliRunner
@@ -325,9 +327,9 @@ def test_wrong_usage_is_code_2(app: Path, arguments: tuple[str, ...], words: str
     from holdfast_cluster.cli.main import cli
 
     with contextlib.chdir(app):
-        ended = CliRunner().invoke(cli, ["dev", *arguments], prog_name="holdfast")
-    assert ended.exit_code == 2, ended.output
-    assert words in ended.stderr
+        result = CliRunner().invoke(cli, ["dev", *arguments], prog_name="holdfast")
+    assert result.exit_code == 2, result.output
+    assert expected in result.stderr
 
 
 @pytest.mark.slow
@@ -336,16 +338,16 @@ def test_a_taken_port_is_named(app: Path) -> None:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
         port = taken.getsockname()[1]
-        ended = script("", "dev", str(app / "app.py"), "--ephemeral", "--port-base", str(port))
-    assert ended.returncode == 1
-    assert f"can't listen on 127.0.0.1:{port} (listen.http_port): address already in use" in ended.stderr
-    assert "--port-base" in ended.stderr
+        result = script("", "dev", str(app / "app.py"), "--ephemeral", "--port-base", str(port))
+    assert result.returncode == 1
+    assert f"can't listen on 127.0.0.1:{port} (listen.http_port): address already in use" in result.stderr
+    assert "--port-base" in result.stderr
 
 
 @pytest.mark.slow
-def test_a_second_one_on_the_same_data_is_refused(dev: Dev) -> None:
+def test_a_second_process_on_the_same_data_is_refused(dev: Dev) -> None:
     data = ("--data-dir", str(dev.directory / ".holdfast"))
-    ended = script("", "dev", str(dev.directory / "app.py"), *data, "--port-base", "0")
-    assert ended.returncode == 1
-    assert "another process uses the data directory" in ended.stderr
+    result = script("", "dev", str(dev.directory / "app.py"), *data, "--port-base", "0")
+    assert result.returncode == 1
+    assert "another process uses the data directory" in result.stderr
     assert dev.call() == '"one"'

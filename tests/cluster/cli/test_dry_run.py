@@ -1,4 +1,4 @@
-"""``--dry-run``: every command that changes something has it, says what it would do, and changes nothing."""
+"""Every command that changes something has ``--dry-run``, which prints the effect and changes nothing."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.cluster.cli.test_exit_codes import leaves
 from tests.cluster.real_node import RealNode
 from tests.waiting import eventually
 
-READING = {
+READ_ONLY = {
     *(("status",), ("nodes",), ("partitions",), ("top",), ("config",), ("sql",)),
     *(("cluster", "status"), ("cluster", "verify")),
     *(("deployments", "list"), ("deployments", "describe")),
@@ -23,27 +23,26 @@ READING = {
     *(("services", name) for name in ("list", "describe", "openapi")),
     ("sources", "list"),
     ("state", "get"),
-    ("limits", "list"),
 }
-STARTING = {("dev",), ("server",), ("simulate",), ("cluster", "up"), ("kafka",), ("outbox",)}
+LONG_RUNNING = {("dev",), ("server",), ("simulate",), ("cluster", "up"), ("kafka",), ("outbox",)}
 """Processes that run until they are stopped."""
 
 
-def test_every_command_that_changes_something_has_it() -> None:
+def test_every_mutating_command_has_a_dry_run() -> None:
     lacking = {path for path, command in leaves(cli) if not any(p.name == "dry_run" for p in command.params)}
-    assert lacking == READING | STARTING
+    assert lacking == READ_ONLY | LONG_RUNNING
 
 
 @pytest.fixture
 def held(real: RealNode, key: str) -> str:
-    """An awakeable of a handler that holds ``desk/key``."""
+    """Return the awakeable of a handler that holds ``desk/key``."""
     real.done("send", f"desk/{key}/wait", '"x"')
     state = eventually(lambda: real.json("state", "get", "desk", key)["state"], "the handler waits")
     return str(state["awakeable"])
 
 
-def facts(real: RealNode, key: str) -> list[object]:
-    """All that the commands below could change."""
+def snapshot(real: RealNode, key: str) -> list[object]:
+    """Return everything that the commands under test could change."""
     nodes = [(node["name"], node["state"], node["leads"], node["keeps"]) for node in real.json("nodes")]
     called = real.json("invocations", "list", "--key", key)["invocations"]
     return [
@@ -57,85 +56,87 @@ def facts(real: RealNode, key: str) -> list[object]:
     ]
 
 
-def test_nothing_changes(real: RealNode, key: str, held: str, tmp_path: Path) -> None:
+def test_a_dry_run_describes_the_effect_and_changes_nothing(
+    real: RealNode, key: str, held: str, tmp_path: Path
+) -> None:
     real.done("state", "set", "counter", key, "value", "7")
     real.done("log", "append", "a", "b")
     [invocation] = real.json("invocations", "list", "--key", key)["invocations"]
-    deployments = real.json("deployments", "list")["deployments"]  # other tests of this node may have made some
+    deployments = real.json("deployments", "list")["deployments"]  # Other tests on this node may have added some.
     [deployment] = [each for each in deployments if "desk" in str(each)]
-    who, where = invocation["id"], deployment["id"]
-    would = {
-        ("call", f"counter/{key}/add", "1"): f"start counter/{key}/add at {where}",
-        ("send", "greeter/greet", '"Ada"'): f"start greeter/greet at {where}",
+    invocation_id, deployment_id = invocation["id"], deployment["id"]
+    effects = {
+        ("call", f"counter/{key}/add", "1"): f"start counter/{key}/add at {deployment_id}",
+        ("send", "greeter/greet", '"Ada"'): f"start greeter/greet at {deployment_id}",
         ("awakeables", "resolve", held, "1"): f"resolve an awakeable of desk/{key}/wait",
         ("awakeables", "reject", held, "no"): f"reject an awakeable of desk/{key}/wait",
-        ("invocations", "signal", who, "go", "1"): f"send signal 'go' to desk/{key}/wait",
-        ("invocations", "cancel", who): "cancel",
+        ("invocations", "signal", invocation_id, "go", "1"): f"send signal 'go' to desk/{key}/wait",
+        ("invocations", "cancel", invocation_id): "cancel",
         ("state", "set", "counter", key, "value", "8"): f"set value (7) of counter/{key}",
         ("state", "clear", "counter", key): f"clear value (7) of counter/{key}",
         ("services", "configure", "greeter/greet", "retry_max_attempts=3"): "set retry_max_attempts of greet from 70",
-        ("services", "configure", "greeter/greet", "private="): "set private of greet from false to what",
-        ("deployments", "remove", where, "--force"): f"remove {where}",
+        (
+            "services",
+            "configure",
+            "greeter/greet",
+            "private=",
+        ): "set private of greet from false to the value in the code",
+        ("deployments", "remove", deployment_id, "--force"): f"remove {deployment_id}",
         ("deployments", "remove", "--drained"): "remove nothing",
-        ("cluster", "drain", "node-1"): "move the 4 partitions that node-1 keeps",
-        ("cluster", "add", "node-7"): "let node-7 take part, which is not known yet",
-        ("cluster", "remove", "node-1", "--force"): "remove node-1, which keeps 4 partitions",
-        ("cluster", "transfer", "2", "node-1"): "have node-1 lead partition 2, which node-1 leads",
-        ("cluster", "configure", "--replication", "5"): "keep each partition on 5 nodes instead of",
-        ("cluster", "snapshot"): "take a snapshot of partitions 0, 1, 2, 3 on each node",
+        ("cluster", "drain", "node-1"): "move the 4 partitions on node-1",
+        ("cluster", "add", "node-7"): "admit node-7, which is not known yet",
+        ("cluster", "remove", "node-1", "--force"): "remove node-1, which holds 4 partitions",
+        ("cluster", "transfer", "2", "node-1"): "make node-1 the leader of partition 2 (currently node-1)",
+        ("cluster", "configure", "--replication", "5"): "store each partition on 5 nodes instead of",
+        ("cluster", "snapshot"): "take a snapshot of partitions 0, 1, 2, 3 on every replica",
         ("cluster", "trim", "--partition", "3"): "trim the log of partition 3",
         ("log", "append", "c", "d"): "append 2 records to log 0",
-        ("log", "trim", "1"): "forget",
+        ("log", "trim", "1"): "delete",
     }
     for verb in ("restart", "resume", "purge"):
-        assert f"invocation {who} is running" in real.cli("invocations", verb, who, "--dry-run").err
-    before = facts(real, key)
-    for arguments, words in would.items():
-        assert words in real.json(*arguments, "--dry-run")["would"], arguments
+        assert f"invocation {invocation_id} is running" in real.cli("invocations", verb, invocation_id, "--dry-run").err
+    before = snapshot(real, key)
+    for arguments, expected in effects.items():
+        assert expected in real.json(*arguments, "--dry-run")["would"], arguments
         assert real.cli(*arguments, "--dry-run").code == 0, arguments
     for arguments in (("cluster", "init", "a=127.0.0.1", "-d", str(tmp_path)), ("identity", str(tmp_path / "key")),
                       ("token", "shop", "--role", "ingress", "--file", str(tmp_path / "tokens"))):  # fmt: skip
         assert real.done(*arguments, "--dry-run").startswith("would ")
     assert list(tmp_path.iterdir()) == []
-    assert facts(real, key) == before
+    assert snapshot(real, key) == before
     real.done("awakeables", "resolve", held, '"done"')
 
 
 @pytest.mark.parametrize(
-    ("arguments", "code", "words"),
+    ("arguments", "code", "expected"),
     [
         (("call", "greeter/nope"), 3, "has no handler 'nope'; it has greet"),
-        (("call", "greeter/k/greet"), 2, "it is called as greeter/greet"),
-        (("send", "counter/add"), 2, "it is called as counter/KEY/add"),
-        (("cluster", "drain", "nobody"), 3, "there is no node 'nobody'"),
+        (("call", "greeter/k/greet"), 2, "must have the form greeter/greet"),
+        (("send", "counter/add"), 2, "must have the form counter/KEY/add"),
+        (("cluster", "drain", "node-9"), 3, "there is no node 'node-9'"),
         (("cluster", "transfer", "9", "node-1"), 3, "there is no partition 9"),
-        (("cluster", "transfer", "0", "nobody"), 1, "nobody does not keep partition 0"),
-        (("cluster", "remove", "node-1"), 1, "node-1 keeps 4 partitions; drain it first"),
-        (("cluster", "move", "0", "node-1", "node-1"), 1, "partition 0 is kept by node-1"),
+        (("cluster", "transfer", "0", "node-9"), 1, "node-9 has no replica of partition 0"),
+        (("cluster", "remove", "node-1"), 1, "node-1 holds 4 partitions; drain it first"),
+        (("cluster", "move", "0", "node-1", "node-1"), 1, "partition 0 is on node-1"),
         (("awakeables", "resolve", "sign_1x", "1"), 2, "not an awakeable id"),
         (("invocations", "purge", "inv_1gone"), 3, "there is no invocation 'inv_1gone'"),
     ],
     ids=str,
 )
-def test_what_would_be_refused_is_said(real: RealNode, arguments: tuple[str, ...], code: int, words: str) -> None:
-    told = real.cli(*arguments, "--dry-run", "--json")
-    error = json.loads(told.err)["error"]
-    assert (told.code, told.out, error["exit_code"]) == (code, "", code)
-    assert words in error["message"]
+def test_a_dry_run_reports_a_refusal(real: RealNode, arguments: tuple[str, ...], code: int, expected: str) -> None:
+    result = real.cli(*arguments, "--dry-run", "--json")
+    error = json.loads(result.err)["error"]
+    assert (result.code, result.out, error["exit_code"]) == (code, "", code)
+    assert expected in error["message"]
     assert error["next_step"]
 
 
 @pytest.mark.parametrize(
     ("arguments", "kind", "step"),
     [
-        (("invocations", "lst", "--json"), "usage", "`holdfast invocations --help` says what it takes"),
-        (("status", "--jsn", "--json"), "usage", "`holdfast status --help` says what it takes"),
-        (("services", "describe", "nope", "--json"), "not_found", "`holdfast services list` shows what there is"),
-        (
-            ("status", "--json", "--address", "127.0.0.1:1"),
-            "unavailable",
-            "try again; `holdfast status --address 127.0.0.1:1` says how the node is",
-        ),
+        (("invocations", "lst", "--json"), "usage", "`holdfast invocations --help`"),
+        (("status", "--jsn", "--json"), "usage", "`holdfast status --help`"),
+        (("services", "describe", "nope", "--json"), "not_found", "`holdfast services list`"),
     ],
     ids=str,
 )
@@ -143,5 +144,12 @@ def test_errors_are_documents_with_a_next_step(
     real: RealNode, arguments: tuple[str, ...], kind: str, step: str
 ) -> None:
     error = json.loads(real.cli(*arguments).err)["error"]
-    assert (error["kind"], error["next_step"]) == (kind, step)
+    assert error["kind"] == kind
+    assert step in error["next_step"]
     assert error["message"]
+
+
+def test_the_next_step_for_an_unreachable_node_names_its_address(real: RealNode, dead_address: str) -> None:
+    error = json.loads(real.cli("status", "--json", "--address", dead_address).err)["error"]
+    assert error["kind"] == "unavailable"
+    assert f"`holdfast status --address {dead_address}`" in error["next_step"]

@@ -36,7 +36,7 @@ def test_only_content_may_be_empty():
 @pytest.mark.parametrize(
     ("option", "value"), [("--time-zone", ""), ("--time-zone", " "), ("--start", ""), ("--missed-age", "0")]
 )
-def test_a_schedule_is_not_created_without_the_bound_that_was_meant(real, option, value):
+def test_a_schedule_with_an_empty_or_zero_option_is_refused(real, option, value):
     arguments = ["schedules", "create", "a", "greeter/greet", '"Ada"', "--cron", "0 7 * * *", option, value]
     result = CliRunner().invoke(cli, [*arguments, "--dry-run", "--address", real.address])
     assert result.exit_code == 2

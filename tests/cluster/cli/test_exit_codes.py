@@ -1,10 +1,9 @@
-"""The command as scripts see it: exit codes, streams, and the commands that are about the node itself."""
+"""The command line as scripts see it: exit codes and output streams. Also `holdfast status` and `holdfast config`."""
 
 from __future__ import annotations
 
 import os
 import signal
-import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -20,10 +19,10 @@ from tests.cluster.real_node import RealNode
 from tests.waiting import eventually
 
 SCRIPT = str(Path(sys.executable).with_name("holdfast"))
-HEARS_SIGINT = (
+RESTORE_SIGINT = (
     "import os, signal, sys; signal.signal(signal.SIGINT, signal.SIG_DFL); os.execv(sys.argv[1], sys.argv[1:])"
 )
-ASKING = [
+CLIENT_COMMANDS = [
     ("status",),
     ("cluster", "status"),
     ("cluster", "drain", "node-1"),
@@ -84,8 +83,8 @@ ASKING = [
     ("awakeables", "resolve", "sign_1", "1"),
     ("awakeables", "reject", "sign_1", "no"),
 ]
-"""Every command that asks a node, but for those that go on until they are stopped."""
-GO_ON = {("kafka",), ("outbox",)}
+"""Every command that contacts a node, except those that run until they are stopped."""
+LONG_RUNNING = {("kafka",), ("outbox",)}
 
 
 def script(address: str, *arguments: str) -> subprocess.CompletedProcess[str]:
@@ -95,14 +94,6 @@ def script(address: str, *arguments: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-@pytest.fixture
-def nobody() -> Iterator[str]:
-    """An address where nobody listens, and nobody else will."""
-    with socket.socket() as bound:
-        bound.bind(("127.0.0.1", 0))
-        yield f"127.0.0.1:{bound.getsockname()[1]}"
-
-
 @pytest.mark.parametrize(
     ("arguments", "code", "out", "err"),
     [
@@ -110,32 +101,38 @@ def nobody() -> Iterator[str]:
         (("call", "greeter/refuse", '"no"'), 1, "", "failed with 418: no"),
         (("call", "greeter/greet", "Ada"), 2, "", "BODY is not JSON"),
         (("call", "greeter/nope"), 3, "", "no handler 'nope'"),
-        (("status", "--address", "127.0.0.1:1"), 4, "", "no node answers at 127.0.0.1:1"),
     ],
 )
 def test_each_exit_code_of_the_script(
     real: RealNode, arguments: tuple[str, ...], code: int, out: str, err: str
 ) -> None:
-    ended = script(real.address, *arguments)
-    assert (ended.returncode, ended.stdout) == (code, out)
-    assert err in ended.stderr
-    assert "Traceback" not in ended.stderr
+    process = script(real.address, *arguments)
+    assert (process.returncode, process.stdout) == (code, out)
+    assert err in process.stderr
+    assert "Traceback" not in process.stderr
 
 
-@pytest.mark.parametrize("arguments", ASKING, ids=" ".join)
-def test_a_node_that_is_not_there_is_code_4_for_every_command(
-    real: RealNode, nobody: str, arguments: tuple[str, ...]
+def test_the_script_exits_with_4_without_a_node(dead_address: str) -> None:
+    process = script(dead_address, "status")
+    assert (process.returncode, process.stdout) == (4, "")
+    assert dead_address in process.stderr
+    assert "Traceback" not in process.stderr
+
+
+@pytest.mark.parametrize("arguments", CLIENT_COMMANDS, ids=" ".join)
+def test_an_unreachable_node_is_code_4_for_every_command(
+    real: RealNode, dead_address: str, arguments: tuple[str, ...]
 ) -> None:
-    told = real.cli(*arguments, "--address", nobody)
-    assert (told.code, told.out) == (4, "")
-    assert f"no node answers at {nobody}" in told.err
-    assert "holdfast dev" in told.err
+    result = real.cli(*arguments, "--address", dead_address)
+    assert (result.code, result.out) == (4, "")
+    assert f"no node answers at {dead_address}" in result.err
+    assert "holdfast dev" in result.err
 
 
-def test_every_command_that_asks_a_node_is_in_the_list() -> None:
-    asking = {path for path, command in leaves(cli) if any(option.name == "address" for option in command.params)}
-    tried = {path for path in asking for arguments in ASKING if arguments[: len(path)] == path}
-    assert tried == asking - GO_ON
+def test_the_list_covers_every_command_that_contacts_a_node() -> None:
+    clients = {path for path, command in leaves(cli) if any(option.name == "address" for option in command.params)}
+    covered = {path for path in clients for arguments in CLIENT_COMMANDS if arguments[: len(path)] == path}
+    assert covered == clients - LONG_RUNNING
 
 
 def leaves(group: click.Group, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], click.Command]]:
@@ -150,7 +147,7 @@ def leaves(group: click.Group, path: tuple[str, ...] = ()) -> Iterator[tuple[tup
 
 
 @pytest.mark.parametrize(
-    ("address", "code", "words"),
+    ("address", "code", "expected"),
     [
         ("somewhere", 2, "'somewhere' is not of the form host:port"),
         ("127.0.0.1:0", 2, "has the port 0; ports go from 1 to 65535"),
@@ -158,27 +155,29 @@ def leaves(group: click.Group, path: tuple[str, ...] = ()) -> Iterator[tuple[tup
         ("nowhere.invalid:8081", 4, "no node answers at nowhere.invalid:8081"),
     ],
 )
-def test_addresses_that_lead_nowhere(real: RealNode, address: str, code: int, words: str) -> None:
-    told = real.cli("status", "--address", address)
-    assert told.code == code
-    assert words in told.err
+def test_invalid_and_unresolvable_addresses_are_reported(
+    real: RealNode, address: str, code: int, expected: str
+) -> None:
+    result = real.cli("status", "--address", address)
+    assert result.code == code
+    assert expected in result.err
 
 
 def test_an_address_may_be_copied_from_a_browser(real: RealNode) -> None:
     assert real.cli("status", "--address", f" http://{real.address}/").code == 0
 
 
-def test_other_servers_are_told_apart(real: RealNode) -> None:
-    told = real.cli("status", "--address", f"127.0.0.1:{real.http}")
-    assert (told.code, "this port speaks HTTP, gRPC has one of its own" in told.err) == (4, True)
-    told = real.cli("status", "--address", real.app_address)
-    assert (told.code, "not a Holdfast node" in told.err) == (4, True)
+def test_other_kinds_of_servers_are_diagnosed(real: RealNode) -> None:
+    result = real.cli("status", "--address", f"127.0.0.1:{real.http}")
+    assert (result.code, "this port speaks HTTP, gRPC has one of its own" in result.err) == (4, True)
+    result = real.cli("status", "--address", real.app_address)
+    assert (result.code, "not a Holdfast node" in result.err) == (4, True)
 
 
 @pytest.mark.parametrize(
-    ("arguments", "words"),
+    ("arguments", "expected"),
     [
-        (("nonsense",), "there is no command 'nonsense'"),
+        (("nonsense",), "unknown command 'nonsense'"),
         (("stat",), "did you mean state or status?"),
         (("invocatons", "list"), "did you mean invocations?"),
         (("state", "gett"), "Did you mean 'get'?"),
@@ -187,10 +186,12 @@ def test_other_servers_are_told_apart(real: RealNode) -> None:
     ],
     ids=" ".join,
 )
-def test_misspelt_commands_are_code_2_with_a_suggestion(real: RealNode, arguments: tuple[str, ...], words: str) -> None:
-    told = real.cli(*arguments)
-    assert told.code == 2
-    assert words in told.err
+def test_misspelt_commands_are_code_2_with_a_suggestion(
+    real: RealNode, arguments: tuple[str, ...], expected: str
+) -> None:
+    result = real.cli(*arguments)
+    assert result.code == 2
+    assert expected in result.err
 
 
 def test_help_and_version_need_no_node() -> None:
@@ -201,10 +202,10 @@ def test_help_and_version_need_no_node() -> None:
     assert "Exit codes" in shown.stdout
 
 
-def test_ctrl_c_ends_a_call_quietly_and_the_invocation_goes_on(real: RealNode, key: str) -> None:
-    # A test run that was put in the background ignores SIGINT, and what it starts would, too.
+def test_ctrl_c_ends_a_call_quietly_and_the_invocation_continues(real: RealNode, key: str) -> None:
+    # A test run in the background ignores SIGINT, and its children would inherit that.
     calling = subprocess.Popen(
-        [sys.executable, "-c", HEARS_SIGINT, SCRIPT, "call", f"desk/{key}/wait", '"x"', "--address", real.address],
+        [sys.executable, "-c", RESTORE_SIGINT, SCRIPT, "call", f"desk/{key}/wait", '"x"', "--address", real.address],
         stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
     )  # fmt: skip
     awakeable = eventually(lambda: real.json("call", f"desk/{key}/awakeable")["value"], "the handler waits")
@@ -213,29 +214,29 @@ def test_ctrl_c_ends_a_call_quietly_and_the_invocation_goes_on(real: RealNode, k
     assert (calling.returncode, out) == (1, "")
     assert "Traceback" not in err
     real.done("awakeables", "resolve", awakeable, '"yes"')
-    [goes_on] = real.json("invocations", "list", "--key", key, "--handler", "wait")["invocations"]
-    assert real.done("invocations", "attach", goes_on["id"]) == '"yes"'
+    [invocation] = real.json("invocations", "list", "--key", key, "--handler", "wait")["invocations"]
+    assert real.done("invocations", "attach", invocation["id"]) == '"yes"'
 
 
-def test_terminals_of_other_characters(real: RealNode, key: str) -> None:
-    """Windows and older systems have some that know no penguins."""
+def test_terminals_with_other_encodings_are_supported(real: RealNode, key: str) -> None:
+    """Windows and older systems use encodings that lack emoji."""
     real.done("state", "set", "counter", key, "ü 🐧", "1")
     command = [SCRIPT, "state", "get", "counter", key, "--address", real.address]
     environment = {**os.environ, "PYTHONIOENCODING": "cp1252"}
-    told = subprocess.run(command, env=environment, capture_output=True, timeout=30, check=True)
-    assert "ü \\U0001f427" in told.stdout.decode("cp1252")
+    result = subprocess.run(command, env=environment, capture_output=True, timeout=30, check=True)
+    assert "ü \\U0001f427" in result.stdout.decode("cp1252")
     command = [SCRIPT, "state", "set", "counter", key, b"Zo\xeb", "1", "--address", real.address]
     typed = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
     assert typed.returncode == 2
     assert r"'Zo\udceb' is not UTF-8" in typed.stderr
 
 
-def test_a_reader_that_goes_away_is_no_traceback(real: RealNode) -> None:
-    ended = subprocess.run(
+def test_a_closed_pipe_prints_no_traceback(real: RealNode) -> None:
+    process = subprocess.run(
         f"{SCRIPT} invocations list --json --address {real.address} | true",
         shell=True, capture_output=True, text=True, timeout=30, check=False,
     )  # fmt: skip
-    assert "Traceback" not in ended.stderr
+    assert "Traceback" not in process.stderr
 
 
 # ---------------------------------------------------------------- status and config
@@ -254,7 +255,7 @@ def test_status_shows_the_node_and_its_partitions(real: RealNode) -> None:
     assert all(item["leader"] and item["commit_index"] >= item["applied_index"] for item in document["partitions"])
 
 
-def test_status_counts_what_runs(real: RealNode, key: str) -> None:
+def test_status_counts_running_invocations(real: RealNode, key: str) -> None:
     running = real.done("send", f"desk/{key}/wait", '"x"')
     [row] = [item for item in real.json("invocations", "list", "--key", key)["invocations"] if item["id"] == running]
     partition = real.json("status")["partitions"][row["partition"]]
@@ -262,27 +263,27 @@ def test_status_counts_what_runs(real: RealNode, key: str) -> None:
     real.done("invocations", "kill", running)
 
 
-def test_config_lists_settings_without_a_node(real: RealNode, nobody: str) -> None:
-    told = real.cli("config", "ingress")
-    assert told.code == 0
-    assert "ingress.body_max" in told.out
-    assert "node.data_dir" not in told.out
+def test_config_lists_settings_without_a_node(real: RealNode) -> None:
+    result = real.cli("config", "ingress")
+    assert result.code == 0
+    assert "ingress.body_max" in result.out
+    assert "node.data_dir" not in result.out
     assert "node.data_dir" in real.cli("config").out
     settings = {item["name"]: item for item in real.cli("config", "--json").json["settings"]}
     assert settings["ingress.body_max"]["default"] == "32MiB"
     assert settings["ingress.body_max"]["variable"] == "HOLDFAST_INGRESS_BODY_MAX"
-    told = real.cli("config", "ingres")
-    assert told.code == 3
-    assert "there are node, listen, ingress" in told.err
+    result = real.cli("config", "ingres")
+    assert result.code == 3
+    assert "are node, listen, ingress" in result.err
 
 
-def test_a_mistake_of_ours_is_one_line_that_can_be_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_internal_error_is_one_line_with_its_location(monkeypatch: pytest.MonkeyPatch) -> None:
     @click.command()
     def broken() -> None:
         raise KeyError("no such field")
 
     monkeypatch.setattr(token_module, "token", broken)
-    told = CliRunner().invoke(cli, ["token"])
-    assert told.exit_code == 1
-    assert "the command itself failed, in test_exit_codes.py:" in told.output
-    assert "Traceback" not in told.output
+    result = CliRunner().invoke(cli, ["token"])
+    assert result.exit_code == 1
+    assert "internal error in test_exit_codes.py:" in result.output
+    assert "Traceback" not in result.output

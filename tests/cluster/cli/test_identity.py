@@ -1,4 +1,4 @@
-"""`holdfast identity`: the key that requests to endpoints over HTTP are signed with."""
+"""`holdfast identity`: the key that signs requests to HTTP endpoints."""
 
 from __future__ import annotations
 
@@ -22,17 +22,17 @@ from holdfast_partition_processor.endpoints.request_identity import (
 )
 
 
-def test_a_key_is_made_once_and_its_public_half_is_shown(tmp_path: Path) -> None:
+def test_a_key_is_created_once_and_its_public_key_is_printed(tmp_path: Path) -> None:
     path = tmp_path / "identity.pem"
-    made = CliRunner().invoke(identity, [str(path)], catch_exceptions=False)
-    assert made.output.startswith("publickeyv1_")
+    created = CliRunner().invoke(identity, [str(path)], catch_exceptions=False)
+    assert created.output.startswith("publickeyv1_")
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
-    assert CliRunner().invoke(identity, [str(path)], catch_exceptions=False).output == made.output
+    assert CliRunner().invoke(identity, [str(path)], catch_exceptions=False).output == created.output
     path.write_text("no key")
     assert "holds no private key" in CliRunner().invoke(identity, [str(path)]).output
 
 
-def test_base58_is_that_of_bitcoin() -> None:
+def test_base58_uses_the_bitcoin_alphabet() -> None:
     assert base58(b"Hello World!") == "2NEpo7TZRRrLZSi2U"
     assert base58(bytes.fromhex("0000287fb4cd")) == "11233QC4"
 
@@ -43,7 +43,7 @@ def decoded(part: bytes) -> dict[str, object]:
     return found
 
 
-def test_a_request_is_signed_for_its_path_and_key_and_anew_when_the_key_file_changes(tmp_path: Path) -> None:
+def test_requests_are_signed_for_their_path_and_key_and_the_key_file_is_reloaded(tmp_path: Path) -> None:
     path, now = tmp_path / "identity.pem", [1_000_000.0]
     path.write_bytes(make_key())
     signing = RequestIdentity(str(path), lambda: now[0])
@@ -57,16 +57,16 @@ def test_a_request_is_signed_for_its_path_and_key_and_anew_when_the_key_file_cha
     }  # fmt: skip
     public: Ed25519PublicKey = signing._key.public_key()
     public.verify(base64.urlsafe_b64decode(signature + b"=="), head + b"." + claims)
-    assert signing.fields("/invoke/Counter/add", "k")[1][1] == token, "a signature is dear"
+    assert signing.fields("/invoke/Counter/add", "k")[1][1] == token, "signatures are cached"
     now[0] += SIGNED_AGAIN_SECONDS
-    assert signing.fields("/invoke/Counter/add", "k")[1][1] != token, "and good for a minute only"
+    assert signing.fields("/invoke/Counter/add", "k")[1][1] != token, "and renewed before they expire"
     path.write_bytes(make_key())
     now[0] += 2
     signing.fields("/discover")
     assert signing.public_key == public_key(path.read_bytes(), "")
     path.write_text("half of a k")
     now[0] += 2
-    assert signing.fields("/discover"), "the one from before goes on"
+    assert signing.fields("/discover"), "the previous key stays in use"
 
 
 def test_keys_of_another_kind_are_refused(tmp_path: Path) -> None:

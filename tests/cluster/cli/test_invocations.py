@@ -1,4 +1,4 @@
-"""`holdfast invocations`: find them, look into one, end them."""
+"""`holdfast invocations`: listing, describing, cancelling, killing and purging."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ UNKNOWN = "inv_1" + "0" * 33
 
 
 def rows(table: str) -> list[list[str]]:
-    """Cells of a printed table, without its head."""
+    """Return the cells of a printed table, without its header."""
     return [line.split() for line in table.splitlines()[2:]]
 
 
@@ -27,7 +27,7 @@ def status_of(real: RealNode, invocation: str) -> str:
 
 @pytest.fixture
 def waiting(real: RealNode, key: str) -> Iterator[str]:
-    """Runs, and holds its key until it is told to end."""
+    """An invocation that runs and holds its key until the test ends it."""
     invocation = real.done("send", f"desk/{key}/wait", '"x"')
     eventually(lambda: len(real.json("state", "get", "desk", key)["state"]) == 2, "the handler waits")
     yield invocation
@@ -40,22 +40,22 @@ def waiting(real: RealNode, key: str) -> Iterator[str]:
 def test_the_list_is_a_table_with_the_newest_first(real: RealNode, key: str) -> None:
     ids = [real.done("send", f"counter/{key}/add", "1") for _ in range(3)]
     real.done("invocations", "attach", ids[-1])
-    told = real.cli("invocations", "list", "--service", "counter", "--key", key)
-    assert told.out.splitlines()[0].split() == ["id", "target", "status", "age", "attempt", "info"]
-    assert [row[:3] for row in rows(told.out)] == [[item, f"counter/{key}/add", "completed"] for item in ids[::-1]]
-    assert "took" in told.out
+    result = real.cli("invocations", "list", "--service", "counter", "--key", key)
+    assert result.out.splitlines()[0].split() == ["id", "target", "status", "age", "attempt", "info"]
+    assert [row[:3] for row in rows(result.out)] == [[item, f"counter/{key}/add", "completed"] for item in ids[::-1]]
+    assert "took" in result.out
 
 
-def test_the_list_as_json_says_whether_there_are_more(real: RealNode, key: str) -> None:
+def test_the_json_list_reports_whether_there_are_more(real: RealNode, key: str) -> None:
     ids = [real.done("send", f"counter/{key}/add", "1") for _ in range(3)]
-    chosen = ("invocations", "list", "--service", "counter", "--handler", "add", "--key", key)
-    document = real.json(*chosen)
+    command = ("invocations", "list", "--service", "counter", "--handler", "add", "--key", key)
+    document = real.json(*command)
     assert [item["id"] for item in document["invocations"]] == ids[::-1]
     assert document["more"] is False
-    document = real.json(*chosen, "--limit", "2")
+    document = real.json(*command, "--limit", "2")
     assert [item["id"] for item in document["invocations"]] == ids[:0:-1]
     assert document["more"] is True
-    assert "these are the newest 2" in real.cli(*chosen, "--limit", "2").err
+    assert "these are the newest 2" in real.cli(*command, "--limit", "2").err
 
 
 def test_more_than_a_page_is_listed(real: RealNode, key: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -65,9 +65,9 @@ def test_more_than_a_page_is_listed(real: RealNode, key: str, monkeypatch: pytes
     assert {item["id"] for item in document["invocations"]} == ids
 
 
-def test_nothing_that_matches_is_said_on_stderr(real: RealNode, key: str) -> None:
-    told = real.cli("invocations", "list", "--key", key)
-    assert (told.code, told.out, told.err) == (0, "", "no invocations match\n")
+def test_an_empty_list_is_reported_on_stderr(real: RealNode, key: str) -> None:
+    result = real.cli("invocations", "list", "--key", key)
+    assert (result.code, result.out, result.err) == (0, "", "no invocations match\n")
     assert real.json("invocations", "list", "--key", key) == {"invocations": [], "more": False}
 
 
@@ -90,14 +90,16 @@ def test_nothing_that_matches_is_said_on_stderr(real: RealNode, key: str) -> Non
     ],
     ids=" ".join,
 )
-def test_filters_narrow(real: RealNode, mixture: set[str], filters: tuple[str, ...], found: list[str]) -> None:
+def test_filters_select_invocations(
+    real: RealNode, mixture: set[str], filters: tuple[str, ...], found: list[str]
+) -> None:
     listed = real.json("invocations", "list", "--limit", "100000", *filters)["invocations"]
     assert sorted(item["handler"] for item in listed if item["id"] in mixture) == found
 
 
 @pytest.fixture(scope="module")
 def mixture(node_and_app: RealNode) -> Iterator[set[str]]:
-    """One that is done, one that failed, one that runs."""
+    """Three invocations: one succeeded, one failed and one running."""
     real, key = node_and_app, "mixture"
     ids = [
         real.json("call", f"counter/{key}/add", "1")["invocation_id"],
@@ -115,13 +117,13 @@ def test_the_deployment_is_a_filter(real: RealNode, waiting: str) -> None:
     assert waiting in [item["id"] for item in listed]
 
 
-def test_the_list_says_what_is_wrong_with_what_does_not_get_on(real: RealNode, key: str, waiting: str) -> None:
+def test_the_list_shows_why_invocations_are_stalled(real: RealNode, key: str, waiting: str) -> None:
     behind = real.done("send", f"desk/{key}/wait", '"y"')
     failing = real.done("send", "greeter/fail", '"bad luck"')
     paused = real.done("send", "greeter/give_up", '"worse luck"')
     sleeping = real.done("send", "greeter/nap", "600")
-    wanted = {behind: "pending", failing: "backing_off", paused: "paused", sleeping: "suspended"}
-    for invocation, status in wanted.items():
+    statuses = {behind: "pending", failing: "backing_off", paused: "paused", sleeping: "suspended"}
+    for invocation, status in statuses.items():
         eventually(lambda i=invocation, s=status: status_of(real, i) == s, f"{status}: {invocation}")  # type: ignore[misc]
     shown = {
         row[0]: " ".join(row[2:]) for row in rows(real.done("invocations", "list", "--since", "1m", "--limit", "1000"))
@@ -159,7 +161,7 @@ def test_a_journal_is_shown_as_a_timeline(real: RealNode, key: str, waiting: str
     ]
 
 
-def test_failed_attempts_and_pauses_stand_in_the_timeline(real: RealNode) -> None:
+def test_failed_attempts_and_pauses_appear_in_the_timeline(real: RealNode) -> None:
     invocation = real.done("send", "greeter/give_up", '"bad luck"')
     eventually(lambda: status_of(real, invocation) == "paused", "its attempts are used up")
     real.done("invocations", "resume", invocation)
@@ -177,7 +179,7 @@ def test_the_end_of_an_invocation_is_described(real: RealNode, key: str) -> None
     assert "status           completed" in text
     assert "result           5" in text
     assert f"idempotency key  {key}" in text
-    assert " by ingress\n" in text, "nobody's id follows"
+    assert " by ingress\n" in text, "there is no caller id"
     assert "after" in next(line for line in text.splitlines() if line.startswith("completed"))
 
     failed = real.cli("call", "greeter/refuse", '"no"', "--json").json["invocation_id"]
@@ -203,7 +205,7 @@ def test_a_long_journal_is_shown_whole(real: RealNode, key: str) -> None:
     assert lines[1000][-3:] == ["n5", "=", "999"]
 
 
-def test_a_suspended_invocation_says_what_it_waits_for(real: RealNode) -> None:
+def test_a_suspended_invocation_shows_what_it_waits_for(real: RealNode) -> None:
     sleeping = real.done("send", "greeter/nap", "600")
     eventually(lambda: status_of(real, sleeping) == "suspended", "it sleeps")
     text = real.done("invocations", "describe", sleeping)
@@ -216,12 +218,12 @@ def test_a_suspended_invocation_says_what_it_waits_for(real: RealNode) -> None:
 
 
 def test_a_cancelled_invocation_cleans_up(real: RealNode, key: str, waiting: str) -> None:
-    assert real.done("invocations", "cancel", waiting) == f"told {waiting}, which ends by itself"
+    assert real.done("invocations", "cancel", waiting).startswith(f"asked {waiting} to cancel")
     assert "failed with 409: cancelled" in real.cli("invocations", "attach", waiting).err
     assert real.json("state", "get", "desk", key)["state"] == {"steps": "noted x"}, "its finally block ran"
 
 
-def test_what_has_not_started_is_cancelled_at_once(real: RealNode, key: str, waiting: str) -> None:
+def test_a_queued_invocation_is_cancelled_immediately(real: RealNode, key: str, waiting: str) -> None:
     behind = real.done("send", f"desk/{key}/wait", '"y"')
     assert real.json("invocations", "cancel", behind) == {"done": [behind], "appended": [], "failed": []}
     assert status_of(real, behind) == "completed"
@@ -231,11 +233,11 @@ def test_a_killed_invocation_does_not_clean_up_and_frees_its_key(real: RealNode,
     behind = real.done("send", f"desk/{key}/wait", '"y"')
     assert real.done("invocations", "kill", waiting) == f"killed {waiting}"
     assert "failed with 409: killed" in real.cli("invocations", "attach", waiting).err
-    eventually(lambda: status_of(real, behind) == "running", "the next one has its turn")
+    eventually(lambda: status_of(real, behind) == "running", "the next invocation runs")
     real.done("invocations", "kill", behind)
 
 
-def test_a_purged_invocation_is_gone(real: RealNode, key: str) -> None:
+def test_a_purged_invocation_is_deleted(real: RealNode, key: str) -> None:
     add = ("call", f"counter/{key}/add", "5", "--idempotency-key", key)
     invocation = real.json(*add)["invocation_id"]
     assert real.done("invocations", "purge", invocation) == f"purged {invocation}"
@@ -252,19 +254,19 @@ def test_a_purged_workflow_can_run_again(real: RealNode, key: str) -> None:
         real.done("invocations", "purge", run["id"])
 
 
-def test_a_selection_is_counted_and_asked_about(real: RealNode, key: str) -> None:
+def test_a_filtered_operation_shows_the_count_and_asks_for_confirmation(real: RealNode, key: str) -> None:
     for number in range(3):
         real.done("send", f"desk/{key}-{number}/wait", '"x"')
     ids = [
         item["id"] for n in range(3) for item in real.json("invocations", "list", "--key", f"{key}-{n}")["invocations"]
     ]
     one = ("invocations", "kill", "--key", f"{key}-0")
-    told = real.cli(*one, input="n\n")
-    assert told.code == 1
-    assert "Kill 1 invocation?" in told.err
-    assert "nothing was killed" in told.err
-    assert real.cli(*one, input="").code == 1, "nobody there to ask"
-    assert real.cli(*one, "--json").code == 2, "a program must say --yes"
+    result = real.cli(*one, input="n\n")
+    assert result.code == 1
+    assert "Kill 1 invocation?" in result.err
+    assert "nothing was killed" in result.err
+    assert real.cli(*one, input="").code == 1, "stdin is closed"
+    assert real.cli(*one, "--json").code == 2, "--json requires --yes"
     assert real.done(*one, input="y\n") == f"killed {ids[0]}"
     assert real.json(*one, "--yes") == {"done": [], "appended": [], "failed": []}
     assert "no invocations match" in real.cli(*one, "--yes").err
@@ -272,16 +274,16 @@ def test_a_selection_is_counted_and_asked_about(real: RealNode, key: str) -> Non
     assert real.done("invocations", "purge", "--key", f"{key}-1", "--status", "failed", "--yes") == f"purged {ids[1]}"
 
 
-def test_many_are_ended_and_each_that_can_not_be_is_told(real: RealNode, key: str) -> None:
+def test_a_bulk_operation_reports_each_failure(real: RealNode, key: str) -> None:
     running = [real.done("send", f"desk/{key}-{n}/wait", '"x"') for n in range(70)]
-    over = running.pop()
-    real.done("invocations", "kill", over)
-    told = real.cli("invocations", "kill", *running, UNKNOWN, over, running[0])  # the last is named twice
-    assert told.code == 3
-    assert told.out == "killed 69 invocations\n"
-    assert UNKNOWN in told.err
-    assert f"{over} is completed already" in told.err
-    assert running[0] not in told.err
+    killed = running.pop()
+    real.done("invocations", "kill", killed)
+    result = real.cli("invocations", "kill", *running, UNKNOWN, killed, running[0])  # the last is named twice
+    assert result.code == 3
+    assert result.out == "killed 69 invocations\n"
+    assert UNKNOWN in result.err
+    assert f"{killed} is completed already" in result.err
+    assert running[0] not in result.err
     document = real.cli("invocations", "purge", *running, UNKNOWN, "--json").json
     assert document["done"] == running
     [failed] = document["failed"]
@@ -289,7 +291,7 @@ def test_many_are_ended_and_each_that_can_not_be_is_told(real: RealNode, key: st
 
 
 @pytest.mark.parametrize(
-    ("arguments", "code", "words"),
+    ("arguments", "code", "expected"),
     [
         (("list", "--status", "dead"), 2, "'dead' is not one of"),
         (("list", "--since", "5x"), 2, "not a duration"),
@@ -300,17 +302,19 @@ def test_many_are_ended_and_each_that_can_not_be_is_told(real: RealNode, key: st
         (("describe",), 2, "Missing argument 'ID'"),
         (("cancel", UNKNOWN), 3, "there is no invocation"),
         (("kill", "nonsense"), 2, "not an invocation id"),
-        (("kill",), 2, "name the invocations to kill by ID, or select them with filters"),
-        (("kill", UNKNOWN, "--service", "desk"), 2, "name the invocations to kill by ID, or select them"),
+        (("kill",), 2, "either the IDs"),
+        (("kill", UNKNOWN, "--service", "desk"), 2, "either the IDs"),
         (("purge", UNKNOWN), 3, "there is no invocation"),
         (("lst",), 2, "Did you mean 'list'?"),
     ],
     ids=lambda value: " ".join(value) if isinstance(value, tuple) else "",
 )
-def test_what_is_wrong_is_said_in_one_line(real: RealNode, arguments: tuple[str, ...], code: int, words: str) -> None:
-    told = real.cli("invocations", *arguments)
-    assert told.code == code, told
-    assert words in told.err
+def test_errors_have_an_exit_code_and_name_the_cause(
+    real: RealNode, arguments: tuple[str, ...], code: int, expected: str
+) -> None:
+    result = real.cli("invocations", *arguments)
+    assert result.code == code, result
+    assert expected in result.err
 
 
 def test_a_journal_is_purged_without_its_result(real: RealNode, key: str) -> None:
@@ -320,7 +324,7 @@ def test_a_journal_is_purged_without_its_result(real: RealNode, key: str) -> Non
     assert real.done("invocations", "attach", invocation) == "7"
 
 
-def test_what_an_invocation_is_in_no_state_for_is_refused(real: RealNode, waiting: str) -> None:
-    told = real.cli("invocations", "purge", waiting)
-    assert told.code == 1
-    assert "not completed" in told.err
+def test_purging_a_running_invocation_is_refused(real: RealNode, waiting: str) -> None:
+    result = real.cli("invocations", "purge", waiting)
+    assert result.code == 1
+    assert "not completed" in result.err

@@ -1,4 +1,4 @@
-"""``holdfast limits`` and ``/limits`` on a real node: who runs, who waits and why, and changes while they do."""
+"""``holdfast limits`` and ``/limits`` on a real node: usage, explanations, and changes while calls wait."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from tests.cluster.real_node import RealNode
 from tests.waiting import eventually
 
 
-def used(real: RealNode, name: str) -> tuple[int, int]:
-    """How many run, and how many wait."""
+def usage(real: RealNode, name: str) -> tuple[int, int]:
+    """Return the numbers of running and waiting calls under a limit."""
     found = [row for row in real.json("limits", "list")["limits"] if row["name"] == name]
     return (found[0]["running"], found[0]["waiting"]) if found else (0, 0)
 
@@ -21,25 +21,25 @@ def send(real: RealNode, target: str) -> str:
     return str(real.json("send", target)["invocation_id"])
 
 
-def end(real: RealNode, ids: list[str]) -> None:
+def kill(real: RealNode, ids: list[str]) -> None:
     for one in ids:
         real.done("invocations", "kill", one, "--yes")
 
 
 def test_a_limit_is_changed_while_calls_wait(real: RealNode) -> None:
     ids = [send(real, "worker/hold") for _ in range(4)]
-    eventually(lambda: used(real, "worker/hold") == (1, 3), "one runs")
+    eventually(lambda: usage(real, "worker/hold") == (1, 3), "one runs")
     pending = real.json("invocations", "list", "--status", "pending", "--service", "worker")["invocations"]
     why = real.done("invocations", "why", pending[0]["id"])
     assert "the limit worker/hold has no room for it: 1 at once, and 1 run; 2 others wait" in why
     real.done("limits", "set", "worker/hold", "--at-once", "3", "--description", "a better machine")
-    eventually(lambda: used(real, "worker/hold") == (3, 1), "three run")
+    eventually(lambda: usage(real, "worker/hold") == (3, 1), "three run")
     assert "a better machine" in real.done("limits", "list")
     real.done("limits", "reset", "worker/hold")
-    end(real, ids[:2])
-    eventually(lambda: sum(used(real, "worker/hold")) == 2, "two are ended")
-    end(real, ids[2:])
-    eventually(lambda: used(real, "worker/hold") == (0, 0), "nobody is left")
+    kill(real, ids[:2])
+    eventually(lambda: sum(usage(real, "worker/hold")) == 2, "two are ended")
+    kill(real, ids[2:])
+    eventually(lambda: usage(real, "worker/hold") == (0, 0), "no calls remain")
     assert real.cli("limits", "reset", "worker/hold").code == 3
 
 
@@ -57,32 +57,32 @@ def test_an_omitted_option_keeps_its_part_of_the_rule(real: RealNode) -> None:
     real.done("limits", "reset", "partner")
 
 
-def test_who_mistypes_the_name_of_a_handler_is_told(real: RealNode) -> None:
-    for name, told in [("worker/hold", False), ("worker/hodl", True), ("wroker/hold", True), ("worker/*", False)]:
+def test_a_misspelt_handler_name_causes_a_warning(real: RealNode) -> None:
+    for name, warns in [("worker/hold", False), ("worker/hodl", True), ("wroker/hold", True), ("worker/*", False)]:
         done = real.cli("limits", "set", name, "--at-once", "9", "--dry-run")
-        assert (done.code, "no handler" in done.err) == (0, told), done
+        assert (done.code, "no handler" in done.err) == (0, warns), done
 
 
-def test_steps_wait_for_their_places(real: RealNode) -> None:
+def test_steps_wait_for_permits(real: RealNode) -> None:
     ids = [send(real, "free/turn") for _ in range(3)]
-    eventually(lambda: used(real, "lathe") == (1, 2), "one runs")
+    eventually(lambda: usage(real, "lathe") == (1, 2), "one runs")
     assert real.done("invocations", "list", "--service", "free").count("waits for room for a step under the") == 2
     why = {one: real.done("invocations", "why", one) for one in ids}
     waits = "the limit lathe has no room for its step 'sleep': 1 at once, and 1 run; 1 others wait"
     assert sorted(waits in text for text in why.values()) == [False, True, True]
-    end(real, [one for one, text in why.items() if waits not in text])
-    eventually(lambda: used(real, "lathe") == (1, 1), "the next one runs")
-    end(real, [one for one, text in why.items() if waits in text])
-    eventually(lambda: used(real, "lathe") == (0, 0), "nobody is left")
+    kill(real, [one for one, text in why.items() if waits not in text])
+    eventually(lambda: usage(real, "lathe") == (1, 1), "the next one runs")
+    kill(real, [one for one, text in why.items() if waits in text])
+    eventually(lambda: usage(real, "lathe") == (0, 0), "no calls remain")
 
 
 def test_a_limit_holds_for_objects_in_all_partitions(real: RealNode) -> None:
     ids = [send(real, f"couch/{number}/sit") for number in range(6)]
     for ended in range(6):
-        eventually(lambda ended=ended: used(real, "shared") == (1, 5 - ended), "one sits")
+        eventually(lambda ended=ended: usage(real, "shared") == (1, 5 - ended), "one sits")
         sitting = "invocations", "list", "--status", "running", "--service", "couch"
-        [running] = eventually(lambda: real.json(*sitting)["invocations"], "its place has come")  # noqa: B023
-        end(real, [running["id"]])
+        [running] = eventually(lambda: real.json(*sitting)["invocations"], "it has a permit")  # noqa: B023
+        kill(real, [running["id"]])
         ids.remove(running["id"])
     assert ids == []
 
@@ -101,13 +101,13 @@ def test_rules_over_http(real: RealNode) -> None:
             assert problem in refused.json()["message"]
 
 
-def test_the_rules_of_restate(real: RealNode) -> None:
+def test_the_rules_api_of_restate_is_supported(real: RealNode) -> None:
     def put(admin: httpx.Client, **rule: Any) -> httpx.Response:
         return admin.put("/limits/rules", json=[{"pattern": "acme/*", **rule}])
 
     with httpx.Client(base_url=f"http://127.0.0.1:{real.admin}") as admin:
-        (made,) = put(admin, limits={"concurrency": 3}, precondition={"type": "does_not_exist"}).json()
-        assert abs(made["last_modified_millis_since_epoch"] / 1000 - time.time()) < 600
+        (created,) = put(admin, limits={"concurrency": 3}, precondition={"type": "does_not_exist"}).json()
+        assert abs(created["last_modified_millis_since_epoch"] / 1000 - time.time()) < 600
         assert put(admin, precondition={"type": "does_not_exist"}).status_code == 409
         assert put(admin, pattern="acme corp").status_code == 422
         assert put(admin, limits={"concurrency": 4}, precondition={"type": "matches", "version": 1}).status_code == 200
@@ -119,9 +119,9 @@ def test_the_rules_of_restate(real: RealNode) -> None:
 
 def test_the_same_key_in_two_scopes_is_two_objects(real: RealNode, key: str) -> None:
     def call(path: str, body: int, **headers: str) -> Any:
-        answer = ingress.post(f"/restate/{path}", json=body, headers=headers)
-        assert answer.status_code == 200, answer.text
-        return answer.json()
+        response = ingress.post(f"/restate/{path}", json=body, headers=headers)
+        assert response.status_code == 200, response.text
+        return response.json()
 
     with httpx.Client(base_url=f"http://127.0.0.1:{real.http}") as ingress:
         assert call(f"scope/a/call/counter/{key}/add", 5) == 5
@@ -139,10 +139,10 @@ def test_a_rule_limits_a_scope(real: RealNode) -> None:
         assert admin.put("/limits/rules", json=rules).status_code == 200
         path = f"http://127.0.0.1:{real.http}/restate/scope/acme/send/free/hold"
         ids = [httpx.post(path, headers={"x-restate-limit-key": "ada"}).json()["invocationId"] for _ in range(3)]
-        eventually(lambda: used(real, "@acme/ada") == (1, 2), "one of ada's runs")
+        eventually(lambda: usage(real, "@acme/ada") == (1, 2), "one of ada's runs")
         found = real.json("sql", "SELECT scope, l1, usage, num_waiters FROM sys_user_limits")["rows"]
         assert found == [{"scope": "acme", "l1": "ada", "usage": 1, "num_waiters": 2}]
-        end(real, ids)
+        kill(real, ids)
         assert admin.post("/limits/rules/bulk-delete", json=[{"pattern": "acme/*"}]).json() == ["acme/*"]
 
 

@@ -41,11 +41,11 @@ def test_lines_of_stdin_are_records(real: RealNode, tail: int, monkeypatch: pyte
     assert real.done("log", "append", input="") == "appended 0"
 
 
-def test_a_list_that_is_cut_says_so(real: RealNode, tail: int) -> None:
+def test_truncated_output_is_reported(real: RealNode, tail: int) -> None:
     real.done("log", "append", "a", "b", "c")
-    told = real.cli("log", "read", "--from", str(tail), "--limit", "2")
-    assert told.out.splitlines() == ["a", "b"]
-    assert f"there is more, up to offset {tail + 2}" in told.err
+    result = real.cli("log", "read", "--from", str(tail), "--limit", "2")
+    assert result.out.splitlines() == ["a", "b"]
+    assert f"continues to offset {tail + 2}" in result.err
 
 
 def test_the_same_command_again_appends_nothing(real: RealNode, tail: int, key: str) -> None:
@@ -55,12 +55,12 @@ def test_the_same_command_again_appends_nothing(real: RealNode, tail: int, key: 
     assert real.json("log", "find-tail", "--producer", key) == {
         "log": 0, "first_offset": 0, "tail_offset": tail + 2, "leader": "node-1", "next_sequence": 2,
     }  # fmt: skip
-    told = real.cli("log", "append", "--producer", key, "--sequence", "5", "x")
-    assert (told.code, "the next one is 2" in told.err) == (1, True)
+    result = real.cli("log", "append", "--producer", key, "--sequence", "5", "x")
+    assert (result.code, "the next one is 2" in result.err) == (1, True)
     assert real.cli("log", "append", "--producer", key, "x").code == 2
 
 
-def test_tail_begins_where_it_is_told_and_ends_when_told(real: RealNode, tail: int) -> None:
+def test_tail_starts_at_an_offset_and_stops_after_a_count(real: RealNode, tail: int) -> None:
     real.done("log", "append", "a", '{"b": 1}')
     follow = ("log", "tail", "--from", str(tail), "--count", "2")
     assert real.done(*follow, "--offsets").splitlines() == [f"{tail}\ta", f'{tail + 1}\t{{"b": 1}}']
@@ -68,26 +68,26 @@ def test_tail_begins_where_it_is_told_and_ends_when_told(real: RealNode, tail: i
     assert documents == [{"offset": tail, "value": "a"}, {"offset": tail + 1, "value": {"b": 1}}]
 
 
-def test_where_it_ends_is_shown(real: RealNode, tail: int, key: str) -> None:
+def test_find_tail_shows_offsets_leader_and_sequence(real: RealNode, tail: int, key: str) -> None:
     shown = real.done("log", "find-tail", "--local", "--producer", key).splitlines()
     assert [line.split("  ")[0] for line in shown] == ["first offset", "tail offset", "leader", "next sequence"]
-    assert shown[3].endswith("0 (the log does not know the producer)")
+    assert shown[3].endswith("0 (unknown producer)")
 
 
-def test_what_does_not_work_says_why(real: RealNode, tail: int) -> None:
-    for arguments, code, words in (
+def test_errors_have_an_exit_code_and_name_the_cause(real: RealNode, tail: int) -> None:
+    for arguments, code, expected in (
         (("append", "--log", "9", "x"), 3, "there is no log 9; there are logs 0 to 0"),
         (("read", "--from", "99999999"), 1, f"the next record gets offset {tail}"),
         (("trim", "99999999", "--yes"), 1, f"the next record gets offset {tail}"),
         (("trim", "0", "--json"), 2, "needs --yes"),
     ):
-        told = real.cli("log", *arguments)
-        assert (told.code, told.out) == (code, "")
-        assert words in told.err
+        result = real.cli("log", *arguments)
+        assert (result.code, result.out) == (code, "")
+        assert expected in result.err
 
 
 def test_trim_asks_first(real: RealNode) -> None:
-    told = real.cli("log", "trim", "0", input="n\n")
-    assert (told.code, "nothing was trimmed" in told.err) == (1, True)
-    assert real.done("log", "trim", "0", input="y\n") == "log 0 begins at offset 0"
+    result = real.cli("log", "trim", "0", input="n\n")
+    assert (result.code, "nothing was trimmed" in result.err) == (1, True)
+    assert real.done("log", "trim", "0", input="y\n") == "log 0 starts at offset 0"
     assert real.json("log", "trim", "0", "--yes") == {"log": 0, "first_offset": 0}

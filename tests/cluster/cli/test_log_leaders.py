@@ -1,7 +1,8 @@
-"""`holdfast log` when nodes come and go under it."""
+"""`holdfast log` during leader changes and node restarts."""
 
 from __future__ import annotations
 
+import re
 import socket
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -20,32 +21,32 @@ from holdfast_proto.log_pb2_grpc import LogServicer, add_LogServicer_to_server
 
 
 class Follower(LogServicer):
-    """It leads after the second question; before that it names a node that has gone."""
+    """A node that redirects the first two appends to a dead node, and then becomes the leader."""
 
-    def __init__(self, gone: str) -> None:
-        self.gone = gone
-        self.asked = 0
-        self.room = 3
+    def __init__(self, dead_address: str) -> None:
+        self.dead_address = dead_address
+        self.appends = 0
+        self.capacity = 3
 
     def Append(self, request: pb.AppendRequest, context: grpc.ServicerContext) -> pb.AppendResponse:
-        self.asked += 1
-        if self.asked <= 2:
+        self.appends += 1
+        if self.appends <= 2:
             self._refuse(context, LogNotLed(0, "node-2"))
-        if request.first_sequence >= self.room:
+        if request.first_sequence >= self.capacity:
             context.abort(grpc.StatusCode.INTERNAL, "no more")
-        place = pb.Appended(first_sequence=request.first_sequence, count=len(request.records), first_offset=0)
-        return pb.AppendResponse(appended=[place])
+        span = pb.Appended(first_sequence=request.first_sequence, count=len(request.records), first_offset=0)
+        return pb.AppendResponse(appended=[span])
 
     def FindTail(self, request: pb.FindTailRequest, context: grpc.ServicerContext) -> pb.FindTailResponse:
         return pb.FindTailResponse(tail_offset=7)
 
     def Tail(self, request: pb.TailRequest, context: grpc.ServicerContext) -> Iterator[pb.ReadResponse]:
-        """One record, then it stops."""
+        """Send one record, then fail as a stopping node does."""
         yield pb.ReadResponse(first_offset=request.from_offset, records=[b"record"])
         context.abort(grpc.StatusCode.UNAVAILABLE, "the node is stopping")
 
     def _refuse(self, context: grpc.ServicerContext, error: LogError) -> NoReturn:
-        refusal = refusal_of(error, lambda _: self.gone)
+        refusal = refusal_of(error, lambda _: self.dead_address)
         context.set_trailing_metadata(refusal.metadata())
         context.abort(refusal.status, refusal.message)
         raise AssertionError("abort raises")
@@ -53,31 +54,31 @@ class Follower(LogServicer):
 
 @pytest.fixture
 def follower() -> Iterator[str]:
-    """Its address."""
+    """Serve a `Follower` and return its address."""
     with socket.socket() as unused:
-        unused.bind(("127.0.0.1", 0))  # and nobody listens
+        unused.bind(("127.0.0.1", 0))  # The port is reserved, but refuses connections.
         server = grpc.server(ThreadPoolExecutor(2))
-        gone = f"127.0.0.1:{unused.getsockname()[1]}"
-        add_LogServicer_to_server(Follower(gone), server)  # type: ignore[abstract]
+        dead_address = f"127.0.0.1:{unused.getsockname()[1]}"
+        add_LogServicer_to_server(Follower(dead_address), server)  # type: ignore[abstract]
         port = server.add_insecure_port("127.0.0.1:0")
         server.start()
         yield f"127.0.0.1:{port}"
         server.stop(None)
 
 
-def test_the_named_node_is_asked_again_when_the_leader_is_gone(follower: str) -> None:
-    told = CliRunner().invoke(cli, ["log", "append", "a", "--address", follower])
-    assert (told.exit_code, told.stdout) == (0, "appended 1 at offset 0\n"), told.stderr
+def test_the_configured_node_is_retried_when_the_leader_is_down(follower: str) -> None:
+    result = CliRunner().invoke(cli, ["log", "append", "a", "--address", follower])
+    assert (result.exit_code, result.stdout) == (0, "appended 1 at offset 0\n"), result.stderr
 
 
-def test_who_appends_lines_is_told_how_to_go_on(follower: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failed_append_explains_how_to_resume(follower: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("holdfast_cluster.cli.data.log.BATCH_RECORDS", 1)
-    told = CliRunner().invoke(cli, ["log", "append", "--address", follower], input="a\nb\nc\nd\n")
-    assert told.exit_code == 1
-    assert "appended before: 3; the same command with --producer " in told.stderr
-    assert "--sequence 3 and only the rest appends none twice" in told.stderr
+    result = CliRunner().invoke(cli, ["log", "append", "--address", follower], input="a\nb\nc\nd\n")
+    assert result.exit_code == 1
+    assert "appended so far: 3;" in result.stderr
+    assert re.search(r"--producer \S+ --sequence 3\b", result.stderr)
 
 
-def test_a_tail_goes_on_where_it_was_when_its_node_is_back(follower: str) -> None:
-    told = CliRunner().invoke(cli, ["log", "tail", "--count", "3", "--offsets", "--address", follower])
-    assert told.stdout.splitlines() == ["7\trecord", "8\trecord", "9\trecord"], told.stderr
+def test_tail_resumes_at_its_offset_after_a_reconnect(follower: str) -> None:
+    result = CliRunner().invoke(cli, ["log", "tail", "--count", "3", "--offsets", "--address", follower])
+    assert result.stdout.splitlines() == ["7\trecord", "8\trecord", "9\trecord"], result.stderr

@@ -1,4 +1,4 @@
-"""`holdfast services openapi`: a document that clients are generated from."""
+"""`holdfast services openapi`: the document from which clients are generated."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ async def pay_in(ctx: Context, payment: Cash | Card) -> tuple[int, str]:
 async def pay_in_send(ctx: Context) -> None: ...
 
 
-def made(*services: Service | VirtualObject | Workflow) -> dict[str, Any]:
+def openapi_of(*services: Service | VirtualObject | Workflow) -> dict[str, Any]:
     return document(
         admin_pb2.Service(manifest=each, revision=number)
         for number, each in enumerate(manifest(services or [shop, cart, order]).services, 1)
@@ -95,14 +95,14 @@ def references(part: Any) -> Iterator[str]:
             yield from references(value)
 
 
-def body_schema(made: dict[str, Any], path: str) -> dict[str, Any]:
-    """With all that it refers to."""
-    schema = made["paths"][path]["post"]["requestBody"]["content"]["application/json"]["schema"]
-    return {**schema, "components": made["components"]}
+def body_schema(spec: dict[str, Any], path: str) -> dict[str, Any]:
+    """Return a request body's schema together with the components that it refers to."""
+    schema = spec["paths"][path]["post"]["requestBody"]["content"]["application/json"]["schema"]
+    return {**schema, "components": spec["components"]}
 
 
 def test_each_handler_can_be_called_and_sent_to() -> None:
-    paths = made()["paths"]
+    paths = openapi_of()["paths"]
     assert list(paths) == [
         *("/shop/price", "/shop/price/send"),
         *("/cart/{key}/add", "/cart/{key}/add/send", "/cart/{key}/pay", "/cart/{key}/pay/send"),
@@ -112,12 +112,12 @@ def test_each_handler_can_be_called_and_sent_to() -> None:
     assert (price["operationId"], price["summary"]) == ("shop_price", "What it costs.")
     names = {path: [parameter["name"] for parameter in paths[path]["post"]["parameters"]] for path in paths}
     assert names["/cart/{key}/add/send"] == ["key", "idempotency-key", "delay"]
-    assert names["/order/{key}/run"] == ["key"], "its key makes it run once"
+    assert names["/order/{key}/run"] == ["key"], "a workflow's key already makes it run once"
     assert "requestBody" not in paths["/order/{key}/run"]["post"]
 
 
-def test_types_are_shared_and_those_of_the_same_name_told_apart() -> None:
-    found = made()
+def test_types_are_shared_and_name_clashes_are_resolved() -> None:
+    found = openapi_of()
     schemas = found["components"]["schemas"]
     assert {name for name in schemas if name.startswith("Item")} == {"Item", "Item2"}
     assert {reference.rpartition("/")[2] for reference in references(found)} <= set(schemas)
@@ -129,7 +129,7 @@ def test_types_are_shared_and_those_of_the_same_name_told_apart() -> None:
 
 
 def test_generators_can_follow_a_discriminator_and_read_tuples() -> None:
-    found = made(till)
+    found = openapi_of(till)
     call = found["paths"]["/till/pay_in"]["post"]
     payment = call["requestBody"]["content"]["application/json"]["schema"]
     types = payment["discriminator"]["mapping"]
@@ -138,22 +138,22 @@ def test_generators_can_follow_a_discriminator_and_read_tuples() -> None:
     pair = call["responses"]["200"]["content"]["application/json"]["schema"]
     assert Draft202012Validator(pair).is_valid([1, "a"])
     assert not Draft202012Validator(pair).is_valid([1, "a", 2])
-    assert "items" not in pair, "a boolean as schema, which some refuse"
+    assert "items" not in pair, "some generators refuse boolean schemas"
 
 
-def test_a_document_of_one_service_is_called_after_it() -> None:
-    assert made(till)["info"] == {"title": "till", "version": "1"}
+def test_a_document_of_one_service_is_named_after_it() -> None:
+    assert openapi_of(till)["info"] == {"title": "till", "version": "1"}
 
 
-def test_each_operation_has_an_id_of_its_own() -> None:
-    paths = made(till)["paths"]
+def test_operation_ids_are_unique() -> None:
+    paths = openapi_of(till)["paths"]
     ids = {path: operations["post"]["operationId"] for path, operations in paths.items()}
     assert ids["/till/pay_in/send"] == "till_pay_in_send"
     assert ids["/till/pay_in_send"] == "till_pay_in_send2"
     assert len(set(ids.values())) == len(ids) == 4
 
 
-def test_what_is_private_is_left_out(real: RealNode) -> None:
+def test_private_handlers_are_omitted(real: RealNode) -> None:
     found = json.loads(real.done("services", "openapi", "greeter", "counter"))
     assert {"/greeter/greet", "/counter/{key}/add"} <= set(found["paths"])
     assert "/greeter/secret" not in found["paths"]

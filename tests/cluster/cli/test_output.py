@@ -1,4 +1,4 @@
-"""How values, tables, spans of time and progress look."""
+"""The formatting of values, tables, durations and progress."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ from click.testing import CliRunner
 from holdfast_cluster.admin.documents import document_of, value_of
 from holdfast_cluster.cli.cluster.top import LiveCluster
 from holdfast_cluster.cli.common import output
-from holdfast_cluster.cli.common.durations import span_words
+from holdfast_cluster.cli.common.durations import format_span
 from holdfast_cluster.cli.common.failure import CommandFailed
-from holdfast_cluster.cli.common.options import connected
+from holdfast_cluster.cli.common.options import client_options
 from holdfast_cluster.cli.common.output import Progress, advice, one_line, print_fields, print_table
-from holdfast_cluster.cli.services.commands import payload_words
+from holdfast_cluster.cli.services.commands import format_payload
 from holdfast_cluster.metrics.problem_messages import trouble_words
 from holdfast_proto import admin_pb2
 from holdfast_proto import endpoint_pb2 as ep
 
 
 @pytest.mark.parametrize(
-    ("milliseconds", "words"),
+    ("milliseconds", "expected"),
     [
         (-5, "0 ms"),
         (0, "0 ms"),
@@ -39,8 +39,8 @@ from holdfast_proto import endpoint_pb2 as ep
         (97 * 3_600_000, "4d 1h"),
     ],
 )
-def test_spans_of_time_are_short(milliseconds: int, words: str) -> None:
-    assert span_words(milliseconds) == words
+def test_durations_are_formatted_briefly(milliseconds: int, expected: str) -> None:
+    assert format_span(milliseconds) == expected
 
 
 @pytest.mark.parametrize(
@@ -67,7 +67,7 @@ def test_tables_are_not_cut_when_they_are_piped(capsys: pytest.CaptureFixture[st
     print_table(["name", "count>"], [["[bold]x[/]", "1"], ["y" * 300, "12,345"]], empty="none")
     lines = capsys.readouterr().out.splitlines()
     assert [line.split() for line in lines[2:]] == [["[bold]x[/]", "1"], ["y" * 300, "12,345"]]
-    assert lines[2].rstrip().endswith("      1"), "numbers stand on the right"
+    assert lines[2].rstrip().endswith("      1"), "numbers are right-aligned"
 
 
 def test_ids_are_whole_in_a_narrow_terminal(
@@ -80,10 +80,10 @@ def test_ids_are_whole_in_a_narrow_terminal(
     assert capsys.readouterr().out.splitlines()[2].split("   ") == rows[0]
 
     print_table(["id", "info"], [["inv_1", "word " * 30]], empty="none")
-    assert len(capsys.readouterr().out.splitlines()[2]) <= 80, "what there is room for is folded"
+    assert len(capsys.readouterr().out.splitlines()[2]) <= 80, "the last column wraps if it fits"
 
 
-def test_what_clients_sent_does_not_command_the_terminal(capsys: pytest.CaptureFixture[str]) -> None:
+def test_control_characters_from_clients_are_escaped(capsys: pytest.CaptureFixture[str]) -> None:
     key = "a\x1b[2J\x9b\nb\u202e"
     print_table(["key"], [[key]], empty="none")
     print_fields([("key", key)])
@@ -93,7 +93,7 @@ def test_what_clients_sent_does_not_command_the_terminal(capsys: pytest.CaptureF
     assert shown.err == "holdfast: no a\\x1b[2J\\x9b\n  | b\\u202e\n"
 
 
-def test_json_escapes_what_would_command_the_terminal(capsys: pytest.CaptureFixture[str]) -> None:
+def test_json_escapes_control_characters(capsys: pytest.CaptureFixture[str]) -> None:
     output.print_json("ä\x9b\u2028\u202e")
     assert capsys.readouterr().out == '"ä\\u009b\\u2028\\u202e"\n'
 
@@ -105,7 +105,7 @@ def test_a_value_is_escaped_on_a_terminal_and_unchanged_in_a_pipe(capsys, monkey
     assert capsys.readouterr().out == shown
 
 
-def test_an_empty_table_says_so_where_it_does_not_disturb(capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_empty_table_is_reported_on_stderr(capsys: pytest.CaptureFixture[str]) -> None:
     print_table(["name"], [], empty="nothing here")
     assert capsys.readouterr() == ("", "nothing here\n")
 
@@ -119,7 +119,7 @@ def test_documents_have_every_field_under_its_name() -> None:
     message = admin_pb2.Deployment(id="dp_1", created_at_ms=2**53, metadata={"a": "b"})
     message.services.add(name="s", revision=1)
     document = document_of(message)
-    assert document["created_at_ms"] == 2**53, "a number and not a text, as JSON of protobuf has it"
+    assert document["created_at_ms"] == 2**53, "a number, unlike the string in protobuf's JSON mapping"
     assert document["services"] == [{"name": "s", "revision": 1, "latest": False}]
     assert document["metadata"] == {"a": "b"}
     assert document_of(admin_pb2.Invocation())["key"] is None
@@ -129,7 +129,7 @@ def test_documents_have_every_field_under_its_name() -> None:
 
 
 @pytest.mark.parametrize(
-    ("schema", "content_type", "words"),
+    ("schema", "content_type", "expected"),
     [
         ("", "", "nothing"),
         ("", "application/octet-stream", "application/octet-stream"),
@@ -143,8 +143,8 @@ def test_documents_have_every_field_under_its_name() -> None:
         ("true", "application/json", "anything"),
     ],
 )
-def test_schemas_in_a_few_words(schema: str, content_type: str, words: str) -> None:
-    assert payload_words(ep.Payload(json_schema=schema, content_type=content_type)) == words
+def test_schemas_are_summarized(schema: str, content_type: str, expected: str) -> None:
+    assert format_payload(ep.Payload(json_schema=schema, content_type=content_type)) == expected
 
 
 # ---------------------------------------------------------------- progress
@@ -161,10 +161,10 @@ class Terminal(io.StringIO):
 
 @pytest.fixture
 def times(monkeypatch: pytest.MonkeyPatch) -> list[float]:
-    """What the clock says next."""
-    coming: list[float] = []
-    monkeypatch.setattr(output, "time", SimpleNamespace(monotonic=lambda: coming.pop(0)))
-    return coming
+    """The times that the clock will return next."""
+    upcoming: list[float] = []
+    monkeypatch.setattr(output, "time", SimpleNamespace(monotonic=lambda: upcoming.pop(0)))
+    return upcoming
 
 
 def drawn(monkeypatch: pytest.MonkeyPatch, times: list[float], *moments: float, is_terminal: bool = True) -> str:
@@ -177,15 +177,15 @@ def drawn(monkeypatch: pytest.MonkeyPatch, times: list[float], *moments: float, 
     return terminal.getvalue()
 
 
-def test_long_work_is_shown_on_a_terminal_and_wiped_away(monkeypatch: pytest.MonkeyPatch, times: list[float]) -> None:
+def test_progress_is_shown_on_a_terminal_and_then_erased(monkeypatch: pytest.MonkeyPatch, times: list[float]) -> None:
     assert drawn(monkeypatch, times, 1.0, 1.01, 2.0) == "\rstep 0\rstep 2\r      \r"
 
 
-def test_short_work_is_silent(monkeypatch: pytest.MonkeyPatch, times: list[float]) -> None:
+def test_short_operations_show_no_progress(monkeypatch: pytest.MonkeyPatch, times: list[float]) -> None:
     assert drawn(monkeypatch, times, 0.1, 0.4) == ""
 
 
-def test_nothing_is_drawn_into_files(monkeypatch: pytest.MonkeyPatch, times: list[float]) -> None:
+def test_progress_is_not_written_to_files(monkeypatch: pytest.MonkeyPatch, times: list[float]) -> None:
     assert drawn(monkeypatch, times, 1.0, 2.0, is_terminal=False) == ""
 
 
@@ -194,29 +194,29 @@ def test_a_long_table_looks_like_a_short_one(monkeypatch, capsys):
     rows = [[str(n), "日本" * (n % 3), "●", "a\nb" if n % 5 else ""] for n in range(40)]
     print_table(columns, rows, empty="")
     short = capsys.readouterr().out
-    monkeypatch.setattr(output, "LONG_ROWS", 10)
+    monkeypatch.setattr(output, "LONG_TABLE_ROWS", 10)
     print_table(columns, rows, empty="")
     assert capsys.readouterr().out == short
 
 
 @pytest.mark.parametrize(
-    ("options", "said"),
+    ("options", "expected"),
     [
         (["--address", "127.0.0.1:9"], "`holdfast status --address 127.0.0.1:9` or `holdfast config --help`"),
         ([], "`holdfast status` or `holdfast config --help`"),
     ],
 )
-def test_suggested_commands_ask_the_same_node(options: list[str], said: str) -> None:
+def test_suggested_commands_address_the_same_node(options: list[str], expected: str) -> None:
     @click.command()
-    @connected
-    def ask(address: str, as_json: bool) -> None:
+    @client_options
+    def command(address: str, as_json: bool) -> None:
         click.echo(advice("`holdfast status` or `holdfast config --help`"))
 
-    asked = CliRunner().invoke(ask, options, env={"HOLDFAST_ADDRESS": "127.0.0.1:7"})
-    assert asked.stdout == f"{said}\n"
+    result = CliRunner().invoke(command, options, env={"HOLDFAST_ADDRESS": "127.0.0.1:7"})
+    assert result.stdout == f"{expected}\n"
 
 
-def test_a_trouble_that_lasts_is_told_once(capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_lasting_problem_is_printed_once(capsys: pytest.CaptureFixture[str]) -> None:
     with LiveCluster(full_screen=False) as live:
         for age_s in (0, 1, 60, 61, 86_400):
             trouble = admin_pb2.Trouble(

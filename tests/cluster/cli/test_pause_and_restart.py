@@ -1,4 +1,4 @@
-"""`holdfast invocations pause`, `resume` and `restart` on a real node: invocations rest, go on elsewhere, run again."""
+"""`holdfast invocations pause`, `resume` and `restart` on a real node."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ def status_of(real: RealNode, invocation: str) -> str:
     return str(real.json("invocations", "describe", invocation)["invocation"]["status"])
 
 
-def test_a_paused_invocation_rests_and_goes_on_with_repaired_code(real: RealNode, deploy: Deploy) -> None:
+def test_a_paused_invocation_stays_paused_and_resumes_on_fixed_code(real: RealNode, deploy: Deploy) -> None:
     name, first = deploy("one")
     real.done("deployments", "register", first)
     invocation = real.done("send", f"{name}/wait")
@@ -21,7 +21,7 @@ def test_a_paused_invocation_rests_and_goes_on_with_repaired_code(real: RealNode
     real.done("awakeables", "resolve", awaited.removeprefix("awakeable "), '"go"')
     assert status_of(real, invocation) == "paused", "what it waited for does not wake it"
     remedy = f"`holdfast invocations resume {invocation} --address {real.address}`"
-    eventually(lambda: remedy in real.process.log.read_text(), "the node's log says what to do, as it has to be typed")
+    eventually(lambda: remedy in real.process.log.read_text(), "the node's log shows the exact command to run")
 
     _, second = deploy("two")
     real.done("deployments", "register", second)
@@ -32,15 +32,15 @@ def test_a_paused_invocation_rests_and_goes_on_with_repaired_code(real: RealNode
 def test_a_running_handler_is_paused_at_its_next_wait(real: RealNode, key: str) -> None:
     invocation = real.done("send", f"desk/{key}/wait", '"x"')
     eventually(lambda: len(real.json("state", "get", "desk", key)["state"]) == 2, "the handler waits")
-    told = real.done("invocations", "pause", invocation)
-    assert told in (f"told {invocation}, which pauses when it has to wait", f"paused {invocation}")
-    eventually(lambda: status_of(real, invocation) == "paused", "it left")
+    result = real.done("invocations", "pause", invocation)
+    assert result in (f"asked {invocation} to pause; it pauses when it has to wait", f"paused {invocation}")
+    eventually(lambda: status_of(real, invocation) == "paused", "it is paused")
     real.done("invocations", "resume", invocation)
     real.done("awakeables", "resolve", real.json("state", "get", "desk", key)["state"]["awakeable"], '"done"')
     assert real.done("invocations", "attach", invocation) == '"done"'
 
 
-def test_a_failed_invocation_restarts_from_its_start_or_after_what_was_done(real: RealNode, deploy: Deploy) -> None:
+def test_a_failed_invocation_restarts_from_the_start_or_from_a_journal_entry(real: RealNode, deploy: Deploy) -> None:
     name, first = deploy("broken")
     real.done("deployments", "register", first)
     failed = real.cli("call", f"{name}/pay", '"Ada"', "--json").json["invocation_id"]
@@ -50,20 +50,18 @@ def test_a_failed_invocation_restarts_from_its_start_or_after_what_was_done(real
     _, second = deploy("repaired")
     real.done("deployments", "register", second)
     options = ("--keep-through", str(charged["index"]), "--on", "latest")
-    kept = real.done("invocations", "restart", failed, *options)
-    by, paid, _ = real.json("invocations", "attach", kept)["value"].split()
+    continued = real.done("invocations", "restart", failed, *options)
+    by, paid, _ = real.json("invocations", "attach", continued)["value"].split()
     assert (by, paid) == ("Ada", charged["detail"]), "the charge is not made again"
 
-    anew = real.done("invocations", "restart", failed)
-    assert real.json("invocations", "attach", anew)["value"].split()[1] != paid
-    told = real.cli("invocations", "restart", failed, "--keep-through", "99")
-    assert told.code == 2
-    assert "keep_through is 99" in told.err
+    restarted = real.done("invocations", "restart", failed)
+    assert real.json("invocations", "attach", restarted)["value"].split()[1] != paid
+    result = real.cli("invocations", "restart", failed, "--keep-through", "99")
+    assert result.code == 2
+    assert "keep_through is 99" in result.err
 
 
-def test_a_killed_invocation_that_is_restarted_makes_the_call_again_that_was_killed_with_it(
-    real: RealNode, deploy: Deploy
-) -> None:
+def test_a_restart_repeats_a_call_that_was_killed_with_its_caller(real: RealNode, deploy: Deploy) -> None:
     name, address = deploy("one")
     real.done("deployments", "register", address)
     killed = real.done("send", f"{name}/ask")
@@ -86,9 +84,9 @@ def test_many_are_paused_and_resumed_by_filter(real: RealNode, key: str) -> None
     ids = {real.done("send", "greeter/nap", "600") for _ in range(3)}
     for each in ids:
         eventually(lambda each=each: status_of(real, each) == "suspended", "it sleeps")  # type: ignore[misc]
-    chosen = ("--service", "greeter", "--handler", "nap", "--since", "1h")
-    asked = real.cli("invocations", "pause", *chosen, input="n\n")
-    assert (asked.code, "Pause" in asked.err, "nothing was paused" in asked.err) == (1, True, True)
-    assert ids <= set(real.json("invocations", "pause", *chosen, "--yes")["done"])
-    assert ids <= set(real.json("invocations", "resume", *chosen, "--yes")["done"])
+    filters = ("--service", "greeter", "--handler", "nap", "--since", "1h")
+    declined = real.cli("invocations", "pause", *filters, input="n\n")
+    assert (declined.code, "Pause" in declined.err, "nothing was paused" in declined.err) == (1, True, True)
+    assert ids <= set(real.json("invocations", "pause", *filters, "--yes")["done"])
+    assert ids <= set(real.json("invocations", "resume", *filters, "--yes")["done"])
     real.done("invocations", "kill", *ids)

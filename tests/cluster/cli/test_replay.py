@@ -1,4 +1,4 @@
-"""`holdfast invocations replay`: the journal of a real invocation, in the user's app, as another process."""
+"""`holdfast invocations replay` and `check`: the user's app replays real journals in a separate process."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ async def wait(ctx: ObjectContext, what: str) -> str:
 
 serve([desk])
 """
-SURROUNDED = """
+INTERCEPTED = """
 from typing import Any
 
 from holdfast import Context, HandlerCall, Interceptor, Proceed, Service, StepCall, serve
@@ -112,11 +112,9 @@ def test_a_real_invocation_is_replayed_by_the_app(real: RealNode, key: str, capf
     assert "the app serves only greeter/greet" in capfd.readouterr().err
 
 
-def test_what_the_app_puts_around_its_handlers_is_replayed_too(
-    real: RealNode, tmp_path: Path, capfd: pytest.CaptureFixture[str]
-) -> None:
+def test_interceptors_are_replayed_too(real: RealNode, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     program = tmp_path / "surrounded.py"
-    program.write_text(SURROUNDED)
+    program.write_text(INTERCEPTED)
     socket = real.directory / "surrounded.sock"
     app = real.app(socket, str(program))
     try:
@@ -131,64 +129,62 @@ def test_what_the_app_puts_around_its_handlers_is_replayed_too(
     assert "it ends as recorded" in shown
 
 
-def test_code_that_no_longer_fits_is_found_before_it_is_deployed(real: RealNode, key: str, tmp_path: Path) -> None:
+def test_check_finds_incompatible_code_before_it_is_deployed(real: RealNode, key: str, tmp_path: Path) -> None:
     invocation = real.done("send", f"desk/{key}/wait", '"x"')
     while not json.loads(real.done("call", f"desk/{key}/awakeable")):
         pass
-    chosen = ("--key", key)
-    assert "1 fit, 0 do not" in real.done("invocations", "check", APP, *chosen)
-    assert "0 fit, 0 do not, 1 are of other apps" in real.done("invocations", "check", f"{TESTS}:greeter", *chosen)
+    filters = ("--key", key)
+    assert "1 compatible, 0 incompatible" in real.done("invocations", "check", APP, *filters)
+    assert "0 compatible, 0 incompatible, 1 belong" in real.done("invocations", "check", f"{TESTS}:greeter", *filters)
 
     changed = tmp_path / "changed.py"
     changed.write_text(CHANGED)
-    told = real.cli("invocations", "check", str(changed), *chosen, "--json")
-    [checked] = told.json["checked"]
-    assert (told.code, checked["id"], checked["end"]) == (1, invocation, "differs")
+    result = real.cli("invocations", "check", str(changed), *filters, "--json")
+    [checked] = result.json["checked"]
+    assert (result.code, checked["id"], checked["end"]) == (1, invocation, "differs")
     assert 'ctx.clear("awakeable")' in checked["message"] or "clear" in checked["message"]
 
     changed.write_text(CHANGED.replace("def wait", "def await_it"))
-    told = real.cli("invocations", "check", str(changed), *chosen)
-    assert (told.code, "ran desk/wait, and the app serves only desk/await_it" in told.out) == (1, True), told
+    result = real.cli("invocations", "check", str(changed), *filters)
+    assert (result.code, "ran desk/wait, and the app serves only desk/await_it" in result.out) == (1, True), result
 
     changed.write_text(PATCHED)
-    assert "1 fit, 0 do not" in real.done("invocations", "check", str(changed), *chosen)
+    assert "1 compatible, 0 incompatible" in real.done("invocations", "check", str(changed), *filters)
     real.done("invocations", "kill", invocation)
 
 
-def test_a_program_that_serves_beside_other_things_replays_too(
+def test_an_embedded_endpoint_replays_too(
     real: RealNode, key: str, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    """Such as a web application, which is run by a server that knows nothing of replays."""
+    """An example is a web application, whose server knows nothing of replays."""
     program = tmp_path / "hosted.py"
     program.write_text(PATCHED.replace("serve([desk])", HOSTED))
     invocation = real.done("send", f"desk/{key}/wait", '"x"')
     while not json.loads(real.done("call", f"desk/{key}/awakeable")):
         pass
-    told = real.cli("invocations", "replay", invocation, str(program))
+    result = real.cli("invocations", "replay", invocation, str(program))
     shown = capfd.readouterr()
-    assert (told.code, "it waits for awakeable" in shown.out) == (0, True), shown
-    assert "1 fit, 0 do not" in real.done("invocations", "check", str(program), "--key", key)
+    assert (result.code, "it waits for awakeable" in shown.out) == (0, True), shown
+    assert "1 compatible, 0 incompatible" in real.done("invocations", "check", str(program), "--key", key)
     real.done("invocations", "kill", invocation)
 
 
-def test_a_program_that_serves_nothing_does_not_pass_for_one_that_fits(
-    real: RealNode, key: str, tmp_path: Path
-) -> None:
+def test_a_program_that_serves_nothing_fails_the_check(real: RealNode, key: str, tmp_path: Path) -> None:
     program = tmp_path / "definitions.py"
     program.write_text(CHANGED.replace("serve([desk])", ""))
     invocation = real.done("send", f"desk/{key}/wait", '"x"')
     while not json.loads(real.done("call", f"desk/{key}/awakeable")):
         pass
-    for told in (
+    for result in (
         real.cli("invocations", "check", str(program), "--key", key),
         real.cli("invocations", "replay", invocation, str(program)),
     ):
-        assert (told.code, f"as in {program}:services" in told.err) == (1, True), told
+        assert (result.code, f"as in {program}:services" in result.err) == (1, True), result
     real.done("invocations", "kill", invocation)
 
 
-def test_what_can_not_be_replayed_is_said(real: RealNode, key: str) -> None:
+def test_an_invocation_without_a_journal_is_refused(real: RealNode, key: str) -> None:
     invocation = real.done("send", "greeter/brief", f'"{key}"', "--idempotency-key", key)
     real.done("invocations", "attach", invocation)
-    told = real.cli("invocations", "replay", invocation, APP)
-    assert (told.code, "has no journal" in told.err) == (1, True), told
+    result = real.cli("invocations", "replay", invocation, APP)
+    assert (result.code, "has no journal" in result.err) == (1, True), result

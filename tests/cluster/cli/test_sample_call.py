@@ -1,4 +1,4 @@
-"""The call that `holdfast dev` suggests fits the handler that it is for."""
+"""The call that `holdfast dev` suggests is valid for its handler."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ APPROVE = handler("approve", HandlerType.WORKFLOW_SHARED)
         ([], None),
     ],
 )
-def test_the_first_handler_that_clients_may_call(services: list[Service], call: tuple[str, str] | None) -> None:
+def test_the_sample_calls_the_first_public_handler(services: list[Service], call: tuple[str, str] | None) -> None:
     assert sample_call(services) == call
 
 

@@ -1,4 +1,4 @@
-"""Scheduled runs on a real node: what is stored of them with a codec, and what operators see of them."""
+"""Scheduled runs on a real node: their storage with a codec, and their visibility to operators."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.waiting import eventually
 
 
 class Cipher:
-    """Gives other bytes each time, as real ciphers do."""
+    """A codec with different output for each call, like a real cipher."""
 
     def encode(self, data: bytes) -> bytes:
         return os.urandom(8) + bytes(byte ^ 0x5A for byte in data)
@@ -34,8 +34,10 @@ def node(tmp_path_factory) -> Iterator[RealNode]:
 
 
 async def fetch(node: RealNode, path: str) -> bytes:
-    with await asyncio.to_thread(urllib.request.urlopen, f"http://127.0.0.1:{node.admin}/{path}", timeout=20) as answer:
-        return answer.read()
+    with await asyncio.to_thread(
+        urllib.request.urlopen, f"http://127.0.0.1:{node.admin}/{path}", timeout=20
+    ) as response:
+        return response.read()
 
 
 async def test_with_a_codec_nothing_of_a_scheduled_run_is_stored_in_plain_text(node: RealNode, tmp_path) -> None:

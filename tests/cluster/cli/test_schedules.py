@@ -18,12 +18,12 @@ DAILY = ("--cron", "0 7 * * mon-fri", "--time-zone", "Europe/Berlin")
 @pytest.fixture
 def name(real: RealNode, key: str) -> str:
     """A schedule that is not due soon."""
-    made = real.json("schedules", "create", key, "greeter/greet", '"Ada"', "--cron", "0 0 29 2 *")
-    assert made["name"] == key
+    created = real.json("schedules", "create", key, "greeter/greet", '"Ada"', "--cron", "0 0 29 2 *")
+    assert created["name"] == key
     return key
 
 
-def test_a_schedule_from_its_making_to_its_end(real: RealNode, name: str) -> None:
+def test_a_schedule_is_created_run_paused_resumed_and_deleted(real: RealNode, name: str) -> None:
     assert name in real.done("schedules", "list")
     assert real.json("schedules", "next", name, "--count", "2")["next"] == [
         "2028-02-29T00:00:00Z",
@@ -46,7 +46,7 @@ def test_a_schedule_from_its_making_to_its_end(real: RealNode, name: str) -> Non
     assert real.cli("schedules", "describe", name).code == 3
 
 
-def test_what_is_due_runs_and_stands_in_sql(real: RealNode, key: str) -> None:
+def test_due_runs_start_and_appear_in_sql(real: RealNode, key: str) -> None:
     real.done("schedules", "create", key, "greeter/greet", '"Ada"', "--every", "1s")
     query = f"SELECT target, last_failure FROM schedules WHERE name = '{key}' AND started > 1 AND failed = 0"
     rows = eventually(lambda: real.json("sql", query)["rows"], "it runs twice")
@@ -54,23 +54,23 @@ def test_what_is_due_runs_and_stands_in_sql(real: RealNode, key: str) -> None:
     real.done("schedules", "delete", key, "--yes")
 
 
-def test_the_past_is_made_up_for(real: RealNode, key: str) -> None:
+def test_backfill_runs_past_due_times(real: RealNode, key: str) -> None:
     real.done("schedules", "create", key, "greeter/greet", '"Ada"', *DAILY)
-    period = ("--from", "2026-11-02", "--until", "2026-11-06")  # with all of that day
-    would = real.json("schedules", "backfill", key, *period, "--dry-run")
-    assert would["due"] == [f"2026-11-0{day}T06:00:00Z" for day in range(2, 7)]
-    assert real.json("schedules", "backfill", key, *period)["due"] == would["due"]
+    period = ("--from", "2026-11-02", "--until", "2026-11-06")  # --until includes the whole day.
+    preview = real.json("schedules", "backfill", key, *period, "--dry-run")
+    assert preview["due"] == [f"2026-11-0{day}T06:00:00Z" for day in range(2, 7)]
+    assert real.json("schedules", "backfill", key, *period)["due"] == preview["due"]
     eventually(lambda: real.json("schedules", "describe", key)["started"] == 5, "one after the other")
     assert "was not due" in real.cli("schedules", "backfill", key, "--from", "2026-11-07", "--until", "2026-11-08").err
-    today = datetime.now(UTC).date()  # which is not over
+    today = datetime.now(UTC).date()  # A period may end on a day that is not over yet.
     period = ("--from", str(today - timedelta(days=7)), "--until", str(today))
     assert len(real.json("schedules", "backfill", key, *period, "--dry-run")["due"]) >= 4
 
 
-def test_runs_that_wait_for_the_end_of_a_pause_are_not_a_riddle(real: RealNode, name: str) -> None:
+def test_backfill_of_a_paused_schedule_explains_that_runs_are_queued(real: RealNode, name: str) -> None:
     real.done("schedules", "pause", name)
-    told = real.cli("schedules", "backfill", name, "--from", "2016-01-01", "--until", "2025-01-01")
-    assert (told.code, "begin when it is resumed" in told.err) == (0, True), told
+    result = real.cli("schedules", "backfill", name, "--from", "2016-01-01", "--until", "2025-01-01")
+    assert (result.code, "start when it is resumed" in result.err) == (0, True), result
     eventually(lambda: real.json("schedules", "describe", name)["running_invocation_id"] is None, "the first one ends")
     assert real.json("schedules", "describe", name)["started"] == 1
     real.done("schedules", "resume", name)
@@ -78,7 +78,7 @@ def test_runs_that_wait_for_the_end_of_a_pause_are_not_a_riddle(real: RealNode, 
 
 
 @pytest.mark.parametrize(
-    ("arguments", "code", "words"),
+    ("arguments", "code", "expected"),
     [
         (("greeter/greet", '"x"', "--cron", "0 0 7 * * *"), 2, "has 6 fields, five are needed"),
         (("greeter/greet", '"x"', "--every", "5 minuets"), 2, "every: '5 minuets' is not a duration"),
@@ -88,23 +88,25 @@ def test_runs_that_wait_for_the_end_of_a_pause_are_not_a_riddle(real: RealNode, 
         (("greeter/greet", '"x"'), 2, "needs a cron line"),
         (("greeter/greet", '"x"', "--every", "0s"), 2, "an interval above zero"),
         (("greeter/greet", "--cron", "@daily"), 2, "needs a JSON body"),
-        (("greeter/greet", "x", "--cron", "@daily"), 2, "a text needs its own quotes, like '\"Ada\"'\n"),
+        (("greeter/greet", "x", "--cron", "@daily"), 2, "a string needs its own quotes, like '\"Ada\"'\n"),
         (("greeter/ada/greet", '"x"', "--cron", "@daily"), 2, "has no keys"),
         (("greeter/great", '"x"', "--cron", "@daily"), 3, "did you mean 'greet'?"),
     ],
 )
-def test_a_mistake_is_named(real: RealNode, key: str, arguments: tuple[str, ...], code: int, words: str) -> None:
-    told = real.cli("schedules", "create", key, *arguments)
-    assert (told.code, words in told.err) == (code, True), told.err
+def test_errors_have_an_exit_code_and_name_the_cause(
+    real: RealNode, key: str, arguments: tuple[str, ...], code: int, expected: str
+) -> None:
+    result = real.cli("schedules", "create", key, *arguments)
+    assert (result.code, expected in result.err) == (code, True), result.err
 
 
-def test_who_mistypes_the_due_time_in_a_key_is_told(real: RealNode, key: str) -> None:
-    for given, told in (("{due}", False), ("{deu}", True)):
+def test_a_misspelt_due_placeholder_causes_a_warning(real: RealNode, key: str) -> None:
+    for given, warns in (("{due}", False), ("{deu}", True)):
         done = real.cli("schedules", "create", key, f"counter/{given}/add", "1", "--every", "1h", "--dry-run")
-        assert (done.code, "only {due} is replaced" in done.err) == (0, told), done
+        assert (done.code, "only {due} is replaced" in done.err) == (0, warns), done
 
 
-def test_a_name_is_given_once_unless_it_is_meant(real: RealNode, name: str) -> None:
+def test_an_existing_schedule_is_replaced_only_on_request(real: RealNode, name: str) -> None:
     again = ("schedules", "create", name, "greeter/greet", '"Bob"', *DAILY)
     assert "already" in real.cli(*again).err
     assert real.json(*again, "--replace", "--dry-run")["input"] == "Bob"
@@ -112,34 +114,34 @@ def test_a_name_is_given_once_unless_it_is_meant(real: RealNode, name: str) -> N
     assert real.json(*again, "--replace")["cron"] == "0 7 * * MON-FRI"
 
 
-def test_rest(real: RealNode, key: str) -> None:
+def test_schedules_are_managed_over_rest(real: RealNode, key: str) -> None:
 
-    def ask(method: str, path: str, body: object = None) -> tuple[int, Any]:
+    def request(method: str, path: str, body: object = None) -> tuple[int, Any]:
         connection = http.client.HTTPConnection("127.0.0.1", real.admin, timeout=20)
         connection.request(method, path, None if body is None else json.dumps(body))
-        answer = connection.getresponse()
-        content = answer.read()
-        return answer.status, json.loads(content) if content else None
+        response = connection.getresponse()
+        content = response.read()
+        return response.status, json.loads(content) if content else None
 
-    wanted = {"name": key, "target": "greeter/greet", "input": "Ada", "cron": "@daily", "missed": "all"}
-    status, made = ask("POST", "/schedules", wanted)
-    assert (status, made["cron"], made["input"], made["missed"]) == (201, "0 0 * * *", "Ada", "all")
-    assert ask("POST", "/schedules", wanted)[0] == 201, "the same again is no mistake"
-    assert ask("POST", "/schedules", wanted | {"cron": "@weekly"})[0] == 409
-    assert ask("PUT", f"/schedules/{key}", wanted | {"cron": "@weekly"})[1]["cron"] == "0 0 * * 0"
-    assert key in [each["name"] for each in ask("GET", "/schedules")[1]["schedules"]]
-    assert ask("PATCH", f"/schedules/{key}/pause")[1]["paused"] is True
-    assert ask("POST", f"/schedules/{key}/run")[0] == 202
-    assert ask("POST", "/schedules", wanted | {"crom": "x"})[0] == 422
-    assert ask("DELETE", f"/schedules/{key}")[0] == 204
-    assert ask("GET", f"/schedules/{key}")[0] == 404
-    assert "docs/admin-api.md" in ask("GET", f"/shedules/{key}")[1]["message"]
+    schedule = {"name": key, "target": "greeter/greet", "input": "Ada", "cron": "@daily", "missed": "all"}
+    status, created = request("POST", "/schedules", schedule)
+    assert (status, created["cron"], created["input"], created["missed"]) == (201, "0 0 * * *", "Ada", "all")
+    assert request("POST", "/schedules", schedule)[0] == 201, "creating is idempotent"
+    assert request("POST", "/schedules", schedule | {"cron": "@weekly"})[0] == 409
+    assert request("PUT", f"/schedules/{key}", schedule | {"cron": "@weekly"})[1]["cron"] == "0 0 * * 0"
+    assert key in [each["name"] for each in request("GET", "/schedules")[1]["schedules"]]
+    assert request("PATCH", f"/schedules/{key}/pause")[1]["paused"] is True
+    assert request("POST", f"/schedules/{key}/run")[0] == 202
+    assert request("POST", "/schedules", schedule | {"crom": "x"})[0] == 422
+    assert request("DELETE", f"/schedules/{key}")[0] == 204
+    assert request("GET", f"/schedules/{key}")[0] == 404
+    assert "docs/admin-api.md" in request("GET", f"/shedules/{key}")[1]["message"]
 
 
 def test_start_is_a_time_in_the_zone_that_the_cron_line_names(real: RealNode, key: str) -> None:
     when = ("--cron", "CRON_TZ=Asia/Tokyo 0 7 * * *", "--start", "2100-01-02")
-    made = real.json("schedules", "create", key, "greeter/greet", '"Ada"', *when, "--dry-run")
-    assert made["next"][0] == "2100-01-01T22:00:00Z"
+    created = real.json("schedules", "create", key, "greeter/greet", '"Ada"', *when, "--dry-run")
+    assert created["next"][0] == "2100-01-01T22:00:00Z"
 
 
 def test_a_bare_number_is_seconds_and_an_end_before_1970_is_still_an_end(real: RealNode) -> None:

@@ -1,4 +1,4 @@
-"""`holdfast state`: look at the state of objects, and repair it."""
+"""`holdfast state`: reading and editing the state of objects."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def test_the_keys_of_a_service_are_listed_with_the_names_of_their_state(real: Re
     assert [key, "left,", "right"] in [line.split() for line in lines]
 
 
-def test_a_key_in_a_scope_is_another_one(real: RealNode, key: str) -> None:
+def test_a_scoped_key_has_separate_state(real: RealNode, key: str) -> None:
     real.done("state", "set", "counter", key, "value", "1")
     real.done("state", "set", "counter", key, "value", "2", "--scope", "acme")
     assert real.done("state", "get", "counter", key, "value").strip() == "1"
@@ -49,11 +49,11 @@ def test_a_key_in_a_scope_is_another_one(real: RealNode, key: str) -> None:
     assert "letters, digits" in real.cli("state", "get", "counter", key, "--scope", "a b").err
 
 
-def test_a_list_that_is_cut_says_so(real: RealNode, key: str) -> None:
+def test_truncated_output_is_reported(real: RealNode, key: str) -> None:
     real.done("call", f"counter/{key}/pair", "1")
-    told = real.cli("state", "get", "counter", key, "--limit", "1", "--json")
-    assert told.json["state"] == {"left": 1}
-    assert "there is more; --limit 1" in told.err
+    result = real.cli("state", "get", "counter", key, "--limit", "1", "--json")
+    assert result.json["state"] == {"left": 1}
+    assert "cut off by --limit 1" in result.err
 
 
 def test_more_than_a_page_is_shown(real: RealNode, key: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -73,7 +73,7 @@ def test_a_value_that_is_set_is_what_the_handler_reads(real: RealNode, counted: 
     assert real.json("state", "get", "counter", counted)["state"] == {"other": {"a": [1]}, "value": 42}
 
 
-def test_values_may_come_from_stdin_or_a_file_and_be_anything(real: RealNode, key: str, tmp_path: Path) -> None:
+def test_values_may_come_from_stdin_or_a_file_and_hold_any_bytes(real: RealNode, key: str, tmp_path: Path) -> None:
     file = tmp_path / "value"
     file.write_text("plain text")
     real.done("state", "set", "counter", key, "a", "-", input="[1]")
@@ -85,7 +85,7 @@ def test_values_may_come_from_stdin_or_a_file_and_be_anything(real: RealNode, ke
     assert "base64" in real.done("state", "get", "counter", key)
 
 
-def test_large_values_go_in_and_come_out(real: RealNode, key: str, tmp_path: Path) -> None:
+def test_large_values_are_stored_and_read_back(real: RealNode, key: str, tmp_path: Path) -> None:
     file = tmp_path / "large"
     file.write_bytes(b"x" * 5_000_000)
     for name in ("a", "b"):
@@ -96,26 +96,26 @@ def test_large_values_go_in_and_come_out(real: RealNode, key: str, tmp_path: Pat
     assert "…" in shown
     assert len(shown) < 2_000
     file.write_bytes(bytes(33 * 1024 * 1024))
-    told = real.cli("state", "set", "counter", key, "c", f"@{file}", "--raw")
-    assert (told.code, "the limit is" in told.err) == (2, True)
+    result = real.cli("state", "set", "counter", key, "c", f"@{file}", "--raw")
+    assert (result.code, "the limit is" in result.err) == (2, True)
 
 
 def test_names_are_cleared_one_by_one_or_all(real: RealNode, key: str) -> None:
     real.done("call", f"counter/{key}/pair", "1")
     assert real.done("state", "clear", "counter", key, "left") == f"cleared left of counter/{key}"
     assert real.json("state", "get", "counter", key)["state"] == {"right": "1"}
-    told = real.cli("state", "clear", "counter", key, input="n\n")
-    assert (told.code, "nothing was cleared" in told.err) == (1, True)
-    assert real.cli("state", "clear", "counter", key, "--json").code == 2, "a program must say --yes"
+    result = real.cli("state", "clear", "counter", key, input="n\n")
+    assert (result.code, "nothing was cleared" in result.err) == (1, True)
+    assert real.cli("state", "clear", "counter", key, "--json").code == 2, "--json requires --yes"
     assert real.json("state", "clear", "counter", key, "--yes") == {
         "service": "counter", "key": key, "cleared": "all"
     }  # fmt: skip
-    told = real.cli("state", "get", "counter", key)
-    assert (told.code, told.out, told.err) == (0, "", f"counter/{key} has no state\n")
+    result = real.cli("state", "get", "counter", key)
+    assert (result.code, result.out, result.err) == (0, "", f"counter/{key} has no state\n")
 
 
 @pytest.mark.parametrize(
-    ("arguments", "code", "words"),
+    ("arguments", "code", "expected"),
     [
         (("get", "counter", "no-such-key", "value"), 3, "counter/no-such-key has no state 'value'; it has no state"),
         (("get", "countr"), 3, "service 'countr' is not registered"),
@@ -132,14 +132,16 @@ def test_names_are_cleared_one_by_one_or_all(real: RealNode, key: str) -> None:
     ],
     ids=lambda value: " ".join(value) if isinstance(value, tuple) else "",
 )
-def test_what_is_wrong_is_said_in_one_line(real: RealNode, arguments: tuple[str, ...], code: int, words: str) -> None:
-    told = real.cli("state", *arguments)
-    assert told.code == code, told
-    assert words in told.err
-    assert told.out == ""
+def test_errors_have_an_exit_code_and_name_the_cause(
+    real: RealNode, arguments: tuple[str, ...], code: int, expected: str
+) -> None:
+    result = real.cli("state", *arguments)
+    assert result.code == code, result
+    assert expected in result.err
+    assert result.out == ""
 
 
-def test_a_missing_name_says_which_there_are(real: RealNode, counted: str) -> None:
-    told = real.cli("state", "get", "counter", counted, "total")
-    assert told.code == 3
-    assert "has no state 'total'; it has value" in told.err
+def test_a_missing_name_lists_the_existing_names(real: RealNode, counted: str) -> None:
+    result = real.cli("state", "get", "counter", counted, "total")
+    assert result.code == 3
+    assert "has no state 'total'; it has value" in result.err

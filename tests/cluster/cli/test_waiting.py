@@ -1,4 +1,4 @@
-"""Whoever waits for a call is told why it takes so long; a failure is kept with its traceback."""
+"""A waiting call reports failed attempts and pauses, and failures are stored with their tracebacks."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from holdfast_cluster.cli.common.waiting import place_of
+from holdfast_cluster.cli.common.waiting import user_code_location
 from tests.cluster.real_node import RealNode
 from tests.waiting import eventually
 
@@ -18,7 +18,7 @@ HOLDFAST = str(Path(sys.executable).with_name("holdfast"))
 
 
 @pytest.mark.parametrize("how", [(), ("--stream",)])
-def test_a_call_that_waits_tells_of_failed_attempts_and_of_a_pause(real: RealNode, how: tuple[str, ...]) -> None:
+def test_a_waiting_call_reports_failed_attempts_and_a_pause(real: RealNode, how: tuple[str, ...]) -> None:
     environment = {**os.environ, "HOLDFAST_ADDRESS": real.address}
     command = [HOLDFAST, "call", "greeter/give_up", '"no\\u001b[2J change"', *how]
     with subprocess.Popen(command, stderr=subprocess.PIPE, env=environment, text=True) as waiting:
@@ -42,22 +42,22 @@ def test_failures_are_shown_with_the_line_that_raised_them(real: RealNode) -> No
         shown = real.done("invocations", "describe", invocation)
         assert "Traceback (most recent call last)" in shown
         assert line in shown
-    told = real.cli("call", "greeter/refuse", '"closed"')
-    assert "Traceback" not in told.err + told.out, "callers are not told how the code looks"
+    result = real.cli("call", "greeter/refuse", '"closed"')
+    assert "Traceback" not in result.err + result.out, "callers must not see the code"
     real.done("invocations", "kill", paused, "--yes")
 
 
-def test_the_place_of_a_failure_is_in_the_users_own_code() -> None:
+def test_the_location_of_a_failure_is_in_the_users_own_code() -> None:
     trace = """Traceback (most recent call last):
   File "/usr/lib/python3.12/asyncio/tasks.py", line 1, in run
   File "/srv/holdfast/shop.py", line 12, in charge
   File "/srv/.venv/lib/python3.12/site-packages/httpx/_client.py", line 9, in send
 """
-    assert place_of(trace) == "shop.py:12, in charge"
-    assert place_of("") == ""
+    assert user_code_location(trace) == "shop.py:12, in charge"
+    assert user_code_location("") == ""
 
 
-def test_an_app_registers_itself_and_what_it_runs_later(real: RealNode, tmp_path: Path) -> None:
+def test_an_app_registers_itself_again_after_its_code_changes(real: RealNode, tmp_path: Path) -> None:
     source = (
         "from holdfast import *\ns = Service('itself')\n"
         "@s.handler\nasync def {handler}(ctx: Context) -> str: return 'hi'\n"

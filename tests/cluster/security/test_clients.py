@@ -108,7 +108,7 @@ def test_a_command_without_tls_is_told_so(guarded: Guarded, tmp_path: Path) -> N
     told = guarded.node.cli("status")
     assert (told.code, "no TLS connection" in told.err) == (4, True), told
     guarded.node.environment = {}
-    assert "if it uses TLS, say --ca" in guarded.node.cli("status").err
+    assert "pass --ca" in guarded.node.cli("status").err
 
 
 async def test_http_needs_a_token_and_hides_it_from_handlers(guarded: Guarded) -> None:

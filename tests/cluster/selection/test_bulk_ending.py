@@ -50,7 +50,7 @@ def starts_when_idle(site, name, ids):
 )
 def test_no_waiting_invocation_starts(site, monkeypatch, target, sent, started, verb, end):
     """The ids are in the worst order, with those that run first, and the command sends several requests."""
-    monkeypatch.setattr("holdfast_cluster.cli.invocations.bulk_actions.AT_ONCE", 3)
+    monkeypatch.setattr("holdfast_cluster.cli.invocations.bulk_actions.BATCH_SIZE", 3)
     name = uuid4().hex
     ids = [site.send(f"/{target.format(name=name)}/send", name, in_any_partition()) for _ in range(sent)]
     eventually(lambda: site.starts(name) == started, "the first ones have started", 60)

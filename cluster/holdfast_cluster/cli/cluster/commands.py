@@ -1,4 +1,4 @@
-"""``holdfast cluster``: look at the cluster and change it."""
+"""``holdfast cluster``: inspects and changes the cluster."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ import click
 
 from holdfast_cluster.admin.documents import document_of
 from holdfast_cluster.cli.cluster.maintenance import snapshot, trim, verify
-from holdfast_cluster.cli.cluster.tables import NODE_COLUMNS, finding_lines, node_row, state_words, summary
+from holdfast_cluster.cli.cluster.tables import NODE_COLUMNS, finding_lines, format_node_state, node_row, summary
 from holdfast_cluster.cli.common.connection import Connection, connect
-from holdfast_cluster.cli.common.dry_run import found_node, found_partition, would
+from holdfast_cluster.cli.common.dry_run import find_node, find_partition, print_dry_run
 from holdfast_cluster.cli.common.failure import FAILED, UNAVAILABLE, CommandFailed
-from holdfast_cluster.cli.common.options import confirmed, connected, is_preview, previewed, timeout_option
+from holdfast_cluster.cli.common.options import client_options, dry_run_option, is_dry_run, timeout_option, yes_option
 from holdfast_cluster.cli.common.output import Progress, advice, print_fields, print_json, print_table
 
 if TYPE_CHECKING:
@@ -24,10 +24,10 @@ if TYPE_CHECKING:
     from holdfast_proto import admin_pb2 as pb
 
 DATA_DIR = ".holdfast-cluster"
-LOOK_SECONDS = 1.0
+REFRESH_SECONDS = 1.0
 
 
-waiting = timeout_option("How long to wait until it is done; 0: do not wait. It continues in any case.")
+wait_option = timeout_option("How long to wait for the change, which continues anyway; 0 does not wait.")
 
 
 @click.group()
@@ -48,7 +48,7 @@ cluster.add_command(verify)
 
 
 @cluster.command(short_help="Show the cluster's health and problems.")
-@connected
+@client_options
 def status(address: str, as_json: bool) -> None:
     """Show whether the cluster is healthy, what is wrong, and what it is doing to recover.
 
@@ -61,30 +61,30 @@ def status(address: str, as_json: bool) -> None:
     from holdfast_proto import admin_pb2 as pb
 
     with connect(address) as node:
-        answer = node.cluster_status()
+        response = node.cluster_status()
     if as_json:
-        print_json(document_of(answer))
+        print_json(document_of(response))
     else:
-        print_fields([("cluster", answer.cluster), ("now", summary(answer)), ("coordinator", answer.controller),
-                      ("replication", str(answer.replication))])  # fmt: skip
-        print_table(NODE_COLUMNS, [node_row(each) for each in answer.nodes], empty="no node has announced itself yet")
+        print_fields([("cluster", response.cluster), ("state", summary(response)), ("coordinator", response.controller),
+                      ("replication", str(response.replication))])  # fmt: skip
+        print_table(NODE_COLUMNS, [node_row(each) for each in response.nodes], empty="no node has announced itself yet")
         click.echo()
-        for line in finding_lines(answer):
+        for line in finding_lines(response):
             click.echo(line)
-    if any(finding.severity == pb.Finding.ERROR for finding in answer.findings):
+    if any(finding.severity == pb.Finding.ERROR for finding in response.findings):
         raise SystemExit(1)
 
 
 @cluster.command(short_help="Write the configuration of the first nodes.")
 @click.argument("nodes", metavar="NAME=HOST[:PORT]...", nargs=-1, required=True)
-@click.option("--directory", "-d", metavar="DIRECTORY", default=".", help="Where the files go.  [default: here]")
+@click.option("--directory", "-d", metavar="DIRECTORY", default=".", help="Where to write the files.  [default: .]")
 @click.option("--name", metavar="TEXT", help="Name of the cluster; by default a unique one is generated.")
 @click.option("--partitions", type=int, default=8, show_default=True, help="Can't be changed later.")
 @click.option("--replication", type=int, default=3, show_default=True, help="Replicas per partition.")
 @click.option("--secrets", metavar="DIRECTORY", help="Where the nodes will find certificates and tokens.  [default: "
               "/etc/holdfast; on 127.0.0.1 they need none]")  # fmt: skip
 @click.option("--insecure", is_flag=True, help="No certificates or tokens; only for a network that you control.")
-@previewed
+@dry_run_option
 def init(
     nodes: tuple[str, ...], directory: str, name: str | None, partitions: int, replication: int,
     secrets: str | None, insecure: bool,
@@ -106,10 +106,10 @@ def init(
 
     paths = write_files(
         Path(directory), parse_nodes(nodes), cluster=name, partitions=partitions, replication=replication,
-        secrets_dir=secrets, insecure=insecure, dry_run=is_preview(),
+        secrets_dir=secrets, insecure=insecure, dry_run=is_dry_run(),
     )  # fmt: skip
-    if is_preview():
-        would(f"write {', '.join(map(str, paths))}", as_json=False)
+    if is_dry_run():
+        print_dry_run(f"write {', '.join(map(str, paths))}", as_json=False)
         return
     click.echo("start each node on its machine:")
     for path in paths:
@@ -118,9 +118,9 @@ def init(
 
 @cluster.command(short_help="Move all replicas off a node.")
 @click.argument("node")
-@previewed
-@connected
-@waiting
+@dry_run_option
+@client_options
+@wait_option
 def drain(node: str, address: str, as_json: bool, timeout_s: float | None) -> None:
     """Move all replicas off a node, so that it can be stopped permanently.
 
@@ -134,22 +134,22 @@ def drain(node: str, address: str, as_json: bool, timeout_s: float | None) -> No
     """
     from holdfast_proto import admin_pb2 as pb
 
-    with connect(address) as there:
-        if is_preview():
-            found = found_node(there.cluster_status(), node)
-            would(
-                f"move the {found.keeps} partitions that {node} keeps to other nodes", as_json, partitions=found.keeps
+    with connect(address) as connection:
+        if is_dry_run():
+            found = find_node(connection.cluster_status(), node)
+            print_dry_run(
+                f"move the {found.keeps} partitions on {node} to other nodes", as_json, partitions=found.keeps
             )
             return
-        set_state(there, node, pb.ClusterNode.DRAINING)
-        done = f"{node} keeps no partition any more: stop it, then `holdfast cluster remove {node}`"
-        follow(there, still_kept(node), done=done, timeout_s=timeout_s, as_json=as_json)
+        _set_state(connection, node, pb.ClusterNode.DRAINING)
+        done = f"{node} holds no more partitions; stop it, then run `holdfast cluster remove {node}`"
+        _wait_for_change(connection, _drain_progress(node), done=done, timeout_s=timeout_s, as_json=as_json)
 
 
 @cluster.command(short_help="Let a node join or rejoin.")
 @click.argument("node")
-@previewed
-@connected
+@dry_run_option
+@client_options
 def add(node: str, address: str, as_json: bool) -> None:
     """Admit a node: a new one, or one that was drained or removed.
 
@@ -162,22 +162,26 @@ def add(node: str, address: str, as_json: bool) -> None:
     """
     from holdfast_proto import admin_pb2 as pb
 
-    if is_preview():
-        with connect(address) as there:
-            known = {each.name: state_words(each) for each in there.cluster_status().nodes}
-        would(f"let {node} take part, which is {known.get(node, 'not known yet')}", as_json, node=node)
+    if is_dry_run():
+        with connect(address) as connection:
+            known = {each.name: format_node_state(each) for each in connection.cluster_status().nodes}
+        print_dry_run(f"admit {node}, which is {known.get(node, 'not known yet')}", as_json, node=node)
         return
     _change_state(
-        address, node, pb.ClusterNode.ACTIVE, as_json, f"{node} may take part, and gets its share when it is there"
+        address,
+        node,
+        pb.ClusterNode.ACTIVE,
+        as_json,
+        f"{node} is admitted, and gets its share of partitions once it is running",
     )
 
 
 @cluster.command(short_help="Remove a drained or lost node.")
 @click.argument("node")
 @click.option("--force", is_flag=True, help="The node and its replicas are permanently lost.")
-@confirmed
-@previewed
-@connected
+@yes_option
+@dry_run_option
+@client_options
 def remove(node: str, force: bool, yes: bool, address: str, as_json: bool) -> None:
     """Remove a node that was drained and stopped, or that is lost.
 
@@ -188,30 +192,32 @@ def remove(node: str, force: bool, yes: bool, address: str, as_json: bool) -> No
     """
     from holdfast_proto import admin_pb2 as pb
 
-    if is_preview():
-        with connect(address) as there:
-            found = found_node(there.cluster_status(), node)
+    if is_dry_run():
+        with connect(address) as connection:
+            found = find_node(connection.cluster_status(), node)
         if found.keeps and not force:
-            raise CommandFailed(f"would be refused: {node} keeps {found.keeps} partitions; drain it first", FAILED)
-        would(f"remove {node}, which keeps {found.keeps} partitions", as_json, node=node, partitions=found.keeps)
+            raise CommandFailed(f"would be refused: {node} holds {found.keeps} partitions; drain it first", FAILED)
+        print_dry_run(
+            f"remove {node}, which holds {found.keeps} partitions", as_json, node=node, partitions=found.keeps
+        )
         return
-    if force and not yes and not click.confirm(f"Remove {node}, even if it keeps partitions?", err=True):
+    if force and not yes and not click.confirm(f"Remove {node}, even if it holds partitions?", err=True):
         raise SystemExit(1)
     _change_state(address, node, pb.ClusterNode.REMOVED, as_json, f"{node} is removed", force=force)
 
 
 def _change_state(address: str, node: str, state: int, as_json: bool, done: str, *, force: bool = False) -> None:
-    with connect(address) as there:
-        set_state(there, node, state, force=force)
-        follow(there, lambda _: "", done=done, timeout_s=None, as_json=as_json)
+    with connect(address) as connection:
+        _set_state(connection, node, state, force=force)
+        _wait_for_change(connection, lambda _: "", done=done, timeout_s=None, as_json=as_json)
 
 
 @cluster.command()
 @click.argument("partition", type=int)
 @click.argument("node", required=False)
-@previewed
-@connected
-@waiting
+@dry_run_option
+@client_options
+@wait_option
 def transfer(partition: int, node: str | None, address: str, as_json: bool, timeout_s: float | None) -> None:
     """Make NODE the leader of a partition. NODE must hold a replica of it.
 
@@ -225,28 +231,31 @@ def transfer(partition: int, node: str | None, address: str, as_json: bool, time
     """
     from holdfast_proto import admin_pb2 as pb
 
-    with connect(address) as there:
-        if is_preview():
-            found = found_partition(there.cluster_status(), partition)
+    with connect(address) as connection:
+        if is_dry_run():
+            found = find_partition(connection.cluster_status(), partition)
             if node and node not in [replica.node for replica in found.replicas]:
-                raise CommandFailed(f"would be refused: {node} does not keep partition {partition}", FAILED)
-            what = f"have {node} lead partition {partition}" if node else f"balance who leads partition {partition}"
-            would(f"{what}, which {found.leader or 'nobody'} leads", as_json, partition=partition, leader=found.leader)
+                raise CommandFailed(f"would be refused: {node} has no replica of partition {partition}", FAILED)
+            action = f"make {node} the leader" if node else "let the cluster choose the leader"
+            current = f"currently {found.leader or 'none'}"
+            print_dry_run(
+                f"{action} of partition {partition} ({current})", as_json, partition=partition, leader=found.leader
+            )
             return
         request = pb.PlacePartitionRequest(partition=partition, leader=node or "", balance=node is None)
-        there.ask(there.admin.PlacePartition, request)
-        done = f"{node} leads partition {partition}" if node else f"who leads partition {partition} is balanced again"
-        left = not_led_by(partition, node) if node else lambda _: ""
-        follow(there, left, done=done, timeout_s=timeout_s, as_json=as_json)
+        connection.rpc(connection.admin.PlacePartition, request)
+        done = f"{node} leads partition {partition}" if node else f"the cluster chooses partition {partition}'s leader"
+        remaining = _transfer_progress(partition, node) if node else lambda _: ""
+        _wait_for_change(connection, remaining, done=done, timeout_s=timeout_s, as_json=as_json)
 
 
 @cluster.command()
 @click.argument("partition", type=int)
 @click.argument("source", metavar="FROM")
 @click.argument("target", metavar="TO")
-@previewed
-@connected
-@waiting
+@dry_run_option
+@client_options
+@wait_option
 def move(partition: int, source: str, target: str, address: str, as_json: bool, timeout_s: float | None) -> None:
     """Move a partition's replica from node FROM to node TO.
 
@@ -258,27 +267,29 @@ def move(partition: int, source: str, target: str, address: str, as_json: bool, 
     """
     from holdfast_proto import admin_pb2 as pb
 
-    with connect(address) as there:
-        if is_preview():
-            status = there.cluster_status()
-            kept_by = [replica.node for replica in found_partition(status, partition).replicas]
-            found_node(status, target)
+    with connect(address) as connection:
+        if is_dry_run():
+            status = connection.cluster_status()
+            kept_by = [replica.node for replica in find_partition(status, partition).replicas]
+            find_node(status, target)
             if source not in kept_by or target in kept_by:
-                raise CommandFailed(f"would be refused: partition {partition} is kept by {', '.join(kept_by)}", FAILED)
-            what = f"have partition {partition} kept by {target} instead of {source}"
-            would(what, as_json, partition=partition, kept_by=kept_by)
+                raise CommandFailed(f"would be refused: partition {partition} is on {', '.join(kept_by)}", FAILED)
+            action = f"move partition {partition} from {source} to {target}"
+            print_dry_run(action, as_json, partition=partition, kept_by=kept_by)
             return
         request = pb.PlacePartitionRequest(partition=partition, source=source, target=target)
-        there.ask(there.admin.PlacePartition, request)
-        done = f"partition {partition} is kept by {target} instead of {source}"
-        follow(there, not_moved(partition, source, target), done=done, timeout_s=timeout_s, as_json=as_json)
+        connection.rpc(connection.admin.PlacePartition, request)
+        done = f"moved partition {partition} from {source} to {target}"
+        _wait_for_change(
+            connection, _move_progress(partition, source, target), done=done, timeout_s=timeout_s, as_json=as_json
+        )
 
 
 @cluster.command()
 @click.option("--replication", type=click.IntRange(1), help="Replicas per partition.")
-@previewed
-@connected
-@waiting
+@dry_run_option
+@client_options
+@wait_option
 def configure(replication: int | None, address: str, as_json: bool, timeout_s: float | None) -> None:
     """Show or change cluster-wide settings.
 
@@ -293,19 +304,25 @@ def configure(replication: int | None, address: str, as_json: bool, timeout_s: f
     """
     from holdfast_proto import admin_pb2 as pb
 
-    with connect(address) as there:
-        if replication is not None and is_preview():
-            now = there.cluster_status().replication
-            would(f"keep each partition on {replication} nodes instead of {now}", as_json, replication=now)
+    with connect(address) as connection:
+        if replication is not None and is_dry_run():
+            current_replication = connection.cluster_status().replication
+            print_dry_run(
+                f"store each partition on {replication} nodes instead of {current_replication}",
+                as_json,
+                replication=current_replication,
+            )
             return
         if replication is not None:
-            there.ask(there.admin.ConfigureCluster, pb.ConfigureClusterRequest(replication=replication))
-            done = f"replication is {replication}, and all partitions have followed"
-            if (there_are := active_nodes(there.cluster_status())) < replication:
-                done = f"replication is {replication}, but only {there_are} can keep partitions now: start more nodes"
-            follow(there, not_kept_by(replication), done=done, timeout_s=timeout_s, as_json=as_json)
+            connection.rpc(connection.admin.ConfigureCluster, pb.ConfigureClusterRequest(replication=replication))
+            done = f"replication is {replication}, and all partitions have that many replicas"
+            if (active := _count_active_nodes(connection.cluster_status())) < replication:
+                done = f"replication is {replication}, but only {active} can hold partitions; start more nodes"
+            _wait_for_change(
+                connection, _replication_progress(replication), done=done, timeout_s=timeout_s, as_json=as_json
+            )
             return
-        status = there.cluster_status()  # for whoever may only look
+        status = connection.cluster_status()  # Unlike ConfigureCluster, this works with a read-only token.
         if as_json:
             print_json({"replication": status.replication})
         else:
@@ -321,7 +338,7 @@ def configure(replication: int | None, address: str, as_json: bool, timeout_s: f
     "--port-base", type=click.IntRange(1, 65_000), default=8080, show_default=True,
     help="The first node listens on N (HTTP), N+1 (gRPC), N+2 (admin); the next on N+10 and so on.",
 )  # fmt: skip
-@click.option("--set", "settings", multiple=True, metavar="SECTION.NAME=VALUE", help="Any setting; repeatable.")
+@click.option("--set", "settings", multiple=True, metavar="SECTION.NAME=VALUE", help="Override a setting; repeatable.")
 def up(nodes: int, data_dir: str, port_base: int, settings: tuple[str, ...]) -> None:
     """Run a cluster on this machine, one process per node, and show its state until Ctrl-C.
 
@@ -337,7 +354,7 @@ def up(nodes: int, data_dir: str, port_base: int, settings: tuple[str, ...]) -> 
     import threading
     from pathlib import Path
 
-    from holdfast_cluster.cli.cluster.local import LocalCluster, NodeRefused
+    from holdfast_cluster.cli.cluster.local import LocalCluster, NodeStartFailed
 
     directory = Path(data_dir)
     directory.mkdir(parents=True, exist_ok=True)
@@ -350,15 +367,15 @@ def up(nodes: int, data_dir: str, port_base: int, settings: tuple[str, ...]) -> 
     click.echo(f"{nodes} nodes, the first on {first}; data and logs in {directory}; Ctrl-C stops them", err=True)
     try:
         local.start()
-        _show(local, stop)
-    except NodeRefused as refusal:
-        raise CommandFailed(str(refusal), FAILED) from refusal
+        _monitor(local, stop)
+    except NodeStartFailed as error:
+        raise CommandFailed(str(error), FAILED) from error
     finally:
-        click.echo("stopping the nodes, one after the other", err=True)
+        click.echo("stopping the nodes one at a time", err=True)
         local.stop()
 
 
-def _show(local: LocalCluster, stop: threading.Event) -> None:
+def _monitor(local: LocalCluster, stop: threading.Event) -> None:
     from contextlib import ExitStack
 
     from holdfast_cluster.cli.cluster.top import LiveCluster
@@ -367,101 +384,111 @@ def _show(local: LocalCluster, stop: threading.Event) -> None:
         connections = [stack.enter_context(connect(node.grpc)) for node in local.nodes]
         live = stack.enter_context(LiveCluster(full_screen=False))
         while not stop.is_set():
-            above = local.look()
-            live.show(_ask_any(connections), above)
-            stop.wait(LOOK_SECONDS)
+            notices = local.supervise()
+            live.show(_status_from_any(connections), notices)
+            stop.wait(REFRESH_SECONDS)
 
 
-def _ask_any(connections: Sequence[Connection]) -> pb.ClusterStatus | None:
+def _status_from_any(connections: Sequence[Connection]) -> pb.ClusterStatus | None:
 
     for node in connections:
         try:
             status = node.cluster_status()
         except CommandFailed:
-            continue  # the next one may answer
+            continue  # Try the next node.
         return status
     return None
 
 
-CHANGE_SECONDS = 0.5
-"""Between two looks at a change that is under way."""
+POLL_INTERVAL_SECONDS = 0.5
+"""Interval at which the progress of a cluster change is polled."""
 
 
-def set_state(node: Connection, name: str, state: int, *, force: bool = False) -> None:
+def _set_state(node: Connection, name: str, state: int, *, force: bool = False) -> None:
     from holdfast_proto import admin_pb2 as pb
 
     request = pb.SetNodeStateRequest(node=name, state=state, force=force)  # type: ignore[arg-type]
-    node.ask(node.admin.SetNodeState, request)
+    node.rpc(node.admin.SetNodeState, request)
 
 
-def follow(
-    node: Connection, left: Callable[[pb.ClusterStatus], str], *, done: str, timeout_s: float | None, as_json: bool
+def _wait_for_change(
+    node: Connection, remaining: Callable[[pb.ClusterStatus], str], *, done: str, timeout_s: float | None, as_json: bool
 ) -> None:
-    """Until ``left`` finds nothing any more; it says what is still to do. Without ``timeout_s`` as long as it takes,
-    with 0 not at all. Raises CommandFailed."""
+    """Poll the cluster until ``remaining`` returns an empty string instead of a description of the remaining work.
+
+    A ``timeout_s`` of None waits indefinitely, and 0 does not wait. Raise `CommandFailed` on a timeout.
+    """
 
     deadline = time.monotonic() + timeout_s if timeout_s is not None else None
     with Progress() as progress:
-        while words := left(status := node.cluster_status()):
+        while pending := remaining(status := node.cluster_status()):
             if timeout_s == 0:
-                done = f"{words}; it continues, `holdfast cluster status` shows it"
+                done = f"{pending}; the change continues, see `holdfast cluster status`"
                 break
             if deadline is not None and time.monotonic() > deadline:
-                raise CommandFailed(f"{words}; it continues, `holdfast cluster status` shows it", UNAVAILABLE)
-            progress.show(words)
-            time.sleep(CHANGE_SECONDS)
+                raise CommandFailed(f"{pending}; the change continues, see `holdfast cluster status`", UNAVAILABLE)
+            progress.show(pending)
+            time.sleep(POLL_INTERVAL_SECONDS)
     if as_json:
         print_json(document_of(status))
     else:
         click.echo(advice(done))
 
 
-def still_kept(name: str) -> Callable[[pb.ClusterStatus], str]:
-    def left(status: pb.ClusterStatus) -> str:
-        kept = next((node.keeps for node in status.nodes if node.name == name), 0)
-        return f"{name} still keeps {kept} of {len(status.partitions)} partitions" if kept else ""
+def _drain_progress(name: str) -> Callable[[pb.ClusterStatus], str]:
+    def remaining(status: pb.ClusterStatus) -> str:
+        held = next((node.keeps for node in status.nodes if node.name == name), 0)
+        return f"{name} still holds {held} of {len(status.partitions)} partitions" if held else ""
 
-    return left
+    return remaining
 
 
-def active_nodes(status: pb.ClusterStatus) -> int:
+def _count_active_nodes(status: pb.ClusterStatus) -> int:
     from holdfast_proto import admin_pb2 as pb
 
     return sum(node.state == pb.ClusterNode.ACTIVE for node in status.nodes)
 
 
-def not_kept_by(nodes: int) -> Callable[[pb.ClusterStatus], str]:
-    """By all, when there are fewer."""
+def _replication_progress(nodes: int) -> Callable[[pb.ClusterStatus], str]:
+    """Return a check that each partition has ``nodes`` voters, or one on each active node if there are fewer."""
 
-    def left(status: pb.ClusterStatus) -> str:
-        wanted = min(nodes, active_nodes(status))
-        kept = [
+    def remaining(status: pb.ClusterStatus) -> str:
+        wanted = min(nodes, _count_active_nodes(status))
+        held = [
             sum(replica.voter for replica in each.replicas) == len(each.replicas) == wanted
             for each in status.partitions
         ]
-        if status.replication == nodes and all(kept):
+        if status.replication == nodes and all(held):
             return ""
-        return f"{sum(kept)} of {len(kept)} partitions are kept by {wanted} nodes"
+        return f"{sum(held)} of {len(held)} partitions have {wanted} replicas"
 
-    return left
+    return remaining
 
 
-def not_led_by(partition: int, name: str) -> Callable[[pb.ClusterStatus], str]:
-    def left(status: pb.ClusterStatus) -> str:
+def _transfer_progress(partition: int, name: str) -> Callable[[pb.ClusterStatus], str]:
+    def remaining(status: pb.ClusterStatus) -> str:
         found = status.partitions[partition]
-        return "" if found.leader == name else _waits(found, f"{found.leader or 'nobody'} leads it")
+        return (
+            ""
+            if found.leader == name
+            else _describe_progress(found, f"the leader is {found.leader or 'not elected yet'}")
+        )
 
-    return left
+    return remaining
 
 
-def not_moved(partition: int, there: str, to: str) -> Callable[[pb.ClusterStatus], str]:
-    def left(status: pb.ClusterStatus) -> str:
+def _move_progress(partition: int, source: str, target: str) -> Callable[[pb.ClusterStatus], str]:
+    def remaining(status: pb.ClusterStatus) -> str:
         found = status.partitions[partition]
         voters = {replica.node for replica in found.replicas if replica.voter}
-        return "" if to in voters and there not in voters else _waits(found, f"{to} gets the data")
+        return (
+            ""
+            if target in voters and source not in voters
+            else _describe_progress(found, f"{target} is receiving the data")
+        )
 
-    return left
+    return remaining
 
 
-def _waits(partition: pb.Partition, otherwise: str) -> str:
-    return f"partition {partition.partition}: {partition.going_on or otherwise}"
+def _describe_progress(partition: pb.Partition, default: str) -> str:
+    return f"partition {partition.partition}: {partition.going_on or default}"

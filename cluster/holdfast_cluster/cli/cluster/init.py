@@ -1,4 +1,4 @@
-"""The configuration files of a new cluster's nodes, made to fit together."""
+"""Generates consistent configuration files for the nodes of a new cluster."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from holdfast_cluster.config.config import FABRIC_PORT, Config
 from holdfast_cluster.config.loading import ConfigError, load
 from holdfast_cluster.config.rules import is_loopback
 
-PLACE = re.compile(r"([^\s=,]+)=([^\s=,]+?)(?::([0-9]+))?")
+NODE_PATTERN = re.compile(r"([^\s=,]+)=([^\s=,]+?)(?::([0-9]+))?")
 SECRETS_DIR = "/etc/holdfast"
 SECURITY_FILES = {
     "certificate": "{node}.crt",
@@ -31,10 +31,10 @@ Sections = Mapping[str, Mapping[str, object]]
 
 
 def parse_nodes(texts: Sequence[str]) -> dict[str, tuple[str, int]]:
-    """Host and fabric port by name. Raises CommandFailed."""
+    """Return the host and fabric port of each node, by name."""
     nodes: dict[str, tuple[str, int]] = {}
     for text in texts:
-        match = PLACE.fullmatch(text)
+        match = NODE_PATTERN.fullmatch(text)
         if match is None:
             raise CommandFailed(f"{text!r} is not of the form NAME=HOST or NAME=HOST:PORT", USAGE)
         name, host, port = match.groups()
@@ -55,15 +55,17 @@ def write_files(
     insecure: bool = False,
     dry_run: bool = False,
 ) -> list[Path]:
-    """``cluster``: a name that no other one has, if none is given. ``secrets_dir``: where certificates and tokens will
-    be; a cluster that only its own machine reaches has none unless it is given. All files are checked before the first
-    is written. Raises CommandFailed."""
+    """Write one file per node, after validating all of them, and return their paths.
+
+    ``cluster`` defaults to a unique name. ``secrets_dir`` is where the nodes will find certificates and tokens; nodes
+    on loopback addresses use none unless it is set.
+    """
     cluster = cluster or f"holdfast-{secrets.token_hex(3)}"
     members = ",".join(f"{name}={host}:{port}" for name, (host, port) in nodes.items())
-    _check_distance(nodes)
+    _check_port_spacing(nodes)
     paths = [directory / f"{name}.toml" for name in nodes]
-    if taken := [str(path) for path in paths if path.exists()]:
-        raise CommandFailed(f"{', '.join(taken)} exists; a cluster that has data is changed by other commands", FAILED)
+    if existing := [str(path) for path in paths if path.exists()]:
+        raise CommandFailed(f"{', '.join(existing)} exists; use other commands to change an existing cluster", FAILED)
     hosts = [host for host, _ in nodes.values()]
     texts = []
     for name, (host, port) in nodes.items():
@@ -72,13 +74,13 @@ def write_files(
             "listen": {"host": host, "fabric_port": port},
             "cluster": {"nodes": members, "replication": replication},
         }
-        if hosts.count(host) > 1:  # on one machine each needs ports and data of its own
+        if hosts.count(host) > 1:  # Nodes on the same machine need separate ports and data directories.
             sections["node"]["data_dir"] = f"{name}-data"
             sections["listen"] = {"host": host, "port_base": port - FABRIC_OFFSET}
         if secrets_dir is not None or not is_loopback(host):
-            place = secrets_dir or SECRETS_DIR
+            base = secrets_dir or SECRETS_DIR
             files: dict[str, object] = {
-                setting: f"{place}/{file.format(node=name)}" for setting, file in SECURITY_FILES.items()
+                setting: f"{base}/{file.format(node=name)}" for setting, file in SECURITY_FILES.items()
             }
             sections["security"] = {"insecure": True} if insecure else files
         _check(sections)
@@ -91,12 +93,12 @@ def write_files(
     return paths
 
 
-def _check_distance(nodes: Mapping[str, tuple[str, int]]) -> None:
-    places = sorted((host, port, name) for name, (host, port) in nodes.items())
-    for (host, port, name), (next_host, next_port, next_name) in pairwise(places):
+def _check_port_spacing(nodes: Mapping[str, tuple[str, int]]) -> None:
+    addresses = sorted((host, port, name) for name, (host, port) in nodes.items())
+    for (host, port, name), (next_host, next_port, next_name) in pairwise(addresses):
         if host == next_host and next_port - port <= FABRIC_OFFSET:
-            near = f"{name} and {next_name} on {host}: the ports {port} and {next_port} are too near"
-            raise CommandFailed(f"{near}, a node uses the {FABRIC_OFFSET} below PORT, too", USAGE)
+            problem = f"{name} and {next_name} on {host}: the ports {port} and {next_port} are too close"
+            raise CommandFailed(f"{problem}; a node also uses the {FABRIC_OFFSET} ports below PORT", USAGE)
 
 
 def _check(sections: Sections) -> Config:
@@ -108,7 +110,7 @@ def _check(sections: Sections) -> Config:
 
 
 def _toml(sections: Sections) -> str:
-    """Texts, numbers and booleans are written as in JSON."""
+    """Format the sections as TOML, whose strings, numbers and booleans have the same syntax as JSON's."""
     return "\n".join(
         f"[{section}]\n" + "".join(f"{name} = {json.dumps(value)}\n" for name, value in table.items())
         for section, table in sections.items()

@@ -1,4 +1,4 @@
-"""Nodes of a cluster as processes on this machine, for development. One that ends is started again."""
+"""Runs the nodes of a development cluster as local processes, and restarts those that exit."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from pathlib import Path
 PORTS_PER_NODE = 10
 FABRIC_OFFSET = 3
 RESTART_SECONDS = 3.0
-"""Long enough to see the others go on without it."""
+"""Delay before a restart, long enough to watch the other nodes take over."""
 STOP_SECONDS_MAX = 15.0
-REFUSED = 2
-"""Exit code of a node that can't start: the log says why, and trying again does not help."""
+EXIT_START_FAILED = 2
+"""Exit code of a node that can't start. Its log has the reason, and a retry would not help."""
 
 
-class NodeRefused(Exception):
-    """A node does not start; the message is its own."""
+class NodeStartFailed(Exception):
+    """A node can't start. The message is the last line of its log."""
 
 
 @dataclass
@@ -32,29 +32,29 @@ class LocalNode:
     command: Sequence[str]
     process: subprocess.Popen[bytes] | None = None
     ended_at: float = 0.0
-    how: str = field(default="")
+    exit_reason: str = field(default="")
 
     @property
     def grpc(self) -> str:
         return f"127.0.0.1:{self.port_base + 1}"
 
     def start(self) -> None:
-        # A session of its own: Ctrl-C is for us, and we stop the nodes in our own order.
+        # A separate session keeps Ctrl-C from reaching the nodes, so that they can be stopped in order.
         child = [sys.executable, "-m", "holdfast_cluster.cli.common.exit_with_parent", str(os.getpid()), *self.command]
         with self.log.open("ab") as log:
             self.process = subprocess.Popen(
                 child, stdin=subprocess.DEVNULL, stdout=log, stderr=subprocess.STDOUT, start_new_session=True
             )
-        self.how = ""
+        self.exit_reason = ""
 
-    def look(self) -> None:
-        """Start it again some time after it ended. Raises NodeRefused."""
+    def supervise(self) -> None:
+        """Restart the node `RESTART_SECONDS` after it has exited. Raise `NodeStartFailed` if it can't start."""
         if self.process is None or (code := self.process.poll()) is None:
             return
-        if code == REFUSED:
-            raise NodeRefused(_last_line(self.log))
-        if not self.how:
-            self.how = f"was ended by {signal.Signals(-code).name}" if code < 0 else f"ended with code {code}"
+        if code == EXIT_START_FAILED:
+            raise NodeStartFailed(_last_line(self.log))
+        if not self.exit_reason:
+            self.exit_reason = f"was killed by {signal.Signals(-code).name}" if code < 0 else f"exited with code {code}"
             self.ended_at = time.monotonic()
         elif time.monotonic() - self.ended_at > RESTART_SECONDS:
             self.start()
@@ -87,14 +87,14 @@ class LocalCluster:
         for node in self.nodes:
             node.start()
 
-    def look(self) -> list[str]:
-        """What there is to say about the processes. Raises NodeRefused."""
+    def supervise(self) -> list[str]:
+        """Restart exited nodes that are due, and return a notice for each node that is down."""
         for node in self.nodes:
-            node.look()
-        return [f"{node.name} {node.how}; it is started again" for node in self.nodes if node.how]
+            node.supervise()
+        return [f"{node.name} {node.exit_reason}; restarting it" for node in self.nodes if node.exit_reason]
 
     def stop(self) -> None:
-        """One after the other, so that each can hand over what it leads."""
+        """Stop the nodes one at a time, so that each can hand over its leaderships."""
         for node in self.nodes:
             node.stop()
 

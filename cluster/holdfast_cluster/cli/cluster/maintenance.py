@@ -1,5 +1,7 @@
-"""``holdfast cluster snapshot``, ``trim`` and ``verify``: one partition after the other, on all nodes that keep it at
-once."""
+"""``holdfast cluster snapshot``, ``trim`` and ``verify``.
+
+Each command handles one partition at a time, on all of its replicas concurrently.
+"""
 
 from __future__ import annotations
 
@@ -11,9 +13,9 @@ import click
 
 from holdfast_cluster.admin.documents import document_of
 from holdfast_cluster.cli.common.connection import Connection, connect
-from holdfast_cluster.cli.common.dry_run import would
+from holdfast_cluster.cli.common.dry_run import print_dry_run
 from holdfast_cluster.cli.common.failure import FAILED, NOT_FOUND, CommandFailed
-from holdfast_cluster.cli.common.options import connected, is_preview, previewed
+from holdfast_cluster.cli.common.options import client_options, dry_run_option, is_dry_run
 from holdfast_cluster.cli.common.output import Progress, print_json, print_table
 from holdfast_proto.quantity import size_words
 
@@ -21,27 +23,27 @@ if TYPE_CHECKING:
     from holdfast_proto import admin_pb2 as pb
 
 F = TypeVar("F", bound=Callable[..., Any])
-Done = Sequence[tuple[int, Any]]
-"""Partitions, and what became of one replica."""
+ReplicaResults = Sequence[tuple[int, Any]]
+"""Pairs of a partition number and the result from one of its replicas."""
 
 
-some = click.option(
+partition_option = click.option(
     "--partition", "partitions", type=click.IntRange(0), multiple=True, metavar="N",
     help="Only this partition; repeatable.",
 )  # fmt: skip
 
 
-def selected(function: F) -> F:
-    """Which replicas: ``partitions`` and ``name``."""
-    return some(
+def replica_options(function: F) -> F:
+    """Add the options that select replicas, as the parameters ``partitions`` and ``name``."""
+    return partition_option(
         click.option("--node", "name", metavar="NAME", help="Only on this node, not on all replicas.")(function)
     )
 
 
 @click.command()
-@selected
-@previewed
-@connected
+@replica_options
+@dry_run_option
+@client_options
 def snapshot(partitions: tuple[int, ...], name: str | None, address: str, as_json: bool) -> None:
     """Write the state of partitions to the nodes' disks now.
 
@@ -56,13 +58,13 @@ def snapshot(partitions: tuple[int, ...], name: str | None, address: str, as_jso
     from holdfast_proto import admin_pb2 as pb
 
     with connect(address) as node:
-        if is_preview():
-            _would(node, "take a snapshot of", partitions, name, as_json)
+        if is_dry_run():
+            _print_dry_run(node, "take a snapshot of", partitions, name, as_json)
             return
         method, request = node.admin.SnapshotPartition, pb.SnapshotPartitionRequest(node=name or "")
-        done = _each(node, partitions, name, method, request, "taking a snapshot of")
-    _print(
-        done,
+        results = _run_on_partitions(node, partitions, name, method, request, "taking a snapshot of")
+    _print_results(
+        results,
         ["partition>", "node", "holds entries up to>", "size>"],
         lambda each: [f"{each.index:,}", size_words(each.size_bytes)],
         as_json=as_json,
@@ -70,9 +72,9 @@ def snapshot(partitions: tuple[int, ...], name: str | None, address: str, as_jso
 
 
 @click.command()
-@selected
-@previewed
-@connected
+@replica_options
+@dry_run_option
+@client_options
 def trim(partitions: tuple[int, ...], name: str | None, address: str, as_json: bool) -> None:
     """Remove log entries that durable snapshots cover.
 
@@ -88,21 +90,21 @@ def trim(partitions: tuple[int, ...], name: str | None, address: str, as_json: b
     from holdfast_proto import admin_pb2 as pb
 
     with connect(address) as node:
-        if is_preview():
-            _would(node, "trim the log of", partitions, name, as_json)
+        if is_dry_run():
+            _print_dry_run(node, "trim the log of", partitions, name, as_json)
             return
         method, request = node.admin.TrimPartition, pb.TrimPartitionRequest(node=name or "")
-        done = _each(node, partitions, name, method, request, "trimming")
-    _print(
-        done, ["partition>", "node", "removed", "freed>", "held back by"],
+        results = _run_on_partitions(node, partitions, name, method, request, "trimming")
+    _print_results(
+        results, ["partition>", "node", "removed", "freed>", "held back by"],
         lambda each: [_removed(each), size_words(each.freed_bytes), each.held_back_by],
         as_json=as_json,
     )  # fmt: skip
 
 
 @click.command()
-@some
-@connected
+@partition_option
+@client_options
 def verify(partitions: tuple[int, ...], address: str, as_json: bool) -> None:
     """Compare the replicas of partitions while they are serving.
 
@@ -118,22 +120,24 @@ def verify(partitions: tuple[int, ...], address: str, as_json: bool) -> None:
     from holdfast_proto import admin_pb2 as pb
 
     with connect(address) as node:
-        done = _each(node, partitions, None, node.admin.VerifyPartition, pb.VerifyPartitionRequest(), "comparing")
-    _print(
-        done, ["partition>", "node", "after entry>", "rows>", "hash"],
+        results = _run_on_partitions(
+            node, partitions, None, node.admin.VerifyPartition, pb.VerifyPartitionRequest(), "comparing"
+        )
+    _print_results(
+        results, ["partition>", "node", "after entry>", "rows>", "hash"],
         lambda each: [f"{each.index:,}", f"{each.rows:,}", each.digest],
         as_json=as_json,
     )  # fmt: skip
-    found = {(partition, replica.digest) for partition, replica in done if replica.digest}
+    found = {(partition, replica.digest) for partition, replica in results if replica.digest}
     differ = sorted(partition for partition, times in Counter(partition for partition, _ in found).items() if times > 1)
     if differ:
-        raise CommandFailed(f"the nodes have different rows of partition {', '.join(map(str, differ))}", FAILED)
+        raise CommandFailed(f"the replicas differ in partition {', '.join(map(str, differ))}", FAILED)
 
 
-def _would(node: Connection, verb: str, partitions: Sequence[int], name: str | None, as_json: bool) -> None:
-    chosen = list(partitions or _kept(node, name))
-    what = f"partition{'' if len(chosen) == 1 else 's'} {', '.join(map(str, chosen))}"
-    would(f"{verb} {what} on {name or 'each node that keeps it'}", as_json, partitions=chosen, node=name)
+def _print_dry_run(node: Connection, verb: str, partitions: Sequence[int], name: str | None, as_json: bool) -> None:
+    numbers = list(partitions or _partitions_on(node, name))
+    description = f"partition{'' if len(numbers) == 1 else 's'} {', '.join(map(str, numbers))}"
+    print_dry_run(f"{verb} {description} on {name or 'every replica'}", as_json, partitions=numbers, node=name)
 
 
 def _removed(trimmed: pb.ReplicaTrim) -> str:
@@ -142,44 +146,48 @@ def _removed(trimmed: pb.ReplicaTrim) -> str:
     return f"{trimmed.from_index:,} to {trimmed.first_index - 1:,}"
 
 
-def _each(node: Connection, partitions: Sequence[int], name: str | None, method: Any, request: Any, doing: str) -> Done:
-    """``request`` is sent for each of them, with its number."""
-    done: list[tuple[int, Any]] = []
-    partitions = partitions or _kept(node, name)
+def _run_on_partitions(
+    node: Connection, partitions: Sequence[int], name: str | None, method: Any, request: Any, activity: str
+) -> ReplicaResults:
+    """Send ``request`` once for each partition, and collect the results of the replicas."""
+    results: list[tuple[int, Any]] = []
+    partitions = partitions or _partitions_on(node, name)
     with Progress() as progress:
         for number, partition in enumerate(partitions, 1):
-            progress.show(f"{doing} partition {partition}, {number} of {len(partitions)}")
+            progress.show(f"{activity} partition {partition}, {number} of {len(partitions)}")
             request.partition = partition
-            done += [(partition, replica) for replica in node.ask(method, request).replicas]
-    return done
+            results += [(partition, replica) for replica in node.rpc(method, request).replicas]
+    return results
 
 
-def _kept(node: Connection, name: str | None) -> list[int]:
-    """All partitions, or those that a node keeps. Raises CommandFailed when there is none."""
+def _partitions_on(node: Connection, name: str | None) -> list[int]:
+    """Return all partitions, or those on the named node. Raise `CommandFailed` if there are none."""
     status = node.cluster_status()
-    kept = [
+    held = [
         each.partition
         for each in status.partitions
         if name is None or not each.leader or any(replica.node == name for replica in each.replicas)
     ]
-    if not kept:
-        raise CommandFailed(f"{name} keeps no partition; `holdfast partitions` shows who does", NOT_FOUND)
-    return kept
+    if not held:
+        raise CommandFailed(f"{name} holds no partition; `holdfast partitions` lists the replicas", NOT_FOUND)
+    return held
 
 
-def _print(done: Done, columns: Sequence[str], cells: Callable[[Any], list[str]], *, as_json: bool) -> None:
-    """Raises CommandFailed when something was not done, after what was."""
+def _print_results(
+    results: ReplicaResults, columns: Sequence[str], cells: Callable[[Any], list[str]], *, as_json: bool
+) -> None:
+    """Print the successful results, then raise `CommandFailed` if any replica failed."""
     if as_json:
-        print_json([{"partition": partition, **document_of(replica)} for partition, replica in done])
+        print_json([{"partition": partition, **document_of(replica)} for partition, replica in results])
     else:
-        rows = [[str(partition), each.node, *cells(each)] for partition, each in done if not each.failure]
+        rows = [[str(partition), each.node, *cells(each)] for partition, each in results if not each.failure]
         print_table(columns, rows, empty="nothing was done")
-    failures = list(_failures(done))
+    failures = list(_failures(results))
     if failures:
         raise CommandFailed("\n          ".join(failures), FAILED)
 
 
-def _failures(done: Done) -> Iterator[str]:
-    for partition, replica in done:
+def _failures(results: ReplicaResults) -> Iterator[str]:
+    for partition, replica in results:
         if replica.failure:
             yield f"partition {partition} on {replica.node}: {replica.failure}"

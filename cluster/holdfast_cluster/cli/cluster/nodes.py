@@ -7,16 +7,16 @@ import click
 from holdfast_cluster.admin.documents import document_of
 from holdfast_cluster.cli.cluster.tables import NODE_COLUMNS, PARTITION_COLUMNS, node_row, partition_row
 from holdfast_cluster.cli.common.connection import connect
-from holdfast_cluster.cli.common.options import connected
+from holdfast_cluster.cli.common.options import client_options
 from holdfast_cluster.cli.common.output import print_json, print_table
 
 _list = click.argument("verb", type=click.Choice(["list"]), required=False, expose_value=False)
-"""All other nouns are listed with it."""
+"""An optional "list" argument, for consistency with the other commands that list things."""
 
 
 @click.command()
 @_list
-@connected
+@client_options
 def nodes(address: str, as_json: bool) -> None:
     """List the nodes of the cluster.
 
@@ -35,7 +35,7 @@ def nodes(address: str, as_json: bool) -> None:
 
 @click.command()
 @_list
-@connected
+@client_options
 def partitions(address: str, as_json: bool) -> None:
     """List the partitions of the cluster, with their leaders and replicas.
 

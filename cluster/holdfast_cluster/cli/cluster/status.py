@@ -6,17 +6,17 @@ import click
 
 from holdfast_cluster.admin.documents import document_of
 from holdfast_cluster.cli.common.connection import connect
-from holdfast_cluster.cli.common.durations import now_ms, span_words
-from holdfast_cluster.cli.common.options import connected
+from holdfast_cluster.cli.common.durations import format_span, now_ms
+from holdfast_cluster.cli.common.options import client_options
 from holdfast_cluster.cli.common.output import advice, print_fields, print_json, print_table, printable
 
 
 @click.command()
-@connected
+@client_options
 def status(address: str, as_json: bool) -> None:
     """Show the node and its partitions.
 
-    "Not applied" counts log entries that are committed but not yet in the tables, "not in checkpoint" those that would
+    "Not applied" counts log entries that are committed but not yet in the tables, "not written back" those that would
     be applied again after a restart. Below that is what needs attention in the whole cluster: silent nodes, partitions
     without a leader, invocations that are paused or keep failing, endpoints that don't respond, failing schedules, and
     sources that make no progress. Exit code 4 when the node does not respond.
@@ -29,29 +29,29 @@ def status(address: str, as_json: bool) -> None:
     from holdfast_proto import admin_pb2
 
     with connect(address) as node:
-        answer = node.ask(node.admin.GetStatus, admin_pb2.GetStatusRequest(with_findings=True))
+        response = node.rpc(node.admin.GetStatus, admin_pb2.GetStatusRequest(with_findings=True))
     if as_json:
-        print_json(document_of(answer))
+        print_json(document_of(response))
         return
     print_fields(
         [
-            ("node", f"{answer.node} of cluster {answer.cluster}"),
-            ("version", answer.version),
-            ("up", span_words(now_ms() - answer.started_at_ms) if answer.started_at_ms else ""),
+            ("node", f"{response.node} of cluster {response.cluster}"),
+            ("version", response.version),
+            ("up", format_span(now_ms() - response.started_at_ms) if response.started_at_ms else ""),
         ]
     )
     print_table(
-        ["partition>", "role", "term>", "log ends at>", "not applied>", "not in checkpoint>", "running>"],
-        [_row(partition) for partition in answer.partitions],
+        ["partition>", "role", "term>", "log ends at>", "not applied>", "not written back>", "running>"],
+        [_row(partition) for partition in response.partitions],
         empty="this node has no partitions",
     )
-    if answer.findings or answer.troubles:
+    if response.findings or response.troubles:
         click.echo("\nneeds attention:")
-    for finding in answer.findings:
+    for finding in response.findings:
         click.echo(printable(f"  {advice(finding.message)}"))
-    if answer.findings:
+    if response.findings:
         click.echo(f"    → {advice('`holdfast cluster status` shows all nodes')}")
-    for trouble in answer.troubles:
+    for trouble in response.troubles:
         click.echo(printable(f"  {trouble_words(trouble)}"))
         click.echo(printable(f"    → {advice(remedy(trouble))}"))
 

@@ -1,34 +1,34 @@
-"""How nodes and partitions are shown: one row each, the same in every command. 80 columns have to do."""
+"""The table rows for nodes and partitions that several commands share. They are designed to fit 80 columns."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from holdfast_cluster.cli.common.durations import now_ms, span_words
+from holdfast_cluster.cli.common.durations import format_span, now_ms
 from holdfast_cluster.cli.common.output import advice
 
 if TYPE_CHECKING:
     from holdfast_proto import admin_pb2 as pb
 
-NODE_COLUMNS = ["node", "state", "since>", "leads>", "keeps>", "HTTP", "gRPC", "fabric", "zone"]
-PARTITION_COLUMNS = ["partition>", "leader", "kept by", "entries>", "running>", "going on"]
+NODE_COLUMNS = ["node", "state", "since>", "leads>", "holds>", "HTTP", "gRPC", "fabric", "zone"]
+PARTITION_COLUMNS = ["partition>", "leader", "replicas", "entries>", "running>", "activity"]
 LAG_SHOWN_MIN = 1_000
 
 
 def node_row(node: pb.ClusterNode) -> list[str]:
-    since = span_words(now_ms() - node.since_ms) if node.since_ms else ""
+    since = format_span(now_ms() - node.since_ms) if node.since_ms else ""
     http = node.http_address
-    places = [http, _beside(http, node.grpc_address), _beside(http, node.fabric_address)]
-    return [node.name, state_words(node), since, str(node.leads), str(node.keeps), *places, node.zone]
+    addresses = [http, _abbreviate(http, node.grpc_address), _abbreviate(http, node.fabric_address)]
+    return [node.name, format_node_state(node), since, str(node.leads), str(node.keeps), *addresses, node.zone]
 
 
-def _beside(address: str, other: str) -> str:
-    """Only the port, if the host is the same."""
+def _abbreviate(address: str, other: str) -> str:
+    """Return ``other``, reduced to its port if it has the same host as ``address``."""
     host, _, port = other.rpartition(":")
     return f":{port}" if host and address.startswith(f"{host}:") else other
 
 
-def state_words(node: pb.ClusterNode) -> str:
+def format_node_state(node: pb.ClusterNode) -> str:
     from holdfast_proto import admin_pb2 as pb
 
     if node.state == pb.ClusterNode.REMOVED:
@@ -40,16 +40,16 @@ def state_words(node: pb.ClusterNode) -> str:
 
 def partition_row(partition: pb.Partition) -> list[str]:
     numbers = (partition.last_index, partition.running_invocations)
-    shown = [f"{number:,}" for number in numbers] if partition.leader else ["", ""]
-    kept_by = ", ".join(_replica(replica) for replica in partition.replicas)
-    return [str(partition.partition), partition.leader or "none", kept_by, *shown, partition.going_on]
+    counts = [f"{number:,}" for number in numbers] if partition.leader else ["", ""]
+    replicas = ", ".join(_replica(replica) for replica in partition.replicas)
+    return [str(partition.partition), partition.leader or "none", replicas, *counts, partition.going_on]
 
 
 def _replica(replica: pb.Replica) -> str:
     if not replica.alive:
         return f"{replica.node} (silent)"
     if not replica.voter:
-        return f"{replica.node} ({replica.filled:.0%} there)"
+        return f"{replica.node} ({replica.filled:.0%} copied)"
     return f"{replica.node} ({replica.lag:,} behind)" if replica.lag >= LAG_SHOWN_MIN else replica.node
 
 
@@ -59,11 +59,11 @@ def summary(status: pb.ClusterStatus) -> str:
     nodes = [node for node in status.nodes if node.state != pb.ClusterNode.REMOVED]
     alive = sum(node.alive for node in nodes)
     led = sum(bool(partition.leader) for partition in status.partitions)
-    return f"{alive} of {len(nodes)} nodes there, {led} of {len(status.partitions)} partitions led"
+    return f"{alive} of {len(nodes)} nodes up, {led} of {len(status.partitions)} partitions have a leader"
 
 
 def finding_lines(status: pb.ClusterStatus) -> list[str]:
     from holdfast_proto import admin_pb2 as pb
 
     marks = {pb.Finding.ERROR: "error: ", pb.Finding.WARNING: "warning: ", pb.Finding.NOTE: ""}
-    return [marks[finding.severity] + advice(finding.message) for finding in status.findings] or ["all is well"]
+    return [marks[finding.severity] + advice(finding.message) for finding in status.findings] or ["no problems found"]

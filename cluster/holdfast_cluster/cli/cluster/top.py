@@ -24,7 +24,7 @@ from holdfast_cluster.cli.cluster.tables import (
 )
 from holdfast_cluster.cli.common.connection import connect
 from holdfast_cluster.cli.common.durations import DurationType
-from holdfast_cluster.cli.common.options import connected
+from holdfast_cluster.cli.common.options import client_options
 from holdfast_cluster.cli.common.output import table_of
 
 if TYPE_CHECKING:
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 
 @click.command()
-@connected
+@client_options
 @click.option("--every", type=DurationType(), default="1s", show_default=True, help="Refresh interval.")
 @click.option("--count", type=click.IntRange(min=1), help="Stop after this many refreshes.")
 def top(address: str, as_json: bool, every: float, count: int | None) -> None:
@@ -46,42 +46,44 @@ def top(address: str, as_json: bool, every: float, count: int | None) -> None:
       holdfast top --every 5s --json
     """
     with connect(address) as node, LiveCluster(full_screen=True) as live:
-        for look in itertools.count(1):
+        for refreshes in itertools.count(1):
             status = node.cluster_status()
             if as_json:
                 click.echo(json.dumps(document_of(status), ensure_ascii=False))
             else:
                 live.show(status)
-            if look == count:
+            if refreshes == count:
                 break
             time.sleep(every)
 
 
 PARTITIONS_SHOWN_MAX = 24
-SPAN = re.compile(r" (for|in)( \d+ ?(s|m|h|d|minutes)\b)+")
-"""What changes in a line without being news."""
+ELAPSED_TIME = re.compile(r" (for|in)( \d+ ?(s|m|h|d|minutes)\b)+")
+"""Matches elapsed times, which are ignored when deciding whether a line has changed."""
 
 
 class Rates:
-    """Entries per second and partition, between two looks."""
+    """Computes each partition's log entries per second between two refreshes."""
 
     def __init__(self) -> None:
-        self._seen: dict[int, tuple[float, int]] = {}
+        self._previous: dict[int, tuple[float, int]] = {}
 
     def of(self, partition: pb.Partition) -> float:
         now = time.monotonic()
-        before, last_index = self._seen.get(partition.partition, (now, partition.last_index))
+        before, last_index = self._previous.get(partition.partition, (now, partition.last_index))
         if partition.leader:
-            self._seen[partition.partition] = (now, partition.last_index)
+            self._previous[partition.partition] = (now, partition.last_index)
         return max(0, partition.last_index - last_index) / (now - before) if now > before else 0.0
 
 
 class LiveCluster:
+    """A live view of the cluster on a terminal. Without a terminal, it prints only the lines that have changed."""
+
     def __init__(self, *, full_screen: bool) -> None:
         self._live: Any = None
         self._full_screen = full_screen
         self._rates = Rates()
-        self._said: list[str] = []
+        self._previous_lines: list[str] = []
 
     def __enter__(self) -> LiveCluster:
         if sys.stdout.isatty():
@@ -97,18 +99,18 @@ class LiveCluster:
         if self._live is not None:
             self._live.__exit__(kind, error, trace)
 
-    def show(self, status: pb.ClusterStatus | None, above: Sequence[str] = ()) -> None:
-        """``above``: lines of whoever shows it. No status: no node answers."""
-        lines = [*above, *([summary(status), *finding_lines(status)] if status else ["no node answers yet"])]
+    def show(self, status: pb.ClusterStatus | None, notices: Sequence[str] = ()) -> None:
+        """Display ``notices`` and the status, which is None if no node responds."""
+        lines = [*notices, *([summary(status), *finding_lines(status)] if status else ["no node answers yet"])]
         if self._live is None:
             for line in lines:
-                if SPAN.sub("", line) not in self._said:
+                if ELAPSED_TIME.sub("", line) not in self._previous_lines:
                     click.echo(line)
-            self._said = [SPAN.sub("", line) for line in lines]
+            self._previous_lines = [ELAPSED_TIME.sub("", line) for line in lines]
         else:
-            self._live.update(self._drawing(status, lines), refresh=True)
+            self._live.update(self._render(status, lines), refresh=True)
 
-    def _drawing(self, status: pb.ClusterStatus | None, lines: Sequence[str]) -> Any:
+    def _render(self, status: pb.ClusterStatus | None, lines: Sequence[str]) -> Any:
         from rich.console import Group
         from rich.text import Text
 
@@ -119,7 +121,7 @@ class LiveCluster:
             [*partition_row(partition)[:-1], f"{rates[partition.partition]:,.0f}"]
             for partition in sorted(status.partitions, key=lambda each: (-rates[each.partition], each.partition))
         ]
-        columns = [*PARTITION_COLUMNS[:-1], "entries/s>"]  # what goes on is among the findings
+        columns = [*PARTITION_COLUMNS[:-1], "entries/s>"]  # The findings already include the activity.
         return Group(
             *(Text(line) for line in lines),
             Text(),

@@ -1,4 +1,4 @@
-"""The gRPC connection of one command, and what its errors mean for people and scripts."""
+"""A command's gRPC connection to a node, and the translation of gRPC errors into messages and exit codes."""
 
 from __future__ import annotations
 
@@ -30,17 +30,17 @@ if TYPE_CHECKING:
     from holdfast_proto.log_pb2_grpc import LogStub
 
 
-ANSWER_SECONDS_MAX = 30.0
-"""For everything but calls, which may take as long as their handler does."""
+RPC_SECONDS_MAX = 30.0
+"""Deadline of every RPC except calls of handlers, which may take any time."""
 MESSAGE_BYTES_MAX = 80 * 1024 * 1024
-"""Twice the largest value and more: what a node sends is shown."""
+"""More than twice the largest value, so that every response of a node can be received."""
 
 Metadata = tuple[tuple[str, str], ...]
-"""Of a gRPC request."""
+"""The metadata of a gRPC request."""
 
 
 class Connection:
-    """``admin``, ``ingress`` and ``log`` are the node's services."""
+    """A channel to one node, with stubs for its ``admin``, ``ingress`` and ``log`` services."""
 
     def __init__(self, address: str, channel: Any) -> None:
         from holdfast_proto.admin_pb2_grpc import AdminStub
@@ -53,35 +53,34 @@ class Connection:
         self.ingress: IngressStub = IngressStub(channel)
         self.log: LogStub = LogStub(channel)
 
-    def ask(self, method: Any, request: Any, metadata: Metadata = ()) -> Any:
-        """The answer of one rpc. Raises CommandFailed."""
+    def rpc(self, method: Any, request: Any, metadata: Metadata = ()) -> Any:
+        """Call a unary RPC and return its response. Raise `CommandFailed` if it fails."""
         import grpc
 
         try:
-            return method(request, timeout=ANSWER_SECONDS_MAX, metadata=metadata)
+            return method(request, timeout=RPC_SECONDS_MAX, metadata=metadata)
         except grpc.RpcError as error:
             raise failure_of(error, self.address) from error
 
     def cluster_status(self) -> admin_pb2.ClusterStatus:
-        """Raises CommandFailed."""
         from holdfast_proto import admin_pb2
 
-        status: admin_pb2.ClusterStatus = self.ask(self.admin.GetClusterStatus, admin_pb2.GetClusterStatusRequest())
+        status: admin_pb2.ClusterStatus = self.rpc(self.admin.GetClusterStatus, admin_pb2.GetClusterStatusRequest())
         return status
 
     def query(self, statement: str) -> tuple[Sequence[str], list[list[Any]]]:
         """Run a SQL statement and return its columns and rows. Missing partitions are reported on stderr."""
         from holdfast_proto import admin_pb2
 
-        response = self.ask(self.admin.Query, admin_pb2.QueryRequest(statement=statement))
+        response = self.rpc(self.admin.Query, admin_pb2.QueryRequest(statement=statement))
         for item in response.missing:
-            click.echo(f"without the rows of partition {item.partition}: {item.reason}", err=True)
+            click.echo(f"the rows of partition {item.partition} are missing: {item.reason}", err=True)
         return response.columns, json.loads(response.rows)
 
 
 @contextmanager
 def connect(address: str) -> Iterator[Connection]:
-    """Nothing is sent yet. Raises CommandFailed for what is not an address."""
+    """Open a channel, which connects on its first RPC. Raise `CommandFailed` if the address is malformed."""
     import grpc
 
     options = [
@@ -89,7 +88,7 @@ def connect(address: str) -> Iterator[Connection]:
         ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
         ("grpc.enable_http_proxy", 0),
         ("grpc.enable_retries", 0),
-        # Who waits without a deadline finds out within half a minute that the node is gone without a word.
+        # With keepalives, an RPC without a deadline detects a dead node within half a minute.
         ("grpc.keepalive_time_ms", 20_000),
         ("grpc.keepalive_timeout_ms", 10_000),
         ("grpc.http2.ping_timeout_ms", 10_000),
@@ -111,9 +110,9 @@ def connect(address: str) -> Iterator[Connection]:
 
 
 def _credentials() -> tuple[bytes | None, str | None]:
-    """Authorities for TLS, empty for those of the system, None: no TLS; and the token. Raises CommandFailed."""
-    given = click.get_current_context().meta
-    ca, token_file, token = given.get(CA), given.get(TOKEN_FILE), os.environ.get("HOLDFAST_TOKEN")
+    """Return the CA certificates (empty for the system's, None for no TLS) and the token."""
+    meta = click.get_current_context().meta
+    ca, token_file, token = meta.get(CA), meta.get(TOKEN_FILE), os.environ.get("HOLDFAST_TOKEN")
     try:
         roots = None if ca is None else b"" if ca == "system" else read(file_path(ca)).encode()
         if token_file:
@@ -126,12 +125,12 @@ def _credentials() -> tuple[bytes | None, str | None]:
 
 
 def failure_of(error: Any, address: str) -> CommandFailed:
-    """A `grpc.RpcError` in the words and with the exit code of the command line."""
-    return refusal(error.code(), error.details() or "", address, names_invocation=has_invocation_id(error))
+    """Translate a `grpc.RpcError` into a message and an exit code."""
+    return failure_of_status(error.code(), error.details() or "", address, names_invocation=has_invocation_id(error))
 
 
-def refusal(code: Any, details: str, address: str, *, names_invocation: bool = False) -> CommandFailed:
-    """``names_invocation``: the node itself gave up waiting, and says for which one."""
+def failure_of_status(code: Any, details: str, address: str, *, names_invocation: bool = False) -> CommandFailed:
+    """Translate a gRPC status. ``names_invocation`` means that the node timed out waiting for an invocation."""
     import grpc
 
     match code:
@@ -141,14 +140,14 @@ def refusal(code: Any, details: str, address: str, *, names_invocation: bool = F
             return CommandFailed(details, USAGE)
         case grpc.StatusCode.UNAUTHENTICATED:
             return CommandFailed(f"{address}: {details}; see --token-file", FAILED)
-        case grpc.StatusCode.UNAVAILABLE if _not_tls(details):
-            what = "does it use TLS, and is its certificate for that name, and from these authorities (--ca)?"
-            return CommandFailed(f"no TLS connection with {address}: {what} {details}", UNAVAILABLE)
-        case grpc.StatusCode.UNAVAILABLE if _no_connection(details):
-            # Who is sent plain text and wants TLS hangs up without a word.
-            tls = "" if "refused" in details else "; if it uses TLS, say --ca"
+        case grpc.StatusCode.UNAVAILABLE if _is_tls_error(details):
+            hint = "check that it uses TLS, and that its certificate is for this name and signed by the CA (--ca)."
+            return CommandFailed(f"no TLS connection with {address}: {hint} {details}", UNAVAILABLE)
+        case grpc.StatusCode.UNAVAILABLE if _is_connection_error(details):
+            # A TLS server closes a plaintext connection without sending an error.
+            tls = "" if "refused" in details else "; if it uses TLS, pass --ca"
             return CommandFailed(
-                f"no node answers at {address}; start one with `holdfast dev` or `holdfast server`, or name it with "
+                f"no node answers at {address}; start one with `holdfast dev` or `holdfast server`, or select one with "
                 f"--address or HOLDFAST_ADDRESS (the node's gRPC port){tls}",
                 UNAVAILABLE,
             )
@@ -159,54 +158,62 @@ def refusal(code: Any, details: str, address: str, *, names_invocation: bool = F
         case grpc.StatusCode.DEADLINE_EXCEEDED if names_invocation:
             return CommandFailed(details, UNAVAILABLE)
         case grpc.StatusCode.DEADLINE_EXCEEDED:
-            return CommandFailed(f"{address} did not answer in time; what was asked may still happen", UNAVAILABLE)
+            return CommandFailed(f"{address} did not respond in time; the operation may still complete", UNAVAILABLE)
         case grpc.StatusCode.UNAVAILABLE:
-            return CommandFailed(f"{address} can't do it at the moment, try again: {details}", UNAVAILABLE)
+            return CommandFailed(f"{address} is temporarily unavailable, try again: {details}", UNAVAILABLE)
         case grpc.StatusCode.RESOURCE_EXHAUSTED:
-            return CommandFailed(f"{address} has no room for it at the moment: {details}", UNAVAILABLE)
+            return CommandFailed(f"{address} is temporarily out of capacity: {details}", UNAVAILABLE)
         case _:
             return CommandFailed(details or str(code), FAILED)
 
 
-_NOT_TLS = ("handshake", "Ssl", "SSL", "Peer name", "certificate")
+_TLS_ERROR_MARKERS = ("handshake", "Ssl", "SSL", "Peer name", "certificate")
 
 
-def _not_tls(details: str) -> bool:
-    return any(sign in details for sign in _NOT_TLS)
+def _is_tls_error(details: str) -> bool:
+    return any(marker in details for marker in _TLS_ERROR_MARKERS)
 
 
-_NO_CONNECTION = ("failed to connect", "Connection refused", "DNS resolution", "errors resolving", "Socket closed")
+_CONNECTION_ERROR_MARKERS = (
+    "failed to connect",
+    "Connection refused",
+    "DNS resolution",
+    "errors resolving",
+    "Socket closed",
+)
 
 
-def _no_connection(details: str) -> bool:
-    """gRPC's own words; those of a node are sentences about partitions."""
-    return any(sign in details for sign in _NO_CONNECTION)
+def _is_connection_error(details: str) -> bool:
+    """Return whether the error comes from the gRPC library; a node's own UNAVAILABLE errors are about partitions."""
+    return any(marker in details for marker in _CONNECTION_ERROR_MARKERS)
 
 
 def has_invocation_id(error: Any) -> bool:
-    """The node itself gave up waiting, and says for which invocation."""
+    """Return whether the error names an invocation, which the node does when it times out waiting for one."""
     return any(name == INVOCATION_ID_METADATA for name, _ in error.trailing_metadata() or ())
 
 
 class AuthorizedChannel:
-    """What stubs are made of: sends a token along with every request. gRPC's own way needs TLS, which a proxy may have
-    taken off."""
+    """A channel wrapper that adds a bearer token to every request.
+
+    gRPC's call credentials can't be used, because they require TLS, which a proxy may have terminated.
+    """
 
     def __init__(self, channel: grpc.Channel, token: str) -> None:
         self._channel = channel
         self._metadata = (("authorization", f"Bearer {token}"),)
 
-    def unary_unary(self, *names: Any, **options: Any) -> _Method:
-        return _Method(self._channel.unary_unary(*names, **options), self._metadata)
+    def unary_unary(self, *names: Any, **options: Any) -> _AuthorizedMethod:
+        return _AuthorizedMethod(self._channel.unary_unary(*names, **options), self._metadata)
 
-    def unary_stream(self, *names: Any, **options: Any) -> _Method:
-        return _Method(self._channel.unary_stream(*names, **options), self._metadata)
+    def unary_stream(self, *names: Any, **options: Any) -> _AuthorizedMethod:
+        return _AuthorizedMethod(self._channel.unary_stream(*names, **options), self._metadata)
 
-    def stream_stream(self, *names: Any, **options: Any) -> _Method:
-        return _Method(self._channel.stream_stream(*names, **options), self._metadata)
+    def stream_stream(self, *names: Any, **options: Any) -> _AuthorizedMethod:
+        return _AuthorizedMethod(self._channel.stream_stream(*names, **options), self._metadata)
 
 
-class _Method:
+class _AuthorizedMethod:
     def __init__(self, method: Any, metadata: tuple[tuple[str, str], ...]) -> None:
         self._method = method
         self._metadata = metadata

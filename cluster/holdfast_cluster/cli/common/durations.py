@@ -1,4 +1,4 @@
-"""Durations and moments as people type and read them on a command line."""
+"""Parsing and formatting of durations and timestamps for the command line."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _NUMBER = re.compile(r"[0-9]+(\.[0-9]+)?")
 
 
 def duration_ms(text: str) -> int:
-    """A mere number is one of seconds. Raises BadQuantity."""
+    """Parse a duration; a bare number is in seconds. Raise `BadQuantity` if it is malformed."""
     return parse_duration(with_unit(text))
 
 
@@ -24,7 +24,7 @@ def with_unit(text: str) -> str:
 
 
 class DurationType(click.ParamType):  # type: ignore[type-arg]  # generic since click 8.2 only
-    """Seconds as a float."""
+    """A duration parameter, converted to seconds."""
 
     name = "duration"
 
@@ -38,7 +38,7 @@ class DurationType(click.ParamType):  # type: ignore[type-arg]  # generic since 
 
 
 class WhenType(DurationType):
-    """Or a point in time, as a datetime with its time zone."""
+    """A parameter that is either a duration in seconds or a timestamp with a time zone."""
 
     name = "when"
 
@@ -50,12 +50,12 @@ class WhenType(DurationType):
         if at is None:
             return super().convert(value, param, ctx)
         if at.tzinfo is None:
-            self.fail(f"{value!r} does not say in which time zone it is: put Z (UTC) or +01:00 behind it", param, ctx)
+            self.fail(f"{value!r} has no time zone; append Z (UTC) or an offset such as +01:00", param, ctx)
         return at
 
 
-def span_words(milliseconds: int) -> str:
-    """ "12 ms", "3.4 s", "5m 10s", "2h 3m", "4d 1h"."""
+def format_span(milliseconds: int) -> str:
+    """Format a duration with at most two units: "12 ms", "3.4 s", "5m 10s", "2h 3m", "4d 1h"."""
     if milliseconds < 1_000:
         return f"{max(0, milliseconds)} ms"
     seconds = milliseconds / 1_000
@@ -70,7 +70,7 @@ def span_words(milliseconds: int) -> str:
 
 
 def local_time(milliseconds: int) -> str:
-    """A moment in the time zone of whoever reads it, to the second."""
+    """Format a timestamp in the local time zone, to the second."""
     return datetime.fromtimestamp(milliseconds / 1_000, UTC).astimezone().strftime("%Y-%m-%d %H:%M:%S")
 
 

@@ -1,10 +1,10 @@
-"""Runs a command that ends when its parent does. The arguments of this module are ``PARENT_PID COMMAND...``.
+"""Runs a command that exits when its parent does. The arguments of this module are ``PARENT_PID COMMAND...``.
 
-`holdfast dev` may be killed in a way that lets it tidy up nothing; an app that went on alone would keep its address and
-answer nobody. Linux can be asked for a signal at the parent's death, and the request survives `exec`.
+`holdfast dev` may be killed without a chance to clean up, and an orphaned app would continue to occupy its address.
+Linux can send a signal when the parent dies, and that setting survives `exec`.
 
-What starts processes of its own, as npm does, would leave those behind. With ``--group`` before the command this
-process stays, and ends all of them.
+A command that starts its own children, as npm does, would leave them behind. With ``--group`` before the command, this
+process stays alive as a supervisor and kills the whole process group.
 """
 
 from __future__ import annotations
@@ -20,34 +20,34 @@ PR_SET_PDEATHSIG = 1
 def main() -> None:
     parent, command = int(sys.argv[1]), sys.argv[2:]
     if command[0] == "--group":
-        _stay(parent, command[1:])
-    _end_with(parent, signal.SIGKILL)
+        _supervise_group(parent, command[1:])
+    _signal_on_parent_death(parent, signal.SIGKILL)
     os.execv(command[0], command)
 
 
-def _end_with(parent: int, how: signal.Signals) -> None:
+def _signal_on_parent_death(parent: int, death_signal: signal.Signals) -> None:
     if sys.platform == "linux":
         import ctypes
 
-        ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, how)
+        ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, death_signal)
         if os.getppid() != parent:
-            sys.exit(1)  # it died before the request
+            sys.exit(1)  # The parent died before the signal was requested.
 
 
-def _stay(parent: int, command: list[str]) -> None:
-    """Our parent has made us the first of a group."""
-    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # it is for the app, which ends then
+def _supervise_group(parent: int, command: list[str]) -> None:
+    """Run the command and exit as it does. The parent must have made this process the leader of a process group."""
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # SIGTERM to the group is meant for the app.
     signal.signal(signal.SIGUSR1, lambda *_: os.killpg(0, signal.SIGKILL))
-    _end_with(parent, signal.SIGUSR1)
-    app = subprocess.Popen(command, restore_signals=True, preexec_fn=_heed_sigterm)
+    _signal_on_parent_death(parent, signal.SIGUSR1)
+    app = subprocess.Popen(command, restore_signals=True, preexec_fn=_restore_sigterm)
     code = app.wait()
-    if code < 0:  # as it ended, so do we
+    if code < 0:  # Die from the same signal as the app.
         signal.signal(-code, signal.SIG_DFL)
         os.kill(os.getpid(), -code)
     sys.exit(code)
 
 
-def _heed_sigterm() -> None:
+def _restore_sigterm() -> None:
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
 

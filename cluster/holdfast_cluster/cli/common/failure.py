@@ -1,4 +1,4 @@
-"""How a command fails: one line on stderr that says what to do, and an exit code for scripts."""
+"""Command errors: a message on stderr and an exit code."""
 
 from __future__ import annotations
 
@@ -15,25 +15,27 @@ NOT_FOUND = 3
 UNAVAILABLE = 4
 
 INVOCATION_ID_METADATA = "x-restate-id"
-"""Of an answer over gRPC: also a call that failed names its invocation."""
+"""The gRPC response metadata that carries the invocation's id, even if the call failed."""
 
 KINDS = {FAILED: "failed", USAGE: "usage", NOT_FOUND: "not_found", UNAVAILABLE: "unavailable"}
 
 
 AS_JSON = "as json"
-"""In the context of all commands: ``--json`` was given, wherever it stood."""
+"""Key in the click context's ``meta`` that is true if ``--json`` appears anywhere on the command line."""
 
 
 class CommandFailed(click.ClickException):
-    """``message`` is for people; ``exit_code`` for programs, and with --json a document on stderr. ``next_step``: what
-    to do then, if that is something else than for all such failures."""
+    """An error that ends the command. With ``--json`` it is printed to stderr as a JSON document.
+
+    ``next_step`` replaces the default advice for the exit code in that document.
+    """
 
     def __init__(self, message: str, exit_code: int = FAILED, next_step: str = "") -> None:
         super().__init__(advice(message))
         context = click.get_current_context(silent=True)
         self._as_json = context is not None and bool(context.meta.get(AS_JSON))
         self._next_step = advice(next_step or _next_step(exit_code, context))
-        self.exit_code = exit_code  # type: ignore[misc]  # declared as the same for all in click
+        self.exit_code = exit_code  # type: ignore[misc]  # click declares it as a class variable
 
     def show(self, file: IO[Any] | None = None) -> None:
         if self._as_json:
@@ -52,9 +54,9 @@ def _next_step(exit_code: int, context: click.Context | None) -> str:
     path = "holdfast" if context is None else context.command_path
     group = None if context is None or context.parent is None else context.parent.command
     if exit_code == NOT_FOUND and isinstance(group, click.Group) and "list" in group.commands:
-        return f"`{path.rpartition(' ')[0]} list` shows what there is"
+        return f"`{path.rpartition(' ')[0]} list` lists the existing ones"
     if exit_code == UNAVAILABLE:
-        return "try again; `holdfast status` says how the node is"
+        return "try again; `holdfast status` shows the node's state"
     if exit_code == FAILED:
-        return "`holdfast status` and the node's log may say more"
-    return f"`{path} --help` says what it takes"
+        return "`holdfast status` and the node's log may have details"
+    return f"`{path} --help` shows the usage"

@@ -13,7 +13,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 DEFAULT_ADDRESS = "127.0.0.1:8081"
 CA, TOKEN_FILE = "HOLDFAST_CA", "HOLDFAST_TOKEN_FILE"
-"""Environment variables, and where `connect` finds what the options say."""
+"""Names of environment variables, and the keys in the context's ``meta`` where `connect` reads these options."""
 DRY_RUN = "dry run"
 
 
@@ -26,7 +26,7 @@ class _NotEmpty(click.ParamType):  # type: ignore[type-arg]  # generic since cli
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         if value == "":
-            self.fail("it is empty; give it a value, or leave it out", param, ctx)
+            self.fail("it is empty; pass a value or omit it", param, ctx)
         return self._inner.convert(value, param, ctx)
 
 
@@ -46,29 +46,31 @@ def refuse_empty_values(command: click.Command) -> None:
         refuse_empty_values(subcommand)
 
 
-def connected(function: F) -> F:
-    """As `addressed`, and ``--json``, passed on as ``as_json``."""
-    return _address(click.option("--json", "as_json", is_flag=True, help="Print one JSON document.")(_trust(function)))
+def client_options(function: F) -> F:
+    """Add the options of `connection_options`, and ``--json`` as the parameter ``as_json``."""
+    return _address_option(
+        click.option("--json", "as_json", is_flag=True, help="Print one JSON document.")(_credential_options(function))
+    )
 
 
-def addressed(function: F) -> F:
-    """``--address``, passed on as ``address``; `connect` finds ``--ca`` and ``--token-file`` by itself."""
-    return _address(_trust(function))
+def connection_options(function: F) -> F:
+    """Add ``--address`` as the parameter ``address``, and ``--ca`` and ``--token-file``, which `connect` reads."""
+    return _address_option(_credential_options(function))
 
 
-def _trust(function: F) -> F:
+def _credential_options(function: F) -> F:
     for name, variable, help in (
         ("ca", CA, "Use TLS; a PEM file with the CA of the node's certificate, or 'system'"),
         ("token-file", TOKEN_FILE, "A file with a token; HOLDFAST_TOKEN is the token itself"),
     ):
         function = click.option(
-            f"--{name}", variable, envvar=variable, metavar="FILE", expose_value=False, callback=_remember,
+            f"--{name}", variable, envvar=variable, metavar="FILE", expose_value=False, callback=_store_in_meta,
             help=f"{help} [env {variable}].",
         )(function)  # fmt: skip
     return function
 
 
-def _address(function: F) -> F:
+def _address_option(function: F) -> F:
     return click.option(
         "--address",
         envvar="HOLDFAST_ADDRESS",
@@ -79,33 +81,37 @@ def _address(function: F) -> F:
     )(function)
 
 
-def _remember(context: click.Context, option: click.Parameter, value: str | None) -> None:
+def _store_in_meta(context: click.Context, option: click.Parameter, value: str | None) -> None:
     assert option.name is not None
     context.meta[option.name] = value
 
 
-def confirmed(function: F) -> F:
+def yes_option(function: F) -> F:
     return click.option("--yes", "-y", is_flag=True, help="Don't ask for confirmation.")(function)
 
 
-def previewed(function: F) -> F:
-    """Whether it was given stands in the context: see `is_preview`."""
+def dry_run_option(function: F) -> F:
+    """Add ``--dry-run``; `is_dry_run` returns its value."""
     return click.option(
-        "--dry-run", is_flag=True, expose_value=False, callback=_keep, help="Only show what it would do."
+        "--dry-run",
+        is_flag=True,
+        expose_value=False,
+        callback=_store_dry_run,
+        help="Only show what the command would do.",
     )(function)
 
 
-def is_preview() -> bool:
+def is_dry_run() -> bool:
     return bool(click.get_current_context().meta.get(DRY_RUN))
 
 
-def _keep(context: click.Context, option: click.Parameter, value: bool) -> None:
+def _store_dry_run(context: click.Context, option: click.Parameter, value: bool) -> None:
     context.meta[DRY_RUN] = value
 
 
-def idempotent(function: F) -> F:
-    """What a request may carry: ``headers`` (pairs), ``idempotency_key``, ``raw``."""
-    function = click.option("--raw", is_flag=True, help="Send BODY as it is, it need not be JSON.")(function)
+def request_options(function: F) -> F:
+    """Add the options of a call, as the parameters ``headers``, ``idempotency_key`` and ``raw``."""
+    function = click.option("--raw", is_flag=True, help="Send BODY unchanged; it need not be JSON.")(function)
     function = click.option(
         "--header", "-H", "headers", multiple=True, metavar="NAME=VALUE", help="A header for the handler; repeatable."
     )(function)
@@ -119,8 +125,7 @@ def timeout_option(help: str, default: str | None = None) -> Callable[[F], F]:
 
 
 def node_settings(function: F) -> F:
-    """What `server` and `dev` know of a node's configuration: ``config_file``, ``port_base``, ``log_level`` and
-    ``settings``."""
+    """Add the node's configuration options: ``config_file``, ``port_base``, ``log_level`` and ``settings``."""
     options = [
         click.option("--config", "-c", "config_file", metavar="FILE", help="A TOML file with settings."),
         click.option(
@@ -134,7 +139,9 @@ def node_settings(function: F) -> F:
             type=click.Choice(("debug", "info", "warning", "error"), case_sensitive=False),
             help="Minimum level to log.",
         ),
-        click.option("--set", "settings", multiple=True, metavar="SECTION.NAME=VALUE", help="Any setting; repeatable."),
+        click.option(
+            "--set", "settings", multiple=True, metavar="SECTION.NAME=VALUE", help="Override a setting; repeatable."
+        ),
     ]
     for option in reversed(options):
         function = option(function)

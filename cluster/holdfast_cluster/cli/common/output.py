@@ -1,4 +1,4 @@
-"""What commands print: tables and lines for people, one JSON document for programs."""
+"""Output helpers: tables and lines for people, and JSON documents for programs."""
 
 from __future__ import annotations
 
@@ -17,21 +17,23 @@ from holdfast_proto.text import escaped, printable_json, with_address_option
 if TYPE_CHECKING:
     from rich.table import Table
 
-UNCUT_COLUMNS = 10_000
-"""Width of a table of which nothing may be cut."""
+UNLIMITED_COLUMNS = 10_000
+"""A console width large enough that no table is wrapped."""
 GAP_COLUMNS = 3
-LONG_ROWS = 200
+LONG_TABLE_ROWS = 200
 LAST_COLUMNS_MIN = 16
-"""The last column is folded when there is still so much room for it."""
+"""The last column is wrapped only if at least this much terminal width remains for it."""
 
 
 def advice(text: str, address: str = "") -> str:
-    """``text`` with commands in it that ask the node at ``address``. By default that is the node that this command was
-    told to ask, as whoever copies one of them would ask another node without it."""
+    """Add ``--address`` to the commands that ``text`` suggests, so that a copied command reaches the same node.
+
+    The default is the address on this command's own command line, if there is one.
+    """
     context = click.get_current_context(silent=True)
     if not address and context is not None:
-        told = context.get_parameter_source("address") is ParameterSource.COMMANDLINE
-        address = context.params["address"] if told else ""
+        is_explicit = context.get_parameter_source("address") is ParameterSource.COMMANDLINE
+        address = context.params["address"] if is_explicit else ""
     return with_address_option(text, address)
 
 
@@ -47,18 +49,20 @@ def print_value(value: bytes, *, newline: bool = True) -> None:
 
 
 def print_table(columns: Sequence[str], rows: Iterable[Sequence[str]], *, empty: str) -> None:
-    """``empty`` is said, on stderr, when there are no rows. Nothing is cut, as ids are there to be copied: when a
-    terminal has no room for the table, its lines go on in the next ones."""
+    """Print a table, or the message ``empty`` on stderr if there are no rows.
+
+    Cells are never truncated, since users copy ids from them; the terminal wraps lines that are too long.
+    """
     from rich.console import Console
 
     rows = list(rows)
     if not rows:
         click.echo(printable(advice(empty)), err=True)
         return
-    console = Console(width=None if sys.stdout.isatty() else UNCUT_COLUMNS, highlight=False)
+    console = Console(width=None if sys.stdout.isatty() else UNLIMITED_COLUMNS, highlight=False)
     if _columns_needed(columns, rows) > console.width:
-        console.width = UNCUT_COLUMNS
-    if len(rows) > LONG_ROWS:
+        console.width = UNLIMITED_COLUMNS
+    if len(rows) > LONG_TABLE_ROWS:
         click.echo("\n".join(_long_table(columns, rows)))
         return
     with console.capture() as printed:
@@ -68,14 +72,13 @@ def print_table(columns: Sequence[str], rows: Iterable[Sequence[str]], *, empty:
 
 
 def _long_table(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> Iterator[str]:
-    """What `table_of` looks like where nothing has to be folded, a hundred times as fast: a journal has ten thousand
-    entries."""
+    """Yield the same lines as `table_of` without wrapping, 100 times faster: a journal can have 10,000 entries."""
     from rich.cells import cell_len
 
-    shown = [[name.removesuffix(">") for name in columns], *([printable(cell) for cell in row] for row in rows)]
-    widths = [max(map(cell_len, cells)) for cells in zip(*shown, strict=True)]
+    visible = [[name.removesuffix(">") for name in columns], *([printable(cell) for cell in row] for row in rows)]
+    widths = [max(map(cell_len, cells)) for cells in zip(*visible, strict=True)]
     right = [name.endswith(">") for name in columns]
-    for number, row in enumerate(shown):
+    for number, row in enumerate(visible):
         cells = []
         for cell, width, is_right in zip(row, widths, right, strict=True):
             space = " " * (width - cell_len(cell))
@@ -93,7 +96,7 @@ def _columns_needed(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> in
 
 
 def table_of(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> Table:
-    """A column whose name ends with ">" is aligned right."""
+    """Build a table. A column whose name ends with ">" is right-aligned."""
     from rich import box
     from rich.table import Table
     from rich.text import Text
@@ -110,15 +113,15 @@ def table_of(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> Table:
 
 
 def print_fields(fields: Iterable[tuple[str, str]]) -> None:
-    """Name and value, one per line; those without a value are left out."""
-    shown = [(name, value) for name, value in fields if value]
-    width = max((len(name) for name, _ in shown), default=0)
-    for name, value in shown:
+    """Print one name and value per line, omitting empty values."""
+    visible = [(name, value) for name, value in fields if value]
+    width = max((len(name) for name, _ in visible), default=0)
+    for name, value in visible:
         click.echo(f"{name:<{width}}  {printable(value)}")
 
 
-def shown_value(value: bytes) -> str:
-    """For a line of text: JSON and text as they are."""
+def format_value(value: bytes) -> str:
+    """Return a value as text, or as base64 if it is not UTF-8."""
     try:
         return value.decode()
     except UnicodeDecodeError:
@@ -136,14 +139,16 @@ def one_line(text: str, characters_max: int) -> str:
     return flat if len(flat) <= characters_max else flat[: characters_max - 1] + "…"
 
 
-SILENT_SECONDS = 0.5
+PROGRESS_DELAY_SECONDS = 0.5
 REDRAW_SECONDS = 0.1
 
 
 class Progress:
+    """A progress line on stderr, shown only on a terminal and only for operations that take a while."""
+
     def __init__(self) -> None:
-        self._began = time.monotonic()
-        self._drawn = 0.0
+        self._started_at = time.monotonic()
+        self._drawn_at = 0.0
         self._width = 0
         self._visible = sys.stderr.isatty()
 
@@ -158,8 +163,8 @@ class Progress:
 
     def show(self, text: str) -> None:
         now = time.monotonic()
-        if self._visible and now - self._began > SILENT_SECONDS and now - self._drawn > REDRAW_SECONDS:
-            self._drawn = now
+        if self._visible and now - self._started_at > PROGRESS_DELAY_SECONDS and now - self._drawn_at > REDRAW_SECONDS:
+            self._drawn_at = now
             self._write(text)
 
     def _write(self, text: str) -> None:

@@ -30,12 +30,12 @@ ROWS_MAX = 100_000
 """The most rows that a query can return."""
 
 _OPTIONS: dict[str, dict[str, Any]] = {
-    "service": {"metavar": "NAME", "help": "Only those of this service."},
-    "handler": {"metavar": "NAME", "help": "Only those of this handler."},
-    "key": {"metavar": "TEXT", "help": "Only those of this key; in a scope only with --scope."},
-    "scope": {"metavar": "NAME", "help": "Only those in this scope."},
-    "status": {"type": click.Choice(STATUSES, case_sensitive=False), "help": "Repeatable."},
-    "attribute": {"metavar": "NAME=VALUE", "help": "By attribute; repeatable."},
+    "service": {"metavar": "NAME", "help": "Only invocations of this service."},
+    "handler": {"metavar": "NAME", "help": "Only invocations of this handler."},
+    "key": {"metavar": "TEXT", "help": "Only this key; a scoped key also needs --scope."},
+    "scope": {"metavar": "NAME", "help": "Only invocations in this scope."},
+    "status": {"type": click.Choice(STATUSES, case_sensitive=False), "help": "Only this status; repeatable."},
+    "attribute": {"metavar": "NAME=VALUE", "help": "Only with this attribute; repeatable."},
     "deployment": {"metavar": "ID", "help": "Only those pinned to this deployment."},
     "since": {"type": DurationType(), "help": "Only those started within this time, like 10m."},
     "until": {"type": DurationType(), "help": "Only those started longer ago than this, like 1d."},
@@ -43,7 +43,7 @@ _OPTIONS: dict[str, dict[str, Any]] = {
 }
 
 
-def filtered(function: F) -> F:
+def filter_options(function: F) -> F:
     """Add the filter options. Each collects all of its values, so that a repeated option is not silently dropped."""
     for name, settings in reversed(_OPTIONS.items()):
         function = click.option(f"--{name}", f"filter_{name}", multiple=True, **settings)(function)
@@ -51,7 +51,7 @@ def filtered(function: F) -> F:
 
 
 def filter_of(options: Mapping[str, Any]) -> InvocationFilter:
-    """Return the filter that the options of `filtered` describe. Raises CommandFailed."""
+    """Return the filter that the options of `filter_options` describe. Raises CommandFailed."""
     parameters = [
         (name, value if isinstance(value, str) else f"{round(value * 1000)}ms")
         for name in _OPTIONS
@@ -73,7 +73,7 @@ def matching_ids(node: Connection, selection: InvocationFilter) -> Iterator[str]
         return
     request = _candidates(selection)
     while True:
-        page = node.ask(node.admin.ListInvocations, request)
+        page = node.rpc(node.admin.ListInvocations, request)
         if page.invocations:
             yield from _query_ids(node, replace(selection, ids=tuple(item.id for item in page.invocations)))
         if not page.next_page_token:
@@ -92,7 +92,7 @@ def check_names(node: Connection, selection: InvocationFilter) -> None:
 
     service, handler, deployment = selection.service, selection.handler, selection.deployment
     if service is not None or handler is not None:
-        registered = node.ask(node.admin.ListServices, admin_pb2.ListServicesRequest()).services
+        registered = node.rpc(node.admin.ListServices, admin_pb2.ListServicesRequest()).services
         manifests = [each.manifest for each in registered if service in (None, each.manifest.name)]
         if service is not None and not manifests and is_unused(InvocationFilter(service=service)):
             raise CommandFailed(f"there is no service {service!r}; `holdfast services list` shows them", NOT_FOUND)
@@ -101,12 +101,12 @@ def check_names(node: Connection, selection: InvocationFilter) -> None:
             owner = "no service has a" if service is None else f"service {service!r} has no"
             raise CommandFailed(f"{owner} handler {handler!r}", NOT_FOUND)
     if deployment is not None:
-        deployments = node.ask(node.admin.ListDeployments, admin_pb2.ListDeploymentsRequest()).deployments
+        deployments = node.rpc(node.admin.ListDeployments, admin_pb2.ListDeploymentsRequest()).deployments
         if all(each.id != deployment for each in deployments) and is_unused(InvocationFilter(deployment=deployment)):
             raise CommandFailed(f"there is no deployment {deployment!r}", NOT_FOUND)
     for name, value in selection.attributes:
         if value != value.strip():
-            click.echo(f"warning: the attribute {name!r} is compared with {value!r}, including its blanks", err=True)
+            click.echo(f"warning: the attribute {name!r} is compared with {value!r}, including its spaces", err=True)
 
 
 def _candidates(selection: InvocationFilter) -> admin_pb2.ListInvocationsRequest:
@@ -135,31 +135,33 @@ def _query_ids(node: Connection, selection: InvocationFilter) -> list[str]:
     from holdfast_proto import admin_pb2
 
     statement = f"SELECT id FROM sys_invocation{selection.where_clause()}"
-    answer = node.ask(node.admin.Query, admin_pb2.QueryRequest(statement=statement))
-    if answer.missing:
-        first = answer.missing[0]
+    response = node.rpc(node.admin.Query, admin_pb2.QueryRequest(statement=statement))
+    if response.missing:
+        first = response.missing[0]
         problem = f"the invocations of partition {first.partition} can't be selected: {first.reason}"
         raise CommandFailed(f"{problem}; nothing was changed", UNAVAILABLE)
-    return [row[0] for row in json.loads(answer.rows)]
+    return [row[0] for row in json.loads(response.rows)]
 
 
 def newest(node: Connection, selection: InvocationFilter, limit: int) -> tuple[list[admin_pb2.Invocation], bool]:
-    """The newest ``limit`` that match, newest first, and whether there are more."""
+    """Return the newest ``limit`` matching invocations, newest first, and whether there are more."""
     from holdfast_proto import admin_pb2
 
     order = f"ORDER BY created_at DESC, id LIMIT {min(limit + 1, ROWS_MAX)}"
     ids = [row[0] for row in node.query(f"SELECT id FROM sys_invocation{selection.where_clause()} {order}")[1]]
     found: dict[str, admin_pb2.Invocation] = {}
-    for begin in range(0, min(limit, len(ids)), PAGE):
-        some, token = set(ids[begin : min(begin + PAGE, limit)]), ""
+    for start in range(0, min(limit, len(ids)), PAGE):
+        page_ids, token = set(ids[start : min(start + PAGE, limit)]), ""
         while True:
-            request = admin_pb2.ListInvocationsRequest(ids=some, page_size=PAGE, page_token=token)
-            answer = node.ask(node.admin.ListInvocations, request)
-            found.update((item.id, item) for item in answer.invocations if item.id in some)  # earlier releases list all
-            token = answer.next_page_token
-            if not token or found.keys() >= some:
+            request = admin_pb2.ListInvocationsRequest(ids=page_ids, page_size=PAGE, page_token=token)
+            response = node.rpc(node.admin.ListInvocations, request)
+            # Earlier releases ignore `ids` and list all invocations.
+            found.update((item.id, item) for item in response.invocations if item.id in page_ids)
+            token = response.next_page_token
+            if not token or found.keys() >= page_ids:
                 break
-    return [found[each] for each in ids[:limit] if each in found], len(ids) > limit  # some were purged in between
+    # An invocation may have been purged between the two requests.
+    return [found[each] for each in ids[:limit] if each in found], len(ids) > limit
 
 
 def status_name(item: admin_pb2.Invocation) -> str:
@@ -171,7 +173,7 @@ def status_name(item: admin_pb2.Invocation) -> str:
 
 
 def target_text(item: admin_pb2.Invocation) -> str:
-    """As `holdfast call` takes it."""
+    """Return the invocation's target in the form that `holdfast call` accepts."""
     parts: Sequence[str] = (
         (item.service, item.key, item.handler) if item.HasField("key") else (item.service, item.handler)
     )

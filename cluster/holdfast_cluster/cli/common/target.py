@@ -1,4 +1,4 @@
-"""TARGET and BODY arguments of `call` and `send`."""
+"""Parsing of the TARGET and BODY arguments of `call`, `send` and similar commands."""
 
 from __future__ import annotations
 
@@ -18,24 +18,23 @@ if TYPE_CHECKING:
 def request_of(
     target: str, body: str | None, headers: Sequence[str], idempotency_key: str | None, raw: bool
 ) -> ingress_pb2.InvokeRequest:
-    """Raises CommandFailed."""
     from holdfast_proto import ingress_pb2
 
     service, key, handler = split_target(target)
     content = body_bytes(body, raw)
-    sent = {name.lower(): value for name, value in map(pair, headers)}
+    request_headers = {name.lower(): value for name, value in map(parse_pair, headers)}
     if content and not raw:
-        sent.setdefault("content-type", "application/json")
+        request_headers.setdefault("content-type", "application/json")
     return ingress_pb2.InvokeRequest(
         target=ingress_pb2.Target(service=service, handler=handler, key=key),
         body=content,
-        headers=sent,
+        headers=request_headers,
         idempotency_key=idempotency_key,
     )
 
 
 def split_target(target: str) -> tuple[str, str | None, str]:
-    """Service, key and handler. A key may hold slashes: the first part is the service, the last the handler."""
+    """Return service, key and handler. The key is everything between the first and last slash."""
     parts = target.strip("/").split("/")
     if len(parts) < 2 or not all((parts[0], parts[-1])):
         raise CommandFailed(f"target {target!r} is neither SERVICE/HANDLER nor SERVICE/KEY/HANDLER", USAGE)
@@ -44,31 +43,33 @@ def split_target(target: str) -> tuple[str, str | None, str]:
 
 
 def body_bytes(body: str | None, raw: bool | None, argument: str = "BODY") -> bytes:
-    """The bytes of BODY: "-" reads stdin, "@path" a file. Unless ``raw``, they must be JSON; None: the command has no
-    --raw. ``argument`` is what the command calls it. Raises CommandFailed."""
-    way_out = "" if raw is None else f"; --raw takes {argument} as it is"
+    """Read a body with `read_argument`, and check that it is JSON unless ``raw`` is true.
+
+    ``raw`` is None for commands without ``--raw``. ``argument`` is the argument's name in error messages.
+    """
+    hint = "" if raw is None else f"; --raw uses {argument} unchanged"
     content = read_argument(body, argument)
     if content and not raw:
         try:
             content = json_bytes(content)
         except Unreadable as error:
-            raise CommandFailed(f"{argument} {error}{way_out}", USAGE) from None
+            raise CommandFailed(f"{argument} {error}{hint}", USAGE) from None
         try:
             check_json(content)
         except Unreadable as error:
-            shown = one_line(content[:240].decode(errors="replace"), 60)
+            excerpt = one_line(content[:240].decode(errors="replace"), 60)
             raise CommandFailed(
-                f"{argument} is not JSON ({error}): {shown}; a text needs its own quotes, like '\"Ada\"'{way_out}",
+                f"{argument} is not JSON ({error}): {excerpt}; a string needs its own quotes, like '\"Ada\"'{hint}",
                 USAGE,
             ) from None
     return content
 
 
 def read_argument(body: str | None, argument: str) -> bytes:
-    """The bytes of an argument: "-" reads stdin, "@path" a file. Raises CommandFailed."""
+    """Return the bytes of an argument: "-" reads stdin, and "@path" reads a file."""
     if body is None:
         return b""
-    if body in ("-", "@-"):  # curl writes the latter
+    if body in ("-", "@-"):  # "@-" is curl's spelling.
         return sys.stdin.buffer.read()
     if body.startswith("@"):
         try:
@@ -78,8 +79,8 @@ def read_argument(body: str | None, argument: str) -> bytes:
     return os.fsencode(body)
 
 
-def pair(text: str) -> tuple[str, str]:
-    """Raises CommandFailed."""
+def parse_pair(text: str) -> tuple[str, str]:
+    """Split NAME=VALUE."""
     name, equals, value = text.partition("=")
     if not equals or not name.strip():
         raise CommandFailed(f"{text!r} is not of the form NAME=VALUE", USAGE)

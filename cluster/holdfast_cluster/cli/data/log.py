@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar
 import click
 
 from holdfast_cluster.admin.documents import value_of
-from holdfast_cluster.cli.common.connection import ANSWER_SECONDS_MAX, connect, failure_of
-from holdfast_cluster.cli.common.dry_run import would
+from holdfast_cluster.cli.common.connection import RPC_SECONDS_MAX, connect, failure_of
+from holdfast_cluster.cli.common.dry_run import print_dry_run
 from holdfast_cluster.cli.common.failure import FAILED, UNAVAILABLE, USAGE, CommandFailed
-from holdfast_cluster.cli.common.options import MAY_BE_EMPTY, confirmed, connected, is_preview, previewed
+from holdfast_cluster.cli.common.options import MAY_BE_EMPTY, client_options, dry_run_option, is_dry_run, yes_option
 from holdfast_cluster.cli.common.output import print_fields, print_json, print_value
 from holdfast_proto.text import printable_json
 
@@ -43,20 +43,20 @@ def log() -> None:
     """
 
 
-def numbered(function: F) -> F:
-    """``--log``, passed on as ``number``."""
+def log_option(function: F) -> F:
+    """Add ``--log`` as the parameter ``number``."""
     return click.option(
-        "--log", "number", type=click.IntRange(0), default=0, show_default=True, metavar="N", help="Which log."
+        "--log", "number", type=click.IntRange(0), default=0, show_default=True, metavar="N", help="The log's number."
     )(function)
 
 
 @log.command()
 @click.argument("records", type=MAY_BE_EMPTY, nargs=-1)
-@numbered
+@log_option
 @click.option("--producer", metavar="ID", help="Append as this producer; needs --sequence.")
 @click.option("--sequence", type=click.IntRange(0), metavar="N", help="Sequence number of the first record, from 0.")
-@previewed
-@connected
+@dry_run_option
+@client_options
 def append(
     records: tuple[str, ...], number: int, producer: str | None, sequence: int | None, address: str, as_json: bool
 ) -> None:
@@ -72,11 +72,13 @@ def append(
       journalctl -o json | holdfast log append --log 2
     """
     if (producer is None) != (sequence is None):
-        raise CommandFailed("--producer and --sequence go together", USAGE)
-    if is_preview():
+        raise CommandFailed("--producer and --sequence must be used together", USAGE)
+    if is_dry_run():
         tail = _find_tail(LogConnection(address), number, local=False).tail_offset
         count = len(records) or sum(map(len, _lines(sys.stdin.buffer)))
-        would(f"append {count:,} records to log {number}, from offset {tail} on", as_json, log=number, count=count)
+        print_dry_run(
+            f"append {count:,} records to log {number}, from offset {tail} on", as_json, log=number, count=count
+        )
         return
     appender = _Appender(LogConnection(address), number, producer or secrets.token_urlsafe(16), sequence or 0)
     try:
@@ -85,15 +87,17 @@ def append(
     except CommandFailed as failed:
         if appender.count == 0 and failed.exit_code != UNAVAILABLE:
             raise
-        raise CommandFailed(f"{failed.message}\n{appender.how_to_go_on()}", failed.exit_code) from failed
+        raise CommandFailed(f"{failed.message}\n{appender.resume_advice()}", failed.exit_code) from failed
     if as_json:
         print_json({"log": number, "count": appender.count, "offsets": appender.ranges})
     else:
-        click.echo(f"appended {appender.count:,}" + (f" at {_shown(appender.ranges)}" if appender.ranges else ""))
+        click.echo(
+            f"appended {appender.count:,}" + (f" at {_format_ranges(appender.ranges)}" if appender.ranges else "")
+        )
 
 
 class _Appender:
-    """``ranges``: first and last offset of what was appended, those that follow each other joined."""
+    """Appends batches as one producer. ``ranges`` holds the first and last offset of each contiguous run."""
 
     def __init__(self, connection: LogConnection, log: int, producer_id: str, sequence: int) -> None:
         self.count = 0
@@ -103,36 +107,35 @@ class _Appender:
         self._producer_id = producer_id
         self._sequence = sequence
 
-    def how_to_go_on(self) -> str:
-        """After a failure: the records under way may be in the log, and are recognised when they come again."""
-        place = f"--producer {self._producer_id} --sequence {self._sequence}"
-        return f"appended before: {self.count:,}; the same command with {place} and only the rest appends none twice"
+    def resume_advice(self) -> str:
+        """Explain how to resume after a failure. Records in flight may be stored; resent ones are deduplicated."""
+        options = f"--producer {self._producer_id} --sequence {self._sequence}"
+        return f"appended so far: {self.count:,}; to continue without duplicates, append the rest with {options}"
 
     def append(self, records: list[bytes]) -> None:
-        """Raises CommandFailed."""
         from holdfast_proto import log_pb2
 
         request = log_pb2.AppendRequest(
             log=self._log, producer_id=self._producer_id, first_sequence=self._sequence, records=records
         )
-        answer = self._connection.ask(lambda log, seconds: log.Append(request, timeout=seconds))
+        response = self._connection.rpc(lambda log, seconds: log.Append(request, timeout=seconds))
         self._sequence += len(records)
         self.count += len(records)
-        for place in answer.appended:
-            if not place.HasField("first_offset"):
-                continue  # so long ago that the log does not remember where
-            if self.ranges and self.ranges[-1][1] == place.first_offset - 1:
-                self.ranges[-1][1] += place.count
+        for span in response.appended:
+            if not span.HasField("first_offset"):
+                continue  # The log has deduplicated these records, but has dropped their offsets.
+            if self.ranges and self.ranges[-1][1] == span.first_offset - 1:
+                self.ranges[-1][1] += span.count
             else:
-                self.ranges.append([place.first_offset, place.first_offset + place.count - 1])
+                self.ranges.append([span.first_offset, span.first_offset + span.count - 1])
 
 
-def _shown(ranges: Iterable[list[int]]) -> str:
+def _format_ranges(ranges: Iterable[list[int]]) -> str:
     return ", ".join(f"offset {first}" if first == last else f"offsets {first} to {last}" for first, last in ranges)
 
 
 def _lines(stream: BinaryIO) -> Iterator[list[bytes]]:
-    """Lines as they come, those that are there at once together."""
+    """Yield lines as they arrive, grouping those that are available at the same time."""
     rest = b""
     while data := stream.read1(READ_BYTES):  # type: ignore[attr-defined]  # stdin is buffered
         *lines, rest = (rest + data).split(b"\n")
@@ -143,7 +146,7 @@ def _lines(stream: BinaryIO) -> Iterator[list[bytes]]:
 
 
 def _batches(chunks: Iterable[list[bytes]]) -> Iterator[list[bytes]]:
-    """What one request takes."""
+    """Split groups of lines into batches that fit into one request."""
     for lines in chunks:
         batch: list[bytes] = []
         size = 0
@@ -157,11 +160,11 @@ def _batches(chunks: Iterable[list[bytes]]) -> Iterator[list[bytes]]:
 
 
 @log.command(short_help="Print the existing records.")
-@numbered
+@log_option
 @click.option("--from", "from_offset", type=click.IntRange(0), metavar="N", help="First offset; default: the oldest.")
 @click.option("--limit", type=click.IntRange(1), default=1_000, show_default=True, help="Maximum number of records.")
 @click.option("--offsets", is_flag=True, help="Show each record's offset before it.")
-@connected
+@client_options
 def read(number: int, from_offset: int | None, limit: int, offsets: bool, address: str, as_json: bool) -> None:
     """Print the existing records, one per line, starting at the oldest or at an offset.
 
@@ -176,33 +179,33 @@ def read(number: int, from_offset: int | None, limit: int, offsets: bool, addres
     connection = LogConnection(address)
     if from_offset is None:
         from_offset = _find_tail(connection, number, local=True).first_offset
-    shown: list[dict[str, Any]] = []
+    printed: list[dict[str, Any]] = []
     tail = from_offset
     while limit > 0:
         request = log_pb2.ReadRequest(log=number, from_offset=from_offset, max_records=limit)
-        answer = connection.ask(partial(_read, request))
-        tail = answer.tail_offset
-        if not answer.records:
+        response = connection.rpc(partial(_read, request))
+        tail = response.tail_offset
+        if not response.records:
             break
-        for offset, record in enumerate(answer.records, answer.first_offset):
+        for offset, record in enumerate(response.records, response.first_offset):
             if as_json:
-                shown.append({"offset": offset, "value": value_of(record)})
+                printed.append({"offset": offset, "value": value_of(record)})
             else:
                 _print_record(offset, record, offsets)
-        from_offset += len(answer.records)
-        limit -= len(answer.records)
+        from_offset += len(response.records)
+        limit -= len(response.records)
     if as_json:
-        print_json({"log": number, "records": shown, "tail_offset": tail})
+        print_json({"log": number, "records": printed, "tail_offset": tail})
     elif from_offset < tail:
-        click.echo(f"there is more, up to offset {tail - 1}; --limit ends it here", err=True)
+        click.echo(f"the output was cut off by --limit; the log continues to offset {tail - 1}", err=True)
 
 
 @log.command(short_help="Print records and follow new ones.")
-@numbered
+@log_option
 @click.option("--from", "from_offset", type=click.IntRange(0), metavar="N", help="First offset; default: the tail.")
 @click.option("--count", type=click.IntRange(1), metavar="N", help="Stop after this many records.")
 @click.option("--offsets", is_flag=True, help="Show each record's offset before it.")
-@connected
+@client_options
 def tail(number: int, from_offset: int | None, count: int | None, offsets: bool, address: str, as_json: bool) -> None:
     """Print records, one per line, and then each new one, until interrupted (Ctrl-C).
 
@@ -213,16 +216,16 @@ def tail(number: int, from_offset: int | None, count: int | None, offsets: bool,
       holdfast log tail
       holdfast log tail --from 0 --count 100 --json
     """
-    connection, shown = LogConnection(address), 0
+    connection, printed = LogConnection(address), 0
     end = _find_tail(connection, number, local=True).tail_offset
-    for answer in connection.tail(number, end if from_offset is None else from_offset):
-        for offset, record in enumerate(answer.records, answer.first_offset):
+    for response in connection.tail(number, end if from_offset is None else from_offset):
+        for offset, record in enumerate(response.records, response.first_offset):
             if as_json:
                 click.echo(printable_json({"offset": offset, "value": value_of(record)}))
             else:
                 _print_record(offset, record, offsets)
-            shown += 1
-            if shown == count:
+            printed += 1
+            if printed == count:
                 return
 
 
@@ -231,16 +234,15 @@ def _read(request: log_pb2.ReadRequest, log: LogStub, seconds: float) -> log_pb2
 
 
 def _print_record(offset: int, record: bytes, with_offset: bool) -> None:
-    """Byte by byte."""
     prefix = f"{offset}\t".encode() if with_offset else b""
     print_value(prefix + record)
 
 
 @log.command("find-tail")
-@numbered
+@log_option
 @click.option("--local", is_flag=True, help="Use the contacted node's view, which may be stale.")
 @click.option("--producer", metavar="ID", help="Also show this producer's next sequence number.")
-@connected
+@client_options
 def find_tail(number: int, local: bool, producer: str | None, address: str, as_json: bool) -> None:
     """Show a log's first and tail offsets, and its leader.
 
@@ -263,11 +265,9 @@ def find_tail(number: int, local: bool, producer: str | None, address: str, as_j
         print_json(document)
         return
     fields = [("first offset", f"{found.first_offset}"), ("tail offset", f"{found.tail_offset}")]
-    fields.append(("leader", found.leader or "not known"))
+    fields.append(("leader", found.leader or "unknown"))
     if producer:
-        fields.append(
-            ("next sequence", f"{found.next_sequence}" if known else "0 (the log does not know the producer)")
-        )
+        fields.append(("next sequence", f"{found.next_sequence}" if known else "0 (unknown producer)"))
     print_fields(fields)
 
 
@@ -277,17 +277,17 @@ def _find_tail(
     from holdfast_proto import log_pb2
 
     request = log_pb2.FindTailRequest(log=number, local=local, producer_id=producer or "")
-    answer = connection.ask(lambda log, seconds: log.FindTail(request, timeout=seconds))
-    assert isinstance(answer, log_pb2.FindTailResponse)
-    return answer
+    response = connection.rpc(lambda log, seconds: log.FindTail(request, timeout=seconds))
+    assert isinstance(response, log_pb2.FindTailResponse)
+    return response
 
 
 @log.command(short_help="Delete records permanently.")
 @click.argument("before", type=click.IntRange(0))
-@numbered
-@confirmed
-@previewed
-@connected
+@log_option
+@yes_option
+@dry_run_option
+@client_options
 def trim(before: int, number: int, yes: bool, address: str, as_json: bool) -> None:
     """Permanently delete the records before offset BEFORE. Asks for confirmation unless --yes is given.
 
@@ -298,90 +298,94 @@ def trim(before: int, number: int, yes: bool, address: str, as_json: bool) -> No
     """
     from holdfast_proto import log_pb2
 
-    if is_preview():
-        there = _find_tail(LogConnection(address), number, local=False)
-        count = max(0, min(before, there.tail_offset) - there.first_offset)
-        would(f"forget {count:,} records of log {number}, before offset {before}", as_json, log=number, count=count)
+    if is_dry_run():
+        bounds = _find_tail(LogConnection(address), number, local=False)
+        count = max(0, min(before, bounds.tail_offset) - bounds.first_offset)
+        print_dry_run(
+            f"delete {count:,} records of log {number}, before offset {before}", as_json, log=number, count=count
+        )
         return
     if not yes:
         if as_json:
             raise CommandFailed("trimming with --json needs --yes", USAGE)
-        if not click.confirm(f"Forget all records of log {number} before offset {before}?", err=True):
+        if not click.confirm(f"Delete all records of log {number} before offset {before}?", err=True):
             raise CommandFailed("nothing was trimmed", FAILED)
     request = log_pb2.TrimRequest(log=number, before_offset=before)
-    answer = LogConnection(address).ask(lambda log, seconds: log.Trim(request, timeout=seconds))
+    response = LogConnection(address).rpc(lambda log, seconds: log.Trim(request, timeout=seconds))
     if as_json:
-        print_json({"log": number, "first_offset": answer.first_offset})
+        print_json({"log": number, "first_offset": response.first_offset})
     else:
-        click.echo(f"log {number} begins at offset {answer.first_offset}")
+        click.echo(f"log {number} starts at offset {response.first_offset}")
 
 
-PAUSE_SECONDS = 0.1
-TRY_SECONDS_MAX = 10.0
-"""Far longer than it takes to find another leader."""
+RETRY_DELAY_SECONDS = 0.1
+RETRY_SECONDS_MAX = 10.0
+"""How long to retry; much longer than a leader election takes."""
 LEADER_SECONDS_MAX = 5.0
-"""For an answer of the leader that the named node sent us to: it may have been frozen since."""
+"""Deadline of a request to a leader that we were redirected to, which may have frozen since."""
 
 
 class LogConnection:
-    """Asks the node that was named, or the leader that it names. What is asked is safe to ask twice."""
+    """Sends requests to the configured node and follows redirects to the leader. Requests must be idempotent."""
 
     def __init__(self, address: str) -> None:
-        self._named = self._address = address
+        self._configured = self._address = address
 
-    def ask(self, call: Callable[[LogStub, float], Any]) -> Any:
-        """The answer of one rpc; ``call`` is given the seconds it may take. Raises CommandFailed."""
+    def rpc(self, call: Callable[[LogStub, float], Any]) -> Any:
+        """Return the response of one RPC, retrying if the leader changes. ``call`` receives the stub and a timeout."""
         import grpc
 
-        give_up = time.monotonic() + TRY_SECONDS_MAX
+        deadline = time.monotonic() + RETRY_SECONDS_MAX
         while True:
             try:
                 with connect(self._address) as node:
-                    return call(node.log, ANSWER_SECONDS_MAX if self._address == self._named else LEADER_SECONDS_MAX)
+                    return call(node.log, RPC_SECONDS_MAX if self._address == self._configured else LEADER_SECONDS_MAX)
             except grpc.RpcError as error:
                 kind, _ = _details(error)
-                gone = not kind and error.code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
-                again = kind in ("not_leader", "unavailable") or (gone and self._address != self._named)
-                if not again or time.monotonic() > give_up:
+                unreachable = not kind and error.code() in (
+                    grpc.StatusCode.UNAVAILABLE,
+                    grpc.StatusCode.DEADLINE_EXCEEDED,
+                )
+                retryable = kind in ("not_leader", "unavailable") or (unreachable and self._address != self._configured)
+                if not retryable or time.monotonic() > deadline:
                     raise failure_of(error, self._address) from error
-                self._turn(error)
+                self._switch_node(error)
 
-    def _turn(self, error: Any) -> None:
-        """To the leader that was named, or back to the node that the user named: it knows who leads, or will."""
+    def _switch_node(self, error: Any) -> None:
+        """Switch to the leader that the error names, or else back to the configured node, which will know it."""
         _, leader = _details(error)
         if leader and leader != self._address:
             self._address = leader
         else:
-            self._address = self._named
-            time.sleep(PAUSE_SECONDS)
+            self._address = self._configured
+            time.sleep(RETRY_DELAY_SECONDS)
 
     def tail(self, log: int, offset: int) -> Iterator[log_pb2.ReadResponse]:
-        """Records from ``offset`` on. The node has answered before, so it may be away for a moment. Raises
-        CommandFailed."""
+        """Yield records from ``offset`` on, reconnecting after short outages. The node must have responded before."""
         import grpc
 
         from holdfast_proto import log_pb2
 
-        give_up = 0.0
+        deadline = 0.0
         while True:
             try:
                 with connect(self._address) as node:
-                    answers = node.log.Tail(log_pb2.TailRequest(log=log, from_offset=offset))
-                    answers.initial_metadata()  # it comes at once, though there may be no record for days
-                    if answers.is_active():
-                        give_up = 0.0
-                    for answer in answers:
-                        offset = answer.first_offset + len(answer.records)
-                        yield answer
+                    responses = node.log.Tail(log_pb2.TailRequest(log=log, from_offset=offset))
+                    responses.initial_metadata()  # The metadata arrives at once, even if the next record takes days.
+                    if responses.is_active():
+                        deadline = 0.0
+                    for response in responses:
+                        offset = response.first_offset + len(response.records)
+                        yield response
             except grpc.RpcError as error:
-                give_up = give_up or time.monotonic() + TRY_SECONDS_MAX
-                if error.code() is not grpc.StatusCode.UNAVAILABLE or time.monotonic() > give_up:
+                deadline = deadline or time.monotonic() + RETRY_SECONDS_MAX
+                if error.code() is not grpc.StatusCode.UNAVAILABLE or time.monotonic() > deadline:
                     raise failure_of(error, self._address) from error
-                self._turn(error)
+                self._switch_node(error)
 
 
 def _details(error: Any) -> tuple[str, str]:
-    """Which kind of LogError it is, and the leader's address if it has one."""
+    """Return the kind of the `LogError` in a gRPC error, and the leader's address if it includes one."""
     from holdfast_cluster.public_log.errors import DETAILS_METADATA
     from holdfast_proto import log_pb2
 

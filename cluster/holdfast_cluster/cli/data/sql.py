@@ -1,4 +1,4 @@
-"""``holdfast sql``: a statement over the live cluster, its answer as a table, JSON or a file for spreadsheets."""
+"""``holdfast sql``: runs a query on the live cluster and prints a table, JSON or CSV."""
 
 from __future__ import annotations
 
@@ -12,21 +12,21 @@ import click
 
 from holdfast_cluster.cli.common.connection import connect
 from holdfast_cluster.cli.common.failure import USAGE, CommandFailed
-from holdfast_cluster.cli.common.options import connected
+from holdfast_cluster.cli.common.options import client_options
 from holdfast_cluster.cli.common.output import print_json, print_table
 from holdfast_cluster.cli.common.target import read_argument
 from holdfast_proto.text import Unreadable, decode
 
-_FORMULA = tuple("=+-@\t\r＝＋－＠")
-"""A text that begins so would be calculated by a spreadsheet."""
+_FORMULA_PREFIXES = tuple("=+-@\t\r＝＋－＠")
+"""A spreadsheet evaluates a cell that starts with one of these characters as a formula."""
 BYTE_ORDER_MARK = "\ufeff"
-"""Else Excel takes the file for one in the code page of the machine."""
+"""Without this mark, Excel decodes the file with the machine's code page."""
 
 
 @click.command(short_help="Query the cluster with SQL.")
 @click.argument("statement")
-@click.option("--csv", "as_csv", is_flag=True, help="For spreadsheets: text stays text, no formula is run.")
-@connected
+@click.option("--csv", "as_csv", is_flag=True, help="Print CSV, with spreadsheet formulas escaped.")
+@client_options
 def sql(statement: str, as_csv: bool, address: str, as_json: bool) -> None:
     """Run one SELECT over the live cluster.
 
@@ -48,35 +48,40 @@ def sql(statement: str, as_csv: bool, address: str, as_json: bool) -> None:
     elif as_csv:
         click.echo(_csv(columns, rows), nl=False)
     else:
-        print_table(columns, [[_shown(value) for value in row] for row in rows], empty="no rows")
+        print_table(columns, [[_format_cell(value) for value in row] for row in rows], empty="no rows")
 
 
 def _read_statement(argument: str) -> str:
-    """Raises CommandFailed."""
     try:
         text = decode(read_argument(argument, "STATEMENT"))
     except Unreadable as error:
         raise CommandFailed(f"STATEMENT {error}", USAGE) from None
-    is_saved = argument == "-" or argument.startswith("@")
-    return text.replace("\r\n", "\n").replace("\r", "\n") if is_saved else text
+    is_from_file = argument == "-" or argument.startswith("@")
+    return text.replace("\r\n", "\n").replace("\r", "\n") if is_from_file else text
 
 
-def _shown(value: Any) -> str:
+def _format_cell(value: Any) -> str:
     return "" if value is None else value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
 
 
 def _csv(columns: Sequence[str], rows: Sequence[Sequence[Any]]) -> bytes:
     target = io.StringIO()
     writer = csv.writer(target)
-    writer.writerow(map(_as_text, columns))
+    writer.writerow(map(_escape_formula, columns))
     writer.writerows(map(_cells, rows))
     return (BYTE_ORDER_MARK + target.getvalue()).encode("utf-8", "replace")
 
 
 def _cells(row: Sequence[Any]) -> Iterator[Any]:
     for value in row:
-        yield _as_text(value) if isinstance(value, str) else value if isinstance(value, int | float) else _shown(value)
+        yield (
+            _escape_formula(value)
+            if isinstance(value, str)
+            else value
+            if isinstance(value, int | float)
+            else _format_cell(value)
+        )
 
 
-def _as_text(value: str) -> str:
-    return f"'{value}" if value.startswith(_FORMULA) else value
+def _escape_formula(value: str) -> str:
+    return f"'{value}" if value.startswith(_FORMULA_PREFIXES) else value

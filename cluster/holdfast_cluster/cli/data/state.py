@@ -8,10 +8,10 @@ import click
 
 from holdfast_cluster.admin.documents import value_of
 from holdfast_cluster.cli.common.connection import Connection, connect
-from holdfast_cluster.cli.common.dry_run import would
+from holdfast_cluster.cli.common.dry_run import print_dry_run
 from holdfast_cluster.cli.common.failure import FAILED, NOT_FOUND, USAGE, CommandFailed
-from holdfast_cluster.cli.common.options import MAY_BE_EMPTY, confirmed, connected, is_preview, previewed
-from holdfast_cluster.cli.common.output import one_line, print_json, print_table, print_value, printable, shown_value
+from holdfast_cluster.cli.common.options import MAY_BE_EMPTY, client_options, dry_run_option, is_dry_run, yes_option
+from holdfast_cluster.cli.common.output import format_value, one_line, print_json, print_table, print_value, printable
 from holdfast_cluster.cli.common.target import body_bytes
 from holdfast_partition_processor.model.scope import BadScope, check, split, within
 
@@ -19,13 +19,13 @@ if TYPE_CHECKING:
     from holdfast_proto import admin_pb2
 
 VALUE_CHARACTERS_MAX = 200
-"""In a table; one value by its name is printed whole."""
+"""Values in tables are truncated to this length; a value requested by name is printed in full."""
 PAGE = 200
 NAMES_MAX = 10_000
-"""Of one key, that `clear --dry-run` lists."""
+"""Maximum number of a key's state names that `clear --dry-run` lists."""
 
 
-def _checked(context: click.Context, option: click.Parameter, scope: str | None) -> str:
+def _check_scope(context: click.Context, option: click.Parameter, scope: str | None) -> str:
     scope = scope or ""
     try:
         check(scope, "")
@@ -34,7 +34,7 @@ def _checked(context: click.Context, option: click.Parameter, scope: str | None)
     return scope
 
 
-scoped = click.option("--scope", metavar="NAME", callback=_checked, help="The scope of KEY.")
+scope_option = click.option("--scope", metavar="NAME", callback=_check_scope, help="The scope of KEY.")
 
 
 @click.group()
@@ -57,10 +57,10 @@ def state() -> None:
 @click.argument("key", required=False)
 @click.argument("name", required=False)
 @click.option(
-    "--limit", type=click.IntRange(1), default=1_000, show_default=True, help="Keys (or names) shown at most."
+    "--limit", type=click.IntRange(1), default=1_000, show_default=True, help="Maximum number of keys or names."
 )
-@scoped
-@connected
+@scope_option
+@client_options
 def get(service: str, key: str | None, name: str | None, limit: int, scope: str, address: str, as_json: bool) -> None:
     """Show state: all of KEY, one value by its NAME, or, without KEY, which keys of SERVICE have state.
 
@@ -84,7 +84,7 @@ def get(service: str, key: str | None, name: str | None, limit: int, scope: str,
         return
     print_table(
         ["name", "value"],
-        [[n, one_line(shown_value(v), VALUE_CHARACTERS_MAX)] for n, v in entries.items()],
+        [[n, one_line(format_value(v), VALUE_CHARACTERS_MAX)] for n, v in entries.items()],
         empty=f"{service}/{key} has no state",
     )
 
@@ -94,10 +94,10 @@ def get(service: str, key: str | None, name: str | None, limit: int, scope: str,
 @click.argument("key")
 @click.argument("name")
 @click.argument("value", type=MAY_BE_EMPTY)
-@click.option("--raw", is_flag=True, help="Store VALUE as it is, it need not be JSON.")
-@scoped
-@previewed
-@connected
+@click.option("--raw", is_flag=True, help="Store VALUE unchanged; it need not be JSON.")
+@scope_option
+@dry_run_option
+@client_options
 def set_state(
     service: str, key: str, name: str, value: str, raw: bool, scope: str, address: str, as_json: bool
 ) -> None:
@@ -112,25 +112,25 @@ def set_state(
 
     content = body_bytes(value, raw, "VALUE")
     if not content and not raw:
-        raise CommandFailed("VALUE is empty, which is no JSON; `holdfast state clear` takes a value away", USAGE)
+        raise CommandFailed("VALUE is empty, which is not JSON; `holdfast state clear` removes a value", USAGE)
     entry = admin_pb2.StateEntry(name=name, value=content)
     with connect(address) as node:
-        if is_preview():
-            _would(node, "set", service, key, scope, (name,), as_json)
+        if is_dry_run():
+            _print_edit(node, "set", service, key, scope, (name,), as_json)
             return
         request = admin_pb2.EditStateRequest(service=service, key=within(scope, key), set=[entry])
-        node.ask(node.admin.EditState, request)
-    _done(f"set {name} of {service}/{key}", {"service": service, "key": key, "set": [name]}, as_json)
+        node.rpc(node.admin.EditState, request)
+    _print_outcome(f"set {name} of {service}/{key}", {"service": service, "key": key, "set": [name]}, as_json)
 
 
 @state.command(short_help="Clear some or all of a key's state.")
 @click.argument("service")
 @click.argument("key")
 @click.argument("names", nargs=-1)
-@scoped
-@confirmed
-@previewed
-@connected
+@scope_option
+@yes_option
+@dry_run_option
+@client_options
 def clear(service: str, key: str, names: tuple[str, ...], scope: str, yes: bool, address: str, as_json: bool) -> None:
     """Clear the state NAMES of one key, or, without NAMES, all of its state (asks for confirmation, unless --yes).
 
@@ -141,9 +141,9 @@ def clear(service: str, key: str, names: tuple[str, ...], scope: str, yes: bool,
     """
     from holdfast_proto import admin_pb2
 
-    if is_preview():
+    if is_dry_run():
         with connect(address) as node:
-            _would(node, "clear", service, key, scope, names, as_json)
+            _print_edit(node, "clear", service, key, scope, names, as_json)
         return
     if not names and not yes:
         if as_json:
@@ -152,57 +152,68 @@ def clear(service: str, key: str, names: tuple[str, ...], scope: str, yes: bool,
             raise CommandFailed("nothing was cleared", FAILED)
     request = admin_pb2.EditStateRequest(service=service, key=within(scope, key), clear=names, replace=not names)
     with connect(address) as node:
-        node.ask(node.admin.EditState, request)
-    what = ", ".join(names) or "all state"
-    _done(
-        f"cleared {what} of {service}/{key}", {"service": service, "key": key, "cleared": list(names) or "all"}, as_json
+        node.rpc(node.admin.EditState, request)
+    cleared = ", ".join(names) or "all state"
+    _print_outcome(
+        f"cleared {cleared} of {service}/{key}",
+        {"service": service, "key": key, "cleared": list(names) or "all"},
+        as_json,
     )
 
 
-def _would(
+def _print_edit(
     node: Connection, verb: str, service: str, key: str, scope: str, names: tuple[str, ...], as_json: bool
 ) -> None:
-    """With what is there now."""
+    """Print what an edit would change, with the current values."""
     objects = _all_objects(node, service, within(scope, key), NAMES_MAX)
     found = {entry.name: entry.value for item in objects for entry in item.entries}
     now = {name: found.get(name) for name in names or found}
-    shown = [
-        f"{n} ({'not set' if v is None else one_line(shown_value(v), VALUE_CHARACTERS_MAX)})" for n, v in now.items()
+    descriptions = [
+        f"{n} ({'not set' if v is None else one_line(format_value(v), VALUE_CHARACTERS_MAX)})" for n, v in now.items()
     ]
     values = {name: None if value is None else value_of(value) for name, value in now.items()}
-    would(f"{verb} {', '.join(shown) or 'nothing'} of {service}/{key}", as_json, service=service, key=key, now=values)
+    print_dry_run(
+        f"{verb} {', '.join(descriptions) or 'nothing'} of {service}/{key}",
+        as_json,
+        service=service,
+        key=key,
+        now=values,
+    )
 
 
 def _all_objects(node: Connection, service: str, key: str, limit: int) -> list[admin_pb2.ObjectState]:
-    """Page after page. With a key, each page holds more entries of the same object."""
+    """Fetch all pages, up to ``limit``. With a key, each page holds further entries of the same object."""
     from holdfast_proto import admin_pb2
 
     found: list[admin_pb2.ObjectState] = []
-    token, left = "", limit
-    while left > 0:
-        size = min(PAGE, left)
+    token, remaining = "", limit
+    while remaining > 0:
+        size = min(PAGE, remaining)
         request = admin_pb2.ListStateRequest(service=service, key=key or None, page_size=size, page_token=token)
-        answer = node.ask(node.admin.ListState, request)
-        found.extend(answer.objects)
-        left -= sum(len(item.entries) for item in answer.objects) if key else len(answer.objects)
-        token = answer.next_page_token
+        response = node.rpc(node.admin.ListState, request)
+        found.extend(response.objects)
+        remaining -= sum(len(item.entries) for item in response.objects) if key else len(response.objects)
+        token = response.next_page_token
         if not token:
             break
     if token:
-        click.echo(f"there is more; --limit {limit} ends the list here", err=True)
+        click.echo(f"the list was cut off by --limit {limit}; there is more", err=True)
     return found
 
 
 def _show_keys(objects: list[admin_pb2.ObjectState], service: str, scope: str, as_json: bool) -> None:
-    """Those in all scopes, unless one is given."""
+    """Print the keys in ``scope``, or in all scopes if it is empty."""
     found = [(*split(item.key), [entry.name for entry in item.entries]) for item in objects]
     found = [item for item in found if not scope or item[0] == scope]
     if as_json:
-        keys = [{"key": key, "names": names} | ({"scope": there} if there else {}) for there, key, names in found]
+        keys = [
+            {"key": key, "names": names} | ({"scope": key_scope} if key_scope else {})
+            for key_scope, key, names in found
+        ]
         print_json({"service": service, "keys": keys})
         return
-    columns = 3 if any(there for there, _, _ in found) else 2
-    rows = [[key, ", ".join(names), there][:columns] for there, key, names in found]
+    columns = 3 if any(key_scope for key_scope, _, _ in found) else 2
+    rows = [[key, ", ".join(names), key_scope][:columns] for key_scope, key, names in found]
     print_table(["key", "names", "scope"][:columns], rows, empty=f"no key of {service} has state")
 
 
@@ -216,8 +227,8 @@ def _show_value(entries: dict[str, bytes], service: str, key: str, name: str, as
         print_value(entries[name])
 
 
-def _done(words: str, document: dict[str, Any], as_json: bool) -> None:
+def _print_outcome(message: str, document: dict[str, Any], as_json: bool) -> None:
     if as_json:
         print_json(document)
     else:
-        click.echo(printable(words))
+        click.echo(printable(message))

@@ -1,4 +1,4 @@
-"""The user's app as a process of its own."""
+"""Runs the user's app as a child process."""
 
 from __future__ import annotations
 
@@ -16,44 +16,44 @@ from pathlib import Path
 from holdfast_cluster.cli.common.failure import USAGE, CommandFailed
 
 STOP_SECONDS_MAX = 2.0
-"""What a handler has not finished by then is done again after the restart."""
+"""Time allowed for a graceful stop. Work that is unfinished by then is retried after the restart."""
 LISTEN_SECONDS_MAX = 30.0
-"""Imports of large libraries take their time."""
+"""Time allowed for the app to start listening; large libraries are slow to import."""
 POLL_SECONDS = 0.05
 
 
 FORK_SUPPORT = "GRPC_ENABLE_FORK_SUPPORT"
-"""gRPC prepares for forks that use it afterwards, and says so on stderr each time. Ours only begin other programs."""
+"""With fork support, gRPC logs a line on stderr for each fork. It is not needed, since we fork only to exec."""
 
 
 NODE_PORT = 9080
-"""Where apps made with Restate's SDKs listen, unless PORT says otherwise."""
+"""The port on which apps built with Restate's SDKs listen, unless PORT is set."""
 NODE_VERSION_MIN = 22
-NODE_FILES = (".ts", ".mts", ".cts", ".js", ".mjs", ".cjs", ".json")
+NODE_SUFFIXES = (".ts", ".mts", ".cts", ".js", ".mjs", ".cjs", ".json")
 
 
 @dataclass(frozen=True)
 class AppTarget:
-    """APP of `holdfast dev`: a file that serves when it is run, or an attribute that holds services."""
+    """The APP argument of `holdfast dev`: a file that serves when it is run, or an attribute that holds services."""
 
     text: str
     command: tuple[str, ...]
     root: Path
-    """Files below it belong to the app."""
-    files: tuple[str, ...] = (".py",)
-    """How their names end."""
+    """The directory that contains the app's source files."""
+    suffixes: tuple[str, ...] = (".py",)
+    """The suffixes of the app's source files."""
     port: int = 0
-    """Where it listens, when it is one of Node.js; else on a unix socket."""
-    programs: tuple[str, ...] = ()
-    """Directories that are looked through before the PATH: an app may bring its own Node.js along."""
+    """The TCP port of a Node.js app; 0 for a Python app, which listens on a unix socket."""
+    bin_directories: tuple[str, ...] = ()
+    """Directories that are searched before PATH, since an app may install its own Node.js."""
 
     def address(self, socket_path: Path) -> str:
         return f"http://127.0.0.1:{self.port}" if self.port else f"unix:{socket_path}"
 
     @staticmethod
     def of(text: str) -> AppTarget:
-        """Raises CommandFailed."""
-        if text.endswith(NODE_FILES):
+        """Parse the APP argument, or raise `CommandFailed`."""
+        if text.endswith(NODE_SUFFIXES):
             return _node_target(text, _existing(text))
         path, colon, attribute = text.rpartition(":")
         if not colon:
@@ -65,17 +65,17 @@ class AppTarget:
 
 
 def _node_target(text: str, file: Path) -> AppTarget:
-    """Of a file for Node.js, or of a package.json. Raises CommandFailed."""
-    homes = [directory for directory in file.parents if (directory / "package.json").is_file()]
-    root = homes[0] if homes else file.parent
+    """Return the target for a JavaScript or TypeScript file, or for a package.json."""
+    package_roots = [directory for directory in file.parents if (directory / "package.json").is_file()]
+    root = package_roots[0] if package_roots else file.parent
     port = os.environ.get("PORT", str(NODE_PORT))
     if not port.isdecimal() or not 1 <= int(port) <= 65_535:
-        raise CommandFailed(f"PORT is {port!r}, it must be the number of a port", USAGE)
+        raise CommandFailed(f"PORT must be a port number, got {port!r}", USAGE)
 
-    programs = tuple(str(home / "node_modules" / ".bin") for home in homes)
+    bin_directories = tuple(str(package_root / "node_modules" / ".bin") for package_root in package_roots)
 
     def program(name: str) -> str | None:
-        return shutil.which(name, path=os.pathsep.join((*programs, os.environ.get("PATH", os.defpath))))
+        return shutil.which(name, path=os.pathsep.join((*bin_directories, os.environ.get("PATH", os.defpath))))
 
     node = program("node")
     if node is None:
@@ -87,26 +87,27 @@ def _node_target(text: str, file: Path) -> AppTarget:
         script = _script(text, file)
         npm = shutil.which("npm")
         if npm is None:
-            raise CommandFailed("npm is not installed, which runs the scripts of package.json", USAGE)
+            raise CommandFailed("npm is not installed; it is needed to run the scripts of package.json", USAGE)
         command: tuple[str, ...] = ("--group", npm, "run", "--silent", script)
     elif file.suffix in (".ts", ".mts", ".cts"):
-        has_tsx = any((home / "node_modules" / "tsx").is_dir() for home in homes)  # else types are only stripped
+        # Without tsx, Node.js only strips the types.
+        has_tsx = any((package_root / "node_modules" / "tsx").is_dir() for package_root in package_roots)
         options = ("--import", "tsx") if has_tsx else ("--experimental-strip-types", "--no-warnings")
         command = (node, *options, str(file))
     else:
         command = (node, str(file))
-    return AppTarget(text, command, root, NODE_FILES, int(port), programs)
+    return AppTarget(text, command, root, NODE_SUFFIXES, int(port), bin_directories)
 
 
 def _script(text: str, file: Path) -> str:
-    """Which of the scripts runs the app. Raises CommandFailed."""
+    """Return the name of the script in package.json that runs the app."""
     try:
         scripts = json.loads(file.read_bytes()).get("scripts", {})
         found = next((name for name in ("dev", "start") if name in scripts), None)
     except (ValueError, AttributeError, TypeError) as error:
-        raise CommandFailed(f"{text} is no package.json: {error}", USAGE) from error
+        raise CommandFailed(f"{text} is not a valid package.json: {error}", USAGE) from error
     if found is None:
-        raise CommandFailed(f'{text} has neither a script "dev" nor "start"; name the file to run instead', USAGE)
+        raise CommandFailed(f'{text} has no "dev" or "start" script; name the file to run instead', USAGE)
     return found
 
 
@@ -114,7 +115,7 @@ def _existing(text: str) -> Path:
     path = Path(text)
     if path.is_file():
         return path.resolve()
-    if path.suffix not in (".py", *NODE_FILES) and not path.exists():
+    if path.suffix not in (".py", *NODE_SUFFIXES) and not path.exists():
         raise _malformed(text)
     raise CommandFailed(f"there is no file {text}", USAGE)
 
@@ -133,16 +134,16 @@ class AppProcess:
 
     @staticmethod
     async def start(target: AppTarget, path: Path, node: str) -> AppProcess:
-        """``node`` is the address for the app's own clients."""
+        """Start the app. ``node`` is the address that the app's own clients connect to."""
         environment = {
             **os.environ, "HOLDFAST_BIND": f"unix:{path}", "HOLDFAST_ADDRESS": node, "PYTHONUNBUFFERED": "1",
             "HOLDFAST_REGISTER": "",
         }  # fmt: skip
         if target.port:
             environment["PORT"] = str(target.port)
-            environment["PATH"] = os.pathsep.join((*target.programs, os.environ.get("PATH", os.defpath)))
+            environment["PATH"] = os.pathsep.join((*target.bin_directories, os.environ.get("PATH", os.defpath)))
         environment.pop(FORK_SUPPORT, None)
-        # A session of its own: Ctrl-C is for us, and we stop the app in our own order.
+        # A separate session keeps Ctrl-C from reaching the app, so that it can be stopped before the node.
         process = await asyncio.create_subprocess_exec(
             sys.executable, "-m", "holdfast_cluster.cli.common.exit_with_parent", str(os.getpid()), *target.command,
             env=environment, stdin=asyncio.subprocess.DEVNULL, start_new_session=True,
@@ -151,23 +152,23 @@ class AppProcess:
         return AppProcess(process, target, path)
 
     @staticmethod
-    def is_free(target: AppTarget) -> bool:
-        """Whether nobody else listens where it is to listen."""
-        return not target.port or not _takes_connections(target.port, Path())
+    def is_port_free(target: AppTarget) -> bool:
+        """Return whether the app's port is free."""
+        return not target.port or not _accepts_connections(target.port, Path())
 
     @property
     def ended(self) -> bool:
         return self._process.returncode is not None
 
     async def wait(self) -> int:
-        """The exit code; negative: the signal that ended it."""
+        """Wait for the app to exit and return its exit code, or the negated number of the signal that killed it."""
         return await self._process.wait()
 
-    async def listening(self) -> bool:
-        """Wait until it takes connections. False: it ended before, or does not listen at all."""
+    async def wait_until_listening(self) -> bool:
+        """Wait until the app accepts connections. Return False if it exits first or the wait times out."""
         deadline = asyncio.get_running_loop().time() + LISTEN_SECONDS_MAX
         while not self.ended and asyncio.get_running_loop().time() < deadline:
-            if _takes_connections(self._target.port, self._path):
+            if _accepts_connections(self._target.port, self._path):
                 return True
             await asyncio.sleep(POLL_SECONDS)
         return False
@@ -176,7 +177,7 @@ class AppProcess:
         if self.ended:
             return
         if self._target.port:
-            os.killpg(self._process.pid, signal.SIGTERM)  # npm does not pass it on
+            os.killpg(self._process.pid, signal.SIGTERM)  # npm does not forward the signal.
         else:
             self._process.send_signal(signal.SIGTERM)
         try:
@@ -187,7 +188,7 @@ class AppProcess:
             await self._process.wait()
 
 
-def _takes_connections(port: int, path: Path) -> bool:
+def _accepts_connections(port: int, path: Path) -> bool:
     with socket.socket(socket.AF_INET if port else socket.AF_UNIX) as probe:
         try:
             probe.connect(("127.0.0.1", port) if port else str(path))

@@ -10,12 +10,12 @@ from holdfast_cluster.cli.common.options import node_settings
 
 DATA_DIR = ".holdfast"
 STOP_GRACE = "500ms"
-"""Clients that wait are told to come back; whoever pressed Ctrl-C should not wait."""
+"""A short grace period, so that Ctrl-C is fast. Waiting clients receive an error that asks them to retry."""
 
 
 @click.command()
 @click.argument("app")
-@click.option("--data-dir", metavar="DIRECTORY", help=f"Where journal and tables are kept.  [default: {DATA_DIR}]")
+@click.option("--data-dir", metavar="DIRECTORY", help=f"Where the node stores its data.  [default: {DATA_DIR}]")
 @click.option("--ephemeral", is_flag=True, help="Keep the data in a temporary directory that is removed at the end.")
 @node_settings
 def dev(
@@ -49,7 +49,7 @@ def dev(
     from holdfast_cluster.cli.dev.app_process import AppTarget
 
     if ephemeral and data_dir is not None:
-        raise CommandFailed("--ephemeral and --data-dir exclude each other", USAGE)
+        raise CommandFailed("--ephemeral and --data-dir can't be used together", USAGE)
     target = AppTarget.of(app)
     if not ephemeral:
         _run(target, data_dir, config_file, port_base, log_level, settings)
@@ -68,11 +68,11 @@ def _run(
 ) -> None:
     from holdfast_cluster.cli.dev.app_process import FORK_SUPPORT, AppTarget
 
-    os.environ.setdefault(FORK_SUPPORT, "0")  # read when gRPC is imported, which the next line does
-    from holdfast_cluster.cli.dev import session as dev_session
+    os.environ.setdefault(FORK_SUPPORT, "0")  # gRPC reads this variable when the next line imports it.
+    from holdfast_cluster.cli.dev import session
     from holdfast_cluster.cli.node.config import load_config
 
     assert isinstance(target, AppTarget)
     defaults = {"node.data_dir": DATA_DIR, "node.stop_grace": STOP_GRACE, "logging.level": "warning"}
     config = load_config(config_file, port_base, log_level, settings, {"node.data_dir": data_dir}, defaults)
-    dev_session.main(config, target, lambda text: click.echo(f"▸ {text}", err=True))
+    session.main(config, target, lambda text: click.echo(f"▸ {text}", err=True))

@@ -1,11 +1,11 @@
-"""Tells when source files of the app change.
+"""Detects changes to the app's source files.
 
-The operating system only wakes us; what changed is found by comparing times and sizes. So nothing is missed between two
-watches (a folder that is new is not watched yet when its files come), and where watching is not possible (all of the
-system's watches are in use, a network drive) looking now and then does it too.
+File system events only trigger a scan; changes are found by comparing modification times and sizes. So no change is
+missed between two watches (a new folder is not watched yet when its files appear), and periodic scans suffice where
+watching is impossible (the system's watches are exhausted, or on a network drive).
 
-Directories are watched one by one and not as a tree, because the data directory usually lies among them and changes all
-the time.
+Directories are watched individually rather than recursively, because the data directory is usually among them and
+changes constantly.
 """
 
 from __future__ import annotations
@@ -15,98 +15,99 @@ from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
 from contextlib import aclosing
 from pathlib import Path
 
-try:  # the extra "watch"
+try:  # The "watch" extra installs this package.
     import watchfiles
 except ImportError:
     watchfiles = None  # type: ignore[assignment]
 
 DIRECTORIES_MAX = 1_000
-"""More than that is not an app; only the first are watched."""
-LOOK_SECONDS = 2.0
-"""At least so often, whether woken or not."""
-LOOK_UNWOKEN_SECONDS = 0.5
-"""So often when the operating system is not asked to wake us: without the package watchfiles."""
+"""Only this many directories are watched; a larger tree is unlikely to be an app."""
+SCAN_INTERVAL_SECONDS = 2.0
+"""Longest interval between scans when no event arrives."""
+POLL_INTERVAL_SECONDS = 0.5
+"""Interval between scans if the watchfiles package is not installed."""
 _IGNORED = frozenset({"__pycache__", "node_modules", "site-packages", "dist", "build"})
 
-Stamps = Mapping[Path, tuple[int, int]]
-"""Time of the last change in nanoseconds, and size."""
+FileStamps = Mapping[Path, tuple[int, int]]
+"""Maps each file to its modification time in nanoseconds and its size."""
 
 
-async def watch(root: Path, endings: tuple[str, ...], changed: Callable[[list[str]], None]) -> None:
-    """Call ``changed`` with the names of the files, until cancelled. ``endings``: how their names end."""
-    directories, seen = _look(root, endings)
+async def watch(root: Path, suffixes: tuple[str, ...], changed: Callable[[list[str]], None]) -> None:
+    """Call ``changed`` with the names of changed files that have one of the ``suffixes``, until cancelled."""
+    directories, seen = _scan(root, suffixes)
     while True:
-        watched = directories
-        async with aclosing(_wakes(watched, endings)) as wakes:
-            async for _ in wakes:
-                directories, found = await asyncio.to_thread(_look, root, endings)  # a node works on this event loop
+        watch_invocation = directories
+        async with aclosing(_scan_triggers(watch_invocation, suffixes)) as triggers:
+            async for _ in triggers:
+                # The scan must not block the node, which shares this event loop.
+                directories, found = await asyncio.to_thread(_scan, root, suffixes)
                 files = {path.name for path in seen.keys() | found.keys() if seen.get(path) != found.get(path)}
                 seen = found
                 if files:
                     changed(sorted(files))
-                if directories != watched:
+                if directories != watch_invocation:
                     break
 
 
-async def _wakes(directories: Iterable[Path], endings: tuple[str, ...]) -> AsyncGenerator[None]:
+async def _scan_triggers(directories: Iterable[Path], suffixes: tuple[str, ...]) -> AsyncGenerator[None]:
     if watchfiles is None:
-        await asyncio.sleep(LOOK_UNWOKEN_SECONDS)
+        await asyncio.sleep(POLL_INTERVAL_SECONDS)
         yield
         return
     try:
         async for _ in watchfiles.awatch(
             *directories,
             recursive=False,
-            watch_filter=lambda change, path: _is_source(change, path, endings),
-            rust_timeout=round(LOOK_SECONDS * 1000),
+            watch_filter=lambda change, path: _is_source(change, path, suffixes),
+            rust_timeout=round(SCAN_INTERVAL_SECONDS * 1000),
             yield_on_timeout=True,
         ):
             yield
-    except (OSError, RuntimeError):  # a directory went this moment, or there are no watches left
-        await asyncio.sleep(LOOK_SECONDS)
+    except (OSError, RuntimeError):  # A directory was just deleted, or the system's watches are exhausted.
+        await asyncio.sleep(SCAN_INTERVAL_SECONDS)
         yield
 
 
-def _look(root: Path, endings: tuple[str, ...]) -> tuple[list[Path], Stamps]:
+def _scan(root: Path, suffixes: tuple[str, ...]) -> tuple[list[Path], FileStamps]:
     directories = source_directories(root)
-    return directories, _stamps(directories, endings)
+    return directories, _stamps(directories, suffixes)
 
 
-def _stamps(directories: Iterable[Path], endings: tuple[str, ...]) -> Stamps:
+def _stamps(directories: Iterable[Path], suffixes: tuple[str, ...]) -> FileStamps:
     found: dict[Path, tuple[int, int]] = {}
     for directory in directories:
-        for path in (path for ending in endings for path in directory.glob(f"*{ending}")):
+        for path in (path for suffix in suffixes for path in directory.glob(f"*{suffix}")):
             try:
-                about = path.stat()
+                stat = path.stat()
             except OSError:
-                continue  # gone this moment
-            found[path] = (about.st_mtime_ns, about.st_size)
+                continue  # The file was just deleted.
+            found[path] = (stat.st_mtime_ns, stat.st_size)
     return found
 
 
 def source_directories(root: Path) -> list[Path]:
-    """``root`` and what lies below it, without hidden directories, virtual environments and the like."""
+    """Return ``root`` and its subdirectories, except hidden ones, virtual environments and build output."""
     found: list[Path] = []
     pending = [root]
     while pending and len(found) < DIRECTORIES_MAX:
         directory = pending.pop()
         found.append(directory)
-        pending.extend(_below(directory))
+        pending.extend(_subdirectories(directory))
     return sorted(found)
 
 
-def _below(directory: Path) -> Iterable[Path]:
+def _subdirectories(directory: Path) -> Iterable[Path]:
     try:
         children = [child for child in directory.iterdir() if child.is_dir() and not child.is_symlink()]
     except OSError:
-        return []  # gone, or not ours to read
-    return [child for child in children if not _is_foreign(child)]
+        return []  # The directory was deleted or is not readable.
+    return [child for child in children if not _is_ignored(child)]
 
 
-def _is_foreign(directory: Path) -> bool:
+def _is_ignored(directory: Path) -> bool:
     return directory.name.startswith(".") or directory.name in _IGNORED or (directory / "pyvenv.cfg").exists()
 
 
-def _is_source(change: watchfiles.Change, path: str, endings: tuple[str, ...]) -> bool:
-    """A new directory may hold files that belong to the app."""
-    return path.endswith(endings) or (change is not watchfiles.Change.modified and "." not in Path(path).name)
+def _is_source(change: watchfiles.Change, path: str, suffixes: tuple[str, ...]) -> bool:
+    """Return whether an event concerns a source file, or a new or deleted directory that may contain some."""
+    return path.endswith(suffixes) or (change is not watchfiles.Change.modified and "." not in Path(path).name)

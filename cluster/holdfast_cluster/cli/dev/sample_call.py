@@ -1,4 +1,4 @@
-"""A call to try: the first handler of an app, with a body that fits its schema."""
+"""Builds an example call for an app's first handler, with a body that matches its schema."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from holdfast_partition_processor.model.command import Handler, HandlerType, Ser
 from holdfast_partition_processor.model.command import ServiceType as Type
 
 DEPTH_MAX = 9
-"""An order with lines of products comes to 8: each model is two, the reference and what it leads to."""
+"""Maximum schema depth. A model counts twice (reference and definition), so an order with product lines needs 8."""
 ITEMS_MAX = 9
 _SAMPLES: dict[str, Any] = {"string": "Ada", "integer": 1, "number": 1.5, "boolean": True, "null": None}
 _FORMATS = {
@@ -26,11 +26,11 @@ _FORMATS = {
     "ipv4": "192.0.2.1",
     "ipv6": "2001:db8::1",
 }
-"""Texts that not just any text will do for."""
+"""Sample values for string formats."""
 
 
 def sample_call(services: Iterable[Service]) -> tuple[str, str] | None:
-    """Target, as `holdfast call` takes it, and body as JSON text (empty: none). None: there is nothing to call."""
+    """Return a target for `holdfast call` and a JSON body (empty for none), or None if no handler is public."""
     for service in sorted(services, key=lambda item: item.type is not Type.SERVICE):
         for handler in sorted(service.handlers, key=lambda item: item.type is not HandlerType.WORKFLOW_RUN):
             if not service.options.ingress_private and not handler.options.ingress_private:
@@ -40,7 +40,7 @@ def sample_call(services: Iterable[Service]) -> tuple[str, str] | None:
 
 
 def curl_line(port: int, target: str, body: str) -> str:
-    """For a shell. Not with --json, which curl knows since 7.82 only."""
+    """Return a curl command for the call. It avoids --json, which needs curl 7.82."""
     data = f" -H 'content-type: application/json' -d {shlex.quote(body)}" if body else ""
     return f"curl -s localhost:{port}/{target}{data}"
 
@@ -53,7 +53,7 @@ def _body(handler: Handler) -> str:
 
 
 def sample_of(schema: Any, root: Any, depth: int) -> Any:
-    """Some value that fits a JSON schema; ``root`` is where its references point into."""
+    """Return a value that matches a JSON schema. References are resolved in ``root``."""
     if not isinstance(schema, dict) or depth == 0:
         return None
     for name in ("const", "default"):
@@ -63,15 +63,15 @@ def sample_of(schema: Any, root: Any, depth: int) -> Any:
         if schema.get(name):
             return schema[name][0]
     if "$ref" in schema:
-        return sample_of(_referred(root, schema["$ref"]), root, depth - 1)
+        return sample_of(_resolve_reference(root, schema["$ref"]), root, depth - 1)
     options = schema.get("anyOf") or schema.get("oneOf")
     if options:
         return sample_of(options[0], root, depth - 1)
     kind = schema.get("type")
     if kind == "object":
         properties = schema.get("properties", {})
-        wanted: Any = schema.get("required", properties)
-        return {name: sample_of(properties.get(name), root, depth - 1) for name in wanted}
+        required: Any = schema.get("required", properties)
+        return {name: sample_of(properties.get(name), root, depth - 1) for name in required}
     if kind == "array":
         items = schema.get("items")
         more = [items] * min(max(schema.get("minItems", 1), 1), ITEMS_MAX) if isinstance(items, dict) else []
@@ -85,7 +85,7 @@ def sample_of(schema: Any, root: Any, depth: int) -> Any:
     return _SAMPLES.get(kind) if isinstance(kind, str) else None
 
 
-def _referred(root: Any, reference: str) -> Any:
+def _resolve_reference(root: Any, reference: str) -> Any:
     found = root
     for part in reference.removeprefix("#/").split("/"):
         found = found.get(part, {}) if isinstance(found, dict) else {}

@@ -1,15 +1,15 @@
-"""What `holdfast dev` does while it runs: a node in this process, the app in another, and the two kept together.
+"""The main loop of `holdfast dev`: runs a node in this process, and supervises the app in a child process.
 
 ::
 
-              ┌─ file changed ──▶ stop the app, start it again, register it with force
-    events ───┼─ app ended ─────▶ it had been registered: start it again, a little later each time
-              │                   it had not: say so, wait for a change
+              ┌─ file changed ──▶ restart the app and register it with force
+    events ───┼─ app exited ────▶ if it was registered: restart it, with a growing delay
+              │                   otherwise: report the exit and wait for a file change
               ├─ Ctrl-C ────────▶ stop the app, then the node
-              └─ node failed ───▶ leave at once
+              └─ node failed ───▶ exit immediately
 
-A Python app listens on a unix socket in the data directory, one of Node.js on its port. Its address is thus the same in
-every run, so invocations that were under way when everything was killed find their deployment again.
+A Python app listens on a unix socket in the data directory, and a Node.js app on its port. The address is therefore the
+same in every run, so invocations that were in flight when everything was killed find their deployment again.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from holdfast_cluster.cli.common.durations import now_ms, span_words
+from holdfast_cluster.cli.common.durations import format_span, now_ms
 from holdfast_cluster.cli.common.failure import FAILED, CommandFailed
 from holdfast_cluster.cli.common.output import advice, one_line, printable
-from holdfast_cluster.cli.common.waiting import FAILURE_CHARACTERS_MAX, place_of
+from holdfast_cluster.cli.common.waiting import FAILURE_CHARACTERS_MAX, user_code_location
 from holdfast_cluster.cli.dev.app_process import LISTEN_SECONDS_MAX, AppProcess, AppTarget
 from holdfast_cluster.cli.dev.file_watcher import watch
 from holdfast_cluster.cli.dev.sample_call import curl_line, sample_call
@@ -39,27 +39,27 @@ from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.tables.errors import StoreError
 from holdfast_proto.identifiers import encode_invocation_id
 
-PAUSE_SECONDS_MIN = 0.5
-PAUSE_SECONDS_MAX = 10.0
+RESTART_DELAY_SECONDS_MIN = 0.5
+RESTART_DELAY_SECONDS_MAX = 10.0
 STABLE_SECONDS = 10.0
-"""An app that ran for so long is started again at once when it ends."""
+"""The restart delay is reset to its minimum if the app has run for this long."""
 SOCKET_PATH_BYTES_MAX = 100
-"""The operating system's limit is 103 to 107."""
+"""Longest path of a unix socket; the operating system's limit is 103 to 107 bytes."""
 
 
 @dataclass(frozen=True)
-class Changed:
+class FilesChanged:
     files: list[str]
 
 
 @dataclass(frozen=True)
-class Ended:
+class AppExited:
     app: AppProcess
     code: int
 
 
 @dataclass(frozen=True)
-class StartAgain:
+class RestartDue:
     pass
 
 
@@ -73,35 +73,35 @@ class NodeFailed:
     error: BaseException
 
 
-Event = Changed | Ended | StartAgain | Stop | NodeFailed
+Event = FilesChanged | AppExited | RestartDue | Stop | NodeFailed
 
 
 class DevSession:
-    def __init__(self, node: Node, target: AppTarget, socket_path: Path, say: Callable[[str], None]) -> None:
+    def __init__(self, node: Node, target: AppTarget, socket_path: Path, report: Callable[[str], None]) -> None:
         self._node = node
         self._target = target
         self._socket_path = socket_path
-        here = node.grpc.port
-        self._address = "" if here == GRPC_PORT else f"127.0.0.1:{here}"
-        """For commands that would ask another node without it."""
-        self._say: Callable[[str], None] = lambda text: say(advice(text, self._address))
+        grpc_port = node.grpc.port
+        self._address = "" if grpc_port == GRPC_PORT else f"127.0.0.1:{grpc_port}"
+        """The --address that suggested commands need; empty if the node listens on the default port."""
+        self._report: Callable[[str], None] = lambda text: report(advice(text, self._address))
         self._events: asyncio.Queue[Event] = asyncio.Queue()
         self._app: AppProcess | None = None
         self._registered = False
-        self._greeted = False
-        self._told_taken = False
-        self._pause = PAUSE_SECONDS_MIN
-        self._started = 0.0
+        self._printed_sample = False
+        self._reported_port_in_use = False
+        self._restart_delay = RESTART_DELAY_SECONDS_MIN
+        self._started_at = 0.0
         self._tasks: set[asyncio.Task[None]] = set()
 
     def post(self, event: Event) -> None:
         self._events.put_nowait(event)
 
     async def run(self) -> None:
-        """Until asked to stop. Raises CommandFailed when the node fails."""
+        """Handle events until a `Stop`. Raise `CommandFailed` if the node fails."""
         self._node.fatal.add_done_callback(lambda done: self.post(NodeFailed(done.result())))
         self._node.attempts.on_failed = self._attempt_failed
-        self._begin(watch(self._target.root, self._target.files, lambda files: self.post(Changed(files))))
+        self._spawn(watch(self._target.root, self._target.suffixes, lambda files: self.post(FilesChanged(files))))
         try:
             await self._start_app()
             while await self._handle(await self._events.get()):
@@ -113,22 +113,22 @@ class DevSession:
                 await self._app.stop()
 
     async def _handle(self, event: Event) -> bool:
-        """False: that was the end."""
+        """Handle one event, and return whether the session continues."""
         match event:
             case Stop():
                 return False
             case NodeFailed(error=error):
                 raise CommandFailed(f"the node failed: {error}", FAILED)
-            case Changed(files=files):
-                self._say(f"{', '.join(files)} changed")
-                self._pause = PAUSE_SECONDS_MIN
+            case FilesChanged(files=files):
+                self._report(f"{', '.join(files)} changed")
+                self._restart_delay = RESTART_DELAY_SECONDS_MIN
                 await self._restart()
-            case StartAgain() if self._app is None or self._app.ended:
+            case RestartDue() if self._app is None or self._app.ended:
                 await self._restart()
-            case Ended(app=app, code=code) if app is self._app:
-                self._app_ended(code)
+            case AppExited(app=app, code=code) if app is self._app:
+                self._app_exited(code)
             case _:
-                pass  # about an app that was replaced meanwhile
+                pass  # The event concerns an app process that has been replaced.
         return True
 
     async def _restart(self) -> None:
@@ -138,58 +138,60 @@ class DevSession:
 
     async def _start_app(self) -> None:
         self._registered = False
-        if not AppProcess.is_free(self._target):
-            if not self._told_taken:
-                self._say(
-                    f"port {self._target.port} is in use: end what listens there, or choose another with PORT=..."
+        if not AppProcess.is_port_free(self._target):
+            if not self._reported_port_in_use:
+                self._report(
+                    f"port {self._target.port} is in use: stop the process that uses it, or set PORT to another port"
                 )
-            self._told_taken = True
-            asyncio.get_running_loop().call_later(PAUSE_SECONDS_MIN, self.post, StartAgain())
+            self._reported_port_in_use = True
+            asyncio.get_running_loop().call_later(RESTART_DELAY_SECONDS_MIN, self.post, RestartDue())
             return
-        self._told_taken = False
-        self._started = asyncio.get_running_loop().time()
+        self._reported_port_in_use = False
+        self._started_at = asyncio.get_running_loop().time()
         self._app = app = await AppProcess.start(self._target, self._socket_path, f"127.0.0.1:{self._node.grpc.port}")
-        self._begin(self._tell_end(app))
-        self._begin(self._register(app))
+        self._spawn(self._post_exit(app))
+        self._spawn(self._register(app))
 
-    async def _tell_end(self, app: AppProcess) -> None:
-        self.post(Ended(app, await app.wait()))
+    async def _post_exit(self, app: AppProcess) -> None:
+        self.post(AppExited(app, await app.wait()))
 
     async def _register(self, app: AppProcess) -> None:
-        if not await app.listening():
+        if not await app.wait_until_listening():
             if not app.ended and app is self._app:
-                advice = "does it call serve([...]) without bind=?"
+                hint = "does it call serve([...]) without bind=?"
                 if self._target.port:
-                    advice = f"does it serve on port {self._target.port}? PORT=... says where else"
-                self._say(f"{self._target.text} does not listen after {LISTEN_SECONDS_MAX:g} s: {advice}")
+                    hint = f"does it serve on port {self._target.port}? Set PORT if it uses another port"
+                self._report(f"{self._target.text} is not listening after {LISTEN_SECONDS_MAX:g} s: {hint}")
             return
         try:
             address = self._target.address(self._socket_path)
             done = await self._node.deployment_admin.register(address, force=True)
         except AdminError as error:
             if app is self._app and not app.ended:
-                self._say(f"{self._target.text} can't be registered: {error.message}")
+                self._report(f"{self._target.text} can't be registered: {error.message}")
             return
         if app is self._app:
             self._registered = True
-            self._show(done.deployment, done.notes)
+            self._report_deployment(done.deployment, done.notes)
 
-    def _app_ended(self, code: int) -> None:
-        how = f"was ended by {signal.Signals(-code).name}" if code < 0 else f"ended with code {code}"
+    def _app_exited(self, code: int) -> None:
+        reason = f"was killed by {signal.Signals(-code).name}" if code < 0 else f"exited with code {code}"
         if not self._registered:
-            advice = "; it must call serve([...]), or say what to serve with FILE:ATTRIBUTE" if code == 0 else ""
+            hint = "; it must call serve([...]), or be passed as FILE:ATTRIBUTE" if code == 0 else ""
             if self._target.port:
-                advice = ""
-            self._say(f"{self._target.text} {how} before it served anything{advice}. Waiting for a change.")
+                hint = ""
+            self._report(f"{self._target.text} {reason} before it served anything{hint}. Waiting for a change.")
             return
-        if asyncio.get_running_loop().time() - self._started > STABLE_SECONDS:
-            self._pause = PAUSE_SECONDS_MIN
-        self._say(f"{self._target.text} {how}; it starts again in {self._pause:g} s, and its invocations continue")
-        asyncio.get_running_loop().call_later(self._pause, self.post, StartAgain())
-        self._pause = min(2 * self._pause, PAUSE_SECONDS_MAX)
+        if asyncio.get_running_loop().time() - self._started_at > STABLE_SECONDS:
+            self._restart_delay = RESTART_DELAY_SECONDS_MIN
+        self._report(
+            f"{self._target.text} {reason}; restarting in {self._restart_delay:g} s, and its invocations will continue"
+        )
+        asyncio.get_running_loop().call_later(self._restart_delay, self.post, RestartDue())
+        self._restart_delay = min(2 * self._restart_delay, RESTART_DELAY_SECONDS_MAX)
 
-    def _begin(self, work: object) -> None:
-        """In the background. An error there is one of ours: it ends the session."""
+    def _spawn(self, work: object) -> None:
+        """Run a coroutine in the background. An exception in it is a bug, and ends the session."""
         assert asyncio.iscoroutine(work)
         task: asyncio.Task[None] = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
@@ -200,46 +202,46 @@ class DevSession:
         if not task.cancelled() and (error := task.exception()) is not None:
             self.post(NodeFailed(error))
 
-    # ------------------------------------------------------------ what it says
+    # ------------------------------------------------------------ output
 
     def _attempt_failed(self, invocation: Invocation, failed: AttemptFailed) -> None:
-        """The first few of an invocation, then fewer and fewer: 4th, 8th, 16th."""
+        """Report a failed attempt. Of an invocation's retries, only the 1st, 2nd, 4th, 8th and so on are reported."""
         times, then = invocation.retry_count + 1, failed.then
         if isinstance(then, Retry) and times > 2 and times & (times - 1):
             return
         name = encode_invocation_id(invocation.id)
-        place = place_of(dict(failed.failure.metadata).get("stacktrace", ""))
+        location = user_code_location(dict(failed.failure.metadata).get("stacktrace", ""))
         if isinstance(then, Retry):
-            what = f"it is tried again in {span_words(then.at_ms - now_ms())}"
+            outcome = f"retrying in {format_span(then.at_ms - now_ms())}"
         elif isinstance(then, Pause):
-            what = f"it is paused now; `holdfast invocations resume {name}` when the cause is fixed"
+            outcome = f"it is paused; run `holdfast invocations resume {name}` when the cause is fixed"
         else:
-            what = "it has failed for good"
+            outcome = "it will not be retried"
         target = f"{invocation.target.service}/{invocation.target.handler}"
-        words = one_line(failed.failure.message, FAILURE_CHARACTERS_MAX)
-        self._say(printable(f"{target} failed: {words}{f' ({place})' if place else ''}; {what}"))
+        message = one_line(failed.failure.message, FAILURE_CHARACTERS_MAX)
+        self._report(printable(f"{target} failed: {message}{f' ({location})' if location else ''}; {outcome}"))
 
-    def _show(self, deployment: Deployment, notes: tuple[str, ...]) -> None:
+    def _report_deployment(self, deployment: Deployment, notes: tuple[str, ...]) -> None:
         services = ", ".join(
             f"{service.name} ({', '.join(handler.name for handler in service.handlers)})"
             for service in deployment.services
         )
-        self._say(f"{self._target.text} serves {services}")
-        if self._greeted:
+        self._report(f"{self._target.text} serves {services}")
+        if self._printed_sample:
             for note in notes:
-                self._say(note)
+                self._report(note)
             return
-        self._greeted = True
+        self._printed_sample = True
         sample = sample_call(deployment.services)
         if sample is not None:
-            where = f" --address {self._address}" if self._address else ""
+            address_option = f" --address {self._address}" if self._address else ""
             body = f" '{sample[1]}'" if sample[1] else ""
-            self._say(f"try   {curl_line(self._node.http.port, *sample)}")
-            self._say(f"or    holdfast call {sample[0]}{body}{where}")
+            self._report(f"try   {curl_line(self._node.http.port, *sample)}")
+            self._report(f"or    holdfast call {sample[0]}{body}{address_option}")
 
 
-async def run_dev(config: Config, target: AppTarget, say: Callable[[str], None]) -> None:
-    """Raises CommandFailed."""
+async def run_dev(config: Config, target: AppTarget, report: Callable[[str], None]) -> None:
+    """Start the node and run a session until it is stopped."""
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
     for number in (signal.SIGINT, signal.SIGTERM):
@@ -247,12 +249,12 @@ async def run_dev(config: Config, target: AppTarget, say: Callable[[str], None])
     try:
         node = await Node.start(config)
     except (LogError, StoreError, OSError) as error:
-        raise CommandFailed(f"the node does not start: {why_not_started(error, config)}", FAILED) from error
+        raise CommandFailed(f"the node can't start: {why_not_started(error, config)}", FAILED) from error
     _keep_out_of_git(Path(config.node.data_dir))
-    _tell_addresses(node, say)
-    session = DevSession(node, target, _socket_path(Path(config.node.data_dir)), say)
+    _report_addresses(node, report)
+    session = DevSession(node, target, _socket_path(Path(config.node.data_dir)), report)
     for number in (signal.SIGINT, signal.SIGTERM):
-        loop.add_signal_handler(number, _on_signal, session, say)
+        loop.add_signal_handler(number, _on_signal, session, report)
     if stop.is_set():
         session.post(Stop())
     try:
@@ -262,32 +264,32 @@ async def run_dev(config: Config, target: AppTarget, say: Callable[[str], None])
             await node.stop()
 
 
-def _on_signal(session: DevSession, say: Callable[[str], None]) -> None:
-    say("stopping (Ctrl-C again: at once; nothing is lost either way)")
+def _on_signal(session: DevSession, report: Callable[[str], None]) -> None:
+    report("stopping; press Ctrl-C again to exit immediately (no data is lost)")
     session.post(Stop())
     loop = asyncio.get_running_loop()
     for number in (signal.SIGINT, signal.SIGTERM):
         loop.add_signal_handler(number, os._exit, 130)
 
 
-def _tell_addresses(node: Node, say: Callable[[str], None]) -> None:
+def _report_addresses(node: Node, report: Callable[[str], None]) -> None:
     host, scheme = node.config.listen.host, node.security.scheme
-    say(
+    report(
         f"node on {scheme}://{host}:{node.http.port} (calls), {host}:{node.grpc.port} (gRPC), "
         f"{scheme}://{host}:{node.admin.port} (admin); data in {node.config.node.data_dir}"
     )
-    say(f"look  {scheme}://{'localhost' if host == '127.0.0.1' else host}:{node.admin.port}/ui/")
+    report(f"UI    {scheme}://{'localhost' if host == '127.0.0.1' else host}:{node.admin.port}/ui/")
 
 
 def _keep_out_of_git(data_dir: Path) -> None:
-    """The data lies beside the app's sources, and nobody wants to commit it."""
+    """Hide the data directory from git, since it is usually next to the app's sources."""
     ignored = data_dir / ".gitignore"
     if not ignored.exists():
         ignored.write_text("*\n")
 
 
 def _socket_path(data_dir: Path) -> Path:
-    """The same for the same data directory."""
+    """Return the path of the app's socket, which depends only on the data directory."""
     path = data_dir.resolve() / "app.sock"
     if len(os.fsencode(path)) <= SOCKET_PATH_BYTES_MAX:
         return path
@@ -300,8 +302,8 @@ def _socket_path(data_dir: Path) -> Path:
     return directory / f"{name}.sock"
 
 
-def main(config: Config, target: AppTarget, say: Callable[[str], None]) -> None:
-    """`run_dev` on an event loop of its own. Raises CommandFailed."""
+def main(config: Config, target: AppTarget, report: Callable[[str], None]) -> None:
+    """Run `run_dev` on a new event loop."""
     import uvloop
 
     from holdfast_cluster.config.log_format import set_up_logging
@@ -310,4 +312,4 @@ def main(config: Config, target: AppTarget, say: Callable[[str], None]) -> None:
     set_up_logging(config.logging, config.node.name)
     tune_interpreter()
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner, suppress(KeyboardInterrupt):
-        runner.run(run_dev(config, target, say))
+        runner.run(run_dev(config, target, report))

@@ -41,7 +41,7 @@ def simulate(
     shrink: bool,
     as_json: bool,
 ) -> None:
-    """Run nodes in a simulated world of crashes, broken disks and bad networks.
+    """Run nodes in a simulation with crashes, disk faults and network faults.
 
     The nodes run their real code; time, disk, network, handlers and clients are simulated. Runs are deterministic: the
     same seed and steps give the same output, hash included. Faults are injected first, then all are healed and all work
@@ -66,7 +66,7 @@ def simulate(
             break
     assert plan is not None
     if shrink and not verdicts[-1].ok:
-        plan = _shrunk(plan, verdicts[-1], quiet=as_json)
+        plan = _shrink(plan, verdicts[-1], quiet=as_json)
     if save_plan is not None:
         _save(plan, save_plan)
     if as_json:
@@ -115,12 +115,12 @@ def _save(plan: Plan, path: Path) -> None:
     click.echo(f"plan written to {path}; run it with: holdfast simulate --plan {path}", err=True)
 
 
-def _shrunk(plan: Plan, verdict: Verdict, *, quiet: bool) -> Plan:
+def _shrink(plan: Plan, verdict: Verdict, *, quiet: bool) -> Plan:
     from holdfast_partition_processor.simulation.shrinking import shrunk_plan
 
     small = shrunk_plan(plan, verdict.rule)
     if not quiet:
-        before = f"{len(plan.faults)} faults, {len(plan.work)} pieces of work, {plan.steps} steps"
+        before = f"{len(plan.faults)} faults, {len(plan.work)} workload items, {plan.steps} steps"
         click.echo(f"shrunk from {before} to {len(small.faults)}, {len(small.work)}, {small.steps}:")
         for part in (*small.faults, *small.work):
             click.echo(f"  {part}")
@@ -131,7 +131,7 @@ def _show(verdict: Verdict, plan_file: Path | None) -> None:
     print_fields(
         [
             ("seed", f"{verdict.seed}, {verdict.steps} steps"),
-            ("verdict", "every promise was kept" if verdict.ok else f"BROKEN: {verdict.rule}"),
+            ("verdict", "all invariants held" if verdict.ok else f"BROKEN: {verdict.rule}"),
             ("events", f"{verdict.events:,} in {verdict.virtual_seconds:g} s of virtual time"),
             ("hash", verdict.digest),
             ("reached", ", ".join(f"{name} ({count})" for name, count in verdict.milestones.items())),
@@ -139,11 +139,11 @@ def _show(verdict: Verdict, plan_file: Path | None) -> None:
     )
     if not verdict.ok:
         click.echo(verdict.what)
-        click.echo("what happened last:")
+        click.echo("last events:")
         for line in verdict.last[-LINES_SHOWN:]:
             click.echo(f"  {line}")
-        again = f"--seed {verdict.seed} --steps {verdict.steps}" if plan_file is None else f"--plan {plan_file}"
-        click.echo(f"again: holdfast simulate {again}")
+        arguments = f"--seed {verdict.seed} --steps {verdict.steps}" if plan_file is None else f"--plan {plan_file}"
+        click.echo(f"reproduce with: holdfast simulate {arguments}")
 
 
 def _document(verdict: Verdict) -> Any:

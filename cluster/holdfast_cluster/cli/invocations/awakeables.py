@@ -5,9 +5,9 @@ from __future__ import annotations
 import click
 
 from holdfast_cluster.cli.common.connection import connect
-from holdfast_cluster.cli.common.dry_run import would_tell
+from holdfast_cluster.cli.common.dry_run import print_dry_run_on_invocation
 from holdfast_cluster.cli.common.failure import USAGE, CommandFailed
-from holdfast_cluster.cli.common.options import MAY_BE_EMPTY, connected, is_preview, previewed
+from holdfast_cluster.cli.common.options import MAY_BE_EMPTY, client_options, dry_run_option, is_dry_run
 from holdfast_cluster.cli.common.output import print_json
 from holdfast_cluster.cli.common.target import body_bytes
 
@@ -29,9 +29,9 @@ def awakeables() -> None:
 @awakeables.command(short_help="Resolve an awakeable with a value.")
 @click.argument("awakeable_id", metavar="ID")
 @click.argument("body", type=MAY_BE_EMPTY, required=False)
-@click.option("--raw", is_flag=True, help="Send BODY as it is, it need not be JSON.")
-@previewed
-@connected
+@click.option("--raw", is_flag=True, help="Send BODY unchanged; it need not be JSON.")
+@dry_run_option
+@client_options
 def resolve(awakeable_id: str, body: str | None, raw: bool, address: str, as_json: bool) -> None:
     """Complete the awakeable ID with a value: BODY is JSON, "-" reads stdin, "@path" a file.
 
@@ -43,19 +43,19 @@ def resolve(awakeable_id: str, body: str | None, raw: bool, address: str, as_jso
 
     value = body_bytes(body, raw)
     with connect(address) as node:
-        if is_preview():
-            would_tell(node, _invocation_of(awakeable_id), "resolve an awakeable of", as_json)
+        if is_dry_run():
+            print_dry_run_on_invocation(node, _invocation_of(awakeable_id), "resolve an awakeable of", as_json)
             return
         request = ingress_pb2.ResolveAwakeableRequest(awakeable_id=awakeable_id, value=value)
-        node.ask(node.ingress.ResolveAwakeable, request)
-    _done("resolved", awakeable_id, as_json)
+        node.rpc(node.ingress.ResolveAwakeable, request)
+    _print_outcome("resolved", awakeable_id, as_json)
 
 
 @awakeables.command(short_help="Reject an awakeable: its handler gets an error.")
 @click.argument("awakeable_id", metavar="ID")
 @click.argument("message", type=MAY_BE_EMPTY)
-@previewed
-@connected
+@dry_run_option
+@client_options
 def reject(awakeable_id: str, message: str, address: str, as_json: bool) -> None:
     """Fail the awakeable ID: the handler that waits for it gets a terminal error with MESSAGE.
 
@@ -66,16 +66,16 @@ def reject(awakeable_id: str, message: str, address: str, as_json: bool) -> None
     from holdfast_proto import ingress_pb2
 
     with connect(address) as node:
-        if is_preview():
-            would_tell(node, _invocation_of(awakeable_id), "reject an awakeable of", as_json)
+        if is_dry_run():
+            print_dry_run_on_invocation(node, _invocation_of(awakeable_id), "reject an awakeable of", as_json)
             return
         request = ingress_pb2.RejectAwakeableRequest(awakeable_id=awakeable_id, message=message)
-        node.ask(node.ingress.RejectAwakeable, request)
-    _done("rejected", awakeable_id, as_json)
+        node.rpc(node.ingress.RejectAwakeable, request)
+    _print_outcome("rejected", awakeable_id, as_json)
 
 
 def _invocation_of(awakeable_id: str) -> str:
-    """Raises CommandFailed."""
+    """Return the id of the invocation that created an awakeable."""
     from holdfast_proto.identifiers import MalformedIdentifier, decode_awakeable_id, encode_invocation_id
 
     try:
@@ -84,8 +84,8 @@ def _invocation_of(awakeable_id: str) -> str:
         raise CommandFailed(str(error), USAGE) from None
 
 
-def _done(how: str, awakeable_id: str, as_json: bool) -> None:
+def _print_outcome(outcome: str, awakeable_id: str, as_json: bool) -> None:
     if as_json:
-        print_json({"awakeable_id": awakeable_id, "outcome": how})
+        print_json({"awakeable_id": awakeable_id, "outcome": outcome})
     else:
-        click.echo(f"{how} {awakeable_id}")
+        click.echo(f"{outcome} {awakeable_id}")

@@ -11,20 +11,20 @@ import click
 
 from holdfast_cluster.admin.documents import value_of
 from holdfast_cluster.cli.common.connection import Connection, connect, failure_of
-from holdfast_cluster.cli.common.dry_run import would_start
+from holdfast_cluster.cli.common.dry_run import print_dry_run_of_call
 from holdfast_cluster.cli.common.durations import WhenType, local_time, now_ms
 from holdfast_cluster.cli.common.failure import UNAVAILABLE, CommandFailed
 from holdfast_cluster.cli.common.options import (
     MAY_BE_EMPTY,
-    connected,
-    idempotent,
-    is_preview,
-    previewed,
+    client_options,
+    dry_run_option,
+    is_dry_run,
+    request_options,
     timeout_option,
 )
 from holdfast_cluster.cli.common.output import print_json
 from holdfast_cluster.cli.common.target import request_of
-from holdfast_cluster.cli.common.waiting import finish, wait_for_result, watched
+from holdfast_cluster.cli.common.waiting import print_result, wait_for_result, watch_invocation
 from holdfast_proto.text import escaped, printable_json
 
 if TYPE_CHECKING:
@@ -35,10 +35,10 @@ if TYPE_CHECKING:
 @click.argument("target")
 @click.argument("body", type=MAY_BE_EMPTY, required=False)
 @click.option("--stream", "streams", is_flag=True, help="Print emitted items, one per line, before the result.")
-@idempotent
-@previewed
+@request_options
+@dry_run_option
 @timeout_option("Stop waiting after this time, like 90s; the invocation continues.")
-@connected
+@client_options
 def call(
     target: str,
     body: str | None,
@@ -65,58 +65,59 @@ def call(
     """
     request = request_of(target, body, headers, idempotency_key, raw)
     with connect(address) as node:
-        if is_preview():
-            would_start(node, request.target, as_json)
+        if is_dry_run():
+            print_dry_run_of_call(node, request.target, as_json)
             return
         if streams:
             from holdfast_proto import ingress_pb2
 
-            sent = node.ask(node.ingress.Send, ingress_pb2.SendRequest(request=request))
-            with watched(node, lambda: sent.invocation_id):
-                answer = follow(node, sent.invocation_id, timeout_s, as_json)
+            sent = node.rpc(node.ingress.Send, ingress_pb2.SendRequest(request=request))
+            with watch_invocation(node, lambda: sent.invocation_id):
+                response = _follow_stream(node, sent.invocation_id, timeout_s, as_json)
         else:
-            answer = wait_for_result(node, "Invoke", request, timeout_s)
-    finish(answer, as_json)
+            response = wait_for_result(node, "Invoke", request, timeout_s)
+    print_result(response, as_json)
 
 
-AWAY_SECONDS_MAX = 30.0
-PAUSE_SECONDS = 0.5
+OUTAGE_SECONDS_MAX = 30.0
+RECONNECT_DELAY_SECONDS = 0.5
 
 
-def follow(node: Connection, invocation_id: str, timeout_s: float | None, as_json: bool) -> ingress_pb2.InvokeResponse:
-    """Print what it emits, also when its node goes away and comes back meanwhile. Returns the result. Raises
-    CommandFailed."""
+def _follow_stream(
+    node: Connection, invocation_id: str, timeout_s: float | None, as_json: bool
+) -> ingress_pb2.InvokeResponse:
+    """Print the items that an invocation emits, reconnecting if the node restarts, and return its result."""
     import grpc
 
     from holdfast_proto import ingress_pb2
 
-    wanted = ingress_pb2.StreamRequest(invocation=ingress_pb2.AttachRequest(invocation_id=invocation_id))
-    give_up = None if timeout_s is None else time.monotonic() + timeout_s
-    seen = time.monotonic()
+    request = ingress_pb2.StreamRequest(invocation=ingress_pb2.AttachRequest(invocation_id=invocation_id))
+    deadline = None if timeout_s is None else time.monotonic() + timeout_s
+    last_contact = time.monotonic()
     while True:
-        began = time.monotonic()
-        left = None if give_up is None else max(give_up - began, 0.0)
+        started_at = time.monotonic()
+        remaining = None if deadline is None else max(deadline - started_at, 0.0)
         try:
-            for batch in node.ingress.Stream(wanted, timeout=left):
-                seen = time.monotonic()
+            for batch in node.ingress.Stream(request, timeout=remaining):
+                last_contact = time.monotonic()
                 for part in batch.parts:
-                    _show(part, as_json)
-                    wanted.offset = part.offset + (len(part.items) or 1)
+                    _print_part(part, as_json)
+                    request.offset = part.offset + (len(part.items) or 1)
                 if batch.HasField("result"):
                     return batch.result
         except grpc.RpcError as error:
-            if give_up is not None and time.monotonic() >= give_up:
-                words = f"no result within {timeout_s:g} s; {invocation_id} goes on: attach to it"
-                raise CommandFailed(words, UNAVAILABLE) from error
-            if time.monotonic() - began > AWAY_SECONDS_MAX:
-                seen = time.monotonic()  # it waited for long, which is no trouble
+            if deadline is not None and time.monotonic() >= deadline:
+                message = f"no result within {timeout_s:g} s; {invocation_id} continues, and you can attach to it"
+                raise CommandFailed(message, UNAVAILABLE) from error
+            if time.monotonic() - started_at > OUTAGE_SECONDS_MAX:
+                last_contact = time.monotonic()  # A long wait for items is not an outage.
             failure = failure_of(error, node.address)
-            if failure.exit_code != UNAVAILABLE or time.monotonic() - seen > AWAY_SECONDS_MAX:
+            if failure.exit_code != UNAVAILABLE or time.monotonic() - last_contact > OUTAGE_SECONDS_MAX:
                 raise failure from error
-        time.sleep(PAUSE_SECONDS)
+        time.sleep(RECONNECT_DELAY_SECONDS)
 
 
-def _show(part: Any, as_json: bool) -> None:
+def _print_part(part: Any, as_json: bool) -> None:
     if as_json:
         for item in part.items:
             click.echo(printable_json({"item": value_of(item)}))
@@ -126,7 +127,7 @@ def _show(part: Any, as_json: bool) -> None:
     for item in part.items:
         click.echo(escaped(item.decode("utf-8", "replace"), keep="\n"))
     if not part.items:
-        click.echo(f"a step is run again: of what it has emitted only the first {part.index} items hold", err=True)
+        click.echo(f"a step is being retried; only the first {part.index} emitted items remain valid", err=True)
 
 
 @click.command()
@@ -135,9 +136,9 @@ def _show(part: Any, as_json: bool) -> None:
 @click.option(
     "--delay", type=WhenType(), default="0s", help="Start after a delay, like 2h 30m, or at 2030-01-31T08:00Z."
 )
-@idempotent
-@previewed
-@connected
+@request_options
+@dry_run_option
+@client_options
 def send(
     target: str,
     body: str | None,
@@ -162,26 +163,26 @@ def send(
     from holdfast_proto import ingress_pb2
 
     with connect(address) as node:
-        if is_preview():
-            would_start(node, request.target, as_json)
+        if is_dry_run():
+            print_dry_run_of_call(node, request.target, as_json)
             return
         message = ingress_pb2.SendRequest(request=request)
         if isinstance(delay, datetime):
             message.execute_at_ms = round(delay.timestamp() * 1000)
             delay = max(0.0, delay.timestamp() - now_ms() / 1000)  # for nodes of an older release
         message.delay_ms = round(delay * 1000)
-        answer = node.ask(node.ingress.Send, message)
+        response = node.rpc(node.ingress.Send, message)
     if as_json:
         print_json(
             {
-                "invocation_id": answer.invocation_id,
-                "previously_accepted": answer.previously_accepted,
-                "execution_time_ms": answer.execution_time_ms or None,
+                "invocation_id": response.invocation_id,
+                "previously_accepted": response.previously_accepted,
+                "execution_time_ms": response.execution_time_ms or None,
             }
         )
         return
-    click.echo(answer.invocation_id)
-    if answer.previously_accepted:
-        click.echo("it was accepted before; nothing new was started", err=True)
-    elif answer.execution_time_ms:
-        click.echo(f"starts at {local_time(answer.execution_time_ms)}", err=True)
+    click.echo(response.invocation_id)
+    if response.previously_accepted:
+        click.echo("this call was accepted before; nothing new was started", err=True)
+    elif response.execution_time_ms:
+        click.echo(f"starts at {local_time(response.execution_time_ms)}", err=True)

@@ -1,4 +1,4 @@
-"""``holdfast invocations``: the commands. What they select is in `selection`, how they look in `timeline`."""
+"""``holdfast invocations``"""
 
 from __future__ import annotations
 
@@ -11,21 +11,28 @@ import click
 
 from holdfast_cluster.admin.documents import document_of
 from holdfast_cluster.cli.common.connection import Metadata, connect
-from holdfast_cluster.cli.common.dry_run import would_tell
-from holdfast_cluster.cli.common.durations import now_ms, span_words
+from holdfast_cluster.cli.common.dry_run import print_dry_run_on_invocation
+from holdfast_cluster.cli.common.durations import format_span, now_ms
 from holdfast_cluster.cli.common.failure import USAGE, CommandFailed
 from holdfast_cluster.cli.common.options import (
     MAY_BE_EMPTY,
-    confirmed,
-    connected,
-    is_preview,
-    previewed,
+    client_options,
+    dry_run_option,
+    is_dry_run,
     timeout_option,
+    yes_option,
 )
 from holdfast_cluster.cli.common.output import advice, one_line, print_json, print_table, printable
-from holdfast_cluster.cli.common.selection import check_names, filter_of, filtered, newest, status_name, target_text
+from holdfast_cluster.cli.common.selection import (
+    check_names,
+    filter_of,
+    filter_options,
+    newest,
+    status_name,
+    target_text,
+)
 from holdfast_cluster.cli.common.target import body_bytes
-from holdfast_cluster.cli.common.waiting import finish, wait_for_result
+from holdfast_cluster.cli.common.waiting import print_result, wait_for_result
 from holdfast_cluster.cli.invocations import bulk_actions
 from holdfast_cluster.cli.invocations.replay import check_in_app, replay_in_app, show_check
 from holdfast_cluster.cli.invocations.timeline import read_detail, show_detail, show_logs
@@ -50,9 +57,11 @@ def invocations() -> None:
 
 
 @invocations.command("list")
-@filtered
-@click.option("--limit", type=click.IntRange(1, 100_000), default=50, show_default=True, help="Only the newest ones.")
-@connected
+@filter_options
+@click.option(
+    "--limit", type=click.IntRange(1, 100_000), default=50, show_default=True, help="Maximum number, newest first."
+)
+@client_options
 def list_invocations(limit: int, address: str, as_json: bool, **filters: object) -> None:
     """List invocations, the newest first.
 
@@ -77,9 +86,9 @@ def list_invocations(limit: int, address: str, as_json: bool, **filters: object)
     now = now_ms()
 
     def row(item: admin_pb2.Invocation) -> list[str]:
-        age = span_words(now - item.created_at_ms)
-        known = [f"{name}={value}" for name, value in sorted(item.attributes.items())]
-        info = one_line(", ".join(filter(None, (*known, _info(item, now)))), INFO_CHARACTERS_MAX)
+        age = format_span(now - item.created_at_ms)
+        attributes = [f"{name}={value}" for name, value in sorted(item.attributes.items())]
+        info = one_line(", ".join(filter(None, (*attributes, _info(item, now)))), INFO_CHARACTERS_MAX)
         return [item.id, target_text(item), status_name(item), age, str(item.attempt), info]
 
     print_table(
@@ -88,13 +97,13 @@ def list_invocations(limit: int, address: str, as_json: bool, **filters: object)
         empty="no invocations match",
     )
     if more:
-        click.echo(f"there are more; these are the newest {limit}", err=True)
+        click.echo(f"more invocations match; these are the newest {limit}", err=True)
 
 
 @invocations.command()
 @click.argument("invocation_id", metavar="ID")
 @click.option("--logs", is_flag=True, help="Include the logs of its handler and steps.")
-@connected
+@client_options
 def describe(invocation_id: str, logs: bool, address: str, as_json: bool) -> None:
     """Show one invocation and its journal as a timeline.
 
@@ -115,7 +124,7 @@ def describe(invocation_id: str, logs: bool, address: str, as_json: bool) -> Non
 
 @invocations.command(short_help="Explain what an invocation waits for.")
 @click.argument("invocation_id", metavar="ID")
-@connected
+@client_options
 def why(invocation_id: str, address: str, as_json: bool) -> None:
     """Show what an invocation waits for, since when, and what would unblock it.
 
@@ -128,7 +137,7 @@ def why(invocation_id: str, address: str, as_json: bool) -> None:
     from holdfast_proto import admin_pb2
 
     with connect(address) as node:
-        explanation = node.ask(node.admin.ExplainInvocation, admin_pb2.InvocationRequest(id=invocation_id))
+        explanation = node.rpc(node.admin.ExplainInvocation, admin_pb2.InvocationRequest(id=invocation_id))
     if as_json:
         print_json(document_of(explanation))
     else:
@@ -138,8 +147,8 @@ def why(invocation_id: str, address: str, as_json: bool) -> None:
 @invocations.command(short_help="Replay an invocation's journal locally.")
 @click.argument("invocation_id", metavar="ID")
 @click.argument("app", metavar="APP")
-@click.option("--pdb", "debug", is_flag=True, help="Under the debugger, which stops at the handler's first line.")
-@connected
+@click.option("--pdb", "debug", is_flag=True, help="Start the debugger at the handler's first line.")
+@client_options
 def replay(invocation_id: str, app: str, debug: bool, address: str, as_json: bool) -> None:
     """Replay a handler against an invocation's journal, locally and without side effects.
 
@@ -157,13 +166,13 @@ def replay(invocation_id: str, app: str, debug: bool, address: str, as_json: boo
     raise SystemExit(replay_in_app(detail, app, "json" if as_json else "pdb" if debug else "text"))
 
 
-@invocations.command(short_help="Find in-flight ones that new code would break.")
+@invocations.command(short_help="Find invocations that new code would break.")
 @click.argument("app", metavar="APP")
-@filtered
+@filter_options
 @click.option(
-    "--limit", type=click.IntRange(1, 100_000), default=1_000, show_default=True, help="Only the newest ones."
+    "--limit", type=click.IntRange(1, 100_000), default=1_000, show_default=True, help="Maximum number, newest first."
 )
-@connected
+@client_options
 def check(app: str, limit: int, address: str, as_json: bool, **filters: object) -> None:
     """Find in-flight invocations that are incompatible with the code of APP, before it takes them over.
 
@@ -188,7 +197,7 @@ def check(app: str, limit: int, address: str, as_json: bool, **filters: object) 
 @invocations.command()
 @click.argument("invocation_id", metavar="ID")
 @timeout_option("Stop waiting after this time, like 90s; the invocation continues.")
-@connected
+@client_options
 def attach(invocation_id: str, timeout_s: float | None, address: str, as_json: bool) -> None:
     """Wait for the result of an invocation and print it.
 
@@ -200,20 +209,20 @@ def attach(invocation_id: str, timeout_s: float | None, address: str, as_json: b
 
     with connect(address) as node:
         request = ingress_pb2.AttachRequest(invocation_id=invocation_id)
-        answer = _as_operator_if_private(lambda metadata: wait_for_result(node, "Attach", request, timeout_s, metadata))
-    finish(answer, as_json)
+        response = _as_operator_if_private(
+            lambda metadata: wait_for_result(node, "Attach", request, timeout_s, metadata)
+        )
+    print_result(response, as_json)
 
 
 @invocations.command(short_help="Send a value that a handler waits for.")
 @click.argument("invocation_id", metavar="ID")
 @click.argument("name", metavar="NAME")
 @click.argument("body", type=MAY_BE_EMPTY, required=False)
-@click.option("--raw", is_flag=True, help="Send BODY as it is, it need not be JSON.")
-@click.option(
-    "--reject", type=MAY_BE_EMPTY, metavar="MESSAGE", help="Instead of a value: the handler gets a terminal error."
-)
-@previewed
-@connected
+@click.option("--raw", is_flag=True, help="Send BODY unchanged; it need not be JSON.")
+@click.option("--reject", type=MAY_BE_EMPTY, metavar="MESSAGE", help="Send a terminal error instead of a value.")
+@dry_run_option
+@client_options
 def signal(
     invocation_id: str, name: str, body: str | None, raw: bool, reject: str | None, address: str, as_json: bool
 ) -> None:
@@ -228,7 +237,7 @@ def signal(
     from holdfast_proto import ingress_pb2
 
     if reject is not None and (body is not None or raw):
-        raise CommandFailed("give a value or --reject, not both", USAGE)
+        raise CommandFailed("pass either a value or --reject, not both", USAGE)
     request = ingress_pb2.SignalRequest(
         invocation=ingress_pb2.AttachRequest(invocation_id=invocation_id), name=name, idempotency_key=uuid4().hex
     )
@@ -237,10 +246,10 @@ def signal(
     else:
         request.value = body_bytes(body, raw)
     with connect(address) as node:
-        if is_preview():
-            would_tell(node, invocation_id, f"send signal {name!r} to", as_json)
+        if is_dry_run():
+            print_dry_run_on_invocation(node, invocation_id, f"send signal {name!r} to", as_json)
             return
-        _as_operator_if_private(lambda metadata: node.ask(node.ingress.Signal, request, metadata))
+        _as_operator_if_private(lambda metadata: node.rpc(node.ingress.Signal, request, metadata))
     if as_json:
         print_json({"id": invocation_id, "signal": name, "outcome": "sent"})
     else:
@@ -249,10 +258,10 @@ def signal(
 
 @invocations.command(short_help="Cancel invocations; handlers may clean up.")
 @click.argument("ids", metavar="[ID]...", nargs=-1)
-@filtered
-@confirmed
-@previewed
-@connected
+@filter_options
+@yes_option
+@dry_run_option
+@client_options
 def cancel(ids: tuple[str, ...], yes: bool, address: str, as_json: bool, **filters: object) -> None:
     """Cancel invocations: their handlers get a Cancelled error and may clean up.
 
@@ -269,10 +278,10 @@ def cancel(ids: tuple[str, ...], yes: bool, address: str, as_json: bool, **filte
 
 @invocations.command()
 @click.argument("ids", metavar="[ID]...", nargs=-1)
-@filtered
-@confirmed
-@previewed
-@connected
+@filter_options
+@yes_option
+@dry_run_option
+@client_options
 def kill(ids: tuple[str, ...], yes: bool, address: str, as_json: bool, **filters: object) -> None:
     """End invocations at once, with all calls that they made. Their handlers are not notified and can't clean up.
 
@@ -290,10 +299,10 @@ def kill(ids: tuple[str, ...], yes: bool, address: str, as_json: bool, **filters
 @invocations.command(short_help="Delete completed invocations early.")
 @click.argument("ids", metavar="[ID]...", nargs=-1)
 @click.option("--journal-only", is_flag=True, help="Keep the result, which still answers calls.")
-@filtered
-@confirmed
-@previewed
-@connected
+@filter_options
+@yes_option
+@dry_run_option
+@client_options
 def purge(ids: tuple[str, ...], journal_only: bool, yes: bool, address: str, as_json: bool, **filters: object) -> None:
     """Delete completed invocations before their retention ends: result, journal, and a workflow's state.
 
@@ -312,10 +321,10 @@ def purge(ids: tuple[str, ...], journal_only: bool, yes: bool, address: str, as_
 
 @invocations.command()
 @click.argument("ids", metavar="[ID]...", nargs=-1)
-@filtered
-@confirmed
-@previewed
-@connected
+@filter_options
+@yes_option
+@dry_run_option
+@client_options
 def pause(ids: tuple[str, ...], yes: bool, address: str, as_json: bool, **filters: object) -> None:
     """Pause invocations until they are resumed.
 
@@ -335,12 +344,12 @@ def pause(ids: tuple[str, ...], yes: bool, address: str, as_json: bool, **filter
 @click.argument("ids", metavar="[ID]...", nargs=-1)
 @click.option(
     "--on", "where", default="keep", show_default=True, metavar="DEPLOYMENT",
-    help="The deployment on which they continue: an id, latest, or keep (where they are).",
+    help="The deployment on which they continue: an id, latest, or keep (the current one).",
 )  # fmt: skip
-@filtered
-@confirmed
-@previewed
-@connected
+@filter_options
+@yes_option
+@dry_run_option
+@client_options
 def resume(ids: tuple[str, ...], where: str, yes: bool, address: str, as_json: bool, **filters: object) -> None:
     """Start another attempt now for invocations that are paused, backing off or suspended.
 
@@ -357,7 +366,7 @@ def resume(ids: tuple[str, ...], where: str, yes: bool, address: str, as_json: b
     bulk_actions.run(operation, ids, filter_of(filters), yes, address, as_json)
 
 
-@invocations.command(short_help="Run completed ones again, with the same input.")
+@invocations.command(short_help="Run completed invocations again.")
 @click.argument("ids", metavar="[ID]...", nargs=-1)
 @click.option(
     "--keep-through", type=click.IntRange(0), default=0, metavar="ENTRY",
@@ -365,12 +374,12 @@ def resume(ids: tuple[str, ...], where: str, yes: bool, address: str, as_json: b
 )  # fmt: skip
 @click.option(
     "--on", "where", metavar="DEPLOYMENT",
-    help="Where it runs: an id, latest, or keep (where they are). Default: latest; with --keep-through, keep.",
+    help="The deployment to use: an id, latest, or keep (the same). Default: latest; with --keep-through, keep.",
 )  # fmt: skip
-@filtered
-@confirmed
-@previewed
-@connected
+@filter_options
+@yes_option
+@dry_run_option
+@client_options
 def restart(
     ids: tuple[str, ...],
     keep_through: int,
@@ -396,31 +405,33 @@ def restart(
     bulk_actions.run(operation, ids, filter_of(filters), yes, address, as_json)
 
 
-def _as_operator_if_private(ask: Callable[[Metadata], Any]) -> Any:
-    """Ask the ingress as a client, which any token may; ask again as an operator if the invocation is private."""
+def _as_operator_if_private(rpc: Callable[[Metadata], Any]) -> Any:
+    """Call the ingress as a client, which any token may do, and retry as an operator if the invocation is private."""
     try:
-        return ask(())
+        return rpc(())
     except CommandFailed as error:
         from holdfast_cluster.routing.ingress_error import IS_PRIVATE
         from holdfast_cluster.security.guards import OPERATOR_METADATA
 
         if IS_PRIVATE not in error.message:
             raise
-    return ask(((OPERATOR_METADATA, "1"),))
+    return rpc(((OPERATOR_METADATA, "1"),))
 
 
 def _info(item: object, now: int) -> str:
-    """What one wants to know first about an invocation in its status."""
+    """Return the most useful detail about an invocation in its current status."""
     from holdfast_proto import admin_pb2
 
     assert isinstance(item, admin_pb2.Invocation)
     if item.status == admin_pb2.COMPLETED:
-        took = f"took {span_words(item.completed_at_ms - item.created_at_ms)}"
+        took = f"took {format_span(item.completed_at_ms - item.created_at_ms)}"
         return f"{took}, failed with {item.failure.code}: {item.failure.message}" if item.failed else took
     if item.last_failure and item.retry_count:
         wait = max(0, item.next_retry_at_ms - now)
-        again = f"next attempt in {span_words(wait)}, " if item.next_retry_at_ms else ""
-        return f"{again}failed {item.retry_count} times, last with {item.last_failure_code}: {item.last_failure}"
+        retry = f"next attempt in {format_span(wait)}, " if item.next_retry_at_ms else ""
+        return (
+            f"{retry}failed {item.retry_count} times, most recently with {item.last_failure_code}: {item.last_failure}"
+        )
     return f"waits for {'; '.join(item.waiting_for)}" if item.waiting_for else ""
 
 
@@ -428,34 +439,36 @@ INDENT = "  "
 
 
 def show_explanation(explanation: admin_pb2.Explanation) -> None:
-    """What waits for what, each below what waits for it."""
+    """Print the explanation as a tree, with each invocation below the one that waits for it."""
     explained = {item.invocation.id: item for item in explanation.invocations}
-    _show(explained, explanation.invocations[0], 0)
+    _print_causes(explained, explanation.invocations[0], 0)
     if explanation.deadlock:
         click.echo()
-        click.echo(f"These wait for each other in a deadlock: {', '.join(explanation.deadlock)}.")
-        click.echo(advice(f"Ending one frees the others: `holdfast invocations kill {explanation.deadlock[0]}`"))
+        click.echo(f"These invocations are deadlocked: {', '.join(explanation.deadlock)}.")
+        click.echo(advice(f"Killing one unblocks the others: `holdfast invocations kill {explanation.deadlock[0]}`"))
 
 
-def _show(explained: dict[str, admin_pb2.ExplainedInvocation], item: admin_pb2.ExplainedInvocation, depth: int) -> None:
-    """Each invocation is taken out of ``explained`` when it is shown, so that it is shown once."""
+def _print_causes(
+    explained: dict[str, admin_pb2.ExplainedInvocation], item: admin_pb2.ExplainedInvocation, depth: int
+) -> None:
+    """Print one invocation and its causes, removing it from ``explained`` so that it is printed only once."""
     invocation = item.invocation
     del explained[invocation.id]
     status = "has failed" if invocation.failed else f"is {status_name(invocation).replace('_', ' ')}"
     click.echo(printable(f"{INDENT * depth}{target_text(invocation)} {status} ({invocation.id})"))
     margin = INDENT * (depth + 1)
     if not item.causes:
-        failure = f", with {invocation.failure.code}: {invocation.failure.message}" if invocation.failed else ""
-        click.echo(printable(f"{margin}it is over{failure}, and waits for nothing"))
+        failure = f" with {invocation.failure.code}: {invocation.failure.message}" if invocation.failed else ""
+        click.echo(printable(f"{margin}it has ended{failure}"))
     for cause in item.causes:
-        since = f", for {span_words(now_ms() - cause.since_ms)}" if cause.since_ms else ""
+        since = f", for {format_span(now_ms() - cause.since_ms)}" if cause.since_ms else ""
         click.echo(printable(f"{margin}{cause.text}{since}"))
         if cause.remedy:
             click.echo(printable(f"{margin}→ {advice(cause.remedy)}"))
         if cause.leads_to in explained:
-            _show(explained, explained[cause.leads_to], depth + 2)
+            _print_causes(explained, explained[cause.leads_to], depth + 2)
         elif cause.leads_to:
-            more = advice(f"`holdfast invocations why {cause.leads_to}` says more, unless it stands above")
+            more = advice(f"`holdfast invocations why {cause.leads_to}` explains it, if it is not shown above")
             click.echo(f"{margin}→ {more}")
     if item.more_causes:
-        click.echo(f"{margin}and {item.more_causes:,} more like these")
+        click.echo(f"{margin}and {item.more_causes:,} more similar causes")

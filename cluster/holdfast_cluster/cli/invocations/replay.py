@@ -1,4 +1,4 @@
-"""Hands recorded journals to the user's app, which replays them in a process of its own."""
+"""Passes recorded journals to the user's app, which replays them in a separate process."""
 
 from __future__ import annotations
 
@@ -20,19 +20,19 @@ from holdfast_proto.text import marked_lines
 if TYPE_CHECKING:
     from holdfast_proto import admin_pb2
 
-_MISFITS = ("differs", "failed")
+_INCOMPATIBLE_OUTCOMES = ("differs", "failed")
 
 
-def replay_in_app(detail: admin_pb2.InvocationDetail, app: str, how: str) -> int:
-    """Gives the app's exit code. ``how`` is "text", "json" or "pdb". Raises CommandFailed."""
+def replay_in_app(detail: admin_pb2.InvocationDetail, app: str, mode: str) -> int:
+    """Replay one invocation and return the app's exit code. ``mode`` is "text", "json" or "pdb"."""
     item = detail.invocation
     if not detail.journal:
-        raise CommandFailed(f"{item.id} has no journal: it has not begun, or its journal is gone", FAILED)
+        raise CommandFailed(f"{item.id} has no journal: it has not started, or its journal was deleted", FAILED)
     target = AppTarget.of(app)
     with tempfile.TemporaryDirectory(prefix="holdfast-") as directory:
         recording = Path(directory) / "recording"
         recording.write_bytes(detail.SerializeToString())
-        environment = {**os.environ, "HOLDFAST_REPLAY": str(recording), "HOLDFAST_REPLAY_AS": how}
+        environment = {**os.environ, "HOLDFAST_REPLAY": str(recording), "HOLDFAST_REPLAY_AS": mode}
         code = subprocess.run(target.command, env=environment, check=False).returncode
         if code == 0 and recording.exists():
             raise _not_served(app)
@@ -40,7 +40,7 @@ def replay_in_app(detail: admin_pb2.InvocationDetail, app: str, how: str) -> int
 
 
 def check_in_app(details: Iterable[admin_pb2.InvocationDetail], app: str) -> Iterator[dict[str, Any]]:
-    """``id``, ``end`` and ``message`` of each, from one process of the app. Raises CommandFailed."""
+    """Replay the invocations in one app process, and yield ``id``, ``end`` and ``message`` for each."""
     target = AppTarget.of(app)
     with tempfile.TemporaryDirectory(prefix="holdfast-") as directory:
         for number, detail in enumerate(details):
@@ -52,33 +52,33 @@ def check_in_app(details: Iterable[admin_pb2.InvocationDetail], app: str) -> Ite
                 if line.startswith('{"id": "inv_'):
                     yield json.loads(line)
                 else:
-                    click.echo(line, err=True, nl=False)  # the app's own
+                    click.echo(line, err=True, nl=False)  # This is the app's own output.
         if process.returncode:
-            raise CommandFailed(f"{app} ended with {process.returncode} instead of replaying", FAILED)
+            raise CommandFailed(f"{app} exited with code {process.returncode} instead of replaying", FAILED)
         if os.listdir(directory):
             raise _not_served(app)
 
 
 def _not_served(app: str) -> CommandFailed:
     return CommandFailed(
-        f"{app} ended without serving anything, so nothing was replayed: name what holds its services, as in "
+        f"{app} exited without serving, so nothing was replayed; name the attribute with its services, as in "
         f"{app}:services",
         FAILED,
     )
 
 
 def show_check(checked: list[dict[str, Any]], more: bool, as_json: bool) -> None:
-    """Raises CommandFailed when some do not fit."""
-    misfits = [item for item in checked if item["end"] in _MISFITS]
+    """Print the results of `check_in_app`. Raise `CommandFailed` if any invocation is incompatible."""
+    incompatible = [item for item in checked if item["end"] in _INCOMPATIBLE_OUTCOMES]
     if as_json:
         print_json({"checked": checked, "more": more})
     else:
-        for item in misfits:
+        for item in incompatible:
             click.echo(marked_lines(f"{item['id']}: {item['message']}") + "\n")
         others = sum(item["end"] == "not replayable" for item in checked)
-        fits = len(checked) - len(misfits) - others
-        click.echo(f"{fits:,} fit, {len(misfits):,} do not, {others:,} are of other apps")
+        compatible = len(checked) - len(incompatible) - others
+        click.echo(f"{compatible:,} compatible, {len(incompatible):,} incompatible, {others:,} belong to other apps")
         if more:
-            click.echo("there are more; see --limit", err=True)
-    if misfits:
-        raise CommandFailed(f"{len(misfits):,} of {len(checked):,} could not continue with this code", FAILED)
+            click.echo("more invocations match; see --limit", err=True)
+    if incompatible:
+        raise CommandFailed(f"{len(incompatible):,} of {len(checked):,} could not continue with this code", FAILED)

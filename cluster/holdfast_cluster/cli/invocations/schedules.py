@@ -11,8 +11,8 @@ import msgspec
 from holdfast_cluster.cli.common.connection import Connection, connect
 from holdfast_cluster.cli.common.durations import local_time, with_unit
 from holdfast_cluster.cli.common.failure import FAILED, USAGE, CommandFailed
-from holdfast_cluster.cli.common.options import MAY_BE_EMPTY, confirmed, connected, is_preview, previewed
-from holdfast_cluster.cli.common.output import advice, one_line, print_fields, print_json, print_table, shown_value
+from holdfast_cluster.cli.common.options import MAY_BE_EMPTY, client_options, dry_run_option, is_dry_run, yes_option
+from holdfast_cluster.cli.common.output import advice, format_value, one_line, print_fields, print_json, print_table
 from holdfast_cluster.cli.common.target import body_bytes
 
 if TYPE_CHECKING:
@@ -49,7 +49,7 @@ def schedules() -> None:
 @click.option(
     "--overlap",
     type=click.Choice(OVERLAPS, case_sensitive=False),
-    help="If the previous run is still active.  [default: skip]",
+    help="What to do if the last run is still active.  [default: skip]",
 )
 @click.option(
     "--missed",
@@ -58,11 +58,11 @@ def schedules() -> None:
 )
 @click.option("--missed-age", metavar="DURATION", help="Don't catch up runs that are later than this.")
 @click.option("--jitter", metavar="DURATION", help="Delay runs by a fixed offset of up to this.")
-@click.option("--start", metavar="TIME", help="Not before: 2026-12-24, or 2026-12-24T18:00.")
-@click.option("--end", metavar="TIME", help="Not after.")
+@click.option("--start", metavar="TIME", help="Earliest run: 2026-12-24, or 2026-12-24T18:00.")
+@click.option("--end", metavar="TIME", help="Latest run.")
 @click.option("--replace", is_flag=True, help="Replace an existing schedule with that name.")
-@previewed
-@connected
+@dry_run_option
+@client_options
 def create(
     name: str, target: str, input: str | None, replace: bool, address: str, as_json: bool, **options: str | None
 ) -> None:
@@ -88,25 +88,27 @@ def create(
         schedule = schedule_of(NewSchedule(name=name, target=target, input=content, **options))
     except BadSchedule as error:
         raise CommandFailed(str(error), USAGE) from None
-    preview = is_preview()
-    request = admin_pb2.PutScheduleRequest(schedule=schedule, replace=replace, dry_run=preview)
+    dry_run = is_dry_run()
+    request = admin_pb2.PutScheduleRequest(schedule=schedule, replace=replace, dry_run=dry_run)
     with connect(address) as node:
-        state = node.ask(node.admin.PutSchedule, request)
+        state = node.rpc(node.admin.PutSchedule, request)
     if "{" in (key := state.schedule.key) and DUE not in key:
-        click.echo(f"the key {key} is taken as it stands: only {DUE} is replaced", err=True)
+        click.echo(f"the key {key} is used literally; only {DUE} is replaced", err=True)
     if state.warning:
         click.echo(f"warning: {state.warning}", err=True)
     if as_json:
-        _print(state)
+        _print_json(state)
         return
-    click.echo(f"{'would make' if preview else 'made'} schedule {state.schedule.name}: {_when(state)}")
+    click.echo(
+        f"{'would create' if dry_run else 'created'} schedule {state.schedule.name}: {_format_recurrence(state)}"
+    )
     _print_next(state, 3)
 
 
 @schedules.command("list", short_help="List schedules, and when they run next.")
 @click.option("--service", metavar="NAME", help="Only those that call this service.")
 @click.option("--limit", type=click.IntRange(1), default=1_000, show_default=True, help="Maximum number to list.")
-@connected
+@client_options
 def list_schedules(service: str | None, limit: int, address: str, as_json: bool) -> None:
     """List schedules, by name: when they run next, and how the last run went.
 
@@ -117,7 +119,7 @@ def list_schedules(service: str | None, limit: int, address: str, as_json: bool)
     from holdfast_cluster.admin.schedules.documents import schedule_document, target_of
 
     with connect(address) as node:
-        found = sorted(_all(node, service, limit), key=lambda state: state.schedule.name)
+        found = sorted(_list_schedules(node, service, limit), key=lambda state: state.schedule.name)
     if as_json:
         print_json({"schedules": [schedule_document(state) for state in found]})
         return
@@ -127,20 +129,20 @@ def list_schedules(service: str | None, limit: int, address: str, as_json: bool)
             [
                 state.schedule.name,
                 target_of(state.schedule),
-                _when(state),
-                "paused" if state.paused else _time(state, state.next_ms[0]) if state.next_ms else "never",
+                _format_recurrence(state),
+                "paused" if state.paused else _format_time(state, state.next_ms[0]) if state.next_ms else "never",
                 f"{state.started:,}",
-                _last(state),
+                _format_last_run(state),
             ]
             for state in found
         ],
-        empty="no schedules; `service.schedule(...)` in code or `holdfast schedules create` makes one",
+        empty="no schedules; `service.schedule(...)` in code or `holdfast schedules create` creates one",
     )
 
 
 @schedules.command(short_help="Show a schedule and its run status.")
 @click.argument("name")
-@connected
+@client_options
 def describe(name: str, address: str, as_json: bool) -> None:
     """Show all details of a schedule.
 
@@ -150,35 +152,35 @@ def describe(name: str, address: str, as_json: bool) -> None:
     """
     from holdfast_cluster.admin.schedules.documents import schedule_document, target_of
 
-    state = _get(name, address, 5)
+    state = _get_schedule(name, address, 5)
     if as_json:
         print_json(schedule_document(state))
         return
-    given, document = state.schedule, schedule_document(state)
-    late = document["missed_age"]
-    missed = f"{_time(state, state.missed_from_ms)} to {_time(state, state.missed_until_ms)}"
+    schedule, document = state.schedule, schedule_document(state)
+    missed_age = document["missed_age"]
+    missed = f"{_format_time(state, state.missed_from_ms)} to {_format_time(state, state.missed_until_ms)}"
     print_fields(
         [
-            ("schedule", given.name),
-            ("target", target_of(given)),
-            ("input", one_line(shown_value(given.input), INPUT_CHARACTERS_MAX)),
-            ("when", _when(state)),
+            ("schedule", schedule.name),
+            ("target", target_of(schedule)),
+            ("input", one_line(format_value(schedule.input), INPUT_CHARACTERS_MAX)),
+            ("when", _format_recurrence(state)),
             ("from", document["start"] or ""),
             ("until", document["end"] or ""),
             ("jitter", document["jitter"] or ""),
-            ("made by", f"the code of {given.service}" if state.in_code else "an operator"),
-            ("made at", local_time(state.created_at_ms)),
+            ("created by", f"the code of {schedule.service}" if state.in_code else "an operator"),
+            ("created at", local_time(state.created_at_ms)),
             ("paused", "yes" if state.paused else ""),
             ("problem", state.problem),
             ("warning", state.warning),
             ("overlap", document["overlap"]),
-            ("missed runs", f"{document['missed']}, up to {late} late" if late else document["missed"]),
+            ("missed runs", f"{document['missed']}, up to {missed_age} late" if missed_age else document["missed"]),
             ("runs", f"{state.started:,}, failed {state.failed:,}, skipped {state.skipped:,}"),
-            ("last run", f"{_last(state)} {state.last_invocation_id}" if state.last_due_ms else ""),
+            ("last run", f"{_format_last_run(state)} {state.last_invocation_id}" if state.last_due_ms else ""),
             ("last failure", state.last_failure),
-            ("runs now", state.running_invocation_id),
+            ("running", state.running_invocation_id),
             ("waiting", f"{len(state.waiting_ms):,}" if state.waiting_ms else ""),
-            ("not made up", advice(f"{missed}; `holdfast schedules backfill` does it") if state.missed_from_ms else ""),
+            ("not caught up", advice(f"{missed}; see `holdfast schedules backfill`") if state.missed_from_ms else ""),
         ]
     )
     _print_next(state, 5)
@@ -186,8 +188,8 @@ def describe(name: str, address: str, as_json: bool) -> None:
 
 @schedules.command("next", short_help="Show a schedule's next due times.")
 @click.argument("name")
-@click.option("--count", type=click.IntRange(1, 100), default=10, show_default=True, help="How many times.")
-@connected
+@click.option("--count", type=click.IntRange(1, 100), default=10, show_default=True, help="Number of due times.")
+@client_options
 def next_times(name: str, count: int, address: str, as_json: bool) -> None:
     """Show when a schedule is due next, in its time zone.
 
@@ -197,20 +199,20 @@ def next_times(name: str, count: int, address: str, as_json: bool) -> None:
     """
     from holdfast_cluster.admin.schedules.documents import time_text
 
-    state = _get(name, address, count)
+    state = _get_schedule(name, address, count)
     if as_json:
         print_json({"name": name, "next": [time_text(due) for due in state.next_ms]})
         return
     for due in state.next_ms:
-        click.echo(_time(state, due))
+        click.echo(_format_time(state, due))
     if not state.next_ms:
-        click.echo("it is paused" if state.paused else "it is over", err=True)
+        click.echo("the schedule is paused" if state.paused else "the schedule has ended", err=True)
 
 
 @schedules.command(short_help="Pause schedules.")
 @click.argument("names", metavar="NAME...", nargs=-1, required=True)
-@previewed
-@connected
+@dry_run_option
+@client_options
 def pause(names: tuple[str, ...], address: str, as_json: bool) -> None:
     """Pause schedules until they are resumed. Runs that are due meanwhile are not caught up.
 
@@ -218,13 +220,13 @@ def pause(names: tuple[str, ...], address: str, as_json: bool) -> None:
     Example:
       holdfast schedules pause reports/daily
     """
-    _each(names, "PauseSchedule", "paused", address, as_json)
+    _apply_to_each(names, "PauseSchedule", "paused", address, as_json)
 
 
 @schedules.command(short_help="Resume paused schedules.")
 @click.argument("names", metavar="NAME...", nargs=-1, required=True)
-@previewed
-@connected
+@dry_run_option
+@client_options
 def resume(names: tuple[str, ...], address: str, as_json: bool) -> None:
     """Resume paused schedules, from the next due time on.
 
@@ -232,14 +234,14 @@ def resume(names: tuple[str, ...], address: str, as_json: bool) -> None:
     Example:
       holdfast schedules resume reports/daily
     """
-    _each(names, "ResumeSchedule", "resumed", address, as_json)
+    _apply_to_each(names, "ResumeSchedule", "resumed", address, as_json)
 
 
 @schedules.command(short_help="Delete schedules not declared in code.")
 @click.argument("names", metavar="NAME...", nargs=-1, required=True)
-@previewed
-@confirmed
-@connected
+@dry_run_option
+@yes_option
+@client_options
 def delete(names: tuple[str, ...], yes: bool, address: str, as_json: bool) -> None:
     """Delete schedules. Asks for confirmation unless --yes is given. Runs that have started continue. Schedules
     declared in code are removed with their service.
@@ -248,18 +250,18 @@ def delete(names: tuple[str, ...], yes: bool, address: str, as_json: bool) -> No
     Example:
       holdfast schedules delete report --yes
     """
-    if not yes and not is_preview():
+    if not yes and not is_dry_run():
         if as_json:
             raise CommandFailed("deleting schedules with --json needs --yes", USAGE)
         if not click.confirm(f"Delete {', '.join(names)}?", err=True):
             raise CommandFailed("nothing was deleted", FAILED)
-    _each(names, "DeleteSchedule", "deleted", address, as_json)
+    _apply_to_each(names, "DeleteSchedule", "deleted", address, as_json)
 
 
 @schedules.command("run-now", short_help="Start a run now.")
 @click.argument("name")
-@previewed
-@connected
+@dry_run_option
+@client_options
 def run_now(name: str, address: str, as_json: bool) -> None:
     """Start a run now, even if the schedule is paused. The schedule's overlap policy applies.
 
@@ -269,21 +271,21 @@ def run_now(name: str, address: str, as_json: bool) -> None:
     """
     from holdfast_proto import admin_pb2
 
-    if is_preview():
-        state = _get(name, address, 0)
-        goes_on = f", but {state.running_invocation_id} still runs" if state.running_invocation_id else ""
-        _tell(f"would run {name} now{goes_on}", {"dry_run": True, "name": name}, as_json)
+    if is_dry_run():
+        state = _get_schedule(name, address, 0)
+        note = f", but {state.running_invocation_id} is still running" if state.running_invocation_id else ""
+        _print_outcome(f"would run {name} now{note}", {"dry_run": True, "name": name}, as_json)
         return
-    _run(admin_pb2.RunScheduleRequest(name=name), address, as_json)
+    _run_schedule(admin_pb2.RunScheduleRequest(name=name), address, as_json)
 
 
 @schedules.command(short_help="Run a schedule for a past period.")
 @click.argument("name")
-@click.option("--from", "begin", metavar="TIME", required=True, help="2026-12-01, or 2026-12-01T07:00.")
+@click.option("--from", "start", metavar="TIME", required=True, help="2026-12-01, or 2026-12-01T07:00.")
 @click.option("--until", "end", metavar="TIME", help="Inclusive.  [default: now]")
-@previewed
-@connected
-def backfill(name: str, begin: str, end: str | None, address: str, as_json: bool) -> None:
+@dry_run_option
+@client_options
+def backfill(name: str, start: str, end: str | None, address: str, as_json: bool) -> None:
     """Start a run for each time that a schedule was due in a period: sequentially, unless it allows overlapping runs.
     Runs that already happened and are still retained are not repeated.
 
@@ -294,32 +296,32 @@ def backfill(name: str, begin: str, end: str | None, address: str, as_json: bool
     from holdfast_cluster.admin.schedules.documents import BadSchedule, moment_ms, period_end_ms
     from holdfast_proto import admin_pb2
 
-    state = _get(name, address, 0)
+    state = _get_schedule(name, address, 0)
     zone = state.schedule.time_zone
     try:
-        first, last = moment_ms("--from", begin, zone), period_end_ms("--until", end, zone) if end else 0
+        first, last = moment_ms("--from", start, zone), period_end_ms("--until", end, zone) if end else 0
     except BadSchedule as error:
         raise CommandFailed(str(error), USAGE) from None
-    request = admin_pb2.RunScheduleRequest(name=name, from_ms=first, until_ms=last, dry_run=is_preview())
-    _run(request, address, as_json)
+    request = admin_pb2.RunScheduleRequest(name=name, from_ms=first, until_ms=last, dry_run=is_dry_run())
+    _run_schedule(request, address, as_json)
     if state.paused:
-        click.echo(f"{name} is paused: runs that wait for another one begin when it is resumed", err=True)
+        click.echo(f"{name} is paused; queued runs start when it is resumed", err=True)
 
 
-# ---------------------------------------------------------------- asking
+# ---------------------------------------------------------------- requests
 
 
-def _get(name: str, address: str, count: int) -> admin_pb2.ScheduleState:
+def _get_schedule(name: str, address: str, count: int) -> admin_pb2.ScheduleState:
     from holdfast_proto import admin_pb2
 
     with connect(address) as node:
-        state: admin_pb2.ScheduleState = node.ask(
+        state: admin_pb2.ScheduleState = node.rpc(
             node.admin.GetSchedule, admin_pb2.GetScheduleRequest(name=name, next=count)
         )
     return state
 
 
-def _all(node: Connection, service: str | None, limit: int) -> list[admin_pb2.ScheduleState]:
+def _list_schedules(node: Connection, service: str | None, limit: int) -> list[admin_pb2.ScheduleState]:
     from holdfast_proto import admin_pb2
 
     found: list[admin_pb2.ScheduleState] = []
@@ -327,93 +329,94 @@ def _all(node: Connection, service: str | None, limit: int) -> list[admin_pb2.Sc
     while len(found) < limit:
         size = min(PAGE, limit - len(found))
         request = admin_pb2.ListSchedulesRequest(service=service, page_size=size, page_token=token)
-        answer = node.ask(node.admin.ListSchedules, request)
-        found.extend(answer.schedules)
-        token = answer.next_page_token
+        response = node.rpc(node.admin.ListSchedules, request)
+        found.extend(response.schedules)
+        token = response.next_page_token
         if not token:
             return found
-    click.echo(f"there may be more; --limit {limit} ends the list here", err=True)
+    click.echo(f"the list was cut off by --limit {limit}; there may be more", err=True)
     return found
 
 
-def _each(names: tuple[str, ...], rpc: str, done: str, address: str, as_json: bool) -> None:
-    """The first that can't be done ends it."""
+def _apply_to_each(names: tuple[str, ...], rpc: str, done: str, address: str, as_json: bool) -> None:
+    """Call the RPC for each schedule, stopping at the first failure."""
     from holdfast_proto import admin_pb2
 
-    preview = is_preview()
+    dry_run = is_dry_run()
     with connect(address) as node:
         for name in names:
-            if preview:
-                node.ask(node.admin.GetSchedule, admin_pb2.GetScheduleRequest(name=name))
+            if dry_run:
+                node.rpc(node.admin.GetSchedule, admin_pb2.GetScheduleRequest(name=name))
             else:
-                node.ask(getattr(node.admin, rpc), admin_pb2.ScheduleRequest(name=name))
+                node.rpc(getattr(node.admin, rpc), admin_pb2.ScheduleRequest(name=name))
             if not as_json:
-                click.echo(f"{'would be ' if preview else ''}{done}: {name}")
+                click.echo(f"{'would be ' if dry_run else ''}{done}: {name}")
     if as_json:
-        print_json({"dry_run": preview, done: list(names)})
+        print_json({"dry_run": dry_run, done: list(names)})
 
 
-def _run(request: admin_pb2.RunScheduleRequest, address: str, as_json: bool) -> None:
+def _run_schedule(request: admin_pb2.RunScheduleRequest, address: str, as_json: bool) -> None:
     from holdfast_cluster.admin.schedules.documents import run_document, time_text
     from holdfast_proto import admin_pb2
 
     with connect(address) as node:
-        answer = node.ask(node.admin.RunSchedule, request)
+        response = node.rpc(node.admin.RunSchedule, request)
     if as_json:
-        print_json(run_document(answer))
+        print_json(run_document(response))
         return
-    for due in answer.due_ms:
+    for due in response.due_ms:
         click.echo(time_text(due))
     if request.dry_run:
-        click.echo(f"{len(answer.due_ms):,} runs would begin", err=True)
-    elif answer.outcome == admin_pb2.RunScheduleResponse.WAITS:
-        click.echo(f"waits until {answer.invocation_id} has ended", err=True)
+        click.echo(f"{len(response.due_ms):,} runs would start", err=True)
+    elif response.outcome == admin_pb2.RunScheduleResponse.WAITS:
+        click.echo(f"queued until {response.invocation_id} has ended", err=True)
     else:
-        click.echo(answer.invocation_id, err=bool(answer.due_ms))
+        click.echo(response.invocation_id, err=bool(response.due_ms))
 
 
-# ---------------------------------------------------------------- showing
+# ---------------------------------------------------------------- output
 
 
-def _print(state: admin_pb2.ScheduleState) -> None:
+def _print_json(state: admin_pb2.ScheduleState) -> None:
     from holdfast_cluster.admin.schedules.documents import schedule_document
 
     print_json(schedule_document(state))
 
 
-def _tell(words: str, document: dict[str, Any], as_json: bool) -> None:
+def _print_outcome(message: str, document: dict[str, Any], as_json: bool) -> None:
     if as_json:
         print_json(document)
     else:
-        click.echo(words)
+        click.echo(message)
 
 
 def _print_next(state: admin_pb2.ScheduleState, count: int) -> None:
     for number, due in enumerate(state.next_ms[:count]):
-        click.echo(f"{'      ' if number else 'next: '}{_time(state, due)}")
+        click.echo(f"{'      ' if number else 'next: '}{_format_time(state, due)}")
 
 
-def _when(state: admin_pb2.ScheduleState) -> str:
+def _format_recurrence(state: admin_pb2.ScheduleState) -> str:
     from holdfast_proto.recurrence import Recurrence
 
-    given = state.schedule
-    return Recurrence(given.cron, given.every_ms, given.time_zone).words()
+    schedule = state.schedule
+    return Recurrence(schedule.cron, schedule.every_ms, schedule.time_zone).words()
 
 
-def _last(state: admin_pb2.ScheduleState) -> str:
+def _format_last_run(state: admin_pb2.ScheduleState) -> str:
     if not state.last_due_ms:
         return ""
-    runs = state.running_invocation_id == state.last_invocation_id
-    return f"{_time(state, state.last_due_ms)} {'runs' if runs else 'failed' if state.last_failure else 'ok'}"
+    is_running = state.running_invocation_id == state.last_invocation_id
+    outcome = "running" if is_running else "failed" if state.last_failure else "ok"
+    return f"{_format_time(state, state.last_due_ms)} {outcome}"
 
 
-def _time(state: admin_pb2.ScheduleState, due_ms: int) -> str:
-    """In the schedule's time zone, or else in that of whoever reads it."""
+def _format_time(state: admin_pb2.ScheduleState, due_ms: int) -> str:
+    """Format a due time in the schedule's time zone, or in the local one if it has none."""
     from holdfast_proto.time_zones import UnknownTimeZone, load_time_zone
 
     moment = datetime.fromtimestamp(due_ms / 1000, UTC)
     try:
         zone = load_time_zone(state.schedule.time_zone) if state.schedule.time_zone else None
-    except UnknownTimeZone:  # Only the node's database has it. The text names the zone that it uses instead.
+    except UnknownTimeZone:  # Only the node knows this zone. The output names the zone that is used instead.
         zone = None
     return moment.astimezone(zone).strftime("%a %Y-%m-%d %H:%M:%S %Z")

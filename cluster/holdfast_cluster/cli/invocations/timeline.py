@@ -1,4 +1,4 @@
-"""One invocation and its journal as a timeline, for `holdfast invocations describe`."""
+"""Prints an invocation and its journal as a timeline, for `holdfast invocations describe`."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 import click
 
 from holdfast_cluster.cli.common.connection import Connection
-from holdfast_cluster.cli.common.durations import local_time, span_words
-from holdfast_cluster.cli.common.output import Progress, one_line, print_fields, print_table, printable, shown_value
+from holdfast_cluster.cli.common.durations import format_span, local_time
+from holdfast_cluster.cli.common.output import Progress, format_value, one_line, print_fields, print_table, printable
 from holdfast_cluster.cli.common.selection import status_name, target_text
 from holdfast_proto.text import marked_lines
 
@@ -24,10 +24,10 @@ DETAIL_CHARACTERS_MAX = 200
 def read_detail(
     node: Connection, invocation_id: str, whole: bool = False, logs: bool = False
 ) -> admin_pb2.InvocationDetail:
-    """With the whole journal, page after page. ``whole``: with what is too large to be shown, too."""
+    """Fetch an invocation with all pages of its journal. ``whole`` includes values that are too large to display."""
     from holdfast_proto import admin_pb2
 
-    detail = node.ask(
+    detail = node.rpc(
         node.admin.GetInvocation, admin_pb2.GetInvocationRequest(id=invocation_id, whole=whole, logs=logs)
     )
     assert isinstance(detail, admin_pb2.InvocationDetail)
@@ -37,7 +37,7 @@ def read_detail(
             request = admin_pb2.GetInvocationRequest(
                 id=invocation_id, journal_from=detail.next_journal_from, whole=whole
             )
-            page = node.ask(node.admin.GetInvocation, request)
+            page = node.rpc(node.admin.GetInvocation, request)
             detail.journal.extend(page.journal)
             detail.next_journal_from = page.next_journal_from
     return detail
@@ -69,55 +69,53 @@ def show_detail(detail: admin_pb2.InvocationDetail) -> None:
     print_table(
         ["#>", "after>", "", "entry", "line", "name", "detail"],
         _rows(detail),
-        empty="the journal is gone: its retention is over, or it was purged",
+        empty="the journal was deleted: its retention ended, or it was purged",
     )
 
 
 def show_logs(detail: admin_pb2.InvocationDetail) -> None:
-    """What was logged, as it would stand in a file."""
+    """Print the invocation's log lines in the format of a log file."""
     if not detail.logs:
-        click.echo(
-            "nothing was logged, or it is gone with the journal, or invoker.log_level does not keep it", err=True
-        )
+        click.echo("no logs: nothing was logged, the journal was deleted, or invoker.log_level excludes them", err=True)
         return
-    click.echo("\nlogs" + (", the last ones" if detail.logs_cut else ""))
+    click.echo("\nlogs" + (" (most recent only)" if detail.logs_cut else ""))
     for line in detail.logs:
         head = f"{local_time(line.at_ms)} #{line.attempt} {line.level.upper():<7} {line.logger} "
         click.echo(printable(head) + marked_lines(line.text))
 
 
 def _rows(detail: admin_pb2.InvocationDetail) -> Iterator[list[str]]:
-    """The journal, and between its entries what happened beside it."""
-    began_ms, events = detail.invocation.created_at_ms, deque(detail.events)
+    """Yield the journal's entries, interleaved with events such as failed attempts and pauses."""
+    created_at_ms, events = detail.invocation.created_at_ms, deque(detail.events)
     for entry in detail.journal:
         while events and events[0].journal_size <= entry.index:
-            yield _event_row(events.popleft(), began_ms)
-        yield _row(entry, began_ms)
-    yield from (_event_row(event, began_ms) for event in events)
+            yield _event_row(events.popleft(), created_at_ms)
+        yield _row(entry, created_at_ms)
+    yield from (_event_row(event, created_at_ms) for event in events)
 
 
-def _event_row(event: admin_pb2.InvocationEvent, began_ms: int) -> list[str]:
+def _event_row(event: admin_pb2.InvocationEvent, created_at_ms: int) -> list[str]:
     from holdfast_proto import admin_pb2
 
     if event.HasField("failure"):
-        what = "a step failed" if event.then == admin_pb2.RUNNING else f"attempt {event.attempt} failed"
+        label = "a step failed" if event.then == admin_pb2.RUNNING else f"attempt {event.attempt} failed"
         detail = f"{event.failure.code}: {one_line(event.failure.message, DETAIL_CHARACTERS_MAX)}"
     else:
-        what = "paused" if event.then == admin_pb2.PAUSED else "resumed"
+        label = "paused" if event.then == admin_pb2.PAUSED else "resumed"
         detail = "by an operator"
     return [
         "",
-        f"+{span_words(event.at_ms - began_ms)}",
+        f"+{format_span(event.at_ms - created_at_ms)}",
         "✗" if event.HasField("failure") else "‖",
-        what,
+        label,
         "",
         "",
         detail,
     ]
 
 
-def _row(entry: admin_pb2.JournalEntry, began_ms: int) -> list[str]:
-    """A notification is drawn as coming in; a command as open until its result is there."""
+def _row(entry: admin_pb2.JournalEntry, created_at_ms: int) -> list[str]:
+    """Format a journal entry. The mark is ◀ for a notification, ○ for a pending command and ● for a completed one."""
     is_notification = entry.type_name.startswith("Notification")
     mark = "◀" if is_notification else "●" if entry.completed else "○"
     name = entry.type_name.partition(": ")[2]
@@ -125,7 +123,7 @@ def _row(entry: admin_pb2.JournalEntry, began_ms: int) -> list[str]:
     number = f" ({entry.completion_id})" if entry.completion_id and not is_notification else ""
     return [
         str(entry.index),
-        f"+{span_words(entry.appended_at_ms - began_ms)}",
+        f"+{format_span(entry.appended_at_ms - created_at_ms)}",
         mark,
         f"{name}{number}{result_of}",
         entry.issued_at.partition(", in ")[0],
@@ -140,13 +138,13 @@ def _result(detail: admin_pb2.InvocationDetail) -> str:
         return ""
     if item.failed:
         return f"failed with {item.failure.code}: {one_line(item.failure.message, RESULT_CHARACTERS_MAX)}"
-    return one_line(shown_value(detail.output), RESULT_CHARACTERS_MAX)
+    return one_line(format_value(detail.output), RESULT_CHARACTERS_MAX)
 
 
 def _completed(item: admin_pb2.Invocation) -> str:
     if not item.completed_at_ms:
         return ""
-    return f"{local_time(item.completed_at_ms)}, after {span_words(item.completed_at_ms - item.created_at_ms)}"
+    return f"{local_time(item.completed_at_ms)}, after {format_span(item.completed_at_ms - item.created_at_ms)}"
 
 
 def _last_failure(item: admin_pb2.Invocation) -> str:

@@ -1,4 +1,4 @@
-"""``holdfast config``, and how the flags of `server` and `dev` become a node's configuration."""
+"""``holdfast config``, and the loading of a node's configuration from the flags of `server` and `dev`."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def config(section: str | None, as_json: bool) -> None:
     keys = [key for key in describe() if section is None or key.section == section]
     if not keys:
         known = ", ".join(dict.fromkeys(key.section for key in describe()))
-        raise CommandFailed(f"there is no section {section!r}; there are {known}", NOT_FOUND)
+        raise CommandFailed(f"there is no section {section!r}; the sections are {known}", NOT_FOUND)
     if as_json:
         names = ("name", "variable", "kind", "default", "allowed", "meaning")
         print_json({"settings": [{name: getattr(key, name) for name in names} for key in keys]})
@@ -46,8 +46,11 @@ def load_config(
     flags: Mapping[str, object],
     defaults: Mapping[str, object] | None = None,
 ) -> Config:
-    """``settings`` are texts like "node.partitions=8"; ``flags`` hold None for what was not given; ``defaults`` hold
-    for what is said nowhere. Raises CommandFailed."""
+    """Load the configuration, or raise `CommandFailed` if it is invalid.
+
+    ``settings`` are strings like "node.partitions=8". ``flags`` holds None for options that were not passed.
+    ``defaults`` apply to settings that no other source sets.
+    """
     overrides: dict[str, object] = dict(_setting(text) for text in settings)
     given = {"listen.port_base": port_base, "logging.level": log_level, **flags}
     overrides |= {name: value for name, value in given.items() if value is not None}

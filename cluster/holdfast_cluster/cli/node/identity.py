@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import click
 
-from holdfast_cluster.cli.common.dry_run import would
-from holdfast_cluster.cli.common.options import is_preview, previewed
+from holdfast_cluster.cli.common.dry_run import print_dry_run
+from holdfast_cluster.cli.common.options import dry_run_option, is_dry_run
 
 
 @click.command()
 @click.argument("path", metavar="FILE")
-@previewed
+@dry_run_option
 def identity(path: str) -> None:
     """Show the public key of the key pair in FILE, which is created if it does not exist.
 
@@ -28,8 +28,8 @@ def identity(path: str) -> None:
     from holdfast_cluster.cli.common.failure import FAILED, CommandFailed
     from holdfast_partition_processor.endpoints.request_identity import IdentityError, make_key, public_key
 
-    if is_preview() and not Path(path).exists():
-        would(f"make a key in {path}", as_json=False)
+    if is_dry_run() and not Path(path).exists():
+        print_dry_run(f"create a key in {path}", as_json=False)
         return
     try:
         with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:

@@ -12,7 +12,7 @@ from holdfast_cluster.cli.common.options import node_settings
 
 @click.command()
 @node_settings
-@click.option("--data-dir", metavar="DIRECTORY", help="Where journal and tables are kept (node.data_dir).")
+@click.option("--data-dir", metavar="DIRECTORY", help="Where the node stores its data (node.data_dir).")
 def server(
     config_file: str | None,
     port_base: int | None,
@@ -31,7 +31,7 @@ def server(
       holdfast server --config /etc/holdfast.toml --port-base 8100
       holdfast server --set node.partitions=8 --set services.journal_retention=7d
     """
-    gc.disable()  # until all is imported; the node begins it again
+    gc.disable()  # Imports are faster without collections; the node enables them again.
     from holdfast_cluster.cli.node.config import load_config
     from holdfast_cluster.node.server import main
 

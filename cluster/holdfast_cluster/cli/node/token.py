@@ -6,20 +6,20 @@ from datetime import UTC, datetime, timedelta
 
 import click
 
-from holdfast_cluster.cli.common.dry_run import would
+from holdfast_cluster.cli.common.dry_run import print_dry_run
 from holdfast_cluster.cli.common.durations import DurationType
-from holdfast_cluster.cli.common.options import is_preview, previewed
+from holdfast_cluster.cli.common.options import dry_run_option, is_dry_run
 from holdfast_cluster.security.tokens import ROLES
 
 
 @click.command()
 @click.argument("name")
 @click.option(
-    "--role", type=click.Choice(tuple(ROLES), case_sensitive=False), required=True, help="What its holder may do."
+    "--role", type=click.Choice(tuple(ROLES), case_sensitive=False), required=True, help="The token's permissions."
 )
 @click.option("--file", "path", metavar="FILE", help="Add its entry to this file (security.tokens of the nodes).")
 @click.option("--expires", "expires_s", type=DurationType(), help="How long it is valid, like 90d.  [default: forever]")
-@previewed
+@dry_run_option
 def token(name: str, role: str, path: str | None, expires_s: float | None) -> None:
     """Create a token for NAME, and print it. It can't be shown again.
 
@@ -42,12 +42,14 @@ def token(name: str, role: str, path: str | None, expires_s: float | None) -> No
     from holdfast_cluster.security.tokens import NAME, TokensError, add_entry, digest, make_token
 
     if not NAME.fullmatch(name):
-        raise CommandFailed(f"name {name!r}: allowed are 1 to 41 of a-z, 0-9 and -, beginning with none of -", USAGE)
-    if is_preview():
-        would(f"make a token with the role {role}" + (f" and add [{name}] to {path}" if path else ""), as_json=False)
+        raise CommandFailed(f"name {name!r} must be 1 to 41 characters of a-z, 0-9 and -, and not start with -", USAGE)
+    if is_dry_run():
+        print_dry_run(
+            f"create a token with the role {role}" + (f" and add [{name}] to {path}" if path else ""), as_json=False
+        )
         return
-    made = make_token(name)
-    entry = f'[{name}]\nrole = "{role}"\nsha256 = "{digest(made)}"\n'
+    secret = make_token(name)
+    entry = f'[{name}]\nrole = "{role}"\nsha256 = "{digest(secret)}"\n'
     if expires_s is not None:
         entry += f"expires = {datetime.now(UTC) + timedelta(seconds=expires_s):%Y-%m-%dT%H:%M:%SZ}\n"
     if path is not None:
@@ -57,4 +59,4 @@ def token(name: str, role: str, path: str | None, expires_s: float | None) -> No
             raise CommandFailed(str(error), FAILED) from error
     else:
         click.echo(entry)
-    click.echo(made)
+    click.echo(secret)

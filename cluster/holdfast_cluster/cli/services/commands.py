@@ -9,10 +9,10 @@ import click
 
 from holdfast_cluster.admin.documents import document_of, enum_name
 from holdfast_cluster.cli.common.connection import connect
-from holdfast_cluster.cli.common.dry_run import would
-from holdfast_cluster.cli.common.durations import span_words
+from holdfast_cluster.cli.common.dry_run import print_dry_run
+from holdfast_cluster.cli.common.durations import format_span
 from holdfast_cluster.cli.common.failure import NOT_FOUND, CommandFailed
-from holdfast_cluster.cli.common.options import connected, is_preview, previewed
+from holdfast_cluster.cli.common.options import client_options, dry_run_option, is_dry_run
 from holdfast_cluster.cli.common.output import one_line, print_fields, print_json, print_table
 from holdfast_cluster.cli.services import settings as service_options
 
@@ -35,7 +35,7 @@ def services() -> None:
 
 
 @services.command("list")
-@connected
+@client_options
 def list_services(address: str, as_json: bool) -> None:
     """List all services, and what needs attention.
 
@@ -46,24 +46,24 @@ def list_services(address: str, as_json: bool) -> None:
     from holdfast_proto import admin_pb2
 
     with connect(address) as node:
-        answer = node.ask(node.admin.ListServices, admin_pb2.ListServicesRequest())
+        response = node.rpc(node.admin.ListServices, admin_pb2.ListServicesRequest())
         deployments = (
-            () if as_json else node.ask(node.admin.ListDeployments, admin_pb2.ListDeploymentsRequest()).deployments
+            () if as_json else node.rpc(node.admin.ListDeployments, admin_pb2.ListDeploymentsRequest()).deployments
         )
     if as_json:
-        print_json(document_of(answer))
+        print_json(document_of(response))
         return
     down = {item.id for item in deployments if item.endpoint.state == admin_pb2.EndpointState.DOWN}
     print_table(
         ["service", "type", "revision>", "deployment", "state", "handlers"],
-        [_row(item, item.deployment_id in down) for item in answer.services],
+        [_row(item, item.deployment_id in down) for item in response.services],
         empty="no services; register an endpoint with `holdfast deployments register HOST:PORT`",
     )
 
 
 @services.command(short_help="Show handlers, their types and settings.")
 @click.argument("name", metavar="SERVICE")
-@connected
+@client_options
 def describe(name: str, address: str, as_json: bool) -> None:
     """Show a service with its handlers, their input and output types, and its settings.
 
@@ -74,7 +74,7 @@ def describe(name: str, address: str, as_json: bool) -> None:
     from holdfast_proto import admin_pb2
 
     with connect(address) as node:
-        found = node.ask(node.admin.GetService, admin_pb2.GetServiceRequest(name=name))
+        found = node.rpc(node.admin.GetService, admin_pb2.GetServiceRequest(name=name))
     if as_json:
         print_json(document_of(found))
         return
@@ -82,17 +82,17 @@ def describe(name: str, address: str, as_json: bool) -> None:
     print_fields(
         [
             ("service", manifest.name),
-            ("type", type_words(manifest.type)),
+            ("type", _format_service_type(manifest.type)),
             ("revision", f"{found.revision}, at deployment {found.deployment_id}"),
             ("public", "" if found.public else "no: only other handlers may call it"),
             ("settings", ", ".join(_settings(manifest.options))),
             ("overridden", ", ".join(_settings(found.overrides))),
-            ("about", one_line(manifest.documentation, DOCUMENTATION_CHARACTERS_MAX)),
+            ("description", one_line(manifest.documentation, DOCUMENTATION_CHARACTERS_MAX)),
             *((f"metadata {key}", value) for key, value in sorted(manifest.metadata.items())),
         ]
     )
     print_table(
-        ["handler", "type", "takes", "gives", "about"],
+        ["handler", "type", "input", "output", "description"],
         [_handler_row(handler) for handler in manifest.handlers],
         empty="no handlers",
     )
@@ -100,7 +100,7 @@ def describe(name: str, address: str, as_json: bool) -> None:
 
 @services.command("openapi", short_help="Print an OpenAPI document, to generate clients.")
 @click.argument("names", metavar="[SERVICE]...", nargs=-1)
-@connected
+@client_options
 def openapi_document(names: tuple[str, ...], address: str, as_json: bool) -> None:
     """Print an OpenAPI document of the given services, or of all, as the HTTP ingress exposes them. Use it to generate
     clients in other languages.
@@ -114,17 +114,17 @@ def openapi_document(names: tuple[str, ...], address: str, as_json: bool) -> Non
 
     with connect(address) as node:
         if not names:
-            listed = node.ask(node.admin.ListServices, admin_pb2.ListServicesRequest()).services
+            listed = node.rpc(node.admin.ListServices, admin_pb2.ListServicesRequest()).services
             names = tuple(service.manifest.name for service in listed)
-        found = [node.ask(node.admin.GetService, admin_pb2.GetServiceRequest(name=name)) for name in names]
+        found = [node.rpc(node.admin.GetService, admin_pb2.GetServiceRequest(name=name)) for name in names]
     print_json(openapi.document(found))
 
 
 @services.command(short_help="Override the settings in the code.")
 @click.argument("target", metavar="SERVICE[/HANDLER]")
 @click.argument("settings", metavar="[NAME=VALUE]...", nargs=-1)
-@previewed
-@connected
+@dry_run_option
+@client_options
 def configure(target: str, settings: tuple[str, ...], address: str, as_json: bool) -> None:
     """Override the settings in the code, for a service or one of its handlers; with no settings given, show them.
 
@@ -144,19 +144,19 @@ def configure(target: str, settings: tuple[str, ...], address: str, as_json: boo
     service, _, handler = target.partition("/")
     with connect(address) as node:
         given, reset = service_options.parse(settings)
-        if settings and not is_preview():
+        if settings and not is_dry_run():
             request = admin_pb2.ConfigureServiceRequest(service=service, handler=handler, set=given, reset=reset)
-            found = node.ask(node.admin.ConfigureService, request)
+            found = node.rpc(node.admin.ConfigureService, request)
         else:
-            found = node.ask(node.admin.GetService, admin_pb2.GetServiceRequest(name=service))
-    if settings and is_preview():
+            found = node.rpc(node.admin.GetService, admin_pb2.GetServiceRequest(name=service))
+    if settings and is_dry_run():
         changes = [
-            f"{name} of {each} from {now} to {then}"
-            for each, name, now, then in service_options.changes(found, handler, given, reset)
+            f"{name} of {each} from {old} to {new}"
+            for each, name, old, new in service_options.changes(found, handler, given, reset)
         ]
         if not changes:
             raise CommandFailed(f"service {service!r} has no handler {handler!r}", NOT_FOUND)
-        would(f"set {', '.join(changes)}", as_json, target=target, changes=changes)
+        print_dry_run(f"set {', '.join(changes)}", as_json, target=target, changes=changes)
         return
     if as_json:
         print_json(document_of(found))
@@ -168,7 +168,7 @@ def configure(target: str, settings: tuple[str, ...], address: str, as_json: boo
     )
 
 
-def type_words(number: int) -> str:
+def _format_service_type(number: int) -> str:
     from holdfast_proto import endpoint_pb2
 
     return enum_name(endpoint_pb2.ServiceType.DESCRIPTOR, number).replace("_", " ")
@@ -176,72 +176,72 @@ def type_words(number: int) -> str:
 
 def _row(item: admin_pb2.Service, is_down: bool) -> list[str]:
     handlers = ", ".join(handler.name for handler in item.manifest.handlers)
-    kind = type_words(item.manifest.type)
+    kind = _format_service_type(item.manifest.type)
     return [item.manifest.name, kind, str(item.revision), item.deployment_id, _state(item, is_down), handlers]
 
 
 def _state(item: admin_pb2.Service, is_down: bool) -> str:
-    """What needs somebody: "does not answer, charge: 2 paused"."""
+    """Summarize the service's problems, like "does not answer, charge: 2 paused", or return "ok"."""
     from holdfast_proto import admin_pb2
 
-    words = ["does not answer"] if is_down else []
+    parts = ["does not answer"] if is_down else []
     for trouble in item.troubles:
         if trouble.kind == admin_pb2.Trouble.PAUSED:
-            words.append(f"{trouble.handler}: {trouble.invocations:,} paused")
+            parts.append(f"{trouble.handler}: {trouble.invocations:,} paused")
         elif trouble.kind == admin_pb2.Trouble.FAILING:
-            words.append(f"{trouble.handler}: fails each time")
+            parts.append(f"{trouble.handler}: fails on every attempt")
         else:
-            words.append(f"{trouble.handler}: {trouble.invocations:,} failing")
-    return ", ".join(words) or "ok"
+            parts.append(f"{trouble.handler}: {trouble.invocations:,} failing")
+    return ", ".join(parts) or "ok"
 
 
 def _handler_row(handler: endpoint_pb2.HandlerManifest) -> list[str]:
     from holdfast_proto import endpoint_pb2
 
     kind = enum_name(endpoint_pb2.HandlerType.DESCRIPTOR, handler.type)
-    about = [one_line(handler.documentation, DOCUMENTATION_CHARACTERS_MAX), *_settings(handler.options)]
+    description = [one_line(handler.documentation, DOCUMENTATION_CHARACTERS_MAX), *_settings(handler.options)]
     return [
         handler.name,
         "" if handler.type == endpoint_pb2.HANDLER_TYPE_UNSPECIFIED else kind.replace("_", " "),
-        payload_words(handler.input),
-        payload_words(handler.output),
-        ", ".join(text for text in about if text),
+        format_payload(handler.input),
+        format_payload(handler.output),
+        ", ".join(text for text in description if text),
     ]
 
 
-def payload_words(payload: endpoint_pb2.Payload) -> str:
-    """The type in a few words: from the schema if there is one."""
+def format_payload(payload: endpoint_pb2.Payload) -> str:
+    """Return a short description of a payload's type, from its schema if it has one."""
     if payload.json_schema:
-        return _schema_words(json.loads(payload.json_schema))
+        return _format_schema(json.loads(payload.json_schema))
     return payload.content_type if payload.content_type else "nothing"
 
 
-def _schema_words(schema: Any) -> str:
+def _format_schema(schema: Any) -> str:
     if not isinstance(schema, dict):
         return "anything"
     if "$ref" in schema:
         return str(schema["$ref"]).rpartition("/")[2]
     if "anyOf" in schema:
-        return " or ".join(_schema_words(option) for option in schema["anyOf"])
+        return " or ".join(_format_schema(option) for option in schema["anyOf"])
     kind = schema.get("type", "anything")
     if kind == "array":
-        return f"list of {_schema_words(schema.get('items', {}))}"
+        return f"list of {_format_schema(schema.get('items', {}))}"
     if kind == "object" and schema.get("properties"):
         return f"{{{', '.join(schema['properties'])}}}"
     return kind if isinstance(kind, str) else " or ".join(map(str, kind))
 
 
 def _settings(options: endpoint_pb2.Options) -> list[str]:
-    """Those that differ from the node's defaults."""
-    words = []
+    """Format the options that are set explicitly."""
+    parts = []
     for field, value in options.ListFields():
         name = field.name.removesuffix("_ms").replace("_", " ")
         if field.name.endswith("_ms"):
-            words.append(f"{name} {span_words(value)}")
+            parts.append(f"{name} {format_span(value)}")
         elif field.enum_type is not None:
-            words.append(f"{name} {enum_name(field.enum_type, value)}")
+            parts.append(f"{name} {enum_name(field.enum_type, value)}")
         elif field.is_repeated:
-            words.append(f"{name} {' '.join(value)}")
+            parts.append(f"{name} {' '.join(value)}")
         else:
-            words.append(f"{name} {str(value).lower()}")
-    return words
+            parts.append(f"{name} {str(value).lower()}")
+    return parts

@@ -9,12 +9,12 @@ import click
 
 from holdfast_cluster.admin.documents import document_of, enum_name
 from holdfast_cluster.cli.common.connection import Connection, connect
-from holdfast_cluster.cli.common.dry_run import would
-from holdfast_cluster.cli.common.durations import local_time, now_ms, span_words
+from holdfast_cluster.cli.common.dry_run import print_dry_run
+from holdfast_cluster.cli.common.durations import format_span, local_time, now_ms
 from holdfast_cluster.cli.common.failure import FAILED, USAGE, CommandFailed
-from holdfast_cluster.cli.common.options import confirmed, connected, is_preview, previewed
+from holdfast_cluster.cli.common.options import client_options, dry_run_option, is_dry_run, yes_option
 from holdfast_cluster.cli.common.output import advice, print_fields, print_json, print_table, printable
-from holdfast_cluster.cli.common.target import pair
+from holdfast_cluster.cli.common.target import parse_pair
 from holdfast_proto.text import Unreadable, file_path, read, strip_input
 
 if TYPE_CHECKING:
@@ -41,17 +41,17 @@ def deployments() -> None:
 @click.option("--force", is_flag=True, help="Create a new revision even if nothing changed, and accept a changed type.")
 @click.option("--breaking", is_flag=True, help="Accept that a service changes its type.")
 @click.option("--dry-run", is_flag=True, help="Only show what would change.")
-@click.option("--metadata", "-m", multiple=True, metavar="NAME=VALUE", help="A note stored with it; repeatable.")
+@click.option("--metadata", "-m", multiple=True, metavar="NAME=VALUE", help="Metadata to store; repeatable.")
 @click.option(
     "--header",
     "-H",
     multiple=True,
     metavar="NAME=VALUE",
-    help="Sent with each request over HTTP; @FILE holds a VALUE.",
+    help="A header for each HTTP request; @FILE reads VALUE from a file.",
 )
 @click.option("--http1", is_flag=True, help="Use HTTP/1.1 instead of HTTP/2.")
 @click.option("--assume-role", metavar="ARN", help="Role to assume when invoking a Lambda function.")
-@connected
+@client_options
 def register(
     endpoint: str,
     force: bool,
@@ -81,30 +81,32 @@ def register(
     from holdfast_proto import admin_pb2
 
     request = admin_pb2.RegisterDeploymentRequest(
-        address=endpoint, force=force, breaking=breaking, dry_run=dry_run, metadata=dict(map(pair, metadata))
+        address=endpoint, force=force, breaking=breaking, dry_run=dry_run, metadata=dict(map(parse_pair, metadata))
     )
     if header or http1 or assume_role:
         request.http.MergeFrom(
-            admin_pb2.HttpEndpoint(headers=dict(map(_header, header)), http_1=http1, assume_role=assume_role or "")
+            admin_pb2.HttpEndpoint(
+                headers=dict(map(_parse_header, header)), http_1=http1, assume_role=assume_role or ""
+            )
         )
     with connect(address) as node:
-        answer = node.ask(node.admin.RegisterDeployment, request)
+        response = node.rpc(node.admin.RegisterDeployment, request)
     if as_json:
-        print_json(document_of(answer) | {"dry_run": dry_run})
+        print_json(document_of(response) | {"dry_run": dry_run})
         return
-    outcome = enum_name(admin_pb2.RegisterDeploymentResponse.Outcome.DESCRIPTOR, answer.outcome)
+    outcome = enum_name(admin_pb2.RegisterDeploymentResponse.Outcome.DESCRIPTOR, response.outcome)
     prefix = "would be " if dry_run and outcome != "unchanged" else ""
-    click.echo(f"{prefix}{outcome}: {answer.deployment.id} at {answer.deployment.address}")
-    for service in answer.deployment.services:
+    click.echo(f"{prefix}{outcome}: {response.deployment.id} at {response.deployment.address}")
+    for service in response.deployment.services:
         click.echo(f"  {service.name}, revision {service.revision}")
-    for note in answer.notes:
+    for note in response.notes:
         click.echo(f"note: {advice(note)}", err=True)
 
 
 @deployments.command("list")
 @click.option("--count", is_flag=True, help="Also count each one's unfinished invocations.")
 @click.option("--drained", is_flag=True, help="Only those no longer in use, which can be removed.")
-@connected
+@client_options
 def list_deployments(count: bool, drained: bool, address: str, as_json: bool) -> None:
     """List deployments, oldest first, and whether they respond. A service is shown in brackets if it is not the latest
     revision.
@@ -118,19 +120,19 @@ def list_deployments(count: bool, drained: bool, address: str, as_json: bool) ->
 
     with connect(address) as node:
         request = admin_pb2.ListDeploymentsRequest(count_invocations=count or drained)
-        answer = node.ask(node.admin.ListDeployments, request)
-    found = [item for item in answer.deployments if item.drained or not drained]
+        response = node.rpc(node.admin.ListDeployments, request)
+    found = [item for item in response.deployments if item.drained or not drained]
     if as_json:
         print_json({"deployments": [document_of(item) for item in found]})
         return
     counted = ["invocations>"] if count or drained else []
     print_table(
-        ["id", "address", "answers", "registered", "sdk", *counted, "services"],
+        ["id", "address", "state", "registered", "sdk", *counted, "services"],
         [
             [
                 item.id,
                 item.address,
-                _answers(item.endpoint),
+                _format_state(item.endpoint),
                 local_time(item.created_at_ms),
                 item.sdk,
                 *([f"{item.pinned_invocations:,}"] if counted else []),
@@ -149,7 +151,7 @@ def list_deployments(count: bool, drained: bool, address: str, as_json: bool) ->
 
 @deployments.command()
 @click.argument("deployment_id", metavar="ID")
-@connected
+@client_options
 def describe(deployment_id: str, address: str, as_json: bool) -> None:
     """Show the deployment ID.
 
@@ -158,7 +160,7 @@ def describe(deployment_id: str, address: str, as_json: bool) -> None:
       holdfast deployments describe dp_1b2c3d4e5f607182
     """
     with connect(address) as node:
-        found = _get(node, deployment_id)
+        found = _get_deployment(node, deployment_id)
     if as_json:
         print_json(document_of(found))
         return
@@ -168,9 +170,9 @@ def describe(deployment_id: str, address: str, as_json: bool) -> None:
             ("address", found.address),
             ("registered", local_time(found.created_at_ms)),
             ("sdk", found.sdk),
-            ("answers", ": ".join(filter(None, (_answers(found.endpoint), found.endpoint.failure)))),
+            ("state", ": ".join(filter(None, (_format_state(found.endpoint), found.endpoint.failure)))),
             ("protocol", f"{found.min_protocol_version} to {found.max_protocol_version}"),
-            *_how_reached(found),
+            *_http_fields(found),
             *((f"metadata {name}", value) for name, value in sorted(found.metadata.items())),
         ]
     )
@@ -184,9 +186,9 @@ def describe(deployment_id: str, address: str, as_json: bool) -> None:
 @deployments.command(short_help="Move a deployment to another address.")
 @click.argument("deployment_id", metavar="ID")
 @click.argument("endpoint")
-@click.option("--force", is_flag=True, help="Even if handlers are missing there, or have another type.")
+@click.option("--force", is_flag=True, help="Move even if handlers are missing or have another type.")
 @click.option("--dry-run", is_flag=True, help="Only check whether the endpoint is compatible.")
-@connected
+@client_options
 def move(deployment_id: str, endpoint: str, force: bool, dry_run: bool, address: str, as_json: bool) -> None:
     """Move the deployment ID, with its invocations, to ENDPOINT (host:port).
 
@@ -201,26 +203,26 @@ def move(deployment_id: str, endpoint: str, force: bool, dry_run: bool, address:
 
     with connect(address) as node:
         request = admin_pb2.MoveDeploymentRequest(id=deployment_id, address=endpoint, force=force, dry_run=dry_run)
-        answer = node.ask(node.admin.MoveDeployment, request)
+        response = node.rpc(node.admin.MoveDeployment, request)
     if as_json:
-        print_json(document_of(answer) | {"dry_run": dry_run})
+        print_json(document_of(response) | {"dry_run": dry_run})
         return
-    click.echo(f"{'would move' if dry_run else 'moved'} {deployment_id} to {answer.deployment.address}")
-    for note in answer.notes:
+    click.echo(f"{'would move' if dry_run else 'moved'} {deployment_id} to {response.deployment.address}")
+    for note in response.notes:
         click.echo(f"note: {advice(note)}", err=True)
 
 
 @deployments.command(short_help="Remove a deployment, or all drained ones.")
 @click.argument("deployment_id", metavar="[ID]", required=False)
-@click.option("--drained", is_flag=True, help="All that are no longer in use.")
-@click.option("--force", is_flag=True, help="Even if it is in use; invocations pinned to it can't continue.")
-@confirmed
-@previewed
-@connected
+@click.option("--drained", is_flag=True, help="Remove all deployments that are no longer in use.")
+@click.option("--force", is_flag=True, help="Remove it even if in use; its invocations can't continue.")
+@yes_option
+@dry_run_option
+@client_options
 def remove(deployment_id: str | None, drained: bool, force: bool, yes: bool, address: str, as_json: bool) -> None:
     """Remove the deployment ID, or with --drained all unused ones. No more invocations are sent there.
 
-    Refused while it is the latest of a service or invocations are pinned to it, unless --force is given.
+    Refused while it has a service's latest revision or invocations are pinned to it, unless --force is given.
 
     \b
     Examples:
@@ -230,15 +232,15 @@ def remove(deployment_id: str | None, drained: bool, force: bool, yes: bool, add
     from holdfast_proto import admin_pb2
 
     if drained == bool(deployment_id) or (drained and force):
-        raise CommandFailed("name one deployment by ID, or all that are not needed with --drained alone", USAGE)
-    if is_preview():
+        raise CommandFailed("pass either a deployment ID, or --drained without --force", USAGE)
+    if is_dry_run():
         _would_remove(deployment_id, force, address, as_json)
         return
     if deployment_id is None:
         _remove_drained(address, as_json)
         return
     with connect(address) as node:
-        found = _get(node, deployment_id)
+        found = _get_deployment(node, deployment_id)
         if (
             force
             and not yes
@@ -246,7 +248,7 @@ def remove(deployment_id: str | None, drained: bool, force: bool, yes: bool, add
         ):
             raise CommandFailed("nothing was removed", FAILED)
         request = admin_pb2.RemoveDeploymentRequest(id=deployment_id, force=force)
-        node.ask(node.admin.RemoveDeployment, request)
+        node.rpc(node.admin.RemoveDeployment, request)
     if as_json:
         print_json({"id": deployment_id, "outcome": "removed"})
     else:
@@ -254,21 +256,23 @@ def remove(deployment_id: str | None, drained: bool, force: bool, yes: bool, add
 
 
 def _would_remove(deployment_id: str | None, force: bool, address: str, as_json: bool) -> None:
-    """Raises CommandFailed when that would be refused."""
+    """Print which deployments would be removed, or raise `CommandFailed` if the node would refuse."""
     from holdfast_proto import admin_pb2
 
     with connect(address) as node:
         if deployment_id is not None:
-            _get(node, deployment_id)
+            _get_deployment(node, deployment_id)
         request = admin_pb2.ListDeploymentsRequest(count_invocations=True)
-        listed = node.ask(node.admin.ListDeployments, request).deployments
+        listed = node.rpc(node.admin.ListDeployments, request).deployments
     found = [item for item in listed if (item.drained if deployment_id is None else item.id == deployment_id)]
     if deployment_id is not None and not force and not found[0].drained:
         latest = ", ".join(service.name for service in found[0].services if service.latest)
-        of = f" and it is the latest of {latest}" if latest else ""
-        pinned = f"{found[0].pinned_invocations:,} invocations are pinned to it{of}"
-        raise CommandFailed(f"would be refused: {pinned}; --force removes {deployment_id} all the same", FAILED)
-    would(f"remove {', '.join(item.id for item in found) or 'nothing'}", as_json, ids=[item.id for item in found])
+        note = f" and it has the latest revision of {latest}" if latest else ""
+        pinned = f"{found[0].pinned_invocations:,} invocations are pinned to it{note}"
+        raise CommandFailed(f"would be refused: {pinned}; --force removes {deployment_id} anyway", FAILED)
+    print_dry_run(
+        f"remove {', '.join(item.id for item in found) or 'nothing'}", as_json, ids=[item.id for item in found]
+    )
 
 
 def _remove_drained(address: str, as_json: bool) -> None:
@@ -276,9 +280,9 @@ def _remove_drained(address: str, as_json: bool) -> None:
 
     with connect(address) as node:
         request = admin_pb2.ListDeploymentsRequest(count_invocations=True)
-        drained = [item.id for item in node.ask(node.admin.ListDeployments, request).deployments if item.drained]
+        drained = [item.id for item in node.rpc(node.admin.ListDeployments, request).deployments if item.drained]
         for deployment_id in drained:
-            node.ask(node.admin.RemoveDeployment, admin_pb2.RemoveDeploymentRequest(id=deployment_id))
+            node.rpc(node.admin.RemoveDeployment, admin_pb2.RemoveDeploymentRequest(id=deployment_id))
             if not as_json:
                 click.echo(f"removed {deployment_id}")
     if as_json:
@@ -287,25 +291,25 @@ def _remove_drained(address: str, as_json: bool) -> None:
         click.echo("no deployment is drained", err=True)
 
 
-def _get(node: Connection, deployment_id: str) -> admin_pb2.Deployment:
+def _get_deployment(node: Connection, deployment_id: str) -> admin_pb2.Deployment:
     from holdfast_proto import admin_pb2
 
-    found = node.ask(node.admin.GetDeployment, admin_pb2.GetDeploymentRequest(id=deployment_id))
+    found = node.rpc(node.admin.GetDeployment, admin_pb2.GetDeploymentRequest(id=deployment_id))
     assert isinstance(found, admin_pb2.Deployment)
     return found
 
 
-def _answers(endpoint: admin_pb2.EndpointState) -> str:
+def _format_state(endpoint: admin_pb2.EndpointState) -> str:
     from holdfast_proto import admin_pb2
 
     state = {admin_pb2.EndpointState.UP: "up", admin_pb2.EndpointState.DOWN: "down"}.get(endpoint.state, "")
-    return f"{state} for {span_words(now_ms() - endpoint.since_ms)}" if state and endpoint.since_ms else state
+    return f"{state} for {format_span(now_ms() - endpoint.since_ms)}" if state and endpoint.since_ms else state
 
 
-def _how_reached(found: admin_pb2.Deployment) -> Iterator[tuple[str, str]]:
+def _http_fields(found: admin_pb2.Deployment) -> Iterator[tuple[str, str]]:
     if not found.HasField("http"):
         return
-    yield "reached", "both ways at once" if found.http.bidirectional else "by request and response"
+    yield "mode", "bidirectional" if found.http.bidirectional else "request-response"
     if found.http.headers:
         yield "headers", ", ".join(sorted(found.http.headers))
     if found.http.assume_role:
@@ -317,9 +321,9 @@ def _revision(item: admin_pb2.ServiceRevision) -> str:
     return text if item.latest else f"({text})"
 
 
-def _header(text: str) -> tuple[str, str]:
-    """A secret value stands in a file: everybody on the machine sees command lines."""
-    name, value = pair(text)
+def _parse_header(text: str) -> tuple[str, str]:
+    """Parse NAME=VALUE. "@FILE" reads the value from a file, since all users of a machine can see command lines."""
+    name, value = parse_pair(text)
     if not value.startswith("@"):
         return name, value
     try:

@@ -8,12 +8,12 @@ import click
 
 from holdfast_cluster.cli.common.connection import Connection, connect
 from holdfast_cluster.cli.common.failure import NOT_FOUND, USAGE, CommandFailed
-from holdfast_cluster.cli.common.options import MAY_BE_EMPTY, connected, is_preview, previewed
+from holdfast_cluster.cli.common.options import MAY_BE_EMPTY, client_options, dry_run_option, is_dry_run
 from holdfast_cluster.cli.common.output import print_json, print_table
 from holdfast_partition_processor.model.flow import UNLIMITED, UNLIMITED_AT_ONCE
 
-USED = "SELECT * FROM limits ORDER BY waiting DESC, running DESC, name LIMIT {}"
-RULES = "SELECT * FROM limit_rules ORDER BY pattern"
+USAGE_QUERY = "SELECT * FROM limits ORDER BY waiting DESC, running DESC, name LIMIT {}"
+RULES_QUERY = "SELECT * FROM limit_rules ORDER BY pattern"
 
 
 @click.group()
@@ -33,7 +33,7 @@ def limits() -> None:
 
 @limits.command("list", short_help="List limits, their usage, and the rules.")
 @click.option("--limit", type=click.IntRange(1), default=100, show_default=True, help="Maximum number to list.")
-@connected
+@client_options
 def list_limits(limit: int, address: str, as_json: bool) -> None:
     """List limits with running or waiting calls, longest queue first, and the rules set by operators.
 
@@ -42,21 +42,21 @@ def list_limits(limit: int, address: str, as_json: bool) -> None:
       holdfast limits list --limit 10
     """
     with connect(address) as node:
-        used, rules = _rows(node, USED.format(limit)), _rows(node, RULES)
+        used, rules = _rows(node, USAGE_QUERY.format(limit)), _rows(node, RULES_QUERY)
     if as_json:
         print_json({"limits": used, "rules": rules})
         return
     print_table(
-        ["limit", "at once>", "rate", "running>", "waiting>", "next waits since"],
+        ["limit", "at once>", "rate", "running>", "waiting>", "next waiting since"],
         [
-            [row["name"], *_shown(row), f"{row['running']:,}", f"{row['waiting']:,}", row["next_since"] or ""]
+            [row["name"], *_format_limits(row), f"{row['running']:,}", f"{row['waiting']:,}", row["next_since"] or ""]
             for row in used
         ],
-        empty="nothing runs under a limit now",
+        empty="no calls are running or waiting under a limit",
     )
     if rules:
         click.echo()
-        lines = [[row["pattern"], *_shown(row), row["description"] or ""] for row in rules]
+        lines = [[row["pattern"], *_format_limits(row), row["description"] or ""] for row in rules]
         print_table(["rule", "at once>", "rate", "description"], lines, empty="")
 
 
@@ -81,8 +81,8 @@ def _parse_at_once(_context: click.Context, _option: click.Parameter, text: str 
 @click.option("--rate", metavar="RATE", help="How many may start per period: 10/s, 300/m, 5/10s, or unlimited.")
 @click.option("--burst", type=click.IntRange(0), default=0, metavar="N", help="Largest burst within --rate.")
 @click.option("--description", type=MAY_BE_EMPTY, default="", metavar="TEXT", help="The reason, for other operators.")
-@previewed
-@connected
+@dry_run_option
+@client_options
 def set_limit(
     pattern: str, at_once: int | None, rate: str | None, burst: int, description: str, address: str, as_json: bool
 ) -> None:
@@ -98,39 +98,39 @@ def set_limit(
       holdfast limits set bank --at-once 0 --description "the bank is closed"
     """
     if at_once is None and not rate:
-        raise CommandFailed("say how many: --at-once, --rate or both", USAGE)
+        raise CommandFailed("pass --at-once, --rate or both", USAGE)
     if burst and not rate:
         raise CommandFailed("--burst needs --rate", USAGE)
     from holdfast_proto import admin_pb2
 
     with connect(address) as node:
-        before = next((row for row in _rows(node, RULES) if row["pattern"] == pattern.strip()), None)
-        if before is not None and not before["disabled"]:
-            at_once = before["at_once"] if at_once is None else at_once
+        existing = next((row for row in _rows(node, RULES_QUERY) if row["pattern"] == pattern.strip()), None)
+        if existing is not None and not existing["disabled"]:
+            at_once = existing["at_once"] if at_once is None else at_once
             if rate is None:
-                rate, burst = before["rate"], before["burst"]
+                rate, burst = existing["rate"], existing["burst"]
         rule = admin_pb2.LimitRule(
             pattern=pattern, at_once=at_once, rate=rate or "", burst=burst, description=description
         )
         request = admin_pb2.SetLimitRequest(
-            rule=rule, dry_run=is_preview(), expected_version=0 if before is None else before["version"]
+            rule=rule, dry_run=is_dry_run(), expected_version=0 if existing is None else existing["version"]
         )
-        answer = node.ask(node.admin.SetLimit, request)
+        response = node.rpc(node.admin.SetLimit, request)
         known = _is_known(node, pattern)
     if as_json:
-        print_json({"pattern": pattern, "version": answer.rule.version})
+        print_json({"pattern": pattern, "version": response.rule.version})
     else:
-        shown = _shown({"at_once": at_once, "rate": answer.rule.rate, "burst": burst})
-        parts = [f"{name} {text or 'not overridden'}" for name, text in zip(("at once", "rate"), shown, strict=True)]
-        click.echo(f"{'would set' if is_preview() else 'set'} the limit {pattern}: {', '.join(parts)}")
+        values = _format_limits({"at_once": at_once, "rate": response.rule.rate, "burst": burst})
+        parts = [f"{name} {text or 'not overridden'}" for name, text in zip(("at once", "rate"), values, strict=True)]
+        click.echo(f"{'would set' if is_dry_run() else 'set'} the limit {pattern}: {', '.join(parts)}")
     if not known:
-        click.echo(f"no handler {pattern} is registered: it counts where a limit has that name", err=True)
+        click.echo(f"no handler {pattern} is registered; the rule applies to any limit with that name", err=True)
 
 
 @limits.command(short_help="Remove an override.")
 @click.argument("pattern")
-@previewed
-@connected
+@dry_run_option
+@client_options
 def reset(pattern: str, address: str, as_json: bool) -> None:
     """Remove the override for PATTERN: the limit in the code applies again.
 
@@ -140,24 +140,24 @@ def reset(pattern: str, address: str, as_json: bool) -> None:
     """
     from holdfast_proto import admin_pb2
 
-    request = admin_pb2.SetLimitRequest(rule=admin_pb2.LimitRule(pattern=pattern), remove=True, dry_run=is_preview())
+    request = admin_pb2.SetLimitRequest(rule=admin_pb2.LimitRule(pattern=pattern), remove=True, dry_run=is_dry_run())
     with connect(address) as node:
-        node.ask(node.admin.SetLimit, request)
+        node.rpc(node.admin.SetLimit, request)
     if as_json:
         print_json({"pattern": pattern})
     else:
-        click.echo(f"{'would reset' if is_preview() else 'reset'} the limit {pattern}")
+        click.echo(f"{'would reset' if is_dry_run() else 'reset'} the limit {pattern}")
 
 
 def _is_known(node: Connection, pattern: str) -> bool:
-    """False: it looks like the name of a handler, and there is none."""
+    """Return False if the pattern looks like the name of a handler and no such handler is registered."""
     from holdfast_proto import admin_pb2
 
     service, slash, handler = pattern.partition("/")
     if not slash or not set(pattern).isdisjoint(":*@"):
         return True
     try:
-        found = node.ask(node.admin.GetService, admin_pb2.GetServiceRequest(name=service))
+        found = node.rpc(node.admin.GetService, admin_pb2.GetServiceRequest(name=service))
     except CommandFailed as error:
         if error.exit_code != NOT_FOUND:
             raise
@@ -170,8 +170,8 @@ def _rows(node: Connection, statement: str) -> list[dict[str, Any]]:
     return [dict(zip(columns, row, strict=True)) for row in rows]
 
 
-def _shown(row: dict[str, Any]) -> list[str]:
-    """How many at once, and how many in a time."""
+def _format_limits(row: dict[str, Any]) -> list[str]:
+    """Format the concurrency and the rate of a limit or rule."""
     burst = f" (bursts of {row['burst']:,})" if row["burst"] else ""
     at_once = "" if row["at_once"] is None else f"{row['at_once']:,}"
     if row["at_once"] == UNLIMITED_AT_ONCE:

@@ -1,4 +1,4 @@
-"""Settings of services as `holdfast services configure` takes and shows them: the names of the node's configuration."""
+"""Parses and formats the settings of `holdfast services configure`, using the names of the node's configuration."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ if TYPE_CHECKING:
 
     from holdfast_proto import admin_pb2, endpoint_pb2
 
-_SHORT = {"enable_lazy_state": "lazy_state", "ingress_private": "private"}
+_SHORT_NAMES = {"enable_lazy_state": "lazy_state", "ingress_private": "private"}
 _BOOLEANS = {"true": True, "false": False, "yes": True, "no": False, "on": True, "off": False}
 _UNLIMITED = "unlimited"
-_ENDLESS_ATTEMPTS = 1_000_000_000
-"""The most that can be set, and what SDKs send for "without end"."""
+_UNLIMITED_ATTEMPTS = 1_000_000_000
+"""The largest allowed value, which SDKs send to mean "unlimited"."""
 
 
 def parse(settings: Iterable[str]) -> tuple[endpoint_pb2.Options, list[str]]:
-    """What is set, and the fields of Options that are reset. Raises CommandFailed."""
+    """Parse NAME=VALUE arguments. Return the options to set and the names of the fields to reset."""
     from holdfast_proto import endpoint_pb2
 
     fields = {_name(field): field for field in endpoint_pb2.Options.DESCRIPTOR.fields}
@@ -41,7 +41,7 @@ def parse(settings: Iterable[str]) -> tuple[endpoint_pb2.Options, list[str]]:
             getattr(given, field.name).extend(map(strip_input, value.split(",")))
         else:
             try:
-                setattr(given, field.name, _value(field, value))
+                setattr(given, field.name, _parse_value(field, value))
             except BadQuantity as error:
                 raise CommandFailed(f"{name}: {error}", USAGE) from error
             except (KeyError, ValueError) as error:
@@ -50,7 +50,7 @@ def parse(settings: Iterable[str]) -> tuple[endpoint_pb2.Options, list[str]]:
 
 
 def rows(service: admin_pb2.Service, handler: str) -> Iterator[list[str]]:
-    """All settings in force, of one handler or of all, and who decided."""
+    """Yield each effective setting with its source, for one handler or for all."""
     by_code = {item.name: item.options for item in service.manifest.handlers}
     for settings in service.settings:
         if handler and settings.handler != handler:
@@ -63,47 +63,47 @@ def rows(service: admin_pb2.Service, handler: str) -> Iterator[list[str]]:
         )
         for field, value in settings.in_force.ListFields():
             given = ((name, getattr(options, field.name)) for name, options in sources if _is_set(options, field))
-            source, asked = next(given, ("the node", value))
-            if asked != value:
-                source = f"the node's limit; {source} asks for {_words(field, asked)}"
-            yield [settings.handler, _name(field), _words(field, value), source]
+            source, requested = next(given, ("the node", value))
+            if requested != value:
+                source = f"the node's limit; {source} asks for {_format_value(field, requested)}"
+            yield [settings.handler, _name(field), _format_value(field, value), source]
 
 
 def changes(
     service: admin_pb2.Service, handler: str, given: endpoint_pb2.Options, reset: Iterable[str]
 ) -> Iterator[tuple[str, str, str, str]]:
-    """Handler, setting, its value now and then, of what `configure` would set."""
+    """Yield handler, setting, old value and new value for each change that `configure` would make."""
     for settings in service.settings:
         if handler and settings.handler != handler:
             continue
-        now = {field.name: _words(field, value) for field, value in settings.in_force.ListFields()}
+        current = {field.name: _format_value(field, value) for field, value in settings.in_force.ListFields()}
         for field, value in given.ListFields():
-            yield settings.handler, _name(field), now.get(field.name, "nothing"), _words(field, value)
+            yield settings.handler, _name(field), current.get(field.name, "nothing"), _format_value(field, value)
         for name in reset:
             field = given.DESCRIPTOR.fields_by_name[name]
-            yield settings.handler, _name(field), now.get(name, "nothing"), "what the code says"
+            yield settings.handler, _name(field), current.get(name, "nothing"), "the value in the code"
 
 
 def _name(field: FieldDescriptor) -> str:
-    return _SHORT.get(field.name, field.name.removesuffix("_ms"))
+    return _SHORT_NAMES.get(field.name, field.name.removesuffix("_ms"))
 
 
 def _is_set(options: endpoint_pb2.Options, field: FieldDescriptor) -> bool:
     return any(given.name == field.name for given, _ in options.ListFields())
 
 
-def _words(field: FieldDescriptor, value: Any) -> str:
+def _format_value(field: FieldDescriptor, value: Any) -> str:
     if field.is_repeated:
         return ",".join(value)
     if field.enum_type is not None and isinstance(value, int):
         return enum_name(field.enum_type, value)
-    if field.name == "retry_max_attempts" and value == _ENDLESS_ATTEMPTS:
+    if field.name == "retry_max_attempts" and value == _UNLIMITED_ATTEMPTS:
         return _UNLIMITED
     return format_duration(value) if field.name.endswith("_ms") and isinstance(value, int) else str(value).lower()
 
 
-def _value(field: FieldDescriptor, text: str) -> int | float | bool:
-    """Raises BadQuantity, KeyError, ValueError."""
+def _parse_value(field: FieldDescriptor, text: str) -> int | float | bool:
+    """Parse the value of a field. Raise `BadQuantity`, `KeyError` or `ValueError` if it is invalid."""
     if field.name.endswith("_ms"):
         return duration_ms(text)
     if field.enum_type is not None:
@@ -111,7 +111,7 @@ def _value(field: FieldDescriptor, text: str) -> int | float | bool:
     if field.type == field.TYPE_BOOL:
         return _BOOLEANS[text.lower()]
     if field.name == "retry_max_attempts" and text.lower() == _UNLIMITED:
-        return _ENDLESS_ATTEMPTS
+        return _UNLIMITED_ATTEMPTS
     return float(text) if field.type == field.TYPE_DOUBLE else int(text)
 
 

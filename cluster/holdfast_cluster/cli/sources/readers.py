@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 import click
 
 from holdfast_cluster.cli.common.failure import FAILED, USAGE, CommandFailed
-from holdfast_cluster.cli.common.options import CA, TOKEN_FILE, addressed
+from holdfast_cluster.cli.common.options import CA, TOKEN_FILE, connection_options
 from holdfast_proto.text import Unreadable, file_path, host_port, read
 
 if TYPE_CHECKING:
@@ -21,7 +21,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 def source_options(function: F) -> F:
-    """``address``, ``metrics``, ``log_level``."""
+    """Add the options that both readers share, as the parameters ``address``, ``metrics`` and ``log_level``."""
     function = click.option(
         "--log-level",
         type=click.Choice(("debug", "info", "warning", "error"), case_sensitive=False),
@@ -32,11 +32,13 @@ def source_options(function: F) -> F:
     function = click.option(
         "--metrics", metavar="HOST:PORT", help="Address for Prometheus metrics (lag, counts), like 127.0.0.1:9071."
     )(function)
-    return addressed(function)
+    return connection_options(function)
 
 
-def run_source(address: str, metrics: str | None, log_level: str, source_of: Callable[[ClusterClient], Source]) -> None:
-    """Until it is asked to stop. Raises CommandFailed."""
+def run_source(
+    address: str, metrics: str | None, log_level: str, create_source: Callable[[ClusterClient], Source]
+) -> None:
+    """Run a source until the process is asked to stop."""
     from holdfast._client.credentials import Credentials
     from holdfast_cluster.config.config import LoggingConfig
     from holdfast_cluster.config.log_format import set_up_logging
@@ -44,24 +46,26 @@ def run_source(address: str, metrics: str | None, log_level: str, source_of: Cal
     from holdfast_cluster.sources.process import main
 
     set_up_logging(LoggingConfig(level=log_level.lower()), "")  # type: ignore[arg-type]  # click has checked it
-    given = click.get_current_context().meta
-    environment = {**os.environ, **{name: given[name] for name in (CA, TOKEN_FILE) if given.get(name)}}
+    meta = click.get_current_context().meta
+    environment = {**os.environ, **{name: meta[name] for name in (CA, TOKEN_FILE) if meta.get(name)}}
 
     def start() -> tuple[Source, ClusterClient]:
         client = ClusterClient(address, Credentials.from_environment(environment))
-        return source_of(client), client
+        return create_source(client), client
 
     try:
-        place = None if metrics is None else host_port(metrics, port_min=0).rsplit(":", 1)
-        main(start, None if place is None else (place[0].strip("[]"), int(place[1])))
+        bind = None if metrics is None else host_port(metrics, port_min=0).rsplit(":", 1)
+        main(start, None if bind is None else (bind[0].strip("[]"), int(bind[1])))
     except (Unreadable, ValueError) as error:
         raise CommandFailed(str(error), USAGE) from None
     except OSError as error:
         raise CommandFailed(f"{error.filename or metrics or ''}: {error.strerror}", FAILED) from None
 
 
-def missing(extra: str) -> NoReturn:
-    raise CommandFailed(f"this needs more packages: run pip install '.[{extra}]' in Holdfast's source folder", USAGE)
+def _fail_for_missing_extra(extra: str) -> NoReturn:
+    raise CommandFailed(
+        f"this command needs additional packages: run pip install '.[{extra}]' in Holdfast's source folder", USAGE
+    )
 
 
 @click.command()
@@ -79,7 +83,7 @@ def kafka(config_file: str | None, address: str, metrics: str | None, log_level:
       holdfast kafka --address 10.0.0.1:8081 --metrics 0.0.0.0:9071
     """
     if find_spec("confluent_kafka") is None:
-        missing("kafka")
+        _fail_for_missing_extra("kafka")
     from holdfast_cluster.sources.kafka.subscription import Plan, read_plan
     from holdfast_cluster.sources.process import Subscriptions
 
@@ -126,7 +130,7 @@ def outbox(database: str | None, sql: str | None, address: str, metrics: str | N
     if not database:
         raise CommandFailed("name a DATABASE, or set DATABASE_URL", USAGE)
     if "postgres" in database.partition("://")[0] and find_spec("psycopg") is None:
-        missing("postgres")
+        _fail_for_missing_extra("postgres")
     from holdfast_cluster.sources.outbox.reader import OutboxReader
     from holdfast_cluster.sources.outbox.table import table_of
 

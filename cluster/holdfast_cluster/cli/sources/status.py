@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 
 from holdfast_cluster.cli.common.connection import connect
-from holdfast_cluster.cli.common.options import connected, is_preview, previewed
+from holdfast_cluster.cli.common.options import client_options, dry_run_option, is_dry_run
 from holdfast_cluster.cli.common.output import print_json, print_table, printable
 
 
@@ -20,12 +20,12 @@ def sources() -> None:
 
 
 @sources.command("list", short_help="List the sources and whether they make progress.")
-@connected
+@client_options
 def list_sources(address: str, as_json: bool) -> None:
     """List the sources, the processes that read them, and what keeps them from making progress.
 
     A source is "reading", "blocked" (its process reports a problem), "silent" (no process has reported reading it for
-    15 seconds) or "awaited" (not yet for that long).
+    15 seconds) or "awaited" (no report yet, for less than 15 seconds).
 
     \b
     Example:
@@ -35,21 +35,21 @@ def list_sources(address: str, as_json: bool) -> None:
     from holdfast_proto import admin_pb2 as pb
 
     with connect(address) as node:
-        answer = node.ask(node.admin.ListSources, pb.ListSourcesRequest())
+        response = node.rpc(node.admin.ListSources, pb.ListSourcesRequest())
     if as_json:
-        print_json(document_of(answer))
+        print_json(document_of(response))
         return
     rows = [
         [each.name, pb.SourceState.Status.Name(each.status).lower(), ", ".join(each.processes), each.problem]
-        for each in answer.sources
+        for each in response.sources
     ]
-    print_table(["source", "status", "processes", "problem"], rows, empty="no source is known")
+    print_table(["source", "status", "processes", "problem"], rows, empty="no sources")
 
 
-@sources.command(short_help="Forget a source whose process is gone for good.")
+@sources.command(short_help="Forget a source that was shut down permanently.")
 @click.argument("name")
-@previewed
-@connected
+@dry_run_option
+@client_options
 def forget(name: str, address: str, as_json: bool) -> None:
     """Stop reporting the source NAME as silent, after its process was killed and will not be started again.
 
@@ -62,8 +62,8 @@ def forget(name: str, address: str, as_json: bool) -> None:
     from holdfast_proto import admin_pb2 as pb
 
     with connect(address) as node:
-        node.ask(node.admin.ForgetSource, pb.ForgetSourceRequest(name=name, dry_run=is_preview()))
+        node.rpc(node.admin.ForgetSource, pb.ForgetSourceRequest(name=name, dry_run=is_dry_run()))
     if as_json:
         print_json({"name": name})
     else:
-        click.echo(printable(f"{'would forget' if is_preview() else 'forgot'} the source {name}"))
+        click.echo(printable(f"{'would forget' if is_dry_run() else 'forgot'} the source {name}"))

@@ -1,4 +1,4 @@
-"""Endpoints that say what can't be are refused at registration, with the lie named, and change nothing."""
+"""An endpoint with an invalid discovery response is refused with the reason, and nothing is registered."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from tests.partition_processor.invoker.test_discovery import manifest
 
 
 @contextmanager
-def endpoint_that_says(answer: bytes) -> Iterator[str]:
-    discover: grpc.RpcMethodHandler[bytes, bytes] = grpc.unary_unary_rpc_method_handler(lambda *_: answer)
+def endpoint_responding_with(response: bytes) -> Iterator[str]:
+    discover: grpc.RpcMethodHandler[bytes, bytes] = grpc.unary_unary_rpc_method_handler(lambda *_: response)
     server = grpc.server(ThreadPoolExecutor(1))
     handlers = grpc.method_handlers_generic_handler("holdfast.endpoint.v1.Endpoint", {"Discover": discover})
     server.add_generic_rpc_handlers((handlers,))
@@ -27,13 +27,15 @@ def endpoint_that_says(answer: bytes) -> Iterator[str]:
         server.stop(None).wait()
 
 
-@pytest.mark.parametrize("lie", [True, False])
-def test_what_is_wrong_is_named_and_nothing_is_registered(real: RealNode, lie: bool) -> None:
-    answer = manifest()
-    answer.services[0].name = "1st"
+@pytest.mark.parametrize("is_decodable", [True, False])
+def test_an_invalid_manifest_is_refused_with_the_reason(real: RealNode, is_decodable: bool) -> None:
+    response = manifest()
+    response.services[0].name = "1st"
     before = real.json("deployments", "list"), real.json("services", "list")
-    with endpoint_that_says(answer.SerializeToString() if lie else b"\xff\xff\xff") as address:
-        told = real.cli("deployments", "register", address)
-    assert told.code == 1, told
-    assert ("service name '1st' does not match" if lie else "3 bytes that are not a DiscoverResponse") in told.err
+    with endpoint_responding_with(response.SerializeToString() if is_decodable else b"\xff\xff\xff") as address:
+        result = real.cli("deployments", "register", address)
+    assert result.code == 1, result
+    assert (
+        "service name '1st' does not match" if is_decodable else "3 bytes that are not a DiscoverResponse"
+    ) in result.err
     assert (real.json("deployments", "list"), real.json("services", "list")) == before

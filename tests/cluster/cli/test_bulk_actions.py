@@ -1,4 +1,4 @@
-"""How many invocations are asked for at once, by nodes that a test can't start: slow ones, and those of before."""
+"""Bulk operations against mock nodes: one of an earlier release, a slow one, and one that lacks a partition."""
 
 from __future__ import annotations
 
@@ -11,20 +11,20 @@ import pytest
 from click.testing import CliRunner
 
 from holdfast_cluster.admin import leader_requests
-from holdfast_cluster.cli.invocations.bulk_actions import AT_ONCE
+from holdfast_cluster.cli.invocations.bulk_actions import BATCH_SIZE
 from holdfast_cluster.cli.main import cli
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import admin_pb2_grpc
 
-GONE = "inv_gone"
-IDS = [f"inv_{number}" for number in range(2 * AT_ONCE + 20)]
+MISSING = "inv_gone"
+IDS = [f"inv_{number}" for number in range(2 * BATCH_SIZE + 20)]
 
 
-class OfBefore(admin_pb2_grpc.AdminServicer):
-    """Knows no rpc for many."""
+class EarlierRelease(admin_pb2_grpc.AdminServicer):
+    """A node of an earlier release, which lacks the bulk RPC."""
 
     def CancelInvocation(self, request, context):
-        if request.id == GONE:
+        if request.id == MISSING:
             context.abort(grpc.StatusCode.NOT_FOUND, f"there is no invocation {request.id}")
         return pb.InvocationResponse(outcome=pb.InvocationResponse.APPENDED)
 
@@ -33,8 +33,8 @@ class OfBefore(admin_pb2_grpc.AdminServicer):
         return pb.RestartInvocationResponse(invocation_id=f"{request.id}_again")
 
 
-class Patient(admin_pb2_grpc.AdminServicer):
-    """Answers when it has waited for a partition without a leader as long as it does."""
+class SlowNode(admin_pb2_grpc.AdminServicer):
+    """A node that needs as long as the longest wait for a leaderless partition."""
 
     def SteerInvocations(self, request, context):
         assert context.time_remaining() > leader_requests.SECONDS_MAX + 1
@@ -68,20 +68,20 @@ def run(request: pytest.FixtureRequest) -> Iterator[Run]:
         server.stop(None).wait()
 
 
-@pytest.mark.parametrize("run", [OfBefore], indirect=True)
-def test_a_node_of_an_earlier_release_is_asked_for_each(run: Run) -> None:
-    """A cluster is upgraded node by node, and the command line with the first."""
-    told = run("cancel", *IDS, GONE)
-    assert told["appended"] == IDS
-    assert told["failed"] == [{"id": GONE, "message": f"there is no invocation {GONE}"}]
+@pytest.mark.parametrize("run", [EarlierRelease], indirect=True)
+def test_a_node_of_an_earlier_release_gets_one_request_per_invocation(run: Run) -> None:
+    """During a rolling upgrade, the new command line talks to old nodes."""
+    result = run("cancel", *IDS, MISSING)
+    assert result["appended"] == IDS
+    assert result["failed"] == [{"id": MISSING, "message": f"there is no invocation {MISSING}"}]
     assert run("restart", "inv_1", "--keep-through", "3") == {
         "done": ["inv_1"], "appended": [], "failed": [], "new_ids": {"inv_1": "inv_1_again"},
     }  # fmt: skip
 
 
-@pytest.mark.parametrize("run", [Patient], indirect=True)
+@pytest.mark.parametrize("run", [SlowNode], indirect=True)
 def test_a_partition_without_a_leader_is_waited_for(run: Run) -> None:
-    """Else all that were asked for together would be told to be in doubt."""
+    """With a shorter deadline, the outcome of the whole batch would be unknown."""
     assert run("cancel", *IDS)["done"] == IDS
 
 

@@ -1,4 +1,4 @@
-"""Which files belong to an app, and that no change of them is missed."""
+"""The file watcher of `holdfast dev` finds an app's source files and misses no change."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import watchfiles
 
-from holdfast_cluster.cli.dev import file_watcher as source_watch
+from holdfast_cluster.cli.dev import file_watcher
 from holdfast_cluster.cli.dev.file_watcher import source_directories, watch
 
 
@@ -19,7 +19,7 @@ from holdfast_cluster.cli.dev.file_watcher import source_directories, watch
 async def watched(root: Path) -> AsyncIterator[asyncio.Queue[list[str]]]:
     changes: asyncio.Queue[list[str]] = asyncio.Queue()
     task = asyncio.create_task(watch(root, (".py",), changes.put_nowait))
-    await asyncio.sleep(0.2)  # until the system watches
+    await asyncio.sleep(0.2)  # Wait for the watch to be established.
     try:
         yield changes
     finally:
@@ -32,14 +32,14 @@ async def next_of(changes: asyncio.Queue[list[str]]) -> list[str]:
     return await asyncio.wait_for(changes.get(), 10)
 
 
-def test_environments_data_and_hidden_folders_are_not_the_apps(tmp_path: Path) -> None:
+def test_environments_data_and_hidden_folders_are_ignored(tmp_path: Path) -> None:
     for name in ("shop/deep", ".holdfast/journal", "__pycache__", "node_modules/x", "venv/lib"):
         (tmp_path / name).mkdir(parents=True)
     (tmp_path / "venv" / "pyvenv.cfg").touch()
     assert source_directories(tmp_path) == [tmp_path, tmp_path / "shop", tmp_path / "shop" / "deep"]
 
 
-async def test_edits_additions_and_removals_are_told_and_other_files_are_not(tmp_path: Path) -> None:
+async def test_edits_additions_and_removals_of_source_files_are_reported(tmp_path: Path) -> None:
     (tmp_path / "a.py").write_text("1")
     async with watched(tmp_path) as changes:
         (tmp_path / "a.py").write_text("22")
@@ -51,7 +51,7 @@ async def test_edits_additions_and_removals_are_told_and_other_files_are_not(tmp
         assert await next_of(changes) == ["b.py"]
 
 
-async def test_files_that_come_with_their_folder_are_told(tmp_path: Path) -> None:
+async def test_files_in_a_new_folder_are_reported(tmp_path: Path) -> None:
     async with watched(tmp_path) as changes:
         (tmp_path / "new" / "deep").mkdir(parents=True)
         (tmp_path / "new" / "deep" / "c.py").write_text("1")
@@ -60,12 +60,12 @@ async def test_files_that_come_with_their_folder_are_told(tmp_path: Path) -> Non
         assert await next_of(changes) == ["c.py"]
 
 
-async def test_where_nothing_can_be_watched_looking_does_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_polling_is_used_when_watching_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def no_watches_left(*directories: Path, **options: Any) -> AsyncIterator[None]:
         raise OSError("no watches left")
 
     monkeypatch.setattr(watchfiles, "awatch", no_watches_left)
-    monkeypatch.setattr(source_watch, "LOOK_SECONDS", 0.05)
+    monkeypatch.setattr(file_watcher, "SCAN_INTERVAL_SECONDS", 0.05)
     async with watched(tmp_path) as changes:
         (tmp_path / "d.py").write_text("1")
         assert await next_of(changes) == ["d.py"]

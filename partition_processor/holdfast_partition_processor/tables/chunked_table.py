@@ -164,20 +164,22 @@ class ChunkedTable:
         return chunks
 
     def _split(self, rows: Rows) -> Rows:
-        """Return ``rows`` as encoded chunks, by their keys."""
-        whole = self._encode(rows)
-        if len(rows) == 1 or (len(whole) <= CHUNK_BYTES_MAX and len(rows) <= CHUNK_ROWS_MAX):
-            return {max(rows)[:SUB_BYTES_IN_KEY]: msgspec.Raw(whole)}
+        """Return ``rows`` as chunks, by their keys.
+
+        Rows are encoded here only to measure them. Holding the encoded form of all rows until they are written would
+        double the memory of a write-back, and fresh memory costs more than encoding twice."""
+        if len(rows) == 1 or (len(rows) <= CHUNK_ROWS_MAX and len(self._encode(rows)) <= CHUNK_BYTES_MAX):
+            return {max(rows)[:SUB_BYTES_IN_KEY]: rows}
         chunks: Rows = {}
         chunk: Rows = {}
         key, size = b"", 0
         for sub in sorted(rows):
-            encoded = self._encode(rows[sub])
-            size += len(encoded)
+            row_bytes = len(self._encode(rows[sub]))
+            size += row_bytes
             is_full = size > CHUNK_BYTES_MAX or len(chunk) >= CHUNK_ROWS_MAX
             if is_full and chunk and sub[:SUB_BYTES_IN_KEY] != key:
-                chunks[key], chunk, size = chunk, {}, len(encoded)
-            key, chunk[sub] = sub[:SUB_BYTES_IN_KEY], msgspec.Raw(encoded)
+                chunks[key], chunk, size = chunk, {}, row_bytes
+            key, chunk[sub] = sub[:SUB_BYTES_IN_KEY], rows[sub]
         chunks[key] = chunk
         return chunks
 

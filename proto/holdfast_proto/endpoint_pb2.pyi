@@ -986,6 +986,8 @@ class StepReport(_message.Message):
     """0xFC20. Endpoint to node: a step has failed and waits. The node either ends the attempt with Reset, or records the
     failure and sends this frame back, with only `step` set, when the step is to run again.
     With no field set, the frame means that the last running step has ended while failed ones wait.
+    Waiting steps don't keep an attempt from suspending. Its Suspension lists their completion ids, awaited or not, and the
+    node starts the next attempt when the first of them is due, at the latest.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -996,6 +998,8 @@ class StepReport(_message.Message):
     ERROR_FIELD_NUMBER: _builtins.int
     OTHERS_RUN_FIELD_NUMBER: _builtins.int
     RESUMED_FIELD_NUMBER: _builtins.int
+    DUE_MS_FIELD_NUMBER: _builtins.int
+    SUSPENDS_FIELD_NUMBER: _builtins.int
     step: _builtins.int
     """its completion id"""
     failures: _builtins.int
@@ -1008,6 +1012,12 @@ class StepReport(_message.Message):
     """other steps are running, so the attempt must not end"""
     resumed: _builtins.bool
     """set alone: this attempt has adopted steps of a lost one, which then counts as no failure"""
+    due_ms: _builtins.int
+    """When the back-off ends, on the node's clock. The node sets it in Open.failed_steps if that time has not come. The
+    endpoint then must not start the step: it sends the entry back, and waits as if the step had just failed.
+    """
+    suspends: _builtins.bool
+    """only in the node's log: the attempt is asked to suspend because of this failure"""
     def __init__(
         self,
         *,
@@ -1017,10 +1027,12 @@ class StepReport(_message.Message):
         error: _builtins.bytes = ...,
         others_run: _builtins.bool = ...,
         resumed: _builtins.bool = ...,
+        due_ms: _builtins.int = ...,
+        suspends: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["elapsed_ms", b"elapsed_ms", "error", b"error", "failures", b"failures", "others_run", b"others_run", "resumed", b"resumed", "step", b"step"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["due_ms", b"due_ms", "elapsed_ms", b"elapsed_ms", "error", b"error", "failures", b"failures", "others_run", b"others_run", "resumed", b"resumed", "step", b"step", "suspends", b"suspends"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

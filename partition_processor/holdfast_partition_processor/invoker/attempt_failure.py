@@ -52,6 +52,8 @@ class Failed(msgspec.Struct, frozen=True):
     """Whether the endpoint, or the platform in front of it, declined to start the handler, as when it throttles."""
     detached: bool = False
     """Whether the app keeps the attempt's steps running for the next attempt."""
+    suspension: bytes = b""
+    """Body of the Suspension, if the attempt ended only to wait for step retries. That is no additional failure."""
 
 
 class FrameRefused(Exception):
@@ -157,6 +159,7 @@ def command(
         failed.limited,
         protocol,
         detached=failed.detached,
+        suspension=failed.suspension,
     )
 
 

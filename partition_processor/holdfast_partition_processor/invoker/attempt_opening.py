@@ -159,8 +159,12 @@ def _open_message(row: Invocation, text_id: str, key: str, state: EagerState, no
         opening.items = row.stream.handler_items
         opening.step_items = bool(row.stream.step_offsets)
     for failed in row.failed_steps:
-        elapsed_ms = max(0, now_ms - failed.since_ms)
-        opening.failed_steps.add(step=failed.step, failures=failed.failures + failed.crashes, elapsed_ms=elapsed_ms)
+        opening.failed_steps.add(
+            step=failed.step,
+            failures=failed.failures + failed.crashes,
+            elapsed_ms=max(0, now_ms - failed.since_ms),
+            due_ms=failed.due_ms if failed.due_ms > now_ms else 0,
+        )
     if row.failed_steps:  # Step 0 stands for all other steps: for them, only the crashes count.
         reported = max(failed.failures for failed in row.failed_steps)
         opening.failed_steps.add(step=0, failures=max(0, row.retry_count - row.unreached - reported))

@@ -3,11 +3,15 @@
 ::
 
     app                     invoker                                   log
-    StepReport(error) ────▶ the retry policy decides ───────────────▶ the failure is stored
+    StepReport(error) ────▶ the retry policy decides ───────────────▶ the failure is stored, with its due time
     the step runs again ◀── StepReport, once it is stored and due
 
-The attempt ends instead if the policy is exhausted, if the back-off is long, or if the invocation is paused or runs
-under limits, whose permits each retry must acquire again. It never ends while another step runs: then the failed step
+The attempt is asked to suspend instead if the back-off is long, or if the invocation runs under limits, whose permits
+each retry must acquire again. The invocation then backs off until the first retry is due, or until something else
+arrives that the handler waits for. The next attempt learns from Open which steps are not due, and reports them as
+waiting. The app suspends itself, because a reset could cut off a step that a notification has just started.
+
+The attempt fails if the handler's policy is exhausted. It never ends while another step runs: then the failed step
 waits, or is retried under the permits that the invocation holds, unless one of its limits is set to 0.
 """
 
@@ -15,153 +19,240 @@ from __future__ import annotations
 
 import asyncio
 import heapq
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from msgspec.structs import replace
 
 from holdfast_partition_processor.invoker import attempt_failure
 from holdfast_partition_processor.invoker.attempt import OPEN, Attempt, Received
-from holdfast_partition_processor.invoker.attempt_failure import Failed, FrameRefused
+from holdfast_partition_processor.invoker.attempt_failure import JITTER, Failed, FrameRefused
 from holdfast_partition_processor.invoker.failure_policy import FailurePolicy
 from holdfast_partition_processor.model.command import ParsedFrame, Retry
 from holdfast_partition_processor.model.counts import FailureClass
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType, encode_frame
+from holdfast_proto.framing import HEADER_BYTES, MessageType, encode_frame
 from holdfast_proto.session import PROTOCOL_VIOLATION
 
 IN_PLACE_MS_MAX = 3_000
 """A back-off is long when its delay times the step's failures exceeds this. By default that is the third failure."""
+LINGER_MS = 3_000
+"""How long a handler that continues beside a failed step must be inactive before it is asked to suspend. Without this
+delay, each of its waits would cost a replay."""
 NAME_CHARACTERS_MAX = 1_000
 SLEEP_MS_MAX = 5_000
 """Back-offs follow the partition's clock, which may jump, so it is read at least this often."""
 STOPPED_POLL_MS = 1_000
-"""A retry that a limit of 0 holds back reads the rules again this often."""
+"""Interval at which the rules are read again for a retry that a limit of 0 holds back."""
 
 
-class RetryHost(Protocol):
+class RetryOwner(Protocol):
     """The operations of the invoker that retries need."""
 
     def send(self, attempt: Attempt, frames: bytes) -> None: ...
+    def half_close(self, attempt: Attempt) -> None: ...
     def fail_in_step(self, attempt: Attempt, failed: Failed) -> None: ...
 
-    def withdraw(self, attempt: Attempt) -> None:
-        """End the attempt without another failure; the invocation is paused, or starts again under its limits."""
+
+class _BackOff(NamedTuple):
+    due_ms: int
+    step: int
+    failures: int
 
 
 class StepRetries:
     """The failed steps of one attempt."""
 
-    def __init__(self, host: RetryHost, policy: FailurePolicy, attempt: Attempt) -> None:
-        self._host = host
+    def __init__(self, owner: RetryOwner, policy: FailurePolicy, attempt: Attempt) -> None:
+        self._owner = owner
         self._policy = policy
         self._attempt = attempt
+        self._due_ms: dict[int, int] = {}  # end of the latest back-off of each failed step that has no result
         self._stored_at: dict[int, int] = {}  # by step to retry, the `stored_bytes` at which its failure is durable
         self._unsubmitted: list[int] = []  # steps whose `_stored_at` is not known yet
-        self._backing_off: list[tuple[int, int]] = []  # heap of due time and step
+        self._backing_off: list[_BackOff] = []  # a heap
+        self._due: list[_BackOff] = []  # back-offs that are over
         self._timer: asyncio.TimerHandle | None = None
-        self._due: list[int] = []  # steps whose back-off is over
         self._final: Failed | None = None  # ends the attempt as soon as no step runs
         self._not_retried: set[int] = set()  # steps whose failure ends the attempt
         self._is_idle = False  # no step runs
+        self._linger_until_ms = 0
+        self._added_bytes = 0  # by which stored reports exceed the frames that the app sent
+        self._last_failed: Failed | None = None
+        if (last := attempt.invocation.last_failure) is not None:
+            self._last_failed = Failed(last.failure, related=(last.related_index, last.related_name, last.related_type))
 
     def read(self, received: Received) -> None:
         """Decide on the reports among the frames of a flush, and rewrite them for storage. Raises FrameRefused."""
         for position, frame in enumerate(received.stored):
-            if frame.type != MessageType.STEP_REPORT:
-                if frame.type == MessageType.RUN:
-                    self._is_idle = False
-                continue
             assert isinstance(frame, ParsedFrame)
-            report: ep.StepReport = frame.message
-            if report.resumed:
-                self._attempt.progressed = True  # The previous attempt was lost through no fault of the app.
+            if frame.type == MessageType.STEP_REPORT:
+                received.stored[position] = self._read_report(received, frame)
                 continue
-            self._is_idle = not report.others_run
-            if report.step in self._stored_at:
-                raise FrameRefused(PROTOCOL_VIOLATION, f"step {report.step} failed again before it was retried")
-            if report.step:
-                report.error = self._decide(report)
-                body = report.SerializeToString()
-                received.stored[position] = ParsedFrame(frame.type, body, None, report)
-                received.control_bytes += len(frame.body) - len(body)
-                self._attempt.beside_bytes -= len(frame.body) - len(body)
+            self._linger_until_ms = self._policy.now_ms() + LINGER_MS
+            if frame.type == MessageType.RUN:
+                self._is_idle = False
+            elif frame.type == MessageType.PROPOSE_RUN_COMPLETION:
+                self._due_ms.pop(frame.message.result_completion_id, None)
+            elif frame.type == MessageType.SUSPENSION:
+                self._read_suspension(received, frame)
+        if received.stored:
+            self._set_timer()
 
-    def _decide(self, report: ep.StepReport) -> bytes:
-        """Schedule what follows a failure. Return the error to store, which is empty if it ends the attempt."""
+    def _read_report(self, received: Received, frame: ParsedFrame) -> ParsedFrame:
+        """Return the report as it is to be stored."""
+        report: ep.StepReport = frame.message
+        if report.resumed:
+            self._attempt.progressed = True  # The previous attempt was lost through no fault of the app.
+            return frame
+        self._is_idle = not report.others_run
+        if not report.step:
+            return frame
+        if report.step in self._stored_at:
+            raise FrameRefused(PROTOCOL_VIOLATION, f"step {report.step} failed again before it was retried")
+        if report.due_ms and not report.error:  # Its back-off started in an earlier attempt.
+            if self._last_failed is None:
+                raise FrameRefused(PROTOCOL_VIOLATION, f"step {report.step} waits for a retry, but has not failed")
+            self._linger_until_ms = self._policy.now_ms() + LINGER_MS
+            self._back_off(report)
+            return frame
+        self._linger_until_ms = 0
+        self._decide(report)
+        report.suspends = bool(report.due_ms) and self._is_idle and (self._attempt.half_closed or self._must_suspend())
+        body = report.SerializeToString()
+        added = len(body) - len(frame.body)
+        self._attempt.beside_bytes += added
+        if added > 0:
+            received.size += added
+            self._added_bytes += added
+        else:
+            received.control_bytes -= added
+        return ParsedFrame(frame.type, body, None, report)
+
+    def _decide(self, report: ep.StepReport) -> None:
+        """Apply the retry policy, and put the due time into the report. A failure that ends the attempt is stored by
+        AttemptFailed, so its error is removed from the report."""
         attempt, policy = self._attempt, self._policy
         error = pb.ErrorMessage.FromString(report.error)
         failed = attempt_failure.of_error(error, over_http=False)
         invocation = replace(attempt.invocation, retry_count=report.failures - 1, unreached=0, failed_in_steps=0)
         command = policy.decide(attempt, failed, invocation, progressed=False)
-        delay_ms = command.then.at_ms - policy.now_ms() if isinstance(command.then, Retry) else None
-        if delay_ms is None or (not (report.others_run or self._stored_at) and self._must_end(report, delay_ms)):
+        if not isinstance(command.then, Retry):
             self._final = self._final or replace(failed, then=command.then)
             self._not_retried.add(report.step)
-            return b""
+            report.error, report.due_ms = b"", 0
+            return
         policy.count_failure(FailureClass.HANDLER, invocation, command)
-        heapq.heappush(self._backing_off, (policy.now_ms() + delay_ms, report.step))
-        self._set_timer()
-        self._stored_at[report.step] = 0
-        self._unsubmitted.append(report.step)
-        error.message = error.message[: attempt_failure.MESSAGE_CHARACTERS_MAX]
+        self._last_failed = Failed(failed.failure, related=failed.related)
+        error.code, error.message = command.failure.code, command.failure.message
         error.stacktrace = error.stacktrace[-attempt_failure.STACKTRACE_CHARACTERS_MAX :]
         error.related_command_name = error.related_command_name[:NAME_CHARACTERS_MAX]
-        return min(error.SerializeToString(), report.error, key=len)  # The stored frame must not outgrow its credit.
+        report.error, report.due_ms = error.SerializeToString(), command.then.at_ms
+        self._back_off(report)
 
-    def _must_end(self, report: ep.StepReport, delay_ms: int) -> bool:
-        attempt = self._attempt
-        is_long = max(delay_ms, 1) * report.failures > IN_PLACE_MS_MAX
-        return is_long or attempt.half_closed or attempt.must_leave or self._policy.is_limited(attempt.invocation)
+    def _back_off(self, report: ep.StepReport) -> None:
+        heapq.heappush(self._backing_off, _BackOff(report.due_ms, report.step, report.failures))
+        self._due_ms[report.step] = report.due_ms
+        self._stored_at[report.step] = 0
+        self._unsubmitted.append(report.step)
+
+    def _read_suspension(self, received: Received, frame: ParsedFrame) -> None:
+        """Replace a Suspension that lists failed steps with the AttemptFailed that the next `advance` submits."""
+        steps = frame.message.completions
+        if self._not_retried.isdisjoint(steps):
+            due_times = [self._due_ms[step] for step in steps if step in self._due_ms]
+            if not due_times:
+                return
+            assert self._last_failed is not None, "a step that backs off has failed"
+            self._final = replace(self._last_failed, then=Retry(self._resume_ms(due_times)), suspension=frame.body)
+        self._is_idle = True
+        received.stored.pop()
+        received.ended = False
+        received.control_bytes += HEADER_BYTES + len(frame.body)
+
+    def _resume_ms(self, due_times: list[int]) -> int:
+        """Return when the next attempt starts. Under limits it can't wait for further retries in place, so it also
+        covers those that follow within the jitter: steps that failed together must not cost one replay each."""
+        first_ms = min(due_times)
+        if not self._policy.is_limited(self._attempt.invocation):
+            return first_ms
+        latest_ms = first_ms + JITTER * max(0, first_ms - self._policy.now_ms())
+        return max(due_ms for due_ms in due_times if due_ms <= latest_ms)
+
+    def credit_for(self, stored_bytes: int) -> int:
+        """Return the credit that the app gets for stored frames. It gets none for the bytes that were added here."""
+        added = min(stored_bytes, self._added_bytes)
+        self._added_bytes -= added
+        return stored_bytes - added
 
     @property
     def waiting_steps(self) -> tuple[int, ...]:
-        """The failed steps that have not been told to run again."""
+        """The failed steps whose retry has not been released."""
         return tuple(sorted(self._not_retried.union(self._stored_at)))
 
     @property
     def next_due_ms(self) -> int | None:
-        return self._backing_off[0][0] if self._backing_off else None
+        """When the next back-off or the lingering ends; None if no step backs off."""
+        if not self._backing_off:
+            return None
+        due_ms = self._backing_off[0].due_ms
+        return min(due_ms, self._linger_until_ms) if self._linger_until_ms else due_ms
 
     def _set_timer(self) -> None:
         self.close()
         if self.next_due_ms is not None:
             sleep_ms = min(self.next_due_ms - self._policy.now_ms(), SLEEP_MS_MAX)
-            self._timer = asyncio.get_running_loop().call_later(max(0, sleep_ms) / 1000, self._wake)
+            self._timer = asyncio.get_running_loop().call_later(max(0, sleep_ms) / 1000, self._on_timer)
 
-    def _wake(self) -> None:
+    def _on_timer(self) -> None:
         now_ms = self._policy.now_ms()
-        while self._backing_off and self._backing_off[0][0] <= now_ms:
-            self._due.append(heapq.heappop(self._backing_off)[1])
+        while self._backing_off and self._backing_off[0].due_ms <= now_ms:
+            self._due.append(heapq.heappop(self._backing_off))
+        if self._linger_until_ms <= now_ms:
+            self._linger_until_ms = 0
         self._set_timer()
         self.advance()
 
     def advance(self) -> None:
         """Release the retries that are due and stored, or end the attempt. Call it whenever either may have changed."""
-        attempt, host = self._attempt, self._host
+        attempt = self._attempt
         while self._unsubmitted:
             self._stored_at[self._unsubmitted.pop()] = attempt.submitted_bytes
         if attempt.phase is not OPEN or not (self._stored_at or self._final):
             return
         if self._is_idle and self._final is not None:
-            host.fail_in_step(attempt, self._final)
-        elif attempt.must_leave:
-            if self._is_idle:
-                host.withdraw(attempt)
-        elif self._due and self._is_idle and self._policy.is_limited(attempt.invocation):
-            if not self._backing_off:  # The next attempt runs all failed steps at once.
-                host.withdraw(attempt)
+            self._owner.fail_in_step(attempt, self._final)
+        elif attempt.must_leave or (self._is_idle and self._must_suspend()):
+            self._owner.half_close(attempt)
         elif self._due and self._policy.is_stopped(attempt.invocation):
             while self._due:
-                heapq.heappush(self._backing_off, (self._policy.now_ms() + STOPPED_POLL_MS, self._due.pop()))
+                poll_ms = self._policy.now_ms() + STOPPED_POLL_MS
+                heapq.heappush(self._backing_off, self._due.pop()._replace(due_ms=poll_ms))
             self._set_timer()
-        elif ready := [step for step in self._due if self._stored_at[step] <= attempt.stored_bytes]:
-            self._is_idle = False
-            for step in ready:
-                del self._stored_at[step]
-            self._due = [step for step in self._due if step in self._stored_at]
-            reports = (ep.StepReport(step=step).SerializeToString() for step in ready)
-            host.send(attempt, b"".join(encode_frame(MessageType.STEP_REPORT, report) for report in reports))
+        else:
+            self._release_due()
+
+    def _must_suspend(self) -> bool:
+        """Return whether an attempt in which no step runs should end instead of waiting for its retries."""
+        if self._linger_until_ms and not self._due:
+            return False
+        if self._policy.is_limited(self._attempt.invocation):
+            return True
+        if self._due:
+            return False
+        due_ms, _, failures = self._backing_off[0]
+        return max(due_ms - self._policy.now_ms(), 1) * failures > IN_PLACE_MS_MAX
+
+    def _release_due(self) -> None:
+        ready = [each.step for each in self._due if self._stored_at[each.step] <= self._attempt.stored_bytes]
+        if not ready:
+            return
+        self._is_idle = False
+        for step in ready:
+            del self._stored_at[step]
+        self._due = [each for each in self._due if each.step in self._stored_at]
+        reports = (ep.StepReport(step=step).SerializeToString() for step in ready)
+        self._owner.send(self._attempt, b"".join(encode_frame(MessageType.STEP_REPORT, report) for report in reports))
 
     def close(self) -> None:
         if self._timer is not None:

@@ -66,6 +66,8 @@ def needs(command: c.Command) -> int:
             return max(map(_frame_format, frames), default=1)
         case c.AttemptFailed(detached=True) | c.AttemptFailed(waiting_steps=[_, *_]):
             return 3
+        case c.AttemptFailed(suspension=suspension) if suspension:
+            return 3
         case c.Ingest(message=message):
             return needs(message)
         case c.RestartInvocation(calls=calls):

@@ -507,11 +507,14 @@ class Attempt:
         """After the replay, continue the steps that earlier attempts left. Return whether any were in this process."""
         assert self._opening is not None
         self._may_adopt = False
-        if context.new_steps and self._opening.failed_steps:
-            restore_failures(context.new_steps, self._opening.failed_steps)
+        recorded = self._opening.failed_steps if context.new_steps else ()
+        if recorded:
+            restore_failures(context.new_steps, recorded)
         detached = self._surroundings.steps.detached.take(self._invocation, self._surroundings)
         if detached:
             context.new_steps = self._create_steps().adopt(detached, context.new_steps)
+        if recorded and self.node_retries_steps:
+            context.new_steps = self._create_steps().continue_back_offs(context.new_steps, recorded)
         return bool(detached)
 
     @property
@@ -523,7 +526,7 @@ class Attempt:
             self._emitter.flush()
         self._send([encode_frame(MessageType.STEP_REPORT, report.SerializeToString())])
 
-    def step_dropped(self) -> None:
+    def step_stopped(self) -> None:
         if self._runner is not None and (self._leave_by_ms is not None or self._runner.wanted):
             self._leave_if_wished()
 
@@ -642,7 +645,7 @@ class Attempt:
         runner = self._runner
         if runner is None:
             return  # A step that failed at once has ended the attempt.
-        if runner.resting and not self._steps:
+        if runner.resting and (self._steps is None or self._steps.is_idle):
             around = self._surroundings
             in_time = self._leave_by_ms is None or around.monotonic_ms() < self._leave_by_ms
             if around.leaves_at_once or not in_time or not self._awaits_proposal():
@@ -656,6 +659,8 @@ class Attempt:
     def suspend(self) -> None:
         """Leave memory; the node starts the next attempt when what the handler waits for is there."""
         message = self._journal.suspension()
+        if self._steps:
+            message.waiting_completions[:] = sorted({*message.waiting_completions, *self._steps.awaiting_retry})
         self._end(encode_frame(MessageType.SUSPENSION, message.SerializeToString()))
 
     # ---------------------------------------------------------------- the handler has ended

@@ -47,8 +47,8 @@ class StepsOwner(Emitting, Protocol):
 
     def send_report(self, report: ep.StepReport) -> None: ...
 
-    def step_dropped(self) -> None:
-        """A step has ended without a result, so the attempt may be able to suspend."""
+    def step_stopped(self) -> None:
+        """A step has stopped running without a result, so the attempt may be able to suspend."""
         ...
 
     def supersede(self, session: object) -> None:
@@ -105,6 +105,31 @@ class AttemptSteps:
     def __bool__(self) -> bool:
         """Whether a step runs, or waits to run again."""
         return bool(self._executing)
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no step runs. Failed steps may be waiting for their retries."""
+        return len(self._executing) == len(self._resting)
+
+    @property
+    def awaiting_retry(self) -> list[int]:
+        """The completion ids of the failed steps whose results the handler still needs."""
+        return [number for number, step in self._resting.items() if not step.is_settled]
+
+    def continue_back_offs(self, issued: list[Step], recorded: Sequence[ep.StepReport]) -> list[Step]:
+        """Let the steps wait whose back-off from an earlier attempt is not over. Return the other issued steps."""
+        reports = {report.step: report for report in recorded if report.due_ms}
+        issued = [step for step in issued if not step.is_settled]
+        others = [step for step in issued if step.completion_id not in reports]
+        others_run = bool(others or self._executing)
+        for step in issued:
+            if (report := reports.get(step.completion_id)) is not None:
+                step.rests, step.started_ms = True, self._executor.now_ms()
+                self._executing.add(step)
+                self._resting[step.completion_id] = step
+                report.others_run = others_run
+                self._owner.send_report(report)
+        return others
 
     def adopt(self, detached: list[Step], issued: list[Step]) -> list[Step]:
         """Let detached steps stand in for the same steps among ``issued``, and cancel the other detached steps.
@@ -330,7 +355,7 @@ class AttemptSteps:
             self._gives_back(step)
             self._ended(step)
             self._report_if_idle()
-            self._owner.step_dropped()
+            self._owner.step_stopped()
             return
         step.rests = True
         self._resting[step.completion_id] = step
@@ -344,11 +369,13 @@ class AttemptSteps:
             others_run=len(self._executing) > len(self._resting),
         )
         self._owner.send_report(report)
+        self._owner.step_stopped()
 
     def retry(self, number: int) -> None:
         """Run a failed step again, as the node allows it."""
         step = self._resting.pop(number, None)
         if step is None:
+            self._report_if_idle()
             return
         if step.is_settled:
             self._ended(step)

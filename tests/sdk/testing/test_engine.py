@@ -243,7 +243,6 @@ async def test_time_goes_on_while_failed_steps_wait_for_their_next_try() -> None
 
 
 async def test_steps_that_are_tried_again_for_hours_are_not_taken_for_stuck() -> None:
-    """Beside each other they are repeated where they are, and the handler says nothing for so long."""
     attempts: list[int] = []
     shop = Service("shop")
 
@@ -259,7 +258,7 @@ async def test_steps_that_are_tried_again_for_hours_are_not_taken_for_stuck() ->
     async with Engine([shop]) as engine:
         await engine.send(buy)
         await engine.advance("10h")
-        assert set(attempts) == {1}, "its code may begin twice in the first one"
+        assert max(attempts) in (600, 601), "one attempt a minute; the last one is due just as the time ends"
 
 
 async def test_a_sum_that_json_does_not_have_is_not_stored_as_nothing() -> None:

@@ -10,7 +10,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
-from holdfast_partition_processor.machine.invocation import retention, suspension
+from holdfast_partition_processor.machine.invocation import retention, step_failures, suspension
 from holdfast_partition_processor.machine.invocation.attributes import add_to_index
 from holdfast_partition_processor.machine.invocation.queries import callees
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
@@ -233,13 +233,28 @@ def suspend(context: ApplyContext, update: InvocationUpdate, waiting: Waiting) -
         update.save(context, Status.SUSPENDED, waiting=left)
 
 
+def suspend_until_retry(context: ApplyContext, update: InvocationUpdate, waiting: Waiting, retry_at_ms: int) -> None:
+    """Back off until a failed step is due, or until the journal has something else that the handler waits for."""
+    counts = step_failures.counts_while_waiting(update, waiting.completions)
+    if update.row.pause_requested:
+        update.save(context, Status.PAUSED, **counts)
+        return
+    left, due_ms = suspension.remaining(context, update, waiting), t.in_range(retry_at_ms)
+    # The permits are released even if it continues at once, so that a rate counts the next attempt.
+    update.save(context, Status.BACKING_OFF, **counts, waiting=left, next_retry_ms=due_ms, detached_until_ms=0)
+    if left is None:
+        start_attempt(context, update)
+    else:
+        context.set_timer(due_ms, t.timer(TimerKind.RETRY, update.id, update.row.attempt))
+
+
 def save_and_wake(context: ApplyContext, update: InvocationUpdate, **changes: Any) -> None:
     """Save the row after notifications were appended, and wake the invocation if it waits for one of them."""
     waiting = update.row.waiting
-    if update.row.status is Status.SUSPENDED and waiting is not None:
+    if waiting is not None and update.row.status in (Status.SUSPENDED, Status.BACKING_OFF):
         changes["waiting"] = waiting = suspension.remaining_after(waiting, update.unsent_keys, update.unsent)
         if waiting is None:
-            start_attempt(context, update)
+            retry_now(context, update)
             return
     update.save(context, update.row.status, **changes)
 

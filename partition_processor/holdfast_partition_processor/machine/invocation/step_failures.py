@@ -1,8 +1,8 @@
 """The failures of steps that have no result yet; `invoker.step_retries` decides what follows a failure.
 
-Each such step has its own count and start time in the invocation's row, so that its retry policy continues exactly in
-a later attempt. The invocation's ``retry_count`` follows the step that has failed most often, rather than the sum: a
-hundred concurrent steps that each fail once must not use up the handler's attempts.
+Each such step has its own count, start time and due time in the invocation's row, so that its retry policy continues
+exactly in a later attempt. The invocation's ``retry_count`` follows the step that has failed most often, rather than
+the sum: a hundred concurrent steps that each fail once must not use up the handler's attempts.
 """
 
 from __future__ import annotations
@@ -24,17 +24,18 @@ def apply_report(context: ApplyContext, update: InvocationUpdate, report: ep.Ste
     """Store a validated report."""
     if report.resumed:
         _recount(context, update, tuple(replace(record, crashes=0) for record in update.row.failed_steps))
-    if report.resumed or not report.step:
-        return
+    if report.resumed or not report.step or (report.due_ms and not report.error):
+        return  # It reports no new failure.
     error = pb.ErrorMessage.FromString(report.error)
-    record = FailedStep(report.step, report.failures, max(0, context.now_ms - report.elapsed_ms))
+    record = FailedStep(report.step, report.failures, max(0, context.now_ms - report.elapsed_ms), due_ms=report.due_ms)
     records = (*_without(update, report.step), record)[-FAILED_STEPS_MAX:]
     counted, last = report.failures - 1, update.row.last_failure  # Without an error, AttemptFailed adds this failure.
     if report.error:
         failure = Failure(error.code, error.message, (("stacktrace", error.stacktrace),) if error.stacktrace else ())
         related = (error.related_command_index, error.related_command_name, error.related_command_type)
         counted, last = report.failures, LastFailure(failure, context.now_ms, *related)
-        update.record(context, Status.INVOKED, failure)
+        after_suspension = Status.PAUSED if update.row.pause_requested else Status.BACKING_OFF
+        update.record(context, after_suspension if report.suspends else Status.INVOKED, failure)
     added = max(0, counted + update.unreached - update.retry_count)
     update.save(
         context, Status.INVOKED,
@@ -43,13 +44,25 @@ def apply_report(context: ApplyContext, update: InvocationUpdate, report: ep.Ste
     )  # fmt: skip
 
 
-def count_crash(update: InvocationUpdate, waiting: tuple[int, ...]) -> None:
+def count_crash(context: ApplyContext, update: InvocationUpdate, waiting: tuple[int, ...]) -> None:
     """Count a failed attempt as an execution of each failed step that was running again. The caller saves the row."""
-    spared = set(waiting)
+    spared = {*waiting, *(each.step for each in update.row.failed_steps if each.due_ms > context.now_ms)}
     records = (
         each if each.step in spared else replace(each, crashes=each.crashes + 1) for each in update.row.failed_steps
     )
     update.row = replace(update.row, failed_steps=tuple(records))
+
+
+def counts_while_waiting(update: InvocationUpdate, steps: tuple[int, ...]) -> dict[str, int]:
+    """Return the row's failure counts for the time in which it waits for the retries of ``steps``.
+
+    Commands of the handler's other tasks reset the counts, but the invocation is still failing. The restored failures
+    use up none of the handler's attempts: the retry policy takes a step's failures from its reports."""
+    waiting = set(steps)
+    failures = max((record.failures for record in update.row.failed_steps if record.step in waiting), default=1)
+    reached = update.retry_count - update.unreached
+    restored = max(0, failures - reached)
+    return {"retry_count": reached + restored, "unreached": 0, "failed_in_steps": update.failed_in_steps + restored}
 
 
 def forget(context: ApplyContext, update: InvocationUpdate, step: int) -> None:

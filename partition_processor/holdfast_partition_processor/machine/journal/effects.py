@@ -12,7 +12,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
-from holdfast_partition_processor.machine.invocation import attributes, checkpoint, lifecycle, step_failures
+from holdfast_partition_processor.machine.invocation import attributes, checkpoint, lifecycle, step_failures, suspension
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
 from holdfast_partition_processor.machine.journal import log_lines, streams
 from holdfast_partition_processor.machine.journal.commands import apply_command, apply_proposal
@@ -171,6 +171,12 @@ def apply_attempt_failed(context: ApplyContext, command: c.AttemptFailed) -> Non
     update = _current(context, command)
     if update is None:
         return
+    if command.suspension and isinstance(command.then, c.Retry):  # The steps' failures are recorded already.
+        try:
+            lifecycle.suspend_until_retry(context, update, suspension.parse(command.suspension), command.then.at_ms)
+        except InvalidFrame as error:
+            _refuse(context, update, str(error))
+        return
     last = LastFailure(
         command.failure, context.now_ms, command.related_index, command.related_name, command.related_type
     )
@@ -182,7 +188,7 @@ def apply_attempt_failed(context: ApplyContext, command: c.AttemptFailed) -> Non
         case c.Retry(at_ms=at_ms):
             reached, limited, detached = command.reached, command.limited, command.detached
             if reached and update.row.failed_steps:
-                step_failures.count_crash(update, command.waiting_steps)
+                step_failures.count_crash(context, update, command.waiting_steps)
             lifecycle.back_off(context, update, last, at_ms, reached=reached, limited=limited, detached=detached)
         case c.Pause():
             lifecycle.pause(context, update, last)

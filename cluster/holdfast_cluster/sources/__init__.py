@@ -1,1 +1,1 @@
-"""Programs beside the nodes that begin invocations for what others write: to Kafka, or into a table."""
+"""Programs that run alongside the nodes and start an invocation for each Kafka record or outbox row."""

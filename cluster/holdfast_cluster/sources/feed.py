@@ -1,14 +1,14 @@
-"""One numbered sequence on its way into the cluster, for as long as that takes.
+"""Delivers one numbered sequence of records to the cluster, retrying for as long as necessary.
 
 ::
 
-    add ─▶ window ─▶ Ingest ─▶ durable: `position` moves on
+    add ─▶ window ─▶ Ingest ─▶ durable: `position` advances
               │          │
-              │          └─ a record is refused ─▶ the source says what goes in its place: another, none, or the same,
-              └─ nobody answers: again, and again      which waits until it is taken
+              │          └─ a record is refused ─▶ the source replaces it, skips it, or retries it until it is accepted
+              └─ the cluster is unavailable: retry
 
-What came before a record that waits is durable, nothing behind it is sent. A source that begins anew at `position`, or
-at any place before it, under the same name, loses nothing and doubles nothing.
+While a record is being retried, all earlier records are durable and no later one is sent. A source that restarts at or
+before `position` under the same producer name loses no record and duplicates none.
 """
 
 from __future__ import annotations
@@ -30,68 +30,72 @@ logger = logging.getLogger(__name__)
 
 OPEN_RECORDS_MAX = 8_192
 OPEN_BYTES_MAX = 8 * 1024 * 1024
-"""Of one feed, not known to be durable. A process may have hundreds of feeds."""
-PAUSE_SECONDS_MIN = 0.5
-PAUSE_SECONDS_MAX = 15.0
-"""Until a record that waits is tried again: the app that takes it may have been registered meanwhile."""
+"""Limits of one feed's unacknowledged records. They are small because a process may have hundreds of feeds."""
+RETRY_SECONDS_MIN = 0.5
+RETRY_SECONDS_MAX = 15.0
+"""Backoff for a refused record, whose handler may be registered in the meantime."""
 BAD_REQUEST, NOT_FOUND, TOO_LARGE = 400, 404, 413
 
 
 class Connection(Protocol):
-    """The part of `holdfast._client.connection.Connection` that is needed here."""
+    """The part of the SDK's connection that a feed uses."""
 
     async def ingest(
         self, batches: Callable[[], AsyncIterator[pb.IngestBatch]], acknowledged: Callable[[int], None]
     ) -> None: ...
 
 
-Refused = Callable[[pb.IngestRecord, IngressError], pb.IngestRecord | None]
-"""A record and why it was refused; gives what goes in its place, with the same offset."""
+RefusalHandler = Callable[[pb.IngestRecord, IngressError], pb.IngestRecord | None]
+"""Handles a refusal. Returns a replacement with the same offset, the record itself to retry it, or None to skip it."""
 
 
-class Trouble:
-    """Said once when it begins, and once when it is over."""
+class Blocker:
+    """The reason why ``subject`` makes no progress, if there is one. Only changes of the reason are logged."""
 
-    def __init__(self, what: str) -> None:
-        self.what = what
+    def __init__(self, subject: str) -> None:
+        self.subject = subject
         self.message = ""
 
-    def begins(self, message: str) -> None:
+    def set(self, message: str) -> None:
         if message != self.message:
-            logger.warning("%s waits: %s", self.what, one_line(message))
+            logger.warning("%s is blocked: %s", self.subject, one_line(message))
         self.message = message
 
-    def is_over(self) -> None:
+    def clear(self) -> None:
         if self.message:
-            logger.info("%s goes on", self.what)
+            logger.info("%s is making progress again", self.subject)
             self.message = ""
 
 
 class Feed:
-    """Has a task of its own from `begin` to `close`."""
+    """Sends the records of one producer in order, from a background task that runs between `start` and `close`."""
 
-    def __init__(self, connection: Connection, producer: str, position: int, what: str, refused: Refused) -> None:
-        """``what`` names the sequence for people."""
-        self.trouble = Trouble(what)
+    def __init__(
+        self, connection: Connection, producer: str, position: int, name: str, on_refusal: RefusalHandler
+    ) -> None:
+        """``name`` identifies the sequence in log messages."""
+        self.blocker = Blocker(name)
         self.position = position
-        """All before this offset is durable, or was passed over."""
+        """All records before this offset are durable or were skipped."""
         self.moved = asyncio.Event()
-        """`position` is another; whoever waits for that clears it."""
+        """Set when `position` is updated. The waiter clears it."""
         self._connection = connection
         self._producer = producer
-        self._refused = refused
+        self._on_refusal = on_refusal
         self._window = Window()
-        self._unfit: dict[int, IngressError] = {}  # offsets of records that are not to be sent, and why
-        self._next = position
-        self._moved_at = 0.0  # when `position` last moved, or the empty window got a record
+        self._invalid: dict[int, IngressError] = {}  # The errors of records that must not be sent, by offset.
+        self._next_offset = position
+        self._moved_at = 0.0  # When `position` last advanced, or the empty window received a record.
         self._wake = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
-    def begin(self) -> None:
-        self._task = asyncio.get_running_loop().create_task(self._run(), name=f"holdfast feed of {self.trouble.what}")
+    def start(self) -> None:
+        self._task = asyncio.get_running_loop().create_task(
+            self._run(), name=f"holdfast feed of {self.blocker.subject}"
+        )
 
     async def close(self) -> None:
-        """What is not durable may become so, or not."""
+        """Stop the task. Unacknowledged records may or may not become durable."""
         if self._task is not None:
             self._task.cancel()
             await asyncio.wait([self._task])
@@ -100,7 +104,7 @@ class Feed:
 
     @property
     def load(self) -> float:
-        """1 or more: it is full, and whoever adds should wait. Raises what has ended its task, a bug of ours."""
+        """How full the window is; at 1 or more the caller should stop adding. Re-raises a crash of the task."""
         if self._task is not None and self._task.done():
             self._task.result()
         return max(len(self._window) / OPEN_RECORDS_MAX, self._window.bytes / OPEN_BYTES_MAX)
@@ -110,107 +114,109 @@ class Feed:
         """How long records have waited without any acknowledgement; 0 if none waits. Safe to read from any thread."""
         return time.monotonic() - self._moved_at if self._window.bytes else 0.0
 
-    def add(self, record: pb.IngestRecord, unfit: str = "") -> None:
-        """Offsets ascend. Taken whatever the `load`, which is for the caller to mind. ``unfit``: why no node would take
-        it; it is refused when its turn comes."""
-        assert record.offset >= self._next, f"offset {record.offset} comes after {self._next - 1}"
-        if unfit:
-            self._unfit[record.offset] = IngressError(unfit, BAD_REQUEST)
+    def add(self, record: pb.IngestRecord, invalid: str = "") -> None:
+        """Queue a record, regardless of `load`. Offsets must ascend.
+
+        If ``invalid`` gives a reason, the record is not sent but refused with that reason when it is next.
+        """
+        assert record.offset >= self._next_offset, f"offset {record.offset} comes after {self._next_offset - 1}"
+        if invalid:
+            self._invalid[record.offset] = IngressError(invalid, BAD_REQUEST)
         else:
             self._check_size(record)
         if not self._window.bytes:
             self._moved_at = time.monotonic()
         self._window.add(record)
-        self._next = record.offset + 1
+        self._next_offset = record.offset + 1
         self._wake.set()
 
     def skip_to(self, offset: int) -> None:
         """Record that the sequence has no further record before ``offset``, so that `position` can reach it."""
-        self._next = max(self._next, offset)
+        self._next_offset = max(self._next_offset, offset)
         if not self._window:
-            self._move()
+            self._update_position()
 
     def withdraw(self, offsets: Iterable[int], error: IngressError) -> None:
-        """While one record is refused: these, which are behind it, will be for the same reason."""
-        self._unfit.update(dict.fromkeys(offsets, error))
+        """Refuse these later records without sending them, for the same reason as the record being refused now."""
+        self._invalid.update(dict.fromkeys(offsets, error))
 
-    # ------------------------------------------------------------
+    # ------------------------------------------------------------ sending
 
     async def _run(self) -> None:
-        pause = PAUSE_SECONDS_MIN
+        delay = RETRY_SECONDS_MIN
         while True:
             before = self.position
-            trouble = self._refuse_unfit()
-            if not trouble:
+            reason = self._refuse_invalid()
+            if not reason:
                 try:
                     await self._connection.ingest(self._batches, self._acknowledged)
-                except Unavailable as error:  # which was tried again for long enough
-                    self.trouble.begins(error.message)
+                except Unavailable as error:  # The connection has exhausted its own retries.
+                    self.blocker.set(error.message)
                 except IngressError as error:
-                    trouble = self._refused_by_node(error)
-            if trouble:
-                self.trouble.begins(trouble)
-                pause = PAUSE_SECONDS_MIN if self.position > before else min(2 * pause, PAUSE_SECONDS_MAX)
-                await asyncio.sleep(pause)
+                    reason = self._handle_node_error(error)
+            if reason:
+                self.blocker.set(reason)
+                delay = RETRY_SECONDS_MIN if self.position > before else min(2 * delay, RETRY_SECONDS_MAX)
+                await asyncio.sleep(delay)
 
     def _check_size(self, record: pb.IngestRecord) -> None:
-        """Mark a record as unfit if gRPC would refuse it, because that error does not name the record."""
+        """Mark a record as invalid if gRPC would refuse it, because that error does not name the record."""
         size = len(record.body)
         if size <= FRAME_BYTES_MAX:
             size += sum(len(name) + len(value.encode()) for name, value in record.headers.items())
         if size > FRAME_BYTES_MAX:
             message = f"it has {size:,} bytes, the limit is {FRAME_BYTES_MAX:,}"
-            self._unfit[record.offset] = IngressError(message, TOO_LARGE)
+            self._invalid[record.offset] = IngressError(message, TOO_LARGE)
 
-    def _refuse_unfit(self) -> str:
-        """As `_refused_by_node`, of all that come next."""
-        while (first := self._window.first) is not None and first.offset in self._unfit:
-            if trouble := self._refuse(first, self._unfit[first.offset]):
-                return trouble
+    def _refuse_invalid(self) -> str:
+        """Refuse the invalid records at the head of the window. Return the reason to wait, or "" to continue."""
+        while (first := self._window.first) is not None and first.offset in self._invalid:
+            if reason := self._refuse(first, self._invalid[first.offset]):
+                return reason
         return ""
 
-    def _refused_by_node(self, error: IngressError) -> str:
-        """Why to wait; empty: it goes on."""
+    def _handle_node_error(self, error: IngressError) -> str:
+        """Handle an error from the node. Return the reason to wait, or "" to continue."""
         record = self._window.first
         prefix = "" if record is None else f"record at offset {record.offset}: "
         if record is None or not error.message.startswith(prefix):
-            return error.message  # that is not about this record
+            return error.message  # The error is not about this record.
         return self._refuse(record, IngressError(error.message.removeprefix(prefix), error.code))
 
     def _refuse(self, record: pb.IngestRecord, error: IngressError) -> str:
-        instead = self._refused(record, error)
-        if instead is record:
+        replacement = self._on_refusal(record, error)
+        if replacement is record:
             return f"record at offset {record.offset} is refused: {error.message}"
-        assert instead is None or instead.offset == record.offset, "it takes the place of the other"
-        self._unfit.pop(record.offset, None)
-        if instead is not None:
-            self._check_size(instead)
-        self._window.replace_first(instead)
-        self._move()
+        assert replacement is None or replacement.offset == record.offset, "a replacement keeps the offset"
+        self._invalid.pop(record.offset, None)
+        if replacement is not None:
+            self._check_size(replacement)
+        self._window.replace_first(replacement)
+        self._update_position()
         return ""
 
     async def _batches(self) -> AsyncIterator[pb.IngestBatch]:
-        """Until a record is unfit."""
+        """Yield the window's records in batches, stopping before the first invalid record."""
         self._window.begin_again()
         while True:
             while records := self._window.next_batch():
-                fit = records
-                if self._unfit:
-                    fit = list(takewhile(lambda record: record.offset not in self._unfit, records))
-                if fit:
-                    yield pb.IngestBatch(producer=self._producer, records=fit)
-                if len(fit) < len(records):
+                valid = records
+                if self._invalid:
+                    valid = list(takewhile(lambda record: record.offset not in self._invalid, records))
+                if valid:
+                    yield pb.IngestBatch(producer=self._producer, records=valid)
+                if len(valid) < len(records):
                     return
             self._wake.clear()
             await self._wake.wait()
 
     def _acknowledged(self, offset: int) -> None:
         self._window.acknowledged(offset)
-        self.trouble.is_over()
-        self._move()
+        self.blocker.clear()
+        self._update_position()
 
-    def _move(self) -> None:
+    def _update_position(self) -> None:
         first = self._window.first
-        self.position = self._next if first is None else first.offset
+        self.position = self._next_offset if first is None else first.offset
         self._moved_at = time.monotonic()
         self.moved.set()

@@ -1,4 +1,4 @@
-"""Runs a source as a process, until SIGTERM or Ctrl-C: metrics, signals, and what reads each subscription."""
+"""Runs a source as a process until SIGTERM or Ctrl-C, and manages the readers of Kafka subscriptions."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 STOP_SECONDS_MAX = 15.0
-FOLLOW_SECONDS = 2.0
-"""Between two looks at the cluster's subscriptions."""
+POLL_INTERVAL_SECONDS = 2.0
+"""Interval at which the cluster's subscriptions are polled."""
 
 
 class Source(Protocol):
     async def run(self) -> None:
-        """Until it is cancelled."""
+        """Read until cancelled."""
 
     def readings(self) -> Iterable[Reading]: ...
 
@@ -46,7 +46,7 @@ class Client(Protocol):
 
 
 def main(start: Callable[[], tuple[Source, Client]], metrics: tuple[str, int] | None) -> None:
-    """``start`` is called in the event loop. Raises OSError when there is no place for the metrics."""
+    """Run the source that ``start`` creates inside the event loop. Raise `OSError` if ``metrics`` can't be bound."""
     import uvloop
 
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
@@ -64,7 +64,7 @@ async def _run(start: Callable[[], tuple[Source, Client]], metrics: tuple[str, i
     def stop() -> None:
         running.cancel()
         reporting.cancel()
-        overdue = threading.Timer(STOP_SECONDS_MAX, _end_at_once)
+        overdue = threading.Timer(STOP_SECONDS_MAX, _force_exit)
         overdue.daemon = True
         overdue.start()
 
@@ -73,7 +73,7 @@ async def _run(start: Callable[[], tuple[Source, Client]], metrics: tuple[str, i
     try:
         await asyncio.gather(running, reporting)
     except asyncio.CancelledError:
-        # Only a requested stop is reported: after a crash the cluster must go on missing the sources.
+        # Only a requested stop is reported: after a crash the cluster must list the sources as silent.
         await reporter.report_stop()
         with suppress(asyncio.CancelledError):
             await running
@@ -83,19 +83,19 @@ async def _run(start: Callable[[], tuple[Source, Client]], metrics: tuple[str, i
         await client.close()
 
 
-def _end_at_once() -> None:
-    """A library may wait in its thread for a server that is gone. Nothing is lost: the cluster knows how far it got."""
-    logger.warning("stopped, though what is read from does not answer")
+def _force_exit() -> None:
+    """Exit although a library's thread still waits for a server. The cluster's deduplication makes this safe."""
+    logger.warning("stopped without waiting for the source's server, which does not answer")
     logging.shutdown()
     os._exit(0)
 
 
 class Subscriptions:
-    """Those of a file, and those that the cluster keeps, which may change at any time."""
+    """Runs one reader for each subscription in the file or in the cluster, whose list may change at any time."""
 
-    def __init__(self, plan: Plan, kept: Callable[[], Awaitable[Plan]], cluster: Cluster) -> None:
+    def __init__(self, plan: Plan, fetch_plan: Callable[[], Awaitable[Plan]], cluster: Cluster) -> None:
         self._plan = plan
-        self._kept = kept
+        self._fetch_plan = fetch_plan
         self._cluster = cluster
         self._orphans: dict[str, tuple[str, Progress]] = {}  # by id: sources whose Kafka cluster is not configured
         self._readers: dict[str, tuple[Subscription, Mapping[str, str], Source, asyncio.Task[None]]] = {}
@@ -117,46 +117,46 @@ class Subscriptions:
         yield from (progress for _, progress in self._orphans.values())
 
     async def run(self) -> None:
-        told = False
+        logged_idle = False
         try:
             while True:
-                kept = await self._kept()
-                if not (told or self._plan.subscriptions or kept.subscriptions):
-                    logger.info("nothing is read yet: no subscription is in a file (--config) or known to the cluster")
-                    told = True
-                await self._follow(
-                    {**kept.clusters, **self._plan.clusters}, (*self._plan.subscriptions, *kept.subscriptions)
+                stored = await self._fetch_plan()
+                if not (logged_idle or self._plan.subscriptions or stored.subscriptions):
+                    logger.info("nothing to read yet: neither a file (--config) nor the cluster has a subscription")
+                    logged_idle = True
+                await self._reconcile(
+                    {**stored.clusters, **self._plan.clusters}, (*self._plan.subscriptions, *stored.subscriptions)
                 )
-                await asyncio.sleep(FOLLOW_SECONDS)
+                await asyncio.sleep(POLL_INTERVAL_SECONDS)
         finally:
             for id in list(self._readers):
-                await self._end(id)
+                await self._stop_reader(id)
 
-    async def _follow(self, clusters: Mapping[str, Mapping[str, str]], wanted: Iterable[Subscription]) -> None:
+    async def _reconcile(self, clusters: Mapping[str, Mapping[str, str]], desired: Iterable[Subscription]) -> None:
         from holdfast_cluster.sources.kafka.reader import TopicReader
 
         by_id, orphans = {}, {}
-        for item in wanted:
+        for item in desired:
             if item.cluster in clusters:
                 by_id[item.id] = item, clusters[item.cluster]
             else:
                 _, orphan = orphans[item.id] = self._orphans.get(item.id) or (item.source, Progress(item.name))
                 orphan.standby = True  # another process may have the cluster in its file
-                orphan.trouble.begins(f"the cluster {item.cluster!r} is not configured")
+                orphan.blocker.set(f"the cluster {item.cluster!r} is not configured")
         self._orphans = orphans
         for id, (subscription, properties, _, task) in list(self._readers.items()):
             if task.done():
-                task.result()  # a bug of ours: the process ends, and says so
+                task.result()  # A crashed reader is a bug, and ends the process with its traceback.
             if by_id.get(id) != (subscription, properties):
-                await self._end(id)
+                await self._stop_reader(id)
         for id, (subscription, properties) in by_id.items():
             if id not in self._readers:
-                logger.info("%s goes to %s", subscription.source, subscription.sink)
+                logger.info("reading %s into %s", subscription.source, subscription.sink)
                 reader = TopicReader(subscription, properties, self._cluster)
                 self._readers[id] = subscription, properties, reader, asyncio.ensure_future(reader.run())
 
-    async def _end(self, id: str) -> None:
+    async def _stop_reader(self, id: str) -> None:
         subscription, _, _, task = self._readers.pop(id)
         task.cancel()
         await asyncio.wait([task])
-        logger.info("%s is not read any more", subscription.source)
+        logger.info("stopped reading %s", subscription.source)

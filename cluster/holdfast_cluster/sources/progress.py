@@ -2,12 +2,12 @@
 
 ::
 
-    the reader's `Trouble`  ─┐                       ┌─▶ the log of the process
-    its feeds' `Trouble`s   ─┼─▶ `Progress.problem` ─┼─▶ holdfast_source_waits
-    missing heartbeats      ─┤                       └─▶ `Reporter` ─▶ the cluster (admin/sources.py) ─▶ holdfast status
+    the reader's `Blocker`  ─┐                       ┌─▶ the log of the process
+    its feeds' `Blocker`s   ─┼─▶ `Progress.problem` ─┼─▶ holdfast_source_waits
+    missing heartbeats      ─┤                       └─▶ `Reporter` ─▶ the cluster ─▶ holdfast status
     unacknowledged records  ─┘
 
-A reader reports the failures that it sees through a `Trouble`. The failures that it cannot see, such as a library call
+A reader reports the failures that it sees through a `Blocker`. The failures that it cannot see, such as a library call
 that never returns, show as missing heartbeats. A process that hangs or dies stops reporting, which the cluster notices.
 """
 
@@ -22,7 +22,7 @@ from collections.abc import Awaitable, Callable, Iterable
 
 import grpc.aio
 
-from holdfast_cluster.sources.feed import Feed, Trouble
+from holdfast_cluster.sources.feed import Blocker, Feed
 from holdfast_proto import admin_pb2 as pb
 
 logger = logging.getLogger(__name__)
@@ -48,7 +48,7 @@ class Progress:
         secret. ``feeds`` returns the current feeds, and ``problems`` further problems that the reader logs itself. Both
         are also called from the thread that serves metrics."""
         self.name = name
-        self.trouble = Trouble(name)
+        self.blocker = Blocker(name)
         """The failure that keeps the reader from reading, if there is one."""
         self.standby = False
         """Whether this process only waits to take over from another one."""
@@ -56,7 +56,7 @@ class Progress:
         self._problems = problems
         self._clock = clock
         self._heartbeat_at = clock()
-        self._stall = Trouble(name)
+        self._stall = Blocker(name)
 
     def heartbeat(self) -> None:
         """Record that the reader has completed a poll, with or without records."""
@@ -71,15 +71,15 @@ class Progress:
     def log_stall(self) -> None:
         """Log the start or the end of a stall that no logged problem explains."""
         if not (reason := self._stall_reason()):
-            self._stall.is_over()
+            self._stall.clear()
         elif not self._known_problems():
-            self._stall.begins(reason)
+            self._stall.set(reason)
 
     def _known_problems(self) -> list[str]:
-        found = [self.trouble.message]
+        found = [self.blocker.message]
         for feed in self._feeds():
-            if message := feed.trouble.message:
-                found.append(message if feed.trouble.what == self.name else f"{feed.trouble.what}: {message}")
+            if message := feed.blocker.message:
+                found.append(message if feed.blocker.subject == self.name else f"{feed.blocker.subject}: {message}")
         return [message for message in (*found, *self._problems()) if message]
 
     def _stall_reason(self) -> str:

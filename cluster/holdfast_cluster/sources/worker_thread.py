@@ -1,4 +1,4 @@
-"""A thread for a library that blocks, and whose objects belong to one thread."""
+"""A dedicated thread for a blocking library whose objects must stay on one thread."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-class Thread:
+class WorkerThread:
     def __init__(self, name: str) -> None:
         self._pool = ThreadPoolExecutor(1, name)
 
-    async def do(self, work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-        """After all that it was given before, also when whoever waited for that was cancelled."""
+    async def run(self, work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+        """Run ``work`` after all earlier work, including running work whose caller was cancelled."""
         return await asyncio.wrap_future(self._pool.submit(work, *args, **kwargs))
 
     def close(self) -> None:
-        """When it has done all."""
+        """Let the thread exit when its work is finished, without waiting for that."""
         self._pool.shutdown(wait=False)

@@ -1,4 +1,4 @@
-"""A sequence reaches the cluster whole, whatever some of its records are like."""
+"""A feed delivers its sequence in order despite refused records and broken streams."""
 
 from __future__ import annotations
 
@@ -13,16 +13,18 @@ from holdfast.ingress_errors import IngressError
 from holdfast_cluster.sources import feed as feeds
 from holdfast_cluster.sources.feed import Feed
 from holdfast_proto import ingress_pb2 as pb
-from tests.cluster.sources.node import Node
+from tests.cluster.sources.fake_node import Node
 
 
-async def fed(node: Node, refused: Any, offsets: Iterable[int], position: int, unfit: Iterable[int] = ()) -> Feed:
-    """Until ``position``."""
+async def run_feed(
+    node: Node, refused: Any, offsets: Iterable[int], position: int, invalid: Iterable[int] = ()
+) -> Feed:
+    """Feed these offsets, and return when the feed has reached ``position``."""
     feed = Feed(node, "kafka/1", 0, "orders[0]", refused)
-    feed.begin()
+    feed.start()
     try:
         for offset in offsets:
-            feed.add(pb.IngestRecord(offset=offset, body=b"%d" % offset), "no key" if offset in unfit else "")
+            feed.add(pb.IngestRecord(offset=offset, body=b"%d" % offset), "no key" if offset in invalid else "")
         async with asyncio.timeout(20):
             while feed.position < position:
                 feed.moved.clear()
@@ -32,60 +34,61 @@ async def fed(node: Node, refused: Any, offsets: Iterable[int], position: int, u
     return feed
 
 
-def waits(record: pb.IngestRecord, error: IngressError) -> pb.IngestRecord:
+def retry(record: pb.IngestRecord, error: IngressError) -> pb.IngestRecord:
     return record
 
 
-@pytest.mark.parametrize("unfit", [(), (3, 9)])
-async def test_refused_records_are_passed_over(unfit: tuple[int, ...]) -> None:
-    told = []
+@pytest.mark.parametrize("invalid", [(), (3, 9)])
+async def test_refused_records_can_be_skipped(invalid: tuple[int, ...]) -> None:
+    refusals = []
 
     def skip(record: pb.IngestRecord, error: IngressError) -> None:
-        told.append((record.offset, error.message))
+        refusals.append((record.offset, error.message))
 
-    node = Node(refused={3, 9} - set(unfit))
-    await fed(node, skip, range(10), 10, unfit)
+    node = Node(refused={3, 9} - set(invalid))
+    await run_feed(node, skip, range(10), 10, invalid)
     assert node.offsets == [0, 1, 2, 4, 5, 6, 7, 8]
-    why = "no key" if unfit else "not like this"
-    assert told == [(3, why), (9, why)]
+    reason = "no key" if invalid else "not like this"
+    assert refusals == [(3, reason), (9, reason)]
 
 
-async def test_another_takes_the_place_of_a_refused_one() -> None:
+async def test_a_refused_record_can_be_replaced() -> None:
     node = Node(refused=[1])
-    await fed(node, lambda record, _: pb.IngestRecord(offset=record.offset, body=b"instead"), range(3), 3)
-    assert [record.body for record in node.taken] == [b"0", b"instead", b"2"]
+    await run_feed(node, lambda record, _: pb.IngestRecord(offset=record.offset, body=b"instead"), range(3), 3)
+    assert [record.body for record in node.accepted] == [b"0", b"instead", b"2"]
 
 
-async def test_what_waits_holds_up_all_behind_it_and_is_said_once(
+async def test_a_retried_record_blocks_later_ones_and_is_logged_once(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(feeds, "PAUSE_SECONDS_MIN", 0.001)
+    monkeypatch.setattr(feeds, "RETRY_SECONDS_MIN", 0.001)
     caplog.set_level(logging.INFO)
     node = Node(refused=[2])
     tries = []
 
-    def until_it_is_taken(record: pb.IngestRecord, error: IngressError) -> pb.IngestRecord:
+    def retry_until_accepted(record: pb.IngestRecord, error: IngressError) -> pb.IngestRecord:
         assert node.offsets == [0, 1]
         tries.append(error)
         if len(tries) == 4:
             node.refused.clear()
         return record
 
-    await fed(node, until_it_is_taken, range(5), 5)
+    await run_feed(node, retry_until_accepted, range(5), 5)
     assert node.offsets == [0, 1, 2, 3, 4]
-    assert caplog.messages == [
-        "orders[0] waits: record at offset 2 is refused: not like this", "orders[0] goes on"
-    ]  # fmt: skip
+    blocked, recovered = caplog.messages
+    assert blocked.startswith("orders[0] is blocked: record at offset 2")
+    assert blocked.endswith("not like this")
+    assert "progress" in recovered
 
 
-async def test_a_stream_that_broke_is_gone_on_with(monkeypatch: pytest.MonkeyPatch) -> None:
-    node = Node(lost=[3, 2])
-    await fed(node, waits, range(0, 20, 2), 19)
+async def test_the_feed_resumes_after_a_broken_stream() -> None:
+    node = Node(breaks_after=[3, 2])
+    await run_feed(node, retry, range(0, 20, 2), 19)
     assert node.offsets == list(range(0, 20, 2))
 
 
-async def test_it_says_when_it_is_full() -> None:
-    feed = Feed(Node(), "kafka/1", 0, "orders[0]", waits)
+async def test_the_load_reaches_one_when_the_window_is_full() -> None:
+    feed = Feed(Node(), "kafka/1", 0, "orders[0]", retry)
     feed.add(pb.IngestRecord(offset=0, body=bytes(feeds.OPEN_BYTES_MAX // 2)))
     assert 0.5 < feed.load < 1
     feed.add(pb.IngestRecord(offset=1, body=bytes(feeds.OPEN_BYTES_MAX // 2)))
@@ -101,5 +104,5 @@ async def test_a_replacement_that_is_too_large_for_grpc_is_refused_without_being
         return pb.IngestRecord(offset=record.offset, body=b"large", headers={"own": "x" * 50})
 
     node = Node()
-    await fed(node, replace, range(2), 2, unfit=[0])
-    assert [record.body for record in node.taken] == [b"small", b"1"]
+    await run_feed(node, replace, range(2), 2, invalid=[0])
+    assert [record.body for record in node.accepted] == [b"small", b"1"]

@@ -1,4 +1,4 @@
-"""What reads a topic, as far as that needs no Kafka; tests/system/sources has one."""
+"""Tests of the Kafka reader that need no broker."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-pytest.importorskip("confluent_kafka", reason="make install brings it")
+pytest.importorskip("confluent_kafka", reason="installed by make install")
 from holdfast._client.credentials import Credentials
 from holdfast_cluster.metrics import catalog as m
 from holdfast_cluster.metrics.catalog import Reading
@@ -18,19 +18,19 @@ from holdfast_cluster.sources.kafka.subscription import Plan, subscription_of, w
 from holdfast_cluster.sources.process import Subscriptions
 
 
-async def test_a_trouble_that_lasts_is_told_of_once(
+async def test_a_lasting_problem_is_logged_once(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO)
-    monkeypatch.setattr(kafka, "AGAIN_SECONDS", 0.0)
+    monkeypatch.setattr(kafka, "RESTART_DELAY_SECONDS", 0.0)
     monkeypatch.delenv("KAFKA_PASSWORD", raising=False)
-    asked, often = 0, asyncio.Event()
+    attempts, retried = 0, asyncio.Event()
 
     def counted(properties: dict[str, str]) -> dict[str, str]:
-        nonlocal asked
-        asked += 1
-        if asked == 5:
-            often.set()
+        nonlocal attempts
+        attempts += 1
+        if attempts == 5:
+            retried.set()
         return with_variables(properties)
 
     monkeypatch.setattr(kafka, "with_variables", counted)
@@ -38,12 +38,12 @@ async def test_a_trouble_that_lasts_is_told_of_once(
     subscription = subscription_of("", "kafka://main/orders", "service://shop/place", {})
     reader = kafka.TopicReader(subscription, {"sasl.password": "${KAFKA_PASSWORD}"}, cluster)
     running = asyncio.ensure_future(reader.run())
-    await asyncio.wait_for(often.wait(), 20)
+    await asyncio.wait_for(retried.wait(), 20)
     running.cancel()
     await asyncio.wait([running])
     await cluster.close()
     [message] = caplog.messages
-    assert "no environment variable KAFKA_PASSWORD" in message
+    assert "KAFKA_PASSWORD, which is not set" in message
 
 
 def test_subscriptions_of_one_topic_share_one_series_of_each_metric() -> None:

@@ -1,4 +1,4 @@
-"""A dead letter is not refused for the reason for which its record was."""
+"""A dead letter is not refused for the same reason as its record."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A member of a consumer group whose Kafka is not there; tests/system/sources has one."""
+"""A member of a consumer group whose brokers are unreachable."""
 
 from __future__ import annotations
 
@@ -8,27 +8,27 @@ import time
 
 import pytest
 
-pytest.importorskip("confluent_kafka", reason="make install brings it")
-from holdfast_cluster.sources.feed import Trouble
+pytest.importorskip("confluent_kafka", reason="installed by make install")
+from holdfast_cluster.sources.feed import Blocker
 from holdfast_cluster.sources.kafka.group import GroupMember
 from holdfast_cluster.sources.kafka.subscription import subscription_of
 from holdfast_proto.text import Unreadable
 
 
-def test_a_property_that_is_none_is_named() -> None:
+def test_an_invalid_property_is_named() -> None:
     subscription = subscription_of("", "kafka://main/orders", "service://shop/place", {"stats_cb": "x"})
     with pytest.raises(Unreadable, match="stats_cb"):
-        GroupMember(subscription, {"bootstrap.servers": "127.0.0.1:9"}, lambda place, name: None, Trouble("orders"))
+        GroupMember(subscription, {"bootstrap.servers": "127.0.0.1:9"}, lambda place, name: None, Blocker("orders"))
 
 
-def test_a_kafka_that_is_away_is_told_of_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_unreachable_brokers_are_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     subscription = subscription_of("", "kafka://main/orders", "service://shop/place", {})
     with socket.socket() as taken:
-        taken.bind(("127.0.0.1", 0))  # and nobody listens
-        often = {"reconnect.backoff.ms": "10", "reconnect.backoff.max.ms": "50"}
-        properties = {"bootstrap.servers": f"127.0.0.1:{taken.getsockname()[1]}", **often}
-        member = GroupMember(subscription, properties, lambda place, name: None, Trouble("orders"))
+        taken.bind(("127.0.0.1", 0))  # The port is reserved, but refuses connections.
+        fast_reconnects = {"reconnect.backoff.ms": "10", "reconnect.backoff.max.ms": "50"}
+        properties = {"bootstrap.servers": f"127.0.0.1:{taken.getsockname()[1]}", **fast_reconnects}
+        member = GroupMember(subscription, properties, lambda place, name: None, Blocker("orders"))
         member.join()
         until = time.monotonic() + 20
         while not caplog.messages and time.monotonic() < until:
@@ -37,5 +37,5 @@ def test_a_kafka_that_is_away_is_told_of_once(caplog: pytest.LogCaptureFixture) 
             assert member.fetch() == []
         member.close()
     [message] = caplog.messages
-    assert message.startswith("orders waits: no broker of Kafka answers: ")
+    assert message.startswith("orders is blocked: no Kafka broker answers: ")
     assert "Connection refused" in message

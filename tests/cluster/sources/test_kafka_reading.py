@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-pytest.importorskip("confluent_kafka", reason="make install brings it")
+pytest.importorskip("confluent_kafka", reason="installed by make install")
 from confluent_kafka import KafkaError, Producer
 
 from holdfast.ingress_errors import IngressError
@@ -36,7 +36,7 @@ class Cluster:
         self.registered, self.accepting = asyncio.Event(), asyncio.Event()
         self.registered.set()
         self.accepting.set()
-        self.has_begun = False
+        self.has_started = False
         self.has_bookmarks = True
         self._store = BookmarkStore(MemoryNode().processors)
 
@@ -47,8 +47,8 @@ class Cluster:
     def connection(self):
         return self
 
-    async def is_keyed(self, service, trouble):
-        self.has_begun = True
+    async def is_keyed(self, service, blocker):
+        self.has_started = True
         await self.registered.wait()
         return self.keyed
 
@@ -85,10 +85,10 @@ async def reading(broker, cluster, options=None, topic=TOPIC, properties=None):
     options = {"group.id": "ledger", **QUICK, **(options or {})}
     subscription = subscription_of("", f"kafka://main/{topic}", "service://shop/place", options)
     reader = TopicReader(subscription, {**broker.properties, **(properties or {})}, cluster)
-    cluster.has_begun = False
+    cluster.has_started = False
     running = asyncio.ensure_future(reader.run())
     try:
-        await until(lambda: cluster.has_begun or running.done())
+        await until(lambda: cluster.has_started or running.done())
         yield reader
     finally:
         running.cancel()
@@ -107,21 +107,21 @@ def problem(reader):
 
 @pytest.fixture(autouse=True)
 def quick_retries(monkeypatch):
-    monkeypatch.setattr(kafka, "AGAIN_SECONDS", 0.1)
+    monkeypatch.setattr(kafka, "RESTART_DELAY_SECONDS", 0.1)
     for name in ("RETRY_SECONDS", "COMMIT_INTERVAL_SECONDS", "BLOCKED_RETRY_SECONDS"):
         monkeypatch.setattr(kafka_group, name, 0.1)
 
 
 @pytest.fixture
 def brokers():
-    made = []
+    created = []
 
     def make(*arguments, **options):
-        made.append(MockKafka(*arguments, **options))
-        return made[-1]
+        created.append(MockKafka(*arguments, **options))
+        return created[-1]
 
     yield make
-    for broker in made:
+    for broker in created:
         broker.close()
 
 
@@ -236,7 +236,7 @@ async def test_reading_continues_with_the_oldest_record_when_retention_has_passe
 
 async def test_fetched_records_are_delivered_when_retention_passes_a_paused_reader(brokers, cluster, monkeypatch):
     monkeypatch.setattr("holdfast_cluster.sources.feed.OPEN_RECORDS_MAX", 3)
-    monkeypatch.setattr(kafka, "ROOM_SECONDS_MAX", 0.0)
+    monkeypatch.setattr(kafka, "FULL_FEED_SECONDS_MAX", 0.0)
     paused, pause = [], kafka_group.GroupMember.pause
     monkeypatch.setattr(kafka_group.GroupMember, "pause", lambda *arguments: paused.append(pause(*arguments)))
     broker = brokers()
@@ -321,7 +321,9 @@ async def test_tombstones_binary_keys_and_copied_headers_reach_the_handler_for_r
     [{**QUICK, "partition.assignment.strategy": "range"}, {"group.protocol": "consumer"}],
     ids=["eager", "consumer protocol"],
 )
-async def test_a_second_process_takes_over_partitions_without_loss_or_doubling(brokers, cluster, options, monkeypatch):
+async def test_a_second_process_takes_over_partitions_without_loss_or_duplicates(
+    brokers, cluster, options, monkeypatch
+):
     for name in ("session.timeout.ms", "heartbeat.interval.ms"):
         monkeypatch.delitem(QUICK, name)  # the consumer protocol refuses them
     broker, sent = brokers(2), []

@@ -36,8 +36,13 @@ def start(log, committed, diverged=False):
     [
         pytest.param(log(), (50, NAME), (50, NAME, 0), id="an ordinary restart"),
         pytest.param(log(), (40, NAME), (40, NAME, 0), id="the last commit failed"),
-        pytest.param(log(compacted=[49]), (40, NAME), (40, NAME, 0), id="and the last record was compacted"),
-        pytest.param(log(oldest=60), (40, NAME), (60, NAME, 10), id="and retention passed it"),
+        pytest.param(
+            log(compacted=[49]),
+            (40, NAME),
+            (40, NAME, 0),
+            id="the last commit failed and the last record was compacted",
+        ),
+        pytest.param(log(oldest=60), (40, NAME), (60, NAME, 10), id="the last commit failed and retention passed it"),
         pytest.param(log(), (10, ""), (10, "", 0), id="an operator reset the offset"),
         pytest.param(log(), None, (50, NAME, 0), id="the offset expired"),
         pytest.param(log(topic_id=""), None, (50, NAME, 0), id="it expired on a broker without topic ids"),
@@ -49,11 +54,13 @@ def start(log, committed, diverged=False):
         pytest.param(log(cluster_id="2", rewritten_from=0), None, (0, "", 0), id="a new Kafka with new records"),
         pytest.param(log(cluster_id="2", end=10), (50, NAME), "blocked", id="the offset was not translated"),
         pytest.param(log(end=30), (20, NAME), (20, "", 0), id="Kafka was restored from a backup"),
-        pytest.param(log(rewritten_from=20), (20, NAME), (20, "", 0), id="and has grown past the old end"),
+        pytest.param(
+            log(rewritten_from=20), (20, NAME), (20, "", 0), id="Kafka was restored and has grown past the old end"
+        ),
         pytest.param(log(end=45), (50, NAME), "blocked", id="an unclean election truncated the log"),
     ],
 )
-def test_start(partition, committed, expected):
+def test_the_start_offset_follows_from_the_evidence(partition, committed, expected):
     assert start(partition, committed) == expected
 
 

@@ -1,5 +1,4 @@
-"""The outbox of an app's database, in SQLite. test_outbox_faults.py adds PostgreSQL, and tests/system/sources has real
-processes."""
+"""The outbox in SQLite. test_outbox_faults.py adds PostgreSQL, and tests/system/sources uses real processes."""
 
 from __future__ import annotations
 
@@ -19,7 +18,7 @@ from holdfast_cluster.sources.outbox import reader
 from holdfast_cluster.sources.outbox.reader import OutboxReader
 from holdfast_cluster.sources.outbox.table import table_of
 from holdfast_proto.text import Unreadable
-from tests.cluster.sources.node import Node
+from tests.cluster.sources.fake_node import Node
 from tests.sdk.testing.test_codec import Scrambled
 
 account = VirtualObject("account")
@@ -58,7 +57,7 @@ class Cluster(Node):
 
 @pytest.fixture(autouse=True)
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reader, "WAIT_SECONDS_MAX", 0.05)  # that is how long it takes to stop
+    monkeypatch.setattr(reader, "WAIT_SECONDS_MAX", 0.05)  # This bounds the time that a reader takes to stop.
 
 
 @asynccontextmanager
@@ -73,7 +72,7 @@ async def reading(path: Path, node: Cluster) -> AsyncIterator[None]:
 
 async def until(check: Any, what: str) -> None:
     async with asyncio.timeout(20):
-        while not check():  # noqa: ASYNC110 - a file, and a node of its own
+        while not check():  # noqa: ASYNC110 - polls a file and a fake node
             await asyncio.sleep(0.01)
 
 
@@ -81,7 +80,7 @@ def rows(db: sqlite3.Connection, columns: str = "service, handler, key, body, da
     return db.execute(f"SELECT {columns} FROM holdfast_outbox ORDER BY id").fetchall()
 
 
-def test_a_row_says_what_the_client_would(db: sqlite3.Connection) -> None:
+def test_a_row_holds_the_request_that_a_client_would_send(db: sqlite3.Connection) -> None:
     outbox.send(db, deposit["ada"], 500)
     outbox.send(db, rename["ada"], "été", shown=True)
     outbox.send(db, store, b"\x00\xff")
@@ -108,16 +107,16 @@ def test_sqlalchemy_writes_the_same(path: Path, db: sqlite3.Connection, as_sessi
     assert len(set(rows(db))) == 1
 
 
-def test_without_execute_a_cursor_does_it() -> None:
-    """As of Django and of older drivers of PostgreSQL."""
-    told = []
+def test_a_connection_without_execute_is_used_through_a_cursor() -> None:
+    """Django and older PostgreSQL drivers have such connections."""
+    executed = []
 
     class Connection:
         def cursor(self) -> Any:
-            return type("Cursor", (), {"execute": lambda self, *given: told.append(given)})()
+            return type("Cursor", (), {"execute": lambda self, *given: executed.append(given)})()
 
     outbox.send(Connection(), deposit["ada"], 500)
-    [(statement, values)] = told
+    [(statement, values)] = executed
     assert statement.endswith("(service, handler, key, body, data, headers) VALUES (%s, %s, %s, %s, %s, %s)")
     assert values[:4] == ("account", "deposit", "ada", "500")
 
@@ -134,35 +133,37 @@ async def test_a_codec_encodes_the_argument_as_it_does_for_a_client(path: Path, 
     coded.send_by_name(db, "account", "deposit", 4711, key="bob")
     db.commit()
     async with reading(path, node):
-        await until(lambda: len(node.taken) == 2, "both are sent")
-    for record in node.taken:
+        await until(lambda: len(node.accepted) == 2, "both are sent")
+    for record in node.accepted:
         assert b"4711" not in record.body
         assert (decode(Scrambled(), record.body), record.headers[CODED_HEADER]) == (b"4711", "1")
 
 
-async def test_committed_rows_are_sent_and_forgotten(path: Path, db: sqlite3.Connection) -> None:
-    node = Cluster(lost=[2])
+async def test_committed_rows_are_sent_and_deleted(path: Path, db: sqlite3.Connection) -> None:
+    node = Cluster(breaks_after=[2])
     async with reading(path, node):
         for number in range(5):
             outbox.send(db, deposit["ada"], number)
             db.commit() if number != 3 else db.rollback()
-        await until(lambda: len(node.taken) == 4 and not rows(db), "all are sent")
-    assert [(item.target.key, item.body) for item in node.taken] == [("ada", b"%d" % number) for number in (0, 1, 2, 4)]
+        await until(lambda: len(node.accepted) == 4 and not rows(db), "all are sent")
+    assert [(item.target.key, item.body) for item in node.accepted] == [
+        ("ada", b"%d" % number) for number in (0, 1, 2, 4)
+    ]
 
 
-async def test_a_refused_row_stays_and_says_why(path: Path, db: sqlite3.Connection) -> None:
+async def test_a_refused_row_stays_with_its_reason(path: Path, db: sqlite3.Connection) -> None:
     node = Cluster()
     async with reading(path, node):
         db.execute("INSERT INTO holdfast_outbox (service, handler, headers) VALUES ('account', 'deposit', 'x=1')")
         outbox.send(db, deposit["ada"], 1)
         db.commit()
-        await until(lambda: len(node.taken) == 1 and len(rows(db)) == 1, "the other is sent")
+        await until(lambda: len(node.accepted) == 1 and len(rows(db)) == 1, "the other is sent")
         assert rows(db, "service, position, substr(refused, 1, 49)") == [
             ("account", None, 'its headers are not of the form {"name": "value"}')
         ]
         db.execute("UPDATE holdfast_outbox SET refused = NULL, headers = NULL, body = '2'")
         db.commit()
-        await until(lambda: len(node.taken) == 2, "it is mended")
+        await until(lambda: len(node.accepted) == 2, "the corrected row is sent")
 
 
 async def test_rows_for_a_missing_service_wait_in_order_and_hold_up_no_others(
@@ -179,17 +180,17 @@ async def test_rows_for_a_missing_service_wait_in_order_and_hold_up_no_others(
                 db.commit()
                 await asyncio.sleep(0.001)
         db.commit()
-        await until(lambda: len(node.taken) == 200, "those for others are sent")
+        await until(lambda: len(node.accepted) == 200, "those for others are sent")
         node.missing.clear()
         for number in range(200, 300):
             outbox.send(db, deposit["ada"], number)
             db.commit()
-        await until(lambda: len(node.taken) == 500, "all are sent")
-    assert [int(record.body) for record in node.taken if record.target.service == "account"] == list(range(300))
-    assert len(node.taken) == 500
+        await until(lambda: len(node.accepted) == 500, "all are sent")
+    assert [int(record.body) for record in node.accepted if record.target.service == "account"] == list(range(300))
+    assert len(node.accepted) == 500
 
 
-async def test_rows_for_a_handler_that_is_not_there_hold_up_no_others_and_are_told_of_each_time(
+async def test_rows_for_a_missing_handler_block_no_others_and_each_outage_is_logged(
     path: Path, db: sqlite3.Connection, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(reader, "UNREGISTERED_RETRY_SECONDS", 0.05)
@@ -201,11 +202,11 @@ async def test_rows_for_a_handler_that_is_not_there_hold_up_no_others_and_are_to
             outbox.send(db, rename["ada"], "Ada", shown=True)
             outbox.send(db, deposit["ada"], times)
             db.commit()
-            await until(lambda: caplog.text.count("rows for 'account/rename' wait") == times, "it is told")  # noqa: B023
-            await until(lambda: node.taken and node.taken[-1].body == b"%d" % times, "the other is sent")  # noqa: B023
+            await until(lambda: caplog.text.count("rows for 'account/rename' wait") == times, "it is logged")  # noqa: B023
+            await until(lambda: node.accepted and node.accepted[-1].body == b"%d" % times, "the other is sent")  # noqa: B023
             node.missing_handlers.clear()
-            await until(lambda: caplog.text.count("rows for 'account/rename' go on") == times, "it goes on")  # noqa: B023
-    assert len(node.taken) == 4
+            await until(lambda: caplog.text.count("rows for 'account/rename' are no") == times, "it is logged")  # noqa: B023
+    assert len(node.accepted) == 4
 
 
 @pytest.mark.parametrize(
@@ -218,14 +219,14 @@ async def test_rows_for_a_handler_that_is_not_there_hold_up_no_others_and_are_to
         ("postgresql+psycopg://shop:secret@db/shop?sslmode=require", "postgresql://db/shop"),
     ],
 )
-def test_addresses_as_people_have_them(address: str, name: str) -> None:
+def test_common_address_forms_are_accepted(address: str, name: str) -> None:
     if "postgres" in address:
         pytest.importorskip("psycopg")
     assert table_of(address).database.name == name
 
 
 def test_other_databases_are_refused() -> None:
-    with pytest.raises(Unreadable, match="PostgreSQL and SQLite, not for 'mysql'"):
+    with pytest.raises(Unreadable, match="PostgreSQL and SQLite, not 'mysql'"):
         table_of("mysql://shop@db/shop")
 
 

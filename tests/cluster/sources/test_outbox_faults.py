@@ -21,7 +21,7 @@ from holdfast_cluster.sources.outbox.table import table_of
 from tests.system.sources import postgres
 from tests.waiting import until
 
-psycopg = pytest.importorskip("psycopg", reason="make install brings it")
+psycopg = pytest.importorskip("psycopg", reason="installed by make install")
 
 EARLIER_RELEASE_LOCK = 0x686F6C64_66617374
 
@@ -30,7 +30,7 @@ only_sqlite = pytest.mark.parametrize("db", ["sqlite"], indirect=True)
 
 
 class Cluster:
-    """Like a real cluster, it acknowledges without starting anything what is not above a producer's highest offset."""
+    """Like a real cluster, acknowledges offsets up to a producer's highest one without starting anything."""
 
     def __init__(self):
         self.started = []  # the bodies
@@ -553,7 +553,7 @@ async def test_each_schema_has_its_own_reader(db, cluster, read):
 
 
 @only_postgres
-async def test_a_reader_needs_no_right_to_change_the_tables_and_says_what_it_lacks(db, cluster, read):
+async def test_a_reader_needs_no_permission_to_alter_the_tables_and_reports_missing_setup(db, cluster, read):
     role = db.connection.info.dbname
     db.execute(f"""CREATE ROLE {role} LOGIN;
         GRANT SELECT, UPDATE, DELETE ON holdfast_outbox TO {role};
@@ -568,7 +568,7 @@ async def test_a_reader_needs_no_right_to_change_the_tables_and_says_what_it_lac
 
 
 @only_postgres
-async def test_a_delete_without_effect_is_reported_and_doubles_nothing(db, cluster, read):
+async def test_a_delete_without_effect_is_reported_and_duplicates_nothing(db, cluster, read):
     db.execute("CREATE RULE keep AS ON DELETE TO holdfast_outbox DO INSTEAD NOTHING")
     db.add("a")
     reader = read(db.address)

@@ -10,7 +10,7 @@ from holdfast_cluster.sources import progress as progress_module
 from holdfast_cluster.sources.feed import Feed
 from holdfast_cluster.sources.progress import STALL_SECONDS, Progress, Reporter
 from holdfast_proto import ingress_pb2 as pb
-from tests.cluster.sources.node import Node
+from tests.cluster.sources.fake_node import Node
 
 
 def test_a_reader_without_heartbeats_is_stalled_and_logged_once(caplog):
@@ -35,7 +35,7 @@ async def test_a_feed_is_stalled_only_while_records_wait_for_acknowledgement(mon
     assert progress.problem == ""
     feed.add(pb.IngestRecord(offset=0, body=b"1"))
     assert "not acknowledged" in progress.problem
-    feed.begin()
+    feed.start()
     await feed.moved.wait()
     await feed.close()
     assert progress.problem == ""
@@ -50,7 +50,7 @@ async def test_a_stopped_source_is_reported_until_the_cluster_has_confirmed_it()
             raise grpc.aio.AioRpcError(grpc.StatusCode.UNAVAILABLE, None, None, "down")
 
     reporter = Reporter(lambda: sources, send)
-    sources[0].trouble.begins("no broker")
+    sources[0].blocker.set("no broker")
     await reporter.report()
     del sources[0]
     reachable = False

@@ -1,4 +1,4 @@
-"""Subscriptions as people write them."""
+"""Parsing of Kafka subscriptions, including the variations that people write."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ source = "kafka://main/orders"
 sink = "service://shop/place"
 options = { "auto.offset.reset" = "earliest", "holdfast.refused" = "service://shop/refused" }
 """
-AS_PEOPLE_DO = """
+HAND_WRITTEN = """
 clusters.main.bootstrap.servers = " 'kafka-1:9092' ; kafka-2:9092/ "
 clusters.main.enable.ssl.certificate.verification = true
 clusters.main.session.timeout.ms = 6000
@@ -37,7 +37,7 @@ holdfast.refused = "service://shop/refused"
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 def test_a_file_means_the_same_however_it_was_saved(tmp_path: Path, encoding: str) -> None:
     file = tmp_path / "kafka.toml"
-    file.write_bytes(AS_PEOPLE_DO.replace("\n", "\r\n").encode(encoding))
+    file.write_bytes(HAND_WRITTEN.replace("\n", "\r\n").encode(encoding))
     plan = read_plan(read(file))
     assert plan == read_plan(CLEAN)
     (found,) = plan.subscriptions
@@ -47,26 +47,26 @@ def test_a_file_means_the_same_however_it_was_saved(tmp_path: Path, encoding: st
 
 
 @pytest.mark.parametrize(
-    ("changed", "said"),
+    ("changed", "expected"),
     [
-        (("sink =", "sinks ="), "subscription 1 has 'sinks'; did you mean sink?"),
+        (("sink =", "sinks ="), "subscription 1 has the unknown key 'sinks'; did you mean sink?"),
         (("kafka://main/orders", "main/orders"), "source is 'main/orders', not of the form kafka://CLUSTER/TOPIC"),
         (("shop/place", "shop"), "sink is 'service://shop', not of the form service://SERVICE/HANDLER"),
-        (("earliest", "oldest"), "auto.offset.reset is 'oldest', neither earliest nor latest"),
+        (("earliest", "oldest"), "auto.offset.reset must be earliest or latest, got 'oldest'"),
         (('"bootstrap.servers"', '"bootstrap"'), "cluster 'main' has no bootstrap.servers"),
         (('"auto.offset.reset" = "earliest"', '"enable.auto.commit" = true'), "enable.auto.commit can't be set"),
         (('source = "', "source = “"), "only looks like what is meant"),
-        (("[[subscriptions]]", "[subscriptions]"), r"another form than \[\[subscriptions\]\]"),
+        (("[[subscriptions]]", "[subscriptions]"), r"subscriptions as \[\[subscriptions\]\]"),
     ],
 )
-def test_a_mistake_is_named(changed: tuple[str, str], said: str) -> None:
+def test_an_error_names_its_cause(changed: tuple[str, str], expected: str) -> None:
     assert changed[0] in CLEAN
-    with pytest.raises(Unreadable, match=said):
+    with pytest.raises(Unreadable, match=expected):
         read_plan(CLEAN.replace(*changed))
 
 
 def test_subscriptions_of_a_topic_do_not_share_a_group() -> None:
-    """Each would get a part of the records."""
+    """In a shared group, each subscription would receive only some of the records."""
     both = CLEAN + CLEAN[CLEAN.index("[[subscriptions]]") :]
     with pytest.raises(
         Unreadable, match=r"several subscriptions of 'orders' with the group\.id 'holdfast-orders-shop-place'"
@@ -75,13 +75,13 @@ def test_subscriptions_of_a_topic_do_not_share_a_group() -> None:
 
 
 def test_several_topics_go_to_one_handler() -> None:
-    """Also when somebody gives them one group."""
+    """Their ids differ even if they share a group."""
     more = CLEAN[CLEAN.index("[[subscriptions]]") :].replace("main/orders", "main/returns")
     for both in (CLEAN + more, (CLEAN + more).replace('"auto', '"group.id" = "shop", "auto')):
         assert len({item.id for item in read_plan(both).subscriptions}) == 2
 
 
-def test_one_that_the_cluster_keeps_has_a_group_of_its_own() -> None:
+def test_a_stored_subscription_uses_its_id_as_the_group() -> None:
     found = subscription_of("sub_1", "kafka://main/orders", "service://shop/place", {})
     assert (found.id, found.options, found.from_oldest) == ("sub_1", {"group.id": "sub_1"}, None)
 
@@ -89,9 +89,9 @@ def test_one_that_the_cluster_keeps_has_a_group_of_its_own() -> None:
 def test_secrets_come_from_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("KAFKA_PASSWORD", "a$b")
     assert with_variables({"sasl.password": "${KAFKA_PASSWORD}"}) == {"sasl.password": "a$b"}
-    with pytest.raises(Unreadable, match="begins with KAFKA_, which HOLDFAST_TOKEN does not"):
+    with pytest.raises(Unreadable, match="must start with KAFKA_, got HOLDFAST_TOKEN"):
         with_variables({"client.id": "${HOLDFAST_TOKEN}"})
-    with pytest.raises(Unreadable, match="no environment variable KAFKA_PASSWORDS"):
+    with pytest.raises(Unreadable, match="KAFKA_PASSWORDS, which is not set"):
         with_variables({"sasl.password": "${KAFKA_PASSWORDS}"})
 
 

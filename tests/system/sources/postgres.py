@@ -1,4 +1,4 @@
-"""A PostgreSQL of its own for a test: Debian's, in a temporary directory, reached by its socket only."""
+"""Runs Debian's PostgreSQL for a test, in a temporary directory and on a unix socket only."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ SETTINGS = ("fsync=off", "listen_addresses=", "log_min_messages=fatal")
 def programs() -> Path:
     """Return the directory of the server's programs."""
     found = shutil.which("initdb")
-    places = [Path(found).resolve().parent] if found else []
-    places += sorted(Path("/usr/lib/postgresql").glob("*/bin"), reverse=True)
-    usable = [place for place in places if (place / "pg_ctl").exists()]
+    directories = [Path(found).resolve().parent] if found else []
+    directories += sorted(Path("/usr/lib/postgresql").glob("*/bin"), reverse=True)
+    usable = [path for path in directories if (path / "pg_ctl").exists()]
     if not usable:
         pytest.skip("PostgreSQL is not installed: apt-get install postgresql")
     return usable[0]
@@ -33,25 +33,32 @@ def programs() -> Path:
 
 def _run(directory: str, program: str, *arguments: str) -> None:
     command: Sequence[str] = [str(programs() / program), "-D", f"{directory}/data", *arguments]
-    who = {"user": USER, "group": USER, "extra_groups": []} if os.getuid() == 0 else {}
+    credentials = {"user": USER, "group": USER, "extra_groups": []} if os.getuid() == 0 else {}
     done = subprocess.run(
-        command, cwd=directory, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, timeout=60, check=False, **who
+        command,
+        cwd=directory,
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.PIPE,
+        timeout=60,
+        check=False,
+        **credentials,
     )
     assert done.returncode == 0, done.stderr.decode()
 
 
 def restart(url: str) -> None:
-    """As after a crash of the server: all connections are gone."""
+    """Restart the server as after a crash, which drops all connections."""
     directory = url.partition("?host=")[2]
     _run(directory, "pg_ctl", "restart", "-w", "-m", "immediate", "-l", f"{directory}/log")
 
 
 @contextmanager
 def running() -> Iterator[str]:
-    """The URL of an empty database."""
+    """Run a server, and yield the URL of an empty database."""
     programs()
-    with tempfile.TemporaryDirectory(prefix="holdfast-postgres-", dir="/tmp") as directory:  # short: a socket's path
-        if os.getuid() == 0:  # as whom it refuses to run
+    # A socket's path must be short.
+    with tempfile.TemporaryDirectory(prefix="holdfast-postgres-", dir="/tmp") as directory:
+        if os.getuid() == 0:  # PostgreSQL refuses to run as root.
             owner = pwd.getpwnam(USER)
             os.chown(directory, owner.pw_uid, owner.pw_gid)
 
@@ -76,8 +83,8 @@ def pooled(url: str) -> Iterator[str]:
         f"[pgbouncer]\nunix_socket_dir = {directory}\nlisten_port = 6432\nauth_type = any\n"
         "pool_mode = transaction\nserver_round_robin = 1\n"
     )
-    who = {"user": USER, "group": USER, "extra_groups": []} if os.getuid() == 0 else {}
-    process = subprocess.Popen([program, "--quiet", str(directory / "pgbouncer.ini")], cwd=directory, **who)
+    credentials = {"user": USER, "group": USER, "extra_groups": []} if os.getuid() == 0 else {}
+    process = subprocess.Popen([program, "--quiet", str(directory / "pgbouncer.ini")], cwd=directory, **credentials)
 
     def listens() -> bool:
         assert process.poll() is None, "PgBouncer has ended"

@@ -1,4 +1,4 @@
-"""examples/orders, as its page has it played."""
+"""Runs examples/orders as its README describes."""
 
 from __future__ import annotations
 
@@ -19,17 +19,17 @@ SECONDS_MAX = 60.0
 
 
 def test_an_order_is_shipped_when_it_is_placed_and_paid(running: Site) -> None:
-    pytest.importorskip("confluent_kafka", reason="make install brings it")
+    pytest.importorskip("confluent_kafka", reason="installed by make install")
     directory = running.directory
     app = "from examples.orders.app import order\nfrom holdfast import serve\nserve([order])"
     (directory / "serve.py").write_text(app)
     running.start_endpoint(str(directory / "serve.py"), PYTHONPATH=str(ROOT))
     holdfast = [str(Path(sys.executable).with_name("holdfast"))]
-    where = ["--address", f"127.0.0.1:{running.port + 1}"]
+    address = ["--address", f"127.0.0.1:{running.port + 1}"]
     environment = {"PYTHONPATH": str(ROOT)}
 
-    def started(name: str, *arguments: str) -> Process:
-        process = Process(name, [*holdfast, *arguments, *where], directory / f"{name}.log", environment, directory)
+    def start(name: str, *arguments: str) -> Process:
+        process = Process(name, [*holdfast, *arguments, *address], directory / f"{name}.log", environment, directory)
         process.start()
         return process
 
@@ -37,18 +37,18 @@ def test_an_order_is_shipped_when_it_is_placed_and_paid(running: Site) -> None:
         command = [sys.executable, "-m", module, *arguments]
         subprocess.run(command, cwd=directory, env={**os.environ, **environment}, check=True, timeout=SECONDS_MAX)
 
-    readers = [started("outbox", "outbox", "shop.db")]
+    readers = [start("outbox", "outbox", "shop.db")]
     bank = subprocess.Popen(
         [sys.executable, "-m", "examples.orders.bank"], cwd=directory, env={**os.environ, **environment},
         stdin=subprocess.PIPE, text=True,
     )  # fmt: skip
     try:
         assert bank.stdin is not None
-        eventually((directory / "kafka.toml").exists, "there is a Kafka", SECONDS_MAX)
-        readers.append(started("kafka", "kafka", "--config", "kafka.toml"))
+        eventually((directory / "kafka.toml").exists, "the broker has started", SECONDS_MAX)
+        readers.append(start("kafka", "kafka", "--config", "kafka.toml"))
         bank.stdin.write("1\n")
         bank.stdin.flush()
-        eventually(lambda: "waits: " in readers[0].log.read_text(), "there is no database yet", SECONDS_MAX)
+        eventually(lambda: "is blocked: " in readers[0].log.read_text(), "there is no database yet", SECONDS_MAX)
         run("examples.orders.shop", "tea", "coffee")
         client = running.client(SECONDS_MAX)
 

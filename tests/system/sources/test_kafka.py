@@ -1,4 +1,4 @@
-"""`holdfast kafka` beside real nodes and apps: no record lost, none doubled, those of a key in their order."""
+"""`holdfast kafka` with real nodes and apps: no record is lost or duplicated, and each key's order is kept."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from tests.system.site import Site
 from tests.system.test_leader_changes import call
 from tests.waiting import eventually
 
-confluent_kafka = pytest.importorskip("confluent_kafka", reason="make install brings it")
+confluent_kafka = pytest.importorskip("confluent_kafka", reason="installed by make install")
 from benchmarks.systems.kafka import Broker  # noqa: E402 - which needs that
 
 pytestmark = pytest.mark.slow
 
-SOON = '"session.timeout.ms" = 3000, "heartbeat.interval.ms" = 500'
-"""The mock broker does not hear a member say goodbye: it waits until its session is over."""
+SHORT_SESSION = '"session.timeout.ms" = 3000, "heartbeat.interval.ms" = 500'
+"""The mock broker ignores a member that leaves the group, and waits for its session to time out."""
 KEYS = 8
 RECORDS = 2_400
 SECONDS_MAX = 90.0
@@ -36,7 +36,7 @@ def kafka_process(directory: Path, address: str, *options: str, name: str = "kaf
 
 
 @pytest.mark.slow(30)
-def test_records_come_once_and_in_order_whoever_is_killed(tmp_path: Path) -> None:
+def test_records_arrive_once_and_in_order_when_processes_are_killed(tmp_path: Path) -> None:
     broker, cluster, port = Broker(), Cluster(tmp_path), processes.free_ports(1)
     broker.make("items")
     (tmp_path / "kafka.toml").write_text(f"""
@@ -44,7 +44,7 @@ def test_records_come_once_and_in_order_whoever_is_killed(tmp_path: Path) -> Non
         [[subscriptions]]
         source = "kafka://main/items"
         sink = "service://line/append"
-        options = {{ "auto.offset.reset" = "earliest", {SOON} }}
+        options = {{ "auto.offset.reset" = "earliest", {SHORT_SESSION} }}
     """)
     endpoint = processes.app_process("tests.app", tmp_path, port)
     everywhere = "ipv4:" + ",".join(cluster.grpc)
@@ -87,61 +87,61 @@ def test_records_come_once_and_in_order_whoever_is_killed(tmp_path: Path) -> Non
 
 
 class Admin:
-    """The admin port, as Restate's clients talk to it."""
+    """Sends requests to the admin port, as Restate's clients do."""
 
     def __init__(self, site: Site) -> None:
         self._client = Client([f"127.0.0.1:{site.port + 2}"], time.monotonic() + SECONDS_MAX)
 
     def __call__(self, method: str, path: str, body: object = None) -> Any:
-        answer = self._client.request(method, path, body)
-        assert answer.status < 300, (answer.status, answer.body)
-        return answer.json() if answer.body else None
+        response = self._client.request(method, path, body)
+        assert response.status < 300, (response.status, response.body)
+        return response.json() if response.body else None
 
 
-def subscribed(admin: Admin, sink: str, refused: str, group: str = "") -> str:
-    """Gives the id."""
+def subscribe(admin: Admin, sink: str, refused: str, group: str = "") -> str:
+    """Create a subscription and return its id."""
     options = {"auto.offset.reset": "earliest", "group.id": group or refused, "holdfast.refused": refused}
-    wish = {"source": "kafka://main/mixed", "sink": f"service://{sink}", "options": options}
-    return str(admin("POST", "/subscriptions", wish)["id"])
+    request = {"source": "kafka://main/mixed", "sink": f"service://{sink}", "options": options}
+    return str(admin("POST", "/subscriptions", request)["id"])
 
 
-def test_the_cluster_keeps_subscriptions_and_bad_records_have_a_way_out(running: Site) -> None:
+def test_stored_subscriptions_apply_each_policy_for_refused_records(running: Site) -> None:
     broker, admin, client = Broker(), Admin(running), running.client(SECONDS_MAX)
     broker.make("mixed")
     running.start_endpoint("tests.app")
     source = kafka_process(running.directory, f"127.0.0.1:{running.port + 1}", "--metrics", "127.0.0.1:0")
 
-    def heard(handler: str) -> Any:
+    def call_line(handler: str) -> Any:
         return client.request("POST", f"/line/{handler}", None).json()
 
     try:
         source.start()
         admin("POST", "/kafka-clusters", {"name": "main", "properties": {"bootstrap.servers": broker.servers}})
-        subscribed(admin, "line/append", "skip")
-        subscribed(admin, "line/append", "service://letters/dead")
-        waits = subscribed(admin, "line/append", "wait")
-        subscribed(admin, "letters/headers", "skip", group="headers")
+        subscribe(admin, "line/append", "skip")
+        subscribe(admin, "line/append", "service://letters/dead")
+        waits = subscribe(admin, "line/append", "wait")
+        subscribe(admin, "letters/headers", "skip", group="headers")
         records = [("a", "1"), (None, "2"), (b"\xff", "3"), ("a", "4")]
         broker.send("mixed", records, partition=0, headers={"colour": b"blue"})
-        eventually(lambda: len(heard("dead/notes")) == 2, "bad records are handed over", SECONDS_MAX)
-        assert sorted(heard("dead/notes")) == ["2: it has no key, and 'line' needs one", "3: its key is not UTF-8"]
-        eventually(lambda: len(heard("headers/notes")) == 4, "a service takes them all", SECONDS_MAX)
-        assert sorted(heard("headers/notes")) == [
+        eventually(lambda: len(call_line("dead/notes")) == 2, "bad records are handed over", SECONDS_MAX)
+        assert sorted(call_line("dead/notes")) == ["2: it has no key, and 'line' needs one", "3: its key is not UTF-8"]
+        eventually(lambda: len(call_line("headers/notes")) == 4, "a service takes them all", SECONDS_MAX)
+        assert sorted(call_line("headers/notes")) == [
             "mixed 0 a blue", "mixed 1 - blue", "mixed 2 \\xff blue", "mixed 3 a blue"
         ]  # fmt: skip
-        eventually(lambda: sorted(heard("a/items")) == [1, 1, 1, 4, 4], "one waits before the last", SECONDS_MAX)
-        where = re.search(r"http://(\S+)/metrics", source.log.read_text())
-        assert where is not None
-        page = Client([where[1]], time.monotonic() + SECONDS_MAX).request("GET", "/metrics").body.decode()
+        eventually(lambda: sorted(call_line("a/items")) == [1, 1, 1, 4, 4], "one waits before the last", SECONDS_MAX)
+        address = re.search(r"http://(\S+)/metrics", source.log.read_text())
+        assert address is not None
+        page = Client([address[1]], time.monotonic() + SECONDS_MAX).request("GET", "/metrics").body.decode()
         assert 'holdfast_source_waits{source="kafka://main/mixed"} 1.0' in page
         admin("DELETE", f"/subscriptions/{waits}")
-        eventually(lambda: "is not read any more" in source.log.read_text(), "it is not read", SECONDS_MAX)
+        eventually(lambda: "stopped reading" in source.log.read_text(), "it is not read", SECONDS_MAX)
     finally:
         source.kill()
         print(source.log.read_text(errors="replace")[-6000:])
 
 
-def test_an_operator_has_a_topic_handled_again(running: Site) -> None:
+def test_resetting_the_offsets_processes_a_topic_again(running: Site) -> None:
     broker, client = Broker(), running.client(SECONDS_MAX)
     running.start_endpoint("tests.app")
     (running.directory / "kafka.toml").write_text(f"""
@@ -149,7 +149,7 @@ def test_an_operator_has_a_topic_handled_again(running: Site) -> None:
         [[subscriptions]]
         source = "kafka://main/again"
         sink = "service://line/append"
-        options = {{ "auto.offset.reset" = "earliest", "group.id" = "ledger", {SOON} }}
+        options = {{ "auto.offset.reset" = "earliest", "group.id" = "ledger", {SHORT_SESSION} }}
     """)
     options = ("--config", str(running.directory / "kafka.toml"))
     source = kafka_process(running.directory, f"127.0.0.1:{running.port + 1}", *options)
@@ -159,15 +159,15 @@ def test_an_operator_has_a_topic_handled_again(running: Site) -> None:
 
     try:
         source.start()
-        eventually(lambda: "waits: " in source.log.read_text(), "it misses the topic", SECONDS_MAX)
+        eventually(lambda: "is blocked: " in source.log.read_text(), "the missing topic is reported", SECONDS_MAX)
         broker.send("again", [("a", str(number)) for number in range(3)])
         eventually(lambda: items() == [0, 1, 2], "they are handled", SECONDS_MAX)
         source.stop()
         source.start()
         broker.send("again", [("a", "3")])
-        eventually(lambda: items() == [0, 1, 2, 3], "it goes on where it was", SECONDS_MAX)
+        eventually(lambda: items() == [0, 1, 2, 3], "it resumes at its offset", SECONDS_MAX)
         source.stop()
-        set_back(broker.servers, "ledger", "again")
+        reset_offsets(broker.servers, "ledger", "again")
         source.start()
         eventually(lambda: items() == [0, 1, 2, 3, 0, 1, 2, 3], "they are handled again", SECONDS_MAX)
     finally:
@@ -175,8 +175,8 @@ def test_an_operator_has_a_topic_handled_again(running: Site) -> None:
         print(source.log.read_text(errors="replace")[-6000:])
 
 
-def set_back(servers: str, group: str, topic: str) -> None:
-    """As kafka-consumer-groups does."""
+def reset_offsets(servers: str, group: str, topic: str) -> None:
+    """Reset the group's offsets to 0, as kafka-consumer-groups does."""
     settings = {"bootstrap.servers": servers, "group.id": group, "auto.offset.reset": "earliest"}
     consumer = confluent_kafka.Consumer({**settings, "enable.auto.commit": False, "session.timeout.ms": 3000})
     consumer.subscribe([topic])

@@ -1,4 +1,4 @@
-"""`holdfast outbox` beside a real node, app and database: what was committed begins once and in order, nothing else."""
+"""`holdfast outbox` with a real node, app and database: only committed rows start, once each and in order."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.slow
 
 WRITERS = 4
 ROWS = 250
-"""Of each writer, who has a key of its own."""
+"""Rows per writer. Each writer has its own key."""
 SECONDS_MAX = 60.0
 
 line = VirtualObject("line")
@@ -32,12 +32,12 @@ line = VirtualObject("line")
 
 @line.handler
 async def append(ctx: ObjectContext, item: int) -> None:
-    """That of tests/app.py."""
+    """Mirrors the handler in tests/app.py."""
 
 
 def connect(url: str) -> Any:
     if url.startswith("postgresql"):
-        psycopg = pytest.importorskip("psycopg", reason="make install brings it")
+        psycopg = pytest.importorskip("psycopg", reason="installed by make install")
         return psycopg.connect(url)
     return sqlite3.connect(url, timeout=30)
 
@@ -60,7 +60,7 @@ def outbox_process(site: Site, url: str, name: str = "outbox") -> Process:
 
 
 def write(url: str, key: str) -> None:
-    """Some of the transactions are long, so that others overtake them; some come to nothing."""
+    """Write the rows of one key. Some transactions are slow, so that others overtake them, and some roll back."""
     chance = random.Random(key)
     with closing(connect(url)) as db:
         item = 0
@@ -77,7 +77,7 @@ def write(url: str, key: str) -> None:
                 item = end
 
 
-def test_what_is_committed_comes_once_and_in_order_whoever_is_killed(url: str, running: Site) -> None:
+def test_committed_rows_arrive_once_and_in_order_when_processes_are_killed(url: str, running: Site) -> None:
     running.start_endpoint("tests.app")
     readers = [outbox_process(running, url, f"outbox-{number}") for number in range(2)]
     writers = [threading.Thread(target=write, args=(url, f"key-{number}")) for number in range(WRITERS)]
@@ -93,10 +93,10 @@ def test_what_is_committed_comes_once_and_in_order_whoever_is_killed(url: str, r
         for reader in readers:
             reader.start()
         eventually(
-            lambda: "is read" in "".join(each.log.read_text() for each in readers), "the tables are there", SECONDS_MAX
+            lambda: "reading " in "".join(each.log.read_text() for each in readers), "the tables are there", SECONDS_MAX
         )
         with closing(connect(url)) as db:
-            outbox.send_by_name(db, "line", "apend", 0, key="key-0")  # which holds up no others
+            outbox.send_by_name(db, "line", "apend", 0, key="key-0")  # This misspelt row must not block the others.
             db.commit()
         for writer in writers:
             writer.start()
@@ -118,7 +118,7 @@ def test_what_is_committed_comes_once_and_in_order_whoever_is_killed(url: str, r
             print(reader.log.read_text(errors="replace")[-4000:])
 
 
-def test_a_database_that_was_restarted_is_read_on(running: Site) -> None:
+def test_reading_resumes_after_the_database_restarts(running: Site) -> None:
     running.start_endpoint("tests.app")
     client = running.client(SECONDS_MAX + 60)
 
@@ -129,7 +129,7 @@ def test_a_database_that_was_restarted_is_read_on(running: Site) -> None:
         reader = outbox_process(running, url)
         try:
             reader.start()
-            eventually(lambda: "is read" in reader.log.read_text(), "the tables are there", SECONDS_MAX)
+            eventually(lambda: "reading " in reader.log.read_text(), "the tables are there", SECONDS_MAX)
             for first in range(0, 3 * ROWS, ROWS):
                 with closing(connect(url)) as db:
                     for each in range(first, first + ROWS):

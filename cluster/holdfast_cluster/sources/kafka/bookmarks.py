@@ -1,4 +1,4 @@
-"""Keeps the cluster's copy of a subscription's bookmarks up to date; `kafka_start` says what they are for."""
+"""Keeps the cluster's copy of a subscription's bookmarks up to date; `start_offset` explains their purpose."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 import grpc.aio
 
-from holdfast_cluster.sources.feed import Trouble
-from holdfast_cluster.sources.kafka.broker import Place
+from holdfast_cluster.sources.feed import Blocker
+from holdfast_cluster.sources.kafka.broker import TopicPartitionId
 from holdfast_proto import admin_pb2 as pb
 
 SAVE_INTERVAL_SECONDS = 2.0
@@ -21,17 +21,19 @@ class Bookmarks:
     """The bookmarks of one subscription."""
 
     def __init__(self, subscription: str, sync: Sync) -> None:
-        self.trouble = Trouble(subscription)
+        self.blocker = Blocker(subscription)
         self.initial: Sequence[pb.KafkaBookmark] | None = None
-        """Where the subscription begins if the cluster has no bookmarks for it yet; None until Kafka has been asked."""
+        """Where the subscription starts if the cluster has no bookmarks for it yet; None until Kafka has been asked."""
         self._subscription = subscription
         self._sync = sync
-        self._saved: dict[Place, pb.KafkaBookmark] = {}
+        self._saved: dict[TopicPartitionId, pb.KafkaBookmark] = {}
         self._lock = asyncio.Lock()
 
-    async def exchange(self, own: Mapping[Place, pb.KafkaBookmark]) -> dict[Place, pb.KafkaBookmark] | None:
+    async def exchange(
+        self, own: Mapping[TopicPartitionId, pb.KafkaBookmark]
+    ) -> dict[TopicPartitionId, pb.KafkaBookmark] | None:
         """Save this process's bookmarks and return those of all processes; None if the cluster does not answer."""
-        assert self.initial is not None, "the first request decides where the subscription begins"
+        assert self.initial is not None, "the first request decides where the subscription starts"
         async with self._lock:
             changed = self._changed(own)
             request = pb.SyncKafkaBookmarksRequest(
@@ -40,25 +42,25 @@ class Bookmarks:
             try:
                 stored = await self._sync(request)
             except grpc.aio.AioRpcError as error:
-                self.trouble.begins(f"the cluster does not store its bookmarks: {error.details()}")
+                self.blocker.set(f"the cluster does not store its bookmarks: {error.details()}")
                 return None
-            self.trouble.is_over()
+            self.blocker.clear()
             if stored is None:
                 return {(each.topic, each.partition): each for each in (*self.initial, *own.values())}
             self._saved.update(changed)
             self.initial = ()  # the cluster has its bookmarks now, and would ignore these
             return {(each.topic, each.partition): each for each in stored.bookmarks}
 
-    async def save(self, own: Mapping[Place, pb.KafkaBookmark]) -> None:
+    async def save(self, own: Mapping[TopicPartitionId, pb.KafkaBookmark]) -> None:
         """Save this process's bookmarks if any has changed."""
         if self._changed(own):
             await self.exchange(own)
 
-    async def save_regularly(self, own: Mapping[Place, pb.KafkaBookmark]) -> None:
+    async def save_regularly(self, own: Mapping[TopicPartitionId, pb.KafkaBookmark]) -> None:
         """Save until cancelled."""
         while True:
             await asyncio.sleep(SAVE_INTERVAL_SECONDS)
             await self.save(own)
 
-    def _changed(self, own: Mapping[Place, pb.KafkaBookmark]) -> dict[Place, pb.KafkaBookmark]:
-        return {place: each for place, each in dict(own).items() if each != self._saved.get(place)}
+    def _changed(self, own: Mapping[TopicPartitionId, pb.KafkaBookmark]) -> dict[TopicPartitionId, pb.KafkaBookmark]:
+        return {tp: each for tp, each in dict(own).items() if each != self._saved.get(tp)}

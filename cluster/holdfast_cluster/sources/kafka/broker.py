@@ -22,17 +22,18 @@ from holdfast_proto.text import Unreadable
 
 logger = logging.getLogger(__name__)
 
-ANSWER_SECONDS_MAX = 10.0
+REQUEST_SECONDS_MAX = 10.0
 DEFAULTS = {
-    "partition.assignment.strategy": "cooperative-sticky",  # whoever keeps a partition need not stop for a rebalance
-    "topic.metadata.refresh.interval.ms": "10000",  # a topic that is made later is found soon
+    # A member that retains a partition need not stop for a rebalance.
+    "partition.assignment.strategy": "cooperative-sticky",
+    "topic.metadata.refresh.interval.ms": "10000",  # A topic that is created later is found quickly.
     "client.id": "holdfast",
 }
 _NO_TOPIC_ID = "A" * 22
 """The zero UUID in Kafka's base64 form."""
 
-Place: TypeAlias = tuple[str, int]
-"""Topic and partition."""
+TopicPartitionId: TypeAlias = tuple[str, int]
+"""A topic's name and a partition's number. Variables of this type are named ``tp``."""
 
 
 class Brokers:
@@ -63,9 +64,9 @@ class Brokers:
         try:
             return Consumer({**self._settings, **settings}, logger=_library_logger())
         except (TypeError, ValueError) as error:  # some properties are functions in Python
-            raise Unreadable(f"a property of the cluster or an option: {error}") from None
+            raise Unreadable(f"invalid cluster property or subscription option: {error}") from None
 
-    def metadata(self, consumer: Consumer, seconds_max: float = ANSWER_SECONDS_MAX) -> ClusterMetadata:
+    def metadata(self, consumer: Consumer, seconds_max: float = REQUEST_SECONDS_MAX) -> ClusterMetadata:
         """Return the metadata of the subscription's topics, with their errors."""
         found: ClusterMetadata
         if not self._topic.startswith("^"):
@@ -78,7 +79,7 @@ class Brokers:
             raise Unreadable(f"the topic is not a valid pattern: {error}") from None
         return found
 
-    def identities(self, metadata: ClusterMetadata) -> dict[Place, LogIdentity]:
+    def identities(self, metadata: ClusterMetadata) -> dict[TopicPartitionId, LogIdentity]:
         """Return the identity of each partition of the topics that exist."""
         topics = {name: topic for name, topic in metadata.topics.items() if topic.error is None}
         ids = self._topic_ids(list(topics)) if topics and metadata.controller_id in metadata.brokers else {}
@@ -92,18 +93,18 @@ class Brokers:
         """Only an admin client returns topic ids, and it asks the broker that the metadata names as controller."""
         settings: dict[str, Any] = {**self._settings, "logger": _library_logger()}
         admin = AdminClient(settings)
-        described = admin.describe_topics(TopicCollection(topics), request_timeout=ANSWER_SECONDS_MAX)
+        described = admin.describe_topics(TopicCollection(topics), request_timeout=REQUEST_SECONDS_MAX)
         ids = {name: str(future.result().topic_id or _NO_TOPIC_ID) for name, future in described.items()}
         return {name: id for name, id in ids.items() if id != _NO_TOPIC_ID}
 
     def log(self, consumer: Consumer, identity: LogIdentity) -> PartitionLog:
-        place = identity.topic, identity.partition
-        return PartitionLog(identity, *watermarks(consumer, place), partial(self._first_record, place))
+        tp = identity.topic, identity.partition
+        return PartitionLog(identity, *watermarks(consumer, tp), partial(self._first_record, tp))
 
-    def _first_record(self, place: Place, offset: int) -> pb.KafkaRecordDigest | None:
-        deadline = time.monotonic() + ANSWER_SECONDS_MAX
+    def _first_record(self, tp: TopicPartitionId, offset: int) -> pb.KafkaRecordDigest | None:
+        deadline = time.monotonic() + REQUEST_SECONDS_MAX
         with closing(self.fetcher()) as consumer:
-            consumer.assign([TopicPartition(*place, offset)])
+            consumer.assign([TopicPartition(*tp, offset)])
             while (message := consumer.poll(0.1)) is None:
                 if time.monotonic() > deadline:
                     raise KafkaException(KafkaError(KafkaError._TIMED_OUT, f"offset {offset} could not be fetched"))
@@ -114,9 +115,9 @@ class Brokers:
             return None
 
     def initial_bookmarks(self, consumer: Consumer) -> list[pb.KafkaBookmark]:
-        """Return where the subscription would begin if it began now: at the end of each partition that exists.
+        """Return where the subscription would start if it started now: at the end of each existing partition.
 
-        The list is empty if it skips nothing: it starts from the oldest records, or its group shows that it has begun.
+        The list is empty if it skips nothing: it reads from the oldest records, or its group has already started.
         """
         if self.from_oldest:
             return []
@@ -124,15 +125,15 @@ class Brokers:
         for topic in metadata.topics.values():
             if topic.error is not None and topic.error.code() != KafkaError.UNKNOWN_TOPIC_OR_PART:
                 raise KafkaException(topic.error)
-        places = [(name, partition) for name, topic in metadata.topics.items() for partition in topic.partitions]
-        if any(each.metadata.startswith(SEQUENCE_PREFIX) for each in committed_offsets(consumer, places).values()):
+        tps = [(name, partition) for name, topic in metadata.topics.items() for partition in topic.partitions]
+        if any(each.metadata.startswith(SEQUENCE_PREFIX) for each in committed_offsets(consumer, tps).values()):
             return []
         return [
             pb.KafkaBookmark(
-                topic=place[0], partition=place[1], sequence=new_sequence(identity),
-                offset=watermarks(consumer, place)[1], initial=True,
+                topic=tp[0], partition=tp[1], sequence=new_sequence(identity),
+                offset=watermarks(consumer, tp)[1], initial=True,
             )
-            for place, identity in self.identities(metadata).items()
+            for tp, identity in self.identities(metadata).items()
         ]  # fmt: skip
 
 
@@ -140,18 +141,18 @@ def new_sequence(identity: LogIdentity) -> str:
     return identity.sequence(token_hex(12))
 
 
-def watermarks(consumer: Consumer, place: Place) -> tuple[int, int]:
+def watermarks(consumer: Consumer, tp: TopicPartitionId) -> tuple[int, int]:
     """Return the oldest offset of a partition and its end."""
-    found = consumer.get_watermark_offsets(TopicPartition(*place), timeout=ANSWER_SECONDS_MAX)
+    found = consumer.get_watermark_offsets(TopicPartition(*tp), timeout=REQUEST_SECONDS_MAX)
     if found is None or min(found) < 0:
         raise KafkaException(KafkaError(KafkaError._TIMED_OUT, "the partition's leader did not return its offsets"))
     return found[0], found[1]
 
 
-def committed_offsets(consumer: Consumer, places: Iterable[Place]) -> dict[Place, Committed]:
-    """Return the group's offsets for those of ``places`` that have one."""
-    asked, found = [TopicPartition(*place) for place in places], {}
-    for item in consumer.committed(asked, timeout=ANSWER_SECONDS_MAX) if asked else ():
+def committed_offsets(consumer: Consumer, tps: Iterable[TopicPartitionId]) -> dict[TopicPartitionId, Committed]:
+    """Return the group's offsets for those of ``tps`` that have one."""
+    requested, found = [TopicPartition(*tp) for tp in tps], {}
+    for item in consumer.committed(requested, timeout=REQUEST_SECONDS_MAX) if requested else ():
         if item.error is not None:
             raise KafkaException(item.error)
         if item.offset >= 0:
@@ -159,10 +160,10 @@ def committed_offsets(consumer: Consumer, places: Iterable[Place]) -> dict[Place
     return found
 
 
-def commit(consumer: Consumer, offsets: Mapping[Place, Committed]) -> None:
+def commit(consumer: Consumer, offsets: Mapping[TopicPartitionId, Committed]) -> None:
     """Commit offsets and wait for the result. After an exception, any of them may have been committed."""
-    asked = [TopicPartition(*place, each.offset, each.metadata) for place, each in offsets.items()]
-    for item in consumer.commit(offsets=asked, asynchronous=False) if asked else ():
+    requested = [TopicPartition(*tp, each.offset, each.metadata) for tp, each in offsets.items()]
+    for item in consumer.commit(offsets=requested, asynchronous=False) if requested else ():
         if item.error is not None:  # librdkafka raises only if all of them fail
             raise KafkaException(item.error)
 

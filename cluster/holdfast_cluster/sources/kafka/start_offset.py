@@ -1,7 +1,7 @@
 """Decides at which offset, and under which sequence name, reading of a Kafka partition starts.
 
 The cluster drops a record whose offset it has already seen under the same sequence name. So a name may be reused only
-while each offset still means the same record, and it must be reused then, or records are doubled. The evidence is:
+while each offset still means the same record, and it must be reused then, or records are duplicated. The evidence is:
 
 * the group's committed offset, whose metadata is the name. An operator's reset clears it; MirrorMaker copies it.
 * the name itself, which contains hashes of the log that it was created for (`LogIdentity`).
@@ -55,16 +55,16 @@ class LogIdentity(msgspec.Struct, frozen=True):
     def relation(self, sequence: str) -> Relation:
         if not is_bound(sequence):
             return Relation.UNKNOWN
-        (place, topic_id), (own_place, own_topic_id) = sequence.split(":")[2:], self._hashes()
-        if place != own_place:
+        (location, topic_id), (own_location, own_topic_id) = sequence.split(":")[2:], self._hashes()
+        if location != own_location:
             return Relation.OTHER
         if not (topic_id and own_topic_id):
             return Relation.UNKNOWN
         return Relation.SAME if topic_id == own_topic_id else Relation.RECREATED
 
     def _hashes(self) -> tuple[str, str]:
-        place = _hash(msgspec.json.encode([self.cluster_id, self.group, self.topic, self.partition]))
-        return place, self.topic_id and _hash(self.topic_id.encode())
+        location = _hash(msgspec.json.encode([self.cluster_id, self.group, self.topic, self.partition]))
+        return location, self.topic_id and _hash(self.topic_id.encode())
 
 
 def is_bound(sequence: str) -> bool:
@@ -122,7 +122,7 @@ def _from_bookmark(log: PartitionLog, bookmark: pb.KafkaBookmark, from_oldest: b
     """Choose the start of a partition for which the group has no offset."""
     relation = log.identity.relation(bookmark.sequence)
     if relation is Relation.RECREATED:
-        return Start(log.oldest, warning="the topic was deleted and created again")
+        return Start(log.oldest, warning="the topic was deleted and re-created")
     if bookmark.initial and relation is not Relation.OTHER and bookmark.offset <= log.end:
         return _within_retention(log, Start(bookmark.offset))
     if relation is Relation.SAME or _has_last_record(log, bookmark):
@@ -131,10 +131,10 @@ def _from_bookmark(log: PartitionLog, bookmark: pb.KafkaBookmark, from_oldest: b
             return start
         return msgspec.structs.replace(start, warning="Kafka has no offset for the group, so its bookmark is used")
     if relation is Relation.UNKNOWN:
-        return Start(log.oldest, warning="the group's offset is gone, so the topic is taken to have been created again")
+        return Start(log.oldest, warning="the group's offset is gone, so the topic is assumed to have been re-created")
     if from_oldest or _has_only_new_records(log, bookmark):
-        return Start(log.oldest, warning="this is another Kafka cluster than before, and the group has no offset in it")
-    return Blocked(f"this is another Kafka cluster than before, and the group has no offset in it: {_SET_OFFSETS}")
+        return Start(log.oldest, warning="the Kafka cluster has changed, and the group has no offset in the new one")
+    return Blocked(f"the Kafka cluster has changed, and the group has no offset in the new one: {_SET_OFFSETS}")
 
 
 def _from_committed(log: PartitionLog, committed: Committed, bookmark: pb.KafkaBookmark) -> Start | Blocked:
@@ -144,12 +144,12 @@ def _from_committed(log: PartitionLog, committed: Committed, bookmark: pb.KafkaB
     own = bookmark.sequence == committed.metadata and (named or bookmark.offset == offset)
     rewound = own and offset < bookmark.offset and not bookmark.diverged
     if relation is Relation.RECREATED and not rewound:
-        return Start(log.oldest, warning="the topic was deleted and created again")
+        return Start(log.oldest, warning="the topic was deleted and re-created")
     replaced = own and _was_replaced(log, bookmark, rewound)
     if offset > log.end or (replaced and not rewound):
         problem = f"the log no longer has the records that were read up to offset {offset}"
         if _has_only_new_records(log, bookmark):
-            return Start(log.oldest, warning=f"{problem}, and all that it has are new")
+            return Start(log.oldest, warning=f"{problem}, and contains only new ones")
         return Blocked(f"{problem}, so it is not known which of its records are new: {_SET_OFFSETS}", committed)
     if not named:
         return _within_retention(log, Start(offset))

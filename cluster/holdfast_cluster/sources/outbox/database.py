@@ -1,4 +1,4 @@
-"""What the outbox table needs from a database; `outbox_postgres` and `outbox_sqlite` implement it."""
+"""The interface that the outbox table needs from a database; `postgres` and `sqlite` implement it."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class Database(Protocol):
     name: str
     """Names the database in logs and metrics."""
     location: str
-    """Tells this outbox from others with the same `name`. It may become more exact in `prepare`."""
+    """Distinguishes this outbox from others with the same `name`. It may become more specific in `prepare`."""
     outbox_table: str
     reader_table: str
     """The names of the two tables as SQL, valid after `prepare`."""

@@ -6,14 +6,14 @@ acknowledges a lower one without applying it. So an acknowledgement proves that 
 1. no other row ever had the same producer and offset, and
 2. no higher offset of that producer was sent before this one was accepted.
 
-For (1), a reader draws a new producer name each time it takes the lease, and counts offsets in its own memory. Nobody
-else numbers rows under that name, so a copied or restored database cannot repeat an offset. A successor uses the stored
+For (1), a reader draws a new producer name each time it takes the lease, and counts offsets in its own memory. No other
+reader numbers rows under that name, so a copied or restored database can't repeat an offset. A successor uses that
 name only to finish the rows in flight. Each position ends in a checksum of producer, row id and counter, which exposes
 positions that an app wrote or that came from another table.
 
 For (2), a successor resends the rows in flight only up to the first one that is missing. And a row that the cluster
 may well refuse, the first one for each handler, is sent *alone*: under a producer name of its own, which it keeps while
-it waits. Only a row that is refused in the middle of a sequence is passed over, after that is committed to its table.
+it waits. Only a row that is refused in the middle of a sequence is skipped, after that is committed to its table.
 
 ======================  =============================================================================================
 ``position`` of a row   meaning
@@ -47,7 +47,7 @@ RELEASED = 1
 HOLDER_BITS = 22
 """Enough for every process id of Linux."""
 FIRST_BITS = 16
-"""Enough to tell apart the rows that are in flight at one time."""
+"""Enough to distinguish the rows that are in flight at one time."""
 VERSION_BITS = 25
 
 

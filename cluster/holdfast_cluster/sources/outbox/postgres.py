@@ -54,7 +54,7 @@ row whose position was lost in a crash of the server would be sent twice."""
 
 
 class PostgresDatabase:
-    """Implements `outbox_database.Database`."""
+    """Implements `database.Database`."""
 
     placeholder = "%s"
     for_update = "FOR UPDATE"

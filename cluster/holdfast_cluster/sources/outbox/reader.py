@@ -7,8 +7,8 @@
                              └──── deleted ◀── durable
 
 A row that the cluster refuses stays in the table with the reason, and the rows behind it continue. They also continue
-past rows for an unregistered service or handler, which wait in their order. `outbox_numbering` explains why an
-acknowledgement proves that a row has its invocation, and `outbox_table` how readers take turns.
+past rows for an unregistered service or handler, which wait in their order. `numbering` explains why an
+acknowledgement proves that a row has its invocation, and `table` how one reader takes over from another.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from holdfast_cluster.sources.outbox.table import (
     shape_of,
 )
 from holdfast_cluster.sources.progress import Progress
-from holdfast_cluster.sources.worker_thread import Thread
+from holdfast_cluster.sources.worker_thread import WorkerThread
 from holdfast_proto import ingress_pb2 as pb
 from holdfast_proto.text import one_line
 
@@ -147,7 +147,7 @@ class Delivery:
 
 
 class OutboxReader:
-    """Implements `program.Source`."""
+    """Implements `process.Source`."""
 
     def __init__(self, table: Table, cluster: Cluster) -> None:
         self._table = table
@@ -155,7 +155,7 @@ class OutboxReader:
         self._name = table.database.name
         self._connection = cluster.connection()
         self._progress = Progress(table.database.location, self._feeds, self._problems)
-        self._thread = Thread("outbox")
+        self._thread = WorkerThread("outbox")
         self._delivery: Delivery | None = None
         self._accepted: set[Shape] = set()  # the cluster has accepted the last row of each of these shapes
         self._unregistered: dict[Unregistered, Retry] = {}
@@ -177,16 +177,16 @@ class OutboxReader:
         return [delivery.feed] if (delivery := self._delivery) is not None else []
 
     def _problems(self) -> list[str]:
-        return [f"rows for {_shown(name)!r} wait until it is registered" for name in list(self._unregistered)]
+        return [f"rows for {_format_name(name)!r} wait until it is registered" for name in list(self._unregistered)]
 
     async def run(self) -> None:
         try:
             while True:
                 try:
-                    await self._thread.do(self._database.connect)
+                    await self._thread.run(self._database.connect)
                     await self._read(await self._take_over())
                 except DatabaseFailed as error:
-                    self._progress.trouble.begins(str(error))
+                    self._progress.blocker.set(str(error))
                 await self._disconnect()
                 await asyncio.sleep(RETRY_SECONDS)
         finally:
@@ -201,9 +201,9 @@ class OutboxReader:
             if unfinished is not None:
                 self._progress.standby = False
                 return unfinished
-            self._progress.trouble.is_over()
+            self._progress.blocker.clear()
             if not self._progress.standby:
-                logger.info("another process reads %s; this one takes over when that ends", self._name)
+                logger.info("another process reads %s; this one is on standby", self._name)
                 self._progress.standby = True
                 self._unregistered.clear()
             await asyncio.sleep(RETRY_SECONDS)
@@ -214,13 +214,13 @@ class OutboxReader:
         self._unregistered = {name: retry._replace(due_at=0.0) for name, retry in self._unregistered.items()}
         self._records += len(unfinished.rows)
         delivery.add(unfinished.rows, sent_before=True)
-        delivery = await self._turn(delivery)
-        self._progress.trouble.is_over()
-        logger.info("%s is read", self._name)
+        delivery = await self._step(delivery)
+        self._progress.blocker.clear()
+        logger.info("reading %s", self._name)
         while True:
-            delivery = await self._turn(delivery)
+            delivery = await self._step(delivery)
 
-    async def _turn(self, delivery: Delivery) -> Delivery:
+    async def _step(self, delivery: Delivery) -> Delivery:
         """Store outcomes, send the next rows, and wait for more to do. Return the delivery that is current then."""
         delivery.feed.moved.clear()
         outcomes = delivery.take_outcomes()
@@ -232,7 +232,7 @@ class OutboxReader:
         held_back = self._held_back(delivery)
         selection = Selection(frozenset(self._accepted), held_back) if delivery.feed.load < 1 else None
         retried = {name: retry for name, retry in self._unregistered.items() if name not in held_back}
-        batch = await self._call(self._table.turn, outcomes, selection)
+        batch = await self._call(self._table.advance, outcomes, selection)
         delivery.stored()
         self._progress.heartbeat()
         for row_id, reason in batch.refused:
@@ -260,7 +260,7 @@ class OutboxReader:
     async def _start_delivery(self, producer: str) -> Delivery:
         await self._end_delivery()
         self._delivery = Delivery(self._connection, producer, self._progress.name, self._on_refusal)
-        self._delivery.feed.begin()
+        self._delivery.feed.start()
         return self._delivery
 
     async def _end_delivery(self) -> None:
@@ -273,14 +273,14 @@ class OutboxReader:
         reason = f"the database has not answered for {DATABASE_SECONDS_MAX:g} s"
         deadline = asyncio.get_running_loop().call_later(DATABASE_SECONDS_MAX, self._database.abort, reason)
         try:
-            return await self._thread.do(work, *args, **kwargs)
+            return await self._thread.run(work, *args, **kwargs)
         finally:
             deadline.cancel()
 
     async def _disconnect(self) -> None:
         self._waiting_rows, self._count_at = None, 0.0
         await self._end_delivery()
-        await self._thread.do(self._database.close)
+        await self._thread.run(self._database.close)
 
     async def _stop(self) -> None:
         was_active = self._delivery is not None
@@ -288,7 +288,7 @@ class OutboxReader:
         try:
             await self._end_delivery()
             if was_active:
-                await self._thread.do(self._table.release)
+                await self._thread.run(self._table.release)
         except DatabaseFailed as error:
             logger.warning("%s: the lease could not be released, and will expire: %s", self._name, one_line(error))
         finally:
@@ -311,7 +311,7 @@ class OutboxReader:
         return reason
 
     def _report_refusal(self, row_id: int, reason: str) -> None:
-        logger.error("%s: row %d is refused, and stays there: %s", self._name, row_id, one_line(reason))
+        logger.error("%s: row %d is refused and stays in the table: %s", self._name, row_id, one_line(reason))
         self._refusals += 1
 
     def _hold_back(self, row: Row, error: IngressError) -> bool:
@@ -324,7 +324,7 @@ class OutboxReader:
         if name not in self._unregistered:
             if len(self._unregistered) >= UNREGISTERED_MAX:
                 return False
-            logger.warning("%s: rows for %r wait: %s", self._name, _shown(name), one_line(error.message))
+            logger.warning("%s: rows for %r wait: %s", self._name, _format_name(name), one_line(error.message))
         intervals = max(1.0, len(self._unregistered) / UNREGISTERED_PER_RETRY_INTERVAL)
         self._unregistered[name] = Retry(now + intervals * UNREGISTERED_RETRY_SECONDS, error)
         assert self._delivery is not None, "its feed reports the refusal"
@@ -345,7 +345,7 @@ class OutboxReader:
         for name, retry in retried.items():
             if self._unregistered.get(name) is retry:
                 del self._unregistered[name]
-                logger.info("%s: rows for %r go on", self._name, _shown(name))
+                logger.info("%s: rows for %r are no longer waiting", self._name, _format_name(name))
 
 
 def _withdraw(delivery: Delivery, rows: list[Row], name: Unregistered, error: IngressError) -> None:
@@ -366,6 +366,6 @@ def _names(row: Row) -> tuple[Unregistered, Unregistered]:
     return (target.service, None), (target.service, target.handler)
 
 
-def _shown(name: Unregistered) -> str:
+def _format_name(name: Unregistered) -> str:
     service, handler = name
     return service if handler is None else f"{service}/{handler}"

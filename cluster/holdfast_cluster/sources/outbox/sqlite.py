@@ -26,7 +26,7 @@ BUSY_SECONDS_MAX = 10.0
 
 
 class SqliteDatabase:
-    """Implements `outbox_database.Database`."""
+    """Implements `database.Database`."""
 
     outbox_table = outbox.TABLE
     reader_table = f"{outbox.TABLE}_reader"
@@ -66,7 +66,7 @@ class SqliteDatabase:
         return True
 
     def is_gone(self, holder: int) -> bool:
-        return True  # or `prepare` would not have got the lock
+        return True  # Otherwise `prepare` would not have acquired the lock.
 
     @contextmanager
     def transaction(self) -> Iterator[None]:

@@ -1,7 +1,7 @@
 """The transactions of an outbox reader: it takes the lease, numbers rows, and records what became of them.
 
 Transactions are not committed in the order of their rows' ids, so an id says nothing about what is still to come. The
-reader numbers the rows itself and commits the numbers before it sends anything; `outbox_numbering` explains them.
+reader numbers the rows itself and commits the numbers before it sends anything; `numbering` explains them.
 
 One reader is active at a time. Each of its transactions locks the lease, checks that it is the one that this reader
 wrote last, and replaces it. So a reader that was superseded, or whose database was restored, changes nothing. Clocks
@@ -77,7 +77,7 @@ class Outcome(NamedTuple):
 
 
 class Selection(NamedTuple):
-    """Which rows a turn may number."""
+    """The rows that `Table.advance` may number."""
 
     accepted: Collection[Shape]
     """Rows of any other shape are sent alone."""
@@ -91,7 +91,7 @@ def shape_of(record: pb.IngestRecord) -> Shape:
 
 
 def table_of(address: str) -> Table:
-    """Take a URL as SQLAlchemy and others write it, or the path of a file. Raises Unreadable."""
+    """Return the table for a SQLAlchemy-style URL or a file's path. Raises Unreadable."""
     plain = strip_input(address).removeprefix("jdbc:")
     scheme, colon, rest = plain.partition("://")
     kind = scheme.partition("+")[0].lower()
@@ -102,7 +102,7 @@ def table_of(address: str) -> Table:
     if colon and kind == "sqlite":
         return Table(SqliteDatabase(Path(unquote(rest.removeprefix("/").partition("?")[0]))))
     if colon or not plain:
-        raise Unreadable(f"there is an outbox for PostgreSQL and SQLite, not for {kind or 'nothing'!r}")
+        raise Unreadable(f"the outbox supports PostgreSQL and SQLite, not {kind or 'nothing'!r}")
     return Table(SqliteDatabase(Path(file_path(plain))))
 
 
@@ -119,7 +119,7 @@ class Table:
         self._draining = False  # no row may be numbered until those in flight are finished
 
     def acquire(self) -> Batch | None:
-        """Take the lease, and return the rows that its last holder left in flight. None: another reader is active."""
+        """Take the lease, and return the rows that its last holder left in flight, or None if it is held."""
         db = self.database
         if not db.prepare():
             return None
@@ -145,7 +145,7 @@ class Table:
             self._write_lease(lease.producer)
         return Batch(lease.producer, rows, [], searched=False)
 
-    def turn(self, outcomes: Sequence[Outcome], selection: Selection | None) -> Batch:
+    def advance(self, outcomes: Sequence[Outcome], selection: Selection | None) -> Batch:
         """Record the outcomes of the oldest rows in flight, and number the next rows unless ``selection`` is None."""
         db = self.database
         for outcome in outcomes:

@@ -1,4 +1,4 @@
-"""A node that takes records, as far as feeds see it."""
+"""A fake node that ingests the records of feeds."""
 
 from __future__ import annotations
 
@@ -9,35 +9,37 @@ from holdfast_proto import ingress_pb2 as pb
 
 
 class Node:
-    """Takes records but for those whose offsets are in ``refused``, and says so as a node does. ``lost``: streams that
-    break, by the number of records after which they do."""
+    """Accepts all records except those with an offset in ``refused``, and reports errors as a node does.
 
-    def __init__(self, refused: Iterable[int] = (), lost: Iterable[int] = ()) -> None:
-        self.taken: list[pb.IngestRecord] = []
+    ``breaks_after`` holds, for each of the first streams, the number of records after which it breaks.
+    """
+
+    def __init__(self, refused: Iterable[int] = (), breaks_after: Iterable[int] = ()) -> None:
+        self.accepted: list[pb.IngestRecord] = []
         self.refused = set(refused)
-        self.missing: set[str] = set()  # services
+        self.missing: set[str] = set()  # Unregistered services.
         self.missing_handlers: set[str] = set()
-        self._lost = list(lost)
+        self._breaks_after = list(breaks_after)
 
     @property
     def offsets(self) -> list[int]:
-        return [record.offset for record in self.taken]
+        return [record.offset for record in self.accepted]
 
     async def ingest(
         self, batches: Callable[[], AsyncIterator[pb.IngestBatch]], acknowledged: Callable[[int], None]
     ) -> None:
-        left = self._lost.pop(0) if self._lost else None
+        remaining = self._breaks_after.pop(0) if self._breaks_after else None
         async for batch in batches():
             for record in batch.records:
-                if left == 0:
+                if remaining == 0:
                     raise Unavailable("gone")
-                left = None if left is None else left - 1
+                remaining = None if remaining is None else remaining - 1
                 if record.target.service in self.missing:
                     raise IngressError(f"record at offset {record.offset}: not registered", 404)
                 if record.target.handler in self.missing_handlers:
-                    words = f"service {record.target.service!r} has no handler {record.target.handler!r}"
-                    raise IngressError(f"record at offset {record.offset}: {words}", 404)
+                    message = f"service {record.target.service!r} has no handler {record.target.handler!r}"
+                    raise IngressError(f"record at offset {record.offset}: {message}", 404)
                 if record.offset in self.refused and record.body != b"instead":
                     raise IngressError(f"record at offset {record.offset}: not like this", 400)
-                self.taken.append(record)
+                self.accepted.append(record)
                 acknowledged(record.offset)

@@ -1,4 +1,4 @@
-"""A source as a process: it ends when it is asked to, whatever the servers do that it reads from."""
+"""A source process stops on request even if the server that it reads from hangs."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ import sys
 
 HANGS = """
 import asyncio, logging, threading
-from holdfast_cluster.sources import process as program
-from holdfast_cluster.sources.worker_thread import Thread
+from holdfast_cluster.sources import process
+from holdfast_cluster.sources.worker_thread import WorkerThread
 
 class Source:
     async def run(self):
@@ -17,7 +17,7 @@ class Source:
         try:
             await asyncio.sleep(60)
         finally:
-            await Thread("server").do(threading.Event().wait)
+            await WorkerThread("server").run(threading.Event().wait)
 
     def progress(self):
         return []
@@ -30,19 +30,19 @@ class Client:
         pass
 
 logging.basicConfig()
-program.STOP_SECONDS_MAX = 0.3
-program.main(lambda: (Source(), Client()), None)
+process.STOP_SECONDS_MAX = 0.3
+process.main(lambda: (Source(), Client()), None)
 """
 
 
-def test_it_ends_though_a_library_waits_for_a_server_that_is_gone():
+def test_the_process_exits_although_a_library_waits_for_a_dead_server():
     with subprocess.Popen([sys.executable, "-c", HANGS], stdout=subprocess.PIPE, stderr=subprocess.PIPE) as source:
         try:
             assert source.stdout is not None
             assert source.stdout.readline() == b"runs\n"
             source.send_signal(signal.SIGTERM)
-            _, said = source.communicate(timeout=20)
+            _, stderr = source.communicate(timeout=20)
         finally:
             source.kill()
     assert source.returncode == 0
-    assert b"does not answer" in said
+    assert b"does not answer" in stderr

@@ -153,3 +153,14 @@ def test_the_next_step_for_an_unreachable_node_names_its_address(real: RealNode,
     error = json.loads(real.cli("status", "--json", "--address", dead_address).err)["error"]
     assert error["kind"] == "unavailable"
     assert f"`holdfast status --address {dead_address}`" in error["next_step"]
+
+
+def test_a_dry_run_of_resume_accepts_a_suspended_invocation_as_the_node_does(real: RealNode) -> None:
+    invocation = real.done("send", "greeter/nap", "600")
+    suspended = f"SELECT id FROM sys_invocation WHERE id = '{invocation}' AND status = 'suspended'"
+    eventually(lambda: real.json("sql", suspended)["rows"], "it is suspended")
+    try:
+        assert real.json("invocations", "resume", invocation, "--dry-run")["ids"] == [invocation]
+        assert real.json("invocations", "resume", invocation)["done"] == [invocation]
+    finally:
+        real.done("invocations", "kill", invocation)

@@ -56,7 +56,7 @@ PAUSE = Operation(
     ("ready", "running", "backing_off", "suspended"),
     pending_effect="pauses when it has to wait",
 )
-RESUME = Operation("ResumeInvocation", "resume", "resumed", ("paused",), ("backing_off",))
+RESUME = Operation("ResumeInvocation", "resume", "resumed", ("paused",), ("backing_off", "suspended"))
 RESTART = Operation("RestartInvocation", "restart", "restarted", ("failed",), ("completed",))
 
 

@@ -239,7 +239,7 @@ def suspend_until_retry(context: ApplyContext, update: InvocationUpdate, waiting
     if update.row.pause_requested:
         update.save(context, Status.PAUSED, **counts)
         return
-    left, due_ms = suspension.remaining(context, update, waiting), t.in_range(retry_at_ms)
+    left, due_ms = suspension.remaining(context, update, waiting), t.clamp_time(retry_at_ms)
     # The permits are released even if it continues at once, so that a rate counts the next attempt.
     update.save(context, Status.BACKING_OFF, **counts, waiting=left, next_retry_ms=due_ms, detached_until_ms=0)
     if left is None:

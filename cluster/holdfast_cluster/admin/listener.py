@@ -16,7 +16,7 @@ import json
 import logging
 import re
 from collections.abc import Callable
-from typing import Protocol
+from typing import Literal, Protocol, TypedDict
 
 from holdfast_cluster.admin.display import release
 from holdfast_cluster.http.message import JSON_TYPE, HttpLimits, Request, Responder
@@ -47,6 +47,28 @@ class Watched(Protocol):
         """Whether it can do its work, and what it is to each partition or log."""
 
     def readings(self) -> list[Reading]: ...
+
+
+class Health(TypedDict):
+    status: Literal["ok", "failed"]
+    node: str
+    failure: str | None
+
+
+class Readiness(TypedDict):
+    status: Literal["ready", "not ready"]
+    node: str
+    partitions: dict[str, str]
+
+
+class Version(TypedDict):
+    version: str
+    node: str
+    cluster: str
+    min_admin_api_version: int
+    max_admin_api_version: int
+    ingress_endpoint: str | None
+    features: dict[str, bool]
 
 
 Further = Callable[[Request, Responder], bool]
@@ -83,12 +105,16 @@ class AdminHttp:
     def _health(self, responder: Responder) -> None:
         node = self._node
         failure = str(node.fatal.result()) if node.fatal.done() else None
-        body = {"status": "ok" if failure is None else "failed", "node": node.name, "failure": failure}
+        body: Health = {"status": "ok" if failure is None else "failed", "node": node.name, "failure": failure}
         responder.respond(200 if failure is None else 503, JSON_TYPE, json.dumps(body).encode())
 
     def _ready(self, responder: Responder) -> None:
         ready, partitions = self._node.readiness()
-        body = {"status": "ready" if ready else "not ready", "node": self._node.name, "partitions": partitions}
+        body: Readiness = {
+            "status": "ready" if ready else "not ready",
+            "node": self._node.name,
+            "partitions": partitions,
+        }
         responder.respond(200 if ready else 503, JSON_TYPE, json.dumps(body).encode())
 
     def _metrics(self, responder: Responder) -> None:
@@ -111,7 +137,7 @@ class AdminHttp:
 
     def _version(self, responder: Responder) -> None:
         """With what clients of Restate's admin API look at first."""
-        body = {
+        body: Version = {
             "version": release(),
             "node": self._node.name,
             "cluster": self._node.cluster,

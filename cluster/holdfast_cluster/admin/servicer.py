@@ -1,7 +1,8 @@
-"""The Admin service of admin.proto on this node: each rpc is a few lines that find who does the work.
+"""The operations of the Admin service: each is declared here, and delegates to the component that does the work.
 
-Errors travel as gRPC statuses, see `admin_error`. Whatever else goes wrong is a bug of ours: it is logged with its
-trace, and the caller hears INTERNAL and nothing about our insides.
+gRPC and REST both run an operation through `AdminServicer.execute`, which forwards it to a leader if necessary and
+writes its audit entry. An AdminError becomes a gRPC status. Any other exception is a bug: it is logged with its
+traceback, and the caller receives INTERNAL without details.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import logging
 import time
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, Protocol, TypeVar, cast
+from typing import Any, Protocol
 
 import grpc
 import grpc.aio
@@ -46,6 +47,7 @@ from holdfast_cluster.admin.invocations.view import invocation_detail
 from holdfast_cluster.admin.leader_requests import SECONDS_MAX, UNKNOWN_METHOD, NoLeader, at_leader
 from holdfast_cluster.admin.limits import set_limit
 from holdfast_cluster.admin.node_requests import AdminNode, ask_others
+from holdfast_cluster.admin.operations import Audit, Operation, RequestT, ResponseT, operation, operations_of
 from holdfast_cluster.admin.schedules.management import ScheduleAdmin
 from holdfast_cluster.admin.sources.kafka_bookmarks import BookmarkStore
 from holdfast_cluster.admin.sources.kafka_plan import KafkaAdmin
@@ -55,6 +57,7 @@ from holdfast_cluster.ingress.id_generator import IdGenerator
 from holdfast_cluster.metrics.history import RINGS, Point, merged
 from holdfast_cluster.routing.admin_error import AdminError, InvalidRequest, Unavailable
 from holdfast_cluster.routing.local_leader import STREAM_BYTES_AT_ONCE
+from holdfast_cluster.security.permissions import Permission
 from holdfast_log.types import LogError
 from holdfast_partition_processor.catalog.registration import Registration, RegistrationOutcome
 from holdfast_partition_processor.endpoints.http_uri import is_http
@@ -67,7 +70,6 @@ from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.tables import Storage
 from holdfast_partition_processor.tables.view import read_in_thread
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto import admin_pb2_grpc
 from holdfast_proto.identifiers import MalformedIdentifier, decode_invocation_id
 
 logger = logging.getLogger(__name__)
@@ -89,79 +91,7 @@ _OUTCOMES = {
     RegistrationOutcome.OVERWRITTEN: pb.RegisterDeploymentResponse.OVERWRITTEN,
 }
 
-Q = TypeVar("Q")
-A = TypeVar("A")
-
-
-Method = Callable[["AdminServicer", Q, "grpc.aio.ServicerContext[Any, Any]"], Awaitable[A]]
-
-
-def _answers(work: Callable[[AdminServicer, Q], Awaitable[A]]) -> Method[Q, A]:
-    """An rpc from a method that takes the request and raises AdminError."""
-    _ANYWHERE[work.__name__] = work
-
-    async def method(self: AdminServicer, request: Q, context: grpc.aio.ServicerContext[Any, Any]) -> A:
-        who = _who_asks(context)
-        try:
-            answer = await work(self, request)
-            audit.note(who, work.__name__, cast(Message, request))
-            return answer
-        except AdminError as error:
-            audit.note(who, work.__name__, cast(Message, request), error.message)
-            await context.abort(error.status, error.message)
-        except Exception:
-            logger.exception("%s failed", work.__name__)
-            await context.abort(grpc.StatusCode.INTERNAL, f"{work.__name__} failed; the node's log has the details")
-        raise AssertionError("abort raises")
-
-    method.__name__ = work.__name__
-    return method
-
-
-def _who_asks(context: grpc.aio.ServicerContext[Any, Any]) -> str:
-    return audit.name_of(
-        next((value for name, value in context.invocation_metadata() or () if name == "authorization"), None)
-    )
-
-
-_ANYWHERE: dict[str, Callable[[Any, Any], Awaitable[Any]]] = {}
-_METHODS = pb.DESCRIPTOR.services_by_name["Admin"].methods_by_name
-_AT_LEADER: dict[str, Callable[[Any, Any], Awaitable[Any]]] = {}
-
-Where = Callable[["AdminServicer", Any], int]
-"""The partition that a request concerns. Raises InvalidRequest."""
-
-
-def _at(
-    where: Where, *, repeatable: bool = True, or_here: bool = False
-) -> Callable[[Callable[[AdminServicer, Q], Awaitable[A]]], Method[Q, A]]:
-    """An rpc that is done where a partition has its leader; or when it has none, if that will do, by this node, as far
-    as it knows."""
-
-    def decorate(work: Callable[[AdminServicer, Q], Awaitable[A]]) -> Method[Q, A]:
-        name = work.__name__
-        _AT_LEADER[name] = work
-
-        async def anywhere(self: AdminServicer, request: Q) -> A:
-            router = self._node.router
-            partition = where(self, request)  # also on a single node, because this validates the request
-            if router.alone:
-                return await work(self, request)
-            assert isinstance(request, Message)
-            asked = request.SerializeToString()
-            try:
-                seconds = ELECTION_SECONDS_MAX if or_here else SECONDS_MAX
-                response = await at_leader(router, partition, name, asked, repeatable=repeatable, seconds_max=seconds)
-            except NoLeader:
-                if or_here and router.hosts(partition):
-                    return await work(self, request)
-                raise
-            return cast(A, getattr(pb, _METHODS[name].output_type.name).FromString(response))
-
-        anywhere.__name__ = name
-        return _answers(anywhere)
-
-    return decorate
+READ, OPERATE, ADMINISTER = Permission.READ, Permission.OPERATE, Permission.ADMINISTER
 
 
 def _catalog(_: AdminServicer, request: Message) -> int:
@@ -206,7 +136,9 @@ class ServedNode(AdminNode, Protocol):
     def upkeep(self) -> ReplicaUpkeep: ...
 
 
-class AdminServicer(admin_pb2_grpc.AdminServicer):
+class AdminServicer:
+    """Implements the Admin service of admin.proto on one node."""
+
     def __init__(self, node: ServedNode) -> None:
         self._node = node
         self.cluster = ClusterAdmin(node)
@@ -229,7 +161,7 @@ class AdminServicer(admin_pb2_grpc.AdminServicer):
 
     # ------------------------------------------------------------ deployments and services
 
-    @_at(_catalog)
+    @operation(OPERATE, leader_of=_catalog)
     async def RegisterDeployment(self, request: pb.RegisterDeploymentRequest) -> pb.RegisterDeploymentResponse:
         done = await self._node.deployment_admin.register(
             request.address.strip(),
@@ -241,7 +173,7 @@ class AdminServicer(admin_pb2_grpc.AdminServicer):
         )
         return self._registered(done)
 
-    @_at(_catalog)
+    @operation(OPERATE, leader_of=_catalog)
     async def MoveDeployment(self, request: pb.MoveDeploymentRequest) -> pb.RegisterDeploymentResponse:
         admin = self._node.deployment_admin
         done = await admin.move(
@@ -262,7 +194,7 @@ class AdminServicer(admin_pb2_grpc.AdminServicer):
             offered=offered(catalog, done.deployment),
         )
 
-    @_at(_catalog)
+    @operation(READ, leader_of=_catalog)
     async def ListDeployments(self, request: pb.ListDeploymentsRequest) -> pb.ListDeploymentsResponse:
         catalog = self._node.catalog
         oldest_first = sorted(catalog.deployments.values(), key=lambda item: (item.created_at_ms, item.id))
@@ -276,18 +208,18 @@ class AdminServicer(admin_pb2_grpc.AdminServicer):
         await add_endpoint_states(self._node.endpoints, catalog, answer.deployments)
         return answer
 
-    @_at(_catalog)
+    @operation(READ, leader_of=_catalog)
     async def GetDeployment(self, request: pb.GetDeploymentRequest) -> pb.Deployment:
         found = deployment_message(self._node.catalog, self._node.deployment_admin.deployment(request.id))
         await add_endpoint_states(self._node.endpoints, self._node.catalog, [found])
         return found
 
-    @_at(_catalog)
+    @operation(OPERATE, leader_of=_catalog)
     async def RemoveDeployment(self, request: pb.RemoveDeploymentRequest) -> pb.RemoveDeploymentResponse:
         await self._node.deployment_admin.remove(request.id, force=request.force)
         return pb.RemoveDeploymentResponse()
 
-    @_at(_catalog)
+    @operation(READ, leader_of=_catalog)
     async def ListServices(self, request: pb.ListServicesRequest) -> pb.ListServicesResponse:
         catalog = self._node.catalog
         answer = pb.ListServicesResponse(
@@ -298,23 +230,23 @@ class AdminServicer(admin_pb2_grpc.AdminServicer):
             service.troubles.extend(each for each in troubles if each.service == service.manifest.name)
         return answer
 
-    @_at(_catalog)
+    @operation(READ, leader_of=_catalog)
     async def GetService(self, request: pb.GetServiceRequest) -> pb.Service:
         return service_message(self._node.catalog, self._node.deployment_admin.service(request.name))
 
-    @_at(_catalog)
+    @operation(ADMINISTER, leader_of=_catalog)
     async def ConfigureService(self, request: pb.ConfigureServiceRequest) -> pb.Service:
         await self._node.deployment_admin.configure(request.service, request.handler, request.set, request.reset)
         return service_message(self._node.catalog, self._node.deployment_admin.service(request.service))
 
     # ------------------------------------------------------------ invocations
 
-    @_at(_first_listed)
+    @operation(READ, leader_of=_first_listed)
     async def ListInvocations(self, request: pb.ListInvocationsRequest) -> pb.ListInvocationsResponse:
         partitions = await self._up_to_date()
         return await list_invocations(partitions, self._node.router.partitions, request, self._node.invokers)
 
-    @_at(_of_invocation)
+    @operation(READ, leader_of=_of_invocation)
     async def GetInvocation(self, request: pb.GetInvocationRequest) -> pb.InvocationDetail:
         invocation_id, partition = self._locate(request.id)
         row = _row(partition.storage, invocation_id, request.id)
@@ -328,7 +260,7 @@ class AdminServicer(admin_pb2_grpc.AdminServicer):
             view, lambda: invocation_detail(view, partition.partition, row, request, told, attempt)
         )
 
-    @_at(_of_invocation)
+    @operation(READ, leader_of=_of_invocation)
     async def GetStream(self, request: pb.GetStreamRequest) -> pb.StreamPage:
         invocation_id, partition = self._locate(request.id)
         row = _row(partition.storage, invocation_id, request.id)
@@ -340,61 +272,53 @@ class AdminServicer(admin_pb2_grpc.AdminServicer):
         page.ended = row.status is Status.COMPLETED and is_all
         return page
 
-    @_at(_of_invocation, or_here=True)
+    @operation(READ, leader_of=_of_invocation, local_fallback=True, rest="GET /invocations/{invocation=id}/why")
     async def ExplainInvocation(self, request: pb.InvocationRequest) -> pb.Explanation:
+        """Explain what an invocation waits for, and what would unblock it."""
         invocation_id, partition = self._locate(request.id)
         row = _row(partition.storage, invocation_id, request.id)
         return explain(self._node.processors, self._node.invokers, self._node.router.partitions, row)
 
-    @_at(_of_invocation)
+    @operation(OPERATE, leader_of=_of_invocation)
     async def CancelInvocation(self, request: pb.InvocationRequest) -> pb.InvocationResponse:
         return await self._steer("CancelInvocation", request)
 
-    @_at(_of_invocation)
+    @operation(OPERATE, leader_of=_of_invocation)
     async def KillInvocation(self, request: pb.InvocationRequest) -> pb.InvocationResponse:
         return await self._steer("KillInvocation", request)
 
-    @_at(_of_invocation)
+    @operation(OPERATE, leader_of=_of_invocation)
     async def PurgeInvocation(self, request: pb.InvocationRequest) -> pb.InvocationResponse:
         return await self._steer("PurgeInvocation", request)
 
-    @_at(_of_invocation)
+    @operation(OPERATE, leader_of=_of_invocation)
     async def PurgeJournalOfInvocation(self, request: pb.InvocationRequest) -> pb.InvocationResponse:
         return await self._steer("PurgeJournalOfInvocation", request)
 
-    @_at(_of_invocation)
+    @operation(OPERATE, leader_of=_of_invocation)
     async def PauseInvocation(self, request: pb.InvocationRequest) -> pb.InvocationResponse:
         return await self._steer("PauseInvocation", request)
 
-    @_at(_of_invocation)
+    @operation(OPERATE, leader_of=_of_invocation)
     async def ResumeInvocation(self, request: pb.ResumeInvocationRequest) -> pb.InvocationResponse:
         invocation_id, partition = self._locate(request.id)
         row = _row(partition.storage, invocation_id, request.id)
         return await resume(partition, self._node.catalog, row, request)
 
-    @_at(_of_invocation, repeatable=False)
+    @operation(OPERATE, leader_of=_of_invocation, idempotent=False)
     async def RestartInvocation(self, request: pb.RestartInvocationRequest) -> pb.RestartInvocationResponse:
         invocation_id, partition = self._locate(request.id)
         row = _row(partition.storage, invocation_id, request.id)
         return await restart(partition, partition.storage, self._node.catalog, row, self._fresh_ids(), request)
 
-    async def SteerInvocations(
-        self, request: pb.SteerInvocationsRequest, context: grpc.aio.ServicerContext[Any, Any]
-    ) -> pb.SteerInvocationsResponse:
-        try:
-            return await self.steer_many(request, _who_asks(context))
-        except InvalidRequest as error:
-            await context.abort(error.status, error.message)
-            raise AssertionError("abort raises") from error
-
-    async def steer_many(self, request: pb.SteerInvocationsRequest, who: str) -> pb.SteerInvocationsResponse:
-        """Answer SteerInvocations, for a caller over gRPC or HTTP. Raises InvalidRequest."""
+    @operation(OPERATE, audit=Audit.PER_ITEM)
+    async def SteerInvocations(self, request: pb.SteerInvocationsRequest, caller: str) -> pb.SteerInvocationsResponse:
         return await steer_many(
             request,
-            lambda method, one: self.do(method, one, who),
+            lambda method, one: self.execute(OPERATIONS[method], one, caller),
             lambda each: self._node.router.partition_of(_decode_id(each)),
             self._steer_together,
-            partial(audit.note, who),
+            partial(audit.record, caller),
         )
 
     async def _steer_together(self, partition: int, request: pb.SteerInvocationsRequest) -> pb.SteerInvocationsResponse:
@@ -413,50 +337,50 @@ class AdminServicer(admin_pb2_grpc.AdminServicer):
 
     # ------------------------------------------------------------ state
 
-    @_at(_first_with_state)
+    @operation(READ, leader_of=_first_with_state)
     async def ListState(self, request: pb.ListStateRequest) -> pb.ListStateResponse:
         _check_filter(request, "key")
         partitions = await self._up_to_date()
         return StateAdmin(partitions, self._node.router.partitions).list_state(self._node.catalog, request)
 
-    @_at(_of_key)
+    @operation(ADMINISTER, leader_of=_of_key)
     async def EditState(self, request: pb.EditStateRequest) -> pb.EditStateResponse:
         await self._state.edit_state(self._node.catalog, request)
         return pb.EditStateResponse()
 
     # ------------------------------------------------------------ Kafka
 
-    @_at(_catalog)
+    @operation(OPERATE, leader_of=_catalog, audit=Audit.NONE)  # It only reads, but returns secrets.
     async def GetKafkaPlan(self, request: pb.GetKafkaPlanRequest) -> pb.KafkaPlan:
         return self._kafka.plan()
 
-    @_at(_catalog, repeatable=False)
+    @operation(OPERATE, leader_of=_catalog, idempotent=False)
     async def ChangeKafkaPlan(self, request: pb.ChangeKafkaPlanRequest) -> pb.KafkaPlan:
         return await self._kafka.change(request)
 
-    @_at(_catalog)
+    @operation(OPERATE, leader_of=_catalog, audit=Audit.NONE)  # Source processes send it every few seconds.
     async def SyncKafkaBookmarks(self, request: pb.SyncKafkaBookmarksRequest) -> pb.KafkaBookmarks:
         return await self._bookmarks.sync(request)
 
     # ------------------------------------------------------------ sources
 
-    @_at(_catalog)
+    @operation(Permission.CALL, leader_of=_catalog, audit=Audit.NONE)  # Sent every few seconds.
     async def ReportSources(self, request: pb.ReportSourcesRequest) -> pb.ReportSourcesResponse:
         await self._sources.report(request)
         return pb.ReportSourcesResponse()
 
-    @_at(_catalog)
+    @operation(READ, leader_of=_catalog)
     async def ListSources(self, request: pb.ListSourcesRequest) -> pb.ListSourcesResponse:
         return pb.ListSourcesResponse(sources=self._sources.states())
 
-    @_at(_catalog, repeatable=False)
+    @operation(OPERATE, leader_of=_catalog, idempotent=False)
     async def ForgetSource(self, request: pb.ForgetSourceRequest) -> pb.ForgetSourceResponse:
         await self._sources.forget(request.name, dry_run=request.dry_run)
         return pb.ForgetSourceResponse()
 
     # ------------------------------------------------------------ limits
 
-    @_at(_catalog)
+    @operation(OPERATE, leader_of=_catalog)
     async def SetLimit(self, request: pb.SetLimitRequest) -> pb.SetLimitResponse:
         return await set_limit(
             self._node.processors[CATALOG_PARTITION], lambda: self._node.catalog.flows.rules, request
@@ -464,43 +388,43 @@ class AdminServicer(admin_pb2_grpc.AdminServicer):
 
     # ------------------------------------------------------------ schedules
 
-    @_at(lambda self, request: self._schedules.partition_of(request.schedule.name))
+    @operation(OPERATE, leader_of=lambda self, request: self._schedules.partition_of(request.schedule.name))
     async def PutSchedule(self, request: pb.PutScheduleRequest) -> pb.ScheduleState:
         return await self._schedules.put(request)
 
-    @_at(lambda self, request: self._schedules.first_partition(request))
+    @operation(READ, leader_of=lambda self, request: self._schedules.first_partition(request))
     async def ListSchedules(self, request: pb.ListSchedulesRequest) -> pb.ListSchedulesResponse:
         _check_filter(request, "service")
         return await self._schedules.list(request)
 
-    @_at(_of_schedule)
+    @operation(READ, leader_of=_of_schedule)
     async def GetSchedule(self, request: pb.GetScheduleRequest) -> pb.ScheduleState:
         return self._schedules.get(request.name, request.next)
 
-    @_at(_of_schedule)
+    @operation(OPERATE, leader_of=_of_schedule)
     async def DeleteSchedule(self, request: pb.ScheduleRequest) -> pb.DeleteScheduleResponse:
         await self._schedules.delete(request.name)
         return pb.DeleteScheduleResponse()
 
-    @_at(_of_schedule)
+    @operation(OPERATE, leader_of=_of_schedule)
     async def PauseSchedule(self, request: pb.ScheduleRequest) -> pb.ScheduleState:
         return await self._schedules.pause(request.name, paused=True)
 
-    @_at(_of_schedule)
+    @operation(OPERATE, leader_of=_of_schedule)
     async def ResumeSchedule(self, request: pb.ScheduleRequest) -> pb.ScheduleState:
         return await self._schedules.pause(request.name, paused=False)
 
-    @_at(_of_schedule, repeatable=False)
+    @operation(OPERATE, leader_of=_of_schedule, idempotent=False)
     async def RunSchedule(self, request: pb.RunScheduleRequest) -> pb.RunScheduleResponse:
         return await self._schedules.run(request)
 
-    @_answers
+    @operation(READ)
     async def Query(self, request: pb.QueryRequest) -> pb.QueryResponse:
         return await self.query(request)
 
     # ------------------------------------------------------------ the node
 
-    @_answers
+    @operation(READ)
     async def GetStatus(self, request: pb.GetStatusRequest) -> pb.StatusResponse:
         node = self._node
         if request.with_findings:
@@ -517,8 +441,9 @@ class AdminServicer(admin_pb2_grpc.AdminServicer):
             findings=findings,
         )
 
-    @_answers
+    @operation(READ, rest="GET /troubles")
     async def ListTroubles(self, request: pb.ListTroublesRequest) -> pb.ListTroublesResponse:
+        """List what needs an operator's attention in the whole cluster."""
         return await self._troubles()
 
     async def _troubles(self) -> pb.ListTroublesResponse:
@@ -526,52 +451,115 @@ class AdminServicer(admin_pb2_grpc.AdminServicer):
 
     # ------------------------------------------------------------ the cluster
 
-    @_answers
+    @operation(READ)
     async def GetClusterStatus(self, request: pb.GetClusterStatusRequest) -> pb.ClusterStatus:
         status, troubled = await asyncio.gather(self.cluster.status(), self._troubles())
         status.findings.extend(trouble_findings(troubled.troubles))
         status.findings.sort(key=lambda finding: -finding.severity)
         return status
 
-    @_at(_of_partition)
+    @operation(READ, leader_of=_of_partition)
     async def GetPartition(self, request: pb.PartitionRequest) -> pb.Partition:
         return self.cluster.partition(request)
 
-    @_answers
+    @operation(ADMINISTER)
     async def SetNodeState(self, request: pb.SetNodeStateRequest) -> pb.ClusterNode:
         return await self.cluster.set_node_state(request)
 
-    @_answers
+    @operation(ADMINISTER)
     async def ConfigureCluster(self, request: pb.ConfigureClusterRequest) -> pb.ClusterSettings:
         return await self.cluster.configure(request)
 
-    @_answers
+    @operation(ADMINISTER)
     async def PlacePartition(self, request: pb.PlacePartitionRequest) -> pb.Partition:
         return await self.cluster.place_partition(request)
 
-    @_at(_of_partition)
+    @operation(OPERATE, leader_of=_of_partition)
     async def SnapshotPartition(self, request: pb.SnapshotPartitionRequest) -> pb.SnapshotPartitionResponse:
         return await self._node.upkeep.snapshot(request)
 
-    @_at(_of_partition)
+    @operation(OPERATE, leader_of=_of_partition)
     async def TrimPartition(self, request: pb.TrimPartitionRequest) -> pb.TrimPartitionResponse:
         return await self._node.upkeep.trim(request)
 
-    @_at(_of_partition)
+    @operation(OPERATE, leader_of=_of_partition)
     async def VerifyPartition(self, request: pb.VerifyPartitionRequest) -> pb.VerifyPartitionResponse:
         return await self._node.upkeep.verify(request)
 
-    # ------------------------------------------------------------
+    # ------------------------------------------------------------ running operations
 
-    async def do(self, method: str, request: Message, who: str) -> Any:
-        """The answer of an rpc to ``who`` asks over HTTP. Raises AdminError."""
+    async def execute(self, operation: Operation[RequestT, ResponseT], request: RequestT, caller: str) -> ResponseT:
+        """Run an operation for a caller whose permission has been checked, and audit it. Raises AdminError."""
+        if operation.audit is Audit.NONE:
+            return await self._run(operation, request)
         try:
-            answer = await _ANYWHERE[method](self, request)
+            if operation.audit is Audit.PER_ITEM:
+                return await operation.implementation(self, request, caller)
+            response = await self._run(operation, request)
         except AdminError as error:
-            audit.note(who, method, request, error.message)
+            audit.record(caller, operation.name, request, error.message)
             raise
-        audit.note(who, method, request)
-        return answer
+        except BaseException:
+            audit.record_interrupted(caller, operation.name, request)
+            raise
+        audit.record(caller, operation.name, request)
+        return response
+
+    async def _run(self, operation: Operation[RequestT, ResponseT], request: RequestT) -> ResponseT:
+        """Run an operation on this node, or on the leader of the partition that it concerns."""
+        router = self._node.router
+        # The partition is determined on a single node too, because that validates the request.
+        partition = None if operation.leader_of is None else operation.leader_of(self, request)
+        if partition is None or router.alone:
+            return await operation.implementation(self, request)
+        try:
+            response = await at_leader(
+                router,
+                partition,
+                operation.name,
+                request.SerializeToString(),
+                repeatable=operation.idempotent,
+                seconds_max=ELECTION_SECONDS_MAX if operation.local_fallback else SECONDS_MAX,
+            )
+        except NoLeader:
+            if operation.local_fallback and router.hosts(partition):
+                return await operation.implementation(self, request)
+            raise
+        return operation.response_type.FromString(response)
+
+    async def administration(self, method: str, request: bytes) -> bytes:
+        """Run a request that a node has forwarded to this one as a partition's leader. Raises AdminError."""
+        if method in self.between_nodes:
+            return await self.between_nodes[method](request)
+        operation = OPERATIONS.get(method)
+        if operation is None or operation.leader_of is None:
+            raise InvalidRequest(f"{UNKNOWN_METHOD} {method[:80]!r}")
+        response: Message = await operation.implementation(self, operation.request_type.FromString(request))
+        return response.SerializeToString()
+
+    def grpc_handlers(self) -> dict[str, grpc.RpcMethodHandler[Any, Any]]:
+        """Return the gRPC handler of each operation, by name."""
+        return {
+            name: grpc.unary_unary_rpc_method_handler(
+                partial(self._serve_grpc, each), each.request_type.FromString, each.response_type.SerializeToString
+            )
+            for name, each in OPERATIONS.items()
+        }
+
+    async def _serve_grpc(
+        self, operation: Operation[RequestT, ResponseT], request: RequestT, context: grpc.aio.ServicerContext[Any, Any]
+    ) -> ResponseT:
+        token = next((value for name, value in context.invocation_metadata() or () if name == "authorization"), None)
+        try:
+            return await self.execute(operation, request, audit.caller_name(token))
+        except AdminError as error:
+            await context.abort(error.status, error.message)
+        except Exception:
+            logger.exception("%s failed", operation.name)
+            await context.abort(grpc.StatusCode.INTERNAL, f"{operation.name} failed; the node's log has the details")
+        raise AssertionError("abort raises")
+
+    # ------------------------------------------------------------ queries of the web UI, and helpers
 
     async def history(self, minutes: int) -> tuple[int, list[Point], dict[str, Point]]:
         """How invocations went, in the whole cluster: see `merged`. Raises InvalidRequest."""
@@ -584,7 +572,7 @@ class AdminServicer(admin_pb2_grpc.AdminServicer):
     async def _history_here(self, request: bytes) -> bytes:
         return self._node.history.encoded(int(request))
 
-    def mark(self) -> str:
+    def change_mark(self) -> str:
         """Another one whenever something has changed in the cluster, as far as this node hears of it. If it keeps only
         some of the partitions, now and then without a reason."""
         processors, router, metadata = self._node.processors, self._node.router, self._node.metadata
@@ -596,16 +584,6 @@ class AdminServicer(admin_pb2_grpc.AdminServicer):
 
     async def _troubles_here(self, _: bytes) -> bytes:
         return troubles_here(self._node).SerializeToString()
-
-    async def administration(self, method: str, request: bytes) -> bytes:
-        """What an rpc says, of a partition that this node leads; for whichever node was asked. Raises AdminError."""
-        if method in self.between_nodes:
-            return await self.between_nodes[method](request)
-        if method not in _AT_LEADER:
-            raise InvalidRequest(f"{UNKNOWN_METHOD} {method[:80]!r}")
-        wanted = getattr(pb, _METHODS[method].input_type.name).FromString(request)
-        response: Message = await _AT_LEADER[method](self, wanted)
-        return response.SerializeToString()
 
     async def _up_to_date(self) -> dict[int, PartitionProcessor]:
         """The partitions that are here, as far as they are known to lack nothing that was acknowledged."""
@@ -625,6 +603,9 @@ class AdminServicer(admin_pb2_grpc.AdminServicer):
     async def _steer(self, method: str, request: pb.InvocationRequest) -> pb.InvocationResponse:
         invocation_id, partition = self._locate(request.id)
         return await steer(partition, request.id, partial(COMMANDS[method], invocation_id))
+
+
+OPERATIONS = operations_of(AdminServicer)
 
 
 async def _no_queries(request: pb.QueryRequest) -> pb.QueryResponse:

@@ -19,8 +19,8 @@ from holdfast_cluster.public_log.public_logs import PublicLogs, public_log_optio
 from holdfast_cluster.routing.remote_node import RemotePartitions
 from holdfast_cluster.routing.router import Router
 from holdfast_cluster.security.guards import guard_http
+from holdfast_cluster.security.permissions import Permission
 from holdfast_cluster.security.security import open_security
-from holdfast_cluster.security.tokens import Permission
 from holdfast_log.node.log_node import LogNode
 from holdfast_proto.text import format_address
 

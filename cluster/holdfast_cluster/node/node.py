@@ -57,8 +57,8 @@ from holdfast_cluster.routing.catalog_cache import CatalogCache
 from holdfast_cluster.routing.remote_node import RemotePartitions
 from holdfast_cluster.routing.router import Router
 from holdfast_cluster.security.guards import guard_http
+from holdfast_cluster.security.permissions import Permission
 from holdfast_cluster.security.security import open_security
-from holdfast_cluster.security.tokens import Permission
 from holdfast_cluster.sql.query import NEWEST_INVOCATIONS, OLDER_INVOCATIONS, READ_ROWS, Queries
 from holdfast_cluster.ui.pages import Pages
 from holdfast_log.node.log_node import LogNode

@@ -1,1 +1,1 @@
-"""The administration over HTTP: the routes of Restate's admin API, and those that the web UI needs beside them."""
+"""The admin API over HTTP: the routes of Restate's admin API, and additional ones for the web UI."""

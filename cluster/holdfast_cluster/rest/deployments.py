@@ -1,32 +1,32 @@
-"""``/deployments``: what is deployed where."""
+"""The routes under ``/deployments``."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
+from typing import Annotated, Literal, NotRequired, TypedDict
 
 import msgspec
 
 from holdfast_cluster.admin.deployments.view import offered
-from holdfast_cluster.admin.documents import document_of
-from holdfast_cluster.rest.routes import Permission, Reply, RestRequest, Routes, pb
-from holdfast_cluster.rest.services import service_document
+from holdfast_cluster.admin.servicer import AdminServicer as Admin
+from holdfast_cluster.rest.routes import Query, Reply, RestRequest, Routes
+from holdfast_cluster.rest.services import Note, ServiceDocument, service_document
 from holdfast_cluster.routing.admin_error import AdminError, InvalidRequest, NotFound, Refused, WrongShape
 from holdfast_cluster.sql.rows import time_text
 from holdfast_partition_processor.endpoints.discovery import DiscoveryError
 from holdfast_partition_processor.endpoints.http_discovery import check_headers
 from holdfast_partition_processor.endpoints.http_uri import as_uri
+from holdfast_proto import admin_pb2 as pb
 
 ROUTES = Routes()
-_READ, _OPERATE = Permission.READ, Permission.OPERATE
 
 
 _SOCKET_URI = "unix://localhost/"
-"""What begins with ``unix:/`` elsewhere: Restate's clients want a host in every URI."""
+"""Stands for the prefix ``unix:/``, because Restate's clients require a host in every URI."""
 
 
 class RegisterDeployment(msgspec.Struct):
-    """Restate's fields. What is null is as if it were not there."""
+    """A deployment to register. A null field counts as absent."""
 
     uri: str | None = None
     arn: str | None = None
@@ -41,7 +41,7 @@ class RegisterDeployment(msgspec.Struct):
     def address(self) -> str:
         """Raises InvalidRequest."""
         if bool(self.uri) == bool(self.arn):
-            raise WrongShape("a deployment has either a uri or an arn")
+            raise WrongShape("pass either a uri or an arn")
         return (self.uri or self.arn or "").replace(_SOCKET_URI, "unix:/", 1)
 
     def http(self) -> pb.HttpEndpoint | None:
@@ -62,6 +62,8 @@ class RegisterDeployment(msgspec.Struct):
 
 
 class MoveDeployment(RegisterDeployment):
+    """Changes to a deployment. A null field is left unchanged."""
+
     overwrite: bool | None = None
 
 
@@ -70,73 +72,140 @@ class RemoveDeployments(msgspec.Struct):
     force: bool = False
 
 
+class ServiceRevision(TypedDict):
+    name: str
+    revision: int
+    latest: bool
+
+
+class _DeploymentFields(TypedDict):
+    id: str
+    type: Literal["http", "lambda"]
+    uri: NotRequired[str]
+    protocol_type: NotRequired[Literal["BidiStream", "RequestResponse"]]
+    http_version: NotRequired[Literal["HTTP/1.1", "HTTP/2.0"]]
+    arn: NotRequired[str]
+    assume_role_arn: NotRequired[str | None]
+    address: str
+    additional_headers: dict[str, str]
+    created_at: str | None
+    min_protocol_version: int
+    max_protocol_version: int
+    sdk_version: str
+    metadata: dict[str, str]
+    info: list[Note]
+    endpoint: pb.EndpointState
+    pinned_invocations: NotRequired[int]
+    drained: NotRequired[bool]
+
+
+class DeploymentSummary(_DeploymentFields):
+    services: list[ServiceRevision]
+
+
+class DeploymentDetail(_DeploymentFields):
+    services: list[ServiceDocument]
+
+
+class DeploymentList(TypedDict):
+    deployments: list[DeploymentSummary]
+
+
+class Registration(TypedDict):
+    id: str
+    services: list[ServiceDocument]
+    min_protocol_version: int
+    max_protocol_version: int
+    sdk_version: str
+    info: list[Note]
+
+
+class FailedRemoval(TypedDict):
+    deployment_id: str
+    reason: Literal["not_found", "in_use"]
+    error: str
+
+
+class RemovalResults(TypedDict):
+    succeeded: list[str]
+    failed: list[FailedRemoval]
+
+
 REMOVED_MAX = 1_000
 
 
-@ROUTES.add("GET", "/deployments", _READ)
-async def list_deployments(call: RestRequest) -> Reply:
-    """``count=true`` counts the invocations that each has to finish."""
-    request = pb.ListDeploymentsRequest(count_invocations=call.flag("count"))
-    answer: pb.ListDeploymentsResponse = await call.do("ListDeployments", request)
-    return Reply({"deployments": [deployment_document(item) for item in answer.deployments]})
+@ROUTES.add("GET", "/deployments", Admin.ListDeployments)
+async def list_deployments(
+    request: RestRequest, count: Annotated[bool, Query("Count each deployment's unfinished invocations.")] = False
+) -> Reply[DeploymentList]:
+    """List the deployments, the oldest first."""
+    response = await request.execute(Admin.ListDeployments, pb.ListDeploymentsRequest(count_invocations=count))
+    return Reply(DeploymentList(deployments=[_summary(each) for each in response.deployments]))
 
 
-@ROUTES.add("POST", "/deployments", _OPERATE)
-async def register(call: RestRequest) -> Reply:
-    wish = call.read(RegisterDeployment)
-    request = pb.RegisterDeploymentRequest(
-        address=wish.address(),
-        force=wish.force if wish.force is not None else call.version == 2,
-        breaking=bool(wish.breaking),
-        dry_run=bool(wish.dry_run),
-        metadata=wish.metadata or {},
-        http=wish.http(),
+@ROUTES.add("POST", "/deployments", Admin.RegisterDeployment, statuses=(200, 201))
+async def register_deployment(request: RestRequest, body: RegisterDeployment) -> Reply[Registration]:
+    """Register a deployment. The status is 200 if it was registered already."""
+    message = pb.RegisterDeploymentRequest(
+        address=body.address(),
+        force=body.force if body.force is not None else request.version == 2,
+        breaking=bool(body.breaking),
+        dry_run=bool(body.dry_run),
+        metadata=body.metadata or {},
+        http=body.http(),
     )
-    answer: pb.RegisterDeploymentResponse = await call.do("RegisterDeployment", request)
-    created = answer.outcome == pb.RegisterDeploymentResponse.CREATED
-    if call.version == 2 and not created:  # it knew no 200
-        if not request.force:
-            raise Refused(f"{request.address} is registered already, as {answer.deployment.id}; use force")
+    response = await request.execute(Admin.RegisterDeployment, message)
+    deployment, created = response.deployment, response.outcome == pb.RegisterDeploymentResponse.CREATED
+    if request.version == 2 and not created:  # Version 2 of the API has no status 200 here.
+        if not message.force:
+            raise Refused(f"{message.address} is registered already, as {deployment.id}; use force")
         created = True
-    where = {"location": f"deployments/{answer.deployment.id}"}
-    return Reply(_registered(call, answer), 201 if created else 200, where)
-
-
-@ROUTES.add("GET", "/deployments/{deployment}", _READ)
-async def get_deployment(call: RestRequest) -> Reply:
-    check_id(call.path["deployment"])
-    found: pb.Deployment = await call.do("GetDeployment", pb.GetDeploymentRequest(id=call.path["deployment"]))
-    catalog = call.queries.catalog
-    here = catalog.deployments.get(found.id)
-    services = _services_of(call, found, [] if here is None else offered(catalog, here))
-    return Reply(deployment_document(found) | {"services": services})
-
-
-@ROUTES.add("PATCH", "/deployments/{deployment}", _OPERATE)
-async def move(call: RestRequest) -> Reply:
-    wish = call.read(MoveDeployment)
-    found: pb.Deployment = await call.do("GetDeployment", pb.GetDeploymentRequest(id=call.path["deployment"]))
-    request = pb.MoveDeploymentRequest(
-        id=found.id,
-        address=wish.address() if wish.uri or wish.arn else found.address,
-        force=bool(wish.force or wish.overwrite),
-        dry_run=bool(wish.dry_run),
-        headers=None if wish.additional_headers is None else pb.Headers(values=wish.headers()),
-        http_1=wish.use_http_11,
-        assume_role=wish.assume_role_arn,
+    registration = Registration(
+        id=deployment.id,
+        services=_services_of(request, deployment, response.offered),
+        min_protocol_version=deployment.min_protocol_version,
+        max_protocol_version=deployment.max_protocol_version,
+        sdk_version=deployment.sdk,
+        info=[{"message": note} for note in response.notes],
     )
-    answer: pb.RegisterDeploymentResponse = await call.do("MoveDeployment", request)
-    services = _services_of(call, answer.deployment, answer.offered)
-    return Reply(deployment_document(answer.deployment) | {"services": services})
+    return Reply(registration, 201 if created else 200, {"location": f"deployments/{deployment.id}"})
 
 
-@ROUTES.add("DELETE", "/deployments/{deployment}", _OPERATE)
-async def remove(call: RestRequest) -> Reply:
-    """Without force only what nothing needs any more. Restate removes nothing then, which is its 501."""
-    check_id(call.path["deployment"])
-    request = pb.RemoveDeploymentRequest(id=call.path["deployment"], force=call.flag("force"))
+@ROUTES.add("GET", "/deployments/{deployment}", Admin.GetDeployment)
+async def get_deployment(request: RestRequest, deployment: str) -> Reply[DeploymentDetail]:
+    """Return a deployment with its services."""
+    check_id(deployment)
+    found = await request.execute(Admin.GetDeployment, pb.GetDeploymentRequest(id=deployment))
+    catalog = request.queries.catalog
+    local = catalog.deployments.get(found.id)
+    return Reply(_detail(request, found, [] if local is None else offered(catalog, local)))
+
+
+@ROUTES.add("PATCH", "/deployments/{deployment}", Admin.GetDeployment, Admin.MoveDeployment)
+async def move_deployment(request: RestRequest, deployment: str, body: MoveDeployment) -> Reply[DeploymentDetail]:
+    """Change a deployment's address, or how it is reached."""
+    found = await request.execute(Admin.GetDeployment, pb.GetDeploymentRequest(id=deployment))
+    message = pb.MoveDeploymentRequest(
+        id=found.id,
+        address=body.address() if body.uri or body.arn else found.address,
+        force=bool(body.force or body.overwrite),
+        dry_run=bool(body.dry_run),
+        headers=None if body.additional_headers is None else pb.Headers(values=body.headers()),
+        http_1=body.use_http_11,
+        assume_role=body.assume_role_arn,
+    )
+    response = await request.execute(Admin.MoveDeployment, message)
+    return Reply(_detail(request, response.deployment, response.offered))
+
+
+@ROUTES.add("DELETE", "/deployments/{deployment}", Admin.RemoveDeployment, statuses=(202,))
+async def remove_deployment(
+    request: RestRequest, deployment: str, force: Annotated[bool, Query("Remove it even if it is in use.")] = False
+) -> Reply[None]:
+    """Remove a deployment. One that is in use is refused with 501, the status that Restate uses without force."""
+    check_id(deployment)
     try:
-        await call.do("RemoveDeployment", request)
+        await request.execute(Admin.RemoveDeployment, pb.RemoveDeploymentRequest(id=deployment, force=force))
     except AdminError as error:
         if error.status is Refused.status:
             error.http_status = 501
@@ -144,90 +213,81 @@ async def remove(call: RestRequest) -> Reply:
     return Reply(status=202)
 
 
-@ROUTES.add("POST", "/deployments/bulk-delete", _OPERATE)
-async def remove_many(call: RestRequest) -> Reply:
-    """Each that can be. Without force that are those that nothing needs any more."""
-    wish = call.read(RemoveDeployments)
-    if len(wish.deployment_ids) > REMOVED_MAX:
-        raise InvalidRequest(f"deployment_ids has {len(wish.deployment_ids):,} entries, the limit is {REMOVED_MAX:,}")
-    for each in wish.deployment_ids:
+@ROUTES.add("POST", "/deployments/bulk-delete", Admin.RemoveDeployment)
+async def remove_deployments(request: RestRequest, body: RemoveDeployments) -> Reply[RemovalResults]:
+    """Remove several deployments. Without force, those that are in use are reported as failed."""
+    if len(body.deployment_ids) > REMOVED_MAX:
+        raise InvalidRequest(f"deployment_ids has {len(body.deployment_ids):,} entries, the limit is {REMOVED_MAX:,}")
+    for each in body.deployment_ids:
         check_id(each)
-    succeeded, failed = [], []
-    for each in dict.fromkeys(wish.deployment_ids):
+    results = RemovalResults(succeeded=[], failed=[])
+    for each in dict.fromkeys(body.deployment_ids):
         try:
-            await call.do("RemoveDeployment", pb.RemoveDeploymentRequest(id=each, force=wish.force))
-            succeeded.append(each)
-        except (NotFound, Refused) as error:
-            reason = "not_found" if isinstance(error, NotFound) else "in_use"
-            failed.append({"deployment_id": each, "reason": reason, "error": error.message})
-    return Reply({"succeeded": succeeded, "failed": failed})
+            await request.execute(Admin.RemoveDeployment, pb.RemoveDeploymentRequest(id=each, force=body.force))
+            results["succeeded"].append(each)
+        except NotFound as error:
+            results["failed"].append({"deployment_id": each, "reason": "not_found", "error": error.message})
+        except Refused as error:
+            results["failed"].append({"deployment_id": each, "reason": "in_use", "error": error.message})
+    return Reply(results)
 
 
 def check_id(text: str) -> None:
-    """Raises InvalidRequest."""
+    """Raise InvalidRequest unless ``text`` looks like a deployment id."""
     if not text.startswith("dp_"):
         raise InvalidRequest(f"{text[:80]!r} is not the id of a deployment (dp_...)")
 
 
-def deployment_document(item: pb.Deployment) -> dict[str, Any]:
-    bidirectional = not item.HasField("http") or item.http.bidirectional
-    if item.address.startswith("arn:"):
-        where: dict[str, Any] = {
-            "type": "lambda",
-            "arn": item.address,
-            "assume_role_arn": item.http.assume_role or None,
-        }
+def _summary(deployment: pb.Deployment) -> DeploymentSummary:
+    services = [
+        ServiceRevision(name=each.name, revision=each.revision, latest=each.latest) for each in deployment.services
+    ]
+    return {**_fields(deployment), "services": services}
+
+
+def _detail(request: RestRequest, deployment: pb.Deployment, services: Iterable[pb.Service]) -> DeploymentDetail:
+    return {**_fields(deployment), "services": _services_of(request, deployment, services)}
+
+
+def _fields(deployment: pb.Deployment) -> _DeploymentFields:
+    is_lambda = deployment.address.startswith("arn:")
+    fields = _DeploymentFields(
+        id=deployment.id,
+        type="lambda" if is_lambda else "http",
+        address=deployment.address,
+        additional_headers=dict(sorted(deployment.http.headers.items())),
+        created_at=time_text(deployment.created_at_ms),
+        min_protocol_version=deployment.min_protocol_version,
+        max_protocol_version=deployment.max_protocol_version,
+        sdk_version=deployment.sdk,
+        metadata=dict(sorted(deployment.metadata.items())),
+        info=[],
+        endpoint=deployment.endpoint,
+    )
+    if is_lambda:
+        fields["arn"] = deployment.address
+        fields["assume_role_arn"] = deployment.http.assume_role or None
     else:
-        where = {
-            "type": "http",
-            "uri": as_uri(item.address).replace("unix:/", _SOCKET_URI, 1),
-            "protocol_type": "BidiStream" if bidirectional else "RequestResponse",
-            "http_version": "HTTP/1.1" if item.http.http_1 else "HTTP/2.0",
-        }
-    document = {
-        "id": item.id,
-        **where,
-        "address": item.address,
-        "additional_headers": dict(sorted(item.http.headers.items())),
-        "created_at": time_text(item.created_at_ms),
-        "min_protocol_version": item.min_protocol_version,
-        "max_protocol_version": item.max_protocol_version,
-        "sdk_version": item.sdk,
-        "metadata": dict(sorted(item.metadata.items())),
-        "services": [{"name": each.name, "revision": each.revision, "latest": each.latest} for each in item.services],
-        "info": [],
-        "endpoint": document_of(item.endpoint),
-    }
-    if item.HasField("pinned_invocations"):
-        document |= {"pinned_invocations": item.pinned_invocations, "drained": item.drained}
-    return document
+        bidirectional = not deployment.HasField("http") or deployment.http.bidirectional
+        fields["uri"] = as_uri(deployment.address).replace("unix:/", _SOCKET_URI, 1)
+        fields["protocol_type"] = "BidiStream" if bidirectional else "RequestResponse"
+        fields["http_version"] = "HTTP/1.1" if deployment.http.http_1 else "HTTP/2.0"
+    if deployment.HasField("pinned_invocations"):
+        fields["pinned_invocations"] = deployment.pinned_invocations
+        fields["drained"] = deployment.drained
+    return fields
 
 
-def _registered(call: RestRequest, answer: pb.RegisterDeploymentResponse) -> dict[str, Any]:
-    deployment = answer.deployment
-    return {
-        "id": deployment.id,
-        "services": _services_of(call, deployment, answer.offered),
-        "min_protocol_version": deployment.min_protocol_version,
-        "max_protocol_version": deployment.max_protocol_version,
-        "sdk_version": deployment.sdk,
-        "info": [{"message": note} for note in answer.notes],
-    }
-
-
-def _services_of(call: RestRequest, deployment: pb.Deployment, offered: Iterable[pb.Service]) -> list[dict[str, Any]]:
-    """In full; by name and revision what is not among ``offered``, as an older node does not tell it."""
-    known = {item.manifest.name: item for item in offered}
+def _services_of(
+    request: RestRequest, deployment: pb.Deployment, services: Iterable[pb.Service]
+) -> list[ServiceDocument]:
+    """Describe a deployment's services. A leader of an earlier release sends only their names and revisions."""
+    known = {each.manifest.name: each for each in services}
     return [
-        service_document(call, known[each.name])
+        service_document(request, known[each.name])
         if each.name in known
-        else {
-            "name": each.name,
-            "revision": each.revision,
-            "ty": "Service",
-            "handlers": [],
-            "deployment_id": deployment.id,
-            "public": True,
-        }
+        else ServiceDocument(
+            name=each.name, revision=each.revision, ty="Service", handlers=[], deployment_id=deployment.id, public=True
+        )
         for each in deployment.services
     ]

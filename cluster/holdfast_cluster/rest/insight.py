@@ -1,55 +1,132 @@
-"""What the web UI needs to see beyond Restate's routes: journals in words, reasons, troubles, history, changes. And
-``/query``: SQL, answered as JSON or as a stream of Arrow."""
+"""Read-only routes for diagnosis: journals, cluster health, recent metrics, change notification, and SQL."""
 
 from __future__ import annotations
 
 import asyncio
 import time
 from functools import partial
-from typing import Any
+from typing import Annotated, Any, Literal, NotRequired, TypedDict
 
 import msgspec
 
-from holdfast_cluster.admin.documents import document_of
 from holdfast_cluster.admin.invocations.journal_view import describe
-from holdfast_cluster.rest.routes import Permission, Reply, RestRequest, Routes, pb
-from holdfast_cluster.routing.admin_error import InvalidRequest
+from holdfast_cluster.admin.servicer import AdminServicer as Admin
+from holdfast_cluster.metrics.history import Point
+from holdfast_cluster.rest.routes import Query, Reply, RestRequest, Routes
 from holdfast_cluster.sql.query import Answer
 from holdfast_cluster.sql.rows import time_text
+from holdfast_proto import admin_pb2 as pb
 
 ROUTES = Routes()
-_READ = Permission.READ
 
 ENTRIES_MAX = 1_000
 DETAIL_CHARACTERS_MAX = 4_000
 CHANGE_SECONDS_MAX = 25.0
-"""How long a question for changes waits for one."""
-LOOK_SECONDS = 0.25
+"""Longest time that ``GET /changes`` waits for a change."""
+POLL_INTERVAL_SECONDS = 0.25
+ARROW = "application/vnd.apache.arrow.stream"
 
 
-@ROUTES.add("GET", "/invocations/{invocation}/journal", _READ)
-async def journal(call: RestRequest) -> Reply:
-    """A part of it: ``from`` an entry on, ``size`` of them."""
-    request = pb.GetInvocationRequest(
-        id=call.path["invocation"],
-        journal_from=call.number("from", 0, 2**32 - 1),
-        page_size=call.number("size", ENTRIES_MAX, ENTRIES_MAX),
+class JournalEntry(TypedDict):
+    index: int
+    entry_type: str
+    name: str
+    completion_id: int
+    completed: bool
+    detail: str
+    appended_at: str | None
+    issued_at: str
+
+
+class InvocationEvent(TypedDict):
+    """A failed attempt, or an operator's action if there is no message, and the invocation's status afterwards."""
+
+    at: str | None
+    attempt: int
+    message: str | None
+    then: str
+
+
+class Awaited(TypedDict):
+    type: Literal["awakeable", "signal"]
+    id: str | None
+    name: str | None
+    since: str | None
+
+
+class JournalPage(TypedDict):
+    size: int
+    journal: list[JournalEntry]
+    next: int | None
+    events: list[InvocationEvent]
+    awaiting: list[Awaited]
+    stacktrace: str | None
+    output: str | None
+
+
+class HistoryPoint(TypedDict):
+    """The invocations that ended in one interval, and percentiles of their durations. Times are in milliseconds."""
+
+    at: int
+    completed: int
+    failed: int
+    p50: int | None
+    p99: int | None
+
+
+class HandlerHistory(HistoryPoint):
+    target: str
+
+
+class History(TypedDict):
+    step: int
+    points: list[HistoryPoint]
+    handlers: list[HandlerHistory]
+
+
+class ChangeMark(TypedDict):
+    mark: str
+
+
+class Statement(msgspec.Struct):
+    query: str
+
+
+class MissingPartition(TypedDict):
+    partition: int
+    reason: str
+
+
+class Rows(TypedDict):
+    """The rows of a query, each keyed by column, and the partitions whose rows are missing, if there are any."""
+
+    rows: list[dict[str, Any]]
+    missing: NotRequired[list[MissingPartition]]
+
+
+@ROUTES.add("GET", "/invocations/{invocation}/journal", Admin.GetInvocation)
+async def get_journal(
+    request: RestRequest,
+    invocation: str,
+    first: Annotated[int, Query("The index of the first entry.", 2**32 - 1, name="from")] = 0,
+    size: Annotated[int, Query("The number of entries.", ENTRIES_MAX)] = ENTRIES_MAX,
+) -> Reply[JournalPage]:
+    """Return a page of an invocation's journal. The first page also has its failed attempts and what it awaits."""
+    message = pb.GetInvocationRequest(id=invocation, journal_from=first, page_size=size)
+    detail = await request.execute(Admin.GetInvocation, message)
+    page = JournalPage(
+        size=detail.invocation.journal_size,
+        journal=[_entry(entry) for entry in detail.journal],
+        next=detail.next_journal_from or None,
+        events=[_event(event) for event in detail.events],
+        awaiting=[_awaited(item) for item in detail.awaiting],
+        stacktrace=detail.stacktrace or None,
+        output=detail.output.decode("utf-8", "replace") if detail.output else None,
     )
-    detail: pb.InvocationDetail = await call.do("GetInvocation", request)
-    return Reply(
-        {
-            "size": detail.invocation.journal_size,
-            "journal": [_entry(entry) for entry in detail.journal],
-            "next": detail.next_journal_from or None,
-            "events": [_event(event) for event in detail.events],
-            "awaiting": [_awaited(item) for item in detail.awaiting],
-            "stacktrace": detail.stacktrace or None,
-            "output": detail.output.decode("utf-8", "replace") if detail.output else None,
-        }
-    )
+    return Reply(page)
 
 
-def _awaited(item: pb.Awaited) -> dict[str, Any]:
+def _awaited(item: pb.Awaited) -> Awaited:
     return {
         "type": "awakeable" if item.awakeable_id else "signal",
         "id": item.awakeable_id or None,
@@ -58,7 +135,7 @@ def _awaited(item: pb.Awaited) -> dict[str, Any]:
     }
 
 
-def _entry(entry: pb.JournalEntry) -> dict[str, Any]:
+def _entry(entry: pb.JournalEntry) -> JournalEntry:
     detail = describe(entry.type, entry.raw).detail if entry.raw else entry.detail
     return {
         "index": entry.index,
@@ -72,7 +149,7 @@ def _entry(entry: pb.JournalEntry) -> dict[str, Any]:
     }
 
 
-def _event(event: pb.InvocationEvent) -> dict[str, Any]:
+def _event(event: pb.InvocationEvent) -> InvocationEvent:
     return {
         "at": time_text(event.at_ms),
         "attempt": event.attempt,
@@ -81,108 +158,46 @@ def _event(event: pb.InvocationEvent) -> dict[str, Any]:
     }
 
 
-@ROUTES.add("GET", "/invocations/{invocation}/why", _READ)
-async def why(call: RestRequest) -> Reply:
-    answer = await call.do("ExplainInvocation", pb.InvocationRequest(id=call.path["invocation"]))
-    return Reply(document_of(answer))
+@ROUTES.add("GET", "/cluster-health")
+async def get_cluster_health(request: RestRequest) -> Reply[pb.ClusterStatus]:
+    """Return the nodes and partitions. The findings omit problems of services, which /troubles lists."""
+    return Reply(await request.admin.cluster.status())
 
 
-@ROUTES.add("GET", "/cluster-health", _READ)
-async def cluster_health(call: RestRequest) -> Reply:
-    """Without the troubles of services, which have a route of their own."""
-    return Reply(document_of(await call.admin.cluster.status()))
+@ROUTES.add("GET", "/metrics/history")
+async def get_history(
+    request: RestRequest, minutes: Annotated[int, Query("The length of the period: 15, 60 or 360.", 360)] = 15
+) -> Reply[History]:
+    """Return how many invocations ended and failed and how long they took, over time and by handler."""
+    step, points, handlers = await request.admin.history(minutes)
+    by_handler: list[HandlerHistory] = [{"target": name, **_point(point)} for name, point in handlers.items()]
+    return Reply(History(step=step, points=[_point(point) for point in points], handlers=by_handler))
 
 
-@ROUTES.add("GET", "/troubles", _READ)
-async def troubles(call: RestRequest) -> Reply:
-    return Reply(document_of(await call.do("ListTroubles", pb.ListTroublesRequest())))
+def _point(point: Point) -> HistoryPoint:
+    return HistoryPoint(at=point.at, completed=point.completed, failed=point.failed, p50=point.p50, p99=point.p99)
 
 
-@ROUTES.add("GET", "/metrics/history", _READ)
-async def history(call: RestRequest) -> Reply:
-    """Of 15, 60 or 360 ``minutes``."""
-    step, points, handlers = await call.admin.history(call.number("minutes", 15, 360))
-    return Reply(
-        {
-            "step": step,
-            "points": [msgspec.to_builtins(point) for point in points],
-            "handlers": [{"target": name, **msgspec.to_builtins(point)} for name, point in handlers.items()],
-        }
-    )
+@ROUTES.add("GET", "/changes")
+async def wait_for_change(
+    request: RestRequest, after: Annotated[str | None, Query("The mark of an earlier response.")] = None
+) -> Reply[ChangeMark]:
+    """Wait until something in the cluster has changed, for at most 25 seconds."""
+    deadline = time.monotonic() + CHANGE_SECONDS_MAX
+    while (mark := request.admin.change_mark()) == after and time.monotonic() < deadline:  # noqa: ASYNC110
+        await asyncio.sleep(POLL_INTERVAL_SECONDS)
+    return Reply(ChangeMark(mark=mark))
 
 
-@ROUTES.add("GET", "/changes", _READ)
-async def changes(call: RestRequest) -> Reply:
-    """Waits until something is different from what it was at ``after``, a mark of an earlier answer, or for a while."""
-    after, deadline = call.query.get("after"), time.monotonic() + CHANGE_SECONDS_MAX
-    while (mark := call.admin.mark()) == after and time.monotonic() < deadline:  # noqa: ASYNC110
-        await asyncio.sleep(LOOK_SECONDS)
-    return Reply({"mark": mark})
+@ROUTES.add("POST", "/query", Admin.Query, other_media_type=ARROW)
+async def run_query(request: RestRequest, body: Statement) -> Reply[Rows]:
+    """Run an SQL statement. The result is JSON if the Accept header asks for it, and otherwise Arrow, as in Restate."""
+    return await query_reply(request, body.query, b"application/json" in request.headers.get(b"accept", b""))
 
 
-@ROUTES.add("GET", "/services/{service}/state", _READ)
-async def state(call: RestRequest) -> Reply:
-    """Of the object ``key``, as text where it is text, with the version that an edit names."""
-    key = call.filters("key").get("key")
-    if key is None:
-        raise InvalidRequest("the parameter 'key' is missing; it names the object whose state is returned")
-    request = pb.ListStateRequest(service=call.path["service"], key=key)
-    answer: pb.ListStateResponse = await call.do("ListState", request)
-    found = answer.objects[0] if answer.objects else pb.ObjectState()
-    return Reply(
-        {"version": found.version, "entries": [{"name": e.name, "text": _text(e.value)} for e in found.entries]}
-    )
-
-
-class EditState(msgspec.Struct):
-    """What is not named stays as it is."""
-
-    object_key: str
-    set: dict[str, str] = {}
-    clear: list[str] = []
-    version: str = ""
-
-
-@ROUTES.add("PATCH", "/services/{service}/state", Permission.ADMINISTER)
-async def edit_state(call: RestRequest) -> Reply:
-    wish = call.read(EditState)
-    request = pb.EditStateRequest(
-        service=call.path["service"],
-        key=wish.object_key,
-        set=[pb.StateEntry(name=name, value=text.encode()) for name, text in wish.set.items()],
-        clear=wish.clear,
-        version=wish.version,
-    )
-    await call.do("EditState", request)
-    return Reply(status=202)
-
-
-def _text(value: bytes) -> str | None:
-    try:
-        return value.decode()
-    except UnicodeDecodeError:
-        return None
-
-
-# ---------------------------------------------------------------- SQL
-
-ARROW = "application/vnd.apache.arrow.stream"
-
-
-class Query(msgspec.Struct):
-    query: str
-
-
-@ROUTES.add("POST", "/query", Permission.READ)
-async def query(call: RestRequest) -> Reply:
-    """JSON if it is asked for, else Arrow, as Restate does."""
-    in_json = b"application/json" in call.headers.get(b"accept", b"")
-    return await query_reply(call, call.read(Query).query, in_json)
-
-
-async def query_reply(call: RestRequest, statement: str, in_json: bool = True) -> Reply:
+async def query_reply(request: RestRequest, statement: str, in_json: bool = True) -> Reply[Rows]:
     """Run a statement, and return its rows and the partitions that did not answer. Raises AdminError."""
-    body, missing = await call.queries.run(statement, partial(_encode, in_json))
+    body, missing = await request.queries.run(statement, partial(_encode, in_json))
     headers = {"content-type": "application/json" if in_json else ARROW}
     if missing:
         headers["x-holdfast-missing-partitions"] = ",".join(map(str, sorted(missing)))
@@ -190,7 +205,7 @@ async def query_reply(call: RestRequest, statement: str, in_json: bool = True) -
 
 
 def _encode(in_json: bool, answer: Answer) -> tuple[bytes, dict[int, str]]:
-    from holdfast_cluster.sql import answers  # nanoarrow takes 5 MiB, which a node that nobody asks does not need
+    from holdfast_cluster.sql import answers  # Imported on first use, because nanoarrow takes 5 MiB.
 
     encoded = answers.as_json(answer.result, answer.missing) if in_json else answers.as_arrow(answer.result)
     return encoded, answer.missing

@@ -1,25 +1,26 @@
-"""``/invocations``: finding invocations, changing one or many by their ids, and reading what one has emitted."""
+"""The routes under ``/invocations``: listing invocations, controlling them by id, and reading their streams."""
 
 from __future__ import annotations
 
 import re
 import time
 from contextlib import suppress
-from typing import Any
+from typing import Annotated, TypedDict
 
 import msgspec
 
-from holdfast_cluster.admin.invocations.filter import InvalidFilter, InvocationFilter
+from holdfast_cluster.admin.invocations.filter import PARAMETERS, REPEATABLE, InvalidFilter, InvocationFilter
 from holdfast_cluster.admin.invocations.steering import DONE_ALREADY, each_of
 from holdfast_cluster.admin.invocations.waves import ENDING_METHODS
+from holdfast_cluster.admin.servicer import AdminServicer as Admin
 from holdfast_cluster.rest.deployments import check_id
-from holdfast_cluster.rest.insight import query_reply
-from holdfast_cluster.rest.routes import Permission, Reply, RestRequest, Routes, pb
+from holdfast_cluster.rest.insight import Rows, query_reply
+from holdfast_cluster.rest.routes import Query, QueryParameter, Reply, RestRequest, Routes
 from holdfast_cluster.routing.admin_error import AdminError, InvalidRequest, NotFound, Refused
+from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.framing import MessageType, is_command
 
 ROUTES = Routes()
-_OPERATE = Permission.OPERATE
 BATCH_MAX = 1_000
 OFFSET_MAX = 2**63 - 1
 LISTED_DEFAULT = 100
@@ -34,15 +35,21 @@ _SORTS = {
 }
 """Terms of ORDER BY, with a placeholder for the direction."""
 
-_STEERED = {
-    "cancel": "CancelInvocation",
-    "kill": "KillInvocation",
-    "pause": "PauseInvocation",
-    "purge": "PurgeInvocation",
-    "purge-journal": "PurgeJournalOfInvocation",
+_FILTERS = [
+    QueryParameter(name, list[str] if name in REPEATABLE else str, description)
+    for name, description in PARAMETERS.items()
+]
+
+_OPERATIONS = {
+    "cancel": Admin.CancelInvocation,
+    "kill": Admin.KillInvocation,
+    "pause": Admin.PauseInvocation,
+    "purge": Admin.PurgeInvocation,
+    "purge-journal": Admin.PurgeJournalOfInvocation,
 }
-_WHEN_TOLD = {"cancel": 202, "pause": 202}
-"""The status when the invocation was only told, and ends by itself; of each that is paused."""
+"""The operations that take nothing but an invocation's id, by their verb in the path."""
+
+TargetDeployment = Annotated[str | None, Query("Where it runs: keep, latest, or the id of a deployment.")]
 
 
 class Batch(msgspec.Struct, forbid_unknown_fields=True):
@@ -52,149 +59,220 @@ class Batch(msgspec.Struct, forbid_unknown_fields=True):
     deployment: str | None = None
 
 
-@ROUTES.add("GET", "/invocations", Permission.READ)
-async def list_invocations(call: RestRequest) -> Reply:
+class Restarted(TypedDict):
+    new_invocation_id: str
+
+
+class RestartedInBatch(Restarted):
+    old_invocation_id: str
+
+
+class FailedInBatch(TypedDict):
+    invocation_id: str
+    error: str
+
+
+class BatchResults(TypedDict):
+    succeeded: list[str | RestartedInBatch]
+    failed: list[FailedInBatch]
+
+
+class StreamPart(TypedDict):
+    offset: int
+    index: int
+    items: list[str]
+
+
+class StreamPage(TypedDict):
+    parts: list[StreamPart]
+    next: int
+    ended: bool
+
+
+@ROUTES.add("GET", "/invocations", Admin.Query, extra_query=_FILTERS)
+async def list_invocations(
+    request: RestRequest,
+    columns: Annotated[str, Query("Columns of sys_invocation, separated by commas.")] = _COLUMNS_DEFAULT,
+    sort: Annotated[str, Query(f"One of {', '.join(_SORTS)}; a leading - reverses the order.")] = "-created_at",
+    limit: Annotated[int, Query("The maximum number of rows.", LISTED_MAX)] = LISTED_DEFAULT,
+    offset: Annotated[int, Query("The number of rows to skip.", OFFSET_MAX)] = 0,
+) -> Reply[Rows]:
     """Return the rows of sys_invocation that match the filter, by default the newest first."""
-    where = _filter(call, but=_PRESENTATION).where_clause()
-    columns, sort = call.query.get("columns", _COLUMNS_DEFAULT), call.query.get("sort", "-created_at")
+    where = _filter(request, but=_PRESENTATION).where_clause()
     if not re.fullmatch(r"[a-z_]+(,[a-z_]+)*", columns):
         raise InvalidRequest(f"columns={columns[:80]}: expected a comma-separated list of columns of sys_invocation")
     term = _SORTS.get(sort.removeprefix("-"))
     if term is None:
         raise InvalidRequest(f"sort={sort[:80]}: expected one of {', '.join(_SORTS)}; a leading - reverses the order")
     order = term.format(" DESC" if sort.startswith("-") else "")
-    limit, offset = call.number("limit", LISTED_DEFAULT, LISTED_MAX), call.number("offset", 0, OFFSET_MAX)
     statement = f"SELECT {columns} FROM sys_invocation{where} ORDER BY {order}, id LIMIT {limit} OFFSET {offset}"
-    return await query_reply(call, statement)
+    return await query_reply(request, statement)
 
 
-@ROUTES.add("GET", "/invocations/count", Permission.READ)
-async def count_invocations(call: RestRequest) -> Reply:
+@ROUTES.add("GET", "/invocations/count", Admin.Query, extra_query=_FILTERS)
+async def count_invocations(request: RestRequest) -> Reply[Rows]:
     """Return how many invocations match the filter, by status and result."""
-    where = _filter(call).where_clause()
+    where = _filter(request).where_clause()
     statement = f"SELECT status, completion_result, count(*) AS n FROM sys_invocation{where} GROUP BY 1, 2"
-    return await query_reply(call, statement)
+    return await query_reply(request, statement)
 
 
-def _filter(call: RestRequest, but: tuple[str, ...] = ()) -> InvocationFilter:
+def _filter(request: RestRequest, but: tuple[str, ...] = ()) -> InvocationFilter:
     """Parse all query parameters except those named in ``but``. Raises InvalidRequest."""
     try:
-        return InvocationFilter.parse([each for each in call.parameters if each[0] not in but], int(time.time() * 1000))
+        return InvocationFilter.parse([each for each in request.query if each[0] not in but], int(time.time() * 1000))
     except InvalidFilter as error:
         raise InvalidRequest(str(error)) from None
 
 
-@ROUTES.add("PATCH", "/invocations/{invocation}/resume", _OPERATE)
-async def resume(call: RestRequest) -> Reply:
-    await _resume(call, call.path["invocation"], call.query.get("deployment"))
+@ROUTES.add("PATCH", "/invocations/{invocation}/resume", Admin.ResumeInvocation)
+async def resume_invocation(request: RestRequest, invocation: str, deployment: TargetDeployment = None) -> Reply[None]:
+    """Start the next attempt of an invocation that is paused, backing off or suspended."""
+    await _resume(request, invocation, deployment)
     return Reply()
 
 
-@ROUTES.add("PATCH", "/invocations/{invocation}/restart-as-new", _OPERATE)
-async def restart(call: RestRequest) -> Reply:
-    """``from`` a command on, as Restate counts, or with ``keep_through`` an entry, as our command line does."""
-    command, entry = call.number("from", 0, 2**32 - 1), call.number("keep_through", 0, 2**32 - 1)
-    request = pb.RestartInvocationRequest(
-        id=call.path["invocation"],
-        keep_through=await _entry_of(call, command) if command else entry,
-        deployment=_deployment(call.query.get("deployment")),
+@ROUTES.add("PATCH", "/invocations/{invocation}/restart-as-new", Admin.GetInvocation, Admin.RestartInvocation)
+async def restart_invocation(
+    request: RestRequest,
+    invocation: str,
+    command: Annotated[int, Query("Keep the journal through this command, as in Restate.", 2**32 - 1, name="from")] = 0,
+    keep_through: Annotated[int, Query("Keep the journal through this entry.", 2**32 - 1)] = 0,
+    deployment: TargetDeployment = None,
+) -> Reply[Restarted]:
+    """Run a completed invocation again, as a new one."""
+    message = pb.RestartInvocationRequest(
+        id=invocation,
+        keep_through=await _last_entry_of_command(request, invocation, command) if command else keep_through,
+        deployment=_checked_deployment(deployment),
     )
-    answer: pb.RestartInvocationResponse = await call.do("RestartInvocation", request)
-    return Reply({"new_invocation_id": answer.invocation_id})
+    response = await request.execute(Admin.RestartInvocation, message)
+    return Reply(Restarted(new_invocation_id=response.invocation_id))
 
 
-@ROUTES.add("PATCH", "/invocations/{invocation}/{verb}", _OPERATE)
-async def steer(call: RestRequest) -> Reply:
-    verb = call.path["verb"]
-    return Reply(status=await _steer(call, call.path["invocation"], verb))
+@ROUTES.add(
+    "PATCH", "/invocations/{invocation}/{verb}", Admin.GetInvocation, *_OPERATIONS.values(), statuses=(200, 202)
+)
+async def steer_invocation(request: RestRequest, invocation: str, verb: str) -> Reply[None]:
+    """Apply a verb to an invocation: cancel, kill, pause, purge or purge-journal.
+
+    The status is 202 if the invocation was notified and stops by itself."""
+    return Reply(status=await _steer(request, invocation, verb))
 
 
-@ROUTES.add("DELETE", "/invocations/{invocation}", _OPERATE)
-async def delete(call: RestRequest) -> Reply:
-    mode = call.query.get("mode", "cancel").lower()
-    if mode not in ("cancel", "kill", "purge"):
-        raise InvalidRequest(f"mode={mode[:80]}: it is Cancel, Kill or Purge")
-    with suppress(NotFound, Refused):  # it says no more than that the request came
-        await _steer(call, call.path["invocation"], mode)
+@ROUTES.add(
+    "DELETE",
+    "/invocations/{invocation}",
+    Admin.CancelInvocation,
+    Admin.KillInvocation,
+    Admin.PurgeInvocation,
+    statuses=(202,),
+)
+async def delete_invocation(
+    request: RestRequest, invocation: str, mode: Annotated[str, Query("Cancel, Kill or Purge.")] = "cancel"
+) -> Reply[None]:
+    """Cancel, kill or purge an invocation. As in Restate, the response only confirms that the request arrived."""
+    if mode.lower() not in ("cancel", "kill", "purge"):
+        raise InvalidRequest(f"mode must be Cancel, Kill or Purge, got {mode[:80]!r}")
+    with suppress(NotFound, Refused):
+        await _steer(request, invocation, mode.lower())
     return Reply(status=202)
 
 
-@ROUTES.add("POST", "/internal/invocations_batch_operations/{verb}", _OPERATE)
-async def steer_many(call: RestRequest) -> Reply:
-    batch, verb = call.read(Batch), call.path["verb"]
-    if len(batch.invocation_ids) > BATCH_MAX:
-        raise InvalidRequest(f"invocation_ids has {len(batch.invocation_ids):,} entries, the limit is {BATCH_MAX:,}")
-    if _STEERED.get(verb) in ENDING_METHODS:
-        done = await _end_many(call, _STEERED[verb], batch.invocation_ids)
+@ROUTES.add(
+    "POST",
+    "/internal/invocations_batch_operations/{verb}",
+    Admin.GetInvocation,
+    Admin.SteerInvocations,
+    Admin.ResumeInvocation,
+    Admin.RestartInvocation,
+    *_OPERATIONS.values(),
+)
+async def steer_invocations(request: RestRequest, verb: str, body: Batch) -> Reply[BatchResults]:
+    """Apply a verb to up to 1,000 invocations: cancel, kill, pause, resume, restart-as-new, purge or purge-journal."""
+    ids = body.invocation_ids
+    if len(ids) > BATCH_MAX:
+        raise InvalidRequest(f"invocation_ids has {len(ids):,} entries, the limit is {BATCH_MAX:,}")
+    if verb in _OPERATIONS and _OPERATIONS[verb].name in ENDING_METHODS:
+        results = await _end_many(request, _OPERATIONS[verb].name, ids)
     else:
-        done = await each_of(batch.invocation_ids, lambda one: _one_of_many(call, verb, one, batch.deployment))
-    failed = [answer for is_done, answer in done if not is_done]
-    return Reply({"succeeded": [answer for is_done, answer in done if is_done], "failed": failed})
+        results = await each_of(ids, lambda each: _steer_in_batch(request, verb, each, body.deployment))
+    batch = BatchResults(succeeded=[], failed=[])
+    for invocation_id, result in zip(ids, results, strict=True):
+        if isinstance(result, AdminError):
+            batch["failed"].append({"invocation_id": invocation_id, "error": result.message})
+        else:
+            batch["succeeded"].append(result)
+    return Reply(batch)
 
 
-async def _end_many(call: RestRequest, method: str, ids: list[str]) -> list[tuple[bool, Any]]:
+_BatchResult = str | RestartedInBatch | AdminError
+
+
+async def _end_many(request: RestRequest, method: str, ids: list[str]) -> list[_BatchResult]:
     """Kill or cancel the invocations in one request, so that the waiting ones end first."""
-    answer = await call.admin.steer_many(pb.SteerInvocationsRequest(method=method, ids=ids), call.who)
+    response = await request.execute(Admin.SteerInvocations, pb.SteerInvocationsRequest(method=method, ids=ids))
     return [
-        (False, {"invocation_id": invocation_id, "error": one.message}) if one.status else (True, invocation_id)
-        for invocation_id, one in zip(ids, answer.invocations, strict=True)
+        AdminError(result.message) if result.status else invocation_id
+        for invocation_id, result in zip(ids, response.invocations, strict=True)
     ]
 
 
-async def _one_of_many(call: RestRequest, verb: str, invocation_id: str, deployment: str | None) -> tuple[bool, Any]:
+async def _steer_in_batch(request: RestRequest, verb: str, invocation_id: str, deployment: str | None) -> _BatchResult:
     try:
         if verb == "resume":
-            await _resume(call, invocation_id, deployment)
+            await _resume(request, invocation_id, deployment)
         elif verb == "restart-as-new":
-            request = pb.RestartInvocationRequest(id=invocation_id, deployment=deployment or "")
-            answer: pb.RestartInvocationResponse = await call.do("RestartInvocation", request)
-            return True, {"old_invocation_id": invocation_id, "new_invocation_id": answer.invocation_id}
+            message = pb.RestartInvocationRequest(id=invocation_id, deployment=deployment or "")
+            response = await request.execute(Admin.RestartInvocation, message)
+            return RestartedInBatch(old_invocation_id=invocation_id, new_invocation_id=response.invocation_id)
         else:
-            await _steer(call, invocation_id, verb)
+            await _steer(request, invocation_id, verb)
     except AdminError as error:
-        return False, {"invocation_id": invocation_id, "error": error.message}
-    return True, invocation_id
+        return error
+    return invocation_id
 
 
-async def _steer(call: RestRequest, invocation_id: str, verb: str) -> int:
-    method = _STEERED.get(verb)
-    if method is None:
-        raise NotFound(f"{verb[:80]!r}: there are {', '.join(_STEERED)}, resume and restart-as-new")
-    if verb == "pause" and await _is_paused(call, invocation_id):
+async def _steer(request: RestRequest, invocation_id: str, verb: str) -> int:
+    """Apply a verb, and return the HTTP status that Restate has for the outcome. Raises AdminError."""
+    operation = _OPERATIONS.get(verb)
+    if operation is None:
+        raise NotFound(f"unknown verb {verb[:80]!r}; expected {', '.join(_OPERATIONS)}, resume or restart-as-new")
+    if verb == "pause" and await _is_paused(request, invocation_id):
         return 200
-    answer: pb.InvocationResponse = await call.do(method, pb.InvocationRequest(id=invocation_id))
-    told = verb == "pause" or answer.outcome == pb.InvocationResponse.APPENDED
-    return _WHEN_TOLD.get(verb, 200) if told else 200
+    response = await request.execute(operation, pb.InvocationRequest(id=invocation_id))
+    return 202 if verb == "pause" or (verb == "cancel" and response.outcome == pb.InvocationResponse.APPENDED) else 200
 
 
-async def _resume(call: RestRequest, invocation_id: str, wish: str | None) -> None:
-    """What runs already is resumed, whatever deployment is wished for."""
-    request = pb.ResumeInvocationRequest(id=invocation_id, deployment=_deployment(wish))
+async def _resume(request: RestRequest, invocation_id: str, deployment: str | None) -> None:
+    """Resume an invocation. One that is already running counts as resumed, whichever deployment was requested."""
+    message = pb.ResumeInvocationRequest(id=invocation_id, deployment=_checked_deployment(deployment))
     try:
-        await call.do("ResumeInvocation", request)
+        await request.execute(Admin.ResumeInvocation, message)
     except AdminError as error:
         if error.http_status != DONE_ALREADY:
             raise
 
 
-async def _is_paused(call: RestRequest, invocation_id: str) -> bool:
-    detail: pb.InvocationDetail = await call.do("GetInvocation", pb.GetInvocationRequest(id=invocation_id))
+async def _is_paused(request: RestRequest, invocation_id: str) -> bool:
+    detail = await request.execute(Admin.GetInvocation, pb.GetInvocationRequest(id=invocation_id))
     return detail.invocation.status == pb.PAUSED
 
 
-def _deployment(wish: str | None) -> str:
-    """Raises InvalidRequest."""
-    if wish not in (None, "", "keep", "latest"):
-        check_id(wish)
-    return wish or ""
+def _checked_deployment(deployment: str | None) -> str:
+    """Validate the choice of a deployment, and return it as gRPC expects it. Raises InvalidRequest."""
+    if deployment not in (None, "", "keep", "latest"):
+        check_id(deployment)
+    return deployment or ""
 
 
-async def _entry_of(call: RestRequest, command: int) -> int:
-    """Restate counts the commands that a restart keeps, we count the entries of the journal: the last one before the
-    next command. The result itself is made again. Raises AdminError."""
-    request, seen, last = pb.GetInvocationRequest(id=call.path["invocation"]), -1, 0
+async def _last_entry_of_command(request: RestRequest, invocation_id: str, command: int) -> int:
+    """Convert Restate's count of commands to the index of the last journal entry before the next command.
+
+    The output command is never kept, because the new invocation produces its own. Raises AdminError."""
+    message, seen, last = pb.GetInvocationRequest(id=invocation_id), -1, 0
     while True:
-        detail: pb.InvocationDetail = await call.do("GetInvocation", request)
+        detail = await request.execute(Admin.GetInvocation, message)
         for entry in detail.journal:
             if is_command(entry.type):
                 seen += 1
@@ -203,22 +281,23 @@ async def _entry_of(call: RestRequest, command: int) -> int:
             last = entry.index
         if not detail.next_journal_from:
             break
-        request.journal_from = detail.next_journal_from
-    return last + command - seen  # there are not so many, which is refused
+        message.journal_from = detail.next_journal_from
+    return last + command - seen  # If the journal has fewer commands, this is past its end, which is refused.
 
 
-@ROUTES.add("GET", "/invocations/{invocation}/stream", Permission.READ)
-async def stream(call: RestRequest) -> Reply:
-    """From the offset ``from`` on. Whoever keeps all items in a list puts those of each part at its ``index``, in place
-    of whatever is there and behind: a part without items only takes some back."""
-    request = pb.GetStreamRequest(id=call.path["invocation"], offset=call.number("from", 0, OFFSET_MAX))
-    page: pb.StreamPage = await call.do("GetStream", request)
+@ROUTES.add("GET", "/invocations/{invocation}/stream", Admin.GetStream)
+async def get_stream(
+    request: RestRequest,
+    invocation: str,
+    offset: Annotated[int, Query("The offset of the first item.", OFFSET_MAX, name="from")] = 0,
+) -> Reply[StreamPage]:
+    """Return the items that an invocation has emitted.
+
+    Write each part's items into a list at the part's index, replacing everything from there on. A part without items
+    only retracts earlier ones."""
+    page = await request.execute(Admin.GetStream, pb.GetStreamRequest(id=invocation, offset=offset))
     parts = [
-        {
-            "offset": part.offset,
-            "index": part.index,
-            "items": [item.decode("utf-8", "replace") for item in part.items],
-        }
+        StreamPart(offset=part.offset, index=part.index, items=[item.decode("utf-8", "replace") for item in part.items])
         for part in page.parts
     ]
-    return Reply({"parts": parts, "next": page.next, "ended": page.ended})
+    return Reply(StreamPage(parts=parts, next=page.next, ended=page.ended))

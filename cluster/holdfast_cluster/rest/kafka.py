@@ -1,6 +1,7 @@
-"""``/subscriptions`` and ``/kafka-clusters``, as Restate has them: what `holdfast kafka` reads.
+"""The routes under ``/subscriptions`` and ``/kafka-clusters``, which configure `holdfast kafka`.
 
-Passwords and keys are not shown. Where one is sent back as it was shown, it stays what it is.
+Responses show a placeholder instead of passwords and keys. A property that is sent back with the placeholder keeps its
+value.
 """
 
 from __future__ import annotations
@@ -8,19 +9,20 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Mapping
-from typing import Any
+from typing import Annotated, Any, TypedDict
 
 import msgspec
 
-from holdfast_cluster.rest.routes import Permission, Reply, RestRequest, Routes, pb
+from holdfast_cluster.admin.servicer import AdminServicer as Admin
+from holdfast_cluster.rest.routes import Query, Reply, RestRequest, Routes
 from holdfast_cluster.routing.admin_error import InvalidRequest, NotFound
 from holdfast_cluster.sources.kafka.subscription import properties_of
 from holdfast_cluster.sql.rows import time_text
+from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.identifiers import new_subscription_id
 from holdfast_proto.text import Unreadable
 
 ROUTES = Routes()
-_READ, _OPERATE = Permission.READ, Permission.OPERATE
 HIDDEN = "********"
 _SECRET_NAME = re.compile(
     r"pass(word|phrase|wd)|secret|credential|jaas|[._-]pem$|user[._-]?(name|info)|(private|api|access)[._-]?key"
@@ -39,95 +41,129 @@ class NewSubscription(msgspec.Struct):
     options: dict[str, Any] | None = None
 
 
-class KafkaCluster(msgspec.Struct):
+class NewKafkaCluster(msgspec.Struct):
     name: str = ""
     properties: dict[str, Any] = {}
 
 
-@ROUTES.add("GET", "/subscriptions", _READ)
-async def list_subscriptions(call: RestRequest) -> Reply:
-    wanted = call.filters("source", "sink")
-    found = [_subscription(item) for item in (await _plan(call)).subscriptions]
-    return Reply({"subscriptions": [item for item in found if wanted.items() <= item.items()]})
+class Subscription(TypedDict):
+    id: str
+    source: str
+    sink: str
+    options: dict[str, str]
+    created_at: str | None
 
 
-@ROUTES.add("POST", "/subscriptions", _OPERATE)
-async def create_subscription(call: RestRequest) -> Reply:
-    wish = call.read(NewSubscription)
+class SubscriptionList(TypedDict):
+    subscriptions: list[Subscription]
+
+
+class KafkaCluster(TypedDict):
+    name: str
+    properties: dict[str, str]
+    created_at: str | None
+    subscriptions: list[Subscription]
+
+
+class KafkaClusterList(TypedDict):
+    clusters: list[KafkaCluster]
+
+
+@ROUTES.add("GET", "/subscriptions", Admin.GetKafkaPlan, redacted=True, strict_query=True)
+async def list_subscriptions(
+    request: RestRequest,
+    source: Annotated[str | None, Query("Only those with this source, such as kafka://main/orders.")] = None,
+    sink: Annotated[str | None, Query("Only those with this sink, such as service://shop/place.")] = None,
+) -> Reply[SubscriptionList]:
+    """List the Kafka subscriptions."""
+    plan = await _plan(request)
+    matching = [each for each in plan.subscriptions if source in (None, each.source) and sink in (None, each.sink)]
+    return Reply(SubscriptionList(subscriptions=[_subscription(each) for each in matching]))
+
+
+@ROUTES.add("POST", "/subscriptions", Admin.ChangeKafkaPlan, statuses=(201,))
+async def create_subscription(request: RestRequest, body: NewSubscription) -> Reply[Subscription]:
+    """Subscribe a handler to a Kafka topic."""
     subscription = pb.KafkaSubscription(
-        id=new_subscription_id(), source=wish.source, sink=wish.sink, options=_properties(wish.options or {}),
+        id=new_subscription_id(),
+        source=body.source,
+        sink=body.sink,
+        options=_properties(body.options or {}),
         created_at_ms=_now_ms(),
-    )  # fmt: skip
-    await call.do("ChangeKafkaPlan", pb.ChangeKafkaPlanRequest(put_subscription=subscription, create=True))
+    )
+    await request.execute(Admin.ChangeKafkaPlan, pb.ChangeKafkaPlanRequest(put_subscription=subscription, create=True))
     return Reply(_subscription(subscription), 201, {"location": f"/subscriptions/{subscription.id}"})
 
 
-@ROUTES.add("GET", "/subscriptions/{id}", _READ)
-async def get_subscription(call: RestRequest) -> Reply:
-    for item in (await _plan(call)).subscriptions:
-        if item.id == call.path["id"]:
-            return Reply(_subscription(item))
-    raise NotFound(f"there is no subscription {call.path['id'][:80]!r}")
+@ROUTES.add("GET", "/subscriptions/{id}", Admin.GetKafkaPlan, redacted=True)
+async def get_subscription(request: RestRequest, id: str) -> Reply[Subscription]:
+    """Return a Kafka subscription."""
+    for each in (await _plan(request)).subscriptions:
+        if each.id == id:
+            return Reply(_subscription(each))
+    raise NotFound(f"there is no subscription {id[:80]!r}")
 
 
-@ROUTES.add("DELETE", "/subscriptions/{id}", _OPERATE)
-async def delete_subscription(call: RestRequest) -> Reply:
-    await call.do("ChangeKafkaPlan", pb.ChangeKafkaPlanRequest(remove_subscription=call.path["id"]))
+@ROUTES.add("DELETE", "/subscriptions/{id}", Admin.ChangeKafkaPlan, statuses=(202,))
+async def delete_subscription(request: RestRequest, id: str) -> Reply[None]:
+    """Delete a Kafka subscription."""
+    await request.execute(Admin.ChangeKafkaPlan, pb.ChangeKafkaPlanRequest(remove_subscription=id))
     return Reply(status=202)
 
 
-@ROUTES.add("GET", "/kafka-clusters", _READ)
-async def list_clusters(call: RestRequest) -> Reply:
-    plan = await _plan(call)
-    return Reply({"clusters": [_cluster(item, plan) for item in plan.clusters]})
+@ROUTES.add("GET", "/kafka-clusters", Admin.GetKafkaPlan, redacted=True)
+async def list_kafka_clusters(request: RestRequest) -> Reply[KafkaClusterList]:
+    """List the Kafka clusters."""
+    plan = await _plan(request)
+    return Reply(KafkaClusterList(clusters=[_cluster(each, plan) for each in plan.clusters]))
 
 
-@ROUTES.add("POST", "/kafka-clusters", _OPERATE)
-async def create_cluster(call: RestRequest) -> Reply:
-    wish = call.read(KafkaCluster)
-    given = _properties(wish.properties)
-    return await _put(call, pb.KafkaCluster(name=wish.name, properties=given, created_at_ms=_now_ms()), create=True)
+@ROUTES.add("POST", "/kafka-clusters", Admin.GetKafkaPlan, Admin.ChangeKafkaPlan, statuses=(201,))
+async def create_kafka_cluster(request: RestRequest, body: NewKafkaCluster) -> Reply[KafkaCluster]:
+    """Add a Kafka cluster."""
+    cluster = pb.KafkaCluster(name=body.name, properties=_properties(body.properties), created_at_ms=_now_ms())
+    return Reply(await _put(request, cluster, create=True), 201)
 
 
-@ROUTES.add("GET", "/kafka-clusters/{name}", _READ)
-async def get_cluster(call: RestRequest) -> Reply:
-    return Reply(_cluster(*await _known(call)))
+@ROUTES.add("GET", "/kafka-clusters/{name}", Admin.GetKafkaPlan, redacted=True)
+async def get_kafka_cluster(request: RestRequest, name: str) -> Reply[KafkaCluster]:
+    """Return a Kafka cluster with its subscriptions."""
+    plan = await _plan(request)
+    return Reply(_cluster(_find_cluster(plan, name), plan))
 
 
-@ROUTES.add("PATCH", "/kafka-clusters/{name}", _OPERATE)
-async def replace_cluster(call: RestRequest) -> Reply:
-    """All its properties."""
-    (known, _), given = await _known(call), _properties(call.read(KafkaCluster).properties)
-    kept = {name: known.properties.get(name, "") if value == HIDDEN else value for name, value in given.items()}
-    cluster = pb.KafkaCluster(name=known.name, properties=kept, created_at_ms=known.created_at_ms)
-    return await _put(call, cluster, create=False)
+@ROUTES.add("PATCH", "/kafka-clusters/{name}", Admin.GetKafkaPlan, Admin.ChangeKafkaPlan)
+async def replace_kafka_cluster(request: RestRequest, name: str, body: NewKafkaCluster) -> Reply[KafkaCluster]:
+    """Replace all properties of a Kafka cluster."""
+    stored, given = _find_cluster(await _plan(request), name), _properties(body.properties)
+    properties = {key: stored.properties.get(key, "") if value == HIDDEN else value for key, value in given.items()}
+    cluster = pb.KafkaCluster(name=stored.name, properties=properties, created_at_ms=stored.created_at_ms)
+    return Reply(await _put(request, cluster, create=False))
 
 
-@ROUTES.add("DELETE", "/kafka-clusters/{name}", _OPERATE)
-async def delete_cluster(call: RestRequest) -> Reply:
-    request = pb.ChangeKafkaPlanRequest(remove_cluster=call.path["name"], force=call.flag("force"))
-    await call.do("ChangeKafkaPlan", request)
+@ROUTES.add("DELETE", "/kafka-clusters/{name}", Admin.ChangeKafkaPlan, statuses=(202,))
+async def delete_kafka_cluster(
+    request: RestRequest, name: str, force: Annotated[bool, Query("Remove it even if subscriptions use it.")] = False
+) -> Reply[None]:
+    """Remove a Kafka cluster."""
+    await request.execute(Admin.ChangeKafkaPlan, pb.ChangeKafkaPlanRequest(remove_cluster=name, force=force))
     return Reply(status=202)
 
 
-async def _plan(call: RestRequest) -> pb.KafkaPlan:
-    found: pb.KafkaPlan = await call.do("GetKafkaPlan", pb.GetKafkaPlanRequest())
-    return found
+async def _plan(request: RestRequest) -> pb.KafkaPlan:
+    return await request.execute(Admin.GetKafkaPlan, pb.GetKafkaPlanRequest())
 
 
-async def _known(call: RestRequest) -> tuple[pb.KafkaCluster, pb.KafkaPlan]:
-    plan = await _plan(call)
-    for item in plan.clusters:
-        if item.name == call.path["name"]:
-            return item, plan
-    raise NotFound(f"there is no Kafka cluster {call.path['name'][:80]!r}")
+def _find_cluster(plan: pb.KafkaPlan, name: str) -> pb.KafkaCluster:
+    for each in plan.clusters:
+        if each.name == name:
+            return each
+    raise NotFound(f"there is no Kafka cluster {name[:80]!r}")
 
 
-async def _put(call: RestRequest, cluster: pb.KafkaCluster, create: bool) -> Reply:
-    answer: pb.KafkaPlan = await call.do(
-        "ChangeKafkaPlan", pb.ChangeKafkaPlanRequest(put_cluster=cluster, create=create)
-    )
-    return Reply(_cluster(answer.clusters[0], await _plan(call)), 201 if create else 200)
+async def _put(request: RestRequest, cluster: pb.KafkaCluster, *, create: bool) -> KafkaCluster:
+    stored = await request.execute(Admin.ChangeKafkaPlan, pb.ChangeKafkaPlanRequest(put_cluster=cluster, create=create))
+    return _cluster(stored.clusters[0], await _plan(request))
 
 
 def _now_ms() -> int:
@@ -141,27 +177,27 @@ def _properties(given: Mapping[str, Any]) -> dict[str, str]:
         raise InvalidRequest(str(error)) from None
 
 
-def _subscription(item: pb.KafkaSubscription) -> dict[str, Any]:
+def _subscription(item: pb.KafkaSubscription) -> Subscription:
     return {
         "id": item.id,
         "source": item.source,
         "sink": item.sink,
-        "options": _shown(item.options),
+        "options": _redacted(item.options),
         "created_at": time_text(item.created_at_ms),
     }
 
 
-def _cluster(item: pb.KafkaCluster, plan: pb.KafkaPlan) -> dict[str, Any]:
+def _cluster(item: pb.KafkaCluster, plan: pb.KafkaPlan) -> KafkaCluster:
     source = f"kafka://{item.name}/"
     return {
         "name": item.name,
-        "properties": _shown(item.properties),
+        "properties": _redacted(item.properties),
         "created_at": time_text(item.created_at_ms),
         "subscriptions": [_subscription(each) for each in plan.subscriptions if each.source.startswith(source)],
     }
 
 
-def _shown(properties: Mapping[str, str]) -> dict[str, str]:
+def _redacted(properties: Mapping[str, str]) -> dict[str, str]:
     return {name: HIDDEN if _is_secret(name, value) else value for name, value in sorted(properties.items())}
 
 

@@ -1,7 +1,7 @@
-"""``/limits``: how many may run at once and begin in a time, who waits, and the rules of operators.
+"""The routes under ``/limits``: the use of concurrency and rate limits, and the operators' rules.
 
-``PUT /limits/rules`` with a list is Restate's: its rules are for scopes and their limit keys, and know concurrency
-only. The rule ``acme/*`` there is ``@acme/*`` here.
+``PUT /limits/rules`` and its bulk deletion are Restate's routes. Their rules apply to scopes and limit keys, and limit
+concurrency only. Restate's pattern ``acme/*`` is Holdfast's ``@acme/*``.
 """
 
 from __future__ import annotations
@@ -9,21 +9,24 @@ from __future__ import annotations
 import json
 import re
 from contextlib import suppress
-from typing import Any, Literal
+from typing import Annotated, Any, Literal, TypedDict
 
 import msgspec
 
-from holdfast_cluster.rest.routes import Permission, Reply, RestRequest, Routes, pb
+from holdfast_cluster.admin.servicer import AdminServicer as Admin
+from holdfast_cluster.rest.routes import Query, Reply, RestRequest, Routes
 from holdfast_cluster.routing.admin_error import InvalidRequest, NotFound, WrongShape
 from holdfast_cluster.sql.query import Answer
 from holdfast_partition_processor.model.flow import SCOPE, UNLIMITED_AT_ONCE
+from holdfast_proto import admin_pb2 as pb
 
 ROUTES = Routes()
-_READ, _OPERATE = Permission.READ, Permission.OPERATE
-SHOWN, SHOWN_MAX = 1_000, 100_000
+LISTED_DEFAULT, LISTED_MAX = 1_000, 100_000
 
 
-class Rule(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+class NewRule(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+    """An operator's rule. For each field that it omits, the limit in the code applies."""
+
     at_once: int | Literal["unlimited"] | None = None
     rate: str = ""
     burst: int = 0
@@ -31,45 +34,61 @@ class Rule(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     disabled: bool = False
 
 
-@ROUTES.add("GET", "/limits", _READ)
-async def list_limits(call: RestRequest) -> Reply:
-    """All rules, and the limits that somebody runs under or waits for: where most wait first."""
-    call.filters("limit")
-    count = call.number("limit", SHOWN, SHOWN_MAX)
-    used = await _rows(call, f"SELECT * FROM limits ORDER BY waiting DESC, running DESC, name LIMIT {count}")
-    return Reply({"limits": used, "rules": await _rows(call, "SELECT * FROM limit_rules ORDER BY pattern")})
+class Rule(TypedDict):
+    pattern: str
+    at_once: int | None
+    rate: str | None
+    burst: int | None
+    description: str | None
+    disabled: bool
+    version: int
 
 
-async def _rows(call: RestRequest, statement: str) -> list[dict[str, Any]]:
+class Limits(TypedDict):
+    """Rows of the SQL tables limits and limit_rules."""
+
+    limits: list[dict[str, Any]]
+    rules: list[dict[str, Any]]
+
+
+@ROUTES.add("GET", "/limits", Admin.Query, strict_query=True)
+async def list_limits(
+    request: RestRequest, limit: Annotated[int, Query("The maximum number of limits.", LISTED_MAX)] = LISTED_DEFAULT
+) -> Reply[Limits]:
+    """List all rules, and the limits that are in use, those with the most waiting invocations first."""
+    used = await _rows(request, f"SELECT * FROM limits ORDER BY waiting DESC, running DESC, name LIMIT {limit}")
+    return Reply(Limits(limits=used, rules=await _rows(request, "SELECT * FROM limit_rules ORDER BY pattern")))
+
+
+async def _rows(request: RestRequest, statement: str) -> list[dict[str, Any]]:
     def encode(answer: Answer) -> bytes:
         from holdfast_cluster.sql.answers import as_json
 
         return as_json(answer.result, {})
 
-    rows: list[dict[str, Any]] = json.loads(await call.queries.run(statement, encode))["rows"]
+    rows: list[dict[str, Any]] = json.loads(await request.queries.run(statement, encode))["rows"]
     return rows
 
 
-@ROUTES.add("PUT", "/limits/rules/{pattern}", _OPERATE)
-async def set_limit(call: RestRequest) -> Reply:
-    """Replace the rule. What it omits is left to the code. A slash in the pattern is written as %2F."""
-    wish = call.read(Rule)
-    at_once = UNLIMITED_AT_ONCE if isinstance(wish.at_once, str) else wish.at_once
-    if min(at_once or 0, wish.burst) < 0 or max(at_once or 0, wish.burst) >= 1 << 32:
-        raise InvalidRequest("at_once and burst are numbers from 0 on")
-    rule = pb.LimitRule(pattern=call.path["pattern"], **msgspec.structs.asdict(wish) | {"at_once": at_once})
-    answer: pb.SetLimitResponse = await call.do("SetLimit", pb.SetLimitRequest(rule=rule))
-    return Reply(rule_document(answer.rule))
+@ROUTES.add("PUT", "/limits/rules/{pattern}", Admin.SetLimit)
+async def put_rule(request: RestRequest, pattern: str, body: NewRule) -> Reply[Rule]:
+    """Create or replace a rule. A slash in the pattern is written as %2F."""
+    at_once = UNLIMITED_AT_ONCE if isinstance(body.at_once, str) else body.at_once
+    if min(at_once or 0, body.burst) < 0 or max(at_once or 0, body.burst) >= 1 << 32:
+        raise InvalidRequest(f"at_once and burst must be numbers from 0 to {2**32 - 1:,}")
+    rule = pb.LimitRule(pattern=pattern, **msgspec.structs.asdict(body) | {"at_once": at_once})
+    response = await request.execute(Admin.SetLimit, pb.SetLimitRequest(rule=rule))
+    return Reply(_rule_document(response.rule))
 
 
-@ROUTES.add("DELETE", "/limits/rules/{pattern}", _OPERATE)
-async def remove_limit(call: RestRequest) -> Reply:
-    rule = pb.LimitRule(pattern=call.path["pattern"])
-    await call.do("SetLimit", pb.SetLimitRequest(rule=rule, remove=True))
+@ROUTES.add("DELETE", "/limits/rules/{pattern}", Admin.SetLimit, statuses=(204,))
+async def delete_rule(request: RestRequest, pattern: str) -> Reply[None]:
+    """Delete a rule, so that the limit in the code applies again."""
+    await request.execute(Admin.SetLimit, pb.SetLimitRequest(rule=pb.LimitRule(pattern=pattern), remove=True))
     return Reply(status=204)
 
 
-def rule_document(rule: pb.LimitRule) -> dict[str, Any]:
+def _rule_document(rule: pb.LimitRule) -> Rule:
     return {
         "pattern": rule.pattern,
         "at_once": rule.at_once if rule.HasField("at_once") else None,
@@ -81,27 +100,38 @@ def rule_document(rule: pb.LimitRule) -> dict[str, Any]:
     }
 
 
-# ------------------------------------------------------------ as Restate has it
+# ------------------------------------------------------------ Restate's routes
 
 
-class Concurrency(msgspec.Struct):
-    concurrency: int | None = None
+class Concurrency(TypedDict, total=False):
+    concurrency: int | None
 
 
 class Precondition(msgspec.Struct):
+    """The type is none, matches (the rule must have this version) or does_not_exist."""
+
     type: str = "none"
     version: int = 0
 
 
-class RestateRule(msgspec.Struct, kw_only=True):
+class NewScopeRule(msgspec.Struct, kw_only=True):
     pattern: str
-    limits: Concurrency = msgspec.field(default_factory=Concurrency)
+    limits: Concurrency = {}
     description: str | None = None
     disabled: bool = False
     precondition: Precondition = msgspec.field(default_factory=Precondition)
 
 
-class Removed(msgspec.Struct):
+class ScopeRule(TypedDict):
+    pattern: str
+    limits: Concurrency
+    description: str | None
+    disabled: bool
+    version: int
+    last_modified_millis_since_epoch: int
+
+
+class ScopeRuleDeletion(msgspec.Struct):
     pattern: str
     expected_version: int | None = None
 
@@ -110,42 +140,45 @@ _PATTERN = re.compile(r"(?:\*|[a-zA-Z0-9_.-]{1,36})(?:/(?:\*|[a-zA-Z0-9_.-]{1,36
 _PRECONDITIONS = ("none", "matches", "does_not_exist")
 
 
-@ROUTES.add("PUT", "/limits/rules", _OPERATE)
-async def set_rules(call: RestRequest) -> Reply:
-    """One after the other: those before one that is refused stay."""
-    done = []
-    for wish in call.read(list[RestateRule]):
-        if wish.precondition.type not in _PRECONDITIONS:
-            raise InvalidRequest(
-                f"precondition {wish.precondition.type[:40]!r}: allowed are {', '.join(_PRECONDITIONS)}"
-            )
-        if not _PATTERN.fullmatch(wish.pattern):
-            raise WrongShape(f"pattern {wish.pattern[:80]!r}: it is a scope and up to two parts of a limit key, or *")
-        at_once = wish.limits.concurrency
-        if at_once is not None and not 0 <= at_once < 1 << 32:
-            raise InvalidRequest("concurrency is a number from 0 on")
-        rule = pb.LimitRule(
-            pattern=SCOPE + wish.pattern, at_once=at_once, description=wish.description or "", disabled=wish.disabled
-        )
-        version = wish.precondition.version if wish.precondition.type == "matches" else 0
-        expected = None if wish.precondition.type == "none" else version
-        request = pb.SetLimitRequest(rule=rule, expected_version=expected)
-        answer: pb.SetLimitResponse = await call.do("SetLimit", request)
-        limits = {"concurrency": at_once}
-        done.append({"pattern": wish.pattern, "limits": limits, "description": wish.description,
-                     "disabled": wish.disabled, "version": answer.rule.version,
-                     "last_modified_millis_since_epoch": answer.rule.modified_at_ms})  # fmt: skip
-    return Reply(done)
+@ROUTES.add("PUT", "/limits/rules", Admin.SetLimit)
+async def put_scope_rules(request: RestRequest, body: list[NewScopeRule]) -> Reply[list[ScopeRule]]:
+    """Create or replace rules for scopes, in order. If one is refused, the earlier ones remain in effect."""
+    return Reply([await _put_scope_rule(request, each) for each in body])
 
 
-@ROUTES.add("POST", "/limits/rules/bulk-delete", _OPERATE)
-async def delete_rules(call: RestRequest) -> Reply:
-    """Answers with those that there were."""
-    done = []
-    for wish in call.read(list[Removed]):
-        rule = pb.LimitRule(pattern=SCOPE + wish.pattern)
-        request = pb.SetLimitRequest(rule=rule, remove=True, expected_version=wish.expected_version)
+async def _put_scope_rule(request: RestRequest, given: NewScopeRule) -> ScopeRule:
+    precondition = given.precondition
+    if precondition.type not in _PRECONDITIONS:
+        raise InvalidRequest(f"precondition must be one of {', '.join(_PRECONDITIONS)}, got {precondition.type[:40]!r}")
+    if not _PATTERN.fullmatch(given.pattern):
+        raise WrongShape(f"pattern {given.pattern[:80]!r}: expected a scope and up to two parts of a limit key, or *")
+    at_once = given.limits.get("concurrency")
+    if at_once is not None and not 0 <= at_once < 1 << 32:
+        raise InvalidRequest(f"concurrency must be a number from 0 to {2**32 - 1:,}")
+    rule = pb.LimitRule(
+        pattern=SCOPE + given.pattern, at_once=at_once, description=given.description or "", disabled=given.disabled
+    )
+    version = precondition.version if precondition.type == "matches" else 0
+    message = pb.SetLimitRequest(rule=rule, expected_version=None if precondition.type == "none" else version)
+    stored = (await request.execute(Admin.SetLimit, message)).rule
+    return ScopeRule(
+        pattern=given.pattern,
+        limits={"concurrency": at_once},
+        description=given.description,
+        disabled=given.disabled,
+        version=stored.version,
+        last_modified_millis_since_epoch=stored.modified_at_ms,
+    )
+
+
+@ROUTES.add("POST", "/limits/rules/bulk-delete", Admin.SetLimit)
+async def delete_scope_rules(request: RestRequest, body: list[ScopeRuleDeletion]) -> Reply[list[str]]:
+    """Delete rules for scopes, and return the patterns of those that existed."""
+    deleted = []
+    for each in body:
+        rule = pb.LimitRule(pattern=SCOPE + each.pattern)
+        message = pb.SetLimitRequest(rule=rule, remove=True, expected_version=each.expected_version)
         with suppress(NotFound):
-            await call.do("SetLimit", request)
-            done.append(wish.pattern)
-    return Reply(done)
+            await request.execute(Admin.SetLimit, message)
+            deleted.append(each.pattern)
+    return Reply(deleted)

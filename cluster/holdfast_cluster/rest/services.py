@@ -1,26 +1,30 @@
-"""``/services``: what can be called, its settings, and the state of its objects."""
+"""The routes under ``/services``: handlers, settings, and the state of objects and workflows."""
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Annotated, Any, Literal, NotRequired, TypedDict
 
 import msgspec
 
 from holdfast_cluster.admin.deployments import openapi
 from holdfast_cluster.admin.deployments.view import options_message
 from holdfast_cluster.admin.documents import parse_json
-from holdfast_cluster.rest.routes import Permission, Reply, RestRequest, Routes, pb
+from holdfast_cluster.admin.servicer import AdminServicer as Admin
+from holdfast_cluster.rest.routes import Query, Reply, RestRequest, Routes
 from holdfast_cluster.routing.admin_error import NotFound, WrongShape
 from holdfast_partition_processor.catalog.handler_options import read_options
 from holdfast_partition_processor.model.scope import check as check_scope
 from holdfast_partition_processor.model.scope import within
+from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.quantity import BadQuantity, format_duration, parse_duration
 
 ROUTES = Routes()
-_READ, _ADMINISTER = Permission.READ, Permission.ADMINISTER
 
-_SERVICE_TYPES = {ep.VIRTUAL_OBJECT: "VirtualObject", ep.WORKFLOW: "Workflow"}
+ServiceType = Literal["Service", "VirtualObject", "Workflow"]
+HandlerType = Literal["Shared", "Exclusive", "Workflow"]
+_SERVICE_TYPES: dict[int, ServiceType] = {ep.VIRTUAL_OBJECT: "VirtualObject", ep.WORKFLOW: "Workflow"}
+_ON_MAX_ATTEMPTS: dict[int, Literal["Kill", "Pause"]] = {ep.KILL: "Kill", ep.PAUSE: "Pause"}
 _DURATIONS = (
     "idempotency_retention",
     "workflow_completion_retention",
@@ -31,7 +35,7 @@ _DURATIONS = (
 
 
 class ModifyService(msgspec.Struct):
-    """What is null stays as it is; "default" takes an operator's setting back."""
+    """Settings to override. A null field is left unchanged, and "default" removes an override."""
 
     public: bool | None = None
     idempotency_retention: str | None = None
@@ -41,34 +45,123 @@ class ModifyService(msgspec.Struct):
     abort_timeout: str | None = None
 
 
-class ModifyState(msgspec.Struct):
+class ReplaceState(msgspec.Struct):
+    """The whole new state of one key. Each value is a string or a list of bytes."""
+
     object_key: str
     new_state: dict[str, str | list[int]]
-    """Bytes as numbers, or a text."""
     version: str | None = None
     scope: str | None = None
 
 
-@ROUTES.add("GET", "/services", _READ)
-async def list_services(call: RestRequest) -> Reply:
-    answer: pb.ListServicesResponse = await call.do("ListServices", pb.ListServicesRequest())
-    return Reply({"services": [service_document(call, item) for item in answer.services]})
+class EditState(msgspec.Struct):
+    """Changes to the state of one key. Entries that are not named are left unchanged."""
+
+    object_key: str
+    set: dict[str, str] = {}
+    clear: list[str] = []
+    version: str = ""
 
 
-@ROUTES.add("GET", "/services/{service}", _READ)
-async def get_service(call: RestRequest) -> Reply:
-    return Reply(service_document(call, await _service(call)))
+class Note(TypedDict):
+    code: NotRequired[str]
+    message: str
 
 
-@ROUTES.add("PATCH", "/services/{service}", _ADMINISTER)
-async def modify_service(call: RestRequest) -> Reply:
-    wish = call.read(ModifyService)
+class RetryPolicy(TypedDict):
+    initial_interval: str | None
+    exponentiation_factor: float | None
+    max_attempts: int | None
+    max_interval: str | None
+    on_max_attempts: Literal["Kill", "Pause"] | None
+
+
+class PartialPreload(TypedDict):
+    Partial: list[str]
+
+
+class _Settings(TypedDict, total=False):
+    idempotency_retention: str | None
+    workflow_completion_retention: str | None
+    journal_retention: str | None
+    inactivity_timeout: str | None
+    abort_timeout: str | None
+    enable_lazy_state: bool | None
+    retry_policy: RetryPolicy
+    state_preload_policy: Literal["All"] | PartialPreload | None
+
+
+class HandlerDocument(_Settings):
+    """A handler with its effective settings; under a version prefix, only those that it sets itself."""
+
+    name: str
+    ty: HandlerType | None
+    documentation: str | None
+    metadata: dict[str, str]
+    public: bool
+    input_description: str
+    output_description: str
+    input_json_schema: Any
+    output_json_schema: Any
+    info: list[Note]
+
+
+class ServiceDocument(_Settings):
+    """A service, with the settings that apply to handlers that don't set their own."""
+
+    name: str
+    ty: ServiceType
+    handlers: list[HandlerDocument]
+    deployment_id: str
+    revision: int
+    public: bool
+    documentation: NotRequired[str | None]
+    metadata: NotRequired[dict[str, str]]
+    info: NotRequired[list[Note]]
+
+
+class ServiceList(TypedDict):
+    services: list[ServiceDocument]
+
+
+class HandlerList(TypedDict):
+    handlers: list[HandlerDocument]
+
+
+class StateEntry(TypedDict):
+    """One entry of an object's state. Its text is null if the value is not UTF-8."""
+
+    name: str
+    text: str | None
+
+
+class ObjectState(TypedDict):
+    version: str
+    entries: list[StateEntry]
+
+
+@ROUTES.add("GET", "/services", Admin.ListServices)
+async def list_services(request: RestRequest) -> Reply[ServiceList]:
+    """List the latest revision of each service."""
+    response = await request.execute(Admin.ListServices, pb.ListServicesRequest())
+    return Reply(ServiceList(services=[service_document(request, each) for each in response.services]))
+
+
+@ROUTES.add("GET", "/services/{service}", Admin.GetService)
+async def get_service(request: RestRequest, service: str) -> Reply[ServiceDocument]:
+    """Return a service with its handlers and settings."""
+    return Reply(service_document(request, await _service(request, service)))
+
+
+@ROUTES.add("PATCH", "/services/{service}", Admin.ConfigureService)
+async def modify_service(request: RestRequest, service: str, body: ModifyService) -> Reply[ServiceDocument]:
+    """Override settings of a service."""
     options = ep.Options()
     reset = []
-    if wish.public is not None:
-        options.ingress_private = not wish.public
+    if body.public is not None:
+        options.ingress_private = not body.public
     for name in _DURATIONS:
-        given = getattr(wish, name)
+        given = getattr(body, name)
         if given == "default":
             reset.append(f"{name}_ms")
         elif given is not None:
@@ -76,122 +169,160 @@ async def modify_service(call: RestRequest) -> Reply:
                 setattr(options, f"{name}_ms", parse_duration(given))
             except BadQuantity as error:
                 raise WrongShape(f"{name}: {error}") from None
-    request = pb.ConfigureServiceRequest(service=call.path["service"], set=options, reset=reset)
-    return Reply(service_document(call, await call.do("ConfigureService", request)))
+    message = pb.ConfigureServiceRequest(service=service, set=options, reset=reset)
+    return Reply(service_document(request, await request.execute(Admin.ConfigureService, message)))
 
 
-@ROUTES.add("GET", "/services/{service}/handlers", _READ)
-async def list_handlers(call: RestRequest) -> Reply:
-    return Reply({"handlers": service_document(call, await _service(call))["handlers"]})
+@ROUTES.add("GET", "/services/{service}/handlers", Admin.GetService)
+async def list_handlers(request: RestRequest, service: str) -> Reply[HandlerList]:
+    """List the handlers of a service."""
+    return Reply(HandlerList(handlers=service_document(request, await _service(request, service))["handlers"]))
 
 
-@ROUTES.add("GET", "/services/{service}/handlers/{handler}", _READ)
-async def get_handler(call: RestRequest) -> Reply:
-    for handler in service_document(call, await _service(call))["handlers"]:
-        if handler["name"] == call.path["handler"]:
-            return Reply(handler)
-    raise NotFound(f"service {call.path['service'][:80]!r} has no handler {call.path['handler'][:80]!r}")
+@ROUTES.add("GET", "/services/{service}/handlers/{handler}", Admin.GetService)
+async def get_handler(request: RestRequest, service: str, handler: str) -> Reply[HandlerDocument]:
+    """Return one handler of a service."""
+    for each in service_document(request, await _service(request, service))["handlers"]:
+        if each["name"] == handler:
+            return Reply(each)
+    raise NotFound(f"service {service[:80]!r} has no handler {handler[:80]!r}")
 
 
-@ROUTES.add("GET", "/services/{service}/openapi", _READ)
-async def get_openapi(call: RestRequest) -> Reply:
-    return Reply(openapi.document([await _service(call)]))
+@ROUTES.add("GET", "/services/{service}/openapi", Admin.GetService)
+async def get_service_openapi(request: RestRequest, service: str) -> Reply[dict[str, Any]]:
+    """Return the OpenAPI document for calling a service through the ingress."""
+    return Reply(openapi.document([await _service(request, service)]))
 
 
-@ROUTES.add("POST", "/services/{service}/state", _ADMINISTER)
-async def replace_state(call: RestRequest) -> Reply:
-    wish = call.read(ModifyState)
-    try:
-        check_scope(wish.scope or "", "")
-        entries = [
-            pb.StateEntry(name=name, value=value.encode() if isinstance(value, str) else bytes(value))
-            for name, value in wish.new_state.items()
-        ]
-    except ValueError as error:
-        raise WrongShape(f"new_state: {error}") from None
-    key = within(wish.scope or "", wish.object_key)
-    request = pb.EditStateRequest(
-        service=call.path["service"], key=key, set=entries, replace=True, version=wish.version or ""
+@ROUTES.add("GET", "/services/{service}/state", Admin.ListState, strict_query=True)
+async def get_state(
+    request: RestRequest, service: str, key: Annotated[str, Query("The key of the object or workflow.")]
+) -> Reply[ObjectState]:
+    """Return the state of one key, with the version that makes an edit conditional."""
+    response = await request.execute(Admin.ListState, pb.ListStateRequest(service=service, key=key))
+    found = response.objects[0] if response.objects else pb.ObjectState()
+    entries = [StateEntry(name=each.name, text=_decoded(each.value)) for each in found.entries]
+    return Reply(ObjectState(version=found.version, entries=entries))
+
+
+@ROUTES.add("PATCH", "/services/{service}/state", Admin.EditState, statuses=(202,))
+async def edit_state(request: RestRequest, service: str, body: EditState) -> Reply[None]:
+    """Set and clear entries in the state of one key."""
+    message = pb.EditStateRequest(
+        service=service,
+        key=body.object_key,
+        set=[pb.StateEntry(name=name, value=text.encode()) for name, text in body.set.items()],
+        clear=body.clear,
+        version=body.version,
     )
-    await call.do("EditState", request)
+    await request.execute(Admin.EditState, message)
     return Reply(status=202)
 
 
-async def _service(call: RestRequest) -> pb.Service:
-    found: pb.Service = await call.do("GetService", pb.GetServiceRequest(name=call.path["service"]))
-    return found
+@ROUTES.add("POST", "/services/{service}/state", Admin.EditState, statuses=(202,))
+async def replace_state(request: RestRequest, service: str, body: ReplaceState) -> Reply[None]:
+    """Replace the whole state of one key."""
+    try:
+        check_scope(body.scope or "", "")
+        entries = [
+            pb.StateEntry(name=name, value=value.encode() if isinstance(value, str) else bytes(value))
+            for name, value in body.new_state.items()
+        ]
+    except ValueError as error:
+        raise WrongShape(f"new_state: {error}") from None
+    key = within(body.scope or "", body.object_key)
+    message = pb.EditStateRequest(service=service, key=key, set=entries, replace=True, version=body.version or "")
+    await request.execute(Admin.EditState, message)
+    return Reply(status=202)
 
 
-def service_document(call: RestRequest, item: pb.Service) -> dict[str, Any]:
-    """Settings are those in force for handlers that say nothing else. Under a version of Restate's API handlers only
-    have what they say themselves, as there."""
-    manifest, catalog = item.manifest, call.queries.catalog
+def _decoded(value: bytes) -> str | None:
+    try:
+        return value.decode()
+    except UnicodeDecodeError:
+        return None
+
+
+async def _service(request: RestRequest, name: str) -> pb.Service:
+    return await request.execute(Admin.GetService, pb.GetServiceRequest(name=name))
+
+
+def service_document(request: RestRequest, service: pb.Service) -> ServiceDocument:
+    manifest, catalog = service.manifest, request.queries.catalog
     settings = catalog.defaults
-    for own in (manifest.options, item.overrides):
+    for own in (manifest.options, service.overrides):
         settings = settings.narrowed(read_options(manifest.name, own))
-    whole = options_message(settings.capped())
-    whole.ClearField("workflow_completion_retention_ms")
-    for found in item.settings:  # only the run of a workflow has it, and may say it itself
-        if found.in_force.HasField("workflow_completion_retention_ms"):
-            whole.workflow_completion_retention_ms = found.in_force.workflow_completion_retention_ms
-    deployment = catalog.deployments.get(item.deployment_id)
+    effective = options_message(settings.capped())
+    effective.ClearField("workflow_completion_retention_ms")
+    for each in service.settings:  # Only a workflow's run handler has this setting, and it may set it itself.
+        if each.in_force.HasField("workflow_completion_retention_ms"):
+            effective.workflow_completion_retention_ms = each.in_force.workflow_completion_retention_ms
+    deployment = catalog.deployments.get(service.deployment_id)
     is_one_way = deployment is not None and deployment.http is not None and not deployment.http.bidirectional
-    handlers = []
-    for handler, found in zip(manifest.handlers, item.settings, strict=True):
-        said = ep.Options()
-        said.MergeFrom(handler.options)
-        said.MergeFrom(found.overrides)
-        document = _handler(manifest, handler, found.in_force)
-        if call.version:
-            says = said.HasField("enable_lazy_state") or said.eager_state
-            document |= {**_settings(said), "state_preload_policy": _state_sent(said) if says else None}
-        handlers.append({**document, "info": _notes("handler", said, is_one_way=is_one_way)})
-    said = ep.Options()
-    said.MergeFrom(manifest.options)
-    said.MergeFrom(item.overrides)
     return {
         "name": manifest.name,
         "ty": _SERVICE_TYPES.get(manifest.type, "Service"),
-        "handlers": handlers,
-        "deployment_id": item.deployment_id,
-        "revision": item.revision,
-        "public": not whole.ingress_private,
-        **_settings(whole),
-        "state_preload_policy": _state_sent(whole),
+        "handlers": [
+            _handler(manifest, handler, each, own_settings_only=bool(request.version), is_one_way=is_one_way)
+            for handler, each in zip(manifest.handlers, service.settings, strict=True)
+        ],
+        "deployment_id": service.deployment_id,
+        "revision": service.revision,
+        "public": not effective.ingress_private,
+        **_settings(effective),
         "documentation": manifest.documentation or None,
         "metadata": dict(manifest.metadata),
-        "info": _notes("service", said, is_one_way=is_one_way),
+        "info": _notes("service", _merged(manifest.options, service.overrides), is_one_way=is_one_way),
     }
 
 
-def _notes(what: str, said: ep.Options, *, is_one_way: bool) -> list[dict[str, str]]:
-    """What a setting does not do, with Restate's code for it."""
-    if not is_one_way or not said.HasField("inactivity_timeout_ms"):
+def _merged(declared: ep.Options, overrides: ep.Options) -> ep.Options:
+    options = ep.Options()
+    options.MergeFrom(declared)
+    options.MergeFrom(overrides)
+    return options
+
+
+def _notes(subject: str, options: ep.Options, *, is_one_way: bool) -> list[Note]:
+    """Return a note, with Restate's code, for each setting that has no effect."""
+    if not is_one_way or not options.HasField("inactivity_timeout_ms"):
         return []
-    shown = format_duration(said.inactivity_timeout_ms)
-    why = f"the {what} is at an endpoint that can't be asked to suspend (request-response)"
-    return [{"code": "RT0021", "message": f"inactivity_timeout {shown} does nothing: {why}"}]
+    timeout = format_duration(options.inactivity_timeout_ms)
+    reason = f"the {subject} is at an endpoint that can't be asked to suspend (request-response)"
+    return [{"code": "RT0021", "message": f"inactivity_timeout {timeout} does nothing: {reason}"}]
 
 
-def _handler(service: ep.ServiceManifest, item: ep.HandlerManifest, in_force: ep.Options) -> dict[str, Any]:
+def _handler(
+    service: ep.ServiceManifest,
+    handler: ep.HandlerManifest,
+    settings: pb.HandlerSettings,
+    *,
+    own_settings_only: bool,
+    is_one_way: bool,
+) -> HandlerDocument:
+    own = _merged(handler.options, settings.overrides)
+    shown = _settings(own if own_settings_only else settings.in_force)
+    if not own_settings_only:
+        shown["enable_lazy_state"] = settings.in_force.enable_lazy_state
+    elif not own.HasField("enable_lazy_state") and not own.eager_state:
+        shown["state_preload_policy"] = None
     return {
-        "name": item.name,
-        "ty": _handler_type(service.type, item.type),
-        "documentation": item.documentation or None,
-        "metadata": dict(item.metadata),
-        "public": not in_force.ingress_private,
-        **_settings(in_force),
-        "enable_lazy_state": in_force.enable_lazy_state,
-        "state_preload_policy": _state_sent(in_force),
-        "input_description": _described(item.input) or "none",
-        "output_description": ("optional " if item.output.set_content_type_if_empty else "")
-        + (_described(item.output) or "none"),
-        "input_json_schema": _schema(item.input),
-        "output_json_schema": _schema(item.output),
+        "name": handler.name,
+        "ty": _handler_type(service.type, handler.type),
+        "documentation": handler.documentation or None,
+        "metadata": dict(handler.metadata),
+        "public": not settings.in_force.ingress_private,
+        **shown,
+        "input_description": _describe_payload(handler.input) or "none",
+        "output_description": ("optional " if handler.output.set_content_type_if_empty else "")
+        + (_describe_payload(handler.output) or "none"),
+        "input_json_schema": _schema(handler.input),
+        "output_json_schema": _schema(handler.output),
+        "info": _notes("handler", own, is_one_way=is_one_way),
     }
 
 
-def _handler_type(service: ep.ServiceType.ValueType, handler: ep.HandlerType.ValueType) -> str | None:
+def _handler_type(service: ep.ServiceType.ValueType, handler: ep.HandlerType.ValueType) -> HandlerType | None:
     if service == ep.VIRTUAL_OBJECT:
         return "Shared" if handler == ep.SHARED else "Exclusive"
     if service == ep.WORKFLOW:
@@ -199,7 +330,7 @@ def _handler_type(service: ep.ServiceType.ValueType, handler: ep.HandlerType.Val
     return None
 
 
-def _described(payload: ep.Payload) -> str:
+def _describe_payload(payload: ep.Payload) -> str:
     schema = _schema(payload)
     if isinstance(schema, dict) and isinstance(schema.get("title"), str):
         return f"JSON '{schema['title']}'"
@@ -212,30 +343,29 @@ def _schema(payload: ep.Payload) -> Any:
     return parse_json(payload.json_schema) if payload.json_schema else None
 
 
-def _state_sent(options: ep.Options) -> Any:
-    """With a call to an object."""
-    names = list(options.eager_state)
-    return {"Partial": names} if names or options.enable_lazy_state else "All"
+def _settings(options: ep.Options) -> _Settings:
+    """Convert options to Restate's fields, with null for each that is not set."""
 
-
-def _settings(options: ep.Options) -> dict[str, Any]:
-    """What is not set is null."""
-
-    def shown(name: str) -> Any:
+    def value(name: str) -> Any:
         if not options.HasField(name):  # type: ignore[arg-type]
             return None
-        value = getattr(options, name)
-        return (format_duration(value) if value else "0s") if name.endswith("_ms") else value
+        found = getattr(options, name)
+        return (format_duration(found) if found else "0s") if name.endswith("_ms") else found
 
-    at_last = options.retry_on_max_attempts
+    eager = list(options.eager_state)
     return {
-        **{name: shown(f"{name}_ms") for name in _DURATIONS},
-        "enable_lazy_state": shown("enable_lazy_state"),
+        "idempotency_retention": value("idempotency_retention_ms"),
+        "workflow_completion_retention": value("workflow_completion_retention_ms"),
+        "journal_retention": value("journal_retention_ms"),
+        "inactivity_timeout": value("inactivity_timeout_ms"),
+        "abort_timeout": value("abort_timeout_ms"),
+        "enable_lazy_state": value("enable_lazy_state"),
         "retry_policy": {
-            "initial_interval": shown("retry_initial_interval_ms"),
-            "exponentiation_factor": shown("retry_factor"),
-            "max_attempts": shown("retry_max_attempts"),
-            "max_interval": shown("retry_max_interval_ms"),
-            "on_max_attempts": {ep.KILL: "Kill", ep.PAUSE: "Pause"}.get(at_last),
+            "initial_interval": value("retry_initial_interval_ms"),
+            "exponentiation_factor": value("retry_factor"),
+            "max_attempts": value("retry_max_attempts"),
+            "max_interval": value("retry_max_interval_ms"),
+            "on_max_attempts": _ON_MAX_ATTEMPTS.get(options.retry_on_max_attempts),
         },
+        "state_preload_policy": {"Partial": eager} if eager or options.enable_lazy_state else "All",
     }

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
 import grpc
@@ -11,7 +11,8 @@ import grpc.aio
 
 from holdfast_cluster.http.message import Refused, Request, Responder, Screening
 from holdfast_cluster.http.server import Handler
-from holdfast_cluster.security.tokens import TOKEN, Permission, Refusal, Tokens, permission_for
+from holdfast_cluster.security.permissions import Permission
+from holdfast_cluster.security.tokens import TOKEN, Refusal, Tokens
 
 WHO = b"x-holdfast-who"
 """Where the handler finds the name of the token, if it decides itself what each request needs."""
@@ -80,16 +81,30 @@ METHOD_KINDS: dict[tuple[bool, bool], Callable[..., Any]] = {
 """By whether requests and answers are streams."""
 
 
-class GrpcGuard(grpc.aio.ServerInterceptor):
-    """A stream is judged when it begins."""
+_HEALTH_PREFIX = "/grpc.health.v1.Health/"
+_REFLECTION_PREFIX = "/grpc.reflection."
 
-    def __init__(self, tokens: Tokens) -> None:
+
+class GrpcGuard(grpc.aio.ServerInterceptor):
+    """Checks the token of each gRPC call. A streaming call is checked once, when it starts."""
+
+    def __init__(self, tokens: Tokens, permissions: Mapping[str, Permission]) -> None:
+        """``permissions`` is keyed by a method's path, ``/package.Service/Method``."""
         self._tokens = tokens
+        self._permissions = permissions
+
+    def permission_for(self, path: str) -> Permission | None:
+        """Return what a method requires, or None if it needs no token. An undeclared method is for admins only."""
+        if path.startswith(_HEALTH_PREFIX):
+            return None
+        if path.startswith(_REFLECTION_PREFIX):
+            return Permission.DESCRIBE
+        return self._permissions.get(path, Permission.ADMINISTER)
 
     async def intercept_service(
         self, continuation: Callable[[grpc.HandlerCallDetails], Awaitable[Any]], details: grpc.HandlerCallDetails
     ) -> Any:
-        handler, needed = await continuation(details), permission_for(details.method)
+        handler, needed = await continuation(details), self.permission_for(details.method)
         if handler is None or needed is None:
             return handler
         if needed is Permission.CALL and any(name == OPERATOR_METADATA for name, _ in details.invocation_metadata):

@@ -21,7 +21,7 @@ import time
 from collections import Counter
 from collections.abc import Mapping
 from datetime import UTC, datetime
-from enum import Enum, auto
+from enum import Enum
 from hmac import compare_digest
 from pathlib import Path
 from secrets import token_urlsafe
@@ -29,32 +29,12 @@ from secrets import token_urlsafe
 import msgspec
 
 from holdfast_cluster.config.loading import parse_toml
+from holdfast_cluster.security.permissions import ROLES, Permission
 from holdfast_proto.text import Unreadable, read
 
 TOKEN = re.compile(r"hf_([a-z0-9][a-z0-9-]{0,40})_([A-Za-z0-9_-]{20,200})")
 NAME = re.compile(r"[a-z0-9][a-z0-9-]{0,40}")
 SHA256 = re.compile(r"[0-9a-f]{64}")
-
-
-class Permission(Enum):
-    CALL = auto()
-    """Call services, complete awakeables, send signals, read and append to public logs."""
-    READ = auto()
-    """Look at everything: services, invocations with their input, state, metrics."""
-    OPERATE = auto()
-    """Steer invocations, register, move and remove deployments, take snapshots, trim logs."""
-    DESCRIBE = auto()
-    """Ask which gRPC methods there are (reflection)."""
-    ADMINISTER = auto()
-    """Edit state, override settings of services, change the cluster."""
-
-
-ROLES: dict[str, frozenset[Permission]] = {
-    "admin": frozenset(Permission),
-    "operator": frozenset({Permission.CALL, Permission.READ, Permission.OPERATE, Permission.DESCRIBE}),
-    "ingress": frozenset({Permission.CALL, Permission.DESCRIBE}),
-    "read-only": frozenset({Permission.READ, Permission.DESCRIBE}),
-}
 
 
 class BadEntry(ValueError):
@@ -89,31 +69,6 @@ def find(entries: Mapping[str, Entry], authorization: str) -> Entry | None:
     match = TOKEN.fullmatch(token.strip()) if scheme.lower() == "bearer" else None
     entry = entries.get(match[1]) if match is not None else None
     return entry if entry is not None and compare_digest(digest(token.strip()), entry.sha256) else None
-
-
-# ---------------------------------------------------------------- gRPC
-
-_OPEN = "/grpc.health.v1.Health/"
-_DESCRIBE = "/grpc.reflection."
-_CALL = ("/holdfast.ingress.v1.Ingress/", "/holdfast.log.v1.Log/", "/holdfast.admin.v1.Admin/ReportSources")
-_READ = re.compile(r"/holdfast\.admin\.v1\.Admin/(?!GetKafkaPlan)(Get|List|Watch|Explain|Query)[A-Za-z]*")
-_OPERATE = re.compile(
-    r"/holdfast\.log\.v1\.Log/Trim|/holdfast\.ingress\.v1\.Ingress/Cancel"
-    r"|/holdfast\.admin\.v1\.Admin/([A-Z][A-Za-z]+(Invocations?|Schedule)|(Register|Remove|Move)Deployment|(Snapshot|Trim|Verify)Partition|(Get|Change)KafkaPlan|SetLimit|ForgetSource|SyncKafkaBookmarks)"
-)
-
-
-def permission_for(method: str) -> Permission | None:
-    """What a gRPC method needs, by its full name; None: nothing. What is not known here is for admins."""
-    if method.startswith(_OPEN):
-        return None
-    if method.startswith(_DESCRIBE):
-        return Permission.DESCRIBE
-    if _READ.fullmatch(method):
-        return Permission.READ
-    if _OPERATE.fullmatch(method):
-        return Permission.OPERATE
-    return Permission.CALL if method.startswith(_CALL) else Permission.ADMINISTER
 
 
 # ---------------------------------------------------------------- the file

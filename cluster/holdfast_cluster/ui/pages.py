@@ -23,7 +23,8 @@ from pathlib import Path
 import msgspec
 
 from holdfast_cluster.http.message import JSON_TYPE, Request, Responder, Screening, is_foreign, screen
-from holdfast_cluster.security.tokens import ROLES, Permission, Tokens
+from holdfast_cluster.security.permissions import ROLES, Permission
+from holdfast_cluster.security.tokens import Tokens
 
 DIRECTORY = Path(__file__).parent / "static"
 TYPES = {".html": "text/html", ".css": "text/css", ".js": "text/javascript", ".svg": "image/svg+xml"}

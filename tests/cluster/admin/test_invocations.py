@@ -32,7 +32,8 @@ if TYPE_CHECKING:
 @asynccontextmanager
 async def served(node: MemoryNode) -> AsyncGenerator[AdminAsyncStub]:
     server = grpc.aio.server()
-    admin_pb2_grpc.add_AdminServicer_to_server(AdminServicer(node), server)
+    handlers = AdminServicer(node).grpc_handlers()
+    server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("holdfast.admin.v1.Admin", handlers)])
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()
     async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:

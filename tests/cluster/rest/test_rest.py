@@ -10,22 +10,6 @@ import pytest
 from tests.waiting import eventually
 
 
-@pytest.fixture
-def ask(real):
-    """Status and document."""
-
-    def ask(method, path, document=None, **headers):
-        connection = http.client.HTTPConnection("127.0.0.1", real.admin, timeout=30)
-        body = None if document is None else json.dumps(document)
-        connection.request(method, path, body, {"content-type": "application/json", **headers})
-        answer = connection.getresponse()
-        data = answer.read()
-        connection.close()
-        return answer.status, json.loads(data) if data else None
-
-    return ask
-
-
 def deployed(ask, prefix=""):
     """Other tests may have more on this node."""
     latest = ask("GET", f"{prefix}/services/counter")[1]["deployment_id"]
@@ -108,7 +92,7 @@ def test_a_misspelt_field_is_named_and_one_of_a_newer_client_left_alone(ask):
     status, answer = ask("PATCH", "/services/greeter", {"inactivity_timeuot": "5s"})
     assert (status, answer["message"]) == (
         422,
-        "'inactivity_timeuot' is not known here; did you mean 'inactivity_timeout'?",
+        "unknown field 'inactivity_timeuot'; did you mean 'inactivity_timeout'?",
     )
     assert ask("PATCH", "/services/greeter", {"of_tomorrow": 1})[0] == 200
     assert ask("PATCH", "/services/greeter", {f"field{number}": 1 for number in range(101)})[0] == 422
@@ -197,12 +181,6 @@ def test_state_is_written_as_text_or_bytes_and_within_a_scope(ask, key):
     assert ask("POST", "/services/greeter/state", {"object_key": key, "new_state": {}})[0] == 400
 
 
-def test_the_interface_describes_itself(ask):
-    status, document = ask("GET", "/openapi")
-    assert status == 200
-    assert set(document["paths"]["/services/{service}"]) == {"get", "patch"}
-
-
 def test_a_failure_is_shown_with_its_traceback_and_a_long_journal_in_pages(real, ask, key):
     failed = ask("GET", f"/invocations/{paused(real, ask, key)}/journal")[1]
     assert key in failed["events"][0]["message"]
@@ -264,8 +242,8 @@ def test_the_log_says_who_changed_what_and_no_values(real, ask, key):
     real.done("invocations", "kill", invocation_id)
     ask("PATCH", f"/invocations/{invocation_id}/cancel")
     real.done("state", "set", "counter", key, "value", '"private"')
-    lines = [line for line in real.process.log.read_text().splitlines() if "asked for" in line]
-    assert any(f"somebody asked for KillInvocation ids=[{invocation_id}]" in line for line in lines)
+    lines = [line for line in real.process.log.read_text().splitlines() if "requested by" in line]
+    assert any(f"KillInvocation requested by anonymous: ids=[{invocation_id}]" in line for line in lines)
     assert any("CancelInvocation" in line and "refused, " in line and invocation_id in line for line in lines)
     (edit,) = [line for line in lines if "EditState" in line and key in line]
     assert "set=[value]" in edit

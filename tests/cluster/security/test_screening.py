@@ -14,7 +14,8 @@ from holdfast_cluster.http.server import HttpServer
 from holdfast_cluster.node.grpc_server import GrpcServer, GrpcService
 from holdfast_cluster.security import guards
 from holdfast_cluster.security.guards import guard_http
-from holdfast_cluster.security.tokens import Permission, Tokens
+from holdfast_cluster.security.permissions import Permission
+from holdfast_cluster.security.tokens import Tokens
 from holdfast_cluster.ui.pages import Pages
 from holdfast_log.runtime.tls import Tls
 from holdfast_proto import admin_pb2_grpc, http2
@@ -124,7 +125,7 @@ async def test_grpc_is_refused_before_its_first_message(tokens, monkeypatch, met
         admin_pb2_grpc.add_AdminServicer_to_server(admin_pb2_grpc.AdminServicer(), server)
 
     monkeypatch.setattr(guards, "STREAM_REFUSAL_SECONDS", 0)
-    server = GrpcServer(GrpcService("holdfast.admin.v1.Admin", add_to), tokens=tokens)
+    server = GrpcServer(GrpcService("holdfast.admin.v1.Admin", {"Query": Permission.READ}, add_to), tokens=tokens)
     await server.start("127.0.0.1", 0)
     protocol = await http2.connect("127.0.0.1", server.port, settings=SETTINGS)
     try:

@@ -7,14 +7,13 @@ import pytest
 from holdfast_cluster.http.message import Head, Request
 from holdfast_cluster.security import tokens as module
 from holdfast_cluster.security.guards import guard_http
+from holdfast_cluster.security.permissions import Permission
 from holdfast_cluster.security.tokens import (
-    Permission,
     Refusal,
     Tokens,
     TokensError,
     digest,
     make_token,
-    permission_for,
 )
 
 ADA, BOB = make_token("ada"), make_token("bob")
@@ -98,13 +97,3 @@ def test_refusals_leave_few_lines_and_no_secret(file, caplog):
     [line] = [record.getMessage() for record in caplog.records]
     assert "a request with a token of 'eve' was refused" in line
     assert stranger not in line
-
-
-def test_who_asks_what_there_is_needs_some_token():
-    assert permission_for("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo") is Permission.DESCRIBE
-    assert permission_for("/grpc.health.v1.Health/Check") is None
-
-
-def test_a_source_reports_with_the_permission_that_it_needs_to_send_records():
-    assert permission_for("/holdfast.admin.v1.Admin/ReportSources") is Permission.CALL
-    assert permission_for("/holdfast.admin.v1.Admin/ForgetSource") is Permission.OPERATE

@@ -28,9 +28,22 @@ RESULTS = {"succeeded": "success", "failed": "failure"}
 """The two kinds of completed invocations, each with its value in the column ``completion_result``."""
 STATUSES = (*UNFINISHED, "completed", *RESULTS)
 
-_SINGLE = ("service", "handler", "key", "scope", "deployment", "since", "until", "search")
-_REPEATABLE = ("status", "attribute", "id", "where")
-PARAMETERS = (*_SINGLE, *_REPEATABLE)
+PARAMETERS = {
+    "service": "The name of the service.",
+    "handler": "The name of the handler.",
+    "key": "The key of an object or workflow.",
+    "scope": "The scope of the invocation.",
+    "deployment": "The id of the deployment that the invocation is pinned to.",
+    "since": "Created at most this long ago, such as 2h.",
+    "until": "Created more than this long ago.",
+    "search": "Text to find in the target, id, idempotency key or failure.",
+    "status": f"Any of {', '.join(STATUSES)}.",
+    "attribute": "A search attribute, as NAME=VALUE. All must match.",
+    "id": "The id of an invocation. Any may match.",
+    "where": "An SQL condition on sys_invocation. All must hold.",
+}
+"""The names of the filters, with their descriptions for the OpenAPI document."""
+REPEATABLE = ("status", "attribute", "id", "where")
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _TIME_MS_MAX = 253_402_300_799_999
@@ -154,7 +167,7 @@ class InvocationFilter:
     def parse(parameters: Iterable[tuple[str, str]], now_ms: int) -> InvocationFilter:
         """Build a filter from pairs of a name in `PARAMETERS` and a value. Raises InvalidFilter."""
         parameters = list(parameters)
-        single = single_values([pair for pair in parameters if pair[0] not in _REPEATABLE], PARAMETERS)
+        single = single_values([pair for pair in parameters if pair[0] not in REPEATABLE], tuple(PARAMETERS))
 
         def values(wanted: str) -> list[str]:
             return [value for name, value in parameters if name == wanted]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from datetime import UTC, datetime, timedelta
-from typing import Any
+from typing import Any, TypedDict
 
 import msgspec
 
@@ -30,7 +30,7 @@ class NewSchedule(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     name: str = ""
     target: str
     """``service/handler``, or ``service/key/handler``."""
-    input: msgspec.Raw = msgspec.Raw(b"")
+    input: msgspec.Raw = msgspec.field(default_factory=msgspec.Raw)
     cron: str | None = None
     every: str | None = None
     time_zone: str | None = None
@@ -40,6 +40,51 @@ class NewSchedule(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     overlap: str | None = None
     missed: str | None = None
     missed_age: str | None = None
+
+
+class ScheduleDocument(TypedDict):
+    """A schedule and its state. Times are in ISO 8601, and durations are strings such as "5m"."""
+
+    name: str
+    target: str
+    service: str
+    handler: str
+    key: str | None
+    input: Any
+    cron: str | None
+    every: str | None
+    time_zone: str | None
+    start: str | None
+    end: str | None
+    jitter: str | None
+    overlap: str
+    missed: str
+    missed_age: str | None
+    in_code: bool
+    paused: bool
+    created_at: str | None
+    modified_at: str | None
+    next: list[str | None]
+    started: int
+    failed: int
+    skipped: int
+    last_due: str | None
+    last_invocation_id: str | None
+    last_failure: str | None
+    running_invocation_id: str | None
+    waiting: list[str | None]
+    missed_from: str | None
+    missed_until: str | None
+    problem: str | None
+    warning: str | None
+
+
+class ScheduleRunDocument(TypedDict):
+    """The result of a manual run or of a backfill."""
+
+    outcome: str | None
+    invocation_id: str | None
+    due: list[str | None]
 
 
 def schedule_of(wish: NewSchedule) -> ep.Schedule:
@@ -99,7 +144,7 @@ def period_end_ms(field: str, text: str, time_zone: str) -> int:
     return 0 if moment_ms("from", text, time_zone) <= time.time() * 1000 < end_ms else end_ms
 
 
-def schedule_document(state: pb.ScheduleState) -> dict[str, Any]:
+def schedule_document(state: pb.ScheduleState) -> ScheduleDocument:
     given = state.schedule
     return {
         "name": given.name,
@@ -137,7 +182,7 @@ def schedule_document(state: pb.ScheduleState) -> dict[str, Any]:
     }
 
 
-def run_document(answer: pb.RunScheduleResponse) -> dict[str, Any]:
+def run_document(answer: pb.RunScheduleResponse) -> ScheduleRunDocument:
     return {
         "outcome": enum_name(pb.RunScheduleResponse.Outcome.DESCRIPTOR, answer.outcome) if answer.outcome else None,
         "invocation_id": answer.invocation_id or None,

@@ -9,7 +9,7 @@ import click
 from holdfast_cluster.cli.common.dry_run import print_dry_run
 from holdfast_cluster.cli.common.durations import DurationType
 from holdfast_cluster.cli.common.options import dry_run_option, is_dry_run
-from holdfast_cluster.security.tokens import ROLES
+from holdfast_cluster.security.permissions import ROLES
 
 
 @click.command()

@@ -1,0 +1,117 @@
+"""The declaration of an admin operation, from which every interface to it is derived.
+
+::
+
+    rpc in admin.proto + @operation(...) on its implementation ──▶ Operation
+        ├─ the gRPC handler, and the permission that the guard requires for it
+        ├─ the audit entry
+        ├─ forwarding to the leader of the partition that the request concerns
+        └─ the permission of each REST route that uses it; optionally the whole route, with its OpenAPI schemas
+
+The implementations are the methods of `AdminServicer`. CONTRIBUTING.md has the recipe for adding one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import Any, Concatenate, Generic, Protocol, TypeVar
+
+from google.protobuf.message import Message
+from google.protobuf.message_factory import GetMessageClass
+
+from holdfast_cluster.security.permissions import Permission, check_complete
+from holdfast_proto import admin_pb2 as pb
+
+SERVICE = pb.DESCRIPTOR.services_by_name["Admin"]
+
+RequestT = TypeVar("RequestT", bound=Message)
+ResponseT = TypeVar("ResponseT", bound=Message)
+
+PartitionOf = Callable[[Any, Any], int]
+"""Takes the servicer and a request, and returns the partition that the request concerns. Raises InvalidRequest."""
+
+
+class Audit(Enum):
+    """How an operation appears in the audit log."""
+
+    REQUEST = auto()
+    """One entry for each request. This is the default for every permission except READ."""
+    PER_ITEM = auto()
+    """The implementation takes the caller's name as a third argument, and records each item that it processes. A
+    request that fails as a whole still gets one entry."""
+    NONE = auto()
+    """No entry: the operation only reads, or a program repeats it every few seconds."""
+
+
+@dataclass(frozen=True, eq=False)
+class Operation(Generic[RequestT, ResponseT]):
+    """One rpc of the Admin service. `operation` describes the fields."""
+
+    name: str
+    request_type: type[RequestT]
+    response_type: type[ResponseT]
+    implementation: Callable[..., Awaitable[ResponseT]]
+    permission: Permission
+    audit: Audit
+    leader_of: PartitionOf | None
+    idempotent: bool
+    local_fallback: bool
+    rest: str | None
+
+
+class _Decorator(Protocol):
+    def __call__(
+        self, implementation: Callable[Concatenate[Any, RequestT, ...], Awaitable[ResponseT]], /
+    ) -> Operation[RequestT, ResponseT]: ...
+
+
+def operation(
+    permission: Permission,
+    *,
+    leader_of: PartitionOf | None = None,
+    idempotent: bool = True,
+    local_fallback: bool = False,
+    audit: Audit | None = None,
+    rest: str | None = None,
+) -> _Decorator:
+    """Declare the decorated method as the implementation of the rpc with the same name. The method raises AdminError.
+
+    Args:
+        permission: What the caller's token must permit, over gRPC and REST alike.
+        leader_of: Selects the partition on whose leader the method runs. Without it, the method runs on the node that
+            received the request.
+        idempotent: Whether the request may be sent to the next leader if the first one is lost after accepting it.
+        local_fallback: Whether a local replica may answer, possibly with stale data, while there is no leader.
+        audit: Overrides the default, which audits every operation that needs more than READ.
+        rest: A route such as ``GET /backups/{id}`` that serves the rpc's messages as JSON; see `rest.generated`.
+    """
+
+    def declare(implementation: Callable[..., Awaitable[Any]], /) -> Operation[Any, Any]:
+        name = implementation.__name__
+        assert name in SERVICE.methods_by_name, f"admin.proto has no rpc {name}; run `make proto` after adding it"
+        assert permission is not Permission.READ or idempotent, f"{name} changes something, so READ is not enough"
+        assert audit is not Audit.PER_ITEM or leader_of is None, "the caller's name is not forwarded to the leader"
+        method = SERVICE.methods_by_name[name]
+        return Operation(
+            name=name,
+            request_type=GetMessageClass(method.input_type),
+            response_type=GetMessageClass(method.output_type),
+            implementation=implementation,
+            permission=permission,
+            audit=audit or (Audit.NONE if permission is Permission.READ else Audit.REQUEST),
+            leader_of=leader_of,
+            idempotent=idempotent,
+            local_fallback=local_fallback,
+            rest=rest,
+        )
+
+    return declare
+
+
+def operations_of(servicer: type) -> dict[str, Operation[Any, Any]]:
+    """Return the operations that a class declares, by name, and assert that they cover admin.proto."""
+    declared = {each.name: each for each in vars(servicer).values() if isinstance(each, Operation)}
+    check_complete(SERVICE, declared)
+    return declared

@@ -1,0 +1,74 @@
+"""Permissions, the roles that grant them, and the permission that each gRPC method of clients requires.
+
+Admin operations declare their permission with their implementation; see `holdfast_cluster.admin.operations`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from enum import Enum, auto
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from google.protobuf.descriptor import ServiceDescriptor
+
+
+class Permission(Enum):
+    CALL = auto()
+    """Call services, complete awakeables, send signals, read and append to public logs."""
+    READ = auto()
+    """View everything: services, invocations with their input, state, metrics."""
+    OPERATE = auto()
+    """Control invocations, register, move and remove deployments, take snapshots, trim logs."""
+    DESCRIBE = auto()
+    """List the gRPC methods (reflection)."""
+    ADMINISTER = auto()
+    """Edit state, override settings of services, change the cluster."""
+
+
+ROLES: dict[str, frozenset[Permission]] = {
+    "admin": frozenset(Permission),
+    "operator": frozenset({Permission.CALL, Permission.READ, Permission.OPERATE, Permission.DESCRIBE}),
+    "ingress": frozenset({Permission.CALL, Permission.DESCRIBE}),
+    "read-only": frozenset({Permission.READ, Permission.DESCRIBE}),
+}
+
+INGRESS_PERMISSIONS: Mapping[str, Permission] = {
+    "Invoke": Permission.CALL,
+    "InvokeStream": Permission.CALL,
+    "Send": Permission.CALL,
+    "Ingest": Permission.CALL,
+    "Attach": Permission.CALL,
+    "GetOutput": Permission.CALL,
+    "Stream": Permission.CALL,
+    "ResolveAwakeable": Permission.CALL,
+    "RejectAwakeable": Permission.CALL,
+    "Signal": Permission.CALL,
+    "Cancel": Permission.OPERATE,
+}
+LOG_PERMISSIONS: Mapping[str, Permission] = {
+    "Append": Permission.CALL,
+    "AppendStream": Permission.CALL,
+    "Read": Permission.CALL,
+    "Tail": Permission.CALL,
+    "FindTail": Permission.CALL,
+    "Trim": Permission.OPERATE,
+}
+
+
+def roles_with(permission: Permission) -> list[str]:
+    return [role for role, granted in ROLES.items() if permission in granted]
+
+
+def strictest(permissions: Iterable[Permission]) -> Permission:
+    """Return the one of ``permissions`` whose holders also hold all the others."""
+    required = set(permissions)
+    sufficient = [each for each in required if all(required <= ROLES[role] for role in roles_with(each))]
+    assert sufficient, f"none of {required} implies the others"
+    return sufficient[0]
+
+
+def check_complete(service: ServiceDescriptor, declared: Collection[str]) -> None:
+    """Assert that ``declared`` names exactly the methods of a gRPC service."""
+    different = set(service.methods_by_name) ^ set(declared)
+    assert not different, f"{service.file.name} and its declarations differ in {', '.join(sorted(different))}"

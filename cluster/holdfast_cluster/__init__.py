@@ -1,6 +1,6 @@
-"""The node: configuration, listeners, routing, and everything put together.
+"""The node: configuration, listeners, routing, and the code that assembles them.
 
-Read `node` first: it says what a node is made of. A request comes in through `http_server` or `grpc_server`, is
-understood by `ingress_http` or `ingress_grpc`, becomes a command in `ingress`, and goes to the partition that `router`
-names. `admin` and `rest` are for operators, `cli` is the `holdfast` command.
+Read `node.node` first: it lists the parts of a node. A request arrives through `http.server` or `node.grpc_server`, is
+parsed by `ingress.http_api` or `ingress.grpc_api`, becomes a command in `ingress.ingress`, and goes to the partition
+leader that `routing.router` finds. `admin` and `rest` serve operators, and `cli` is the `holdfast` command.
 """

@@ -1,4 +1,4 @@
-"""One HTTP/1.1 connection: bytes in, requests to the handler, answers out in the order of the requests.
+"""One HTTP/1.1 connection: it parses requests, passes them to the handler, and writes the responses in request order.
 
 ::
 
@@ -7,7 +7,7 @@
      │ idle_seconds_max     │ head_seconds_max      │ body_seconds_max
      └──────────────────────┴──────── closed ───────┘
 
-Apart from that a connection has requests that wait for their turn (`_parsed`) or for their answer (`_outstanding`).
+In any phase, a connection may also have requests that await dispatch (`_parsed`) or a response (`_outstanding`).
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import logging
 import re
 from collections import deque
 from enum import Enum
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 import httptools
 
@@ -33,17 +33,15 @@ from holdfast_cluster.http.message import (
     error_body,
     screen,
 )
+from holdfast_cluster.http.server_state import ServerState
 from holdfast_proto.http2.headers import BETWEEN
-
-if TYPE_CHECKING:
-    from holdfast_cluster.http.server import HttpServer
 
 logger = logging.getLogger(__name__)
 
 JOINED_BODY_BYTES_MAX = 16 * 1024
 """A body up to this size is copied behind its headers; a larger one is cheaper as a buffer of its own."""
 HEADS_REMEMBERED_MAX = 4_096
-"""Calls of an object have one for each key, and cost half as much again when it is forgotten."""
+"""Size of the head cache. Calls to an object have one head per key, and a cache miss makes them 50% more expensive."""
 HEAD_REMEMBERED_BYTES_MAX = 2_048
 HTTP2_PREFACE = b"PRI * HTTP/2"
 CONTINUE = b"HTTP/1.1 100 Continue\r\n\r\n"
@@ -54,7 +52,7 @@ _SPECIAL_HEADERS = frozenset({b"transfer-encoding", b"upgrade", b"expect", b"tra
 
 
 _ABSOLUTE = re.compile(rb"^https?://[^/?]*", re.IGNORECASE)
-"""What stands before the path when the client takes us for a proxy."""
+"""The scheme and authority of an absolute-form target, which a client sends when it treats the server as a proxy."""
 
 
 class Phase(Enum):
@@ -67,22 +65,24 @@ _IDLE, _IN_HEAD, _IN_BODY = Phase.IDLE, Phase.HEAD, Phase.BODY  # an enum's memb
 
 
 class OrderedResponder(Responder):
+    """Buffers a response until the responses to all earlier requests of its connection are complete."""
+
     __slots__ = ("_connection", "connection_header", "head_only", "response", "unfinished")
 
     def __init__(self, connection: HttpConnection, connection_header: bytes, head_only: bool) -> None:
-        self.on_disconnect = self.on_room = None  # as `Responder` does: one call less for each request
+        self.on_disconnect = self.on_room = None  # inlines `Responder.__init__` to save a call per request
         self._connection: HttpConnection | None = connection
         self.connection_header = connection_header
         self.head_only = head_only
         self.response: list[bytes] | None = None
         self.unfinished = False
-        """More of the response will come."""
+        """Whether a streamed response is in progress."""
 
     def respond(self, status: int, headers: bytes, body: bytes = b"") -> None:
         connection = self._connection
         if connection is None:
             return
-        assert self.response is None, "one request has one answer"
+        assert self.response is None, "a request has only one response"
         self.on_disconnect = None
         server = connection.server
         server.answers[status] += 1
@@ -96,10 +96,12 @@ class OrderedResponder(Responder):
         connection.answered(self)
 
     def begin(self, status: int, headers: bytes) -> None:
-        """It ends with the connection, which clients of HTTP/1.0 understand too, and many proxies are such."""
+        """Start a streamed response that ends by closing the connection, which HTTP/1.0 clients and proxies support
+        too.
+        """
         connection = self._connection
         if connection is not None:
-            assert self.response is None, "one request has one answer"
+            assert self.response is None, "a request has only one response"
             connection.server.answers[status] += 1
             self.response, self.unfinished = [connection.server.starts[status] + headers + CLOSE + b"\r\n"], True
             connection.ends_with(self)
@@ -124,9 +126,9 @@ class OrderedResponder(Responder):
 
 
 class HttpConnection(asyncio.Protocol):
-    """Its callbacks are called by the transport (`asyncio.Protocol`) and by httptools (``on_...``)."""
+    """The server side of an HTTP/1.1 connection, driven by the transport and by httptools (the ``on_...`` methods)."""
 
-    def __init__(self, server: HttpServer) -> None:
+    def __init__(self, server: ServerState) -> None:
         self.server = server
         self._transport: asyncio.Transport | None = None
         self._loop = asyncio.get_running_loop()
@@ -139,14 +141,14 @@ class HttpConnection(asyncio.Protocol):
         self._out: list[bytes] = []
         self._flush_due = False
         self._continue_due = False
-        self._deaf = False  # what still comes is ignored: the client was refused, or said that it was done
+        self._deaf = False  # set once the client was refused or has sent its last request
         self._closes = False  # close once everything is answered
-        self._refusal: Refused | None = None  # to be said after the answers to the requests before
+        self._refusal: Refused | None = None  # sent after the responses to earlier requests
         self._refused = False
-        self._lingers_since = 0.0  # when our side was closed, 0: it is not
-        self._half_closed_since = 0.0  # when the client closed its side, 0: it did not
+        self._lingers_since = 0.0  # when the server closed its side; 0 if it has not
+        self._half_closed_since = 0.0  # when the client closed its side; 0 if it has not
         self._reading_paused = False
-        self._blocked_since = 0.0  # when the client stopped reading, 0: it reads
+        self._blocked_since = 0.0  # when the client stopped reading; 0 while it reads
         self._new_message()
 
     def _new_message(self) -> None:
@@ -170,7 +172,7 @@ class HttpConnection(asyncio.Protocol):
             limits = self.server.limits
             self._deaf = True
             limit = f"{limits.connections_max} connections{limits.setting('connections_max')}"
-            message = f"this listener has its limit of {limit}, or it is stopping"
+            message = f"this listener has reached its limit of {limit}, or it is stopping"
             body = error_body(503, message)
             head = self.server.starts[503] + ERROR_HEADERS + b"retry-after: 1\r\n" + CLOSE
             transport.write(b"%bcontent-length: %d\r\n\r\n%b" % (head, len(body), body))
@@ -193,7 +195,7 @@ class HttpConnection(asyncio.Protocol):
             responder.disconnected()
 
     def eof_received(self) -> bool:
-        """A client that goes away looks like one that closed its side and still reads. It gets a little time."""
+        """Allow a short time for pending responses: a client that left can't be told from one that only half-closed."""
         self._deaf = True
         if self._outstanding or self._parsed or self._out:
             self._closes = True
@@ -242,7 +244,7 @@ class HttpConnection(asyncio.Protocol):
             self._dispatch()
 
     def _screen(self) -> None:
-        """Let the handler judge a request whose body is still to come. Raises Refused."""
+        """Let the handler screen a request whose body is still to come. Raises Refused."""
         if self._large_body_allowed is None:
             request = Request(self._method, self._target, self._headers.copy(), b"")
             self._large_body_allowed = screen(self.server.handler, request)
@@ -252,7 +254,7 @@ class HttpConnection(asyncio.Protocol):
                 raise Refused(413, self._limits.anonymous_body_too_large())
 
     def _take_again(self, head: Head, body: bytes) -> None:
-        """A whole request whose head is known, byte by byte: the parser would only say the same."""
+        """Handle a complete request whose head is in the cache, without running the parser."""
         self._phase_since = self._received_at = self._loop.time()
         self.server.requests += 1
         responder = OrderedResponder(self, head.connection_header, head.method == b"HEAD")
@@ -263,8 +265,10 @@ class HttpConnection(asyncio.Protocol):
             self._handle(head.request(body), responder)
 
     def _remember(self, data: bytes, end: int) -> None:
-        """The second time: most heads that differ in anything never come again. Only a request that came in one piece,
-        with nothing behind it and nothing special about it."""
+        """Cache the request's head the second time it is seen, because most unique heads never recur.
+
+        Only a request that arrived in one read, with nothing after it and no special headers, is cached.
+        """
         heads, start = self.server.heads, data[:end]
         if start not in heads:
             if len(heads) >= HEADS_REMEMBERED_MAX:
@@ -301,14 +305,14 @@ class HttpConnection(asyncio.Protocol):
             raise
         except httptools.HttpParserError as error:
             if self._deaf:
-                return  # what follows the request that said "connection: close"
+                return  # Ignore bytes after a request with "connection: close".
             if data.startswith(HTTP2_PREFACE) and not (self._outstanding or self._parsed):
                 self._speak_http2(data)
                 return
             raise Refused(400, f"malformed HTTP request: {error}") from None
 
     def _speak_http2(self, data: bytes) -> None:
-        """A client that knows that we can begins with a request that HTTP/1.1 does not have."""
+        """Hand the transport over to HTTP/2, whose preface is not a valid HTTP/1.1 request."""
         transport, self._transport = self._transport, None
         self._deaf, self._phase = True, _IDLE
         if transport is not None:
@@ -320,8 +324,11 @@ class HttpConnection(asyncio.Protocol):
             connection.data_received(data)
 
     def _ignore_upgrade(self, rest: bytes) -> None:
-        """RFC 9110 lets a server ignore an offer to upgrade, but httptools stops at it and takes no body. A fresh
-        parser is told of a body of the same length, and given what follows."""
+        """Continue parsing after an offer to upgrade, which RFC 9110 lets a server ignore.
+
+        httptools stops at the offer and skips the body. So a new parser receives a synthetic head with the same
+        framing, followed by the remaining bytes.
+        """
         if self._method == b"CONNECT":
             raise Refused(405, "method CONNECT is not allowed here")
         self._parser = httptools.HttpRequestParser(self)
@@ -355,7 +362,7 @@ class HttpConnection(asyncio.Protocol):
         if self._header_count > limits.header_count_max:
             raise Refused(431, limits.too_many_headers())
         if self._phase is _IN_BODY:
-            return  # a trailer: whoever checked the headers on the way here has not seen it
+            return  # Ignore trailers: a proxy that checked the headers has not seen them.
         name = name.lower()
         headers = self._headers
         headers[name] = headers[name] + BETWEEN.get(name, b", ") + value if name in headers else value
@@ -391,7 +398,7 @@ class HttpConnection(asyncio.Protocol):
 
     def on_message_complete(self) -> None:
         if self._upgrade_offered and not self._resuming:
-            return  # `_ignore_upgrade` goes on with the body
+            return  # `_ignore_upgrade` continues with the body
         self.server.bodies.release(self)
         body = b"" if not self._body else self._body[0] if len(self._body) == 1 else b"".join(self._body)
         header = b""
@@ -399,7 +406,7 @@ class HttpConnection(asyncio.Protocol):
             header = CLOSE
             self._deaf = self._closes = True
         elif b"connection" in self._headers:
-            header = KEEP_ALIVE  # HTTP/1.0 clients want to be told
+            header = KEEP_ALIVE  # HTTP/1.0 clients need this confirmation
         request = Request(self._method, self._target, self._headers, body)
         self._parsed.append((request, OrderedResponder(self, header, self._method == b"HEAD")))
         self.server.requests += 1
@@ -417,9 +424,11 @@ class HttpConnection(asyncio.Protocol):
         self._continue_due = True
 
     def _watch_unfinished_head(self, size: int) -> None:
-        """The parser hands over a header when it is whole; one that never ends is caught by counting what came since
-        the request began, or, behind a body, since its last byte. The first piece is not counted: most of it may belong
-        to earlier requests, or to the body."""
+        """Refuse a header or trailer that never ends, which the parser would buffer without reporting it.
+
+        The count covers the bytes since the request started, or since the last byte of the body. The first read is
+        excluded, because most of it may belong to earlier requests or to the body.
+        """
         if self._unfinished_head_bytes == 0:
             self._unfinished_head_bytes = 1
             return
@@ -455,14 +464,15 @@ class HttpConnection(asyncio.Protocol):
             responder.refuse(500, INTERNAL_ERROR)
 
     def answered(self, responder: OrderedResponder) -> None:
+        """Queue the responses that are next in request order for the next flush."""
         queue = self._outstanding
         if queue[0] is not responder:
-            return  # kept until those before it are answered
+            return  # It stays buffered until the earlier requests are answered.
         while queue and (response := queue[0].response) is not None:
             self._out += response
             if queue[0].unfinished:
                 queue[0].response = []
-                queue[0].room_again()  # it may have waited for its turn
+                queue[0].room_again()  # The streamed response may have been waiting for earlier ones.
                 break
             queue.popleft()
         if not self._flush_due:
@@ -470,7 +480,7 @@ class HttpConnection(asyncio.Protocol):
             self.server.flush_soon(self)
 
     def ends_with(self, responder: OrderedResponder) -> None:
-        """Nothing that comes behind this request is answered."""
+        """Make this the connection's last response, and drop all later requests."""
         self._deaf = self._closes = True
         self._parsed.clear()
         self._refusal = None
@@ -482,7 +492,7 @@ class HttpConnection(asyncio.Protocol):
         return not self._blocked_since and self._outstanding[0] is responder
 
     def go_on(self) -> None:
-        self._phase_since = self._loop.time()  # it was not the client's doing
+        self._phase_since = self._loop.time()  # The delay was not the client's fault.
         self._resume_reading()
 
     def _refuse(self, refused: Refused) -> None:
@@ -512,7 +522,7 @@ class HttpConnection(asyncio.Protocol):
             self._advance()
 
     def _advance(self) -> None:
-        """After a write: go on with what waits, or close."""
+        """After a write, dispatch waiting requests, resume reading or close."""
         if self._continue_due:
             self._send_continue()
         if self._parsed or self._refusal is not None:
@@ -525,19 +535,22 @@ class HttpConnection(asyncio.Protocol):
             self._resume_reading()
 
     def _send_continue(self) -> None:
-        """Only when no earlier request still waits for its answer: a client would take it for theirs."""
+        """Send 100 Continue, unless an earlier request awaits its response: the client would attribute it to that one."""
         if not (self._outstanding or self._parsed or self._out) and self._transport is not None:
             self._continue_due = False
             self._transport.write(CONTINUE)
 
     def _hang_up(self) -> None:
-        """A client that was refused may still be sending. To close now would reset the connection, and it would never
-        read why: our side is closed, and what comes is ignored until nothing came for `linger_seconds`."""
+        """Close the connection, lingering if the client was refused.
+
+        A refused client may still be sending. Closing at once would reset the connection before it reads the error, so
+        the server half-closes and discards input until the client has been silent for `linger_seconds`.
+        """
         transport = self._transport
         if transport is None or self._lingers_since or transport.is_closing():
             return
         if self._refused:
-            if transport.can_write_eof():  # TLS can't; there the client closes, as the response tells it to
+            if transport.can_write_eof():  # TLS can't half-close; there the response asks the client to close.
                 transport.write_eof()
             self._lingers_since = self._loop.time()
             self._resume_reading()
@@ -559,7 +572,7 @@ class HttpConnection(asyncio.Protocol):
     # ------------------------------------------------------------ time and shutdown
 
     def check_time(self, now: float) -> None:
-        """Called by the server's sweep."""
+        """Enforce the timeouts. The server's sweep calls this."""
         limits = self.server.limits
         waited = now - self._phase_since
         if self._blocked_since:
@@ -576,7 +589,7 @@ class HttpConnection(asyncio.Protocol):
             self._refuse(Refused(503, limits.bodies_too_many()))
             self._resume_reading()
         elif self._reading_paused or self._deaf:
-            return  # that nothing comes is our doing
+            return  # The server itself is not reading.
         elif self._phase is _IN_HEAD:
             if waited > limits.head_seconds_max:
                 self._too_slow(limits.head_seconds_max, "head_seconds_max")
@@ -591,7 +604,7 @@ class HttpConnection(asyncio.Protocol):
         self._refuse(Refused(408, self._limits.too_slow(self._phase.value, seconds, field)))
 
     def finish(self) -> None:
-        """The server is stopping: answer what was asked, then close. A request that is half here is still taken."""
+        """Answer the pending requests, including a partly received one, then close. Called when the server stops."""
         if self._phase is not _IDLE:
             return
         self._deaf = self._closes = True

@@ -1,10 +1,11 @@
-"""One HTTP/2 connection of a client that begins with it because it knows whom it talks to ("prior knowledge", h2c): a
-proxy or a service mesh mostly. `holdfast_proto.http2` knows the protocol; here are requests, answers and limits.
+"""One HTTP/2 connection of a client with prior knowledge (h2c), usually a proxy or a service mesh.
+
+`holdfast_proto.http2` implements the protocol; this module adds requests, responses and limits.
 
 ::
 
     client ── headers, data ──▶ Http2Request ── complete ──▶ the server's handler
-           ◀── headers, data, as far as the client gives credit ── respond ◀──┘
+           ◀── headers, data, as flow control allows ── respond ◀──┘
 """
 
 from __future__ import annotations
@@ -12,7 +13,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from typing import TYPE_CHECKING
 
 from holdfast_cluster.http.message import (
     ANONYMOUS_BODY_BYTES_MAX,
@@ -23,39 +23,40 @@ from holdfast_cluster.http.message import (
     Responder,
     screen,
 )
+from holdfast_cluster.http.server_state import ServerState
 from holdfast_proto import http2
 from holdfast_proto.http2 import ErrorCode, Http2Protocol, Http2Stream, Receiver, Settings, StreamLost
-
-if TYPE_CHECKING:
-    from holdfast_cluster.http.server import HttpServer
 
 logger = logging.getLogger(__name__)
 
 STREAMS_MAX = 128
-"""Requests at once; RFC 9113 wants at least 100, which clients count on before they are told."""
+"""Concurrent requests per connection. RFC 9113 recommends at least 100, which clients assume until they get SETTINGS.
+"""
 STREAM_WINDOW_BYTES = 256 * 1024
-"""So much of its body a request may send before `BodyBudget` is asked whether there may be more."""
+"""Bytes of its body that a request may send before `BodyBudget` decides whether it may send more."""
 GIVEN_UP_MAX = 1_000
-"""Requests that a client may take back beyond those that were answered: each began an invocation."""
+"""Number by which a client's cancelled requests may exceed its answered ones; each may have started an invocation."""
 NO_GRPC = (
     b"content-type: application/grpc\r\n"
     b"grpc-status: 12\r\n"  # unimplemented
     b"grpc-message: this port speaks HTTP, gRPC has one of its own (listen.grpc_port)\r\n"
 )
 GRPC_SECONDS_MAX = 1.0
-"""For the first message of a gRPC client, which is refused only then: one that is about to write would be told that
-writing failed, instead of why."""
+"""Longest wait for a gRPC client's first message before refusing it. A client refused earlier would report a failed
+write instead of the reason.
+"""
 RESET_SECONDS = 0.25
-"""Between an answer that comes before the end of a body, and the word that no more of it is wanted. Some clients (curl
-7.88) that hear both at once report an error of the protocol, and don't show the answer."""
+"""Delay between a response sent before the end of the body and the RST_STREAM that stops the body. Some clients (curl
+7.88) report a protocol error and hide the response if both arrive together.
+"""
 LINES_REMEMBERED_MAX = 1_000
 
 _lines: dict[bytes, bytes] = {}
-"""Lines of answers' headers, as HTTP/2 has them."""
+"""Cache of response header lines in their HPACK encoding."""
 
 
 class Http2Request(Responder, Receiver):
-    """A request that is not complete, or not answered to the last byte; and where its answer goes."""
+    """A request and its responder, from its head until the last byte of its response."""
 
     __slots__ = (
         "_blocked_bytes", "_blocked_since", "_body", "_connection", "_head", "_large_body_allowed", "_since",
@@ -65,15 +66,15 @@ class Http2Request(Responder, Receiver):
     def __init__(self, connection: Http2Connection, stream: Http2Stream, head: http2.Head) -> None:
         super().__init__()
         self.stream = stream
-        self._connection: Http2Connection | None = connection  # None: it is answered, or nobody waits
+        self._connection: Http2Connection | None = connection  # None once the request is answered or cancelled
         self._head = head
         self._body: list[bytes] = []
         self._large_body_allowed = True  # until `screen` finds otherwise
         self._since = connection.now()
-        self._uncredited = 0  # bytes of the body that came since the client was given credit
-        self._blocked_bytes = 0  # of the answer that the client did not take, and since when
+        self._uncredited = 0  # body bytes received since the client last got credit
+        self._blocked_bytes = 0  # unsent response bytes at the last sweep
         self._blocked_since = 0.0
-        self._unfinished = False  # more of the answer will come
+        self._unfinished = False  # whether a streamed response is in progress
 
     @property
     def is_open(self) -> bool:
@@ -84,7 +85,7 @@ class Http2Request(Responder, Receiver):
         return self._head.headers.get(b"content-type", b"").startswith(b"application/grpc")
 
     def screen(self) -> None:
-        """Let the handler judge the request if its body is still to come, and only then invite the body."""
+        """Let the handler screen a request whose body is still to come, and send 100 Continue only if it passes."""
         connection, head = self._connection, self._head
         if connection is None or self._since == math.inf or self.is_grpc:
             return
@@ -104,7 +105,7 @@ class Http2Request(Responder, Receiver):
     def on_data(self, data: bytes, ended: bool) -> None:
         connection = self._connection
         if connection is None:
-            self.stream.consumed(len(data))  # refused, and the client does not know yet
+            self.stream.consumed(len(data))  # The request was refused, but the client does not know yet.
             return
         limits, size = connection.server.limits, self.stream.received_bytes
         if size > limits.body_bytes_max:
@@ -134,7 +135,7 @@ class Http2Request(Responder, Receiver):
         self.disconnected()
 
     def go_on(self) -> None:
-        """It has waited for others' bodies."""
+        """Resume receiving the body after waiting for the `BodyBudget`."""
         if self._connection is not None:
             self._since = self._connection.now()
             self._give_credit()
@@ -143,13 +144,13 @@ class Http2Request(Responder, Receiver):
         uncredited, self._uncredited = self._uncredited, 0
         self.stream.consumed(uncredited)
 
-    # ------------------------------------------------------------ request and answer
+    # ------------------------------------------------------------ request and response
 
     def take(self) -> Request:
-        """All of it, which has come."""
+        """Return the complete request and release its buffered body."""
         head, body = self._head, b"".join(self._body)
         self._body = []
-        self._since = math.inf  # from now on the client waits for us
+        self._since = math.inf  # From now on the client waits for the server, so no timeout applies.
         known = head.prepared
         if not isinstance(known, Head):
             known = head.prepared = Head(Request(head.method, head.path, head.headers, body), b"")
@@ -174,7 +175,7 @@ class Http2Request(Responder, Receiver):
         self, connection: Http2Connection, status: int, headers: bytes, fields: list[tuple[bytes, bytes]]
     ) -> bytes:
         connection.answered(status)
-        lines = (connection.server.starts[status] + headers).split(b"\r\n")[1:-1]  # the first is of HTTP/1.1
+        lines = (connection.server.starts[status] + headers).split(b"\r\n")[1:-1]  # skips the HTTP/1.1 status line
         block: bytes = http2.response_block(status, fields)
         return block + b"".join([_lines.get(line) or _encode(line) for line in lines])
 
@@ -218,29 +219,29 @@ class Http2Request(Responder, Receiver):
             self.refuse(408, limits.too_slow("the body", allowed, "body_seconds_max"))
 
     def is_stuck(self, now: float, seconds_max: float) -> bool:
-        """The client has taken nothing of the answer for so long."""
+        """Return whether the client has read none of the response for ``seconds_max``."""
         return bool(self._blocked_bytes and self._blocked_since and now - self._blocked_since > seconds_max)
 
 
 class Http2Connection(Http2Protocol):
-    """Its callbacks are called by the transport (`asyncio.Protocol`) and by the server."""
+    """The server side of an HTTP/2 connection, driven by the transport (`asyncio.Protocol`) and the server's sweep."""
 
-    def __init__(self, server: HttpServer) -> None:
+    def __init__(self, server: ServerState) -> None:
         settings = Settings(
             streams_max=STREAMS_MAX,
             stream_window_bytes=STREAM_WINDOW_BYTES,
-            header_bytes_max=2 * server.limits.header_bytes_max,  # more than that ends the connection
+            header_bytes_max=2 * server.limits.header_bytes_max,  # a larger header block ends the connection
         )
         super().__init__(self._begin, settings)
         self.server = server
         self.now = asyncio.get_running_loop().time
         self._requests: dict[Http2Stream, Http2Request] = {}
-        self._complete: list[Http2Request] = []  # of this piece of data: one that is taken back in it is none
-        self._begun: list[Http2Request] = []  # requests with a body whose head came in this piece of data
+        self._complete: list[Http2Request] = []  # dispatched after the current read, unless cancelled within it
+        self._begun: list[Http2Request] = []  # requests with a body whose head arrived in the current read
         self._idle_since = self.now()
-        self._blocked_since = 0.0  # when the client stopped reading, 0: it reads
+        self._blocked_since = 0.0  # when the client stopped reading; 0 while it reads
         self._answers = self._given_up = 0
-        self._closes = False  # take no more requests, and end when all are answered
+        self._closes = False  # accept no more requests, and close when all are answered
 
     # ------------------------------------------------------------ transport
 
@@ -270,7 +271,7 @@ class Http2Connection(Http2Protocol):
 
     def _begin(self, stream: Http2Stream, head: http2.Head, ended: bool) -> None:
         if self._closes:
-            stream.reset(ErrorCode.REFUSED_STREAM)  # which says that it may be asked elsewhere
+            stream.reset(ErrorCode.REFUSED_STREAM)  # which allows the client to retry elsewhere
             return
         request = self._requests[stream] = Http2Request(self, stream, head)
         stream.receiver = request
@@ -286,7 +287,7 @@ class Http2Connection(Http2Protocol):
         size = len(head.method) + len(head.path) + sum(len(name) + len(value) for name, value in head.fields)
         if size > limits.header_bytes_max:
             return 431, limits.head_too_large()
-        if len(head.fields) + 1 > limits.header_count_max:  # as many as with a Host
+        if len(head.fields) + 1 > limits.header_count_max:  # HTTP/1.1 would count a Host header too
             return 431, limits.too_many_headers()
         if head.method == b"CONNECT":
             return 405, "method CONNECT is not allowed here"
@@ -317,9 +318,9 @@ class Http2Connection(Http2Protocol):
         self._forget(request)
         self._given_up += 1
         if self._given_up > self._answers + GIVEN_UP_MAX:
-            self.connection.close("too many requests were taken back", ErrorCode.ENHANCE_YOUR_CALM)
+            self.connection.close("too many requests were cancelled", ErrorCode.ENHANCE_YOUR_CALM)
 
-    # ------------------------------------------------------------ answers
+    # ------------------------------------------------------------ responses
 
     def answered(self, status: int) -> None:
         self.server.answers[status] += 1
@@ -327,11 +328,9 @@ class Http2Connection(Http2Protocol):
 
     def after_answer(self, request: Http2Request) -> None:
         stream = request.stream
-        if stream.closed:  # else the client has yet to take the rest of it, see `check_time`
+        if stream.closed:  # Otherwise the client has yet to read the rest; see `check_time`.
             if stream.id in self.connection.streams:
-                self._loop.call_later(
-                    RESET_SECONDS, stream.reset, ErrorCode.NO_ERROR
-                )  # what it still sends is not wanted
+                self._loop.call_later(RESET_SECONDS, stream.reset, ErrorCode.NO_ERROR)  # stops the unwanted body
             self._forget(request)
 
     def _forget(self, request: Http2Request) -> None:
@@ -347,7 +346,7 @@ class Http2Connection(Http2Protocol):
     # ------------------------------------------------------------ time and shutdown
 
     def check_time(self, now: float) -> None:
-        """Called by the server's sweep."""
+        """Enforce the timeouts. The server's sweep calls this."""
         limits = self.server.limits
         if self._blocked_since and now - self._blocked_since > limits.write_seconds_max:
             self.abort()
@@ -362,10 +361,10 @@ class Http2Connection(Http2Protocol):
                 request.disconnected()
                 self._forget(request)
         if not self._requests and now - self._idle_since > limits.idle_seconds_max:
-            self.connection.close("nothing was asked for long")
+            self.connection.close("the connection was idle for too long")
 
     def finish(self) -> None:
-        """The server is stopping: answer what was asked, then close."""
+        """Answer the pending requests, then close. Called when the server stops."""
         self._closes = True
         self._close_if_done()
 

@@ -1,7 +1,7 @@
-"""Requests, limits and answers of the node's HTTP listeners.
+"""Requests, responses and limits of the node's HTTP listeners.
 
-Header names are lower case. Headers of an answer are passed as bytes that end each line with CRLF, so that those which
-never change are encoded once.
+Header names are lower case. Response headers are passed as bytes in which each line ends with CRLF, so that constant
+headers are encoded only once.
 """
 
 from __future__ import annotations
@@ -25,30 +25,31 @@ SETTINGS = {
     "head_seconds_max": "ingress.head_timeout",
     "body_seconds_max": "ingress.body_timeout",
 }
-"""Where an operator finds a limit that a client was told of."""
+"""The setting behind each configurable limit, which error messages name."""
 
 
 class HttpLimits(msgspec.Struct, frozen=True):
-    """What one listener takes. Each limit is named in the answer to a request that breaks it."""
+    """The limits of one listener. The response to a request that exceeds a limit names that limit."""
 
-    header_bytes_max: int = 32 * 1024  # URL, names and values of one request: kept in memory until it is answered
+    header_bytes_max: int = 32 * 1024  # URL and headers of one request, which stay in memory until the response
     header_count_max: int = 100
     body_bytes_max: int = 32 * MIB  # the service protocol's own limit for a message
     connections_max: int = 10_000  # file descriptors, and about 20 KiB of memory each
-    pipelined_requests_max: int = 64  # per connection handed to the handler at once; more wait, and reading pauses
+    pipelined_requests_max: int = 64  # requests of one connection handled at once; beyond that, reading pauses
     head_seconds_max: float = 10.0  # from the first byte of a request to the end of its headers
     body_seconds_max: float = 30.0  # for a body, beyond what `body_bytes_per_second_min` allows for its size
     body_bytes_per_second_min: int = 16 * 1024  # slower senders hold a connection and its memory for nothing
-    bodies_bytes_max: int = 256 * MIB  # of all bodies that are not complete, see `BodyBudget`
+    bodies_bytes_max: int = 256 * MIB  # total of all incomplete bodies; see `BodyBudget`
     idle_seconds_max: float = 120.0  # between two requests of a connection
-    write_seconds_max: float = 60.0  # while the client does not read its answer
-    half_closed_seconds_max: float = 5.0  # for answers after the client closed its side; then nobody waits
-    linger_seconds: float = 2.0  # a refused sender is ignored until it is silent for so long, so that it sees why
-    linger_seconds_max: float = 30.0  # and no longer than this
-    configurable: bool = True  # by the settings of SETTINGS, which answers then name
+    write_seconds_max: float = 60.0  # while the client does not read its response
+    half_closed_seconds_max: float = 5.0  # for pending responses after the client has closed its side
+    # after a refusal, input is discarded until this much silence, so the client can read the error
+    linger_seconds: float = 2.0
+    linger_seconds_max: float = 30.0  # upper bound on that lingering
+    configurable: bool = True  # whether the settings in SETTINGS apply, so that error messages can name them
 
     def setting(self, field: str) -> str:
-        """For the end of a message about the limit ``field``."""
+        """Return the suffix that names the setting for the limit ``field`` in an error message."""
         return f" ({SETTINGS[field]})" if self.configurable else ""
 
     def head_too_large(self) -> str:
@@ -65,7 +66,7 @@ class HttpLimits(msgspec.Struct, frozen=True):
         return f"the limit for the body of a request that needs no token is {ANONYMOUS_BODY_BYTES_MAX} bytes"
 
     def body_seconds(self, size: int) -> float:
-        """That a body may take of which so much has come."""
+        """Return the time allowed for a body of which ``size`` bytes have arrived."""
         return self.body_seconds_max + size / self.body_bytes_per_second_min
 
     def bodies_too_many(self) -> str:
@@ -76,7 +77,7 @@ class HttpLimits(msgspec.Struct, frozen=True):
 
 
 class Head:
-    """All before the body, as it was understood when it was read: clients say the same again and again."""
+    """A parsed request line and headers, cached because clients send the same head again and again."""
 
     __slots__ = ("again", "connection_header", "headers", "is_allowed", "length", "method", "target")
 
@@ -85,16 +86,18 @@ class Head:
         self.target = request.target
         self.headers = dict(request.headers)
         self.length = len(request.body)
-        self.connection_header = connection_header  # what the answer says of it
+        self.connection_header = connection_header  # the Connection header of the response
         self.again: Again | None = None
-        """See `remember`."""
+        """The handler's fast path for requests with this head; see `remember`."""
         self.is_allowed: Callable[[], bool] | None = None
-        """Set by who guards the handler: whether `again` may be asked."""
+        """Set by the handler's guard. Returns whether `fast_path` may still be used."""
 
     def remember(self, again: Again, length: int) -> None:
-        """Called by a handler who knows what to do with requests of which only the body is new, and as long as that of
-        the last one: with HTTP/2 the head need not say it. When ``again`` gives False, it did nothing, and the handler
-        is given all of that request."""
+        """Register a fast path for later requests that have this head and a body of ``length`` bytes.
+
+        The length is explicit because an HTTP/2 head need not contain it. If ``fast_path`` returns False, it has done
+        nothing, and the request goes to the handler as usual.
+        """
         self.length = length
         allowed = self.is_allowed
         self.again = again if allowed is None else lambda body, responder: allowed() and again(body, responder)
@@ -104,10 +107,10 @@ class Head:
 
 
 class Request(msgspec.Struct):
-    """``headers`` joins a repeated name with a comma, as RFC 9110 allows."""
+    """A complete request. The values of a repeated header are joined with a comma, as RFC 9110 allows."""
 
     method: bytes
-    target: bytes  # path and query as they came
+    target: bytes  # path and query as received
     headers: dict[bytes, bytes]
     body: bytes
     head: Head | None = None
@@ -117,7 +120,7 @@ class Request(msgspec.Struct):
 JSON_TYPE = b"content-type: application/json\r\n"
 TEXT_TYPE = b"content-type: text/plain; charset=utf-8\r\n"
 RESTATE_PATHS = (b"/restate/", b"/holdfast/")
-"""Below these the ingress answers as Restate does, also where a body is too large: in plain text."""
+"""Under these paths the ingress responds as Restate does, which includes a plain-text 413."""
 ERROR_FROM_INGRESS = b"x-restate-error-source: ingress\r\n"
 ANY_ORIGIN = b"access-control-allow-origin: *\r\n"
 CORS = ANY_ORIGIN + b"access-control-expose-headers: *\r\n"
@@ -128,7 +131,7 @@ _PHRASES = {status.value: status.phrase for status in HTTPStatus} | {STATUS_NOT_
 
 
 def is_foreign(request: Request) -> bool:
-    """Sent by a page that came from elsewhere. Programs send none of these headers."""
+    """Return whether a web page of another origin sent the request. Programs send none of these headers."""
     if request.headers.get(b"sec-fetch-site") in (b"cross-site", b"same-site"):
         return True
     origin = request.headers.get(b"origin")
@@ -160,27 +163,27 @@ class Refused(Exception):
 
 
 class Responder(ABC):
-    """Where the answer to one request goes."""
+    """Sends the response to one request."""
 
     __slots__ = ("on_disconnect", "on_room")
 
     def __init__(self) -> None:
         self.on_disconnect: Callable[[], None] | None = None
         self.on_room: Callable[[], None] | None = None
-        """Called once, when `has_room` again."""
+        """Called once, when `is_writable` becomes true again."""
 
     @abstractmethod
     def respond(self, status: int, headers: bytes, body: bytes = b"") -> None:
-        """Nothing happens when the client is gone."""
+        """Send a complete response. Does nothing if the client has disconnected."""
 
-    # An answer that is written while it comes to be: `begin`, `write` for each piece, `end`.
+    # A streamed response is sent with `start`, one `write` for each piece, and `end`.
 
     @abstractmethod
     def begin(self, status: int, headers: bytes) -> None: ...
 
     @abstractmethod
     def write(self, piece: bytes) -> None:
-        """Nothing happens when the client is gone."""
+        """Send a piece of a streamed response. Does nothing if the client has disconnected."""
 
     @abstractmethod
     def end(self) -> None: ...
@@ -188,7 +191,7 @@ class Responder(ABC):
     @property
     @abstractmethod
     def has_room(self) -> bool:
-        """Whether the client takes what is written. If not, it would gather in memory."""
+        """Whether the client keeps up with the response. If it does not, further writes accumulate in memory."""
 
     def room_again(self) -> None:
         callback, self.on_room = self.on_room, None
@@ -208,7 +211,7 @@ class Responder(ABC):
 
 
 Again = Callable[[bytes, Responder], bool]
-"""Takes the body of a request, and who is to answer it."""
+"""Handles a request with a known head, given its body and responder. Returns False to decline it."""
 
 
 class Screening(ABC):

@@ -1,7 +1,8 @@
-"""The gRPC ingress: `holdfast.ingress.v1.Ingress`, see ingress.proto.
+"""The gRPC ingress: `holdfast.ingress.v1.Ingress`, defined in ingress.proto.
 
-`InvokeStream` is for many calls: requests and answers travel in batches, the answers of one turn of the event loop in
-one message, because a gRPC message costs a hundred times what a call in it does. The other methods are for comfort.
+`InvokeStream` is for high call rates. Requests and responses travel in batches, with the responses of one loop
+iteration in one message, because a gRPC message costs a hundred times as much as a call inside it. The unary methods
+are for convenience.
 """
 
 from __future__ import annotations
@@ -33,12 +34,13 @@ from holdfast_proto.identifiers import encode_invocation_id
 logger = logging.getLogger(__name__)
 
 ANSWER_BYTES_MAX = 2 * 1024 * 1024
-"""Answers in one message of InvokeStream, unless a single one is larger: gRPC clients take 4 MiB by default."""
+"""Size limit of one InvokeStream response batch, unless a single response is larger. Clients accept 4 MiB by default.
+"""
 INVOCATION_ID_METADATA = "x-restate-id"
 ANNOUNCE_METADATA = "x-holdfast-announce"
-"""Of a request: send the invocation's id as soon as it is known."""
+"""Request metadata that asks for the invocation's id as soon as it is known."""
 CODE_METADATA = "x-holdfast-code"
-"""The HTTP status of a refusal: gRPC has fewer codes."""
+"""Trailing metadata with the HTTP status of a refusal, because gRPC has fewer codes."""
 
 STATUS = {
     400: grpc.StatusCode.INVALID_ARGUMENT,
@@ -62,7 +64,7 @@ class GrpcIngress(ingress_pb2_grpc.IngressServicer):
         self._closing = False
 
     def close(self) -> None:
-        """Streams end when what they were asked is answered."""
+        """End all streams once their pending requests are answered."""
         self._closing = True
         for stream in self._streams:
             stream.end()
@@ -188,7 +190,7 @@ class GrpcIngress(ingress_pb2_grpc.IngressServicer):
 
 
 class _Stream:
-    """One InvokeStream: its requests that are under way, and their answers that wait to be written."""
+    """One InvokeStream RPC, with its outstanding requests and the responses that wait to be written."""
 
     def __init__(self, ingress: Ingress) -> None:
         self.ingress = ingress
@@ -197,7 +199,7 @@ class _Stream:
         self._wake = asyncio.Event()
         self._room = asyncio.Event()
         self._ended = False  # no more requests are read
-        self._failure: BaseException | None = None  # a bug of ours met while reading: not all will be answered
+        self._failure: BaseException | None = None  # an internal error of the reader; some requests stay unanswered
 
     def end(self) -> None:
         self._ended = True
@@ -248,7 +250,7 @@ class _Stream:
                 return
             assert isinstance(batch, pb.InvokeBatch)
             for request in batch.requests:
-                # An answer counts until it is written: a client that sends and does not read is not read on, either.
+                # A response counts until it is written, so a client that does not read gets backpressure.
                 while len(self._outstanding) + len(self._answers) >= limit:
                     self._room.clear()
                     await self._room.wait()
@@ -271,7 +273,7 @@ class _Stream:
             call.on_refused(error)
 
 
-# ---------------------------------------------------------------- those who wait
+# ---------------------------------------------------------------- pending requests
 
 
 class StreamCall(CallRequest):
@@ -303,7 +305,7 @@ class FutureCall(CallRequest):
 
 
 class FutureOutput(FutureCall):
-    """Answered with nothing while there is no result."""
+    """A GetOutput request, which resolves to an empty response while there is no result."""
 
     def on_refused(self, error: IngressError) -> None:
         if error.code == STATUS_NOT_READY:
@@ -352,17 +354,17 @@ def _set_error(future: asyncio.Future[A], error: IngressError) -> None:
 
 
 def _is_operator(context: Context) -> bool:
-    """Whether the caller asks as an operator. Where tokens are required, `GrpcGuard` has checked that it is one."""
+    """Return whether the caller acts as an operator. Where tokens are required, `GrpcGuard` has verified that."""
     return any(name == OPERATOR_METADATA for name, _ in context.invocation_metadata() or ())
 
 
 def _is_curious(context: Context) -> bool:
-    """It wants to know the invocation's id before there is a result, to see how it gets on."""
+    """Return whether the client wants the invocation's id before the result, so that it can follow the progress."""
     return any(name == ANNOUNCE_METADATA for name, _ in context.invocation_metadata() or ())
 
 
 def _take_trace(request: pb.InvokeRequest, context: Context) -> None:
-    """Programs that trace their gRPC calls say to which trace they belong in the metadata."""
+    """Copy the trace context from the gRPC metadata into the request's headers, unless they already have one."""
     if TRACEPARENT not in request.headers:
         for name, value in context.invocation_metadata() or ():
             if name in (TRACEPARENT, TRACESTATE) and isinstance(value, str):
@@ -372,7 +374,7 @@ def _take_trace(request: pb.InvokeRequest, context: Context) -> None:
 async def _answer(
     ingress: Ingress, context: Context, start: Callable[[asyncio.Future[A]], FuturePending], *, announce: bool = False
 ) -> A:
-    """What ``start`` leads to, or the status of the IngressError. A client that goes away is forgotten."""
+    """Run ``start`` and await its response, or abort the RPC on IngressError. Abandon the request if the client leaves."""
     future: asyncio.Future[A] = asyncio.get_running_loop().create_future()
     pending: FuturePending | None = None
     try:
@@ -421,8 +423,7 @@ def _callee(ingress: Ingress, request: pb.InvokeRequest) -> Callee:
 
 
 def _details(request: pb.InvokeRequest, callee: Callee) -> tuple[bytes, str | None, str | None]:
-    """Headers as the handler sees them, content type and idempotency key. Whoever calls over gRPC need not say what the
-    body is: it is taken as what the handler takes."""
+    """Return the handler's headers, the content type (by default the handler's own) and the idempotency key."""
     key = request.idempotency_key if request.HasField("idempotency_key") else None
     if not request.headers:
         return b"", callee.resolved.handler.input.content_type, key

@@ -1,12 +1,12 @@
-"""The HTTP ingress: requests of the listener become calls, and their results answers. Routes: `ingress_routes`.
+"""The HTTP ingress: it converts requests into calls and their results into responses. `routes` defines the paths.
 
 ::
 
-    200  the result, with x-restate-id and the content-type that the handler says
+    200  the result, with x-restate-id and the content type that the handler declares
     202  {"invocationId": ..., "status": "Accepted" | "PreviouslyAccepted", "executionTime": ...} for a send
-    4xx, 5xx  {"code": ..., "message": ..., "source": "ingress" | "invocation"}; `ingress_error` lists the ingress' own
+    4xx, 5xx  {"code": ..., "message": ..., "source": "ingress" | "invocation"}; `ingress_error` lists the codes
 
-The source says who failed: the ingress (nothing was started, unless x-restate-id names an invocation) or the handler.
+The source shows what failed: the ingress (nothing was started, unless x-restate-id names an invocation) or the handler.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ PLANS_MAX = 10_000
 """Maximum number of cached plans; the cache is cleared when it is full, or when a deployment changes."""
 PREFLIGHT = (
     CORS + b"access-control-allow-methods: GET, POST, OPTIONS\r\n"
-    b"access-control-allow-headers: *, authorization\r\n"  # which browsers don't count among the headers of the *
+    b"access-control-allow-headers: *, authorization\r\n"  # browsers don't include it in the wildcard
     b"access-control-max-age: 86400\r\n"
 )
 ERROR_FROM_INVOCATION = JSON_TYPE + b"x-restate-error-source: invocation\r\n" + CORS
@@ -70,7 +70,7 @@ WANTS = {
 
 
 class Plan(NamedTuple):
-    """What a target of a call means, as long as the catalog stays as it is."""
+    """A parsed and resolved call target, valid until the catalog changes."""
 
     callee: Callee
     send: bool
@@ -80,7 +80,7 @@ class Plan(NamedTuple):
 
 
 class SameCall:
-    """Takes requests for a call or a send of which only the body is new, see `Head.remember`."""
+    """The fast path for repeated calls or sends that differ only in their body; see `Head.remember`."""
 
     def __init__(self, ingress: Ingress, plan: Plan, headers: bytes, content_type: str | None) -> None:
         self._ingress = ingress
@@ -90,7 +90,7 @@ class SameCall:
         self._content_type = content_type
 
     def take(self, body: bytes, responder: Responder) -> bool:
-        """Implements `Again`."""
+        """Start the call, or return False to leave it to the ordinary path. Implements `FastPath`."""
         ingress, callee = self._ingress, self._plan.callee
         if body and not (0x20 <= body[0] < 0x7F and body[1:2] != b"\0"):
             return False  # as in `is_plain`
@@ -111,7 +111,7 @@ class SameCall:
 
 
 class IngressHttp:
-    """The handler of the ingress' listener."""
+    """The request handler of the ingress listener."""
 
     def __init__(self, ingress: Ingress) -> None:
         self._ingress = ingress
@@ -161,7 +161,7 @@ class IngressHttp:
                 _check_scope(route.scope, route.limit_key)
                 key = None if route.key is None else scope.within(route.scope, route.key)
                 callee = ingress.callee(route.service, route.handler, key, as_restate)
-                if request.method == b"HEAD":  # as some senders of webhooks do before they believe in an address
+                if request.method == b"HEAD":  # Some webhook senders probe an address with HEAD before they use it.
                     responder.respond(200, CORS)
                     return
                 plan = Plan(callee, route.send, route.delay_ms, route.scope, route.limit_key)
@@ -228,7 +228,7 @@ class IngressHttp:
         """Raises IngressError."""
         ingress = self._ingress
         pending = WAITING[look](ingress, responder)
-        if isinstance(coordinates, routes.ByWorkflow):  # there may be a run of what is not registered any more
+        if isinstance(coordinates, routes.ByWorkflow):  # A run may exist for a workflow that is no longer registered.
             ingress.check_public_workflow(coordinates.name)
             invocation_id = workflow_id(coordinates.name, coordinates.key)
         else:
@@ -240,17 +240,17 @@ class IngressHttp:
         """Raises IngressError."""
         last = request.headers.get(b"last-event-id", b"")
         if last == ENDED:
-            responder.respond(204, CORS)  # which tells a browser to come no more
+            responder.respond(204, CORS)  # 204 stops a browser from reconnecting.
             return
         if last:
             if not (last.isdigit() and len(last) < 19):
-                raise bad_request(f"last-event-id {last[:40].decode('latin-1')!r} is none of an event of this stream")
+                raise bad_request(f"last-event-id {last[:40].decode('latin-1')!r} is not an event id of this stream")
             offset = int(last) + 1
         is_browser = b"text/event-stream" in request.headers.get(b"accept", b"")
         EventStream(self._ingress, responder, self._named(coordinates), offset, is_browser)
 
     def _named(self, coordinates: routes.Coordinates) -> bytes:
-        """The invocation's id. Raises IngressError."""
+        """Return the id of the invocation that the coordinates name. Raises IngressError."""
         match coordinates:
             case routes.ById(invocation_id=text):
                 return parse_invocation_id(text)
@@ -265,12 +265,12 @@ class IngressHttp:
                 assert_never(coordinates)
 
 
-# ---------------------------------------------------------------- those who wait
+# ---------------------------------------------------------------- pending requests
 
 
 class HttpCall(CallRequest):
     def __init__(self, ingress: Ingress, responder: Responder) -> None:
-        self.ingress = ingress  # as `IngressRequest` does
+        self.ingress = ingress  # inlines `IngressRequest.__init__` to save a call
         self.responder = responder
 
     def on_result(self, value: bytes | None, failure: Failure | None) -> None:
@@ -313,7 +313,7 @@ class HttpStatus(IngressRequest):
             head = b"x-restate-id: %b\r\n" % encode_invocation_id(self.id).encode()
             _respond_json(self.responder, 200, {"stage": answer.stage}, head)
         else:
-            older = "the node that leads its partition is of an older release, which can't tell"
+            older = "the partition's leader runs an older release, which does not report the status"
             self.on_refused(IngressError(503, older, retry_after_seconds=RETRY_SECONDS))
 
     def on_refused(self, error: IngressError) -> None:
@@ -329,7 +329,7 @@ class HttpLookUp(IngressRequest):
         _respond_json(self.responder, 200, {"invocationId": encode_invocation_id(self.id)})
 
     def on_refused(self, error: IngressError) -> None:
-        """Whether it exists or not, this is its id."""
+        """Respond with the id even if the invocation does not exist."""
         if error.code == 404:
             _respond_json(self.responder, 200, {"invocationId": encode_invocation_id(self.id)})
         else:
@@ -346,7 +346,7 @@ WAITING: dict[routes.Look, type[HttpCall | HttpStatus | HttpLookUp]] = {
 
 class HttpSend(SendRequest):
     def __init__(self, ingress: Ingress, responder: Responder, now_ms: int = 0) -> None:
-        """``now_ms``: 0 unless it has a delay of no length, which starts it now."""
+        """``now_ms`` is the execution time to report for a send with a delay of zero, and otherwise 0."""
         super().__init__(ingress)
         self.responder = responder
         self.now_ms = now_ms
@@ -375,11 +375,11 @@ class HttpSignal(SignalRequest):
         refuse(self.responder, error)
 
 
-# ---------------------------------------------------------------- answers
+# ---------------------------------------------------------------- responses
 
 
 class ToBrowser(Responder):
-    """Tells a page that it is its own origin that may read the answer, instead of any."""
+    """Wraps a responder so that its CORS header names the page's origin instead of the wildcard."""
 
     __slots__ = ("_headers", "_responder")
 
@@ -413,7 +413,7 @@ class ToBrowser(Responder):
 
 
 def refuse(responder: Responder, error: IngressError, source: str = "") -> None:
-    """That an invocation does not exist, exists already or has ended is said in its name, unless ``source`` is."""
+    """Send an error response. Without ``source``, an invocation that is missing, duplicate or ended is the source."""
     if not source:
         source = "invocation" if error.code in (404, 409) and not isinstance(error, Unregistered) else "ingress"
     head = ERROR_HEADERS if source == "ingress" else ERROR_FROM_INVOCATION

@@ -1,12 +1,12 @@
-"""Fresh invocation ids: 24 bytes that no other node gives out, without a system call each.
+"""Generates unique invocation ids of 24 bytes, without a system call for each.
 
 ::
 
     | u64               | milliseconds u48 | count in the millisecond u16 | random u64 |
-      partition key       so that later ids sort behind earlier ones
+      partition key       so that later ids sort after earlier ones
 
-The random bytes come from the operating system, many at a time; nobody can guess one id from another. Consecutive
-calls may share their partition key, see `partition_rotation`.
+The random bytes come from the operating system in bulk, so no id can be guessed from another. Consecutive calls may
+share their partition key; see `partition_rotation`.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from collections.abc import Callable
 
 RANDOM_BYTES = 8
 UNIQUE = slice(8, 24)
-"""The part of a fresh id that no other has."""
+"""The part of a generated id that is unique by itself."""
 POOL_BYTES = 512 * RANDOM_BYTES
 
 

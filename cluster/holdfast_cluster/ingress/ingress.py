@@ -1,13 +1,12 @@
-"""What the HTTP and the gRPC ingress share: from a call as a client names it to a command in the right partition, and
-from what the partition answers back to whoever waits.
+"""The core of the HTTP and gRPC ingress: it converts a client's call into a command and routes it to its partition.
 
-A call gets its invocation id here. It is fresh, unless the call must find an earlier one: a workflow's run has the id
-of its workflow key, a call with an idempotency key the id of that key. Only those two need to ask whether they were the
-first (`Reply`); everybody else just waits for the result.
+A call gets its invocation id here. The id is new unless the call must find an earlier one: a workflow run's id is
+derived from its workflow key, and an idempotent call's id from its idempotency key. Only those two wait for a `Reply`
+that shows whether they came first; all other calls just wait for the result.
 
-An idempotency key that comes again gets the result of the first call. If it comes with another body, that is a mistake
-of the client, and to answer it with the result of other input would hide it: 422. (Restate answers with the first
-result.) The check reads the stored input, so it ends when the journal's retention does.
+A repeated idempotency key gets the result of the first call. Repeating it with a different body is a client bug that
+the result of other input would hide, so it is refused with 422. (Restate returns the first result.) The check reads the
+stored input, so it applies only while the journal is retained.
 """
 
 from __future__ import annotations
@@ -71,21 +70,23 @@ from holdfast_proto.identifiers import MalformedIdentifier, decode_awakeable_id,
 from holdfast_proto.quantity import DURATION_MS_MAX
 
 SWEEP_SECONDS = 1.0
-"""Deadlines are looked at this often, all in one go."""
+"""Interval at which the deadlines of all requests are checked."""
 LOCAL_REQUESTS_MAX = 512
 """With this many requests outstanding, new calls use the partitions of all nodes, not only this one's."""
 
 SEND_AGAIN_SECONDS_MAX = 60.0
-"""A call whose leader vanished is begun again until then, should it not have been: later its result may be forgotten,
-and it would run twice. It is only looked for after that."""
+"""Time during which a call whose leader vanished is resubmitted. Later its result may have been purged and it would run
+twice, so the request only attaches to it.
+"""
 KEPT_MS_MIN = 2 * 60_000
-"""So results are kept for so long on several nodes, also when retention is shorter."""
+"""Minimum retention of results in a cluster, even if the configured one is shorter, so that resubmission is safe."""
 
 FULL_SECONDS_MAX = 5.0
-"""A leader whose disk is full leaves leading to others. When there is no room after this, all are full."""
+"""Time for which a request is retried after LogFull. A full leader steps down, so after this all replicas are full."""
 BODY_HELD_BYTES_MAX = 256 * 1024
-"""A call is kept until its result is there, should its leader vanish. One with a larger body is handed over first, and
-forgotten here, so that memory is not full of bodies whose handlers take their time."""
+"""Largest body that is held until the result arrives, in case the leader vanishes. A larger call is sent first and then
+attached to, so that the bodies of slow handlers don't fill the memory.
+"""
 
 
 _CALL_HEADERS = CALL_HEADERS.encode()
@@ -93,7 +94,7 @@ _INPUT_OF_SIZE = [
     pb.InputCommandMessage(value=pb.Value(content=bytes(size))).SerializeToString()[: -size or None]
     for size in range(1_024)
 ]
-"""What stands before a short body in the Input command: it depends on the length alone."""
+"""The encoded prefix of an Input command for each short body length; it depends only on the length."""
 
 
 class IngressOptions(msgspec.Struct, frozen=True):
@@ -104,19 +105,21 @@ class IngressOptions(msgspec.Struct, frozen=True):
 
 
 class Callee(msgspec.Struct, frozen=True):
-    """A handler as clients can call it, with all that does not depend on the single call."""
+    """A resolved handler, with everything about a call that does not depend on the individual request."""
 
     resolved: ResolvedHandler
     call: ResolvedCall
     answer_type: AnswerType
     name: str
-    must_ask: bool  # its id may exist already, whatever the caller says
+    must_ask: bool  # a workflow run, whose id may already exist even without an idempotency key
     latency: LatencyCounts
-    asked_for: tuple[bytes, ...] = ()  # see `input_headers.SECRETS`
-    as_restate: bool = False  # it takes empty keys, and no content type without a body
+    asked_for: tuple[bytes, ...] = ()  # the secret headers that the handler receives; see `payloads.SECRETS`
+    as_restate: bool = False  # follow Restate: accept empty keys, and refuse a content type without a body
 
 
 class Ingress:
+    """Starts invocations for clients and tracks their outstanding requests."""
+
     def __init__(
         self,
         router: Router,
@@ -127,7 +130,7 @@ class Ingress:
         catch_up: Callable[[Callable[[], None]], None] = lambda done: done(),
         tracing: IngressTracing | None = None,
     ) -> None:
-        """``catch_up`` calls back when ``catalog`` holds all that was registered before."""
+        """``catch_up`` calls its argument once ``catalog`` holds everything that was registered before."""
         self._tracing = tracing
         self.options = options or IngressOptions()
         self.clock_ms = clock_ms
@@ -139,10 +142,11 @@ class Ingress:
         self._catch_up = catch_up
         self._fresh_ids = IdGenerator(clock_ms)
         self._call_partitions = PartitionRotation(router, lambda: len(self._outstanding) < LOCAL_REQUESTS_MAX)
-        self._send_partitions = PartitionRotation(router)  # this node can't tell how many of its sends still run
+        # This node can't know how many of its sends are still running.
+        self._send_partitions = PartitionRotation(router)
         self._callees: dict[tuple[str, str, bool], Callee] = {}
         self._callees_of: Catalog | None = None
-        self._outstanding: dict[IngressRequest, None] = {}  # in the order of their beginning, so of their deadlines
+        self._outstanding: dict[IngressRequest, None] = {}  # ordered by start time, and so by deadline
         self._loop = asyncio.get_running_loop()
         self._sweeper = self._loop.call_later(SWEEP_SECONDS, self._sweep)
 
@@ -159,7 +163,7 @@ class Ingress:
         return self._catalog()
 
     def close(self) -> None:
-        """Nothing new is taken; who still waits is told to come back."""
+        """Stop accepting requests, and refuse the outstanding ones with a retryable error."""
         self.closing = True
         self._sweeper.cancel()
         for request in list(self._outstanding):
@@ -176,10 +180,10 @@ class Ingress:
             retry_after_seconds=RETRY_SECONDS,
         )  # fmt: skip
 
-    # ------------------------------------------------------------ what a client names
+    # ------------------------------------------------------------ resolving names
 
     def callee(self, service: str, handler: str, key: str | None, as_restate: bool = False) -> Callee:
-        """Raises IngressError 404, 400."""
+        """Resolve a handler, using a cache that lasts as long as the catalog. Raises IngressError 404 or 400."""
         catalog = self._catalog()
         if catalog is not self._callees_of:
             self._callees.clear()
@@ -206,8 +210,11 @@ class Ingress:
         return Callee(resolved, call, answer, f"{service}/{handler}", must_ask, latency, asked_for, as_restate)
 
     def look_again(self, again: Callable[[], None], error: Unregistered) -> None:
-        """A client names what is not registered as far as this node knows, which may be late: call ``again`` when it
-        has caught up. Raises ``error`` when there is nothing to catch up with."""
+        """Call ``again`` once this node's catalog has caught up, because the unknown service may just have been
+        registered.
+
+        Raises ``error`` on a single node, whose catalog never lags.
+        """
         if self.router.alone:
             raise error
         self._catch_up(again)
@@ -217,12 +224,12 @@ class Ingress:
         return registered is not None and registered.service.type is not ServiceType.SERVICE
 
     def is_of_restate(self, service: str) -> bool:
-        """Whether its app is made with one of Restate's SDKs."""
+        """Return whether the service's app uses one of Restate's SDKs."""
         registered = self._catalog().services.get(service)
         return registered is not None and is_http(registered.deployment.address)
 
     def is_private(self, service: str, handler: str) -> bool:
-        """Whether the handler is private in the newest deployment that has it."""
+        """Return whether the handler is private in the newest deployment that has it."""
         catalog = self._catalog()
         with suppress(CatalogError):
             return catalog.resolve(service, handler).settings.ingress_private
@@ -239,7 +246,7 @@ class Ingress:
                 raise ingress_error.private(name, handler.name)
 
     def invocation_of_workflow(self, name: str, key: str) -> bytes:
-        """Raises IngressError 404, 400."""
+        """Return the invocation id of a workflow's run. Raises IngressError 404 or 400."""
         registered = self._catalog().services.get(name)
         if registered is None:
             raise self._unknown(UnknownService(f"workflow {name[:80]!r} is not registered"))
@@ -251,7 +258,7 @@ class Ingress:
     def invocation_of_key(
         self, service: str, key: str | None, handler: str, idempotency_key: str, may_be_empty: bool = False
     ) -> bytes:
-        """Raises IngressError 404, 400."""
+        """Return the invocation id of a call with an idempotency key. Raises IngressError 404 or 400."""
         try:
             target = self._catalog().call(service, handler, key, idempotency_key, may_be_empty).target
         except CatalogError as error:
@@ -261,7 +268,7 @@ class Ingress:
         return idempotent_id(service, target.key, handler, idempotency_key)
 
     def _unknown(self, error: CatalogError) -> IngressError:
-        """While the node starts it does not know yet what is registered."""
+        """Return the error for a failed lookup: 503 while the node is not ready, because its catalog may be incomplete."""
         if not self.router.ready:
             return self.not_ready()
         return ingress_error.from_catalog(error)
@@ -272,7 +279,9 @@ class Ingress:
         self, request: CallRequest, callee: Callee, headers: bytes, content_type: str | None, body: bytes,
         idempotency_key: str | None,
     ) -> None:  # fmt: skip
-        """Start the invocation; ``request`` hears of its result. ``headers``: `InputHeaders`. Raises IngressError."""
+        """Start an invocation and pass its result to ``request``. ``headers`` come from `InputHeaders`. Raises
+        IngressError.
+        """
         if self._tracing is not None and (b"traceparent" in headers or self._tracing.sampler.samples()):
             request.span, headers = self._tracing.begin(headers, callee.call.target)
         request.answer_type = callee.answer_type
@@ -282,7 +291,7 @@ class Ingress:
         self._begin(request, command.id)
         keyed = idempotency_key is not None or callee.must_ask
         if len(body) > BODY_HELD_BYTES_MAX and not keyed and not self.router.alone:
-            self._ask(request, Send(command))  # then it attaches, see `CallRequest`
+            self._ask(request, Send(command))  # The request attaches afterwards; see `CallRequest`.
         elif not keyed and (leader := self.router.local(request.partition)) is not None:
             request.question = Call(command)
             self._outstanding[request] = None
@@ -294,7 +303,7 @@ class Ingress:
         self, request: SendRequest, callee: Callee, headers: bytes, content_type: str | None, body: bytes,
         idempotency_key: str | None, delay_ms: int | None,
     ) -> None:  # fmt: skip
-        """Start the invocation, after a delay; ``request`` hears when that is durable. Raises IngressError."""
+        """Start an invocation, optionally delayed, and notify ``request`` once it is durable. Raises IngressError."""
         if delay_ms and delay_ms > DURATION_MS_MAX:
             raise bad_request(f"a delay of {delay_ms} ms is longer than a hundred years")
         request.latency = callee.latency
@@ -309,9 +318,11 @@ class Ingress:
     def ingested(
         self, callee: Callee, headers: bytes, content_type: str | None, body: bytes, routed: bytes
     ) -> tuple[int, Invoke]:
-        """What begins an invocation for which nobody waits, and the partition that it belongs to: that of its key, else
-        of ``routed``, a partition key. Not that of its limits: they change, and only one partition knows what comes
-        again. Raises IngressError."""
+        """Return the partition and the command for an ingested record. Raises IngressError.
+
+        The partition follows from the target's key, or else from the partition key ``routed``. Limits are ignored here:
+        they can change, and a repeated record is recognised only by the partition that received it first.
+        """
         fresh = self._fresh_ids(routed)
         command = self._command(callee, headers, content_type, body, None, 0, fresh)
         if command.flow is not None:
@@ -323,13 +334,13 @@ class Ingress:
         return self.router.deliver
 
     def check_reach(self, partition: int) -> None:
-        """For what may be sent again to any node. Raises IngressError when another one may do better."""
+        """Raise IngressError if the partition is stranded, so that a producer resends its records to another node."""
         if self.router.is_stranded(partition):
             message = f"{_no_leader(partition)}: send it again what was not acknowledged"
             raise IngressError(503, message, retry_after_seconds=RETRY_SECONDS)
 
     def accepted(self, request: CallRequest) -> None:
-        """What it asked for is durable, but it wants the result."""
+        """Attach a call that was submitted as a send, now that it is durable."""
         request.perhaps_taken = True
         request.question = Attach(request.id)
         self.router.ask(request)
@@ -337,13 +348,12 @@ class Ingress:
     def attach(
         self, request: IngressRequest, invocation_id: bytes, want: Want = Want.RESULT, *, as_operator: bool = False
     ) -> None:
-        """``request`` hears of the result. Only an operator may name a private invocation. Raises IngressError."""
+        """Pass an invocation's result to ``request``. Only an operator may name a private one. Raises IngressError."""
         self._begin(request, invocation_id)
         self._ask(request, Attach(invocation_id, want, public_only=not as_operator))
 
     def read_stream(self, request: IngressRequest, invocation_id: bytes, offset: int) -> None:
-        """``request`` hears of what the invocation emits from ``offset`` on, as soon as there is any. Raises
-        IngressError."""
+        """Pass the stream's items from ``offset`` on to ``request``, as soon as there are any. Raises IngressError."""
         self._begin(request, invocation_id)
         self._ask(request, ReadStream(invocation_id, offset, public_only=True))
 
@@ -371,7 +381,7 @@ class Ingress:
             )
         notification = self._with_outcome(pb.Notification(signal_name=name), value, reason)
         request.must_arrive = True
-        # Whoever leads next may be asked again, and then it is the same signal.
+        # The id lets the next leader recognise the signal if it is sent again.
         sent_id = self._fresh_ids()[UNIQUE] if idempotency_key is None else sha256(idempotency_key.encode()).digest()
         self._begin(request, invocation_id)
         self._ask(
@@ -379,12 +389,12 @@ class Ingress:
         )
 
     def cancel(self, request: SignalRequest, invocation_id: bytes) -> None:
-        """Ask an invocation to end; nothing is wrong when it has. Raises IngressError."""
+        """Request cancellation of an invocation; it is not an error if it has ended. Raises IngressError."""
         self._begin(request, invocation_id)
         self._ask(request, Submit(Cancel(invocation_id)))
 
     def answer_type_of(self, deployment: str, service: str, handler: str) -> AnswerType:
-        """By the deployment that ran it, else by the latest."""
+        """Return the response content type declared by the deployment that ran the handler, or else by the latest one."""
         catalog = self._catalog()
         try:
             if deployment in catalog.deployments:
@@ -396,7 +406,7 @@ class Ingress:
         return answer_type(resolved.handler.output)
 
     def ask_again(self, request: IngressRequest, error: LogError, taken: bool) -> None:
-        """The leader is none any more, or has no room; ``taken``: perhaps it did what was asked."""
+        """Retry a request whose leader stepped down or is full. ``taken`` means that it may have taken effect."""
         request.perhaps_taken |= taken
         full_for_long = isinstance(error, LogFull) and time.monotonic() - request.started > FULL_SECONDS_MAX
         if self.router.alone or full_for_long:
@@ -406,19 +416,21 @@ class Ingress:
             self.router.ask_again(request)
 
     def may_ask_again(self, request: IngressRequest) -> bool:
-        """An invocation that may have ended so long ago that it is forgotten must not begin anew."""
+        """Return whether to resend a request. An old one must not restart an invocation that may have been purged."""
         if time.monotonic() - request.started > SEND_AGAIN_SECONDS_MAX:
             if isinstance(request.question, Call):
                 request.question = Attach(request.id)
             elif isinstance(request.question, Send):
-                nobody = NotLeader(request.partition, None)
-                request.refuse(ingress_error.lost(nobody, request.id))
+                no_leader = NotLeader(request.partition, None)
+                request.refuse(ingress_error.lost(no_leader, request.id))
                 return False
         return True
 
     def stranded(self, request: IngressRequest, asked: bool) -> None:
-        """There has been no leader for long: send the client to another node, but only if nothing was started, or if it
-        is safe to ask for the same again. Anybody else waits on."""
+        """Send the client to another node after a long time without a leader.
+
+        This applies only if nothing was started, or if the request is safe to repeat. Other requests keep waiting.
+        """
         error = _no_leader(request.partition)
         if not asked and not isinstance(request.question, Attach | ReadStream):
             request.refuse(ingress_error.from_log(error))
@@ -428,12 +440,12 @@ class Ingress:
     # ------------------------------------------------------------ bookkeeping
 
     def finished(self, request: IngressRequest) -> None:
-        """Called by ``request`` when it is settled."""
+        """Stop tracking a settled request and record its latency."""
         if self._outstanding.pop(request, self) is None:
             (request.latency or self.latency.other).observe(time.monotonic() - request.started)
 
     def _check_room(self) -> None:
-        """Raises IngressError."""
+        """Raise IngressError if the node is stopping or has too many outstanding requests."""
         if self.closing:
             raise IngressError(503, "the node is stopping", retry_after_seconds=RETRY_SECONDS)
         limit = self.options.requests_outstanding_max
@@ -456,7 +468,7 @@ class Ingress:
         self.router.ask(request)
 
     def _with_outcome(self, notification: pb.Notification, value: bytes | None, reason: str | None) -> bytes:
-        """Its bytes. Raises IngressError when no endpoint could take it: its invocation could never go on."""
+        """Return the encoded notification. Raises IngressError if it is too large to ever reach the invocation's app."""
         if value is not None:
             notification.value.content = value
         else:
@@ -466,7 +478,7 @@ class Ingress:
         return notification.SerializeToString()
 
     def _check_size(self, body_bytes: int, frame_bytes: int, what: str) -> None:
-        """``what`` stands beside the body in the journal. Raises IngressError."""
+        """Raise IngressError 413 if the body or its frame is too large. ``what`` names the frame's other content."""
         if frame_bytes > FRAME_BYTES_MAX or body_bytes > self.options.body_bytes_max:
             limit = f"{self.options.body_bytes_max} (ingress.body_max), with {what} {FRAME_BYTES_MAX}"
             raise IngressError(413, f"body of {body_bytes} bytes, the limit is {limit}")
@@ -518,7 +530,7 @@ class Ingress:
         return kept_ms
 
     def _flow(self, callee: Callee, headers: bytes, body: bytes) -> Flow | None:
-        """The limits that this call comes under. Raises IngressError."""
+        """Return the limits that apply to this call. Raises IngressError."""
         brings = CallFlowOptions(callee.call.target.key, body, headers_of(headers))
         try:
             return self._catalog().flow(callee.resolved.flow, brings, _CALL_HEADERS in headers)
@@ -526,7 +538,7 @@ class Ingress:
             raise ingress_error.from_catalog(error) from None
 
     def _sweep(self) -> None:
-        self._sweeper = self._loop.call_later(SWEEP_SECONDS, self._sweep)  # first: also if a client fails at its answer
+        self._sweeper = self._loop.call_later(SWEEP_SECONDS, self._sweep)  # first, in case a request's callback raises
         seconds = self.options.request_seconds_max
         begun_before = time.monotonic() - seconds
         late = []
@@ -546,7 +558,7 @@ def _no_leader(partition: int) -> LogError:
 
 
 def _may_repeat(request: IngressRequest) -> bool:
-    """Whether the client may ask for the same once more, and nothing happens twice."""
+    """Return whether the client can repeat the request without anything happening twice."""
     match request.question:
         case Attach() | ReadStream():
             return True

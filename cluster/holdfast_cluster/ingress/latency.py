@@ -1,6 +1,6 @@
-"""How long requests take, per handler: kept apart for so many of them, the rest counts as one.
+"""Request latency per handler. Handlers beyond a limit share one histogram.
 
-A handler's counts are looked up when a client names it for the first time, not with each request.
+A handler's histogram is looked up when the handler is resolved, not for each request.
 """
 
 from __future__ import annotations
@@ -8,14 +8,14 @@ from __future__ import annotations
 from holdfast_log.runtime.latency import LatencyCounts
 
 HANDLERS_MAX = 200
-"""Each makes a histogram of some twenty lines on the metrics page, and as many series in whatever keeps them."""
+"""Maximum number of separate histograms. Each adds about twenty series to the metrics page."""
 OTHER = ("other", "other")
 
 
 class IngressLatency:
     def __init__(self) -> None:
         self.other = LatencyCounts()
-        """Requests that name no handler, and handlers beyond the limit."""
+        """Histogram for requests that name no handler, and for handlers beyond the limit."""
         self.handlers: dict[tuple[str, str], LatencyCounts] = {OTHER: self.other}
 
     def of(self, service: str, handler: str) -> LatencyCounts:

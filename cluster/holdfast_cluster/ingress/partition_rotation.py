@@ -1,8 +1,8 @@
 """Chooses the partition of calls that may run in any: those without a key, an idempotency key or a limit.
 
-Consecutive calls go to the same partition, so that they share log entries, checkpoints and messages to the app. The
-partitions take turns, which spreads the load evenly. With a random partition for each call, every batch would be split
-among all of them.
+A burst of consecutive calls goes to the same partition, so that they share log entries, table writes and messages to
+the app. Bursts are assigned round-robin, which spreads the load evenly. With a random partition for each call, every
+batch would be split among all of them.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from collections.abc import Callable
 from holdfast_cluster.routing.router import Router
 
 TURN_CALLS_MAX = 256
-"""Calls in one turn. It is well below the default number of attempts that a partition runs at once."""
+"""Calls in one burst. It is well below the default number of attempts that a partition runs at once."""
 TURN_BYTES_MAX = 256 * 1024
-"""Bytes of the bodies in one turn. Large bodies gain nothing from a batch, and would fill one partition's queue."""
+"""Body bytes in one burst. Large bodies gain nothing from a batch, and would fill one partition's queue."""
 TURN_SECONDS_MAX = 0.25
-"""Length of a turn, so that a few calls are spread too."""
+"""Duration of a burst, so that a light load is spread too."""
 
 
 class PartitionRotation:
@@ -26,7 +26,7 @@ class PartitionRotation:
         """While ``prefers_local`` returns True, partitions that other nodes lead are skipped, which saves a hop."""
         self._router = router
         self._prefers_local = prefers_local
-        self._partition = random.randrange(router.partitions)  # nodes that start together take different turns
+        self._partition = random.randrange(router.partitions)  # so that nodes that start together are out of step
         self._key = b""
         self._calls_left = self._bytes_left = 0
         self._ends_at = 0.0

@@ -1,4 +1,4 @@
-"""What comes with a request, and what goes back: bodies and headers, held against what the handler takes and gives."""
+"""Checks and converts request bodies and headers, according to the input and output that a handler declares."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from holdfast_partition_processor.model.frame_body import InvalidFrame
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.text import Unreadable, check_json, json_bytes, original_encoding, parse_attribute
 
-# ---------------------------------------------------------------- what a handler says of input and output
+# ---------------------------------------------------------------- declared input and output
 
 
 def check_input(rule: PayloadRule, where: str, content_type: str | None, body: bytes) -> None:
-    """Raises IngressError 400. ``where`` names the handler; ``content_type`` None: the request has none.
+    """Raise IngressError 400 if the body breaks the input rule of the handler named ``where``.
 
-    No content type in the rule: the handler takes no body. ``required``: there must be a content type, and for JSON a
-    body. Otherwise an empty body is fine whatever it is called, and a body whose type is not named is taken as right.
+    A rule without a content type allows no body. A ``required`` rule demands a content type, and for JSON a body.
+    Otherwise an empty body is accepted with any content type, and a body without a content type is assumed to match.
     """
     wanted = rule.content_type
     if body and content_type == wanted and wanted is not None:
@@ -38,17 +38,19 @@ def check_input(rule: PayloadRule, where: str, content_type: str | None, body: b
         if not body and is_json(content_type):
             raise bad_request(f"{where} needs a JSON body, but it is empty")
     if content_type is not None and (body or rule.required) and not _matches(content_type, wanted):
-        cure = "; a handler that takes bytes takes every one" if is_json(wanted) else ""
-        raise bad_request(f"{where} takes content-type {wanted}, not {content_type[:80]!r}{cure}")
+        hint = "; a handler that takes bytes accepts any content type" if is_json(wanted) else ""
+        raise bad_request(f"{where} takes content-type {wanted}, not {content_type[:80]!r}{hint}")
 
 
 def check_no_input(rule: PayloadRule, where: str, content_type: str | None) -> None:
-    """Of a request without a body, where all is as with Restate: its content type must not promise one that the handler
-    does not take, nor JSON where a schema says what that is. Raises IngressError 400."""
+    """Apply Restate's stricter rule to a request without a body. Raises IngressError 400.
+
+    Such a request must have no content type if the handler takes no body, and no JSON type if the handler has a schema.
+    """
     if content_type is not None and rule.content_type is None:
         raise bad_request(f"{where} takes no body, but the request has content-type {content_type[:80]!r}")
     if content_type is not None and rule.json_schema and is_json(content_type):
-        raise bad_request(f"{where} takes JSON of its schema, but the body is empty; without content-type it may be")
+        raise bad_request(f"{where} takes JSON of its schema, but the body is empty; to send none, omit content-type")
 
 
 def _essence(content_type: str) -> str:
@@ -68,7 +70,7 @@ def is_json(content_type: str) -> bool:
 
 
 class AnswerType(NamedTuple):
-    """The content-type header of an answer, encoded; empty: none."""
+    """The encoded content-type header of a response; empty if none is sent."""
 
     with_body: bytes = b""
     without_body: bytes = b""
@@ -81,24 +83,24 @@ def answer_type(rule: PayloadRule) -> AnswerType:
     return AnswerType(header, header if rule.set_content_type_if_empty else b"")
 
 
-# ---------------------------------------------------------------- bodies as people send them
+# ---------------------------------------------------------------- normalizing JSON bodies
 #
-# Some are JSON, but not quite as handlers read it: compressed, in another character set, or with a byte-order mark.
-# Only what is to be read as JSON is touched: who takes bytes, for instance to check a signature, gets what was sent.
+# Some JSON bodies are compressed, use another character set, or start with a byte-order mark. Only bodies that will be
+# read as JSON are converted: a handler that takes bytes, for instance to check a signature, gets what was sent.
 
 Headers = dict[bytes, bytes]
 
 AS_SENT_HEADER = b"x-holdfast-body"
-"""How the body was written when it came, for handlers that check a signature: see `as_sent`."""
+"""Header that records the body's original encoding, for handlers that check a signature; see `as_sent`."""
 JSON = "application/json"
 _ESSENCE_OF_TEXT = re.compile(r"\s*($|;|text/|application/x-www-form-urlencoded)", re.IGNORECASE)
-"""What people send who say nothing about it, or whose tool says something for them."""
+"""Content types that don't rule out JSON: none at all, text, or the default of tools such as curl."""
 _WINDOWS = {"gzip": 31, "x-gzip": 31, "deflate": 15}
-"""What zlib is to look for."""
+"""zlib's ``wbits`` for each supported content encoding."""
 
 
 def is_plain(headers: Headers, body: bytes) -> bool:
-    """Nearly all are; decided at a glance."""
+    """Return whether the body certainly needs no conversion. This is a cheap test that nearly all requests pass."""
     return not body or (0x20 <= body[0] < 0x7F and body[1:2] != b"\0" and are_plain(headers))
 
 
@@ -107,7 +109,7 @@ def are_plain(headers: Headers) -> bool:
 
 
 def as_json(headers: Headers, body: bytes, wanted: str | None, bytes_max: int) -> tuple[Headers, bytes]:
-    """For a handler that takes ``wanted``: the same headers and body, or what they stand for. Raises IngressError."""
+    """Return the headers and body as plain UTF-8 JSON if both the request and ``wanted`` are JSON. Raises IngressError."""
     declared = headers.get(b"content-type", b"").decode("latin-1")
     if wanted is None or not is_json(wanted) or not is_json(declared):
         return headers, body
@@ -129,9 +131,11 @@ def as_json(headers: Headers, body: bytes, wanted: str | None, bytes_max: int) -
 
 
 def sent_value(headers: Headers, body: bytes, bytes_max: int) -> bytes:
-    """What an awakeable is resolved with, or a signal brings: JSON, unless the request says that it is something of its
-    own, such as application/octet-stream. A text without quotes would end the handler that waits, for good, and whoever
-    sent it would never hear of it. Raises IngressError."""
+    """Return the value for an awakeable or a signal. Raises IngressError.
+
+    The value must be JSON unless the request declares another type, such as application/octet-stream. An unquoted
+    string would fail the waiting handler permanently, and its sender would never find out.
+    """
     declared = headers.get(b"content-type", b"").decode("latin-1")
     if not body or not (is_json(declared) or (_ESSENCE_OF_TEXT.match(declared) and _is_text(body))):
         return body
@@ -143,7 +147,7 @@ def sent_value(headers: Headers, body: bytes, bytes_max: int) -> bytes:
         check_json(body)
     except Unreadable as error:
         raise bad_request(
-            f"the body is no JSON: {error}. A text goes in quotes, as in '\"yes\"'; for bytes say content-type: "
+            f"the body is not JSON: {error}. Put a string in quotes, as in '\"yes\"'; for bytes, send content-type: "
             "application/octet-stream"
         ) from None
     return body
@@ -160,30 +164,29 @@ def _is_text(body: bytes) -> bool:
 
 def _unpacked(encoding: str, body: bytes, bytes_max: int) -> bytes:
     if encoding not in _WINDOWS:
-        raise IngressError(415, f"content-encoding {encoding[:40]!r} is not known here: send gzip, deflate or none")
+        raise IngressError(415, f"content-encoding {encoding[:40]!r} is not supported: send gzip, deflate or none")
     stream = zlib.decompressobj(_WINDOWS[encoding])
     try:
         unpacked = stream.decompress(body, bytes_max + 1)
     except zlib.error:
-        raise bad_request(f"the body is said to be {encoding}, and is not") from None
+        raise bad_request(f"the body is not valid {encoding} data")
     if len(unpacked) > bytes_max:
         raise IngressError(413, f"unpacked, the body has more than {bytes_max} bytes, the limit (ingress.body_max)")
     if not stream.eof:
-        raise bad_request(f"the body is {encoding} that breaks off")
+        raise bad_request(f"the body is truncated {encoding} data")
     return unpacked
 
 
-# ---------------------------------------------------------------- headers as a handler sees them
+# ---------------------------------------------------------------- headers passed to the handler
 #
-# They are the beginning of the body of its Input command. Serialised protobuf messages may be joined: each header
-# becomes an InputCommandMessage with only that one, once, and is remembered, as most headers of most requests are the
-# same.
+# The headers form the start of the handler's Input command. Serialized protobuf messages can be concatenated, so each
+# header is encoded as an InputCommandMessage of its own and cached: most requests have mostly the same headers.
 
 NOT_FORWARDED = (b"connection", b"host", b"idempotency-key", b"idempotency-expires")
 SECRETS = (b"authorization", b"cookie", b"proxy-authorization")
-"""Not stored, and not shown to whoever may look at invocations, unless the handler or its service asks for them."""
+"""Headers that are neither stored nor shown to operators, unless the handler or its service opts in."""
 ASKED_FOR = "holdfast.headers"
-"""The metadata of a service or handler by which it does: names with commas between them."""
+"""Metadata key with which a service or handler opts in; its value is a comma-separated list of header names."""
 PATH_HEADER = "x-restate-ingress-path"
 REMEMBERED_MAX = 4_096
 REMEMBERED_BYTES_MAX = 256
@@ -194,7 +197,9 @@ class InputHeaders:
         self._encoded: dict[tuple[bytes, bytes], bytes] = {}
 
     def of_http(self, headers: Mapping[bytes, bytes], target: bytes, asked_for: tuple[bytes, ...] = ()) -> bytes:
-        """``target``: path and query, which the handler gets as a header of its own. ``asked_for``: of `SECRETS`."""
+        """Encode a request's headers, plus one for ``target`` (path and query). ``asked_for`` lists the `SECRETS` to
+        pass.
+        """
         encoded = self._encoded
         parts = []
         for item in headers.items():
@@ -228,7 +233,7 @@ def of_grpc(headers: Iterable[tuple[str, str]], asked_for: tuple[bytes, ...] = (
 
 
 def secrets_asked_for(*metadata: Iterable[tuple[str, str]]) -> tuple[bytes, ...]:
-    """Of a service, and of its handler."""
+    """Return the `SECRETS` that the metadata of a service or its handler opts in to."""
     texts = [value for pairs in metadata for name, value in pairs if name == ASKED_FOR]
     wanted = {part.strip().lower().encode() for text in texts for part in text.split(",")}
     return tuple(name for name in SECRETS if name in wanted)
@@ -242,7 +247,7 @@ def encode_header(name: str, value: str) -> bytes:
 
 
 def _text(raw: bytes) -> str:
-    """HTTP says nothing about the encoding of headers; what is not UTF-8 is taken as Latin-1, which is never wrong."""
+    """Decode a header as UTF-8, or else as Latin-1, which never fails. HTTP does not specify an encoding."""
     try:
         return raw.decode()
     except UnicodeDecodeError:
@@ -253,8 +258,10 @@ ATTRIBUTES_HEADER = b"x-holdfast-attributes"
 
 
 def call_attributes(headers: bytes) -> tuple[tuple[str, Attribute], ...]:
-    """What people know an invocation by, as its caller says it: ``x-holdfast-attributes: customer=c-7&amount=12``. So
-    handlers in any language are found by it. ``headers``: the beginning of an Input command. Raises IngressError."""
+    """Parse the search attributes in ``x-holdfast-attributes: customer=c-7&amount=12``. Raises IngressError.
+
+    The caller sets them, so they work for handlers in any language. ``headers`` is the start of an Input command.
+    """
     name = ATTRIBUTES_HEADER.decode()
     given = [each.value for each in pb.InputCommandMessage.FromString(headers).headers if each.key.lower() == name]
     try:

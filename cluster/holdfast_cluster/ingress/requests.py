@@ -1,54 +1,67 @@
-"""Clients that wait at the ingress: for a result, or until an invocation or a signal is durable."""
+"""Client requests that wait at the ingress, for a result or until an invocation or a signal is durable."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar, Protocol
 
+from holdfast_cluster.ingress.latency import IngressLatency
 from holdfast_cluster.ingress.payloads import AnswerType
 from holdfast_cluster.ingress.spans import RequestSpan
 from holdfast_cluster.routing import ingress_error
 from holdfast_cluster.routing.ingress_error import IngressError
 from holdfast_cluster.routing.messages import Accepted, Answer, Call, Refused, Replied, Result, Send
 from holdfast_cluster.routing.request import Request
+from holdfast_cluster.routing.router import Router
 from holdfast_log.runtime.latency import LatencyCounts
 from holdfast_log.types import LogError
 from holdfast_partition_processor.model.action import InvocationCompleted, Outcome
 from holdfast_partition_processor.model.command import Failure
 
-if TYPE_CHECKING:
-    from holdfast_cluster.ingress.ingress import Ingress
-
-CLIENT_GONE = Failure(499, "the client went away before it was answered")
+CLIENT_GONE = Failure(499, "the client disconnected before the response")
 NO_TYPE = AnswerType()
 
 
+class RequestTracker(Protocol):
+    """The part of `Ingress` that its requests call back."""
+
+    router: Router
+    latency: IngressLatency
+
+    def accepted(self, request: CallRequest) -> None: ...
+    def answer_type_of(self, deployment: str, service: str, handler: str) -> AnswerType: ...
+    def ask_again(self, request: IngressRequest, error: LogError, taken: bool) -> None: ...
+    def may_ask_again(self, request: IngressRequest) -> bool: ...
+    def stranded(self, request: IngressRequest, asked: bool) -> None: ...
+    def finished(self, request: IngressRequest) -> None: ...
+
+
 class IngressRequest(Request):
-    """A client who waits: for the result of an invocation, or for its acceptance.
+    """A client's request that waits for an invocation's result or acceptance.
 
     ::
 
         WAITING ──▶ settled once, by whichever comes first: answered, expired, abandoned
 
-    A leader that vanishes is none of these: the question is asked again, see `Router`. The ingresses bring the answer
-    to their client by subclassing: `on_result`, `on_accepted`, `on_refused`.
+    Losing the leader does not settle a request: `Router` sends it to the next one. The HTTP and gRPC ingresses deliver
+    the outcome to their clients by overriding `on_result`, `on_accepted` and `on_refused`.
     """
 
     latency: LatencyCounts | None = None
-    """Of the handler that it calls, if it does."""
+    """Latency histogram of the called handler, if the request has one."""
     started = 0.0
     perhaps_taken = False
-    """By a leader that is gone. Then no other one can say that nothing was started."""
+    """Whether a former leader may have accepted the request. If so, no error may claim that nothing was started."""
     settled = False
     span: RequestSpan | None = None
-    """If it is traced."""
+    """The request's span, if it is traced."""
 
-    def __init__(self, ingress: Ingress) -> None:
+    def __init__(self, ingress: RequestTracker) -> None:
         self.ingress = ingress
 
     # ------------------------------------------------------------ for subclasses
 
     def on_answer(self, answer: Answer) -> None:
-        """Anything but a refusal."""
+        """Handle any answer other than `Refused`."""
         raise NotImplementedError
 
     def on_refused(self, error: IngressError) -> None:
@@ -75,7 +88,7 @@ class IngressRequest(Request):
 
     def handed_over(self) -> None:
         if self.ingress.router.alone:
-            del self.question  # nobody else will be asked, and its body may be large
+            del self.question  # There is no other leader to retry at, and the body may be large.
 
     def moved(self, error: LogError, taken: bool) -> None:
         if not self.settled:
@@ -87,7 +100,7 @@ class IngressRequest(Request):
     def stranded(self, asked: bool) -> None:
         self.ingress.stranded(self, asked)
 
-    # ------------------------------------------------------------ ends
+    # ------------------------------------------------------------ settling
 
     def refuse(self, error: IngressError) -> None:
         self.let_go()
@@ -95,12 +108,12 @@ class IngressRequest(Request):
             self.on_refused(error)
 
     def abandon(self) -> None:
-        """The client is gone; the invocation goes on."""
+        """Settle the request because its client has disconnected. The invocation continues."""
         self.let_go()
         self._settle(CLIENT_GONE)
 
     def _settle(self, failure: Failure | IngressError | Refused | None) -> bool:
-        """False: it was settled before."""
+        """Mark the request as settled. Return False if it already was."""
         if self.settled:
             return False
         self.settled = True
@@ -111,15 +124,14 @@ class IngressRequest(Request):
 
 
 class InvokeRequest(IngressRequest):
-    """Starts an invocation."""
+    """A request that starts an invocation."""
 
     asks: ClassVar[type[Call | Send]]
     answer_type = NO_TYPE
 
 
 class CallRequest(InvokeRequest):
-    """Waits for a result. ``stored``: an earlier call led to it, and it is there until ``expires_ms``, if that is not
-    0."""
+    """A request that waits for a result. ``stored`` and ``expires_ms`` are copied from the `Result`."""
 
     asks = Call
     stored = False
@@ -129,7 +141,7 @@ class CallRequest(InvokeRequest):
         raise NotImplementedError
 
     def completed(self, result: InvocationCompleted) -> None:
-        if self.state is not None:  # it did not begin the invocation itself: then there is more to say
+        if self.state is not None:  # The request joined an existing invocation, so the leader adds details.
             super().completed(result)
         elif not self.settled:
             self.place = None
@@ -152,7 +164,7 @@ class CallRequest(InvokeRequest):
 
 
 class SendRequest(InvokeRequest):
-    """Waits until the invocation is durable."""
+    """A request that waits until the invocation is durable."""
 
     asks = Send
 
@@ -165,8 +177,11 @@ class SendRequest(InvokeRequest):
 
 
 class SignalRequest(IngressRequest):
-    """Waits until a signal is durable, such as the completion of an awakeable. ``must_arrive``: it is refused when the
-    invocation has ended; else nobody is told, as whoever completes an awakeable may do so twice."""
+    """A request that waits until a signal, such as the completion of an awakeable, is durable.
+
+    With ``must_arrive`` it is refused if the invocation has ended. Otherwise that is no error, because an awakeable may
+    be completed twice.
+    """
 
     must_arrive = False
 

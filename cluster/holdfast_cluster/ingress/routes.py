@@ -1,12 +1,12 @@
-"""The routes of the HTTP ingress: what a method and a target mean. Values in, values out.
+"""Parses the method and target of a request to the HTTP ingress into a route. This module is pure.
 
-Calls come in two spellings. The short one needs to know which services are keyed, because a key may be anything::
+Calls have two forms. Parsing the short one requires knowing which services are keyed, because a key can be any string::
 
     /{service}/{handler}[/send]                       /restate/call/{service}[/{key}]/{handler}
     /{object or workflow}/{key}/{handler}[/send]      /restate/send/{service}[/{key}]/{handler}
 
-Everything else stands below ``/restate``, or ``/holdfast``, which means the same (no service has such a name). There
-all is answered as Restate does, down to what is refused; the short spelling keeps to what it always answered.
+All other routes are under ``/restate`` or its alias ``/holdfast``; no service can have these names. They respond
+exactly as Restate does, including its errors, while the short form retains its released behaviour.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ CALL_METHODS = (b"GET", b"POST")
 
 OWN_VERBS = ("call", "send", "attach", "output", "status", "stream", "lookup", "health")
 VERB_AT = {"invocation": 2, "workflow": 3, "awakeables": 2, "a": 2}
-"""What stands first below /restate: a verb, or what it is about, and where the verb follows."""
+"""For paths under /restate that start with a noun instead of a verb, the index of the segment with the verb."""
 
 
 class RouteError(Exception):
-    """No route. ``allowed``: the methods that there are, for a 405."""
+    """A request that matches no route. For a 405, ``allowed`` lists the valid methods."""
 
     def __init__(self, status: int, message: str, allowed: tuple[bytes, ...] = ()) -> None:
         super().__init__(message)
@@ -42,8 +42,11 @@ class RouteError(Exception):
 
 
 class Call(msgspec.Struct, frozen=True):
-    """``delay_ms`` None: at once. ``long``: by the long spelling. ``scope``: empty for none; then a ``limit_key`` is
-    refused."""
+    """A call or a send to a handler.
+
+    ``delay_ms`` is None for no delay, and ``long`` is set for the /restate form. ``scope`` is empty if there is none,
+    in which case a ``limit_key`` is refused.
+    """
 
     service: str
     key: str | None
@@ -72,25 +75,25 @@ class ByIdempotencyKey(msgspec.Struct, frozen=True):
 
 
 Coordinates: TypeAlias = ById | ByWorkflow | ByIdempotencyKey
-"""How a client names an invocation."""
+"""The ways in which a client can name an invocation."""
 
 
 class Look(Enum):
     ATTACH = "attach"  # wait for the result
-    OUTPUT = "output"  # the result if it is there
-    STATUS = "status"  # how far it is
-    LOOKUP = "lookup"  # the id
+    OUTPUT = "output"  # return the result if there is one
+    STATUS = "status"  # return the stage
+    LOOKUP = "lookup"  # return the id
 
 
 class Find(msgspec.Struct, frozen=True):
-    """``coordinates`` None: they are in the body, as JSON."""
+    """A query about an existing invocation. ``coordinates`` is None if the JSON body names the invocation."""
 
     look: Look
     coordinates: Coordinates | None
 
 
 class ReadStream(msgspec.Struct, frozen=True):
-    """What an invocation emits, from ``offset`` on."""
+    """A request for an invocation's stream from ``offset`` on."""
 
     coordinates: Coordinates
     offset: int = 0
@@ -102,7 +105,7 @@ class CompleteAwakeable(msgspec.Struct, frozen=True):
 
 
 class Signal(msgspec.Struct, frozen=True):
-    """``reject``: the body is the message of a failure."""
+    """A signal to an invocation. With ``reject``, the body is the message of a failure."""
 
     coordinates: Coordinates
     name: str
@@ -115,13 +118,13 @@ class Health(msgspec.Struct, frozen=True):
 
 Route: TypeAlias = Call | Find | ReadStream | CompleteAwakeable | Signal | Health
 IsKeyed = Callable[[str], bool]
-"""Whether a service is known as a virtual object or workflow."""
+"""Returns whether a service is a registered virtual object or workflow."""
 
 
 def parse_route(method: bytes, target: bytes, is_keyed: IsKeyed) -> Route:
     """Raises RouteError."""
     path, _, query = target.partition(b"?")
-    path = path.lstrip(b"/").removesuffix(b"/")  # clients with an address that ends with one begin with two
+    path = path.lstrip(b"/").removesuffix(b"/")  # A base URL that ends with a slash produces two leading slashes.
     if not path:
         raise RouteError(404, "there is nothing at /; call a handler as /service/handler or /object/key/handler")
     is_plain = b"%" not in path and path.isascii()
@@ -188,7 +191,7 @@ def _stream(method: bytes, coordinates: Coordinates, query: bytes) -> ReadStream
     _check_method(method, READ_METHODS)
     offset = dict(parse_qsl(query.decode("latin-1"), keep_blank_values=True)).get("offset", "0")
     if not (offset.isascii() and offset.isdigit() and len(offset) < 19):
-        raise RouteError(400, f"offset={offset[:40]}: it is the number of the first item that is wanted")
+        raise RouteError(400, f"offset={offset[:40]}: expected the number of the first item to read")
     return ReadStream(coordinates, int(offset))
 
 
@@ -214,7 +217,7 @@ def _find(method: bytes, segments: list[str]) -> Find:
 
 
 def _coordinates(target: list[str], segments: list[str]) -> Coordinates:
-    """The part of ``segments`` that names an invocation."""
+    """Parse ``target``, the part of ``segments`` that names an invocation."""
     match target:
         case ["invocation", invocation_id]:
             return ById(invocation_id)
@@ -229,7 +232,7 @@ def _coordinates(target: list[str], segments: list[str]) -> Coordinates:
 
 
 def _call(method: bytes, service: str, key: str | None, handler: str, send: bool, query: bytes) -> Call:
-    if method != b"HEAD":  # which asks whether there is something
+    if method != b"HEAD":  # HEAD only checks that the handler exists.
         _check_method(method, CALL_METHODS)
     delay_ms = _delay_ms(query, send) if query else None
     if delay_ms is not None and not send:
@@ -239,8 +242,10 @@ def _call(method: bytes, service: str, key: str | None, handler: str, send: bool
 
 
 def _delay_ms(query: bytes, send: bool) -> int | None:
-    """A bare number is in milliseconds, as Restate's Python client sends it. What looks like a misspelt delay is
-    refused, or it would be sent at once."""
+    """Parse the delay parameter. A bare number means milliseconds, as Restate's Python client sends it.
+
+    A parameter that looks like a misspelt delay is refused, because ignoring it would start the invocation at once.
+    """
     for name, value in parse_qsl(query.decode("latin-1"), keep_blank_values=True):
         if name.lower() == "delay":
             value = f"{value}ms" if value.isascii() and value.isdigit() else value
@@ -260,7 +265,7 @@ def _check_method(method: bytes, allowed: tuple[bytes, ...]) -> None:
 
 
 def _no_own_route(segments: list[str]) -> RouteError:
-    """400 when it begins like a route, and too little or too much follows."""
+    """Return 400 for a path that starts like a route but has too few or too many segments, and otherwise 404."""
     word = segments[0] if segments else OWN_VERBS[0]
     begins_well = word in OWN_VERBS or (word in VERB_AT and len(segments) != VERB_AT[word] + 1)
     return _no_route(["restate", *segments], 400 if begins_well else 404)

@@ -1,4 +1,4 @@
-"""The span of a client's request, and the trace that its invocation belongs to from there on."""
+"""The tracing span of a client's request, and the trace context that its invocation inherits."""
 
 from __future__ import annotations
 
@@ -28,14 +28,13 @@ if TYPE_CHECKING:
 
 class IngressTracing:
     def __init__(self, sampler: Sampler, spans: Spans, follows_client: bool = True) -> None:
-        """``follows_client``: who sends a trace context has decided whether it is sampled. Else it has only decided
-        when it is not."""
+        """With ``follows_client``, a client's trace context decides sampling. Without it, the client can only opt out."""
         self.sampler = sampler
         self._spans = spans
         self._follows_client = follows_client
 
     def begin(self, headers: bytes, target: Target) -> tuple[RequestSpan | None, bytes]:
-        """The span of a request with these `InputHeaders`, if it is traced, and the headers for the invocation."""
+        """Return the request's span, or None if it is not sampled, and the `InputHeaders` for the invocation."""
         client, others = split_context(headers)
         if client is None:
             if not self.sampler.samples():
@@ -50,7 +49,7 @@ class IngressTracing:
 
 
 class RequestSpan:
-    """From a request to its answer."""
+    """The span from the arrival of a request to its response."""
 
     __slots__ = ("_began_ns", "_context", "_parent_id", "_spans", "_target")
 
@@ -75,7 +74,7 @@ logger = logging.getLogger(__name__)
 def open_traces(
     environment: Mapping[str, str], node: str, cluster: str
 ) -> tuple[Exporter, IngressTracing] | tuple[None, None]:
-    """What a node that traces needs, as its environment says. None: it does not, and nothing is loaded for it."""
+    """Create the exporter and the tracing that the environment configures. Without tracing, import neither."""
     if not any(name.startswith("OTEL_") for name in environment):
         return None, None
     from holdfast_cluster.tracing.otel import from_environment
@@ -86,6 +85,6 @@ def open_traces(
     from holdfast_cluster.tracing.exporter import Exporter
     from holdfast_cluster.tracing.sampler import Sampler
 
-    logger.info("traces go to %s", options.place)
+    logger.info("exporting traces to %s", options.place)
     exporter = Exporter(options)
     return exporter, IngressTracing(Sampler(options.ratio), exporter, options.follows_client)

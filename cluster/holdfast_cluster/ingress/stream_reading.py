@@ -1,12 +1,12 @@
-"""What clients read of an invocation's stream: page by page, each when they have taken the one before.
+"""Serves an invocation's stream to clients, fetching each page only after the client has consumed the previous one.
 
 ::
 
-    reader ── ReadStream(offset) ──▶ the partition's leader: there is more, or there will be
-           ◀── StreamRead: items, and where to go on ──┘
+    reader ── ReadStream(offset) ──▶ the partition's leader, which waits until there are items
+           ◀── StreamRead: items and the next offset ──┘
 
-So whoever does not read costs a page and holds nobody up, and when the leader vanishes the next one is asked for the
-same.
+A stalled reader therefore costs one page and blocks nothing. If the leader vanishes, the next one gets the same
+request.
 """
 
 from __future__ import annotations
@@ -24,16 +24,16 @@ from holdfast_partition_processor.model.stream import StreamPart
 from holdfast_proto.identifiers import encode_invocation_id
 
 SILENCE_SECONDS_MAX = 15.0
-"""After that a comment is sent: proxies cut connections on which nothing happens."""
+"""Idle time after which a comment is sent, because proxies close idle connections."""
 UNKNOWN_SECONDS_MAX = 1.0
-"""An invocation of which nobody says by then that it does not exist does."""
+"""Time to wait for a 404 before assuming that the invocation exists and starting the response."""
 EVENTS_TYPE = b"content-type: text/event-stream\r\ncache-control: no-store\r\nx-accel-buffering: no\r\n"
 ENDED = b"end"
-"""The id of the last event: a browser that comes again with it has everything."""
+"""Id of the final event. A browser that reconnects with this id has received everything."""
 
 
 class _Page(IngressRequest):
-    """Waits for one answer."""
+    """A request for one page of a stream."""
 
     def __init__(self, ingress: Ingress) -> None:
         super().__init__(ingress)
@@ -50,7 +50,7 @@ class _Page(IngressRequest):
 
 
 async def read_stream(ingress: Ingress, invocation_id: bytes, offset: int) -> AsyncIterator[StreamRead]:
-    """Pages, the last of which has the result. Nothing is held between two of them. Raises IngressError."""
+    """Yield the stream's pages; the last one has the result. Nothing is held between pages. Raises IngressError."""
     while True:
         page = _Page(ingress)
         ingress.read_stream(page, invocation_id, offset)
@@ -71,7 +71,7 @@ async def read_stream(ingress: Ingress, invocation_id: bytes, offset: int) -> As
 
 
 class EventStream:
-    """The stream of an invocation, for a browser's EventSource, or anybody else over HTTP."""
+    """Writes an invocation's stream as server-sent events, for a browser's EventSource or any other HTTP client."""
 
     def __init__(
         self, ingress: Ingress, responder: Responder, invocation_id: bytes, offset: int, is_browser: bool
@@ -99,10 +99,10 @@ class EventStream:
                 if not self._is_browser or error.retry_after_seconds is None:
                     responder.refuse(error.code, error.message)
                     return
-                self._write(b"retry: 1000\n\n")  # at any other status than 200 it would give up for good
+                self._write(b"retry: 1000\n\n")  # On any status but 200, EventSource would stop reconnecting.
         finally:
             self._silence.cancel()
-        responder.end()  # without an end of the stream: the client comes again, here or at another node
+        responder.end()  # If the final event is missing, the client reconnects to this node or another.
 
     def _write(self, events: bytes) -> None:
         if not self._begun:
@@ -133,7 +133,7 @@ def _end(result: Result) -> bytes:
 
 
 def _data(value: bytes) -> bytes:
-    """What is no text is sent as base64, as an event of its own kind."""
+    """Encode the data lines of an event. A value that is not UTF-8 becomes a base64 event of type ``bytes``."""
     try:
         text = value.decode()
     except UnicodeDecodeError:

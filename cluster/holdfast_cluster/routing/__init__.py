@@ -1,1 +1,1 @@
-"""Finds the node that leads a partition and asks it."""
+"""Finds the node that leads a partition and sends requests to it."""

@@ -1,8 +1,8 @@
-"""What the administration refuses, and under which gRPC status.
+"""Errors of the admin API, each with its gRPC status.
 
-The status tells a program what to do: correct the request (INVALID_ARGUMENT), look for something else (NOT_FOUND),
-change the circumstances first (FAILED_PRECONDITION), free some room (RESOURCE_EXHAUSTED) or ask again later
-(UNAVAILABLE). The message tells a person: what is wrong, where, and what would be right.
+The status shows a program what to do: correct the request (INVALID_ARGUMENT), name something else (NOT_FOUND), change
+the cluster's state first (FAILED_PRECONDITION), free resources (RESOURCE_EXHAUSTED) or retry later (UNAVAILABLE). The
+message is for a person: it states what is wrong, where, and what would be valid.
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ from holdfast_log.types import NotLeader
 
 
 class AdminError(Exception):
-    """A request that can't be done. ``message`` is for the person who made it."""
+    """An admin request that can't be carried out. ``message`` is shown to the operator."""
 
     status = grpc.StatusCode.INTERNAL
     http_status = 0
-    """Where Restate's admin API is more exact than the gRPC status; 0: nowhere."""
+    """HTTP status to use where Restate's admin API is more specific than the gRPC status; otherwise 0."""
 
     def __init__(self, message: str) -> None:
         super().__init__(message)
@@ -25,13 +25,13 @@ class AdminError(Exception):
 
 
 class InvalidRequest(AdminError):
-    """A field does not hold what it should."""
+    """A field of the request has an invalid value."""
 
     status = grpc.StatusCode.INVALID_ARGUMENT
 
 
 class WrongShape(InvalidRequest):
-    """It can be read, but is not what is expected there."""
+    """The request can be parsed, but does not have the expected structure."""
 
     http_status = 422
 
@@ -41,7 +41,7 @@ class NotFound(AdminError):
 
 
 class Refused(AdminError):
-    """The request is well-formed, but things are not such that it can be done."""
+    """The request is well-formed, but the current state does not allow it."""
 
     status = grpc.StatusCode.FAILED_PRECONDITION
 
@@ -53,13 +53,13 @@ class NoRoom(AdminError):
 
 
 class Unavailable(AdminError):
-    """Not now: no leader, or no answer in time. What was asked may still happen."""
+    """There is no leader, or it did not respond in time. The operation may still take effect."""
 
     status = grpc.StatusCode.UNAVAILABLE
 
 
 class LeaderGone(Unavailable):
-    """This node does not lead the partition (any more)."""
+    """This node does not lead the partition, or has just lost the leadership."""
 
     def __init__(self, why: NotLeader) -> None:
         super().__init__(str(why))

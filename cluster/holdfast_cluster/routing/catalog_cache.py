@@ -1,8 +1,8 @@
-"""What is deployed, as this node knows it.
+"""This node's copy of the catalog of deployments.
 
-The truth stands in partition 0. A node that has a replica of it follows that; one that has none asks the leader every
-second. Either may be late by a moment, which nobody notices until a service was registered a moment ago: then whoever
-does not find it here waits until this node has caught up.
+Partition 0 holds the authoritative catalog. A node with a replica of that partition follows the replica; any other node
+polls the leader every second. Either can lag briefly, which matters only for a service that was just registered: a
+request that does not find its service waits until this node has caught up.
 """
 
 from __future__ import annotations
@@ -26,15 +26,15 @@ class CatalogCache:
     def __init__(self, router: Router, defaults: Settings) -> None:
         self.catalog = Catalog.of((), defaults)
         self.index = -1
-        """Of partition 0's log: what stands there after it is not in the catalog."""
+        """Index of the last entry of partition 0's log that the catalog reflects."""
         self.on_change: list[Callable[[], None]] = []
         self._router = router
         self._asking: _Asking | None = None
-        self._waiting: list[CaughtUp] = []  # since the question was sent, so for the answer to the next
+        self._waiting: list[CaughtUp] = []  # These arrived after the pending poll was sent, so they need the next one.
         self._timer: asyncio.TimerHandle | None = None
 
     def hear(self, index: int, rows: CatalogRows) -> None:
-        """This is registered after entry ``index`` of partition 0."""
+        """Replace the catalog with the ``rows`` as of entry ``index`` of partition 0, unless they are older."""
         if index > self.index:
             self.index = index
             self.catalog = Catalog.of(rows.deployments, self.catalog.defaults, rows.overrides, rows.limits, index)
@@ -42,17 +42,17 @@ class CatalogCache:
                 changed()
 
     def look(self) -> None:
-        """Somebody knows more. A replica of partition 0 is told by its log."""
+        """Poll the leader now, unless this node has a replica of partition 0, whose log delivers the changes."""
         if not self._router.hosts(CATALOG_PARTITION) and self._asking is None:
             self._ask()
 
     def begin(self) -> None:
-        """Follow the leader of partition 0, as long as this node has no replica of it."""
+        """Poll the leader of partition 0 periodically, whenever this node has no replica of it."""
         self.look()
         self._timer = asyncio.get_running_loop().call_later(ASK_SECONDS, self.begin)
 
     def catch_up(self, done: CaughtUp) -> None:
-        """``done`` when the catalog holds all that was registered before this call."""
+        """Call ``done`` once the catalog holds everything that was registered before this call."""
         self._waiting.append(done)
         if self._asking is None:
             self._ask()

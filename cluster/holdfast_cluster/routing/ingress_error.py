@@ -1,17 +1,17 @@
-"""What an ingress refuses, over HTTP and over gRPC alike. The failure of an invocation is none of it: that is a result.
+"""Errors with which the ingress refuses a request, over HTTP and gRPC. A failed invocation is a result, not an error.
 
 =====  ==========================================================================================
 code   meaning
 =====  ==========================================================================================
-400    the request can't be understood, or breaks a rule of the handler that it is for
+400    the request is malformed, or breaks a rule of its handler
 404    no such service, handler or invocation
-405    not with this method
-409    the workflow was already invoked; a signal for an invocation that has ended
+405    the method is not allowed
+409    the workflow was already invoked, or a signal was sent to an invocation that has ended
 413    the body is over the limit
 422    the idempotency key was used before, with another body
-429    this node has as many requests as it takes; nothing was started
+429    this node has reached its limit of outstanding requests; nothing was started
 470    the invocation has no result yet
-503    not now: no leader, stopping, disk full, or no result within the time that a request may wait
+503    retry later: no leader, the node is stopping, the disk is full, or the request timed out
 =====  ==========================================================================================
 """
 
@@ -28,7 +28,7 @@ IS_PRIVATE = "is private: only other handlers may"
 
 
 class IngressError(Exception):
-    """``invocation_id`` is set when an invocation exists all the same, so that one can attach to it."""
+    """A refused request. ``invocation_id`` is set if an invocation may exist anyway, so the client can attach to it."""
 
     def __init__(
         self, code: int, message: str, *, retry_after_seconds: int | None = None, invocation_id: bytes | None = None
@@ -41,11 +41,11 @@ class IngressError(Exception):
 
 
 class Unregistered(IngressError):
-    """No such service or handler."""
+    """The service or handler is not registered."""
 
 
 class TimedOut(IngressError):
-    """Nobody waits any longer than this; the invocation goes on."""
+    """The request reached `ingress.request_timeout`. The invocation continues."""
 
 
 def bad_request(message: str) -> IngressError:
@@ -64,7 +64,7 @@ def from_catalog(error: CatalogError) -> IngressError:
 
 
 def from_log(error: LogError) -> IngressError:
-    """The log refused a command: nothing was started."""
+    """Return the error for a command that the log refused, so that nothing was started."""
     if isinstance(error, PayloadTooLarge):
         return IngressError(413, str(error))
     code = 429 if isinstance(error, Overloaded) else 503
@@ -72,8 +72,8 @@ def from_log(error: LogError) -> IngressError:
 
 
 def lost(error: LogError, invocation_id: bytes | None) -> IngressError:
-    """A command was taken, but what became of it is not known here."""
-    message = f"{error}; the request may have been taken all the same"
+    """Return the error for a command that was submitted but whose outcome this node does not know."""
+    message = f"{error}; the request may have been accepted anyway"
     if invocation_id is not None:
         message += f", as invocation {encode_invocation_id(invocation_id)}"
     return IngressError(503, message, retry_after_seconds=RETRY_SECONDS, invocation_id=invocation_id)
@@ -83,7 +83,7 @@ def timed_out(seconds: float, invocation_id: bytes) -> TimedOut:
     name = encode_invocation_id(invocation_id)
     return TimedOut(
         503,
-        f"no result within {seconds:g} s (ingress.request_timeout); invocation {name} goes on: attach to it",
+        f"no result within {seconds:g} s (ingress.request_timeout); invocation {name} continues: attach to it",
         retry_after_seconds=RETRY_SECONDS,
         invocation_id=invocation_id,
     )
@@ -96,7 +96,7 @@ def not_found(invocation_id: bytes) -> IngressError:
 
 
 def has_ended(invocation_id: bytes) -> IngressError:
-    message = f"invocation {encode_invocation_id(invocation_id)} has ended: it takes no signals any more"
+    message = f"invocation {encode_invocation_id(invocation_id)} has ended and accepts no more signals"
     return IngressError(409, message, invocation_id=invocation_id)
 
 

@@ -1,12 +1,12 @@
-"""Messages between nodes beside those of the log: requests for partitions that others lead, coordination.
+"""Connections between nodes for everything except Raft: forwarded requests, coordination and administration.
 
 ::
 
-    send(node, channel, payloads) ─▶ connections of their own ─▶ on_messages(node, payloads) of who listens there
+    send(node, channel, payloads) ─▶ dedicated connection ─▶ on_messages(node, payloads) of the channel's receiver
 
-What is sent to a node arrives whole, once and in order, until the connection ends: then what was sent last may be lost,
-and everybody is told. No payload is looked at here. A `Transport` carries them, a second one beside that of the groups:
-so nothing large holds up a heartbeat, and `MemoryNetwork` stands in for the network in tests.
+Payloads arrive whole, once and in order until the connection ends. Then the last ones may be lost, and all receivers
+are notified. Payloads are opaque here. They travel on a second `Transport`, separate from that of the Raft groups, so a
+large payload delays no heartbeat. Tests use `MemoryNetwork` as the transport.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class Channel(IntEnum):
 
 
 class LinkReceiver(Protocol):
-    """Called on the event loop's thread, never from inside `Links.send`."""
+    """Receives one channel's events, on the event loop's thread and never from inside `Links.send`."""
 
     def on_connected(self, node: str) -> None: ...
     def on_disconnected(self, node: str) -> None: ...
@@ -38,7 +38,7 @@ class LinkReceiver(Protocol):
 
 
 class Links:
-    """Implements `TransportEvents`."""
+    """Multiplexes channels over one connection per peer. Implements `TransportEvents`."""
 
     def __init__(self, transport: Transport, node: str) -> None:
         self.node = node
@@ -47,28 +47,31 @@ class Links:
         self._receivers: dict[int, LinkReceiver] = {}
 
     def begin(self, incarnation: bytes) -> None:
-        """From here on there are connections. ``incarnation`` is that of the node's journal."""
+        """Start opening and accepting connections. ``incarnation`` is that of the node's write-ahead log."""
         self._transport.start(self, incarnation)
 
     def connect(self, node: str, address: str) -> None:
-        """Keep up a connection with ``node``, from now on at this address."""
+        """Maintain a connection to ``node`` at this address, which replaces any earlier one."""
         self._transport.connect(node, address)
 
     def forget(self, node: str) -> None:
         self._transport.forget(node)
 
     def listen(self, channel: Channel, receiver: LinkReceiver) -> None:
-        """``receiver`` is told at once of who is connected already."""
-        assert channel not in self._receivers, f"somebody listens on {channel.name} already"
+        """Register the channel's receiver, and immediately notify it of the nodes that are already connected."""
+        assert channel not in self._receivers, f"channel {channel.name} already has a receiver"
         self._receivers[channel] = receiver
         for node in self.connected:
             receiver.on_connected(node)
 
     def send(self, node: str, channel: Channel, payloads: Sequence[bytes]) -> bool:
-        """All of them or none. False: ``node`` is not connected, or so much waits for it (64 MiB) that it must be taken
-        to be stuck."""
+        """Queue all of the payloads or none.
+
+        Return False if ``node`` is not connected, or if its send queue is full (64 MiB), which suggests that it is
+        stuck.
+        """
         if node not in self.connected:
-            return False  # also when it is, but nobody was told yet
+            return False  # also if the transport has connected but has not reported it yet
         message = LinkMessage(self.node, node, LINK_TERM, tuple(payloads))
         return self._transport.send(node, [Parcel(channel, message)])
 
@@ -94,11 +97,11 @@ class Links:
                 self._guard(receiver.on_messages, peer, message.payloads)
 
     def on_dropped(self, peer: str, groups: Sequence[int]) -> None:
-        """`send` has said so."""
+        """Do nothing: `send` has already reported the drop by returning False."""
 
     def _guard(self, callback: Callable[P, None], *args: P.args, **kwargs: P.kwargs) -> None:
         try:
             callback(*args, **kwargs)
-        except Exception as error:  # noqa: BLE001 - reported; the other receivers and the connection go on
+        except Exception as error:  # noqa: BLE001 - reported; the other receivers and the connection continue
             context = {"message": "a message of another node could not be handled", "exception": error}
             asyncio.get_running_loop().call_exception_handler(context)

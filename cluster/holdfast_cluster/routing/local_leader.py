@@ -1,7 +1,7 @@
-"""Answers requests to a partition that this node leads, whoever asks: clients of this node or other nodes.
+"""Answers requests to a partition that this node leads, from its own clients and from other nodes.
 
-A request waits at the processor itself. Reads are linearizable: the leadership is confirmed before the tables are
-looked at, so a leader that was deposed while it was paused says nothing from the past.
+Requests wait directly at the processor. Reads are linearizable: leadership is confirmed before the tables are read, so
+a leader that was deposed while paused returns no stale data.
 """
 
 from __future__ import annotations
@@ -54,12 +54,13 @@ from holdfast_proto.framing import HEADER_BYTES
 logger = logging.getLogger(__name__)
 
 STREAM_BYTES_AT_ONCE = 256 * 1024
-"""A reader is given so much, and asks for more when it has taken that: so one that does not read costs no more."""
+"""Size of one page of a stream. A reader requests the next page when it is ready, so a stalled reader costs one page.
+"""
 
 Administration = Callable[[str, bytes], Awaitable[bytes]]
-"""Does what an rpc says, of a partition that this node leads. Raises AdminError."""
+"""Runs an admin RPC on a partition that this node leads. Raises AdminError."""
 Ran = tuple[str, str, str]
-"""Deployment, service and handler."""
+"""The deployment, service and handler of an invocation."""
 
 
 def refusal(error: IngressError) -> Refused:
@@ -67,8 +68,12 @@ def refusal(error: IngressError) -> Refused:
 
 
 class LocalLeader(Place):
-    """`Request.state` is None for one that began its invocation, True when an earlier one did, and `Ran` for one that
-    only named it; an object of its own while something is looked up, so that who was dropped meanwhile is noticed."""
+    """The adapter between requests and the processor of one local partition.
+
+    `Request.state` is None if the request started its invocation, True if an earlier request did, and a `HandlerRef` if
+    the request only named the invocation. During a leadership check it is a unique token, which reveals whether the
+    request was dropped meanwhile; during an admin operation it is the task.
+    """
 
     def __init__(
         self, processor: PartitionProcessor, administration: Administration, is_private: Callable[[str, str], bool]
@@ -89,7 +94,7 @@ class LocalLeader(Place):
                     self.call(request, command)
                 case (
                     Call(command=command) | Send(command=command)
-                ):  # its id may exist already, whatever the caller says
+                ):  # The id may already exist, so the request needs the reply.
                     request.id = command.id
                     self._submit(request, command)
                 case Submit(command=NotifySignal() as signal, public_only=True):
@@ -104,7 +109,7 @@ class LocalLeader(Place):
                     request.id = invocation_id
                     if self.processor.invocation(invocation_id) is None:
                         self._confirm(request, lambda: self.grew(request))
-                    else:  # what is committed is true, also if this node should not lead any more
+                    else:  # Committed items are valid even if this node has been deposed.
                         self.grew(request)
                 case Deployments(index=index):
                     self._confirm(request, lambda: self._tell_deployments(request, index))
@@ -114,7 +119,7 @@ class LocalLeader(Place):
             self._not_taken(request, error)
 
     def call(self, request: Request, command: Invoke) -> None:
-        """Begin an invocation whose id is new: nobody stands between the one who waits and the processor."""
+        """Start an invocation with a new id. This is the fast path: the request waits for the result without a reply."""
         request.place, request.number, request.state = self, 0, None
         try:
             self.processor.wait_for(command.id, request)
@@ -132,7 +137,7 @@ class LocalLeader(Place):
             self._refuse(request, ingress_error.from_log(error))
 
     def deliver(self, target: int, ingest: Ingest, durable: Callable[[], None], failed: Callable[[], None]) -> None:
-        """Raises LogError when the message was not taken."""
+        """Submit an outbox message. Raises LogError if the log does not accept it."""
         self.processor.submit(ingest, durable, failed)
 
     def drop(self, request: Request) -> None:
@@ -145,7 +150,7 @@ class LocalLeader(Place):
     # ------------------------------------------------------------ calls
 
     def _submit(self, request: Request, command: Command) -> None:
-        """And hear of the reply. Raises LogError."""
+        """Submit a command and register the request for its reply. Raises LogError."""
         request.number = self.processor.next_request(request)
         self.processor.submit(replace(command, request=request.number))
 
@@ -205,19 +210,19 @@ class LocalLeader(Place):
             self._answer(request, Result(result.value, result.failure))
 
     def _has_other_body(self, command: Invoke) -> bool:
-        """Then the idempotency key's first call can't answer this one."""
+        """Return whether the first call with this idempotency key had a different body."""
         if command.idempotency_key is None:
             return False
         row = self.processor.invocation(command.id)
         if row is not None and row.checkpoints:
-            return False  # what it began with is not known any more
+            return False  # A checkpoint has replaced the original input.
         frame = self.processor.storage.get(t.JOURNAL, t.sortable_id(command.id), b"\0\0\0\0")
         return frame is not None and _body(frame.raw[HEADER_BYTES:]) != _body(command.input)
 
     # ------------------------------------------------------------ reads
 
     def _confirm(self, request: Request, then: Callable[[], None]) -> None:
-        """``then`` when the tables are up to date. Raises LogError."""
+        """Call ``then`` once leadership is confirmed and the tables are up to date. Raises LogError."""
         asked = request.state = object()
 
         def confirmed(error: LogError | None) -> None:
@@ -256,9 +261,9 @@ class LocalLeader(Place):
             request.lost(error)
 
     def grew(self, request: Request) -> None:
-        """Hand over what there is of the stream, or wait for more of it."""
+        """Answer with the available items of the stream, or wait for more."""
         question, processor = request.question, self.processor
-        assert isinstance(question, ReadStream), "others do not read streams"
+        assert isinstance(question, ReadStream), "only stream readers wait for items"
         row = processor.invocation(request.id)
         if row is None:
             self._refuse(request, ingress_error.not_found(request.id))
@@ -327,11 +332,11 @@ _STAGES = {
     Status.LIMITED: "created",
     Status.COMPLETED: "completed",
 }
-"""As Restate's clients know them."""
+"""Stage names that Restate's clients expect; any other status is "started"."""
 
 
 def _expires_ms(row: Invocation | None) -> int:
-    """Until when its result answers whoever can ask for it, by key or only by id."""
+    """Return the time until which the result can be fetched by key or by id; 0 if it is not retained."""
     if row is None or row.status is not Status.COMPLETED:
         return 0
     due_ms = completion_due_ms(row) if may_be_called_again(row) else purge_due_ms(row)

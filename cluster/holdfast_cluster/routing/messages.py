@@ -1,20 +1,20 @@
-"""What a node asks the leader of a partition on behalf of its clients, and what is answered.
+"""The questions that a node sends to a partition's leader on behalf of its clients, and the leader's answers.
 
-The same values serve when the leader is this node and when it is another: then they travel as MessagePack over `links`,
-in the messages at the end of this file. Fields are only added, at the end and with a default, since nodes of two
-releases talk to each other during an upgrade.
+The same values are used whether the leader is this node or another one. In the second case they travel as MessagePack
+over `links`, wrapped in the messages at the end of this file. Fields are only added, at the end and with a default,
+because nodes of two releases communicate during an upgrade.
 
-==========  ==================================================================  ===============================
-question    what for                                                            answer, unless it is `Refused`
-==========  ==================================================================  ===============================
-Call        start an invocation, or meet the one that has its id                its `Result`
-Send        the same, but only until it is durable                              `Accepted`
-Attach      an invocation that exists                                           its `Result`, or `Accepted`
-Submit      a command that says itself what became of it                        `Replied`
-Deployments what is registered                                                  `Deployed`
-Administer  what an operator wants                                              `Administered`
-ReadStream  what an invocation emits, as soon as there is more of it            `StreamRead`
-==========  ==================================================================  ===============================
+===========  =================================================================  ===============================
+question     purpose                                                            answer, unless it is `Refused`
+===========  =================================================================  ===============================
+StartCall    start an invocation, or join the one that has the same id          its `Result`
+StartSend    the same, but wait only until it is durable                        `Accepted`
+Attach       find an existing invocation                                        its `Result`, or `Accepted`
+Submit       submit a command whose application produces a reply                `Replied`
+Deployments  read the catalog                                                   `Deployed`
+Administer   run an admin operation                                             `Administered`
+ReadStream   read the next page of an invocation's stream, waiting if needed    `StreamRead`
+===========  =================================================================  ===============================
 """
 
 from enum import IntEnum
@@ -39,14 +39,14 @@ class Send(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
 class Want(IntEnum):
     RESULT = 0
-    """When there is one."""
+    """Wait for the result."""
     RESULT_NOW = 1
-    """Refused with 470 while there is none."""
+    """Return the result, or refuse with 470 if there is none yet."""
     EXISTENCE = 2
 
 
 class Attach(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """``public_only``: refuse the question if the invocation's handler is private."""
+    """Find an existing invocation. With ``public_only``, the question is refused if its handler is private."""
 
     id: bytes
     want: Want = Want.RESULT
@@ -54,29 +54,30 @@ class Attach(msgspec.Struct, frozen=True, array_like=True, tag=3):
 
 
 class Submit(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """The leader puts its own number into the command's ``request``.
+    """Submit a command and wait for its reply. The leader fills in the command's ``request`` number.
 
-    ``public_only``: the command is a signal, which is refused if its recipient's handler is private."""
+    ``public_only`` applies to signals: the question is refused if the recipient's handler is private.
+    """
 
     command: Command
     public_only: bool = False
 
 
 class Deployments(msgspec.Struct, frozen=True, array_like=True, tag=5):
-    """Of partition 0: what is registered. ``index``: the asker knows what was, after that entry."""
+    """Read the catalog from partition 0. ``index`` is the log entry as of which the sender already has it."""
 
     index: int = -1
 
 
 class Administer(msgspec.Struct, frozen=True, array_like=True, tag=6):
-    """An rpc of the Admin service that concerns the partition."""
+    """Run an RPC of the Admin service on the partition's leader."""
 
     method: str
     request: bytes
 
 
 class ReadStream(msgspec.Struct, frozen=True, array_like=True, tag=35):
-    """``offset``: the asker has got everything before it. ``public_only``: as in `Attach`."""
+    """Read an invocation's stream from ``offset`` on. ``public_only`` has the same meaning as in `Attach`."""
 
     id: bytes
     offset: int = 0
@@ -87,18 +88,20 @@ Question: TypeAlias = Call | Send | Attach | Submit | Deployments | Administer |
 
 
 class Result(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """Exactly one of value and failure is set. ``stored``: an earlier call led to it. ``expires_ms``: until when it
-    answers others, 0: not known. ``ran``: deployment, service and handler, for whoever asked by id alone."""
+    """The result of an invocation. Exactly one of ``value`` and ``failure`` is set."""
 
     value: bytes | None
     failure: Failure | None = None
     stored: bool = False
+    """Whether an earlier call produced the result."""
     expires_ms: int = 0
+    """Time until which the result can be fetched again; 0 if unknown."""
     ran: tuple[str, str, str] | None = None
+    """The deployment, service and handler that ran, for a client that named only the invocation's id."""
 
 
 class Accepted(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """``stage``: of an invocation that was asked about, when whoever answers is new enough to say it."""
+    """The invocation is durable. ``stage`` is set in answers to `Attach`, unless the leader runs an older release."""
 
     previously: bool = False
     execute_at_ms: int = 0
@@ -111,7 +114,7 @@ class Replied(msgspec.Struct, frozen=True, array_like=True, tag=3):
 
 
 class Refused(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """See `ingress_error`, whose fields these are; to an operator ``code`` is a gRPC status."""
+    """An `IngressError` in transit. In an answer to `Administer`, ``code`` is a gRPC status."""
 
     code: int
     message: str
@@ -121,7 +124,7 @@ class Refused(msgspec.Struct, frozen=True, array_like=True, tag=4):
 
 
 class Deployed(msgspec.Struct, frozen=True, array_like=True, tag=5):
-    """What is registered after entry ``index``; None: the same as after that of the question."""
+    """The catalog as of entry ``index``. ``rows`` is None if it has not changed since the index in the question."""
 
     index: int
     rows: tuple[list[Deployment], dict[str, HandlerOptions]] | None = None
@@ -132,7 +135,7 @@ class Deployed(msgspec.Struct, frozen=True, array_like=True, tag=5):
         return cls(index) if rows is None else cls(index, (rows.deployments, rows.overrides), rows.limits)
 
     def registered(self) -> CatalogRows:
-        """When there are rows."""
+        """Return the catalog's rows, which must be present."""
         assert self.rows is not None
         return CatalogRows(*self.rows, self.limits)
 
@@ -142,7 +145,7 @@ class Administered(msgspec.Struct, frozen=True, array_like=True, tag=6):
 
 
 class StreamRead(msgspec.Struct, frozen=True, array_like=True, tag=35):
-    """``next``: the offset to go on with. ``result``: that was all."""
+    """A page of a stream. ``next`` is the offset of the following page; ``result`` is set on the last page."""
 
     parts: list[StreamPart]
     next: int
@@ -156,15 +159,18 @@ Answer: TypeAlias = Result | Accepted | Replied | Refused | Deployed | Administe
 
 
 class Presence(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """The first message each way, and again whenever something of it changes. ``leads``: terms by partition;
-    ``reaches``: the same of leaders that the sender is connected with, for those who are not."""
+    """The sender's routing state: the first message in each direction, sent again whenever it changes.
+
+    ``leads`` maps each partition that the sender leads to its term. ``reaches`` does the same for the leaders that the
+    sender is connected to, so that nodes without such a connection can route through it.
+    """
 
     leads: dict[int, int]
     reaches: dict[int, int] = {}
     grpc_address: str = ""
-    """Where clients reach the sender."""
+    """Address at which clients reach the sender."""
     catalog: int = -1
-    """It knows what was registered up to this entry of partition 0."""
+    """Index of the entry of partition 0 as of which the sender has the catalog."""
 
 
 class Asked(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -179,8 +185,10 @@ class Answered(msgspec.Struct, frozen=True, array_like=True, tag=3):
 
 
 class Moved(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """Instead of an answer: the sender does not lead the partition (any more), or its disk is ``full``. ``taken``: it
-    may have done what was asked."""
+    """Sent instead of an answer when the sender does not lead the partition, or its disk is full.
+
+    ``full`` is the error message in the second case. ``taken`` means that the question may have taken effect anyway.
+    """
 
     number: int
     taken: bool
@@ -188,14 +196,17 @@ class Moved(msgspec.Struct, frozen=True, array_like=True, tag=4):
 
 
 class Dropped(msgspec.Struct, frozen=True, array_like=True, tag=5):
-    """Nobody waits for the answer any more."""
+    """Cancels a question whose answer is no longer needed."""
 
     number: int
 
 
 class Delivery(msgspec.Struct, frozen=True, array_like=True, tag=6):
-    """A message of an outbox. ``epoch`` counts the failures between the two partitions: once a delivery has failed, all
-    others of its epoch fail too, so that none overtakes it."""
+    """An outbox message for the ``target`` partition.
+
+    ``epoch`` counts the failures between the two partitions. Once a delivery has failed, all others of its epoch fail
+    too, so that none overtakes it.
+    """
 
     number: int
     target: int

@@ -1,9 +1,8 @@
-"""Partitions that other nodes lead, and this node's own for the others: what is asked there, and what they ask here.
+"""Forwards requests and outbox messages to the leaders on other nodes, and serves those that other nodes forward.
 
-A `RemoteNode` lasts as long as the connection with it.
-
-All that one turn of the event loop has for it leaves together. What it does not take yet waits here; that is bounded by
-what clients may ask at once (`ingress.requests_outstanding_max`) and by the windows of the outboxes.
+A `RemoteNode` lives as long as the connection to its node. All messages of one loop iteration are sent together.
+Messages that the link can't take yet are queued here; the queue is bounded by the limit on client requests
+(`ingress.requests_outstanding_max`) and by the windows of the outboxes.
 """
 
 from __future__ import annotations
@@ -41,18 +40,18 @@ from holdfast_partition_processor.model.command import Ingest
 logger = logging.getLogger(__name__)
 
 SPREAD_SECONDS_MAX = 2.0
-"""A node that is slower than this finds out when somebody asks it for the service."""
+"""Longest wait for other nodes to learn of a registration. A slower node catches up when a client names the service."""
 SENT_TOGETHER_BYTES = 1024 * 1024
-"""More than that goes in several messages."""
+"""Size at which a batch is split into several link messages."""
 SEND_AGAIN_SECONDS = 0.02
-"""After the node did not keep up."""
+"""Delay before sending again when the peer's send queue is full."""
 
 Channels = tuple[int | bytes, int]
 """Source and target partition."""
 
 
 class Sent(NamedTuple):
-    """A message of an outbox on its way."""
+    """An outbox message that has not been acknowledged yet."""
 
     channel: Channels
     durable: Callable[[], None]
@@ -60,7 +59,7 @@ class Sent(NamedTuple):
 
 
 class RemoteNode(Place):
-    """Implements `Peer`."""
+    """One connected node, with the requests in flight in both directions. Implements `Peer`."""
 
     def __init__(self, name: str, links: Links, router: Router) -> None:
         self.name = name
@@ -72,7 +71,7 @@ class RemoteNode(Place):
         self._last_number = 0
         self._epochs: dict[Channels, int] = {}
         self._forwarded: dict[int, ForwardedRequest] = {}
-        self._broken: dict[Channels, int] = {}  # epochs of which a delivery has failed here
+        self._broken: dict[Channels, int] = {}  # the latest epoch in which a delivery failed here
         self._outgoing: deque[bytes] = deque()
         self._flush: asyncio.Handle | None = None
         self._closed = False
@@ -85,7 +84,7 @@ class RemoteNode(Place):
     def reaches(self) -> dict[int, int]:
         return self.presence.reaches
 
-    # ------------------------------------------------------------ what is asked there
+    # ------------------------------------------------------------ requests to the peer
 
     def ask(self, request: Request) -> None:
         number = self._last_number = self._last_number + 1
@@ -113,7 +112,7 @@ class RemoteNode(Place):
             self._delivered(number, durable=False)
         return waiting
 
-    # ------------------------------------------------------------ what it says
+    # ------------------------------------------------------------ messages from the peer
 
     def hear(self, message: Message) -> None:
         match message:
@@ -150,7 +149,7 @@ class RemoteNode(Place):
             self._epochs[sent.channel] = self._epochs.get(sent.channel, 0) + 1
             sent.failed()
 
-    # ------------------------------------------------------------ what it asks here
+    # ------------------------------------------------------------ requests from the peer
 
     def _serve(self, message: Asked) -> None:
         leader = self._router.direct(message.partition)
@@ -184,10 +183,10 @@ class RemoteNode(Place):
             failed()
 
     def decline(self, payload: bytes) -> None:
-        """It speaks of something that this release does not know, as newer ones may during an upgrade."""
+        """Refuse a message that this release can't decode, which a newer node may send during an upgrade."""
         match msgspec.msgpack.decode(payload):
             case [Asked.__struct_config__.tag, int(number), *_]:
-                why = f"node {self._links.node} runs another release, which does not know what is asked"
+                why = f"node {self._links.node} runs another release, which does not support this request"
                 self.post(Answered(number, Refused(503, why, RETRY_SECONDS)))
             case [Delivery.__struct_config__.tag, int(number), *_]:
                 self.post(Delivered(number, durable=False))
@@ -214,8 +213,11 @@ class RemoteNode(Place):
                 return
 
     def close(self) -> None:
-        """The connection has ended. What was asked here goes on, but nobody waits for it; what was asked there is taken
-        back by the router."""
+        """Handle the end of the connection.
+
+        The peer's requests are withdrawn, though they may still take effect. The router takes back this node's
+        requests.
+        """
         self._closed = True
         self._outgoing.clear()
         if self._flush is not None:
@@ -226,7 +228,7 @@ class RemoteNode(Place):
 
 
 class ForwardedRequest(Request):
-    """Somebody at the other node who asks here, or by way of this node."""
+    """A request from another node, which this node answers or relays."""
 
     def __init__(self, node: RemoteNode, message: Asked) -> None:
         super().__init__()
@@ -242,37 +244,37 @@ class ForwardedRequest(Request):
 
 
 class RemotePartitions:
-    """Implements `LinkReceiver`."""
+    """Maintains a `RemoteNode` for each connection and announces this node's `Presence`. Implements `LinkReceiver`."""
 
     def __init__(self, links: Links, router: Router, grpc_address: str, catalog: CatalogCache | None = None) -> None:
-        """``grpc_address``: where clients reach this node."""
+        """``grpc_address`` is the address at which clients reach this node."""
         self._links = links
         self._router = router
         self._grpc_address = grpc_address
         self._catalog = catalog
         self._nodes: dict[str, RemoteNode] = {}
-        self._heard = asyncio.Event()  # of another node's presence, or that it is gone
+        self._heard = asyncio.Event()  # set when a peer sends its presence or disconnects
         router.on_leading = self._tell_all
         if catalog is not None:
             catalog.on_change.append(self._tell_all)
         links.listen(Channel.REQUESTS, self)
 
     def grpc_address(self, node: str) -> str:
-        """Where clients reach a node; nothing while it is not connected."""
+        """Return the address at which clients reach a node, or an empty string while it is not connected."""
         if node == self._links.node:
             return self._grpc_address
         found = self._nodes.get(node)
         return "" if found is None else found.presence.grpc_address
 
     async def spread_catalog(self, index: int) -> None:
-        """Until all connected nodes know what was registered up to entry ``index`` of partition 0, or for a moment."""
+        """Wait, for a limited time, until all connected nodes have the catalog as of entry ``index`` of partition 0."""
         try:
             async with asyncio.timeout(SPREAD_SECONDS_MAX):
                 while any(remote.presence.catalog < index for remote in self._nodes.values()):
                     self._heard.clear()
                     await self._heard.wait()
         except TimeoutError:
-            logger.info("not all nodes know yet what was registered; they ask when somebody wants it of them")
+            logger.info("some nodes do not have the new catalog yet; they will fetch it when a request needs it")
 
     # ------------------------------------------------------------ LinkReceiver
 
@@ -294,7 +296,7 @@ class RemotePartitions:
                 message = decode(payload)
                 remote.hear(message)
             except msgspec.ValidationError as error:
-                logger.warning("node %s sent what this release does not know: %s", node, error)
+                logger.warning("node %s sent a message that this release can't decode: %s", node, error)
                 remote.decline(payload)
                 continue
             except Exception as error:  # noqa: BLE001 - reported; the others of the batch must not be lost with this one

@@ -1,12 +1,12 @@
-"""A request: somebody who asks the leader of a partition, from the question until there is an answer.
+"""The life cycle of a request to a partition's leader, from its question to its answer.
 
 ::
 
     Router.ask ─▶ parked, while no leader is known ─▶ LocalLeader, when this node leads ─▶ answered, once
                         ▲                        └──▶ RemoteNode, when another does ─────┘
-                        └──────────── moved: that node does not lead (any more) ──────────┘
+                        └──────────── moved: that node is not the leader ─────────────────┘
 
-When this node leads, the request itself stands at the processor (`Waiter`).
+When this node leads, the request itself is registered with the processor as a `Waiter`.
 """
 
 from __future__ import annotations
@@ -17,58 +17,66 @@ from holdfast_partition_processor.model.action import InvocationCompleted, Reply
 
 
 class Place:
-    """Where a request is."""
+    """The component that currently holds a request: the router, the local leader or a remote node."""
 
     def drop(self, request: Request) -> None:
-        """Nobody waits for the answer any more. What was asked may still happen."""
+        """Forget a request whose answer is no longer needed. Its question may still take effect."""
         raise NotImplementedError
 
     def replied(self, request: Request, reply: Reply) -> None:
-        raise AssertionError("only a leader on this node hears of replies")
+        raise AssertionError("only the local leader receives replies")
 
     def completed(self, request: Request, result: InvocationCompleted) -> None:
-        raise AssertionError("only a leader on this node hears of results")
+        raise AssertionError("only the local leader receives results")
 
     def grew(self, request: Request) -> None:
-        raise AssertionError("only a leader on this node hears of streams")
+        raise AssertionError("only the local leader is notified of stream items")
 
 
 class Request:
-    """One object for all of the way, without a future. There are many: what nearly all have in common is said by the
-    class."""
+    """A question and the callbacks for its outcome.
+
+    One object serves the whole path, without a future. Requests are numerous, so common values are class attributes.
+    """
 
     question: Question
-    """Until nobody else can be asked."""
+    """Retained for as long as the request may have to be sent to another leader."""
     partition: int
     id = b""
-    """Of the invocation that it is about, if it is about one."""
+    """Id of the invocation that the request concerns, if any."""
     place: Place | None = None
     number: int
-    """What `place` knows it by."""
+    """The number by which `holder` identifies the request."""
     state: object = None
-    """What `place` remembers of it."""
+    """Private state of `holder` for this request."""
 
     def answered(self, answer: Answer) -> None:
-        """Perhaps from inside `Router.ask`."""
+        """Receive the answer. This may be called from inside `Router.ask`."""
         raise NotImplementedError
 
     def moved(self, error: LogError, taken: bool) -> None:
-        """The node that was asked does not lead (any more), or has no room (LogFull) and will soon leave leading to
-        another. ``taken``: it may all the same have done what was asked."""
+        """Handle a node that is not the leader, or whose disk is full (LogFull) so that it will soon step down.
+
+        ``taken`` means that the question may have taken effect anyway.
+        """
         raise NotImplementedError
 
     def may_ask_again(self) -> bool:
-        """Before it is asked of the next leader, when the last one may have done it. False: it was given up."""
+        """Return whether to resend a question that may have taken effect. False means that the request has given up."""
         return True
 
     def stranded(self, asked: bool) -> None:
-        """It has waited for a leader, and there has been none for so long that another node may be a better place to
-        ask. ``asked``: the last one may have done it."""
+        """Handle a partition that has had no reachable leader for so long that another node may serve the client
+        better.
+
+        ``asked`` means that the previous leader may have executed the question.
+        """
 
     def handed_over(self) -> None:
-        """The leader is this node, and has all that it needs: `question` is for the next one, if there can be one."""
+        """Note that the local leader has taken the question, so `question` is needed only to retry at a later leader."""
 
     def let_go(self) -> None:
+        """Remove the request from its holder, so that it receives no answer."""
         place, self.place = self.place, None
         if place is not None:
             place.drop(self)
@@ -76,15 +84,15 @@ class Request:
     # ------------------------------------------------------------ Waiter
 
     def replied(self, reply: Reply) -> None:
-        assert self.place is not None, "who lets go is forgotten by the processor"
+        assert self.place is not None, "the processor forgets withdrawn requests"
         self.place.replied(self, reply)
 
     def completed(self, result: InvocationCompleted) -> None:
-        assert self.place is not None, "who lets go is forgotten by the processor"
+        assert self.place is not None, "the processor forgets withdrawn requests"
         self.place.completed(self, result)
 
     def grew(self) -> None:
-        assert self.place is not None, "who lets go is forgotten by the processor"
+        assert self.place is not None, "the processor forgets withdrawn requests"
         self.place.grew(self)
 
     def lost(self, error: LogError) -> None:

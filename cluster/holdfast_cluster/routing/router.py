@@ -1,12 +1,12 @@
-"""Which partition an invocation belongs to, and who leads it: this node, or another that says so.
+"""Maps invocations to partitions, and partitions to their leaders.
 
-Whoever leads says it to all nodes that it is connected with, as soon as it is ready to serve; of several the one with
-the highest term is believed. Who is not connected with the leader asks by way of a node that is.
+A leader announces itself to all connected nodes as soon as it can serve; among several claims the highest term wins. A
+node that is not connected to the leader routes through a node that is.
 
-A question to a partition without a leader waits here, and so does one whose leader vanished: it is asked again when
-there is the next one. Commands are made so that being asked twice does no harm. When there is none for long, this node
-may be the one that is cut off: then whoever asks is told, see `Request.stranded`. On a cluster of one nobody else can
-lead, so questions are refused at once.
+A request to a partition without a leader is parked here, as is a request whose leader vanished; both are sent to the
+next leader. Commands are idempotent, so sending one twice does no harm. If no leader appears for a long time, this node
+may be the one that is cut off, and `Request.stranded` is called. In a single-node cluster no other node can lead, so
+requests are refused immediately.
 """
 
 from __future__ import annotations
@@ -26,49 +26,49 @@ from holdfast_partition_processor.model.command import Ingest
 from holdfast_partition_processor.model.ids import partition_of_id
 
 ASK_AGAIN_SECONDS = 0.1
-"""Should it not be noticed that a partition has a leader again."""
+"""Interval at which parked requests are retried, in case a change of leader went unnoticed."""
 LEADERLESS_SECONDS_MAX = 5.0
-"""Several times as long as an election takes when a node has vanished."""
+"""Time without a leader after which a partition counts as stranded: several times the duration of an election."""
 
 
 class Peer(Protocol):
-    """Another node, as far as it leads."""
+    """Another node, in its role as a leader or as a relay to leaders."""
 
     @property
     def leads(self) -> dict[int, int]:
-        """Terms by partition."""
+        """The term of each partition that the peer leads."""
 
     @property
     def reaches(self) -> dict[int, int]:
-        """The same of leaders that it can ask for this node."""
+        """The term of each partition to whose leader the peer can relay requests."""
 
     def ask(self, request: Request) -> None: ...
 
     def deliver(self, target: int, ingest: Ingest, durable: Callable[[], None], failed: Callable[[], None]) -> None:
-        """Raises LogError when the message was not taken."""
+        """Send an outbox message. Raises LogError if it is not accepted."""
 
     def take_back(self, partition: int) -> list[Request]:
-        """Questions that wait there; their answers won't be heard. Messages to the partition have failed."""
+        """Remove and return the partition's pending requests, and fail its pending outbox messages."""
 
 
 Leader: TypeAlias = LocalLeader | Peer
 
 
 class Router(Place):
-    """The place of requests that wait for a leader."""
+    """Sends each request to its partition's leader, and holds requests while there is none."""
 
     def __init__(self, partitions: int, *, alone: bool = True) -> None:
         self.peers: dict[str, Peer] = {}
         self.on_leading: Callable[[], None] = lambda: None
-        """What this node leads or reaches has changed."""
+        """Called when the set of partitions that this node leads or reaches has changed."""
         self.administration: Administration = _no_administration
-        """Of what this node leads, when it is asked for by way of `ask`."""
+        """Runs the admin operations that arrive through `ask` for partitions that this node leads."""
         self.is_private: Callable[[str, str], bool] = lambda service, handler: False
-        """Whether clients are kept from the invocations of a handler."""
+        """Returns whether a handler's invocations are hidden from clients."""
         self.on_looked: Callable[[], None] = lambda: None
-        """Who leads what may have changed."""
+        """Called after each refresh, when the leader of any partition may have changed."""
         self.alone = alone
-        """Nobody else can ever lead."""
+        """Whether this is a single-node cluster, in which no other node can lead."""
         self._local: dict[int, LocalLeader] = {}
         self._leaders: list[Leader | None] = [None] * partitions
         self._leaderless_since = [time.monotonic()] * partitions
@@ -77,7 +77,7 @@ class Router(Place):
         self._again: asyncio.TimerHandle | None = None
         self._looking = False
 
-    # ------------------------------------------------------------ who leads
+    # ------------------------------------------------------------ leaders
 
     @property
     def partitions(self) -> int:
@@ -85,32 +85,32 @@ class Router(Place):
 
     @property
     def ready(self) -> bool:
-        """Every partition has a leader that this node can reach."""
+        """Whether every partition has a leader that this node can reach."""
         return None not in self._leaders
 
     @property
     def waiting(self) -> int:
-        """Questions for which there is no leader at the moment."""
+        """The number of requests that are waiting for a leader."""
         return sum(map(len, self._parked))
 
     def is_led(self, partition: int) -> bool:
         return self._leaders[partition] is not None
 
     def is_stranded(self, partition: int) -> bool:
-        """It has had no leader for so long that another node may be a better place to ask."""
+        """Return whether the partition has had no leader for so long that another node may serve clients better."""
         leaderless = self._leaders[partition] is None and not self.alone
         return leaderless and time.monotonic() - self._leaderless_since[partition] > LEADERLESS_SECONDS_MAX
 
     @property
     def leads(self) -> dict[int, int]:
-        """What this node leads: terms by partition."""
+        """The term of each partition that this node leads."""
         return {
             number: local.processor.term for number, local in self._local.items() if self._leaders[number] is local
         }  # fmt: skip
 
     @property
     def reaches(self) -> dict[int, int]:
-        """What others lead that this node is connected with: terms by partition."""
+        """The term of each partition whose leader is directly connected to this node."""
         return {
             number: leader.leads[number]
             for number, leader in enumerate(self._leaders)
@@ -118,7 +118,7 @@ class Router(Place):
         }
 
     def host(self, processor: PartitionProcessor) -> None:
-        """This node has a replica of the partition."""
+        """Register this node's replica of a partition."""
         self._local[processor.partition] = LocalLeader(
             processor, lambda *rpc: self.administration(*rpc), lambda *name: self.is_private(*name)
         )
@@ -127,17 +127,17 @@ class Router(Place):
         return partition in self._local
 
     def leave(self, partition: int) -> None:
-        """This node has no replica of it any more."""
+        """Unregister this node's replica of a partition."""
         del self._local[partition]
         self.look()
 
     def direct(self, partition: int) -> Leader | None:
-        """The leader, if it is this node or one that it is connected with: what another node asks goes no further."""
+        """Return the leader if it is this node or a directly connected one. Requests are relayed at most once."""
         leader = self._leaders[partition] if 0 <= partition < len(self._leaders) else None
         return leader if leader is None or isinstance(leader, LocalLeader) or partition in leader.leads else None
 
     def local(self, partition: int) -> LocalLeader | None:
-        """The leader, if it is this node."""
+        """Return the leader if it is this node."""
         leader = self._leaders[partition]
         return leader if type(leader) is LocalLeader else None
 
@@ -145,19 +145,20 @@ class Router(Place):
         self._parked[request.partition].pop(request, None)
 
     def changed(self) -> None:
-        """Somebody leads, or no longer. Looked at in the next turn of the event loop: whoever noticed is busy."""
+        """Schedule a `refresh` for the next loop iteration, because the caller is in the middle of its own update."""
         if not self._looking:
             self._looking = True
             asyncio.get_running_loop().call_soon(self.look)
 
     def look(self) -> None:
+        """Determine each partition's leader again, and move pending requests to the new leaders."""
         self._looking = False
         before_all = (self.leads, self.reaches)
         for partition, before in enumerate(self._leaders):
             leader = self._leader(partition)
             if leader is before:
                 continue
-            # Before anything is sent to the next leader: a message must not overtake those that this one had.
+            # Fail the old leader's messages first, so that nothing sent to the new leader overtakes them.
             waiting = before.take_back(partition) if before is not None and not isinstance(before, LocalLeader) else []
             self._leaders[partition] = leader
             self._leaderless_since[partition] = time.monotonic()
@@ -172,13 +173,13 @@ class Router(Place):
     def _leader(self, partition: int) -> Leader | None:
         local = self._local.get(partition)
         if local is not None and local.processor.is_leading:
-            # Also when somebody leads in a later term: what waits here has to be lost first, which is about to happen.
+            # This holds even if a peer leads in a later term: the local waiters must fail first, which is imminent.
             return local
         term, leader = 0, cast(Peer | None, None)
         for peer in self.peers.values():
             if peer.leads.get(partition, 0) > term:
                 term, leader = peer.leads[partition], peer
-        for peer in self.peers.values():  # only when it knows of a later one
+        for peer in self.peers.values():  # Use a relay only if it knows a later term.
             if peer.reaches.get(partition, 0) > term:
                 term, leader = peer.reaches[partition], peer
         return leader
@@ -189,7 +190,7 @@ class Router(Place):
         return partition_of_id(invocation_id, len(self._leaders))
 
     def ask(self, request: Request) -> None:
-        """Its `answered` is called once, unless it lets go before."""
+        """Send a request to its leader. Its `answered` is called once, unless it is withdrawn first."""
         leader = self._leaders[request.partition]
         if leader is not None:
             leader.ask(request)
@@ -199,12 +200,12 @@ class Router(Place):
             self._park(request, asked=False)
 
     def ask_again(self, request: Request) -> None:
-        """The leader is none any more: wait for the next one."""
-        assert not self.alone, "there won't be another"
+        """Park a request whose leader has stepped down, until there is a new one."""
+        assert not self.alone, "a single node has no other leader to wait for"
         self._park(request, asked=True)
 
     def _park(self, request: Request, asked: bool) -> None:
-        """``asked``: somebody was, and may have done it."""
+        """Hold a request until there is a leader. ``asked`` means that an earlier leader may have executed it."""
         request.place = self
         self._parked[request.partition][request] = asked
         if self._again is None:
@@ -234,7 +235,7 @@ class Router(Place):
     # ------------------------------------------------------------ between partitions
 
     def deliver(self, target: int, ingest: Ingest, durable: Callable[[], None], failed: Callable[[], None]) -> None:
-        """The courier of the outboxes. Raises LogError when the message was not taken."""
+        """Send an outbox message to the target partition's leader. Raises LogError if it is not accepted."""
         leader = self._leaders[target]
         if leader is None:
             raise NotLeader(target, None)

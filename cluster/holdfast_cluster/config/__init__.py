@@ -1,1 +1,1 @@
-"""Settings: where they come from and what they may be."""
+"""The node's settings: their declarations, sources and validation."""

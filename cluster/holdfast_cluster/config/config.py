@@ -1,11 +1,11 @@
-"""Everything about a node that can be set, each key with its type, default, range and meaning.
+"""Declares every setting of a node, with its type, default, range and description.
 
-A key is ``section.name``. It is looked for in this order; the first that has it wins::
+A key has the form ``section.name``. The first source that sets it wins::
 
     flags (``--set section.name=value``)  >  HOLDFAST_SECTION_NAME  >  [section] name, in the file  >  the default
 
-A field that ends in ``_ms`` is a duration and one that ends in ``_bytes`` a size: their keys leave that away, and their
-values have units ("15m", "32MiB"). `loading.load` makes a Config, `loading.describe` lists the keys.
+A field that ends in ``_ms`` is a duration, and one that ends in ``_bytes`` is a size. Their keys omit that suffix, and
+their values have units ("15m", "32MiB"). `loading.load` builds a Config, and `loading.describe` lists the keys.
 """
 
 from typing import Annotated, Literal
@@ -23,7 +23,7 @@ DAY, YEAR = 24 * HOUR, 365 * 24 * HOUR
 DECADE = 10 * YEAR
 
 HTTP, SERVICES = HttpLimits(), Settings()
-"""Their defaults stand with the parts that follow them."""
+"""The components that use these settings define their defaults."""
 
 Port = Annotated[int, Meta(ge=0, le=65_535)]
 
@@ -33,7 +33,7 @@ PATH = {"form": "path"}
 HOST = {"form": "host"}
 ADDRESS = {"form": "address"}
 MEMBERS = {"form": "members"}
-"""Texts that are more than a text: `loading` makes them tidy."""
+"""Marks for strings with a structure, which `loading` validates and normalizes."""
 
 
 class Section(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -58,7 +58,7 @@ class NodeConfig(Section, frozen=True):
         ),
     ] = "holdfast"
     data_dir: Annotated[
-        str, Meta(min_length=1, extra=PATH, description="Where the journal and the tables are kept.")
+        str, Meta(min_length=1, extra=PATH, description="Directory for the write-ahead log and the tables.")
     ] = "holdfast-data"
     partitions: Annotated[
         int,
@@ -66,7 +66,7 @@ class NodeConfig(Section, frozen=True):
     ] = 4
     role: Annotated[
         Literal["all", "log"],
-        Meta(description="What this node does: everything, or public logs only, with gRPC and admin port."),
+        Meta(description="all: run invocations and public logs; log: serve only public logs and the admin port."),
     ] = "all"
     stop_grace_ms: Annotated[
         int, Meta(ge=0, le=HOUR, description="How long requests get to finish when the node stops.")
@@ -79,17 +79,20 @@ class ListenConfig(Section, frozen=True):
     ] = "127.0.0.1"
     port_base: Annotated[
         Port | None,
-        Meta(description="N moves all ports: HTTP ingress N, gRPC N+1, admin N+2, other nodes N+3. 0: any free ones."),
+        Meta(description="Sets all ports: HTTP ingress N, gRPC N+1, admin N+2, node-to-node N+3. 0 picks free ports."),
     ] = None
-    http_port: Annotated[Port | None, Meta(description="HTTP ingress; 8080 unless port_base is set.")] = None
+    http_port: Annotated[Port | None, Meta(description="Port of the HTTP ingress; 8080 unless port_base is set.")] = (
+        None
+    )
     grpc_port: Annotated[
-        Port | None, Meta(description="gRPC: ingress, admin, health, reflection; 8081 unless port_base is set.")
+        Port | None, Meta(description="Port for gRPC ingress, admin, health, reflection; 8081 unless port_base is set.")
     ] = None
     admin_port: Annotated[
-        Port | None, Meta(description="Admin HTTP: health, metrics, version; 9070 unless port_base is set.")
+        Port | None,
+        Meta(description="Port of the admin API, web UI, health and metrics; 9070 unless port_base is set."),
     ] = None
     fabric_port: Annotated[
-        Port | None, Meta(description="For node-to-node traffic only; 5122 unless port_base is set.")
+        Port | None, Meta(description="Port for node-to-node traffic only; 5122 unless port_base is set.")
     ] = None
     fabric_transport: Annotated[
         Literal["tcp", "grpc"],
@@ -130,29 +133,29 @@ class IngressConfig(Section, frozen=True):
         ),
     ] = 15 * MINUTE
     requests_outstanding_max: Annotated[
-        int, Meta(ge=1, le=10_000_000, description="Outstanding requests on this node; more get a 429.")
+        int, Meta(ge=1, le=10_000_000, description="Limit on this node's outstanding requests; more get a 429.")
     ] = 100_000
     body_max_bytes: Annotated[
         int,
         Meta(ge=1, le=32 * MIB, description="Largest body of a request (413). The protocol carries 32MiB at most."),
     ] = HTTP.body_bytes_max
     header_max_bytes: Annotated[
-        int, Meta(ge=1_024, le=MIB, description="URL and headers of one request, together (431).")
+        int, Meta(ge=1_024, le=MIB, description="Largest total size of a request's URL and headers (431).")
     ] = HTTP.header_bytes_max
-    header_count_max: Annotated[int, Meta(ge=10, le=10_000, description="Headers of one request (431).")] = (
+    header_count_max: Annotated[int, Meta(ge=10, le=10_000, description="Most headers in one request (431).")] = (
         HTTP.header_count_max
     )
     connections_max: Annotated[
-        int, Meta(ge=1, le=1_000_000, description="Concurrent HTTP connections; more get a 503.")
+        int, Meta(ge=1, le=1_000_000, description="Limit on concurrent HTTP connections; more get a 503.")
     ] = HTTP.connections_max
     head_timeout_ms: Annotated[
-        int, Meta(ge=100, le=HOUR, description="From the first byte of a request to the end of its headers (408).")
+        int, Meta(ge=100, le=HOUR, description="Time allowed from a request's first byte to its last header (408).")
     ] = round(HTTP.head_seconds_max * SECOND)
     body_timeout_ms: Annotated[
-        int, Meta(ge=100, le=HOUR, description="Time for the body, on top of its size at 16 KiB/s (408).")
+        int, Meta(ge=100, le=HOUR, description="Time allowed for a body, plus its size at 16 KiB/s (408).")
     ] = round(HTTP.body_seconds_max * SECOND)
     idle_timeout_ms: Annotated[
-        int, Meta(ge=100, le=DAY, description="A connection without requests is closed after this.")
+        int, Meta(ge=100, le=DAY, description="Time after which an idle connection is closed.")
     ] = round(HTTP.idle_seconds_max * SECOND)
     stream_requests_max: Annotated[
         int,
@@ -219,7 +222,7 @@ class ClusterConfig(Section, frozen=True):
 class LogConfig(Section, frozen=True):
     segment_size_bytes: Annotated[
         int,
-        Meta(ge=MIB, le=1024 * MIB, description="Size of the journal's files. A record may be larger than that."),
+        Meta(ge=MIB, le=1024 * MIB, description="Size of the write-ahead log's segment files. A record may be larger."),
     ] = 64 * MIB
     public_logs: Annotated[
         int, Meta(ge=0, le=4_096, description="Number of public logs, the same on all nodes of a cluster; see log.md.")
@@ -232,7 +235,9 @@ class LogConfig(Section, frozen=True):
 class TablesConfig(Section, frozen=True):
     checkpoint_interval_ms: Annotated[
         int,
-        Meta(ge=10, le=MINUTE, description="How long a change may be in the log only: what a restart has to replay."),
+        Meta(
+            ge=10, le=MINUTE, description="Interval between writes of the tables to disk; a restart replays the rest."
+        ),
     ] = 2_000
     pending_max_bytes: Annotated[
         int,
@@ -296,20 +301,20 @@ class InvokerConfig(Section, frozen=True):
 
 
 class ServicesConfig(Section, frozen=True):
-    """Defaults for handlers; services and handlers can say otherwise, up to the limits that end in ``_max_ms``."""
+    """Defaults for handlers, which services and handlers can override up to the limits that end in ``_max_ms``."""
 
     inactivity_timeout_ms: Annotated[
         int, Meta(ge=0, le=YEAR, description="A handler that is silent for this long is asked to suspend.")
     ] = SERVICES.inactivity_timeout_ms
     abort_timeout_ms: Annotated[
-        int, Meta(ge=0, le=YEAR, description="If it stays silent for this long after that, its attempt is ended.")
+        int, Meta(ge=0, le=YEAR, description="Further silence after inactivity_timeout before the attempt is aborted.")
     ] = SERVICES.abort_timeout_ms
     journal_retention_ms: Annotated[
         int, Meta(ge=0, le=YEAR, description="How long the journal of a completed invocation is kept.")
     ] = SERVICES.journal_retention_ms
     idempotency_retention_ms: Annotated[
         int,
-        Meta(ge=0, le=YEAR, description="How long the result of a call with an idempotency key answers further calls."),
+        Meta(ge=0, le=YEAR, description="How long the result of a call with an idempotency key is kept for repeats."),
     ] = SERVICES.idempotency_retention_ms
     workflow_completion_retention_ms: Annotated[
         int, Meta(ge=0, le=YEAR, description="How long a workflow's result, state and promises are kept.")
@@ -330,9 +335,9 @@ class ServicesConfig(Section, frozen=True):
     retry_max_interval_ms: Annotated[int, Meta(ge=1, le=YEAR, description="Longest wait between retries.")] = (
         SERVICES.retry_max_interval_ms
     )
-    retry_factor: Annotated[float, Meta(ge=1, le=1_000, description="Multiplier for each next wait.")] = (
-        SERVICES.retry_factor
-    )
+    retry_factor: Annotated[
+        float, Meta(ge=1, le=1_000, description="Factor by which the wait grows with each retry.")
+    ] = SERVICES.retry_factor
     retry_max_attempts: Annotated[
         int, Meta(ge=1, le=1_000_000_000, description="Attempts without progress before retry_on_max_attempts.")
     ] = SERVICES.retry_max_attempts
@@ -342,7 +347,7 @@ class ServicesConfig(Section, frozen=True):
 
 
 class SecurityConfig(Section, frozen=True):
-    """Files are read again when they change."""
+    """TLS, identity and tokens. The files are read again when they change."""
 
     certificate: Annotated[
         str,
@@ -351,15 +356,15 @@ class SecurityConfig(Section, frozen=True):
             description="PEM file with the certificate chain for HTTP, gRPC and admin.",
         ),
     ] = ""
-    key: Annotated[str, Meta(extra=PATH, description="PEM file with its private key.")] = ""
+    key: Annotated[str, Meta(extra=PATH, description="PEM file with the private key of security.certificate.")] = ""
     node_certificate: Annotated[
         str,
         Meta(
             extra=PATH,
-            description="The same for node-to-node traffic, both ways. Its DNS names must include node.name.",
+            description="PEM file with the certificate chain for other nodes. Its DNS names must include node.name.",
         ),
     ] = ""
-    node_key: Annotated[str, Meta(extra=PATH, description="PEM file with its private key.")] = ""
+    node_key: Annotated[str, Meta(extra=PATH, description="PEM file with the private key of node_certificate.")] = ""
     node_ca: Annotated[
         str,
         Meta(extra=PATH, description="PEM file with the CAs that sign the certificates of this cluster's nodes."),

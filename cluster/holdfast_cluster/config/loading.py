@@ -1,4 +1,4 @@
-"""Reads a `Config` from a TOML file, the environment and flags, and says exactly what is wrong with what it finds."""
+"""Loads a `Config` from a TOML file, the environment and flags, with precise errors for invalid values."""
 
 from __future__ import annotations
 
@@ -22,15 +22,15 @@ from holdfast_proto.quantity import BadQuantity, format_duration, format_size, p
 
 ENVIRONMENT_PREFIX = "HOLDFAST_"
 MISSPELT_RATIO = 0.9
-"""Variables as similar as this to that of a setting are taken for a slip of the hand."""
+"""An environment variable at least this similar to a setting's variable is reported as a typo."""
 
 
 _TOKEN = re.compile(r"hf_[a-z0-9-]+_[\w-]+")
-"""One that stands where a file of tokens is to be named must not get into a log."""
+"""Matches a token given where the path of the tokens file belongs, so that it can be masked in the error."""
 
 
 class ConfigError(Exception):
-    """Names the key, the value, where it was found, and what is allowed."""
+    """An invalid setting. The message names the key, the value, its source and the allowed values."""
 
     def __init__(self, key: str, value: object, where: str, allowed: str) -> None:
         shown = key if value is None else f"{key} = {_TOKEN.sub('hf_…', repr(value))}"
@@ -41,7 +41,7 @@ class ConfigError(Exception):
 
 
 class Key(msgspec.Struct, frozen=True):
-    """One setting. ``kind``: duration, size, integer, number, text, or the words to choose from."""
+    """The description of one setting. ``kind`` is duration, size, integer, number, text, or the list of choices."""
 
     name: str
     section: str
@@ -50,8 +50,8 @@ class Key(msgspec.Struct, frozen=True):
     default: str
     allowed: str
     meaning: str
-    hint: Any  # its type with all annotations
-    form: str  # of a text: one of `_FORMS`, or empty
+    hint: Any  # the field's type, with all annotations
+    form: str  # for a string, a key of `_FORMS`, or empty
 
     @property
     def variable(self) -> str:
@@ -59,7 +59,7 @@ class Key(msgspec.Struct, frozen=True):
 
 
 def describe() -> tuple[Key, ...]:
-    """All keys, in the order of the documentation."""
+    """Return all settings, in the order of the documentation."""
     return tuple(_keys().values())
 
 
@@ -69,9 +69,11 @@ def load(
     overrides: Mapping[str, object] | None = None,
     defaults: Mapping[str, object] | None = None,
 ) -> Config:
-    """``overrides`` are flags by key, as text or as the right type; None there means that the flag was not given.
-    ``defaults``, of the same form, stand in for those of `Config`. ``env`` is the process' environment unless given.
-    Raises ConfigError."""
+    """Build a validated configuration. Raises ConfigError.
+
+    ``overrides`` maps keys to the values of flags, as strings or typed; None means that the flag was not given.
+    ``defaults`` has the same form and replaces the defaults of `Config`. ``env`` defaults to the process's environment.
+    """
     values: dict[str, dict[str, object]] = {}
     for name, value in (defaults or {}).items():
         _set(values, _known(name, value, "default"), value, f"default of {name}")
@@ -116,19 +118,19 @@ def parse_toml(document: str) -> dict[str, Any]:
             if found := _LOOK_ALIKE.search(line.partition("#")[0]):
                 why = f"line {number} has {found[0]!r} (U+{ord(found[0]):04X}), which only looks like what is meant"
                 raise text.Unreadable(f"is not TOML: {why}") from None
-        advice = (
-            "; a text needs quotes, and what is true or false small letters" if "Invalid value" in str(error) else ""
-        )
+        advice = "; strings need quotes, and true and false are lower case" if "Invalid value" in str(error) else ""
         raise text.Unreadable(f"is not TOML: {error}{advice}") from None
 
 
 _LOOK_ALIKE = re.compile(r"[\u2018-\u201f\u00a0\u200b\u2010-\u2015\uff1d]")
-"""Quotes, spaces and dashes of word processors and web pages."""
+"""The quotes, spaces and dashes that word processors and web pages substitute for ASCII ones."""
 
 
 def _read_environment(env: Mapping[str, str], values: dict[str, dict[str, object]]) -> None:
-    """Variables of a section are checked, and those that nearly are of one; others that begin with HOLDFAST_ belong to
-    the SDK, the CLI and the app."""
+    """Read settings from the environment, refusing unknown variables of a section and likely typos.
+
+    Other variables that start with HOLDFAST_ belong to the SDK, the CLI or the app.
+    """
     by_variable = {key.variable: key for key in describe()}
     sections = tuple(f"{ENVIRONMENT_PREFIX}{section.upper()}_" for section in Config.__struct_fields__)
     for variable, value in env.items():
@@ -168,15 +170,15 @@ def _set(values: dict[str, dict[str, object]], key: Key, value: object, where: s
 
 _BOOLEANS = {"yes": "true", "on": "true", "no": "false", "off": "false"}
 _OTHER_WORDS = {"warn": "warning"}
-"""Of choices: logging has both."""
+"""Aliases of choices; Python's logging accepts both spellings."""
 
 
 def _plain(key: Key, value: object) -> object:
-    """As a text it may come from anywhere; files have other types, too. Raises BadQuantity, Unreadable."""
+    """Convert a string or a typed TOML value to the setting's type. Raises BadQuantity or Unreadable."""
     if key.form == "members" and isinstance(value, list):
         return tidy_members(",".join(map(str, value)))
     if isinstance(value, time):
-        value = str(value)  # 00:15:00, which TOML has without quotes
+        value = str(value)  # TOML parses an unquoted 00:15:00 as a time.
     if not isinstance(value, str):
         if key.kind in ("duration", "size"):
             example = "500ms, 60s, 15m" if key.kind == "duration" else "64KiB, 32MiB"
@@ -184,7 +186,7 @@ def _plain(key: Key, value: object) -> object:
         if key.kind == "number" and type(value) is int:
             return float(value)
         if key.kind == "integer" and type(value) is float and value.is_integer():
-            return int(value)  # as tools write whole numbers that know no others
+            return int(value)  # Some tools write every number as a float.
         return value
     value = text.strip_input(value)
     match key.kind:
@@ -234,7 +236,7 @@ def _key(section: str, field: str, hint: Any, default: Any) -> Key:
 
 
 def _kind(field: str, base: Any) -> tuple[str, str, Any]:
-    """Name of the key, kind, and how a value of it is shown."""
+    """Return a field's key name, its kind, and the function that formats its values."""
     if field.endswith("_ms"):
         return field.removesuffix("_ms"), "duration", format_duration
     if field.endswith("_bytes"):

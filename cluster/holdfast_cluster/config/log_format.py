@@ -1,4 +1,4 @@
-"""Log lines on standard error, of nodes and of programs beside them."""
+"""Formats log lines on standard error, for nodes and for the source programs."""
 
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ from holdfast_cluster.config.config import LoggingConfig
 from holdfast_proto.text import marked_lines, one_line, printable_json
 
 FIELDS = ("partition", "term", "invocation", "trace", "who", "did")
-"""What a line may be about, given as ``extra``. As text they are part of the message, where it matters."""
+"""Attributes passed as ``extra`` that become JSON fields. In text format the message includes them where they matter.
+"""
 
 
 class JsonFormatter(logging.Formatter):
@@ -45,10 +46,10 @@ class TextFormatter(logging.Formatter):
 
 
 def set_up_logging(config: LoggingConfig, node: str) -> None:
-    """For the whole process; a second call replaces the first."""
+    """Configure logging for the whole process. A second call replaces the first."""
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(JsonFormatter(node) if config.format == "json" else TextFormatter())
     logging.basicConfig(handlers=[handler], level=config.level.upper(), force=True)
     logging.getLogger("asyncio").setLevel(logging.WARNING)
     logging.getLogger("grpc").setLevel(logging.WARNING)
-    logging.getLogger("hpack").setLevel(logging.WARNING)  # it would write every header, tokens as well
+    logging.getLogger("hpack").setLevel(logging.WARNING)  # It would log every header, including tokens.

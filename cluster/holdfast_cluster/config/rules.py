@@ -1,6 +1,6 @@
-"""What settings must keep to beside their own range: which go together, and what nodes and addresses are.
+"""Validation that involves more than one setting, and the parsing of node lists.
 
-Each rule looks at the whole of a `Config` and names the setting to change; `refused` asks them all.
+Each rule examines a whole `Config` and names the setting to change; `refused` runs them all.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ class Refusal(NamedTuple):
 
 
 def refused(config: Config) -> Refusal | None:
-    """None: the settings can stand."""
+    """Return the first rule that the configuration violates, or None if it is valid."""
     return _refused_ports(config) or _refused_nodes(config) or _refused_security(config)
 
 
@@ -49,8 +49,11 @@ NODE_NAME = r"[a-zA-Z0-9][a-zA-Z0-9._-]{0,62}"
 
 
 def tidy_members(text: str) -> str:
-    """From "node-1 = 10.0.0.1:5122; node-2=…" what `parse_members` reads. Raises Unreadable, also for what comes of
-    copying a line and changing half of it: with a name too few, a node would found a smaller cluster than was meant."""
+    """Normalize a list such as "node-1 = 10.0.0.1:5122; node-2=…" for `parse_members`. Raises Unreadable.
+
+    Duplicates are refused, as they come from a half-edited copy of a line and would found a smaller cluster than
+    intended.
+    """
     found = []
     for part in re.split(r"[\s,;]+", re.sub(r"\s*=\s*", "=", strip_input(text))):
         if not part:
@@ -65,12 +68,12 @@ def tidy_members(text: str) -> str:
     for what, given in (("the name", [name for name, _ in found]), ("the address", [address for _, address in found])):
         for one, count in Counter(given).items():
             if count > 1:
-                raise Unreadable(f"{what} {one} is there {count} times")
+                raise Unreadable(f"{what} {one} appears {count} times")
     return ",".join(f"{name}={address}" for name, address in found)
 
 
 def parse_members(text: str) -> dict[str, str]:
-    """Address by name, of a text that the configuration has made tidy."""
+    """Return the address of each node in a list that `tidy_members` has normalized."""
     parts = [part.partition("=") for part in text.split(",") if part]
     return {name: address for name, _, address in parts}
 
@@ -78,14 +81,14 @@ def parse_members(text: str) -> dict[str, str]:
 def _refused_nodes(config: Config) -> Refusal | None:
     cluster, name = config.cluster, config.node.name
     if cluster.nodes and cluster.join:
-        return Refusal("cluster.join", cluster.join, "cluster.nodes is set, too: a node founds, or it joins")
+        return Refusal("cluster.join", cluster.join, "cluster.nodes is also set: a node either founds or joins")
     if cluster.nodes and name not in parse_members(cluster.nodes):
-        why = f"this node (node.name is {name}) is not among them; one that comes later sets cluster.join instead"
+        why = f"this node (node.name is {name}) is not among them; a node added later sets cluster.join instead"
         return Refusal("cluster.nodes", cluster.nodes, why)
     if name in parse_members(cluster.join):
         return Refusal("cluster.join", cluster.join, f"this node (node.name is {name}) can't join itself")
     if cluster.join and not cluster.address and config.listen.host in EVERYWHERE:
-        why = f"others can't reach {config.listen.host}, where this node listens: say where they can"
+        why = f"others can't reach {config.listen.host}, where this node listens: set an address that they can reach"
         return Refusal("cluster.address", cluster.address, why)
     return None
 
@@ -110,7 +113,7 @@ def _refused_security(config: Config) -> Refusal | None:
 
 
 def unprotected(config: Config) -> list[str]:
-    """What is missing to let others reach the node."""
+    """Return the security settings that are missing for a node that listens on an external address."""
     security = config.security
     if is_loopback(config.listen.host):
         return []
@@ -125,7 +128,7 @@ def unprotected(config: Config) -> list[str]:
 
 
 def is_loopback(host: str) -> bool:
-    """Names other than localhost may stand for anything."""
+    """Return whether the host is a loopback address or localhost. Any other name could resolve to anything."""
     try:
         return ip_address(host.strip("[]")).is_loopback
     except ValueError:

@@ -1,1 +1,1 @@
-"""Who is there, at which addresses, and what is to be kept where: agreed on among the nodes."""
+"""Replicated cluster metadata: the member nodes, their addresses and liveness, and the placement of partitions."""

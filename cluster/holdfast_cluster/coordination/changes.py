@@ -1,7 +1,9 @@
-"""Every change that the rows of a cluster can take, and what it does: `apply` makes the next view from the last.
+"""The changes to the cluster metadata, and `apply`, which computes the next view from the previous one.
 
-Each node applies the same changes in the same order, so it depends on nothing else. A change that is no longer right
-(its node is gone, the view moved on) leaves the view as it is; its outcome says so.
+Every node applies the same changes in the same order, so `apply` depends on nothing else. A change that is no longer
+valid (its node is gone, or the view has moved on) leaves the view unchanged, and its outcome reports that.
+
+Changes are encoded as JSON, so their tags and field names are part of the stored format.
 """
 
 from collections.abc import Mapping
@@ -25,41 +27,42 @@ from holdfast_cluster.coordination.metadata import (
 )
 
 NODES_MAX = 256
-"""Far more than a cluster has; whoever can announce nodes can't fill the memory of all with them. Removed ones count,
-but make room for new ones."""
+"""Far more nodes than a cluster has; the limit stops announcements from filling every node's memory. Removed nodes
+count, but are evicted for new ones.
+"""
 CHANGE_BYTES_MAX = 512 * 1024
 WISHES_MAX = 512
-"""In one change: they fit in, however many voters each names, and however long the names are."""
+"""Placements in one change. This many fit in CHANGE_BYTES_MAX with the most voters and the longest names."""
 
 Name = Annotated[str, Meta(min_length=1, max_length=63)]
 
 
 class Found(msgspec.Struct, frozen=True, tag="found"):
-    """The first change that counts; the number of partitions is fixed from then on."""
+    """Founds the cluster. It is the first effective change, and it fixes the number of partitions."""
 
     at_ms: int
     partitions: Annotated[int, Meta(ge=1, le=1_024)]
     replication: Annotated[int, Meta(ge=1, le=9)]
     voters: tuple[Name, ...] = ()
     founders: dict[Name, str] = {}
-    """Fabric addresses. Who never comes is silent from the start: so it is missed, and replaced in time."""
+    """Fabric address of each founder. Founders start as silent, so one that never starts is noticed and replaced."""
 
 
 class Adopt(msgspec.Struct, frozen=True, tag="adopt"):
-    """The first change of new voters: what those before them had agreed on."""
+    """The first change of a new generation of voters, which carries the metadata of the previous generation."""
 
     rows: Rows
 
 
 class SetVoters(msgspec.Struct, frozen=True, tag="voters"):
-    """The last change of the present voters: others take over."""
+    """The last change of a generation of voters, which names their successors."""
 
     voters: Annotated[tuple[Name, ...], Meta(min_length=1, max_length=5)]
     seen: int
 
 
 class Announce(msgspec.Struct, frozen=True, tag="announce"):
-    """A node says where it is reached: when it joins, when it moved, and when its row was lost."""
+    """Publishes a node's addresses: when it joins, when it has moved, and when its row was lost."""
 
     name: Name
     addresses: Addresses
@@ -73,13 +76,13 @@ class SetState(msgspec.Struct, frozen=True, tag="state"):
 
 
 class SetReplication(msgspec.Struct, frozen=True, tag="replication"):
-    """An operator wants more copies, or fewer; the next plan follows from it."""
+    """Changes the replication factor; the next plan follows it."""
 
     replication: Annotated[int, Meta(ge=1, le=REPLICATION_MAX)]
 
 
 class SetAlive(msgspec.Struct, frozen=True, tag="alive"):
-    """The controller noticed it."""
+    """Records the controller's observation that a node has connected or become silent."""
 
     name: Name
     alive: bool
@@ -89,8 +92,9 @@ class SetAlive(msgspec.Struct, frozen=True, tag="alive"):
 
 class SetPlacements(msgspec.Struct, frozen=True, tag="wishes"):
     wishes: dict[int, DesiredPlacement]
+    """The desired placement of each partition. The field's name is part of the stored format."""
     seen: int
-    """The version from which the wishes were computed."""
+    """The version of the view from which the placements were computed."""
 
 
 Change = Found | Adopt | Announce | SetState | SetReplication | SetAlive | SetPlacements | SetVoters
@@ -102,7 +106,7 @@ class Outcome(Enum):
     NO_SUCH_NODE = "no such node"
     REFUSED = "refused"
     NOT_HERE = "not here"
-    """These voters have not begun, or others have taken over. The same change may be asked for again."""
+    """This generation of voters has not started, or has been replaced. The change may be proposed again."""
 
 
 _encoder = msgspec.json.Encoder()
@@ -110,7 +114,7 @@ _decoder = msgspec.json.Decoder(Change)
 
 
 class BadChange(ValueError):
-    """Text that is no change of this release."""
+    """The text is not a change that this release can decode."""
 
 
 def encode_change(change: Change) -> str:
@@ -182,7 +186,7 @@ def _announce(view: ClusterView, change: Announce) -> tuple[ClusterView, Outcome
 
 
 def _longest_gone(view: ClusterView) -> str | None:
-    """A removed node that can be forgotten: it is silent, and nothing is to be moved away from it any more."""
+    """Return the removed node that has been silent longest and holds no vote or partition, if there is one."""
     needed = {*view.voters, *(name for wish in view.wishes.values() for name in wish.voters)}
     gone = [row for row in view.nodes.values() if row.state is NodeState.REMOVED and not row.alive]
     return min(((row.since_ms, row.name) for row in gone if row.name not in needed), default=(0, None))[1]

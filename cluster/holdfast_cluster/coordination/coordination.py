@@ -1,14 +1,14 @@
-"""How the nodes of a cluster agree on the rows of `metadata`: this node's part in it.
+"""This node's part in replicating the cluster metadata (see `metadata`).
 
 ::
 
-    voters (up to five nodes)                   the others
+    voters (up to five nodes)                   other nodes
       MemberThread ◀── links ──▶ MemberThread
            └─▶ view ──────── Share ────────────▶ view
 
-A change is proposed to the controller, which is whoever leads the voters. Each node announces itself whenever its row
-is missing or out of date, and the controller notes who is connected with it, or at least with a node that is. So if all
-rows are lost, they come back.
+Changes are proposed to the controller, which is the leader of the voters. Each node announces itself whenever its row
+is missing or out of date, and the controller records which nodes are connected to it, directly or through another node.
+So the metadata rebuilds itself even if all of it is lost.
 """
 
 from __future__ import annotations
@@ -66,22 +66,22 @@ from holdfast_log.runtime.files import Disk
 logger = logging.getLogger(__name__)
 
 AGREE_SECONDS_MAX = 15.0
-"""For a change: longer than an election takes."""
+"""Deadline for committing a change; longer than an election takes."""
 ANSWER_SECONDS_MAX = 3.0
-"""For one attempt at it."""
+"""Deadline for one attempt to commit a change."""
 RETRY_SECONDS = 0.25
 UPKEEP_SECONDS = 1.0
-"""Between two looks at the rows, when there was something to see."""
+"""Interval between maintenance checks while a node is missing or a change has failed."""
 LEAVE_SECONDS_MAX = 1.0
-"""For another to take over when the controller stops."""
+"""Longest time that a stopping controller waits for a successor."""
 
 
 ASKED_MAX = 10_000
-"""Proposals of other nodes that wait for an answer; the oldest are forgotten first, and asked again."""
+"""Limit on other nodes' proposals that await an outcome. The oldest are dropped first, and their senders retry."""
 
 
 class Coordination:
-    """Implements `Metadata` and `LinkReceiver`."""
+    """Maintains this node's view of the metadata and proposes changes. Implements `Metadata` and `LinkReceiver`."""
 
     def __init__(
         self,
@@ -95,8 +95,10 @@ class Coordination:
         clock_ms: Callable[[], int],
         guarded: bool = False,
     ) -> None:
-        """``founding``: what the first controller writes down. ``links``: none for a cluster of one. ``guarded``: only
-        founders take part, and whom an operator let in."""
+        """``founding`` is the change that the first controller proposes. ``links`` is None for a single node.
+
+        With ``guarded``, only founders and nodes that an operator has added may take part.
+        """
         self.name = own.name
         self.controller = ""
         self._own = own
@@ -107,14 +109,15 @@ class Coordination:
         self._electorate = VoterSet(own.name, sorted(voters)[:VOTERS_MAX], disk, directory, self._reported)
         self._subscribers: list[Callable[[], None]] = []
         self._contacts = {own.name: Contact(True, clock_ms())}
-        # Whom each other node sees. Kept when this node is no controller any more: it may be again, and nobody notice.
+        # The connections that each other node has reported. They are retained when this node stops being the
+        # controller, because it may become the controller again without the others noticing the gap.
         self._sights: dict[str, frozenset[str]] = {}
         self._asked: dict[int, asyncio.Future[Outcome | None]] = {}
-        self._asked_by: dict[int, tuple[str, int]] = {}  # proposals of others: who, and their number
+        self._asked_by: dict[int, tuple[str, int]] = {}  # other nodes' proposals: the sender and its own number
         self._next_number = 1
         self._look = asyncio.Event()
         self._upkeep: asyncio.Task[None] | None = None
-        self._begun = False  # the present voters have agreed on something
+        self._begun = False  # whether the current voters have committed anything
         self.view = self._electorate.known
 
     # ------------------------------------------------------------ starting and stopping
@@ -163,13 +166,13 @@ class Coordination:
         self._subscribers.append(callback)
 
     def refusal(self, node: str) -> str:
-        """Why ``node`` may not take part; empty: it may, or this node does not know its cluster yet."""
+        """Return why ``node`` may not take part; empty if it may, or if this node has no metadata yet."""
         if not self._guarded or not self.view.founded:
             return ""
         row = self.view.nodes.get(node)
         if node in self._founding.founders if row is None else row.state is not NodeState.REMOVED:
             return ""
-        what = "is no member of this cluster" if row is None else "was removed from this cluster"
+        what = "is not a member of this cluster" if row is None else "was removed from this cluster"
         return f"node {node!r} {what}: `holdfast cluster add {node}` lets it in"
 
     async def expect(self, node: str) -> None:
@@ -182,7 +185,7 @@ class Coordination:
             if await self.change(SetPlacements(dict(left[:WISHES_MAX]), seen)) is Outcome.STALE:
                 raise StaleView(f"version {seen} is not the latest any more")
             del left[:WISHES_MAX]
-            seen += 1  # which is what this change has made of it
+            seen += 1  # The change has advanced the version by one.
 
     async def set_replication(self, replication: int) -> None:
         await self.change(SetReplication(replication))
@@ -192,7 +195,7 @@ class Coordination:
             raise KeyError(node)
 
     async def change(self, change: Change) -> Outcome:
-        """Returns when it is agreed on. Raises NotCoordinated."""
+        """Propose a change and return its outcome once it is committed. Raises NotCoordinated."""
         text, loop = encode_change(change), asyncio.get_running_loop()
         deadline = loop.time() + AGREE_SECONDS_MAX
         while (outcome := await self._ask(text)) is None:
@@ -208,7 +211,7 @@ class Coordination:
         return f"no node coordinates; not connected: {', '.join(missing) or 'none'}"
 
     async def _ask(self, text: str) -> Outcome | None:
-        """One attempt; None: it failed, or nobody knows."""
+        """Propose a change once. Return None if that failed or its outcome is unknown."""
         number = self._next_number
         self._next_number += 1
         answer: asyncio.Future[Outcome | None] = asyncio.get_running_loop().create_future()
@@ -225,10 +228,10 @@ class Coordination:
         finally:
             del self._asked[number]
 
-    # ------------------------------------------------------------ what nobody asks for
+    # ------------------------------------------------------------ automatic changes
 
     async def _keep_up(self) -> None:
-        """Look at the rows whenever something happened, and as long as somebody is missing."""
+        """Check the metadata after every event, and periodically while a node is missing."""
         while True:
             await self._look.wait()
             self._look.clear()
@@ -236,20 +239,23 @@ class Coordination:
             if change is not None:
                 try:
                     if await self.change(change) is Outcome.DONE:
-                        continue  # with the new view there is another look
+                        continue  # The new view triggers another check.
                 except NotCoordinated as error:
-                    logger.warning("the cluster's rows can't be changed: %s", error)
+                    logger.warning("the cluster metadata can't be changed: %s", error)
                     missing = True
             if missing:
                 await asyncio.sleep(UPKEEP_SECONDS)
                 self._look.set()
 
     def _due(self) -> tuple[Change | None, bool]:
-        """A change, and whether the controller has to look again: silence is noted only after a while, and a voter
-        replaced after a longer one."""
+        """Return the change that is due, if any, and whether the controller must check again later.
+
+        It must while a node is silent, because silence is recorded after a delay, and a voter replaced after a longer
+        one.
+        """
         now_ms, controls = self._clock_ms(), self.controller == self.name
         for name in self.view.nodes.keys() - self._contacts.keys():
-            self._contacts[name] = Contact(False, now_ms)  # never connected since this process began
+            self._contacts[name] = Contact(False, now_ms)  # not connected since this process started
         self._ask_around(now_ms)
         first = None
         if not self._begun:
@@ -263,18 +269,18 @@ class Coordination:
         return change, controls and silent
 
     def _ask_around(self, now_ms: int) -> None:
-        """Whom this node does not see others may. Who is seen by nobody any more is silent from now on."""
+        """Record which other node can reach each disconnected node. Silence counts from when the last one loses it."""
         for name, contact in list(self._contacts.items()):
             seeing = () if contact.connected else (node for node, seen in self._sights.items() if name in seen)
             seen_by = min(seeing, default="")
             if seen_by != contact.seen_by:
                 self._contacts[name] = Contact(contact.connected, contact.since_ms if seen_by else now_ms, seen_by)
 
-    # ------------------------------------------------------------ what the voters agreed on
+    # ------------------------------------------------------------ committed changes
 
     def _reported(self, generation: int, report: Report) -> None:
         if generation != self._electorate.generation:
-            return  # others vote by now
+            return  # A later generation has taken over.
         for to, message in report.said:
             self._send(to, Among(generation, message))
         for number, outcome in report.outcomes:
@@ -308,8 +314,11 @@ class Coordination:
             callback()
 
     def _succeed(self, controller: str) -> None:
-        """Who was alive for the last controller is silent for the next one from now on, however long this node has not
-        seen it: it is not to be taken for lost at once."""
+        """Switch to a new controller.
+
+        If it is this node, the silence of disconnected nodes counts from now, so that a node that the previous
+        controller could reach is not declared lost at once.
+        """
         if controller:
             logger.info("node %s coordinates the cluster", controller)
         if controller == self.name:
@@ -331,7 +340,7 @@ class Coordination:
     def on_connected(self, node: str) -> None:
         self._contact(node, True)
         if self.view.founded:
-            self._share(node)  # whoever joins may know no other
+            self._share(node)  # A joining node may know no other node.
 
     def on_disconnected(self, node: str) -> None:
         self._contact(node, False)
@@ -341,7 +350,7 @@ class Coordination:
             try:
                 self._hear(node, decode(payload))
             except BadMessage as error:
-                logger.warning("node %s says what this release does not understand: %s", node, error)
+                logger.warning("node %s sent a message that this release can't decode: %s", node, error)
 
     def _contact(self, node: str, connected: bool) -> None:
         self._contacts[node] = Contact(connected, self._clock_ms())
@@ -369,7 +378,7 @@ class Coordination:
                 self._look.set()
             case Among(generation, said):
                 if generation != self._electorate.generation:
-                    self._share(node)  # one of us has not heard yet who votes now; see `_hear_rows`
+                    self._share(node)  # One of the two nodes has outdated voters; see `_hear_rows`.
                 elif self._electorate.member is not None:
                     self._electorate.member.hear(node, said)
 
@@ -378,7 +387,8 @@ class Coordination:
             self._share(node)
         elif self._electorate.member is None or view.generation > self._electorate.generation:
             newest = view if _age(view) > _age(self.view) else self.view
-            self._show(newest, "" if controller == self.name else controller)  # only its own vote makes it controller
+            # Only its own election makes this node the controller.
+            self._show(newest, "" if controller == self.name else controller)
 
     def _hear_proposal(self, node: str, message: Propose) -> None:
         member = self._electorate.member
@@ -388,7 +398,7 @@ class Coordination:
         try:
             decode_change(message.change)
         except BadChange as error:
-            logger.warning("node %s proposes what this release does not understand: %s", node, error)
+            logger.warning("node %s proposed a change that this release can't decode: %s", node, error)
             self._send(node, Proposed(message.request, Outcome.REFUSED.value))
             return
         number = self._next_number
@@ -403,4 +413,5 @@ class Coordination:
 
 
 def _age(view: ClusterView) -> tuple[int, int, int]:
+    """Return a sort key by which a newer view is greater."""
     return view.founded_at_ms, view.generation, view.version

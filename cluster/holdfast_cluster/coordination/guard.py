@@ -1,20 +1,20 @@
-"""Stands between pysyncobj and the network, and makes safe what pysyncobj leaves open.
+"""Filters the messages between pysyncobj and the network, to close the safety gaps in its Raft implementation.
 
-========================================================== =======================================================
-what pysyncobj 0.3 does                                    what the guard does about it
-========================================================== =======================================================
-replies say not in which term they were given, so a former replies carry the term; those of another one are dropped
-leader counts old ones and commits its own tail
-votes are counted, not voters                              one vote for each voter and term
-an Append cuts off whatever follows it                     what is here already is left away, so that only a real
-                                                           conflict cuts something off
-a follower commits up to its own end                       no further than to what this leader has shown it
-a Snapshot commits, too, and replaces newer entries        commits nothing, and is answered without being installed
-                                                           when all of it is here
-a conflict is searched one entry per heartbeat             one term per heartbeat
-========================================================== =======================================================
+=========================================================  =======================================================
+behaviour of pysyncobj 0.3                                 the guard's correction
+=========================================================  =======================================================
+replies carry no term, so a former leader counts old       replies carry the term; those of another term are
+replies and commits its own tail                           dropped
+votes are counted, not voters                              one vote per voter and term
+an Append truncates everything after it                    entries already present are removed from the message,
+                                                           so only a real conflict truncates
+a follower commits up to the end of its own log            only up to the last entry that this leader has matched
+a Snapshot also commits, and replaces newer entries        it commits nothing, and is acknowledged without being
+                                                           installed if the log already covers it
+a conflict is searched at one entry per heartbeat          one term per heartbeat
+=========================================================  =======================================================
 
-Without it a leader that is paused for 5.5 s under load loses 64 to 512 acknowledged changes.
+Without the guard, a leader that is paused for 5.5 s under load loses 64 to 512 acknowledged changes.
 """
 
 from __future__ import annotations
@@ -40,11 +40,11 @@ from holdfast_cluster.coordination.message import (
 from holdfast_cluster.coordination.storage import read_snapshot
 
 Said = dict[str, Any]
-"""A message as pysyncobj has it."""
+"""A message in pysyncobj's own representation."""
 
 
 class Log(Protocol):
-    """The part of `Journal` that is looked at."""
+    """The part of `CoordinationLog` that the guard reads."""
 
     @property
     def first_index(self) -> int: ...
@@ -61,21 +61,21 @@ class Log(Protocol):
 
 class Guard:
     def __init__(self, log: Log, voters: Collection[str], method: int, deliver: Callable[[str, Said], None]) -> None:
-        """``deliver`` hands a message to pysyncobj, which answers through `say` before it returns."""
+        """``deliver`` passes a message to pysyncobj, which replies through `say` before it returns."""
         self.outgoing: list[tuple[str, Consensus]] = []
-        """To leave once the journal is synced."""
+        """Messages to send once the coordination log is synced."""
         self._log = log
         self._voters = frozenset(voters)
         self._method = method
         self._deliver = deliver
         self._votes: tuple[int, set[str]] = (0, set())
-        self._shown = 0  # up to where the leader that is heard just now has shown its log
-        self._snapshots: dict[str, bytes] = {}  # on their way out of pysyncobj, which hands them over in pieces
+        self._shown = 0  # the last index that the leader's current message covers
+        self._snapshots: dict[str, bytes] = {}  # outgoing snapshots, which pysyncobj provides in pieces
 
-    # ------------------------------------------------------------ from others
+    # ------------------------------------------------------------ from the network
 
     def hear(self, sender: str, message: Consensus) -> None:
-        """Raises BadMessage for what no member that keeps the rules says."""
+        """Pass a message to pysyncobj. Raises BadMessage for one that no correct member sends."""
         if sender not in self._voters:
             raise BadMessage(f"node {sender} has no vote")
         match message:
@@ -112,7 +112,8 @@ class Guard:
         index, term = message.previous_index, message.previous_term
         _check_entries(message)
         shown = index + len(entries)
-        if index < log.first_index:  # what is not in the log any more is in a snapshot: committed, the same everywhere
+        # Entries before the log's start are in a snapshot, so they are committed and identical everywhere.
+        if index < log.first_index:
             entries = entries[log.first_index - index :]
             index, term = log.first_index, log.term_at(log.first_index) or 0
         if log.term_at(index) == term:
@@ -122,7 +123,7 @@ class Guard:
             if known:
                 index, term = entries[known - 1].index, entries[known - 1].term
             entries = entries[known:]
-            if not entries:  # nothing new, so nothing is cut off: this is how it says so
+            if not entries:  # Nothing is new. Naming the log's own end keeps pysyncobj from truncating it.
                 index, term = log.last_index, log.last_term
         said: Said = {
             "type": "append_entries",
@@ -178,9 +179,9 @@ class Guard:
             case "timeout_now":
                 self._send(to, TimeoutNow(term))
             case "apply_command" | "apply_command_response":
-                pass  # leadership was lost at this moment; whoever proposed it asks the new leader, see `coordination`
+                pass  # Leadership was just lost; the proposer retries at the new leader (see `coordination`).
             case other:
-                raise AssertionError(f"pysyncobj says {other!r}")
+                raise AssertionError(f"unexpected pysyncobj message {other!r}")
 
     def _send(self, to: str, message: Consensus) -> None:
         self.outgoing.append((to, message))

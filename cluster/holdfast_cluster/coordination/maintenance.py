@@ -1,4 +1,4 @@
-"""Which row a node has to change by itself, if any: its own, and as the controller those that say who is alive."""
+"""Decides which metadata change a node must propose by itself: its own row, and as controller liveness and voters."""
 
 from __future__ import annotations
 
@@ -10,24 +10,26 @@ from holdfast_cluster.coordination.changes import Adopt, Announce, Change, Found
 from holdfast_cluster.coordination.metadata import ClusterView, NodeRow, NodeState
 
 VOTERS_MAX = 5
-"""Two of them may be lost. More would only make each change slower."""
+"""Five voters tolerate the loss of two. More would only slow each change."""
 VOTERS_MIN = 3
-"""As long as there are so many nodes, lost ones included: else one node could take the rows with it for good."""
+"""Minimum number of voters if the cluster has that many nodes, lost ones included. With fewer, losing one node could
+lose the metadata permanently.
+"""
 REPLACE_MS = 60_000
-"""When a silent voter is replaced. There is little to hand over, so it is done sooner than with partitions."""
+"""Silence after which a voter is replaced. There is little to hand over, so it is shorter than for partitions."""
 SILENCE_MS_MIN = 2_000
-"""A connection that is back sooner was not lost."""
+"""A node that reconnects within this time is not recorded as silent."""
 
-_DRAINING, _LOST = 1, 2  # why a node is a worse voter than others
+_DRAINING, _LOST = 1, 2  # ranks of nodes that are less suitable as voters
 
 
 class Contact(msgspec.Struct, frozen=True):
-    """Whether a node is connected, and since when it is, or is not."""
+    """This node's connection to another node, and the time at which it last changed."""
 
     connected: bool
     since_ms: int
     seen_by: str = ""
-    """While it is not: another node that is connected with it."""
+    """While disconnected, another node that is connected to it."""
 
 
 def next_change(
@@ -39,7 +41,10 @@ def next_change(
     controls: bool,
     now_ms: int,
 ) -> Change | None:
-    """``first``: what the controller has to begin with, as long as the voters have not agreed on anything."""
+    """Return the change that this node should propose, if any.
+
+    ``first`` is the change that the controller must propose while the voters have committed nothing.
+    """
     if controls and first is not None:
         return first
     if not view.founded:
@@ -59,8 +64,10 @@ def next_change(
 
 
 def better_voters(view: ClusterView, now_ms: int) -> tuple[str, ...]:
-    """An odd number, VOTERS_MAX at most, of nodes that are there to stay, those that vote now before others. Lost ones
-    keep their vote while there are too few others."""
+    """Return the best set of voters: an odd number of stable nodes, at most VOTERS_MAX, preferring the current voters.
+
+    A lost node retains its vote while there are too few others.
+    """
     drawbacks = dict.fromkeys(view.voters, 0)  # founders may not have announced themselves yet
     for name, row in view.nodes.items():
         if row.state is NodeState.REMOVED or (not row.alive and name not in view.voters):

@@ -1,12 +1,12 @@
-"""A node with a vote in the cluster's coordination: pysyncobj behind its public extension points.
+"""A voting member of the coordination group: pysyncobj, driven through its public extension points.
 
 ::
 
-    heard, proposals ─▶ guard ─▶ pysyncobj ─▶ journal.sync ─▶ what it says, what was agreed on
-                                     └─▶ rows
+    messages, proposals ─▶ guard ─▶ pysyncobj ─▶ log.sync ─▶ outgoing messages, outcomes
+                                        └─▶ metadata
 
-`turn` does all of it, and blocks while the disk works, so it runs in a thread of its own. Nothing leaves before what it
-promises is durable. After any error the member is thrown away and made anew from its files, as after a crash.
+`Member.step` does all of this and blocks on the disk, so it runs in its own thread. No message leaves before the state
+that it promises is durable. After any error the member is discarded and rebuilt from its files, as after a crash.
 """
 
 from __future__ import annotations
@@ -44,40 +44,42 @@ from holdfast_log.runtime.scheduler import DiskThread
 logger = logging.getLogger(__name__)
 
 TICK_SECONDS = 0.5
-"""Between two turns when nothing happens; others hear from a leader as often."""
+"""Interval between steps while idle, and so between a leader's heartbeats."""
 ELECTION_SECONDS_MIN = 1.5
 ELECTION_SECONDS_MAX = 3.0
-"""Only placement waits for it: long enough not to begin an election whenever a machine is busy."""
+"""Only placement waits for an election, so the timeout is long enough that a busy machine does not start one."""
 ALONE_SECONDS = 0.1
-"""Who votes alone need not wait for others."""
+"""Election timeout of a sole voter, which need not wait for others."""
 ENTRIES_KEPT = 256
-"""In the journal, which is written as a whole; then a snapshot takes their place."""
+"""Entries after which the log is compacted into a snapshot. It stays small because it is rewritten as a whole."""
 
 CHANGE = 0
-"""pysyncobj numbers replicated methods, and there is one."""
+"""pysyncobj's number for the only replicated method."""
 
-# pysyncobj has an interface for journals, but takes only a file's name.
+# pysyncobj has an interface for its log but accepts only a file name, so the log object is passed as that name.
 pysyncobj.syncobj.createJournal = lambda journal: journal
 
 
 class Work(msgspec.Struct, frozen=True):
-    """What happened since the last turn."""
+    """The input of one step: everything that has happened since the previous one."""
 
     connected: frozenset[str] = frozenset()
     heard: Sequence[tuple[str, Consensus]] = ()
     proposals: Sequence[tuple[int, str]] = ()
-    """Changes, each with a number under which its outcome is reported."""
+    """Proposed changes, each with the number under which its outcome is reported."""
     leave: bool = False
-    """Hand leadership to another."""
+    """Whether to transfer the leadership to another member."""
 
 
 class Report(msgspec.Struct, frozen=True):
+    """The output of one step."""
+
     said: list[tuple[str, Consensus]]
     outcomes: list[tuple[int, Outcome | None]]
-    """None: it could not be agreed on, or that is not known."""
+    """The outcome for each proposal number; None if the change was not committed, or if that is unknown."""
     view: ClusterView
     leader: str
-    """Empty: none is known. This node only when it has everything that was agreed on before."""
+    """The leader's name, or empty if unknown. This node counts only once it has applied all earlier entries."""
 
 
 class Member:
@@ -91,12 +93,12 @@ class Member:
         generation: int = 0,
         overruled: bool = False,
     ) -> None:
-        """``overruled``: the last one was, so the rows are learnt anew. Raises OSError."""
+        """Open the member's files; with ``overruled`` (see `Overruled`), discard its metadata. Raises OSError."""
         self.name = name
         self._disk, self._directory = disk, directory
         self._failure: Exception | None = None
         self._snapshot_written = False
-        self._led_at = -ELECTION_SECONDS_MAX  # when a leader was heard last
+        self._led_at = -ELECTION_SECONDS_MAX  # when a leader's message last arrived
         self._connected: frozenset[str] = frozenset()
         self._outcomes: list[tuple[int, Outcome | None]] = []
         disk.make_directory(directory)
@@ -122,7 +124,7 @@ class Member:
             deserializer=self._load_snapshot,
             useFork=False,
             commandsWaitLeader=False,
-            appendEntriesUseBatch=False,  # a change leaves at once, not with the next heartbeat
+            appendEntriesUseBatch=False,  # send a change at once, not with the next heartbeat
             appendEntriesBatchSizeBytes=BATCH_BYTES_MAX,
             appendEntriesPeriod=ALONE_SECONDS / 4 if alone else TICK_SECONDS * 0.8,
             raftMinTimeout=ALONE_SECONDS if alone else ELECTION_SECONDS_MIN,
@@ -132,10 +134,10 @@ class Member:
             logCompactionBatchSize=MESSAGE_BYTES_MAX,
         )
 
-    # ------------------------------------------------------------ a turn
+    # ------------------------------------------------------------ one step
 
     def turn(self, work: Work) -> Report:
-        """Raises OSError and whatever pysyncobj raises; then this member is over."""
+        """Process one batch of input. After any exception, from the disk or pysyncobj, the member must be discarded."""
         self._see_connected(work.connected)
         for sender, message in work.heard:
             self._hear(sender, message)
@@ -145,14 +147,17 @@ class Member:
             self._rows.transferLeadership()
         self._tick()
         if self._alone and work.proposals:
-            self._tick()  # they are durable now, and nobody else has to say so
+            self._tick()  # The entries are durable now, which commits them for a sole voter.
         said, self._guard.outgoing = self._guard.outgoing, []
         outcomes, self._outcomes = self._outcomes, []
         return Report(said, outcomes, self._rows.view, self._leader())
 
     def _hear(self, sender: str, message: Consensus) -> None:
-        """Who hears a leader helps nobody to unseat it: otherwise a node that is cut off from the leader alone would do
-        so again and again. A leader listens to candidates, so that one which is back from a higher term takes part."""
+        """Pass a message to the guard, but ignore vote requests while a leader is active.
+
+        Otherwise a node that is cut off from only the leader would depose it again and again. The leader itself does
+        accept vote requests, so that a node that returns with a higher term can rejoin.
+        """
         now = pysyncobj.syncobj.monotonicTime()
         if isinstance(message, RequestVote) and now - self._led_at < ELECTION_SECONDS_MIN:
             return
@@ -169,7 +174,8 @@ class Member:
         if self._failure is not None:
             raise self._failure
         if self._snapshot_written:
-            self._disk.sync_directory(self._directory)  # its name, before the journal goes on from it
+            # The snapshot's name must be durable before the log is compacted.
+            self._disk.sync_directory(self._directory)
             self._snapshot_written = False
         self._journal.sync()
 
@@ -193,7 +199,7 @@ class Member:
     # ------------------------------------------------------------ snapshots
 
     def _snapshot_at_start(self, *, damaged: bool) -> StoredRows | None:
-        """A damaged one counts as none: the others have the rows."""
+        """Read the stored snapshot, if any. A damaged one is deleted, because the other members have the metadata."""
         if "snapshot" not in self._disk.list_directory(self._directory):
             return None
         path = f"{self._directory}/snapshot"
@@ -206,14 +212,17 @@ class Member:
         return None
 
     def _write_snapshot(self, path: str, state: tuple[Command, Command, object]) -> None:
-        """pysyncobj renames it to its name afterwards."""
+        """Write a snapshot to a temporary path, which pysyncobj renames afterwards."""
         last, first = (Entry(index, term, to_change(command)) for command, index, term in state[:2])
         write_file(self._disk, path, write_snapshot(first, last, to_rows(self._rows.view)))
         self._snapshot_written = True
 
     def _load_snapshot(self, path: str) -> tuple[Command, Command, object]:
-        """At the start, or when another has sent it. pysyncobj swallows what this raises, and would acknowledge the
-        snapshot all the same: hence ``_failure``."""
+        """Load a snapshot, at startup or after receiving one.
+
+        pysyncobj swallows exceptions from here and would still acknowledge the snapshot, so they are stored in
+        ``_failure``.
+        """
         try:
             self._sync_file(path)
             stored = read_snapshot(read_file(self._disk, path))
@@ -229,7 +238,7 @@ class Member:
         )
 
     def _sync_file(self, path: str) -> None:
-        """What was sent is only written yet, and the journal is to go on from it."""
+        """Make a received snapshot durable, because the log is about to depend on it."""
         handle = self._disk.open(path)
         try:
             self._disk.fdatasync(handle)
@@ -251,7 +260,7 @@ class _Rows(SyncObj):  # type: ignore[misc]
         try:
             self.view, outcome = apply(self.view, decode_change(text))
         except BadChange as error:
-            logger.error("a change is left out that a newer release made; update this node: %s", error)
+            logger.error("skipping a metadata change made by a newer release; upgrade this node: %s", error)
             return Outcome.REFUSED
         return outcome
 
@@ -267,8 +276,8 @@ class _GuardedTransport(Transport):  # type: ignore[misc]
     def send(self, node: Node, message: Said) -> bool:
         self.say(node.id, message)
         if message.get("serialized", ...) is None:
-            # The snapshot is not ready. pysyncobj says so again and again until the next heartbeat is due, unless the
-            # other is gone. With the next turn it is back.
+            # The snapshot is not ready. pysyncobj would resend this message in a loop until the next heartbeat unless
+            # the peer is disconnected, so disconnect it until the next step.
             self.set_connected(node.id, False)
             self.held_back.add(node.id)
         return True
@@ -280,17 +289,17 @@ class _GuardedTransport(Transport):  # type: ignore[misc]
         (self._onNodeConnected if connected else self._onNodeDisconnected)(Node(node))
 
 
-# ---------------------------------------------------------------- the thread in which it runs
+# ---------------------------------------------------------------- the member's thread
 
 
 RESTART_SECONDS = 2.0
-"""After an error: a full disk may have room again."""
+"""Delay before restarting after an error, since a full disk may have space again by then."""
 WAITING_MAX = 10_000
-"""Messages and proposals while a turn lasts; more are dropped, and said again by whoever misses an answer."""
+"""Limit on the messages and on the proposals queued during a step. More are dropped, and their senders retry."""
 
 
 class MemberThread:
-    """All of it belongs to the event loop's thread, but for `_turn`."""
+    """Runs a `Member` in a worker thread. Every method except `_turn` runs on the event loop's thread."""
 
     def __init__(
         self,
@@ -335,7 +344,7 @@ class MemberThread:
         self._wake()
 
     def leave(self) -> None:
-        """Let another lead, if this node does."""
+        """Transfer the leadership to another member, if this node has it."""
         self._leave = True
         self._wake()
 
@@ -365,7 +374,7 @@ class MemberThread:
         if self._closed:
             return
         if report is None:
-            logger.error("coordination restarts from what is on the disk: %s", error, exc_info=error)
+            logger.error("coordination restarts from its files: %s", error, exc_info=error)
             self._member, self._overruled = None, isinstance(error, Overruled)
             self._timer = self._loop.call_later(RESTART_SECONDS, self._next)
             return
@@ -373,7 +382,8 @@ class MemberThread:
         self._on_report(report)
         if self._heard or self._proposals or self._leave:
             self._wake()
-        elif not self._busy and not (self._alone and report.leader):  # nobody could take that away
+        # A sole voter can't lose its leadership, so it needs no ticks.
+        elif not self._busy and not (self._alone and report.leader):
             self._timer = self._loop.call_later(TICK_SECONDS, self._wake)
 
     def _next(self) -> None:

@@ -1,7 +1,7 @@
-"""What nodes say to each other about their coordination: MessagePack with a fixed form, each part with a limit.
+"""The messages of the coordination protocol: MessagePack with a fixed schema and a limit on each field.
 
-pysyncobj keeps its commands pickled. What others sent is never unpickled: on the wire and on the disk a command is the
-text of a `Change`, and each node pickles that text for itself (`to_command`).
+pysyncobj stores its commands pickled, but data from other nodes is never unpickled. On the wire and on disk a command
+is the JSON text of a `Change`, and each node pickles that text locally (`to_command`).
 """
 
 import pickle
@@ -16,7 +16,7 @@ from holdfast_cluster.coordination.metadata import Rows
 
 MESSAGE_BYTES_MAX = 16 * 1024 * 1024
 BATCH_BYTES_MAX = 4 * 1024 * 1024
-"""Of entries in one Append; more than the largest change, so that an entry is never sent in pieces."""
+"""Limit on the entries of one Append. It exceeds the largest change, so an entry is never split."""
 
 Index = Annotated[int, Meta(ge=0, lt=2**62)]
 Term = Annotated[int, Meta(ge=0, lt=2**62)]
@@ -31,7 +31,7 @@ class Entry(msgspec.Struct, frozen=True, array_like=True):
     index: Index
     term: Term
     change: Text
-    """Empty: the mark with which a leader begins its term."""
+    """The encoded change; empty for the no-op entry with which a leader starts its term."""
 
 
 class RequestVote(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -53,7 +53,7 @@ class Append(msgspec.Struct, frozen=True, array_like=True, tag=3):
 
 
 class Acknowledge(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """The answer to an Append or a Snapshot of the leader of ``term``."""
+    """The reply to an Append or a Snapshot from the leader of ``term``."""
 
     term: Term
     next_index: Index
@@ -62,20 +62,20 @@ class Acknowledge(msgspec.Struct, frozen=True, array_like=True, tag=4):
 
 
 class Snapshot(msgspec.Struct, frozen=True, array_like=True, tag=5):
-    """Without data: it is being written, and the leader is there."""
+    """A snapshot of the metadata. Empty ``data`` is a heartbeat, sent while the snapshot is being written."""
 
     term: Term
     data: bytes
 
 
 class TimeoutNow(msgspec.Struct, frozen=True, array_like=True, tag=6):
-    """The leader leaves: stand for election at once."""
+    """Asks the recipient to start an election at once, because the leader is leaving."""
 
     term: Term
 
 
 class Propose(msgspec.Struct, frozen=True, array_like=True, tag=7):
-    """To whoever is taken for the controller."""
+    """A change, sent to the node that the sender believes to be the controller."""
 
     request: Request
     change: Text
@@ -84,18 +84,18 @@ class Propose(msgspec.Struct, frozen=True, array_like=True, tag=7):
 class Proposed(msgspec.Struct, frozen=True, array_like=True, tag=8):
     request: Request
     outcome: Annotated[str, Meta(max_length=64)]
-    """Of `changes.Outcome`; empty: it could not be agreed on."""
+    """The value of a `changes.Outcome`; empty if the change was not committed."""
 
 
 class Share(msgspec.Struct, frozen=True, array_like=True, tag=9):
-    """All that is known, for nodes that have no vote, and for those that know less."""
+    """The complete metadata, for nodes without a vote and for nodes that are behind."""
 
     controller: Annotated[str, Meta(max_length=63)]
     rows: Rows
 
 
 class Sees(msgspec.Struct, frozen=True, array_like=True, tag=11):
-    """To the controller: whom the sender is connected with."""
+    """Reports to the controller which nodes the sender is connected to."""
 
     nodes: Annotated[list[Annotated[str, Meta(max_length=63)]], Meta(max_length=NODES_MAX)]
 
@@ -104,7 +104,7 @@ Consensus = RequestVote | Vote | Append | Acknowledge | Snapshot | TimeoutNow
 
 
 class Among(msgspec.Struct, frozen=True, array_like=True, tag=10):
-    """Said by one voter to another of the same generation."""
+    """A consensus message from one voter to another of the same generation."""
 
     generation: Annotated[int, Meta(ge=0, lt=2**31)]
     message: Consensus
@@ -117,7 +117,7 @@ _decoder = msgspec.msgpack.Decoder(Message)
 
 
 class BadMessage(ValueError):
-    """What arrived is no message of this release."""
+    """The data is not a valid message of this release."""
 
 
 def encode(message: Message) -> bytes:
@@ -135,25 +135,25 @@ def decode(data: bytes) -> Message:
 
 
 def to_command(change: str, method: int) -> bytes:
-    """As pysyncobj pickles a call of its replicated method with this number."""
+    """Encode a change as pysyncobj pickles a call of the replicated method with this number."""
     return _REGULAR + pickle.dumps((method, (change,)), 2) if change else NO_OP
 
 
 def to_change(command: bytes) -> str:
-    """Of a command that this process has pickled itself."""
+    """Return the change in a command that this process has pickled itself."""
     if command == NO_OP:
         return ""
-    _, (change,) = pickle.loads(command[1:])  # noqa: S301 - its own bytes: what comes from others never gets here
+    _, (change,) = pickle.loads(command[1:])  # noqa: S301 - only locally pickled bytes get here
     return str(change)
 
 
 def seal(data: bytes) -> bytes:
-    """With a checksum in front, for the disk and for snapshots."""
+    """Prefix the data with its checksum, for files and snapshots."""
     return int(google_crc32c.value(data)).to_bytes(4, "little") + data
 
 
 def unseal(sealed: bytes) -> bytes:
-    """Raises BadMessage when it is damaged."""
+    """Verify and remove the checksum. Raises BadMessage if the data is damaged."""
     if len(sealed) < 4 or google_crc32c.value(sealed[4:]) != int.from_bytes(sealed[:4], "little"):
         raise BadMessage("the checksum is wrong")
     return sealed[4:]

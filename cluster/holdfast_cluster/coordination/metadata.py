@@ -1,11 +1,11 @@
-"""What the nodes of a cluster know of each other, and how they change it.
+"""The cluster metadata that all nodes share, and the interface for changing it.
 
 ::
 
-    announce, set_wishes, … ─▶ coordination ─▶ the same rows on every node ─▶ ClusterView ─▶ whoever subscribed
+    announce, set_placements, … ─▶ coordination ─▶ the same rows on every node ─▶ ClusterView ─▶ subscribers
 
-There is only what can be rebuilt: nodes announce themselves again, wishes are computed again. What a partition's voters
-really are stands in its own log. So a row that is late, lost or wrong costs time, never data.
+It holds only what can be rebuilt: nodes announce themselves again, and placements are computed again. A partition's
+actual voters are recorded in its own log. So a row that is late, lost or wrong costs time, never data.
 """
 
 from __future__ import annotations
@@ -18,19 +18,19 @@ from typing import Protocol
 import msgspec
 
 REPLICATION_MAX = 7
-"""Three nodes may be lost then. More copies would only make each append slower."""
+"""Seven replicas tolerate the loss of three nodes. More would only slow each append."""
 
 
 class NodeState(Enum):
     ACTIVE = "active"
     DRAINING = "draining"
-    """It gives everything up that it holds, and gets nothing new."""
+    """The node hands over all its partitions and receives no new ones."""
     REMOVED = "removed"
-    """It has left for good; a node that comes back under its name is refused until an operator adds it again."""
+    """The node has left permanently. A node with the same name is refused until an operator adds it again."""
 
 
 class Addresses(msgspec.Struct, frozen=True):
-    """Where a node is reached, each as host:port; empty where it does not listen."""
+    """A node's addresses, each as host:port, or empty if it has no such listener."""
 
     fabric: str
     http: str = ""
@@ -44,42 +44,42 @@ class NodeRow(msgspec.Struct, frozen=True):
     zone: str = ""
     state: NodeState = NodeState.ACTIVE
     alive: bool = True
-    """Whether the controller is connected with it."""
+    """Whether the controller is connected to the node."""
     since_ms: int = 0
-    """Since when it is alive, or silent, by the controller's clock."""
+    """When the node became alive or silent, by the controller's clock."""
     seen_by: str = ""
-    """While the controller isn't connected with it: a node that is. So it is no lost node."""
+    """Another node that can reach this one while the controller can't. If there is one, this node is not lost."""
 
 
 class DesiredPlacement(msgspec.Struct, frozen=True):
-    """Who should keep a partition. The group's leader compares it with who does, and takes one safe step at a time."""
+    """The nodes that should host a partition. Its leader moves the group there, one safe step at a time."""
 
     voters: tuple[str, ...]
     """Names of nodes, sorted."""
     leader: str = ""
-    """Who of them should lead; empty: whoever does."""
+    """The voter that should lead; empty if any may."""
     held: bool = False
-    """An operator chose the leader: it does not change for the sake of balance."""
+    """Whether an operator chose the leader, so that balancing must not move it."""
 
 
 class ClusterView(msgspec.Struct, frozen=True):
-    """All rows at one moment; the same for the same version on every node."""
+    """A snapshot of the metadata. Views with the same version are identical on all nodes."""
 
     version: int = 0
-    """Grows with each change."""
+    """Incremented by each change."""
     partitions: int = 0
-    """As founded; 0 before that."""
+    """The number of partitions; 0 until the cluster is founded."""
     replication: int = 0
-    """Wished voters for each partition; fewer when there are fewer nodes."""
+    """The desired number of voters per partition. A smaller cluster has fewer."""
     nodes: Mapping[str, NodeRow] = msgspec.field(default_factory=lambda: MappingProxyType({}))
     wishes: Mapping[int, DesiredPlacement] = msgspec.field(default_factory=lambda: MappingProxyType({}))
-    """By partition; one without a wish stays as it is."""
+    """The desired placement of each partition. A partition without one stays where it is."""
     founded_at_ms: int = 0
-    """When its rows began: again when all of them were lost."""
+    """When the metadata was created, or created again after all of it was lost."""
     voters: tuple[str, ...] = ()
-    """The nodes that agree on the rows for all."""
+    """The nodes that vote on changes to the metadata."""
     generation: int = 0
-    """How often the voters have been replaced by others."""
+    """The number of times that the set of voters has been replaced."""
 
     @property
     def founded(self) -> bool:
@@ -87,55 +87,59 @@ class ClusterView(msgspec.Struct, frozen=True):
 
 
 class NotCoordinated(Exception):
-    """A change could not be agreed on in time. It may still come into force: look at the view before trying again."""
+    """A change was not committed in time. It may still take effect, so check the view before retrying."""
 
 
 class StaleView(Exception):
-    """Something else changed since the view that the change was computed from."""
+    """The metadata has changed since the view from which the change was computed."""
 
 
 class Metadata(Protocol):
-    """The seam between a node and its coordination. All of it belongs to the event loop's thread."""
+    """The interface between a node and the coordination. It is used only on the event loop's thread."""
 
     @property
     def view(self) -> ClusterView: ...
 
     @property
     def expected(self) -> ClusterView:
-        """The founding nodes, and who of them is there: all that is known before anything is agreed on."""
+        """The founding nodes and their liveness, which is all that is known before the cluster is founded."""
         ...
 
     @property
     def controller(self) -> str:
-        """The node that plans for all; empty when nobody does at present. There may be two for a moment: what a former
-        one still computes is refused as stale."""
+        """The node that plans the placement; empty if there is none.
+
+        There may briefly be two, in which case the plans of the former one are refused as stale.
+        """
 
     @property
     def joining(self) -> list[str]:
         """The nodes that are connected to this one but are not members yet."""
 
     def subscribe(self, callback: Callable[[], None]) -> None:
-        """Told after each change of ``view`` or ``controller``."""
+        """Call ``callback`` after each change of ``view`` or ``controller``."""
 
     async def set_placements(self, wishes: Mapping[int, DesiredPlacement], *, seen: int) -> None:
-        """Replace the wishes for these partitions. ``seen`` is the version of the view from which they follow. Raises
-        StaleView, NotCoordinated: of many some may be in force then."""
+        """Replace the placements of these partitions, which were computed from the view with version ``seen``.
+
+        Raises StaleView or NotCoordinated, in which case a part of a large update may have taken effect.
+        """
 
     async def set_replication(self, replication: int) -> None:
-        """From now on partitions are to have so many voters. Raises NotCoordinated."""
+        """Set the desired number of voters per partition. Raises NotCoordinated."""
 
     async def expect(self, node: str) -> None:
-        """Let in a node that nobody knows yet; it is silent until it comes. Raises NotCoordinated."""
+        """Admit a new node, which counts as silent until it connects. Raises NotCoordinated."""
 
     async def set_state(self, node: str, state: NodeState) -> None:
-        """Raises KeyError when there is no such node, NotCoordinated."""
+        """Set a node's state. Raises KeyError if there is no such node, or NotCoordinated."""
 
 
-# ---------------------------------------------------------------- as it travels to other nodes and lies on the disk
+# ---------------------------------------------------------------- the format on the wire and on disk
 
 
 class Rows(msgspec.Struct, frozen=True, array_like=True):
-    """Fields are only added, at the end and with a default."""
+    """The encoded form of a `ClusterView`. Fields are only added, at the end and with a default."""
 
     version: int
     founded_at_ms: int

@@ -1,8 +1,8 @@
-"""What a voter of the coordination must not forget: its term, its vote, and the latest changes.
+"""The durable state of a coordination voter: its term, its vote, the latest changes and snapshots.
 
-pysyncobj's own journal is never synced and has no checksums. This one has the same methods (that is why they are named
-so) over one small file that is replaced as a whole, so there is no torn tail and nothing half cut off. `sync` comes
-before anything that was promised leaves the node; see `member`.
+pysyncobj's own log is never synced and has no checksums. `CoordinationLog` has the same methods, hence their names. It
+uses one small file that is replaced atomically, so there is no torn tail and no partial truncation. `member` calls
+`sync` before any message that makes a promise leaves the node.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ logger = logging.getLogger(__name__)
 FORMAT = 1
 
 Command = tuple[bytes, int, int]
-"""As pysyncobj has it: command, index, term."""
+"""A log entry in pysyncobj's representation: command, index, term."""
 
 
 class Overruled(Exception):
-    """What was agreed on is to be taken back: somebody has lost what he had promised, or the voters are others now."""
+    """A committed entry would be truncated: a member has lost durable state, or the voters have changed."""
 
 
 class _Stored(msgspec.Struct, array_like=True):
@@ -37,10 +37,10 @@ class _Stored(msgspec.Struct, array_like=True):
 
 
 class Journal:
-    """Implements pysyncobj's `Journal`. Entries follow each other without gaps."""
+    """Implements pysyncobj's ``Journal`` interface. Entries have consecutive indexes."""
 
     def __init__(self, disk: Disk, directory: str, method: int) -> None:
-        """``method``: the number of pysyncobj's replicated method."""
+        """``method`` is the number of pysyncobj's replicated method."""
         self._disk = disk
         self._path = f"{directory}/journal"
         self._method = method
@@ -53,19 +53,19 @@ class Journal:
             self._read()
 
     def _read(self) -> None:
-        """A damaged file counts as none: the others have the rows."""
+        """Load the file. A damaged one is ignored, because the other members have the metadata."""
         try:
             stored = msgspec.msgpack.decode(unseal(read_file(self._disk, self._path)), type=_Stored)
             if stored.format != FORMAT:
                 raise BadMessage(f"format {stored.format}, this release knows {FORMAT}")
         except (BadMessage, msgspec.DecodeError) as error:
-            logger.error("%s can't be used, the node learns the cluster's rows from others: %s", self._path, error)
+            logger.error("%s can't be used, so the node gets the metadata from other nodes: %s", self._path, error)
             return
         self._term, self._voted_for, self._commit = stored.term, stored.voted_for, stored.commit
         self._entries = [(to_command(entry.change, self._method), entry.index, entry.term) for entry in stored.entries]
 
     def sync(self) -> None:
-        """All of it is durable when this returns. Raises OSError; what was durable before still is then."""
+        """Make the current state durable. Raises OSError, in which case the previous durable state is intact."""
         if self._dirty:
             entries = [Entry(index, term, to_change(command)) for command, index, term in self._entries]
             stored = _Stored(FORMAT, self._term, self._voted_for, self._commit, entries)
@@ -73,21 +73,24 @@ class Journal:
             self._dirty = False
 
     def begin_with(self, snapshot: StoredRows | None) -> None:
-        """Leave away what the snapshot holds. pysyncobj wants the journal to begin where a snapshot ends, and otherwise
-        throws all of it away: later entries that were acknowledged as well."""
+        """Drop the entries that the snapshot covers.
+
+        pysyncobj requires the log to start where the snapshot ends. Otherwise it discards the whole log, including
+        later entries that were acknowledged.
+        """
         if snapshot is not None:
             first, last = snapshot.first, snapshot.last
             if self.term_at(last.index) == last.term and self.term_at(first.index) == first.term:
                 del self._entries[: first.index - self.first_index]
         elif self._entries and self.first_index > 1:
-            logger.error("the snapshot that %s goes on from is lost, the node learns the rows from others", self._path)
+            logger.error("the snapshot before %s is lost, so the node gets the metadata from other nodes", self._path)
             self.forget()
 
     def forget(self) -> None:
-        """All but the promises: the rows come from the others."""
+        """Discard all entries, which the other members will resend, but retain the term and the vote."""
         self._entries, self._commit, self._dirty = [], 1, True
 
-    # ------------------------------------------------------------ what the guard asks
+    # ------------------------------------------------------------ used by the guard
 
     @property
     def first_index(self) -> int:
@@ -110,12 +113,12 @@ class Journal:
         return self._commit
 
     def term_at(self, index: int) -> int | None:
-        """None: it is not in here (any more, or yet)."""
+        """Return the term of an entry, or None if the log does not contain it."""
         if not self._entries or not 0 <= index - self.first_index < len(self._entries):
             return None
         return self._entries[index - self.first_index][2]
 
-    # ------------------------------------------------------------ what pysyncobj calls
+    # ------------------------------------------------------------ called by pysyncobj
 
     def add(self, command: bytes, idx: int, term: int) -> None:
         assert not self._entries or idx == self.last_index + 1, "entries follow each other"
@@ -129,7 +132,7 @@ class Journal:
     def deleteEntriesFrom(self, entryFrom: int) -> None:
         """``entryFrom`` is a position, not an index."""
         if self.first_index + entryFrom <= self._commit:
-            raise Overruled("others have agreed on other changes than this node knows")
+            raise Overruled("the other members have committed changes that differ from this node's")
         del self._entries[entryFrom:]
         self._dirty = True
 
@@ -159,22 +162,19 @@ class Journal:
         return self._voted_for
 
     def setRaftCommitIndex(self, raftCommitIndex: int) -> None:
-        self._commit = raftCommitIndex  # written with what comes next: it can be learnt again
+        self._commit = raftCommitIndex  # Written with the next change; it can be learned again if lost.
 
     def getRaftCommitIndex(self) -> int:
         return self._commit
 
     def onOneSecondTimer(self) -> None:
-        """pysyncobj writes its commit index now and then; here it is written with the entries."""
+        """Do nothing. pysyncobj's log writes its commit index here; this one writes it with the entries."""
 
     def _destroy(self) -> None:
-        """Nothing is open."""
+        """Do nothing, because no file stays open."""
 
 
 # ---------------------------------------------------------------- snapshots
-
-
-FORMAT = 1
 
 
 class StoredRows(msgspec.Struct, frozen=True, array_like=True):

@@ -1,8 +1,9 @@
-"""Who votes on the rows at present, and this node's vote among them.
+"""The current voters of the coordination group, and this node's membership in it.
 
-The voters never change: their last change names others, who begin anew with the rows as they are then, as the next
-generation. That takes no change of members in pysyncobj, and what befell the old ones does not concern the new. The
-file ``current`` holds what a generation began with; it is written before the node votes in it.
+A group's voters never change. Instead its last change names their successors, which start a new group, the next
+generation, from the metadata at that point. This needs no membership change in pysyncobj, and failures of the old
+voters don't affect the new ones. The file ``current`` holds a generation's initial metadata; it is written before the
+node votes in that generation.
 """
 
 from __future__ import annotations
@@ -23,21 +24,24 @@ from holdfast_log.runtime.files import Disk, read_file, write_file
 logger = logging.getLogger(__name__)
 
 UNKNOWN = -1
-"""Generation of a node that has not heard of any voters yet."""
+"""The generation of a node that knows no voters yet."""
 
 
 class VoterSet:
     def __init__(
         self, name: str, founders: Iterable[str], disk: Disk, directory: str, on_report: Callable[[int, Report], None]
     ) -> None:
-        """``founders`` vote first; empty for a node that came later. ``on_report`` is told the generation, too. Reads a
-        small file."""
+        """Read the current generation from disk.
+
+        ``founders`` are the first voters, or empty for a node that joined later. ``on_report`` receives each report
+        with its generation.
+        """
         self.voters = frozenset(founders)
         self.generation = 0 if self.voters else UNKNOWN
         self.member: MemberThread | None = None
-        """While this node votes."""
+        """This node's member, while it is a voter."""
         self.known = ClusterView()
-        """What new voters begin with."""
+        """The metadata with which the current generation started."""
         self._name = name
         self._disk = disk
         self._directory = directory
@@ -54,7 +58,7 @@ class VoterSet:
         try:
             view = from_rows(msgspec.msgpack.decode(unseal(read_file(self._disk, path)), type=Rows))
         except (BadMessage, msgspec.DecodeError) as error:
-            logger.error("%s can't be used, the node learns the cluster's rows from others: %s", path, error)
+            logger.error("%s can't be used, so the node gets the metadata from other nodes: %s", path, error)
             return
         self.voters, self.generation, self.known = frozenset(view.voters), view.generation, view
 
@@ -76,7 +80,7 @@ class VoterSet:
             self.member.set_connected(self.voters & self._connected)
 
     def follow(self, view: ClusterView) -> bool:
-        """Whether others vote now."""
+        """Switch to the view's generation if it is newer, and return whether it was."""
         if not view.founded or view.generation <= self.generation:
             return False
         old, self.member = self.member, None
@@ -100,12 +104,12 @@ class VoterSet:
             self.start()
 
     async def _remember(self, view: ClusterView) -> bool:
-        """False: the disk does not take it, perhaps as it is full."""
+        """Write the generation's initial metadata. Return False if that fails, for example on a full disk."""
         data = seal(msgspec.msgpack.encode(to_rows(view)))
         try:
             await asyncio.to_thread(write_file, self._disk, f"{self._directory}/current", data)
         except OSError as error:
-            logger.error("who coordinates the cluster now can't be written down, it is tried again: %s", error)
+            logger.error("the new coordination voters can't be stored, retrying: %s", error)
             return False
         return True
 

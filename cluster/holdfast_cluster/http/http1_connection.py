@@ -550,7 +550,7 @@ class HttpConnection(asyncio.Protocol):
         if transport is None or self._lingers_since or transport.is_closing():
             return
         if self._refused:
-            if transport.can_write_eof():  # TLS can't half-close; there the response asks the client to close.
+            if transport.can_write_eof():  # TLS can't half-close; the client closes instead.
                 transport.write_eof()
             self._lingers_since = self._loop.time()
             self._resume_reading()

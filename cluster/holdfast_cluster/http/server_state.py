@@ -38,7 +38,7 @@ class BodyBudget:
         self._favoured: BodyOwner | None = None  # may continue although the budget is exhausted
 
     def hold(self, owner: BodyOwner, size: int) -> bool:
-        """Record that ``size`` bytes of the owner's body have arrived. Return False if it must wait for `resume_body`."""
+        """Record that ``size`` bytes of a body have arrived. Return False if it must wait for `resume_body`."""
         self.used += size - self._held.get(owner, 0)
         self._held[owner] = size
         if size <= BODY_FREE_BYTES or self.used <= self._bytes_max:

@@ -374,7 +374,7 @@ def _take_trace(request: pb.InvokeRequest, context: Context) -> None:
 async def _answer(
     ingress: Ingress, context: Context, start: Callable[[asyncio.Future[A]], FuturePending], *, announce: bool = False
 ) -> A:
-    """Run ``start`` and await its response, or abort the RPC on IngressError. Abandon the request if the client leaves."""
+    """Await the response to ``start``, or abort the RPC on IngressError. Abandon the request if the client leaves."""
     future: asyncio.Future[A] = asyncio.get_running_loop().create_future()
     pending: FuturePending | None = None
     try:

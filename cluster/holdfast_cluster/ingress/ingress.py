@@ -394,7 +394,7 @@ class Ingress:
         self._ask(request, Submit(Cancel(invocation_id)))
 
     def answer_type_of(self, deployment: str, service: str, handler: str) -> AnswerType:
-        """Return the response content type declared by the deployment that ran the handler, or else by the latest one."""
+        """Return the response content type of the deployment that ran the handler, or else of the latest one."""
         catalog = self._catalog()
         try:
             if deployment in catalog.deployments:
@@ -468,7 +468,7 @@ class Ingress:
         self.router.ask(request)
 
     def _with_outcome(self, notification: pb.Notification, value: bytes | None, reason: str | None) -> bytes:
-        """Return the encoded notification. Raises IngressError if it is too large to ever reach the invocation's app."""
+        """Return the encoded notification. Raises IngressError if it is too large to ever reach the app."""
         if value is not None:
             notification.value.content = value
         else:
@@ -478,7 +478,7 @@ class Ingress:
         return notification.SerializeToString()
 
     def _check_size(self, body_bytes: int, frame_bytes: int, what: str) -> None:
-        """Raise IngressError 413 if the body or its frame is too large. ``what`` names the frame's other content."""
+        """Raise IngressError 413 if the body or its frame is too large. ``what`` names the rest of the frame."""
         if frame_bytes > FRAME_BYTES_MAX or body_bytes > self.options.body_bytes_max:
             limit = f"{self.options.body_bytes_max} (ingress.body_max), with {what} {FRAME_BYTES_MAX}"
             raise IngressError(413, f"body of {body_bytes} bytes, the limit is {limit}")

@@ -109,7 +109,7 @@ def are_plain(headers: Headers) -> bool:
 
 
 def as_json(headers: Headers, body: bytes, wanted: str | None, bytes_max: int) -> tuple[Headers, bytes]:
-    """Return the headers and body as plain UTF-8 JSON if both the request and ``wanted`` are JSON. Raises IngressError."""
+    """Convert the request to plain UTF-8 JSON if both it and the type ``wanted`` are JSON. Raises IngressError."""
     declared = headers.get(b"content-type", b"").decode("latin-1")
     if wanted is None or not is_json(wanted) or not is_json(declared):
         return headers, body
@@ -169,7 +169,7 @@ def _unpacked(encoding: str, body: bytes, bytes_max: int) -> bytes:
     try:
         unpacked = stream.decompress(body, bytes_max + 1)
     except zlib.error:
-        raise bad_request(f"the body is not valid {encoding} data")
+        raise bad_request(f"the body is not valid {encoding} data") from None
     if len(unpacked) > bytes_max:
         raise IngressError(413, f"unpacked, the body has more than {bytes_max} bytes, the limit (ingress.body_max)")
     if not stream.eof:

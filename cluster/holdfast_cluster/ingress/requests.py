@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from typing import ClassVar, Protocol
+from typing import Protocol
 
 from holdfast_cluster.ingress.latency import IngressLatency
 from holdfast_cluster.ingress.payloads import AnswerType
 from holdfast_cluster.ingress.spans import RequestSpan
 from holdfast_cluster.routing import ingress_error
 from holdfast_cluster.routing.ingress_error import IngressError
-from holdfast_cluster.routing.messages import Accepted, Answer, Call, Refused, Replied, Result, Send
+from holdfast_cluster.routing.messages import Accepted, Answer, Refused, Replied, Result
 from holdfast_cluster.routing.request import Request
 from holdfast_cluster.routing.router import Router
 from holdfast_log.runtime.latency import LatencyCounts
@@ -126,14 +126,12 @@ class IngressRequest(Request):
 class InvokeRequest(IngressRequest):
     """A request that starts an invocation."""
 
-    asks: ClassVar[type[Call | Send]]
     answer_type = NO_TYPE
 
 
 class CallRequest(InvokeRequest):
     """A request that waits for a result. ``stored`` and ``expires_ms`` are copied from the `Result`."""
 
-    asks = Call
     stored = False
     expires_ms = 0
 
@@ -166,7 +164,6 @@ class CallRequest(InvokeRequest):
 class SendRequest(InvokeRequest):
     """A request that waits until the invocation is durable."""
 
-    asks = Send
 
     def on_accepted(self, previously: bool, execute_at_ms: int) -> None:
         raise NotImplementedError

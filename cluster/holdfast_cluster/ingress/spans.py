@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 class IngressTracing:
     def __init__(self, sampler: Sampler, spans: Spans, follows_client: bool = True) -> None:
-        """With ``follows_client``, a client's trace context decides sampling. Without it, the client can only opt out."""
+        """With ``follows_client``, the client's trace context decides sampling; otherwise it can only opt out."""
         self.sampler = sampler
         self._spans = spans
         self._follows_client = follows_client

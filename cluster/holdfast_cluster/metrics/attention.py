@@ -1,11 +1,10 @@
-"""Says when somebody is needed: a node's troubles as data, and each of them once in its log.
+"""Detects the problems that need an operator (`pb.Trouble`), and logs each of them once.
 
 ::
 
-    stalled invocations ─┐
-    attempts by handler ─┼─▶ troubles ─▶ the log, when one begins, grows much, or is over
-    endpoints that are   │        └────▶ whoever asks: see `cluster_troubles`
-    not reached ─────────┘
+    stalled invocations ───┐
+    attempts by handler ───┼─▶ troubles ─▶ the log, when one starts, grows or ends
+    unreachable endpoints ─┘        └────▶ the admin API
 """
 
 from __future__ import annotations
@@ -32,11 +31,12 @@ logger = logging.getLogger(__name__)
 
 LOOK_SECONDS = 1.0
 SETTLED_MS = 3_000
-"""An endpoint that is started again within this time is not announced."""
+"""An endpoint that is back within this time is not logged."""
 FAILED_IN_A_ROW = 5
 REASON_CHARACTERS_MAX = 500
 SAID_AGAIN_SECONDS = 60.0
-"""When more invocations of a handler were paused meanwhile; each of them would fill the log."""
+"""Minimum interval between log lines about more paused invocations of one handler; a line for each would flood the log.
+"""
 
 _SOURCE_KINDS = {pb.SourceState.BLOCKED: pb.Trouble.SOURCE_BLOCKED, pb.SourceState.SILENT: pb.Trouble.SOURCE_SILENT}
 _SCHEDULE_KINDS = {condition: pb.Trouble.Kind.Value(f"SCHEDULE_{condition.name}") for condition in Condition}
@@ -45,14 +45,14 @@ Key = tuple[int, str, str, str, str]
 
 
 class AttendedNode(Protocol):
-    """The part of `Node` that is watched here."""
+    """The part of `Node` that `Attention` reads."""
 
     name: str
     attempts: AttemptCounts
 
     @property
     def asked_at(self) -> str:
-        """The ``--address`` that commands need to ask it, if they need one."""
+        """The ``--address`` that CLI commands need to reach this node; empty if the default works."""
 
     @property
     def catalog(self) -> Catalog: ...
@@ -69,7 +69,7 @@ class Attention:
         self._node = node
         self.sources: Callable[[], Iterable[pb.SourceState]] = tuple
         """Returns the states of the sources that this node tracks; set by the admin service."""
-        self._announced: dict[Key, tuple[pb.Trouble, float]] = {}  # and when it was said
+        self._announced: dict[Key, tuple[pb.Trouble, float]] = {}  # with the time at which each was logged
         self._watching: asyncio.Task[None] | None = None
 
     def start(self) -> None:
@@ -80,7 +80,7 @@ class Attention:
             self._watching.cancel()
 
     def troubles(self) -> list[pb.Trouble]:
-        """What this node knows of, as it leads partitions and calls endpoints."""
+        """Return the troubles of the partitions that this node leads and of the endpoints that it calls."""
         found = [*self._unreachable(), *self._of_handlers(), *self._of_sources(), *self._of_schedules()]
         for trouble in found:
             trouble.nodes.append(self._node.name)
@@ -88,7 +88,7 @@ class Attention:
         return found
 
     def in_use(self) -> Iterator[Deployment]:
-        """The deployments that somebody needs: the latest of a service, and those that invocations wait for."""
+        """Yield the deployments in use: the latest of each service, and those that invocations are waiting for."""
         catalog = self._node.catalog
         latest = {service.deployment.id for service in catalog.services.values()}
         for deployment in catalog.deployments.values():
@@ -96,7 +96,7 @@ class Attention:
                 yield deployment
 
     def _waiting(self, address: str) -> int:
-        """Invocations that could not reach it."""
+        """Count the invocations that are waiting for the endpoint to become reachable."""
         comebacks = (each.comebacks for each in self._node.stalled.values())
         return sum(each.waiting(address) for each in comebacks if each is not None)
 
@@ -177,10 +177,10 @@ class Attention:
                 self._probe()
                 self._announce(self.troubles())
             except Exception:
-                logger.exception("it could not be determined what needs attention")
+                logger.exception("checking for problems that need attention failed")
 
     def _probe(self) -> None:
-        """Nobody may have called for a while."""
+        """Probe the endpoints that are not known to be up, since they may not have been called for a while."""
         for deployment in self.in_use():
             if self._node.endpoints.health(deployment).up is not True:
                 self._node.endpoints.probe(deployment)
@@ -215,13 +215,13 @@ def trouble_key(trouble: pb.Trouble) -> Key:
 
 
 def _oldest(ids: dict[bytes, int]) -> tuple[int, bytes]:
-    """Since when, and which. Ids stand in the order in which they came."""
+    """Return the time and id of the oldest invocation. The dictionary is in insertion order."""
     invocation_id = next(iter(ids))
     return ids[invocation_id], invocation_id
 
 
 def _lately(since_ms: int) -> bool:
-    """Nothing of the handler is under way, and nobody has called it again: that is no trouble for ever."""
+    """Return whether the failures are recent, so that a handler that is no longer called is not reported forever."""
     return time.time_ns() // 1_000_000 - since_ms < 10 * 60_000
 
 

@@ -1,4 +1,4 @@
-"""Every metric of a node: name, labels and meaning. docs/metrics.md is written from this list."""
+"""Declares every metric of a node, with its labels and help text. docs/metrics.md is generated from this list."""
 
 from __future__ import annotations
 
@@ -16,8 +16,10 @@ class Kind(Enum):
 
 
 class Metric(msgspec.Struct, frozen=True):
-    """``name`` is that of the page, so a counter's ends in ``_total``. No label may take more values than somebody has
-    configured, registered or listed in code."""
+    """One metric. ``name`` is the exported name, so a counter's ends in ``_total``.
+
+    Every label must be bounded: its values are configured, registered or listed in code.
+    """
 
     name: str
     kind: Kind
@@ -42,10 +44,10 @@ def _add(name: str, kind: Kind, meaning: str, *labels: str) -> Metric:
 
 C, G, H = Kind.COUNTER, Kind.GAUGE, Kind.HISTOGRAM
 
-# Along the journey of an invocation.
+# The path of an invocation, in order.
 REQUEST_DURATION = _add(
     "ingress_request_duration_seconds", H,
-    "From request to response, over HTTP and gRPC; beyond 200 handlers the rest is 'other'.", "service", "handler",
+    "Time from request to response, over HTTP and gRPC. Handlers beyond 200 count as 'other'.", "service", "handler",
 )  # fmt: skip
 REQUESTS_OUTSTANDING = _add(
     "ingress_requests_outstanding", G, "Requests that wait for a result or for their acceptance."
@@ -55,18 +57,18 @@ REQUESTS_LEADERLESS = _add(
 )
 COMMANDS_ACCEPTED = _add("partition_commands_accepted_total", C, "Commands that the leader accepted.", "partition")
 COMMANDS_APPENDED = _add(
-    "partition_commands_appended_total", C, "Of those, how many were appended to the log, in batches.", "partition"
+    "partition_commands_appended_total", C, "Accepted commands that were appended to the log.", "partition"
 )
 COMMIT_DURATION = _add(
     "partition_commit_duration_seconds",
     H,
-    "From a batch's append to its commit on a quorum of disks, and into the tables.",
+    "Time from appending a batch until it is committed on a quorum of disks and applied.",
 )
 COMMANDS_APPLIED = _add(
     "partition_commands_applied_total", C, "Commands applied to the tables, on followers too.", "partition"
 )
 ATTEMPTS_STARTED = _add("invoker_attempts_started_total", C, "Attempts that were dispatched to an endpoint.")
-ATTEMPT_DURATION = _add("invoker_attempt_duration_seconds", H, "From an attempt's dispatch to its end or suspension.")
+ATTEMPT_DURATION = _add("invoker_attempt_duration_seconds", H, "Time from dispatch to an attempt's end or suspension.")
 INVOCATIONS_COMPLETED = _add(
     "partition_invocations_completed_total", C, "Invocations that ended while this node led: success or failure.",
     "partition", "outcome",
@@ -74,7 +76,7 @@ INVOCATIONS_COMPLETED = _add(
 
 # The invoker.
 ATTEMPTS_IN_FLIGHT = _add("invoker_attempts_in_flight", G, "Attempts running at an endpoint, or being sent to it.")
-ATTEMPTS_WAITING = _add("invoker_attempts_waiting", G, "Attempts beyond invoker.concurrent_attempts_max.")
+ATTEMPTS_WAITING = _add("invoker_attempts_waiting", G, "Attempts queued by invoker.concurrent_attempts_max.")
 ATTEMPTS_FAILED = _add(
     "invoker_attempts_failed_total", C,
     "Failed attempts, which are retried by policy. Reasons: handler, connection, endpoint, protocol, silence, "
@@ -82,7 +84,7 @@ ATTEMPTS_FAILED = _add(
 )  # fmt: skip
 HANDLER_ATTEMPTS = _add(
     "handler_attempts_total", C,
-    "How attempts ended: succeeded (with a result, or suspended) or failed; beyond 200 handlers the rest is 'other'.",
+    "Ended attempts: succeeded (with a result, or suspended) or failed. Handlers beyond 200 count as 'other'.",
     "service", "handler", "outcome",
 )  # fmt: skip
 INVOCATIONS_STALLED = _add(
@@ -90,23 +92,23 @@ INVOCATIONS_STALLED = _add(
     "failing (5 or more times in a row) or cut_off (their endpoint can't be reached).", "service", "handler", "state",
 )  # fmt: skip
 LIMITS_WAITING = _add(
-    "limits_waiting", G, "Invocations that wait for a slot under a limit, on partitions that this node leads; limits "
+    "limits_waiting", G, "Invocations waiting for a limit's permit, on partitions that this node leads; limits "
     "that belong to no service are 'other'.", "service",
 )  # fmt: skip
-LIMIT_WAIT = _add("limit_wait_duration_seconds", H, "How long invocations waited for a limit's slot.", "service")
+LIMIT_WAIT = _add("limit_wait_duration_seconds", H, "Time that invocations waited for a limit's permit.", "service")
 SCHEDULE_RUNS = _add(
     "schedule_runs_total", C,
     "Runs of schedules while this node led: started, failed (of those started), skipped (the previous run was active) "
-    "or missed (not caught up after an outage); beyond 200 handlers the rest is 'other'.",
+    "or missed (not caught up after an outage). Handlers beyond 200 count as 'other'.",
     "service", "handler", "outcome",
 )  # fmt: skip
-ENDPOINT_UP = _add("endpoint_up", G, "For endpoints in use. 1: reachable from this node, 0: unreachable.", "address")
+ENDPOINT_UP = _add("endpoint_up", G, "1 if this node can reach an endpoint that is in use, otherwise 0.", "address")
 ENDPOINT_SESSIONS = _add("invoker_endpoint_sessions", G, "Sessions with endpoint processes that are up.")
 DEPLOYMENTS = _add("deployments", G, "Registered deployments.")
 
 # Sources, as the leader of partition 0 sees them.
 SOURCE_STALLED = _add(
-    "source_stalled", G, "1: the Kafka subscription or outbox table makes no progress, because it is blocked or its "
+    "source_stalled", G, "1 if the Kafka subscription or outbox table makes no progress, because it is blocked or its "
     "process is silent. Reported by the leader of partition 0.", "source",
 )  # fmt: skip
 
@@ -117,17 +119,17 @@ SPANS_DROPPED = _add(
 )
 
 # Partitions and their tables.
-PARTITION_LEADING = _add("partition_leading", G, "1: this node leads the partition and serves it.", "partition")
-PARTITION_STOPPED = _add("partition_stopped", G, "1: the partition failed on this node; its log says why.", "partition")
+PARTITION_LEADING = _add("partition_leading", G, "1 if this node leads the partition and serves it.", "partition")
+PARTITION_STOPPED = _add("partition_stopped", G, "1 if the partition failed on this node; see its log.", "partition")
 UNSAVED_SECONDS = _add(
-    "partition_unsaved_seconds", G, "Age of the oldest change that is in no checkpoint yet; 0: there is none.",
+    "partition_unsaved_seconds", G, "Age of the oldest change not yet written to the tables on disk; 0 if none.",
     "partition",
 )  # fmt: skip
 
 # Raft, of partitions and of public logs ("log-0").
 APPLY_LAG = _add("partition_apply_lag_entries", G, "Committed log entries that are not in the tables yet.", "partition")
-RAFT_TERM = _add("raft_term", G, "Term that this node is in; it grows with each election.", "partition")
-RAFT_LEADER = _add("raft_is_leader", G, "1: this node is the elected leader.", "partition")
+RAFT_TERM = _add("raft_term", G, "This node's current Raft term, which grows with each election.", "partition")
+RAFT_LEADER = _add("raft_is_leader", G, "1 if this node is the elected leader.", "partition")
 RAFT_COMMIT_LAG = _add("raft_commit_lag_entries", G, "Entries in this node's log that are not committed.", "partition")
 RAFT_MEMBERS_BEHIND = _add(
     "raft_members_behind", G, "Members that are silent, or lag more than a voter may; reported by the leader.",
@@ -137,22 +139,22 @@ RAFT_LEADER_CHANGES = _add("raft_leader_changes_total", C, "New leaders since th
 
 # Public logs.
 LOG_FIRST_OFFSET = _add("log_first_offset", G, "Offset of the first record that can be read.", "log")
-LOG_NEXT_OFFSET = _add("log_next_offset", G, "Offset of the next record: its rate is that of appends.", "log")
+LOG_NEXT_OFFSET = _add("log_next_offset", G, "Offset of the next record; its rate is the append rate.", "log")
 
-# The journal.
-FLUSH_DURATION = _add("journal_flush_duration_seconds", H, "One write and one fdatasync, for all partitions together.")
-JOURNAL_BYTES = _add("journal_written_bytes_total", C, "Bytes written, padding included.")
-JOURNAL_SEGMENTS = _add("journal_segments", G, "Segment files with content.")
-JOURNAL_FULL = _add("journal_full", G, "1: the disk has no room for another segment, new work is refused.")
+# The write-ahead log.
+FLUSH_DURATION = _add("journal_flush_duration_seconds", H, "Time for one write and fdatasync of the write-ahead log.")
+JOURNAL_BYTES = _add("journal_written_bytes_total", C, "Bytes written to the write-ahead log, including padding.")
+JOURNAL_SEGMENTS = _add("journal_segments", G, "Segment files of the write-ahead log that hold data.")
+JOURNAL_FULL = _add("journal_full", G, "1 if the disk has no space for another segment, so new work is refused.")
 
 # Listeners and node.
 HTTP_ANSWERS = _add("http_answers_total", C, "HTTP responses: ingress or admin, by status.", "listener", "code")
 HTTP_CONNECTIONS = _add("http_connections", G, "Open HTTP connections.", "listener")
-HTTP_REFUSED = _add("http_connections_refused_total", C, "HTTP connections over the limit.", "listener")
+HTTP_REFUSED = _add("http_connections_refused_total", C, "HTTP connections refused at the limit.", "listener")
 REQUESTS_REFUSED = _add(
     "requests_refused_total", C, "Requests without a valid token: unknown, expired or forbidden.", "reason"
 )
-READY = _add("node_ready", G, "1: the node can serve every partition.")
+READY = _add("node_ready", G, "1 if the node can serve every partition.")
 CERTIFICATE_EXPIRES = _add(
     "certificate_expires_timestamp_seconds",
     G,
@@ -170,7 +172,7 @@ BUILD = _add("build_info", G, "Always 1; the labels identify the build.", "versi
 
 METRICS = tuple(_all)
 
-# Of `holdfast kafka` and `holdfast outbox`, which are processes of their own.
+# Metrics of `holdfast kafka` and `holdfast outbox`, which run as separate processes.
 _all.clear()
 SOURCE_RECORDS = _add(
     "source_records_total", C, "`holdfast kafka`, `holdfast outbox`: records that were read.", "source"
@@ -187,7 +189,7 @@ SOURCE_LOST = _add(
     "source_lost_records_total", C, "`holdfast kafka`: offsets that Kafka deleted before they were read.", "source"
 )
 SOURCE_WAITS = _add(
-    "source_waits", G, "`holdfast kafka`, `holdfast outbox`: 1: the source is blocked or stalled; its log says why.",
+    "source_waits", G, "`holdfast kafka`, `holdfast outbox`: 1 if the source is blocked or stalled; see its log.",
     "source",
 )  # fmt: skip
 SOURCE_METRICS = tuple(_all)

@@ -1,8 +1,8 @@
-"""How invocations went over the last hours, by handler: how many ended, how many of them with a failure, and how long
-they took. Each node remembers those of the partitions that it led; `merged` adds them up.
+"""Recent history per handler: how many invocations ended, how many failed, and how long they took.
 
-In memory, and bounded: three rings of slots, each coarser than the one before. Durations are counted in classes that
-grow by a fifth, so a quantile is off by a tenth at most.
+Each node records the partitions that it led, and `merged` adds up the nodes. The history is in memory and bounded:
+three rings of slots, each coarser than the previous one. Durations are counted in buckets that grow by 20%, so a
+quantile is off by at most 10%.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ import msgspec
 
 SLOTS = 60
 RINGS = {15: 15, 60: 60, 360: 360}
-"""By the minutes that a ring holds: the seconds of one of its slots."""
+"""The length of a slot in seconds, by the number of minutes that its ring covers."""
 FINEST_SECONDS = min(RINGS.values())
 HANDLERS_MAX = 200
 _GROWTH = log(1.2)
 
 
 class Ended(msgspec.Struct, array_like=True):
-    """Of one handler within one slot."""
+    """The counts of one handler in one slot. ``took`` maps each duration bucket to its count."""
 
     completed: int = 0
     failed: int = 0
@@ -36,7 +36,7 @@ class Ended(msgspec.Struct, array_like=True):
             self.took[number] = self.took.get(number, 0) + count
 
     def quantile_ms(self, share: float) -> int | None:
-        """What so many of them were faster than."""
+        """Return the duration below which this share of the invocations ended, or None if there are none."""
         left = share * self.completed
         for number in sorted(self.took):
             left -= self.took[number]
@@ -46,11 +46,11 @@ class Ended(msgspec.Struct, array_like=True):
 
 
 Slot = dict[str, Ended]
-"""By "service/handler"."""
+"""The counts of one time slot, by "service/handler"."""
 
 
 class Ring:
-    """``seconds`` is the length of a slot, ``slots`` those that are not empty, by their number since 1970."""
+    """The latest slots of one resolution. ``slots`` holds the non-empty ones, each with its number since 1970."""
 
     def __init__(self, seconds: int) -> None:
         self.seconds = seconds
@@ -78,7 +78,7 @@ class History:
         self._slot = 0
 
     def count(self, service: str, handler: str, took_ms: int, failed: bool, times: int = 1) -> None:
-        """Called for each invocation, or for those that began and ended together, so it does next to nothing."""
+        """Count ``times`` ended invocations. This is on the hot path, so the rings are updated only once per slot."""
         slot = int(self._clock()) // FINEST_SECONDS
         if slot != self._slot:
             self._put_away()
@@ -98,13 +98,13 @@ class History:
         self._latest = {}
 
     def encoded(self, minutes: int) -> bytes:
-        """For another node."""
+        """Encode one ring for `merged`, which may run on another node."""
         self._put_away()
         return msgspec.msgpack.encode(list(self._rings[minutes].slots))
 
 
 class Point(msgspec.Struct):
-    """Also of one handler over all of the time; then ``at`` is 0."""
+    """The totals of one time slot, or, with ``at`` 0, of one handler over the whole period."""
 
     at: int  # ms since 1970
     completed: int
@@ -114,7 +114,9 @@ class Point(msgspec.Struct):
 
 
 def merged(minutes: int, encoded: Iterable[bytes], now: float) -> tuple[int, list[Point], dict[str, Point]]:
-    """What several nodes remember: milliseconds between points, the points, oldest first, and the sum by handler."""
+    """Merge several nodes' rings. Return the interval in milliseconds, the points (oldest first) and each handler's
+    total.
+    """
     seconds = RINGS[minutes]
     last = int(now // seconds)
     first = last - SLOTS + 1

@@ -1,7 +1,7 @@
-"""The page that Prometheus reads.
+"""Renders metrics in Prometheus's text format.
 
-Nothing is counted for it while work is done: each part of a node keeps plain numbers for itself, which
-`metrics_readings` takes when somebody asks. Writing them down takes longer, so `page` is called in a thread.
+No Prometheus object is touched on the hot path: each component has plain counters, which `metrics_readings` collects
+for each scrape. Rendering is slower than collecting, so `page` is called in a thread.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _BOUNDS = [*(str(bound) for bound in BUCKETS_SECONDS), "+Inf"]
 
 
 def page(readings: Sequence[Reading]) -> bytes:
-    """Any thread."""
+    """Render the readings together with the process's own metrics. This may be called from any thread."""
     registry = CollectorRegistry()
     ProcessCollector(registry=registry)
     GCCollector(registry=registry)
@@ -32,8 +32,10 @@ def page(readings: Sequence[Reading]) -> bytes:
 
 
 def serve(host: str, port: int, readings: Callable[[], Iterable[Reading]]) -> int:
-    """For what is no node: such a page at any path, from a thread, as long as the process lives. Gives the port; 0
-    takes any free one. Raises OSError."""
+    """Serve metrics at every path from a background thread, for a process that is not a node.
+
+    Return the bound port; port 0 picks a free one. Raises OSError.
+    """
     registry = CollectorRegistry()
     ProcessCollector(registry=registry)
     registry.register(_Fresh(readings))
@@ -42,7 +44,7 @@ def serve(host: str, port: int, readings: Callable[[], Iterable[Reading]]) -> in
 
 
 class _Fresh:
-    """Implements prometheus_client's Collector."""
+    """A prometheus_client Collector that takes new readings for each scrape."""
 
     def __init__(self, readings: Callable[[], Iterable[Reading]]) -> None:
         self._readings = readings
@@ -55,7 +57,7 @@ class _Fresh:
 
 
 class _Readings:
-    """Implements prometheus_client's Collector."""
+    """A prometheus_client Collector for readings that were already taken."""
 
     def __init__(self, readings: Iterable[Reading]) -> None:
         self._readings = readings

@@ -1,4 +1,4 @@
-"""Troubles in words, the same in the log, on the command line and in the findings about the cluster."""
+"""The text for each kind of `pb.Trouble`, shared by the log, the CLI and the cluster findings."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _SCHEDULE_WORDS = {
 
 
 def trouble_words(trouble: pb.Trouble) -> str:
-    """What, how many, since when and why."""
+    """Describe a trouble: what is affected, how many, for how long and why."""
     name, count = f"{trouble.service}/{trouble.handler}", trouble.invocations
     match trouble.kind:
         case pb.Trouble.UNREACHABLE:
@@ -44,6 +44,7 @@ def trouble_words(trouble: pb.Trouble) -> str:
 
 
 def remedy(trouble: pb.Trouble) -> str:
+    """Return the advice for resolving a trouble."""
     of_handler = f"--service {trouble.service} --handler {trouble.handler}"
     which = trouble.invocation_id if trouble.invocations == 1 else of_handler
     match trouble.kind:
@@ -76,6 +77,7 @@ def remedy(trouble: pb.Trouble) -> str:
 
 
 def over(trouble: pb.Trouble) -> str:
+    """Return the message that a trouble has ended."""
     match trouble.kind:
         case pb.Trouble.UNREACHABLE:
             return f"endpoint {trouble.address} answers again{_after(trouble)}"
@@ -108,12 +110,12 @@ def _after(trouble: pb.Trouble) -> str:
 
 
 def _length(trouble: pb.Trouble) -> str:
-    """To the second, and longer ones to the minute; nothing for what has just begun."""
+    """Format the trouble's duration in seconds, or in minutes if it is long; empty if it has just started."""
     seconds = (time.time_ns() // 1_000_000 - trouble.since_ms) // 1_000 if trouble.since_ms else 0
     return format_duration(1_000 * (seconds if seconds < 600 else seconds // 60 * 60)) if seconds > 0 else ""
 
 
 def _reason(trouble: pb.Trouble) -> str:
-    """On one line: it holds whatever apps say."""
+    """Return the reason as one printable line of limited length, because it contains arbitrary text from apps."""
     text = " ".join("".join(each if each.isprintable() else " " for each in trouble.reason).split())
     return text if len(text) <= REASON_CHARACTERS_MAX else text[: REASON_CHARACTERS_MAX - 1] + "…"

@@ -1,1 +1,1 @@
-"""Puts a node together, starts and stops it."""
+"""Assembles a node from its components, and starts and stops it."""

@@ -1,4 +1,4 @@
-"""A node's connections with the others of its cluster, and the log that it keeps with them; for all roles."""
+"""Sets up a node's connections to the rest of its cluster, its replicated log and its coordination, for any role."""
 
 from __future__ import annotations
 
@@ -32,18 +32,20 @@ from holdfast_proto.text import format_address
 
 
 class Fabric(msgspec.Struct, frozen=True):
-    """``transport`` is for the groups of the log, and is closed with it; ``links`` for everything else."""
+    """The connections to other nodes: ``transport`` for the Raft groups, closed with the log, and ``links`` for the
+    rest.
+    """
 
     transport: NetworkTransport
     links: Links
 
     def requests(self, router: Router, grpc_port: int, catalog: CatalogCache | None = None) -> RemotePartitions:
-        """From here on other nodes can ask this one, and this one them."""
+        """Enable the forwarding of requests between this node and the others."""
         host = self.transport.address.rpartition(":")[0]
         return RemotePartitions(self.links, router, f"{host}:{grpc_port}", catalog)
 
     def begin(self, log: LogNode) -> None:
-        """Connect the links. After all who receive have begun to listen: what others say at once is said once."""
+        """Connect the links. Register all receivers first, because peers send their first message only once."""
         self.links.begin(log.wal.incarnation)
 
     def connect(self, node: str, address: str) -> None:
@@ -60,7 +62,7 @@ class Fabric(msgspec.Struct, frozen=True):
 
 
 async def meet(config: Config, tls: Tls | None) -> Fabric | None:
-    """Listen for the other nodes; they are dialled when the log begins. None for a cluster of one. Raises OSError."""
+    """Listen for other nodes, which are dialled once the log starts. Return None for a single node. Raises OSError."""
     founders, listen, name = parse_members(config.cluster.nodes), config.listen, config.node.name
     if config.cluster.alone:
         return None
@@ -75,7 +77,7 @@ async def meet(config: Config, tls: Tls | None) -> Fabric | None:
     transport.newcomer = not founders
     transport.format = FORMAT_VERSION
     links = transport.for_links()
-    links.newcomer = True  # also when it was removed and forgotten: then it is told so
+    links.newcomer = True  # So a node that was removed and forgotten still connects, and learns of its removal.
     fabric = Fabric(transport, Links(links, name))
     for other, address in (founders or parse_members(config.cluster.join)).items():
         if other != name:
@@ -84,8 +86,10 @@ async def meet(config: Config, tls: Tls | None) -> Fabric | None:
 
 
 async def open_log(config: Config, partitions: int, fabric: Fabric | None) -> LogNode:
-    """A group for each partition and each public log, on all of `cluster.nodes`; a node that joins is given its share
-    later. Closes ``fabric`` when it fails. Raises LogError, OSError."""
+    """Open the log, with a group for each partition and each public log. Raises LogError or OSError.
+
+    The groups start on all of `cluster.nodes`; a node that joins gets its share later. ``fabric`` is closed on failure.
+    """
     founders = parse_members(config.cluster.nodes or config.cluster.join)
     configuration = Configuration.of(founders or [config.node.name])
     others = tuple(sorted(founders.keys() - {config.node.name}))
@@ -122,7 +126,7 @@ def coordinate(
     clock_ms: Callable[[], int],
     fail: Callable[[BaseException], None],
 ) -> Coordination:
-    """Started, and connected with every node that has announced itself. ``fail`` is told why the node must stop."""
+    """Start the coordination and connect to every announced node. ``fail`` receives errors that stop the node."""
     name, founders = config.node.name, parse_members(config.cluster.nodes)
     own = "" if fabric is None else fabric.transport.address
     host = own.rpartition(":")[0] or config.listen.host
@@ -146,10 +150,10 @@ def coordinate(
 
 
 def _connect(fabric: Fabric, coordination: Coordination) -> None:
-    """Nothing happens for those that are connected already, or were forgotten."""
+    """Connect to the members and forget removed nodes. Repeating this has no effect."""
     for row in coordination.view.nodes.values():
         if row.name == coordination.name or not row.addresses.fabric:
-            continue  # an expected one comes by itself
+            continue  # An expected node has no address yet and connects by itself.
         if row.state is NodeState.REMOVED:
             fabric.forget(row.name)
         else:
@@ -157,8 +161,7 @@ def _connect(fabric: Fabric, coordination: Coordination) -> None:
 
 
 def _check(config: Config, coordination: Coordination, fail: Callable[[BaseException], None]) -> None:
-    """Whether this node may take part. The number of partitions says where each key belongs: a node with another number
-    would answer wrongly."""
+    """Stop the node if it was removed, or if its number of partitions differs, which would route keys wrongly."""
     view, own = coordination.view, config.node.partitions
     if view.founded and view.partitions != own:
         what = f"cluster {config.node.cluster} has {view.partitions} partitions, this node is configured for {own}"

@@ -1,4 +1,4 @@
-"""A node whose only role is the log: public logs behind the gRPC port, health and metrics, no processors."""
+"""A node with the role ``log``: it serves public logs, health and metrics, and has no partition processors."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ from holdfast_proto.text import format_address
 logger = logging.getLogger(__name__)
 
 LAST_ANSWERS_SECONDS = 1.0
-"""After the grace of a stop, for the answers that say that the node stops."""
+"""Extra time after the stop grace period, to send the responses that report that the node is stopping."""
 
 
 class LogServer:
-    """Made by `LogServer.start`. ``fatal`` is done when the node can't go on, and holds why: as with `Node`."""
+    """A running log-only node, created by `LogServer.start`. ``fatal`` has the same meaning as in `Node`."""
 
     def __init__(self, config: Config) -> None:
         self.config = config
@@ -50,8 +50,10 @@ class LogServer:
 
     @classmethod
     async def start(cls, config: Config) -> LogServer:
-        """Returns when the node answers. Raises LogError (DirectoryInUse, WrongDirectory, ...) or OSError when it can't
-        start; nothing of it is left then."""
+        """Start a node and return once it serves requests.
+
+        Raises LogError (DirectoryInUse, WrongDirectory, ...) or OSError, after releasing everything that it opened.
+        """
         server = cls(config)
         try:
             await server._start()
@@ -84,7 +86,7 @@ class LogServer:
         return "" if self._remote is None else self._remote.grpc_address(node)
 
     def readiness(self) -> tuple[bool, dict[str, str]]:
-        """See `Watched`."""
+        """Return whether every public log has a leader, and this node's role in each."""
         known = {f"log-{log.number}": role(log.serves, log.leader) for log in self.public_logs}
         return bool(known) and NO_LEADER not in known.values(), known
 
@@ -94,7 +96,7 @@ class LogServer:
         return read_log_server(self)
 
     def announce(self) -> None:
-        """Tell whoever reads the node's log lines that it is ready."""
+        """Log that the node is ready, with its addresses."""
         config, logs = self.config, self.config.log.public_logs
         logger.info("node %s of cluster %s is ready: %d public logs in %s", self.name, self.cluster, logs,
                     config.node.data_dir)  # fmt: skip
@@ -107,7 +109,7 @@ class LogServer:
             self.fatal.set_result(error)
 
     async def stop(self) -> None:
-        """Answer what was taken, close the journal."""
+        """Finish the accepted requests and close the write-ahead log."""
         await self.grpc.close(self.config.node.stop_grace_ms / 1000 + LAST_ANSWERS_SECONDS)
         if self._fabric is not None:
             await self._fabric.links.close()

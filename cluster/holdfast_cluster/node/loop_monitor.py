@@ -1,5 +1,8 @@
-"""Watches a node's event loop from a thread. What holds it up for long, such as a disk that does not answer, is said in
-the log, and the process still ends when it is asked to."""
+"""Monitors a node's event loop from another thread.
+
+If the loop is blocked for long, for example by an unresponsive disk, the monitor logs where, and still lets a signal
+end the process.
+"""
 
 from __future__ import annotations
 
@@ -15,12 +18,13 @@ logger = logging.getLogger(__name__)
 
 LOOK_SECONDS = 1.0
 HELD_UP_LOOKS = 5
-"""After so many in vain it is held up. They are counted by the thread: so a process that was stopped, or a machine that
-slept, is no reason."""
+"""Number of missed checks after which the loop counts as blocked. The thread counts checks rather than time, so a
+stopped process or a sleeping machine does not trigger it.
+"""
 
 
 def watch_loop(loop: asyncio.AbstractEventLoop, exit_code: int) -> None:
-    """On the loop's thread. ``exit_code`` is for an end that its signal handlers can't bring about."""
+    """Start the monitor from the loop's thread. ``exit_code`` is used if a signal arrives while it is blocked."""
     thread = threading.get_ident()
     threading.Thread(target=_watch, args=(loop, thread, exit_code), name="loop-watch", daemon=True).start()
 
@@ -31,22 +35,22 @@ def _watch(loop: asyncio.AbstractEventLoop, thread: int, exit_code: int) -> None
         came_by, looks = threading.Event(), 0
         try:
             loop.call_soon_threadsafe(came_by.set)
-        except RuntimeError:  # it is closed
+        except RuntimeError:  # The loop is closed.
             return
         while not came_by.wait(LOOK_SECONDS):
             looks += 1
             if looks == HELD_UP_LOOKS:
                 where = _innermost(thread)
                 logger.critical(
-                    "the node has answered nobody for %g s: it is held up in %s", looks * LOOK_SECONDS, where
+                    "the node has been unresponsive for %g s: it is blocked in %s", looks * LOOK_SECONDS, where
                 )
             if looks >= HELD_UP_LOOKS and _asked_to_end():
                 logger.critical(
-                    "the node was asked to stop and is held up: it ends at once, what is on its disk counts"
+                    "the node was asked to stop while blocked: it exits at once, and will recover from its disk"
                 )
                 os._exit(exit_code)
         if looks >= HELD_UP_LOOKS:
-            logger.warning("the node goes on after %g s", looks * LOOK_SECONDS)
+            logger.warning("the node is responsive again after %g s", looks * LOOK_SECONDS)
         pause.wait(LOOK_SECONDS)
 
 
@@ -59,6 +63,6 @@ def _innermost(thread: int) -> str:
 
 
 def _asked_to_end() -> bool:
-    """By a signal that nobody has taken: a thread that waits for its disk takes none."""
-    take = getattr(signal, "sigtimedwait", None)  # not everywhere
+    """Return whether SIGTERM or SIGINT is pending. A thread that is blocked on the disk does not take signals."""
+    take = getattr(signal, "sigtimedwait", None)  # not available on every platform
     return take is not None and take((signal.SIGTERM, signal.SIGINT), 0) is not None

@@ -1,47 +1,84 @@
-"""Reads what the parts of a node have counted for themselves."""
+"""Collects the counters of a node's components as metric readings."""
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 from holdfast_cluster.admin.display import release
+from holdfast_cluster.admin.listener import Watched
+from holdfast_cluster.coordination.coordination import Coordination
 from holdfast_cluster.coordination.metadata import NodeState
+from holdfast_cluster.http.server import HttpServer
+from holdfast_cluster.ingress.ingress import Ingress
 from holdfast_cluster.metrics import catalog as m
+from holdfast_cluster.metrics.attention import Attention
 from holdfast_cluster.metrics.catalog import Metric, Reading
+from holdfast_cluster.public_log.public_logs import PublicLogs
+from holdfast_cluster.routing.router import Router
 from holdfast_cluster.security.tokens import Refusal
+from holdfast_log.node.log_node import LogNode
+from holdfast_log.node.replica import Replica
 from holdfast_log.runtime.latency import LatencyCounts
 from holdfast_log.types import public_log_group
+from holdfast_partition_processor.catalog.catalog import Catalog
+from holdfast_partition_processor.endpoints.endpoint_sessions import EndpointSessions
+from holdfast_partition_processor.endpoints.endpoint_watch import EndpointWatch
+from holdfast_partition_processor.invoker.invoker import Invoker
+from holdfast_partition_processor.leader.processor import PartitionProcessor
+from holdfast_partition_processor.leader.stalled import StalledInvocations
 from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.counts import AttemptCounts
 
 if TYPE_CHECKING:
-    from holdfast_cluster.admin.listener import Watched
-    from holdfast_cluster.http.server import HttpServer
-    from holdfast_cluster.node.log_server import LogServer
-    from holdfast_cluster.node.node import Node
-    from holdfast_cluster.public_log.public_logs import PublicLogs
-    from holdfast_log.node.log_node import LogNode
-    from holdfast_log.node.replica import Replica
-    from holdfast_partition_processor.leader.processor import PartitionProcessor
+    from holdfast_cluster.tracing.exporter import Exporter
 
 
 HANDLERS_MAX = 200
 LIMITS_LOOKED_AT = 1_000
-"""In each partition, each time somebody reads the metrics."""
+"""Number of limits that each scrape reads per partition."""
 STALLED_STATES = ("paused", "backing_off", "failing", "cut_off")
 
 
-def read_log_server(server: LogServer) -> list[Reading]:
-    """A node that keeps public logs only."""
+class MeteredLogServer(Watched, Protocol):
+    """The components that every node has, whatever its role."""
+
+    admin: HttpServer
+    log: LogNode | None
+    public_logs: PublicLogs
+
+
+class MeteredNode(MeteredLogServer, Protocol):
+    """The components of `Node` that have metrics."""
+
+    attempts: AttemptCounts
+    attention: Attention
+    endpoints: EndpointWatch
+    http: HttpServer
+    ingress: Ingress
+    invokers: dict[int, Invoker]
+    metadata: Coordination | None
+    processors: dict[int, PartitionProcessor]
+    router: Router
+    sessions: EndpointSessions
+    stalled: dict[int, StalledInvocations]
+    traces: Exporter | None
+
+    @property
+    def catalog(self) -> Catalog: ...
+
+
+def read_log_server(server: MeteredLogServer) -> list[Reading]:
+    """Collect the readings of a node that serves only public logs."""
     readings = [*_any_node(server), *_http(server.admin)]
     if server.log is not None:
         readings += _log_node(server.log, server.public_logs)
     return readings
 
 
-def read_node(node: Node) -> list[Reading]:
-    """On the event loop, which owns the numbers."""
+def read_node(node: MeteredNode) -> list[Reading]:
+    """Collect the readings of a full node. This must run on the event loop, which owns the counters."""
     readings = [
         *_any_node(node),
         Reading(m.DEPLOYMENTS, len(node.catalog.deployments)),
@@ -86,7 +123,7 @@ def _log_node(log: LogNode, public_logs: PublicLogs) -> Iterator[Reading]:
         yield from _raft(log.group(public_log_group(public.number)), public.applied_index, f"log-{number}")
 
 
-def _cluster(node: Node) -> Iterator[Reading]:
+def _cluster(node: MeteredNode) -> Iterator[Reading]:
     if node.metadata is None:
         return
     known = [row for row in node.metadata.view.nodes.values() if row.state is not NodeState.REMOVED]
@@ -96,7 +133,7 @@ def _cluster(node: Node) -> Iterator[Reading]:
         yield Reading(m.CLUSTER_NODES, sum(row.alive and row.state is state for row in known), (state.value,))
 
 
-def _ingress(node: Node) -> Iterator[Reading]:
+def _ingress(node: MeteredNode) -> Iterator[Reading]:
     yield Reading(m.REQUESTS_OUTSTANDING, node.ingress.outstanding)
     yield Reading(m.REQUESTS_LEADERLESS, node.router.waiting)
     for labels, latency in node.ingress.latency.handlers.items():
@@ -110,7 +147,7 @@ def _http(server: HttpServer) -> Iterator[Reading]:
     yield Reading(m.HTTP_REFUSED, server.refused_connections, (server.name,))
 
 
-def _invoker(node: Node) -> Iterator[Reading]:
+def _invoker(node: MeteredNode) -> Iterator[Reading]:
     counts = node.attempts
     yield Reading(m.ATTEMPTS_STARTED, counts.started)
     yield Reading(m.ATTEMPT_DURATION, _sum([counts.duration]))
@@ -128,8 +165,8 @@ def _invoker(node: Node) -> Iterator[Reading]:
     yield from _schedules(node)
 
 
-def _handlers(node: Node) -> Iterator[Reading]:
-    """What has no row now had one before: so a gauge goes back to 0 instead of staying what it was."""
+def _handlers(node: MeteredNode) -> Iterator[Reading]:
+    """Yield the per-handler metrics, including zeros, so that a gauge returns to 0 instead of going stale."""
     names = list(node.attempts.handlers)
     labels = {name: name if number < HANDLERS_MAX else ("other", "other") for number, name in enumerate(names)}
     ended, stalled = Counter[tuple[str, ...]](), Counter[tuple[str, ...]]()
@@ -151,7 +188,7 @@ def _handlers(node: Node) -> Iterator[Reading]:
         yield Reading(m.INVOCATIONS_STALLED, count, labelled)
 
 
-def _schedules(node: Node) -> Iterator[Reading]:
+def _schedules(node: MeteredNode) -> Iterator[Reading]:
     labels: dict[tuple[str, str], tuple[str, str]] = {}
     runs = Counter[tuple[str, ...]]()
     for processor in node.processors.values():
@@ -163,7 +200,7 @@ def _schedules(node: Node) -> Iterator[Reading]:
         yield Reading(m.SCHEDULE_RUNS, count, labelled)
 
 
-def _limits(node: Node) -> Iterator[Reading]:
+def _limits(node: MeteredNode) -> Iterator[Reading]:
     services = dict.fromkeys(list(node.catalog.services)[:HANDLERS_MAX], 0)
     waiting = Counter[str](services)
     waits: dict[str, list[LatencyCounts]] = {}
@@ -216,7 +253,7 @@ def _journal(log: LogNode) -> Iterator[Reading]:
 
 
 def _sum(parts: Iterable[LatencyCounts]) -> LatencyCounts:
-    """A copy: the originals go on counting while the page is written."""
+    """Return the sum as a copy, because the originals keep counting while the page is rendered."""
     total = LatencyCounts()
     for part in parts:
         total.counts = [mine + theirs for mine, theirs in zip(total.counts, part.counts, strict=True)]

@@ -1,14 +1,14 @@
-"""A node: one process, one event loop, all its parts put together here and nowhere else.
+"""A node: one process with one event loop. All its components are wired together here and nowhere else.
 
 ::
 
-    data directory            parts, in the order of their start; stopped the other way round
-                                Fabric             connections with other nodes
-      lock, identity.json       LogNode            journal and log groups
-      journal/                  LmdbStore          tables, one per partition, one thread for their checkpoints
-      partitions/N/             EndpointSessions   connections to the services
-                                PartitionProcessor  one per partition; with duties while it leads
-                                HttpServer, GrpcServer, admin  answer 503 until every partition has a leader
+    data directory            components, in the order in which they start; they stop in reverse
+                                Fabric              connections to other nodes
+      lock, identity.json       LogNode             the write-ahead log and the Raft groups
+      journal/                  LmdbStore           tables, one store per partition, one thread for write-backs
+      partitions/N/             EndpointSessions    connections to the apps
+                                PartitionProcessor  one per partition, with leader duties while it leads
+                                HttpServer, GrpcServer, admin  respond with 503 until every partition has a leader
 
 The event loop's thread owns all state. Worker threads only write to the disk.
 """
@@ -88,16 +88,16 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 FAREWELL_SECONDS = 1.0
-"""Where clients can turn to other nodes, see `HttpServer.close`."""
+"""Time for which a stopping node of a cluster leaves idle connections open; see `HttpServer.close`."""
 LAST_ANSWERS_SECONDS = 1.0
-"""After the grace of a stop, for the answers that say that the node stops."""
+"""Extra time after the stop grace period, to send the responses that report that the node is stopping."""
 
 _HERE = ("", "0.0.0.0", "::", "127.0.0.1", "::1")
-"""Hosts to listen on where this machine reaches itself."""
+"""Listen addresses at which the node is reachable through localhost."""
 
 
 _ELAPSED = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-"""Goes on while the machine sleeps, where the system can tell."""
+"""A monotonic clock that keeps running while the machine sleeps, if the system has one."""
 
 
 def _elapsed_ms() -> float:
@@ -108,8 +108,11 @@ clock_ms = SteadyClock(lambda: time.time_ns() // 1_000_000, _elapsed_ms)
 
 
 class Node:
-    """Made by `Node.start`. ``fatal`` is done when the node can't go on, and holds why: the process must then end,
-    without `stop`, since what the disk said last can't be trusted."""
+    """A running node, created by `Node.start`.
+
+    ``fatal`` resolves to the error if the node can't continue. The process must then exit without `stop`, because the
+    disk's state can't be trusted.
+    """
 
     def __init__(self, config: Config) -> None:
         self.config = config
@@ -119,7 +122,7 @@ class Node:
         self.started_at_ms = clock_ms()
         self.processors: dict[int, PartitionProcessor] = {}
         self.invokers: dict[int, Invoker] = {}
-        """By partition; of one that this node leads no longer, the last."""
+        """The invoker of each partition that this node leads, or the last one if it no longer does."""
         self.router = Router(config.node.partitions, alone=config.cluster.alone)
         self.deployments = CatalogCache(self.router, _defaults(config))
         self.deployments.on_change.append(self._tell_processors)
@@ -171,7 +174,7 @@ class Node:
         self.sessions = EndpointSessions(self.name, SessionOptions(Limits(log_level=log_level), tls=tls))
         self.endpoints = EndpointWatch(self.sessions, self.http_endpoints)
         self.stalled: dict[int, StalledInvocations] = {}
-        """By partition that this node leads, or has led."""
+        """The stalled invocations of each partition that this node leads or has led."""
         self.attempts = AttemptCounts()
         self.history = History()
         self._fabric: Fabric | None = None
@@ -185,8 +188,11 @@ class Node:
 
     @classmethod
     async def start(cls, config: Config) -> Node:
-        """Returns when the node answers. Raises LogError (DirectoryInUse, WrongDirectory, ...), StoreError or OSError
-        when it can't start; nothing of it is left then."""
+        """Start a node and return once it serves requests.
+
+        Raises LogError (DirectoryInUse, WrongDirectory, ...), StoreError or OSError, after releasing everything that it
+        opened.
+        """
         node = cls(config)
         try:
             await node._open()
@@ -202,8 +208,11 @@ class Node:
         return self.deployments.catalog
 
     def readiness(self) -> tuple[bool, dict[str, str]]:
-        """See `Watched`. Who restarts one node after the other goes by it, so one that does not vote yet is not ready:
-        without the next one there might be no majority."""
+        """Return whether the node is ready, and its role in each partition.
+
+        Rolling restarts rely on this, so a node that can't vote yet is not ready: stopping the next one might lose the
+        majority.
+        """
         if self.log is None:
             return False, {}
         recovered = {number: self.log.group(number).recovered for number in self.processors}
@@ -230,7 +239,7 @@ class Node:
         return read_node(self)
 
     def announce(self) -> None:
-        """Tell whoever reads the node's log lines that it is ready."""
+        """Log that the node is ready, with its addresses."""
         host, partitions = self.config.listen.host, len(self.processors)
         logger.info("node %s of cluster %s is ready: %d partitions in %s", self.name, self.cluster, partitions,
                     self.config.node.data_dir)  # fmt: skip
@@ -255,8 +264,10 @@ class Node:
                 await self._open_processor(partition, log)
 
     async def _open_processor(self, partition: int, log: LogNode) -> PartitionProcessor:
-        """Of a group that this node keeps; `PartitionProcessor.start` follows, then the group's own. Raises
-        StoreError."""
+        """Open the tables and the processor of a hosted partition. Raises StoreError.
+
+        The caller then starts the processor, and after it the group.
+        """
         config = self.config
         options = StoreOptions(overlay_bytes_max=config.tables.pending_max_bytes)
         store = await asyncio.to_thread(
@@ -285,11 +296,11 @@ class Node:
             self._format_upgrade.leadership_changed()
 
     def _behind(self, log: LogNode, entry_format: int) -> list[str]:
-        """The members of the cluster that may not read such entries."""
+        """Return the cluster members that may be unable to read entries of this format."""
         if self._fabric is None:
             return []
         if self.metadata is None:
-            return ["another node"]  # who they are is not known yet
+            return ["another node"]  # The members are not known yet.
         known = (self.metadata.view if self.metadata.view.founded else self.metadata.expected).nodes
         if not known:
             return ["another node"]
@@ -300,7 +311,7 @@ class Node:
         return Path(self.config.node.data_dir) / "partitions" / str(partition)
 
     async def _close_processor(self, partition: int) -> None:
-        """Stop leading, take a last checkpoint, close the tables; they stay on the disk."""
+        """Stop leading, write back the last changes and close the tables, which stay on disk."""
         self.router.leave(partition)
         await self.processors.pop(partition).close()
 
@@ -346,7 +357,7 @@ class Node:
         self.attention.start()
 
     def _reconcile(self, log: LogNode, metadata: Coordination) -> Reconciler:
-        """From here on partitions may come to this node, and leave it."""
+        """Start the reconciler, which may add partitions to this node and remove them."""
         self.public_logs.leader_elsewhere = lambda number: leader_of_log(metadata.view, number)
         keeper = PartitionHost(
             log,
@@ -362,7 +373,7 @@ class Node:
         return reconciler
 
     async def _tell_health(self) -> None:
-        """Whoever asks over gRPC hears whether this node can serve, now and when that changes."""
+        """Keep the gRPC health status in step with the router's readiness."""
         ready = self.router.ready
         while True:
             self._changed.clear()
@@ -376,7 +387,7 @@ class Node:
         return processor is not None and processor.failure is not None
 
     async def _answer_node(self, method: str, request: bytes) -> bytes:
-        """What another node asks of this one, whoever leads. Raises AdminError."""
+        """Serve an admin request that a peer addressed to this node rather than to a leader. Raises AdminError."""
         known = self._between_nodes.get(method)
         return await (self.upkeep.here(method, request) if known is None else known(request))
 
@@ -432,7 +443,7 @@ class Node:
     # ------------------------------------------------------------ stopping
 
     async def stop(self) -> None:
-        """Answer what can still be answered, take a last checkpoint, close the journal."""
+        """Finish the requests that can still finish, write back the tables and close the write-ahead log."""
         if self._watch is not None:
             self._watch.cancel()
         self.attention.close()

@@ -1,4 +1,4 @@
-"""Why a node does not start, in words that name the setting to change."""
+"""Error messages for a node that fails to start, each naming the setting to change."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from holdfast_proto.text import format_address
 
 
 class CannotListen(OSError):
-    """One of the node's listeners has no address."""
+    """One of the node's listeners can't bind its address."""
 
 
 def cannot_listen(what: str, setting: str, host: str, port: int, error: OSError) -> CannotListen:
-    """``what`` is the listener, ``setting`` where its port stands in the configuration."""
+    """Return the error for the listener ``what``, whose port is configured by ``setting``."""
     place = format_address(host, port)
     if isinstance(error, socket.gaierror) or isinstance(error.__cause__, socket.gaierror):
         return CannotListen(f"the {what} can't listen on {place}: listen.host {host!r} is no address of this machine")
@@ -29,12 +29,12 @@ def cannot_listen(what: str, setting: str, host: str, port: int, error: OSError)
 
 
 def why_not_started(error: Exception, config: Config) -> str:
-    """For what `Node.start` raised."""
+    """Return the message for an exception from `Node.start`."""
     if not isinstance(error, OSError) or isinstance(error, CannotListen | TlsError | TokensError | IdentityError):
         return str(error)
     directory = config.node.data_dir
     if isinstance(error, FileExistsError | NotADirectoryError):
-        return f"the data directory {directory} (node.data_dir) is a file, or lies below one"
+        return f"the data directory {directory} (node.data_dir) is a file, or has a file in its path"
     path = f": {error.filename}" if error.filename and error.filename != directory else ""
     reason = (error.strerror or str(error)).lower()
     return f"the data directory {directory} (node.data_dir) can't be used{path}: {reason}"

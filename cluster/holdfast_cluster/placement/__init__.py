@@ -1,1 +1,1 @@
-"""Which node keeps which partition, and the steps that lead there."""
+"""Plans which nodes host each partition, and moves the Raft groups to match the plan."""

@@ -1,14 +1,14 @@
-"""From who keeps a partition to who should: the next safe step that its leader can take.
+"""Computes the next safe step that a partition's leader can take from its actual members to the desired ones.
 
 ::
 
     {a b c}        {a b c}            {a b c} ⟶ {a b d}         {a b d}
-    wished:   ──▶  learner d     ──▶  when d has the log,  ──▶  led by whom
-    {a b d}        is filled          in one joint change       it is wished
+    desired:  ──▶  learner d     ──▶  when d has the log,  ──▶  with the
+    {a b d}        catches up         in one joint change       desired leader
 
-Each step is computed anew from what is committed, so it does not matter who led before, or where that one stopped. A
-voter is given up only when another has taken its place, unless fewer are wished, and no change leaves a group in which
-less than a majority is alive.
+Each step is computed from the committed state, so it does not matter which node led before or where it stopped. A voter
+is removed only after another has replaced it, unless fewer are desired, and no change produces a group without a live
+majority.
 """
 
 from __future__ import annotations
@@ -21,33 +21,34 @@ from holdfast_cluster.coordination.metadata import DesiredPlacement
 from holdfast_log.raft.progress import MemberProgress
 
 HAND_OVER_LAG_MAX = 256
-"""Nothing is taken while leadership moves, and whoever is to lead has to have everything first."""
+"""Largest lag, in entries, of a transfer's target. The group accepts no proposals until the target has caught up."""
 
 
 class GroupState(msgspec.Struct, frozen=True):
-    """What the leader knows of its group."""
+    """The state of a Raft group as its leader sees it."""
 
     partition: int
     leader: str
     voters: frozenset[str]
     learners: frozenset[str]
     changing: bool
-    """A change of members is not committed yet, or leadership is moving."""
+    """Whether a membership change is uncommitted or a leadership transfer is in progress."""
     last_index: int
     progress: Mapping[str, MemberProgress]
-    """Of all members."""
+    """The replication progress of every member."""
     steady: bool = True
-    """It has led for a while, and not tried to hand over lately. Nothing is taken while leadership moves, and it must
-    not go back at once to a node that is just stopping."""
+    """Whether the leader has led for a while without attempting a transfer. Transfers block proposals, and leadership
+    must not return at once to a node that is stopping.
+    """
 
 
 class Step(msgspec.Struct, frozen=True):
     words: str
-    """For people, what goes on; empty when all is as wished."""
+    """A description of the step for operators; empty if the group matches its desired placement."""
 
 
 class Wait(Step, frozen=True):
-    """Nothing to do now."""
+    """No action is needed or possible now."""
 
 
 class ChangeMembers(Step, frozen=True):
@@ -78,14 +79,14 @@ def next_step(group: GroupState, wish: DesiredPlacement) -> Step:
 
 
 def _admit(group: GroupState, missing: frozenset[str]) -> Step:
-    """New ones are learners first, and learners that nobody wishes for any more are let go."""
+    """Add the missing voters as learners, and remove learners that are no longer desired."""
     new, old = missing - group.learners, group.learners - missing
-    words = f"adding {_names(new)}" if new else f"letting go of {_names(old)}"
+    words = f"adding {_names(new)}" if new else f"removing learner {_names(old)}"
     return ChangeMembers(words, group.voters, missing)
 
 
 def _reachable(group: GroupState, wished: frozenset[str], missing: frozenset[str]) -> frozenset[str]:
-    """The voters that can be had now: those who are wished and have the log, and others while these are too few."""
+    """Return the best voter set possible now: the desired nodes that have the log, topped up with current voters."""
     able = (wished & group.voters) | {name for name in missing if group.progress[name].ready}
     spare = sorted(group.voters - wished, key=lambda name: (not group.progress[name].alive, name != group.leader, name))
     target = able | frozenset(spare[: max(0, len(wished) - len(able))])

@@ -1,15 +1,15 @@
-"""Which nodes should keep which partitions, and who should lead them: computed from what is wished already.
+"""Computes which nodes should host and lead each partition, starting from the current plan.
 
-What is wanted, the first thing first:
+The goals, in order of priority:
 
-1. every partition has its voters, none of them on a node that drains, has left, or has been silent for too long,
-2. the voters of a partition are in different zones, as far as there are zones,
-3. every node holds about the same number of partitions, and leads about the same number,
+1. every partition has its voters, none of them on a node that is draining, removed, or silent for too long;
+2. the voters of a partition are in different zones, as far as there are zones;
+3. every node hosts about the same number of partitions, and leads about the same number;
 4. as little as possible is moved.
 
-A plan is changed only by steps that make one of the first three strictly better. So it comes to rest, a plan that is
-good is left alone, and the same view gives the same plan on every node. While a node is silent that may come back,
-nothing is moved for the sake of balance.
+A plan changes only by steps that strictly improve one of the first three. So planning converges, a good plan is left
+alone, and the same view gives the same plan on every node. While a silent node may still return, nothing is moved for
+balance.
 """
 
 from __future__ import annotations
@@ -21,8 +21,11 @@ from holdfast_cluster.coordination.metadata import ClusterView, DesiredPlacement
 
 
 def plan(view: ClusterView, *, now_ms: int, replace_after_ms: int) -> dict[int, DesiredPlacement]:
-    """The wishes that should change. Before there is one for every partition nothing is planned: whoever leads a
-    partition says first who keeps it. A node is lost when it has been silent for ``replace_after_ms``, to all."""
+    """Return the placements that should change.
+
+    Nothing is planned until every partition has a placement, which its leader first reports. A node is lost once no
+    node has reached it for ``replace_after_ms``.
+    """
     if not all(partition in view.wishes for partition in range(view.partitions)):
         return {}
     voters = _Voters(view, now_ms, replace_after_ms)
@@ -44,7 +47,7 @@ def _wish(before: DesiredPlacement, voters: set[str], leader: str) -> DesiredPla
 
 
 class _Voters:
-    """The plan while it is made."""
+    """The voters of each partition while a plan is being computed."""
 
     def __init__(self, view: ClusterView, now_ms: int, replace_after_ms: int) -> None:
         self.of = {partition: set(wish.voters) for partition, wish in sorted(view.wishes.items())}
@@ -57,18 +60,22 @@ class _Voters:
         keepers = [name for name, row in sorted(view.nodes.items()) if row.state is NodeState.ACTIVE]
         self._leaving = view.nodes.keys() - set(keepers)
         self._takers = [name for name in keepers if view.nodes[name].alive]
-        unheard = {name for names in self.of.values() for name in names} - view.nodes.keys()  # founders that come yet
+        # founders that have not started yet
+        unheard = {name for names in self.of.values() for name in names} - view.nodes.keys()
         self.unsure = bool(unheard) or any(not view.nodes[name].alive and name not in self.lost for name in keepers)
-        """Some node is silent that may come back."""
+        """Whether a silent node may still return."""
         self._wanted = max(1, min(view.replication, len(keepers) + len(unheard)))
-        self._zones = {name: row.zone or f"/{name}" for name, row in view.nodes.items()}  # without one: by itself
+        # a node without a zone is its own zone
+        self._zones = {name: row.zone or f"/{name}" for name, row in view.nodes.items()}
         self._load = Counter(name for names in self.of.values() for name in names)
 
-    # ------------------------------------------------------------ what has to be
+    # ------------------------------------------------------------ requirements
 
     def evacuate(self) -> None:
-        """Nothing stays on a node that leaves. What a lost one had is given to another, if there is one: to do without
-        it would gain nothing, and it may still come back."""
+        """Move partitions off leaving nodes, and off lost nodes where there is a replacement.
+
+        Dropping a lost node without a replacement would gain nothing, and the node may still return.
+        """
         for partition, names in self.of.items():
             for name in sorted(names & self._leaving):
                 if len(names) > 1 or self._candidates(partition):
@@ -79,7 +86,7 @@ class _Voters:
                     self._add(partition)
 
     def fill(self) -> None:
-        """As many voters as are wanted, no more."""
+        """Add or remove voters until each partition has the desired number."""
         for partition, names in self.of.items():
             while len(names) < self._wanted and self._candidates(partition):
                 self._add(partition)
@@ -104,18 +111,18 @@ class _Voters:
         self._load[to] += 1
 
     def _burden(self, partition: int, name: str) -> tuple[bool, int, int, str]:
-        """The less, the better is it there."""
+        """Return a sort key by which a better host for the partition is smaller."""
         return name in self._silent, self._neighbours(partition, name), self._load[name], name
 
     def _neighbours(self, partition: int, name: str, but: str = "") -> int:
-        """How many other voters are in the same zone, when ``but`` has left."""
+        """Count the partition's other voters in the same zone as ``name``, ignoring ``but``."""
         zone = self._zones.get(name)
         return sum(1 for other in self.of[partition] if other not in (name, but) and self._zones.get(other) == zone)
 
-    # ------------------------------------------------------------ what is better
+    # ------------------------------------------------------------ improvements
 
     def spread(self) -> None:
-        """Over the zones."""
+        """Spread each partition's voters over the zones."""
         for partition, names in self.of.items():
             while crowded := [name for name in sorted(names) if self._neighbours(partition, name)]:
                 gain, _, to, name = min(
@@ -136,14 +143,14 @@ class _Voters:
                 self._move(partition, name, to)
 
     def balance(self) -> None:
-        """From whoever has most to whoever has least, as long as that differs by two or more."""
-        stuck: set[tuple[str, str]] = set()  # the zones of what the first has forbid a move to the second
+        """Move replicas from the most to the least loaded nodes, while their loads differ by two or more."""
+        stuck: set[tuple[str, str]] = set()  # pairs of nodes between which the zones forbid every move
         while True:
             move = self._best_move(stuck)
             if move is not None:
                 self._move(*move)
             elif stuck:
-                stuck.clear()  # moves between others may have changed that
+                stuck.clear()  # Moves between other nodes may have unblocked a pair.
                 if (move := self._best_move(stuck)) is None:
                     return
                 self._move(*move)
@@ -172,8 +179,10 @@ class _Voters:
 
 
 def _lead(wishes: Mapping[int, DesiredPlacement], voters: Mapping[int, set[str]], lost: set[str]) -> dict[int, str]:
-    """Who leads each partition: as before where that is possible, then shifted until nobody leads two more than another
-    who could do it instead."""
+    """Choose each partition's leader.
+
+    Start from the current leaders, then shift until no node leads two more partitions than one that could relieve it.
+    """
     able = {partition: sorted(names - lost) for partition, names in voters.items() if names - lost}
     able |= {p: [wishes[p].leader] for p, names in able.items() if wishes[p].held and wishes[p].leader in names}
     leaders = {partition: wishes[partition].leader for partition in able}
@@ -192,13 +201,15 @@ def _lead(wishes: Mapping[int, DesiredPlacement], voters: Mapping[int, set[str]]
 
 
 def _shift(able: Mapping[int, list[str]], leaders: Mapping[int, str], led: Counter[str]) -> list[tuple[int, str]]:
-    """The shortest chain of hand-overs, (partition, to whom), from somebody who leads much to somebody who leads at
-    least two less. Often one step is not enough: a can relieve b only when c relieves a."""
+    """Return the shortest chain of transfers, as (partition, new leader), from a busy node to one that leads two fewer.
+
+    One transfer is often not enough: a can relieve b only if c relieves a.
+    """
     led_by: dict[str, list[int]] = {name: [] for name in led}
     for partition, leader in leaders.items():
         led_by[leader].append(partition)
     for busy in sorted(led, key=lambda name: (-led[name], name)):
-        came: dict[str, tuple[str, int]] = {}  # by node, from whom it would take which partition
+        came: dict[str, tuple[str, int]] = {}  # for each node, from which node it would take which partition
         reached = deque([busy])
         while reached:
             name = reached.popleft()

@@ -1,14 +1,14 @@
-"""What a node does by itself so that every partition comes to be kept as it is wished.
+"""The control loops with which each node moves the partitions towards their desired placements.
 
 ::
 
-    the controller      plan ─────────▶ wishes ──┬──▶ each leader: the next safe step of its group
-                                                 └──▶ each node:   open what it is to keep,
-    a group's leader    who keeps it, if no                        drop what its group does without
-                        wish is known ──▶ wishes
+    the controller      plan ────────▶ placements ──┬──▶ each leader: takes its group's next safe step
+                                            ▲       └──▶ each node:   opens the partitions assigned to it, and
+    a group's leader    reports its members ┘                         drops those that its group has dismissed
+                        if there is no placement
 
-Nobody is told to do anything: each looks at the wishes now and then, and at what is committed in the logs. So it does
-not matter which of them was lost, came late or twice, or who stopped in the midst of it.
+No commands are sent: each loop periodically compares the placements with the committed state of the logs. So lost, late
+or repeated messages do no harm, nor does a node that stops halfway.
 """
 
 from __future__ import annotations
@@ -37,30 +37,32 @@ logger = logging.getLogger(__name__)
 
 
 class Keeper(Protocol):
-    """What a node keeps of a partition beside its log: tables, and the processor that makes them."""
+    """Opens and drops this node's replicas, including their tables and processors."""
 
     @property
     def kept(self) -> Collection[int]:
         """The partitions that are open on this node."""
 
     async def open_partition(self, partition: int) -> None:
-        """Take part in a group that exists. Raises LogError, StoreError, OSError; it is tried again."""
+        """Join an existing group. Raises LogError, StoreError or OSError, after which the reconciler retries."""
 
     async def drop_partition(self, partition: int) -> None:
-        """The group goes on without this node: forget the log, then the tables. Raises as `open_partition`."""
+        """Delete the log and then the tables of a group that has dismissed this node. Raises like `open_partition`."""
 
 
 class ReconcilerOptions(msgspec.Struct, frozen=True):
     look_seconds: float = 0.5
     plan_seconds: float = 5.0
-    """A plan is made when the view has changed, and so often since a node may have been silent for too long."""
+    """Interval at which an unchanged view is planned again, because a node may have been silent for too long by then.
+    """
 
     replace_after_ms: int = 300_000
-    """A node that is silent for this long is taken for lost: what it had is rebuilt on others."""
+    """A node that is silent for this long counts as lost, and its replicas are rebuilt on others."""
 
     steady_seconds: float = 10.0
-    """Leadership is moved only by who has led for this long, and not tried again sooner. A node that stops hands over
-    what it leads, and must not get it back meanwhile."""
+    """Time for which a node must have led before it transfers leadership, and the delay between attempts. A stopping
+    node hands over its partitions and must not get them back meanwhile.
+    """
 
 
 class Reconciler:
@@ -75,7 +77,7 @@ class Reconciler:
         options: ReconcilerOptions | None = None,
     ) -> None:
         self.going_on: dict[int, str] = {}
-        """Of partitions that this node leads and that are not as they are wished: what is done about it, in words."""
+        """A description of the current step for each partition that this node leads and is still moving."""
         self._node = node
         self._log = log
         self._keeper = keeper
@@ -84,15 +86,16 @@ class Reconciler:
         self.options = options or ReconcilerOptions()
         self._tasks: list[asyncio.Task[None]] = []
         self._closing = asyncio.Event()
-        self._planned: tuple[int, float] = (-1, 0.0)  # for which version, and when
-        self._led: dict[int, tuple[int, float]] = {}  # by partition: in which term, and since when nothing moved
+        self._planned: tuple[int, float] = (-1, 0.0)  # the version last planned, and when
+        # by partition: the term, and when it started or last tried a transfer
+        self._led: dict[int, tuple[int, float]] = {}
 
     def start(self) -> None:
         loop = asyncio.get_running_loop()
         self._tasks = [loop.create_task(self._repeat(work)) for work in (self._plan, self._steer, self._keep)]
 
     async def close(self) -> None:
-        """What is being opened or dropped is finished first."""
+        """Stop the loops, but let a partition that is being opened or dropped finish first."""
         self._closing.set()
         for task in self._tasks[:-1]:
             task.cancel()
@@ -100,16 +103,16 @@ class Reconciler:
             await asyncio.wait(self._tasks)
 
     async def _repeat(self, work: Callable[[ClusterView], Awaitable[None]]) -> None:
-        """Each by itself: to open tables may take its time."""
+        """Run one control loop. Each has its own task, because opening tables can be slow."""
         while not self._closing.is_set():
             view = self._metadata.view
             if view.founded:
                 try:
                     await work(view)
                 except (StaleView, NotCoordinated) as error:
-                    logger.debug("the wishes are not changed yet: %s", error)
-                except Exception:  # a mistake in here must not stop the partitions, which work as they are
-                    logger.exception("who keeps which partition is not seen to")
+                    logger.debug("the placements were not changed yet: %s", error)
+                except Exception:  # A bug here must not stop the partitions, which work where they are.
+                    logger.exception("reconciling the placement of partitions failed")
             with suppress(TimeoutError):
                 async with asyncio.timeout(self.options.look_seconds):
                     await self._closing.wait()
@@ -129,7 +132,7 @@ class Reconciler:
             await self._metadata.set_placements(wishes, seen=view.version)
             for partition, wish in wishes.items():
                 if wish.voters != view.wishes[partition].voters:
-                    logger.info("%s is to be kept by %s", group_name(partition), ", ".join(wish.voters))
+                    logger.info("%s is assigned to %s", group_name(partition), ", ".join(wish.voters))
 
     # ------------------------------------------------------------ as the leader of groups
 
@@ -150,7 +153,9 @@ class Reconciler:
             await self._metadata.set_placements(unknown, seen=view.version)
 
     def _is_as_wished(self, replica: Replica, wish: DesiredPlacement | None) -> bool:
-        """Most are, and there may be a thousand of them."""
+        """Return whether the group matches its placement. This is a cheap check, because there may be a thousand
+        groups.
+        """
         members = replica.members
         if wish is None or members.learners or members.joint or wish.leader not in ("", self._node):
             return False
@@ -162,7 +167,7 @@ class Reconciler:
         try:
             self._carry_out(replica, step)
             words = step.words
-        except LogError as refusal:  # not yet; the next look finds what is possible then
+        except LogError as refusal:  # The next pass computes a new step.
             words = f"{step.words}: {refusal}"
         if words:
             self.going_on[partition] = words
@@ -203,33 +208,33 @@ class Reconciler:
             try:
                 if wished and partition not in kept:
                     await self._keeper.open_partition(partition)
-                    logger.info("%s is opened here", group_name(partition))
+                    logger.info("%s was opened on this node", group_name(partition))
                 elif partition in kept and not wished:
                     await self._leave(partition)
             except (LogError, StoreError, OSError) as error:
-                logger.warning("%s: %s; it is tried again", group_name(partition), error)
+                logger.warning("%s: %s; retrying", group_name(partition), error)
 
     async def _leave(self, partition: int) -> None:
-        """Whether the group goes on without this node only the group itself knows."""
+        """Drop a replica once its group has confirmed the dismissal; the placement alone is no proof."""
         replica = self._log.group(partition)
         if not replica.dismissed:
             replica.ask_dismissal()
             return
         await self._keeper.drop_partition(partition)
-        logger.info("%s is not kept here any more", replica.name)
+        logger.info("%s was dropped from this node", replica.name)
 
 
-# ---------------------------------------------------------------- what comes and goes
+# ---------------------------------------------------------------- hosted replicas
 
 
 def leader_of_log(view: ClusterView, number: int) -> str | None:
-    """Who should lead a public log, for those who ask a node that does not keep it."""
+    """Return the desired leader of a public log, to redirect clients of a node that does not host it."""
     wish = view.wishes.get(public_log_group(number))
     return None if wish is None else wish.leader or None
 
 
 class PartitionHost:
-    """Implements `reconciler.Keeper`."""
+    """Implements `ReplicaHost` for partitions and public logs."""
 
     def __init__(
         self,
@@ -241,8 +246,10 @@ class PartitionHost:
         open_processor: Callable[[int], Awaitable[PartitionProcessor]],
         close_processor: Callable[[int], Awaitable[None]],
     ) -> None:
-        """``tables`` names the directory of a partition's tables. ``open_processor`` adds to ``processors``,
-        ``close_processor`` takes away."""
+        """``tables`` returns the directory of a partition's tables.
+
+        ``open_processor`` adds an entry to ``processors``, and ``close_processor`` removes it.
+        """
         self._log = log
         self._processors = processors
         self._public_logs = public_logs
@@ -255,8 +262,8 @@ class PartitionHost:
         return [*self._processors, *(public_log_group(log.number) for log in self._public_logs)]
 
     async def open_partition(self, partition: int) -> None:
-        """Tables that are still there from an earlier stay spare the group a snapshot."""
-        if partition not in self._log.hosted:  # it is, when the tables could not be opened the last time
+        """Open a replica. Tables that remain from an earlier assignment spare the group a snapshot."""
+        if partition not in self._log.hosted:  # It is hosted already if opening the tables failed last time.
             self._log.open_group(partition)
         if partition >= PUBLIC_LOG_FIRST:
             self._public_logs.keep(self._log, partition - PUBLIC_LOG_FIRST)
@@ -264,7 +271,9 @@ class PartitionHost:
             (await self._open_processor(partition)).start()
 
     async def drop_partition(self, partition: int) -> None:
-        """Tables without their log are only old, while the log could not be opened any more without what it lacks."""
+        """Drop the log first: tables without a log are merely stale, but a trimmed log without its tables can't be
+        opened.
+        """
         dropped = asyncio.Event()
         self._log.drop_group(partition, dropped.set)
         if partition >= PUBLIC_LOG_FIRST:

@@ -1,1 +1,1 @@
-"""The log as a service of its own, over gRPC."""
+"""Public logs: the replicated log offered as a gRPC service of its own."""

@@ -1,12 +1,12 @@
-"""One AppendStream: requests in, answers out in their order, several per message.
+"""The AppendStream RPC: it reads append requests and writes their responses in order, several per message.
 
 ::
 
-    context.read ─▶ log.append ─▶ … ─▶ done ─▶ answers ─▶ context.write, all that there are
+    context.read ─▶ log.append ─▶ … ─▶ done ─▶ responses ─▶ context.write, all that are ready
          ▲                               │
-         └── waits while too much is unanswered, or waits to be proposed
+         └── waits while too much is unanswered or not yet proposed
 
-A gRPC message costs a hundred times what a record in it does, so nothing here happens per record.
+A gRPC message costs a hundred times as much as a record in it, so nothing here is done per record.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ from holdfast_log.types import LogError
 from holdfast_proto import log_pb2 as pb
 
 UNANSWERED_BYTES_MAX = 32 * 1024 * 1024
-"""Of one stream; then it is not read on until some are answered."""
+"""Unanswered bytes of one stream beyond which reading pauses."""
 UNANSWERED_REQUESTS_MAX = 1_024
 
 Context = grpc.aio.ServicerContext[Any, Any]
 
 
 class StreamRefused(Exception):
-    """A request was refused, and all before it were answered."""
+    """A request was refused, after all earlier ones were answered."""
 
     def __init__(self, error: LogError, first_sequence: int) -> None:
         super().__init__(str(error))
@@ -41,7 +41,7 @@ class StreamRefused(Exception):
 
 
 class AppendStreams:
-    """All of a node, and which of them appends for a producer: the last one that began."""
+    """A node's open append streams, and for each producer the newest stream, which alone may append for it."""
 
     def __init__(self) -> None:
         self._streams: set[AppendStream] = set()
@@ -51,8 +51,11 @@ class AppendStreams:
         self._streams.add(stream)
 
     def take_producer(self, stream: AppendStream, log: int, producer_id: bytes) -> None:
-        """``stream`` appends for this producer from now on. What a stream before it still had to read is not appended:
-        it could come behind what the producer now sends, or be taken for it."""
+        """Make ``stream`` the producer's only stream, and end the previous one.
+
+        The previous stream's unread requests must not be appended: they could land after the producer's new requests,
+        or be mistaken for them.
+        """
         if producer_id:
             before = self._producers.get((log, producer_id))
             if before is not None:
@@ -88,7 +91,7 @@ class AppendStream:
         return self._log, self._producer_id
 
     def end(self, error: LogError) -> None:
-        """No more requests are read, and the stream ends with ``error`` when all are answered."""
+        """Stop reading requests, and end the stream with ``error`` once all pending ones are answered."""
         self._refuse(error, 0)
 
     async def run(self, context: Context) -> None:
@@ -106,7 +109,7 @@ class AppendStream:
             reader.cancel()
         if self._refused is not None:
             raise self._refused
-        await reader  # raises what reading did
+        await reader  # re-raises the reader's exception, if any
 
     def _reader_ended(self, _: asyncio.Task[None]) -> None:
         self._ended = True
@@ -136,7 +139,7 @@ class AppendStream:
         self._streams.take_producer(self, *self.producer)
 
     def _ask_position(self) -> None:
-        """Raises LogError."""
+        """Answer an empty first request with the producer's next sequence number. Raises LogError."""
         log, producer_id = self._logs.get(self._log), self._producer_id
         if not producer_id:
             raise InvalidRequest("records: an append needs at least one record")
@@ -186,7 +189,7 @@ class AppendStream:
 
     def _check_same(self, request: pb.AppendRequest) -> None:
         if request.log not in (0, self._log) or request.producer_id.encode() not in (b"", self._producer_id):
-            raise InvalidRequest("log, producer_id: a stream is for those of its first request only")
+            raise InvalidRequest("log, producer_id: must be the same as in the stream's first request")
 
     def _answered(self, size: int) -> None:
         self._unanswered -= 1

@@ -1,4 +1,4 @@
-"""What a public log refuses, as a gRPC status with the details that log.proto promises."""
+"""Converts a public log's errors to gRPC statuses, with the details that log.proto specifies."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ OUT_OF_RANGE = grpc.StatusCode.OUT_OF_RANGE
 PRECONDITION = grpc.StatusCode.FAILED_PRECONDITION
 
 Addresses = Callable[[str], str]
-"""Where clients reach the node of that name; empty when it is not known."""
+"""Returns the address at which clients reach the named node, or an empty string if it is unknown."""
 
 
 class Refusal(msgspec.Struct, frozen=True):
@@ -40,15 +40,17 @@ class Refusal(msgspec.Struct, frozen=True):
     details: pb.LogError
 
     def metadata(self) -> tuple[tuple[str, bytes], ...]:
-        """To be sent with the status."""
+        """Return the trailing metadata to send with the status."""
         status = pb.StatusDetails(code=self.status.value[0], message=self.message)
         status.details.add().Pack(self.details)
         return ((DETAILS_METADATA, status.SerializeToString()),)
 
 
 def refusal_of(error: Exception, addresses: Addresses, first_sequence: int | None = None) -> Refusal:
-    """``first_sequence``: of the request in a stream of appends. What is not expected, such as damage that a reader
-    comes across, has no details of its own and is INTERNAL."""
+    """Return the status for an error. ``first_sequence`` identifies the failed request in an append stream.
+
+    An unexpected error, such as damage that a reader finds, is INTERNAL and has no specific details.
+    """
     known = _KINDS.get(type(error))
     if known is None:
         return Refusal(grpc.StatusCode.INTERNAL, str(error), pb.LogError(first_sequence=first_sequence))
@@ -85,7 +87,7 @@ def _gap(error: SequenceGap) -> pb.LogError:
 
 
 def _plain(field: str) -> Callable[[LogError], pb.LogError]:
-    """A kind without anything to say beside its name."""
+    """Return the builder of details for an error kind that has no fields."""
 
     def details(_: LogError) -> pb.LogError:
         made = pb.LogError()

@@ -23,9 +23,9 @@ from holdfast_proto import log_pb2_grpc
 logger = logging.getLogger(__name__)
 
 READ_RECORDS_MAX = 16_384
-"""In one message: with records of a few bytes, their number costs more than their size."""
+"""Records in one message. With records of a few bytes, their number costs more than their size."""
 TAIL_MESSAGE_BYTES = MIB
-"""Of records in one message of a tail, unless its client wants less or a single record is larger."""
+"""Record bytes in one message of a tail, unless the client asks for less or a single record is larger."""
 
 Done = Callable[[Any], None]
 Failed = Callable[[LogError], None]
@@ -39,7 +39,7 @@ class LogServicer(log_pb2_grpc.LogServicer):
         self._streams = AppendStreams()
 
     def close(self) -> None:
-        """Streams end when what they were asked is answered, tails at once."""
+        """End tails at once, and append streams when their pending requests are answered."""
         self._logs.close()
         self._streams.end(NotReady("the node is stopping"))
 
@@ -86,14 +86,14 @@ class LogServicer(log_pb2_grpc.LogServicer):
             offset = request.from_offset if request.HasField("from_offset") else log.state.next_offset
             reader = self._logs.reader(log, offset)
             bytes_max = min(request.max_bytes or TAIL_MESSAGE_BYTES, TAIL_MESSAGE_BYTES)
-            await context.send_initial_metadata(())  # the client is heard, though there may be no record for days
+            await context.send_initial_metadata(())  # Confirm the call, since there may be no record for days.
             while True:
                 first = reader.offset
                 records = await reader.next(READ_RECORDS_MAX, bytes_max)
                 if not records:
                     await reader.wait()
                     continue
-                # Waits while the client does not read on: that is all the back-pressure there is to it.
+                # The write waits while the client does not read, which is all the backpressure that is needed.
                 await context.write(
                     pb.ReadResponse(first_offset=first, records=records, tail_offset=log.state.next_offset)
                 )
@@ -128,7 +128,9 @@ class LogServicer(log_pb2_grpc.LogServicer):
     # ------------------------------------------------------------
 
     async def _answer(self, context: Context, ask: Callable[[Callable[[A], None], Failed], None]) -> A:
-        """What ``ask`` leads to, or the status of its error. Whoever goes away meanwhile is forgotten."""
+        """Run ``ask`` and await its result, or abort the RPC with its error. A late result after a disconnect is
+        ignored.
+        """
         answer: asyncio.Future[A] = asyncio.get_running_loop().create_future()
 
         def done(result: A) -> None:

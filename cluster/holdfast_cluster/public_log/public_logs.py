@@ -1,4 +1,4 @@
-"""The public logs that a node keeps: one per group of the log node that is meant for them."""
+"""The public logs that a node hosts, each backed by one Raft group of its log node."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ def public_log_options(config: Config) -> PublicLogOptions:
 
 
 class PublicLogs:
-    """Empty until `open`."""
+    """The hosted public logs by number; empty until `open`."""
 
     def __init__(self, options: PublicLogOptions, disk: Disk | None = None) -> None:
         self.options = options
         self.leader_elsewhere: Callable[[int], str | None] = lambda number: None
-        """Who should lead a log that this node does not keep."""
+        """Returns the desired leader of a log that this node does not host."""
         self._disk = disk or FileDisk()
         self._logs: dict[int, PublicLog] = {}
         self._count = 0
@@ -34,7 +34,7 @@ class PublicLogs:
         self._journal_turn = asyncio.Lock()
 
     def open(self, node: LogNode, count: int) -> None:
-        """The cluster has ``count`` of them. Before the node's own start."""
+        """Open the hosted ones among the cluster's ``count`` logs. Call this before the log node starts."""
         self._count = count
         for number in range(count):
             if public_log_group(number) in node.hosted:
@@ -42,17 +42,17 @@ class PublicLogs:
         self._opened = True
 
     def __iter__(self) -> Iterator[PublicLog]:
-        """Those that this node keeps."""
+        """Iterate over the logs that this node hosts."""
         return iter(self._logs.values())
 
     def keep(self, node: LogNode, number: int) -> None:
-        """A log whose group this node hosts."""
+        """Start serving a log whose group this node hosts."""
         group, call_soon = node.group(public_log_group(number)), asyncio.get_running_loop().call_soon
         log = self._logs[number] = PublicLog(number, group, self.options, disk=self._disk, call_soon=call_soon)
         log.start()
 
     def leave(self, number: int) -> None:
-        """It is kept by others."""
+        """Stop serving a log that has moved to other nodes."""
         self._logs.pop(number).close()
 
     def get(self, number: int) -> PublicLog:
@@ -67,7 +67,7 @@ class PublicLogs:
         return log
 
     def readable(self, number: int) -> PublicLog:
-        """A log that knows where it begins and ends. Raises UnknownLog, LogNotLed, NotReady."""
+        """Return a log whose first and next offsets are known. Raises UnknownLog, LogNotLed or NotReady."""
         log = self.get(number)
         if not log.readable:
             raise NotReady(f"this node is still reading log {number}")
@@ -77,6 +77,6 @@ class PublicLogs:
         return LogReader(log, offset, self._journal_turn)
 
     def close(self) -> None:
-        """Take nothing new, and tell those that wait for new records."""
+        """Refuse new requests, and wake the readers that wait for records."""
         for log in self._logs.values():
             log.close()

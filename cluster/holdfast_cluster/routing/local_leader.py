@@ -119,7 +119,7 @@ class LocalLeader(Place):
             self._not_taken(request, error)
 
     def call(self, request: Request, command: Invoke) -> None:
-        """Start an invocation with a new id. This is the fast path: the request waits for the result without a reply."""
+        """Start an invocation with a new id. On this fast path the request waits for the result without a reply."""
         request.place, request.number, request.state = self, 0, None
         try:
             self.processor.wait_for(command.id, request)

@@ -73,7 +73,7 @@ class Request:
         """
 
     def handed_over(self) -> None:
-        """Note that the local leader has taken the question, so `question` is needed only to retry at a later leader."""
+        """Note that the local leader has the question, so `question` is needed only to retry at a later leader."""
 
     def let_go(self) -> None:
         """Remove the request from its holder, so that it receives no answer."""

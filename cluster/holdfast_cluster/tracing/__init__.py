@@ -1,1 +1,1 @@
-"""Traces for a collector of OpenTelemetry. Loaded only where the environment names one."""
+"""Exports traces to an OpenTelemetry collector, if the environment names one."""

@@ -1,14 +1,14 @@
-"""Sends spans to a collector: OTLP over HTTP, in a thread of its own.
+"""Sends spans to a collector as OTLP over HTTP, from a background thread.
 
 ::
 
     event loop ── add ──▶ queue ──▶ thread: batch ─▶ protobuf ─▶ POST
                             └ full: dropped, and counted
 
-Nobody waits for a collector. One that is away is asked again, less and less often, while the queue has room.
+The event loop never waits for the collector. An unavailable collector is retried with exponential back-off.
 
-The encoder is our own, over stubs, and not OpenTelemetry's SDK: a node that traces needs nothing installed, and a span
-costs a third of what the SDK takes for it.
+Spans are encoded with generated stubs rather than OpenTelemetry's SDK, so tracing needs no extra package, and a span
+costs a third as much.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ logger = logging.getLogger(__name__)
 
 SCOPE = "holdfast"
 MAY_COME_BACK = frozenset((429, 502, 503, 504))
-"""Statuses after which the same is sent again; OTLP names them."""
+"""The statuses that OTLP defines as retryable."""
 TOO_LARGE = 413
 REQUEST_BYTES_MAX = 1_000_000
 """Limit for the spans of one request, before compression. The smallest common limit of a receiver is nginx's 1 MiB."""
@@ -46,7 +46,7 @@ TEXT_CHARACTERS_MAX = 4_000
 """Longest error message or attribute value that is exported. A handler's error can hold a whole response body."""
 PAUSE_SECONDS, PAUSE_SECONDS_MAX = 1.0, 30.0
 FAREWELL_SECONDS_MAX = 2.0
-"""For the last spans of a node that stops."""
+"""Longest time that a stopping node waits for its last spans to be sent."""
 ANSWER_BYTES_MAX = 64 * 1024
 ATTRIBUTES_REMEMBERED = 1_024
 
@@ -57,8 +57,8 @@ class Exporter:
     def __init__(self, options: TracingOptions) -> None:
         self._options = options
         self._queue: deque[Span] = deque()
-        # What is added and what is taken are counted by one thread each, so neither needs a lock. An event counts as
-        # much as a span: both take memory.
+        # Each of these counters is written by only one thread, so neither needs a lock. An event counts as much as a
+        # span, because both take memory.
         self._added = self._taken = 0
         self._overflown = self._refused = 0
         self.exported = 0
@@ -93,7 +93,7 @@ class Exporter:
             self._wake.set()
 
     def close(self) -> None:
-        """Send what is left, if that goes quickly. Waits for it."""
+        """Send the remaining spans, waiting at most FAREWELL_SECONDS_MAX."""
         self._closing.set()
         self._wake.set()
         self._thread.join(FAREWELL_SECONDS_MAX)
@@ -156,7 +156,7 @@ class Exporter:
             self._tell(str(error))
             return 0
         except DecodeError:
-            self._tell("it does not answer as a collector does")
+            self._tell("its response is not valid OTLP")
             self._refused += count
         else:
             rejected = min(max(answer.partial_success.rejected_spans, 0), count)
@@ -166,14 +166,14 @@ class Exporter:
                 self._tell(f"it rejects spans: {answer.partial_success.error_message}")
             elif not self._answers:
                 self._answers = True
-                logger.info("the collector at %s takes traces again", self._options.place)
+                logger.info("the collector at %s accepts traces again", self._options.place)
         return None
 
     def _tell(self, problem: str) -> None:
-        """Once, until it is better."""
+        """Log a problem, but only once until an export succeeds again."""
         if self._answers:
             self._answers = False
-            logger.warning("traces don't get to %s: %s", self._options.place, one_line(problem, 300))
+            logger.warning("traces can't be exported to %s: %s", self._options.place, one_line(problem, 300))
 
 
 class _TooLarge(Exception):
@@ -192,7 +192,7 @@ def _split(spans: list[bytes], bytes_max: int) -> Iterator[list[bytes]]:
 
 
 class _NoRedirects(urllib.request.HTTPRedirectHandler):
-    """A collector that has moved is to be named: its headers may hold a token that is not for others."""
+    """Refuses redirects, because the request's headers may hold a token that must not reach another host."""
 
     def redirect_request(self, *_: Any) -> None:
         return None
@@ -230,7 +230,7 @@ def _encoded(span: Span) -> bytes:
 
 @lru_cache(ATTRIBUTES_REMEMBERED)
 def _attribute(name: str, value: str | int) -> bytes:
-    """Most are those of the span before."""
+    """Encode an attribute. The result is cached because consecutive spans share most of their attributes."""
     if isinstance(value, str):
         return pb.KeyValue(key=name, value=pb.AnyValue(string_value=value)).SerializeToString()
     return pb.KeyValue(key=name, value=pb.AnyValue(int_value=value)).SerializeToString()

@@ -1,7 +1,7 @@
-"""The variables by which OpenTelemetry is set up everywhere, as its specification words them.
+"""Reads the standard OpenTelemetry environment variables, as its specification defines them.
 
-Who has set none of them traces nothing. What can't be used is said in the log and left out: traces are no reason for a
-node not to start.
+Without them nothing is traced. An unusable value is logged and ignored, because tracing must not prevent a node from
+starting.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ logger = logging.getLogger(__name__)
 SERVICE_NAME = "holdfast"
 PATH = "/v1/traces"
 QUEUE_MAX = 16_384
-"""OpenTelemetry's own 2,048 are for one program: of a node under load they would hold a tenth of a second."""
+"""OpenTelemetry's default of 2,048 suits a single program; on a loaded node it would hold a tenth of a second."""
 BATCH_MAX = 512
 DELAY_MS = 1_000
-"""A node that is killed takes the spans of so long with it, so it is less than OpenTelemetry's 5 seconds."""
+"""Export interval. A killed node loses the spans of one interval, so it is shorter than OpenTelemetry's 5 seconds."""
 TIMEOUT_MS = 10_000
 
 _ENDPOINT, _EXPORTER = "OTEL_EXPORTER_OTLP_ENDPOINT", "OTEL_TRACES_EXPORTER"
@@ -37,9 +37,10 @@ class TracingOptions(msgspec.Struct, frozen=True):
     headers: Mapping[str, str] = msgspec.field(default_factory=dict)
     resource: Mapping[str, str] = msgspec.field(default_factory=dict)
     ratio: float = 1.0
-    """Of the calls that belong to no trace yet."""
+    """The share of calls without a trace context that are sampled."""
     follows_client: bool = True
-    """A call that belongs to a trace is sampled if the client's span is; else by the ratio, too."""
+    """Whether a call with a trace context follows the client's sampling decision. If not, the ratio also applies to it.
+    """
     compressed: bool = False
     timeout_seconds: float = TIMEOUT_MS / 1_000
     delay_seconds: float = DELAY_MS / 1_000
@@ -49,13 +50,13 @@ class TracingOptions(msgspec.Struct, frozen=True):
 
     @property
     def place(self) -> str:
-        """The endpoint as a log may show it: what stands around the host may be a secret."""
+        """The endpoint for log messages, without credentials and query, which may hold secrets."""
         parts = urlsplit(self.endpoint)
         return f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}{parts.path}"
 
 
 def from_environment(environment: Mapping[str, str], node: str, cluster: str) -> TracingOptions | None:
-    """None: nothing is to be traced."""
+    """Return the options that the environment sets, or None if tracing is off."""
     given = _Variables(environment)
     if given.text("OTEL_SDK_DISABLED").lower() == "true":
         return None
@@ -96,7 +97,7 @@ def _problem(given: _Variables, exporters: list[str], endpoint: str) -> str:
         return f"{_EXPORTER}={','.join(exporters)}: a node exports by otlp only"
     if given.of_traces("PROTOCOL") not in ("", "http/protobuf"):
         name = given.name_of_traces("PROTOCOL")
-        why = "a node speaks http/protobuf, which collectors take on port 4318"
+        why = "a node exports only http/protobuf, which collectors accept on port 4318"
         return f"{name}={given.text(name)}: {why}; OTEL_EXPORTER_OTLP_TRACES_PROTOCOL is for traces alone"
     if endpoint and not urlsplit(endpoint).hostname:
         return f"{_ENDPOINT} names no host"
@@ -104,7 +105,7 @@ def _problem(given: _Variables, exporters: list[str], endpoint: str) -> str:
 
 
 def _endpoint(given: _Variables) -> str:
-    """Empty: none is named."""
+    """Return the URL for traces, or an empty string if none is configured."""
     own, shared = given.text("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT"), given.text(_ENDPOINT)
     named = own or shared
     if named and "://" not in named:
@@ -113,7 +114,7 @@ def _endpoint(given: _Variables) -> str:
 
 
 def _sampler(given: _Variables) -> tuple[float, bool]:
-    """The ratio, and whether it is for calls without a trace only."""
+    """Return the sampling ratio, and whether the sampler is parent-based."""
     name = given.text("OTEL_TRACES_SAMPLER").lower() or "parentbased_always_on"
     own = name.removeprefix("parentbased_")
     if own not in _SAMPLERS:
@@ -126,7 +127,7 @@ def _sampler(given: _Variables) -> tuple[float, bool]:
 
 
 def _tls(given: _Variables) -> ssl.SSLContext | None:
-    """None: as the system has it."""
+    """Return the TLS context for the configured certificates, or None to use the system's defaults."""
     authority, certificate, key = map(given.of_traces, ("CERTIFICATE", "CLIENT_CERTIFICATE", "CLIENT_KEY"))
     if not authority and not certificate:
         return None
@@ -134,7 +135,7 @@ def _tls(given: _Variables) -> ssl.SSLContext | None:
         context = ssl.create_default_context(cafile=authority or None)
         if certificate:
             context.load_cert_chain(certificate, key or None)
-    except OSError as error:  # what ssl raises is one, too
+    except OSError as error:  # includes ssl.SSLError
         given.ignore("OTEL_EXPORTER_OTLP_CERTIFICATE", str(error))
         return None
     return context
@@ -148,7 +149,7 @@ class _Variables:
         return strip_input(self._environment.get(name, ""))
 
     def name_of_traces(self, what: str) -> str:
-        """Of the variable that is for traces alone, if that is set, else of the one for all signals."""
+        """Return the name of the traces-only variable if it is set, or else of the variable for all signals."""
         own = f"OTEL_EXPORTER_OTLP_TRACES_{what}"
         return own if self.text(own) else f"OTEL_EXPORTER_OTLP_{what}"
 
@@ -156,7 +157,7 @@ class _Variables:
         return self.text(self.name_of_traces(what))
 
     def pairs(self, name: str) -> dict[str, str]:
-        """``a=1,b=2``, percent-encoded."""
+        """Parse a variable of the form ``a=1,b=2`` with percent-encoded names and values."""
         parts = [part.partition("=") for part in self.text(name).split(",") if part.strip()]
         if any(not key.strip() or not sign for key, sign, _ in parts):
             self.ignore(name, "it is not of the form name=value,name=value", secret=True)
@@ -171,9 +172,9 @@ class _Variables:
             number = math.nan
         if at_least <= number <= at_most and math.isfinite(number):
             return number
-        self.ignore(name, f"it is no number from {at_least:g} to {at_most:g}")
+        self.ignore(name, f"it is not a number from {at_least:g} to {at_most:g}")
         return default
 
     def ignore(self, name: str, why: str, *, secret: bool = False) -> None:
-        """``secret``: it may hold a token, which does not belong into a log."""
+        """Log that a variable is ignored. With ``secret`` its value is omitted, because it may hold a token."""
         logger.warning("%s%s is ignored: %s", name, "" if secret else f"={self.text(name)}", why)

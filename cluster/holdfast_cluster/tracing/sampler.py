@@ -1,4 +1,4 @@
-"""Which calls begin a trace."""
+"""Decides which calls start a trace."""
 
 from __future__ import annotations
 
@@ -11,38 +11,41 @@ NEVER = 1 << 62
 
 
 class Sampler:
-    """Of calls that belong to no trace yet. Asked for each, so it does not draw each time, but how many may pass until
-    the next one. Its trace ids are such that programs which sample by trace id with the same ratio agree."""
+    """Samples the calls that have no trace context.
+
+    It is consulted for every call, so it draws the number of calls to skip rather than a random number for each. Its
+    trace ids are chosen so that programs that sample by trace id with the same ratio agree with it.
+    """
 
     def __init__(self, ratio: float, random: Random | None = None) -> None:
         self._ratio = ratio
         self._bound = int(ratio * (1 << 64))
         self._random = random or Random()
         self.left = 0
-        """Calls that pass before the next one that is sampled."""
+        """The number of calls to skip before the next sampled one."""
         self._draw()
 
     def samples(self) -> bool:
-        """Ask once for each call. After a yes, `begin` follows; until then it stays one."""
+        """Return whether to sample this call. Once it is True, it stays True until `begin` is called."""
         if self.left:
             self.left -= 1
             return False
         return True
 
     def passed(self, calls: int) -> int:
-        """How many of so many calls pass before one that is sampled: if it is not all, that one is to be asked for."""
+        """Skip up to ``calls`` unsampled calls and return their number. If it is smaller, the next call is sampled."""
         passing = min(self.left, calls)
         self.left -= passing
         return passing
 
     def begin(self) -> TraceContext:
-        """A new trace, and its first span."""
+        """Return the context of a new trace and its first span."""
         self._draw()
         trace_id = self._random.randbytes(8) + self._random.randrange(max(1, self._bound)).to_bytes(8, "big")
         return TraceContext(trace_id, self.span_id(), SAMPLED)
 
     def takes(self, trace_id: bytes) -> bool:
-        """Of a trace that others began, by its id."""
+        """Return whether the ratio samples a trace that another program started, judging by its id."""
         return int.from_bytes(trace_id[8:], "big") < self._bound
 
     def span_id(self) -> bytes:

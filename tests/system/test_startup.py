@@ -169,7 +169,7 @@ def test_an_identity_that_can_not_be_read_is_refused(site: Site) -> None:
 def test_a_data_directory_that_is_none_is_named(site: Site, place: str) -> None:
     (site.directory / "file").write_text("x")
     output = refused([*site.node.command, "--data-dir", str(site.directory / place)])
-    assert f"the data directory {site.directory / place} (node.data_dir) is a file, or lies below one" in output
+    assert f"the data directory {site.directory / place} (node.data_dir) is a file, or has a file in its path" in output
 
 
 def test_a_flipped_bit_in_the_journal_is_refused_with_file_and_offset(running: Site, tmp_path: Path) -> None:

@@ -268,7 +268,7 @@ class Ingress:
         return idempotent_id(service, target.key, handler, idempotency_key)
 
     def _unknown(self, error: CatalogError) -> IngressError:
-        """Return the error for a failed lookup: 503 while the node is not ready, because its catalog may be incomplete."""
+        """Start an invocation for ``request``, with ``headers`` from `InputHeaders`. Raises IngressError."""
         if not self.router.ready:
             return self.not_ready()
         return ingress_error.from_catalog(error)

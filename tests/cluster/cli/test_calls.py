@@ -166,7 +166,7 @@ def test_signals_are_sent_with_json_and_rejected_with_a_message(real: RealNode, 
     assert real.done("invocations", "signal", invocation, "news", '"good"') == f"sent news to {invocation}"
     assert real.done("invocations", "attach", invocation) == '"good"'
     late = real.cli("invocations", "signal", invocation, "news", '"late"')
-    assert (late.code, "has ended: it takes no signals" in late.err) == (1, True), late
+    assert (late.code, "has ended and accepts no more signals" in late.err) == (1, True), late
 
     invocation = real.done("send", f"desk/{key}/hear", '"news"')
     document = real.json("invocations", "signal", invocation, "news", "--reject", "none")

@@ -155,7 +155,7 @@ FILES = [
     ("[node]\npartitions = [4]", "node.partitions", "must be an integer"),
     ("[ingress]\nrequest_timeout = 5", "ingress.request_timeout", "a unit is missing"),
     ("[node", "holdfast.toml", "is not TOML"),
-    ("[node]\nname = shop", "holdfast.toml", "a text needs quotes"),
+    ("[node]\nname = shop", "holdfast.toml", "strings need quotes"),
     ("\x00", "holdfast.toml", "is not TOML"),
 ]
 

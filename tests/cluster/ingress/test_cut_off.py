@@ -70,7 +70,7 @@ async def test_what_may_have_been_started_is_refused_only_when_it_is_safe_to_rep
         node.cut_off()
         answer = await keyed.answer()
         assert (answer.status, answer.headers["x-restate-id"]) == (503, encode_invocation_id(repeatable))
-        assert "may have been taken" in answer.json["message"]
+        assert "may have been accepted" in answer.json["message"]
         assert (await node.refused()).status == 503
 
         node.partition.lead_again()

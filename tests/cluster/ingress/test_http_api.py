@@ -197,7 +197,7 @@ async def test_a_text_without_quotes_is_refused(site: Site, to: str, content_typ
     """The handler that waits would end with an error, and whoever sent it would believe that all is well."""
     headers = {} if content_type is None else {"content_type": content_type}
     answer = await site.ask("POST", f"/restate/{to}", b"go ahead", **headers)
-    assert (answer.status, "A text goes in quotes" in answer.json["message"]) == (400, True)
+    assert (answer.status, "Put a string in quotes" in answer.json["message"]) == (400, True)
     assert not site.partition.submitted
 
 

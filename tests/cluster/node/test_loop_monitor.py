@@ -32,7 +32,7 @@ asyncio.run(main())
 def test_a_node_that_is_held_up_says_where_and_can_be_stopped() -> None:
     with subprocess.Popen([sys.executable, "-c", HELD_UP], stderr=subprocess.PIPE, text=True) as node:
         assert node.stderr is not None
-        assert "answered nobody for 0.25 s: it is held up in fdatasync" in node.stderr.readline()
+        assert "unresponsive for 0.25 s: it is blocked in fdatasync" in node.stderr.readline()
         assert "goes on" in node.stderr.readline()
         assert "held up in fdatasync" in node.stderr.readline()
         node.send_signal(signal.SIGTERM)

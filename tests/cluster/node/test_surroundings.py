@@ -20,4 +20,4 @@ def test_the_file_system_is_that_of_the_nearest_mount(tmp_path):
 
 def test_slow_checksums_are_not_kept_quiet(tmp_path, monkeypatch):
     monkeypatch.setattr(google_crc32c, "implementation", "python")
-    assert "take an image with glibc" in complaints(str(tmp_path))[0]
+    assert "use an image with glibc" in complaints(str(tmp_path))[0]

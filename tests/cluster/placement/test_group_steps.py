@@ -64,7 +64,7 @@ def test_nobody_is_taken_out_when_too_few_would_be_left_alive() -> None:
 
 def test_a_learner_that_is_not_wished_any_more_is_let_go() -> None:
     step = next_step(group("abc", learners="d"), wish("abc"))
-    assert (members(step), step.words) == (("abc", ""), "letting go of d")
+    assert (members(step), step.words) == (("abc", ""), "removing learner d")
 
 
 @pytest.mark.parametrize(

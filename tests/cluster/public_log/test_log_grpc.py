@@ -171,7 +171,7 @@ class TestAppendStream:
                 yield pb.AppendRequest(producer_id="p", records=[b"x"])
                 yield second
 
-            with refused(Code.INVALID_ARGUMENT, "invalid", "those of its first request only"):
+            with refused(Code.INVALID_ARGUMENT, "invalid", "stream's first request"):
                 await all_of(site.stub.AppendStream(requests()))
 
     async def test_it_may_ask_first_where_the_producer_stands(self, site: Site) -> None:

@@ -139,6 +139,6 @@ async def test_signals_that_nobody_gets_are_refused() -> None:
         run = await engine.send(fulfil["a"])
         await engine.signal(run.id, "paid", "in cash")
         await run.result()
-        with pytest.raises(IngressError, match="has ended: it takes no signals any more") as ended:
+        with pytest.raises(IngressError, match="has ended and accepts no more signals") as ended:
             await engine.signal(run.id, "paid", "again")
         assert ended.value.code == 409

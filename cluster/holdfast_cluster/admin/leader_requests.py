@@ -83,7 +83,7 @@ async def at_leader(
             raise NoLeader(partition) from None
         raise Unavailable(f"the leader of partition {partition} did not answer within {seconds_max:g} s") from None
     finally:
-        asked.let_go()
+        asked.withdraw()
     if isinstance(answer, Refused):
         if answer.message.startswith(UNKNOWN_METHOD):
             raise EarlierRelease(partition)

@@ -56,7 +56,7 @@ from holdfast_cluster.admin.state import StateAdmin
 from holdfast_cluster.ingress.id_generator import IdGenerator
 from holdfast_cluster.metrics.history import RINGS, Point, merged
 from holdfast_cluster.routing.admin_error import AdminError, InvalidRequest, Unavailable
-from holdfast_cluster.routing.local_leader import STREAM_BYTES_AT_ONCE
+from holdfast_cluster.routing.local_leader import STREAM_PAGE_BYTES
 from holdfast_cluster.security.permissions import Permission
 from holdfast_log.types import LogError
 from holdfast_partition_processor.catalog.registration import Registration, RegistrationOutcome
@@ -264,7 +264,7 @@ class AdminServicer:
     async def GetStream(self, request: pb.GetStreamRequest) -> pb.StreamPage:
         invocation_id, partition = self._locate(request.id)
         row = _row(partition.storage, invocation_id, request.id)
-        parts, following = read_stream(partition.storage, invocation_id, request.offset, STREAM_BYTES_AT_ONCE)
+        parts, following = read_stream(partition.storage, invocation_id, request.offset, STREAM_PAGE_BYTES)
         page = pb.StreamPage(next=following)
         for part in parts:
             page.parts.add(offset=part.offset, index=part.index, items=part.values)

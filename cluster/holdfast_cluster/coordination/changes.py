@@ -31,7 +31,7 @@ NODES_MAX = 256
 count, but are evicted for new ones.
 """
 CHANGE_BYTES_MAX = 512 * 1024
-WISHES_MAX = 512
+PLACEMENTS_MAX = 512
 """Placements in one change. This many fit in CHANGE_BYTES_MAX with the most voters and the longest names."""
 
 Name = Annotated[str, Meta(min_length=1, max_length=63)]
@@ -91,8 +91,8 @@ class SetAlive(msgspec.Struct, frozen=True, tag="alive"):
 
 
 class SetPlacements(msgspec.Struct, frozen=True, tag="wishes"):
-    wishes: dict[int, DesiredPlacement]
-    """The desired placement of each partition. The field's name is part of the stored format."""
+    placements: dict[int, DesiredPlacement] = msgspec.field(name="wishes")
+    """The desired placement of each partition. It is stored under its released name."""
     seen: int
     """The version of the view from which the placements were computed."""
 
@@ -105,7 +105,7 @@ class Outcome(Enum):
     STALE = "stale"
     NO_SUCH_NODE = "no such node"
     REFUSED = "refused"
-    NOT_HERE = "not here"
+    WRONG_GENERATION = "not here"
     """This generation of voters has not started, or has been replaced. The change may be proposed again."""
 
 
@@ -133,7 +133,7 @@ def decode_change(text: str) -> Change:
 
 def apply(view: ClusterView, change: Change) -> tuple[ClusterView, Outcome]:
     if view.founded is isinstance(change, Found | Adopt):
-        return view, Outcome.REFUSED if view.founded else Outcome.NOT_HERE
+        return view, Outcome.REFUSED if view.founded else Outcome.WRONG_GENERATION
     match change:
         case Found():
             founded = {"partitions": change.partitions, "replication": change.replication}
@@ -162,7 +162,7 @@ def apply(view: ClusterView, change: Change) -> tuple[ClusterView, Outcome]:
         case SetPlacements():
             if change.seen != view.version:
                 return view, Outcome.STALE
-            return _next(view, wishes=MappingProxyType({**view.wishes, **change.wishes})), Outcome.DONE
+            return _next(view, placements=MappingProxyType({**view.placements, **change.placements})), Outcome.DONE
         case _:
             assert_never(change)
 
@@ -171,10 +171,10 @@ def _announce(view: ClusterView, change: Announce) -> tuple[ClusterView, Outcome
     known = view.nodes.get(change.name)
     if known is None:
         if len(view.nodes) >= NODES_MAX:
-            gone = _longest_gone(view)
-            if gone is None:
+            departed = _oldest_removed(view)
+            if departed is None:
                 return view, Outcome.REFUSED
-            view = replace(view, nodes={name: row for name, row in view.nodes.items() if name != gone})
+            view = replace(view, nodes={name: row for name, row in view.nodes.items() if name != departed})
         row = NodeRow(change.name, change.addresses, change.zone, since_ms=change.at_ms)
     elif known.state is NodeState.REMOVED:
         return view, Outcome.REFUSED
@@ -185,11 +185,11 @@ def _announce(view: ClusterView, change: Announce) -> tuple[ClusterView, Outcome
     return (view if row == known else _with_nodes(view, {change.name: row})), Outcome.DONE
 
 
-def _longest_gone(view: ClusterView) -> str | None:
+def _oldest_removed(view: ClusterView) -> str | None:
     """Return the removed node that has been silent longest and holds no vote or partition, if there is one."""
-    needed = {*view.voters, *(name for wish in view.wishes.values() for name in wish.voters)}
-    gone = [row for row in view.nodes.values() if row.state is NodeState.REMOVED and not row.alive]
-    return min(((row.since_ms, row.name) for row in gone if row.name not in needed), default=(0, None))[1]
+    needed = {*view.voters, *(name for desired in view.placements.values() for name in desired.voters)}
+    departed = [row for row in view.nodes.values() if row.state is NodeState.REMOVED and not row.alive]
+    return min(((row.since_ms, row.name) for row in departed if row.name not in needed), default=(0, None))[1]
 
 
 def _update(view: ClusterView, name: str, **changed: object) -> tuple[ClusterView, Outcome]:

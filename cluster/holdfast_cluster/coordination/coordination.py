@@ -21,7 +21,7 @@ import msgspec
 from msgspec.structs import replace
 
 from holdfast_cluster.coordination.changes import (
-    WISHES_MAX,
+    PLACEMENTS_MAX,
     Adopt,
     Announce,
     BadChange,
@@ -39,13 +39,13 @@ from holdfast_cluster.coordination.changes import (
 from holdfast_cluster.coordination.maintenance import VOTERS_MAX, Contact, next_change
 from holdfast_cluster.coordination.member import MemberThread, Report
 from holdfast_cluster.coordination.message import (
-    Among,
     BadMessage,
+    ConnectedNodes,
     Message,
+    MetadataUpdate,
     Propose,
     Proposed,
-    Sees,
-    Share,
+    VoterMessage,
     decode,
     encode,
 )
@@ -70,13 +70,13 @@ AGREE_SECONDS_MAX = 15.0
 ANSWER_SECONDS_MAX = 3.0
 """Deadline for one attempt to commit a change."""
 RETRY_SECONDS = 0.25
-UPKEEP_SECONDS = 1.0
+MAINTENANCE_SECONDS = 1.0
 """Interval between maintenance checks while a node is missing or a change has failed."""
 LEAVE_SECONDS_MAX = 1.0
 """Longest time that a stopping controller waits for a successor."""
 
 
-ASKED_MAX = 10_000
+REMOTE_PROPOSALS_MAX = 10_000
 """Limit on other nodes' proposals that await an outcome. The oldest are dropped first, and their senders retry."""
 
 
@@ -106,36 +106,36 @@ class Coordination:
         self._links = links
         self._clock_ms = clock_ms
         self._guarded = guarded
-        self._electorate = VoterSet(own.name, sorted(voters)[:VOTERS_MAX], disk, directory, self._reported)
+        self._voter_set = VoterSet(own.name, sorted(voters)[:VOTERS_MAX], disk, directory, self._reported)
         self._subscribers: list[Callable[[], None]] = []
         self._contacts = {own.name: Contact(True, clock_ms())}
         # The connections that each other node has reported. They are retained when this node stops being the
         # controller, because it may become the controller again without the others noticing the gap.
-        self._sights: dict[str, frozenset[str]] = {}
-        self._asked: dict[int, asyncio.Future[Outcome | None]] = {}
-        self._asked_by: dict[int, tuple[str, int]] = {}  # other nodes' proposals: the sender and its own number
+        self._reported_connections: dict[str, frozenset[str]] = {}
+        self._proposals: dict[int, asyncio.Future[Outcome | None]] = {}
+        self._remote_proposals: dict[int, tuple[str, int]] = {}  # other nodes' proposals: the sender and its own number
         self._next_number = 1
-        self._look = asyncio.Event()
-        self._upkeep: asyncio.Task[None] | None = None
-        self._begun = False  # whether the current voters have committed anything
-        self.view = self._electorate.known
+        self._check_due = asyncio.Event()
+        self._maintenance: asyncio.Task[None] | None = None
+        self._voters_started = False  # whether the current voters have committed anything
+        self.view = self._voter_set.known
 
     # ------------------------------------------------------------ starting and stopping
 
     def start(self) -> None:
         if self._links is not None:
             self._links.listen(Channel.COORDINATION, self)
-        self._electorate.start()
-        self._upkeep = asyncio.create_task(self._keep_up())
+        self._voter_set.start()
+        self._maintenance = asyncio.create_task(self._maintain())
 
     async def close(self) -> None:
-        if self._upkeep is not None:
-            self._upkeep.cancel()
-            await asyncio.wait((self._upkeep,))
-        member = self._electorate.member
-        if member is not None and self.controller == self.name and self._electorate.voters & self._connected():
+        if self._maintenance is not None:
+            self._maintenance.cancel()
+            await asyncio.wait((self._maintenance,))
+        member = self._voter_set.member
+        if member is not None and self.controller == self.name and self._voter_set.voters & self._connected():
             await self._leave(member)
-        await self._electorate.close()
+        await self._voter_set.close()
 
     async def _leave(self, member: MemberThread) -> None:
         member.leave()
@@ -179,12 +179,12 @@ class Coordination:
         await self.change(Announce(node, Addresses("")))
         await self.change(SetAlive(node, False, 0))
 
-    async def set_placements(self, wishes: Mapping[int, DesiredPlacement], *, seen: int) -> None:
-        left = list(wishes.items())
+    async def set_placements(self, placements: Mapping[int, DesiredPlacement], *, seen: int) -> None:
+        left = list(placements.items())
         while left:
-            if await self.change(SetPlacements(dict(left[:WISHES_MAX]), seen)) is Outcome.STALE:
+            if await self.change(SetPlacements(dict(left[:PLACEMENTS_MAX]), seen)) is Outcome.STALE:
                 raise StaleView(f"version {seen} is not the latest any more")
-            del left[:WISHES_MAX]
+            del left[:PLACEMENTS_MAX]
             seen += 1  # The change has advanced the version by one.
 
     async def set_replication(self, replication: int) -> None:
@@ -198,27 +198,29 @@ class Coordination:
         """Propose a change and return its outcome once it is committed. Raises NotCoordinated."""
         text, loop = encode_change(change), asyncio.get_running_loop()
         deadline = loop.time() + AGREE_SECONDS_MAX
-        while (outcome := await self._ask(text)) is None:
+        while (outcome := await self._propose_once(text)) is None:
             if loop.time() > deadline:
-                raise NotCoordinated(f"nothing could be agreed on within {AGREE_SECONDS_MAX:.0f} s: {self._why_not()}")
+                raise NotCoordinated(
+                    f"nothing could be agreed on within {AGREE_SECONDS_MAX:.0f} s: {self._failure_reason()}"
+                )
             await asyncio.sleep(RETRY_SECONDS)
         return outcome
 
-    def _why_not(self) -> str:
+    def _failure_reason(self) -> str:
         if self.controller:
             return f"{self.controller}, which coordinates, does not answer"
-        missing = sorted(self._electorate.voters - self._connected() - {self.name})
+        missing = sorted(self._voter_set.voters - self._connected() - {self.name})
         return f"no node coordinates; not connected: {', '.join(missing) or 'none'}"
 
-    async def _ask(self, text: str) -> Outcome | None:
+    async def _propose_once(self, text: str) -> Outcome | None:
         """Propose a change once. Return None if that failed or its outcome is unknown."""
         number = self._next_number
         self._next_number += 1
         answer: asyncio.Future[Outcome | None] = asyncio.get_running_loop().create_future()
-        self._asked[number] = answer
+        self._proposals[number] = answer
         try:
-            if self._electorate.member is not None and self.controller == self.name:
-                self._electorate.member.propose(number, text)
+            if self._voter_set.member is not None and self.controller == self.name:
+                self._voter_set.member.propose(number, text)
             elif not self._send(self.controller, Propose(number, text)):
                 return None
             async with asyncio.timeout(ANSWER_SECONDS_MAX):
@@ -226,15 +228,15 @@ class Coordination:
         except TimeoutError:
             return None
         finally:
-            del self._asked[number]
+            del self._proposals[number]
 
     # ------------------------------------------------------------ automatic changes
 
-    async def _keep_up(self) -> None:
+    async def _maintain(self) -> None:
         """Check the metadata after every event, and periodically while a node is missing."""
         while True:
-            await self._look.wait()
-            self._look.clear()
+            await self._check_due.wait()
+            self._check_due.clear()
             change, missing = self._due()
             if change is not None:
                 try:
@@ -244,8 +246,8 @@ class Coordination:
                     logger.warning("the cluster metadata can't be changed: %s", error)
                     missing = True
             if missing:
-                await asyncio.sleep(UPKEEP_SECONDS)
-                self._look.set()
+                await asyncio.sleep(MAINTENANCE_SECONDS)
+                self._check_due.set()
 
     def _due(self) -> tuple[Change | None, bool]:
         """Return the change that is due, if any, and whether the controller must check again later.
@@ -256,9 +258,9 @@ class Coordination:
         now_ms, controls = self._clock_ms(), self.controller == self.name
         for name in self.view.nodes.keys() - self._contacts.keys():
             self._contacts[name] = Contact(False, now_ms)  # not connected since this process started
-        self._ask_around(now_ms)
+        self._update_indirect_contacts(now_ms)
         first = None
-        if not self._begun:
+        if not self._voters_started:
             first = Adopt(to_rows(self.view)) if self.view.founded else self._founding
         change = next_change(self.view, self._own, first, self._contacts, controls=controls, now_ms=now_ms)
         contacts = [(row, self._contacts[name]) for name, row in self.view.nodes.items()]
@@ -268,10 +270,12 @@ class Coordination:
         )
         return change, controls and silent
 
-    def _ask_around(self, now_ms: int) -> None:
+    def _update_indirect_contacts(self, now_ms: int) -> None:
         """Record which other node can reach each disconnected node. Silence counts from when the last one loses it."""
         for name, contact in list(self._contacts.items()):
-            seeing = () if contact.connected else (node for node, seen in self._sights.items() if name in seen)
+            seeing = (
+                () if contact.connected else (node for node, seen in self._reported_connections.items() if name in seen)
+            )
             seen_by = min(seeing, default="")
             if seen_by != contact.seen_by:
                 self._contacts[name] = Contact(contact.connected, contact.since_ms if seen_by else now_ms, seen_by)
@@ -279,41 +283,41 @@ class Coordination:
     # ------------------------------------------------------------ committed changes
 
     def _reported(self, generation: int, report: Report) -> None:
-        if generation != self._electorate.generation:
+        if generation != self._voter_set.generation:
             return  # A later generation has taken over.
-        for to, message in report.said:
-            self._send(to, Among(generation, message))
+        for to, message in report.outgoing:
+            self._send(to, VoterMessage(generation, message))
         for number, outcome in report.outcomes:
             self._answer(number, outcome)
-        self._begun = report.view.founded
-        view = max(report.view, self.view, key=_age)
-        self._show(view, report.leader if view.generation <= generation else "")  # new voters elect a new controller
+        self._voters_started = report.view.founded
+        view = max(report.view, self.view, key=_recency)
+        self._adopt(view, report.leader if view.generation <= generation else "")  # new voters elect a new controller
 
     def _answer(self, number: int, outcome: Outcome | None) -> None:
-        if number in self._asked_by:
-            node, theirs = self._asked_by.pop(number)
+        if number in self._remote_proposals:
+            node, theirs = self._remote_proposals.pop(number)
             self._send(node, Proposed(theirs, outcome.value if outcome else ""))
-        elif (waiting := self._asked.get(number)) is not None and not waiting.done():
+        elif (waiting := self._proposals.get(number)) is not None and not waiting.done():
             waiting.set_result(outcome)
 
-    def _show(self, view: ClusterView, controller: str) -> None:
+    def _adopt(self, view: ClusterView, controller: str) -> None:
         """Adopt a view, and the controller of that view's generation (empty if it has none)."""
         if view is self.view and controller == self.controller:
             return
         if controller != self.controller:
-            self._succeed(controller)
+            self._set_controller(controller)
         self.view = view
-        self._look.set()
-        replaced = self._electorate.follow(view)
+        self._check_due.set()
+        replaced = self._voter_set.follow(view)
         if replaced:
-            self._begun = False
+            self._voters_started = False
         for node in self._connected():
-            if replaced or (self._electorate.member is not None and node not in self._electorate.voters):
+            if replaced or (self._voter_set.member is not None and node not in self._voter_set.voters):
                 self._share(node)
         for callback in self._subscribers:
             callback()
 
-    def _succeed(self, controller: str) -> None:
+    def _set_controller(self, controller: str) -> None:
         """Switch to a new controller.
 
         If it is this node, the silence of disconnected nodes counts from now, so that a node that the previous
@@ -326,14 +330,14 @@ class Coordination:
             unseen = {name for name, contact in self._contacts.items() if not contact.connected}
             self._contacts |= dict.fromkeys(unseen, Contact(False, now_ms))
         self.controller = controller
-        self._say_whom_it_sees()
+        self._report_connections()
 
-    def _say_whom_it_sees(self) -> None:
+    def _report_connections(self) -> None:
         if self.controller != self.name:
-            self._send(self.controller, Sees(sorted(self._connected())))
+            self._send(self.controller, ConnectedNodes(sorted(self._connected())))
 
     def _share(self, node: str) -> None:
-        self._send(node, Share(self.controller, to_rows(self.view)))
+        self._send(node, MetadataUpdate(self.controller, to_rows(self.view)))
 
     # ------------------------------------------------------------ LinkReceiver
 
@@ -348,50 +352,50 @@ class Coordination:
     def on_messages(self, node: str, payloads: Sequence[bytes]) -> None:
         for payload in payloads:
             try:
-                self._hear(node, decode(payload))
+                self._receive(node, decode(payload))
             except BadMessage as error:
                 logger.warning("node %s sent a message that this release can't decode: %s", node, error)
 
     def _contact(self, node: str, connected: bool) -> None:
         self._contacts[node] = Contact(connected, self._clock_ms())
         if not connected:
-            self._sights.pop(node, None)
-        self._say_whom_it_sees()
-        self._look.set()
-        self._electorate.set_connected(self._connected())
+            self._reported_connections.pop(node, None)
+        self._report_connections()
+        self._check_due.set()
+        self._voter_set.set_connected(self._connected())
 
     def _connected(self) -> set[str]:
         return {node for node, contact in self._contacts.items() if contact.connected} - {self.name}
 
-    def _hear(self, node: str, message: Message) -> None:
+    def _receive(self, node: str, message: Message) -> None:
         if self.refusal(node):
             return  # its connection is about to end
         match message:
             case Propose():
-                self._hear_proposal(node, message)
+                self._receive_proposal(node, message)
             case Proposed(request, outcome):
                 self._answer(request, Outcome(outcome) if outcome else None)
-            case Share():
-                self._hear_rows(node, from_rows(message.rows), message.controller)
-            case Sees(nodes):
-                self._sights[node] = frozenset(nodes)
-                self._look.set()
-            case Among(generation, said):
-                if generation != self._electorate.generation:
-                    self._share(node)  # One of the two nodes has outdated voters; see `_hear_rows`.
-                elif self._electorate.member is not None:
-                    self._electorate.member.hear(node, said)
+            case MetadataUpdate():
+                self._receive_rows(node, from_rows(message.rows), message.controller)
+            case ConnectedNodes(nodes):
+                self._reported_connections[node] = frozenset(nodes)
+                self._check_due.set()
+            case VoterMessage(generation, inner):
+                if generation != self._voter_set.generation:
+                    self._share(node)  # One of the two nodes has outdated voters; see `_receive_rows`.
+                elif self._voter_set.member is not None:
+                    self._voter_set.member.receive(node, inner)
 
-    def _hear_rows(self, node: str, view: ClusterView, controller: str) -> None:
-        if _age(view) < _age(self.view):
+    def _receive_rows(self, node: str, view: ClusterView, controller: str) -> None:
+        if _recency(view) < _recency(self.view):
             self._share(node)
-        elif self._electorate.member is None or view.generation > self._electorate.generation:
-            newest = view if _age(view) > _age(self.view) else self.view
+        elif self._voter_set.member is None or view.generation > self._voter_set.generation:
+            newest = view if _recency(view) > _recency(self.view) else self.view
             # Only its own election makes this node the controller.
-            self._show(newest, "" if controller == self.name else controller)
+            self._adopt(newest, "" if controller == self.name else controller)
 
-    def _hear_proposal(self, node: str, message: Propose) -> None:
-        member = self._electorate.member
+    def _receive_proposal(self, node: str, message: Propose) -> None:
+        member = self._voter_set.member
         if member is None or self.controller != self.name:
             self._send(node, Proposed(message.request, ""))
             return
@@ -403,15 +407,15 @@ class Coordination:
             return
         number = self._next_number
         self._next_number += 1
-        self._asked_by[number] = (node, message.request)
-        if len(self._asked_by) > ASKED_MAX:
-            del self._asked_by[next(iter(self._asked_by))]
+        self._remote_proposals[number] = (node, message.request)
+        if len(self._remote_proposals) > REMOTE_PROPOSALS_MAX:
+            del self._remote_proposals[next(iter(self._remote_proposals))]
         member.propose(number, message.change)
 
     def _send(self, node: str, message: Message) -> bool:
         return self._links is not None and self._links.send(node, Channel.COORDINATION, [encode(message)])
 
 
-def _age(view: ClusterView) -> tuple[int, int, int]:
+def _recency(view: ClusterView) -> tuple[int, int, int]:
     """Return a sort key by which a newer view is greater."""
     return view.founded_at_ms, view.generation, view.version

@@ -39,7 +39,7 @@ from holdfast_cluster.coordination.message import (
 )
 from holdfast_cluster.coordination.storage import read_snapshot
 
-Said = dict[str, Any]
+RawMessage = dict[str, Any]
 """A message in pysyncobj's own representation."""
 
 
@@ -60,8 +60,10 @@ class Log(Protocol):
 
 
 class Guard:
-    def __init__(self, log: Log, voters: Collection[str], method: int, deliver: Callable[[str, Said], None]) -> None:
-        """``deliver`` passes a message to pysyncobj, which replies through `say` before it returns."""
+    def __init__(
+        self, log: Log, voters: Collection[str], method: int, deliver: Callable[[str, RawMessage], None]
+    ) -> None:
+        """``deliver`` passes a message to pysyncobj, which replies through `send_raw` before it returns."""
         self.outgoing: list[tuple[str, Consensus]] = []
         """Messages to send once the coordination log is synced."""
         self._log = log
@@ -69,12 +71,12 @@ class Guard:
         self._method = method
         self._deliver = deliver
         self._votes: tuple[int, set[str]] = (0, set())
-        self._shown = 0  # the last index that the leader's current message covers
+        self._matched = 0  # the last index that the leader's current message covers
         self._snapshots: dict[str, bytes] = {}  # outgoing snapshots, which pysyncobj provides in pieces
 
     # ------------------------------------------------------------ from the network
 
-    def hear(self, sender: str, message: Consensus) -> None:
+    def receive(self, sender: str, message: Consensus) -> None:
         """Pass a message to pysyncobj. Raises BadMessage for one that no correct member sends."""
         if sender not in self._voters:
             raise BadMessage(f"node {sender} has no vote")
@@ -83,22 +85,22 @@ class Guard:
                 asked = {"type": "request_vote", "term": term, "last_log_index": last_index, "last_log_term": last_term}
                 self._deliver(sender, asked)
             case Vote(term):
-                self._hear_vote(sender, term)
+                self._receive_vote(sender, term)
             case Append():
                 if message.term >= self._log.term:
-                    self._hear_append(sender, message)
+                    self._receive_append(sender, message)
             case Acknowledge():
                 if message.term == self._log.term:
-                    self._hear_acknowledge(sender, message)
+                    self._receive_acknowledge(sender, message)
             case Snapshot():
                 if message.term >= self._log.term:
-                    self._hear_snapshot(sender, message)
+                    self._receive_snapshot(sender, message)
             case TimeoutNow(term):
                 self._deliver(sender, {"type": "timeout_now", "term": term})
             case _:
                 assert_never(message)
 
-    def _hear_vote(self, sender: str, term: int) -> None:
+    def _receive_vote(self, sender: str, term: int) -> None:
         if term != self._log.term:
             return
         if self._votes[0] != term:
@@ -107,11 +109,11 @@ class Guard:
             self._votes[1].add(sender)
             self._deliver(sender, {"type": "response_vote", "term": term})
 
-    def _hear_append(self, sender: str, message: Append) -> None:
+    def _receive_append(self, sender: str, message: Append) -> None:
         log, entries = self._log, message.entries
         index, term = message.previous_index, message.previous_term
         _check_entries(message)
-        shown = index + len(entries)
+        matched = index + len(entries)
         # Entries before the log's start are in a snapshot, so they are committed and identical everywhere.
         if index < log.first_index:
             entries = entries[log.first_index - index :]
@@ -125,17 +127,17 @@ class Guard:
             entries = entries[known:]
             if not entries:  # Nothing is new. Naming the log's own end keeps pysyncobj from truncating it.
                 index, term = log.last_index, log.last_term
-        said: Said = {
+        raw: RawMessage = {
             "type": "append_entries",
             "term": message.term,
-            "commit_index": min(message.commit, shown),
+            "commit_index": min(message.commit, matched),
             "entries": [(to_command(entry.change, self._method), entry.index, entry.term) for entry in entries],
             "prevLogIdx": index,
             "prevLogTerm": term,
         }
-        self._answer(sender, said, shown)
+        self._answer(sender, raw, matched)
 
-    def _hear_acknowledge(self, sender: str, message: Acknowledge) -> None:
+    def _receive_acknowledge(self, sender: str, message: Acknowledge) -> None:
         if not 2 <= message.next_index <= self._log.last_index + 1:
             if message.success:
                 raise BadMessage(f"node {sender} acknowledges {message.next_index - 1}, which it was never sent")
@@ -143,39 +145,39 @@ class Guard:
         answer = {"next_node_idx": message.next_index, "reset": message.reset, "success": message.success}
         self._deliver(sender, {"type": "next_node_idx", **answer})
 
-    def _hear_snapshot(self, sender: str, message: Snapshot) -> None:
-        said: Said = {"type": "append_entries", "term": message.term, "commit_index": 0, "serialized": None}
+    def _receive_snapshot(self, sender: str, message: Snapshot) -> None:
+        raw: RawMessage = {"type": "append_entries", "term": message.term, "commit_index": 0, "serialized": None}
         if message.data:
             last = read_snapshot(message.data).last
             if last.index <= self._log.commit or self._log.term_at(last.index) == last.term:
-                said |= {"prevLogIdx": self._log.last_index, "prevLogTerm": self._log.last_term}
+                raw |= {"prevLogIdx": self._log.last_index, "prevLogTerm": self._log.last_term}
             else:
-                said["serialized"] = (message.data, True, True)
-            self._answer(sender, said, last.index)
+                raw["serialized"] = (message.data, True, True)
+            self._answer(sender, raw, last.index)
         else:
-            self._answer(sender, said, 0)
+            self._answer(sender, raw, 0)
 
-    def _answer(self, sender: str, said: Said, shown: int) -> None:
-        self._shown = shown
-        self._deliver(sender, said)
+    def _answer(self, sender: str, raw: RawMessage, matched: int) -> None:
+        self._matched = matched
+        self._deliver(sender, raw)
 
     # ------------------------------------------------------------ from pysyncobj
 
-    def say(self, to: str, said: Said) -> None:
+    def send_raw(self, to: str, raw: RawMessage) -> None:
         term = self._log.term
-        match said["type"]:
+        match raw["type"]:
             case "request_vote":
-                self._send(to, RequestVote(term, said["last_log_index"], said["last_log_term"]))
+                self._send(to, RequestVote(term, raw["last_log_index"], raw["last_log_term"]))
             case "response_vote":
                 self._send(to, Vote(term))
             case "next_node_idx":
-                self._send(to, self._acknowledge(said))
-            case "append_entries" if "serialized" in said:
-                self._say_snapshot(to, said["serialized"])
+                self._send(to, self._acknowledge(raw))
+            case "append_entries" if "serialized" in raw:
+                self._send_snapshot(to, raw["serialized"])
             case "append_entries":
-                assert "transmission" not in said, "an entry is smaller than a batch"
-                entries = [Entry(index, term, to_change(command)) for command, index, term in said["entries"]]
-                self._send(to, Append(term, said["prevLogIdx"], said["prevLogTerm"], said["commit_index"], entries))
+                assert "transmission" not in raw, "an entry is smaller than a batch"
+                entries = [Entry(index, term, to_change(command)) for command, index, term in raw["entries"]]
+                self._send(to, Append(term, raw["prevLogIdx"], raw["prevLogTerm"], raw["commit_index"], entries))
             case "timeout_now":
                 self._send(to, TimeoutNow(term))
             case "apply_command" | "apply_command_response":
@@ -186,17 +188,17 @@ class Guard:
     def _send(self, to: str, message: Consensus) -> None:
         self.outgoing.append((to, message))
 
-    def _acknowledge(self, said: Said) -> Acknowledge:
-        next_index: int = said["next_node_idx"]
-        if said["success"]:
-            next_index = min(next_index, self._shown + 1)
+    def _acknowledge(self, raw: RawMessage) -> Acknowledge:
+        next_index: int = raw["next_node_idx"]
+        if raw["success"]:
+            next_index = min(next_index, self._matched + 1)
         elif (conflicting := self._log.term_at(next_index)) is not None:
             floor = max(self._log.first_index, self._log.commit) + 1
             while next_index > floor and self._log.term_at(next_index - 1) == conflicting:
                 next_index -= 1
-        return Acknowledge(self._log.term, next_index, said["reset"], said["success"])
+        return Acknowledge(self._log.term, next_index, raw["reset"], raw["success"])
 
-    def _say_snapshot(self, to: str, piece: tuple[bytes, bool, bool] | None) -> None:
+    def _send_snapshot(self, to: str, piece: tuple[bytes, bool, bool] | None) -> None:
         if not piece:
             self._send(to, Snapshot(self._log.term, b""))
             return

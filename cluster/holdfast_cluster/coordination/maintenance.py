@@ -58,7 +58,7 @@ def next_change(
             return SetVoters(voters, view.version)
         for row in view.nodes.values():
             contact = contacts.get(row.name)
-            if contact is not None and _is_news(row, contact, now_ms):
+            if contact is not None and _needs_update(row, contact, now_ms):
                 return SetAlive(row.name, contact.connected, contact.since_ms, contact.seen_by)
     return None
 
@@ -84,7 +84,7 @@ def better_voters(view: ClusterView, now_ms: int) -> tuple[str, ...]:
     return chosen if 2 * alive > len(chosen) else view.voters
 
 
-def _is_news(row: NodeRow, contact: Contact, now_ms: int) -> bool:
+def _needs_update(row: NodeRow, contact: Contact, now_ms: int) -> bool:
     if (row.alive, row.seen_by) == (contact.connected, contact.seen_by):
         return False
     return contact.connected or now_ms - contact.since_ms >= SILENCE_MS_MIN

@@ -23,7 +23,7 @@ from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
 from holdfast_cluster.coordination.changes import BadChange, Outcome, apply, decode_change
-from holdfast_cluster.coordination.guard import Guard, Said
+from holdfast_cluster.coordination.guard import Guard, RawMessage
 from holdfast_cluster.coordination.message import (
     BATCH_BYTES_MAX,
     MESSAGE_BYTES_MAX,
@@ -37,7 +37,14 @@ from holdfast_cluster.coordination.message import (
     to_command,
 )
 from holdfast_cluster.coordination.metadata import ClusterView, from_rows, to_rows
-from holdfast_cluster.coordination.storage import Command, Journal, Overruled, StoredRows, read_snapshot, write_snapshot
+from holdfast_cluster.coordination.storage import (
+    Command,
+    CommittedLogConflict,
+    CoordinationLog,
+    StoredRows,
+    read_snapshot,
+    write_snapshot,
+)
 from holdfast_log.runtime.files import Disk, read_file, write_file
 from holdfast_log.runtime.scheduler import DiskThread
 
@@ -50,7 +57,7 @@ ELECTION_SECONDS_MAX = 3.0
 """Only placement waits for an election, so the timeout is long enough that a busy machine does not start one."""
 ALONE_SECONDS = 0.1
 """Election timeout of a sole voter, which need not wait for others."""
-ENTRIES_KEPT = 256
+COMPACTION_ENTRIES = 256
 """Entries after which the log is compacted into a snapshot. It stays small because it is rewritten as a whole."""
 
 CHANGE = 0
@@ -64,7 +71,7 @@ class Work(msgspec.Struct, frozen=True):
     """The input of one step: everything that has happened since the previous one."""
 
     connected: frozenset[str] = frozenset()
-    heard: Sequence[tuple[str, Consensus]] = ()
+    received: Sequence[tuple[str, Consensus]] = ()
     proposals: Sequence[tuple[int, str]] = ()
     """Proposed changes, each with the number under which its outcome is reported."""
     leave: bool = False
@@ -74,7 +81,7 @@ class Work(msgspec.Struct, frozen=True):
 class Report(msgspec.Struct, frozen=True):
     """The output of one step."""
 
-    said: list[tuple[str, Consensus]]
+    outgoing: list[tuple[str, Consensus]]
     outcomes: list[tuple[int, Outcome | None]]
     """The outcome for each proposal number; None if the change was not committed, or if that is unknown."""
     view: ClusterView
@@ -91,9 +98,9 @@ class Member:
         directory: str,
         *,
         generation: int = 0,
-        overruled: bool = False,
+        conflicted: bool = False,
     ) -> None:
-        """Open the member's files; with ``overruled`` (see `Overruled`), discard its metadata. Raises OSError."""
+        """Open the member's files, discarding its metadata if the last run ``conflicted``. Raises OSError."""
         self.name = name
         self._disk, self._directory = disk, directory
         self._failure: Exception | None = None
@@ -102,15 +109,15 @@ class Member:
         self._connected: frozenset[str] = frozenset()
         self._outcomes: list[tuple[int, Outcome | None]] = []
         disk.make_directory(directory)
-        self._journal = Journal(disk, directory, CHANGE)
-        if overruled:
-            self._journal.forget()
-        self._journal.begin_with(self._snapshot_at_start(damaged=overruled))
+        self._log = CoordinationLog(disk, directory, CHANGE)
+        if conflicted:
+            self._log.forget()
+        self._log.align_with(self._snapshot_at_start(damaged=conflicted))
         self._alone = len(voters) == 1
         self._transport = _GuardedTransport()
         others = [Node(voter) for voter in voters if voter != name]
-        self._guard = Guard(self._journal, [node.id for node in others], CHANGE, self._transport.deliver)
-        self._transport.say = self._guard.say
+        self._guard = Guard(self._log, [node.id for node in others], CHANGE, self._transport.deliver)
+        self._transport.send_raw = self._guard.send_raw
         self._rows = _Rows(Node(name), others, self._configuration(), transport=self._transport)
         self._rows.generation = generation
 
@@ -118,7 +125,7 @@ class Member:
         alone = self._alone
         return SyncObjConf(
             autoTick=False,
-            journalFile=self._journal,
+            journalFile=self._log,
             fullDumpFile=f"{self._directory}/snapshot",
             serializer=self._write_snapshot,
             deserializer=self._load_snapshot,
@@ -130,17 +137,17 @@ class Member:
             raftMinTimeout=ALONE_SECONDS if alone else ELECTION_SECONDS_MIN,
             raftMaxTimeout=2 * ALONE_SECONDS if alone else ELECTION_SECONDS_MAX,
             leaderFallbackTimeout=ELECTION_SECONDS_MAX,
-            logCompactionMinEntries=ENTRIES_KEPT,
+            logCompactionMinEntries=COMPACTION_ENTRIES,
             logCompactionBatchSize=MESSAGE_BYTES_MAX,
         )
 
     # ------------------------------------------------------------ one step
 
-    def turn(self, work: Work) -> Report:
+    def step(self, work: Work) -> Report:
         """Process one batch of input. After any exception, from the disk or pysyncobj, the member must be discarded."""
-        self._see_connected(work.connected)
-        for sender, message in work.heard:
-            self._hear(sender, message)
+        self._update_connections(work.connected)
+        for sender, message in work.received:
+            self._receive(sender, message)
         for number, change in work.proposals:
             self._rows.change(change, callback=partial(self._agreed, number))
         if work.leave and self._rows._isLeader():
@@ -148,11 +155,11 @@ class Member:
         self._tick()
         if self._alone and work.proposals:
             self._tick()  # The entries are durable now, which commits them for a sole voter.
-        said, self._guard.outgoing = self._guard.outgoing, []
+        outgoing, self._guard.outgoing = self._guard.outgoing, []
         outcomes, self._outcomes = self._outcomes, []
-        return Report(said, outcomes, self._rows.view, self._leader())
+        return Report(outgoing, outcomes, self._rows.view, self._leader())
 
-    def _hear(self, sender: str, message: Consensus) -> None:
+    def _receive(self, sender: str, message: Consensus) -> None:
         """Pass a message to the guard, but ignore vote requests while a leader is active.
 
         Otherwise a node that is cut off from only the leader would depose it again and again. The leader itself does
@@ -162,11 +169,11 @@ class Member:
         if isinstance(message, RequestVote) and now - self._led_at < ELECTION_SECONDS_MIN:
             return
         try:
-            self._guard.hear(sender, message)
+            self._guard.receive(sender, message)
         except BadMessage as error:
             logger.warning("node %s: %s", sender, error)
         else:
-            if isinstance(message, Append | Snapshot) and message.term == self._journal.term:
+            if isinstance(message, Append | Snapshot) and message.term == self._log.term:
                 self._led_at = now
 
     def _tick(self) -> None:
@@ -177,21 +184,21 @@ class Member:
             # The snapshot's name must be durable before the log is compacted.
             self._disk.sync_directory(self._directory)
             self._snapshot_written = False
-        self._journal.sync()
+        self._log.sync()
 
-    def _see_connected(self, connected: frozenset[str]) -> None:
+    def _update_connections(self, connected: frozenset[str]) -> None:
         for node in connected ^ (self._connected - self._transport.held_back):
             self._transport.set_connected(node, node in connected)
         self._transport.held_back.clear()
         self._connected = connected
 
     def _agreed(self, number: int, outcome: Outcome | None, reason: int) -> None:
-        agreed = reason == FAIL_REASON.SUCCESS and outcome is not Outcome.NOT_HERE
+        agreed = reason == FAIL_REASON.SUCCESS and outcome is not Outcome.WRONG_GENERATION
         self._outcomes.append((number, outcome if agreed else None))
 
     def _leader(self) -> str:
         if self._rows._isLeader():
-            caught_up = self._journal.term_at(self._rows.raftLastApplied) == self._journal.term
+            caught_up = self._log.term_at(self._rows.raftLastApplied) == self._log.term
             return self.name if caught_up else ""
         leader = self._rows._getLeader()
         return str(leader.id) if leader is not None and leader.id in self._connected else ""
@@ -256,7 +263,7 @@ class _Rows(SyncObj):  # type: ignore[misc]
     @replicated  # type: ignore[untyped-decorator]
     def change(self, text: str) -> Outcome:
         if self.view.founded and self.view.generation != self.generation:
-            return Outcome.NOT_HERE
+            return Outcome.WRONG_GENERATION
         try:
             self.view, outcome = apply(self.view, decode_change(text))
         except BadChange as error:
@@ -270,11 +277,11 @@ class _GuardedTransport(Transport):  # type: ignore[misc]
 
     def __init__(self) -> None:
         super().__init__(None, None, None)
-        self.say: Callable[[str, Said], None]
+        self.send_raw: Callable[[str, RawMessage], None]
         self.held_back: set[str] = set()
 
-    def send(self, node: Node, message: Said) -> bool:
-        self.say(node.id, message)
+    def send(self, node: Node, message: RawMessage) -> bool:
+        self.send_raw(node.id, message)
         if message.get("serialized", ...) is None:
             # The snapshot is not ready. pysyncobj would resend this message in a loop until the next heartbeat unless
             # the peer is disconnected, so disconnect it until the next step.
@@ -282,7 +289,7 @@ class _GuardedTransport(Transport):  # type: ignore[misc]
             self.held_back.add(node.id)
         return True
 
-    def deliver(self, sender: str, message: Said) -> None:
+    def deliver(self, sender: str, message: RawMessage) -> None:
         self._onMessageReceived(Node(sender), message)
 
     def set_connected(self, node: str, connected: bool) -> None:
@@ -299,7 +306,7 @@ WAITING_MAX = 10_000
 
 
 class MemberThread:
-    """Runs a `Member` in a worker thread. Every method except `_turn` runs on the event loop's thread."""
+    """Runs a `Member` in a worker thread. Every method except `_step` runs on the event loop's thread."""
 
     def __init__(
         self,
@@ -317,9 +324,9 @@ class MemberThread:
         self._loop = asyncio.get_running_loop()
         self._thread = DiskThread("coordination", self._loop.call_soon_threadsafe)
         self._member: Member | None = None
-        self._overruled = False
+        self._conflicted = False
         self._connected: frozenset[str] = frozenset()
-        self._heard: list[tuple[str, Consensus]] = []
+        self._received: list[tuple[str, Consensus]] = []
         self._proposals: list[tuple[int, str]] = []
         self._leave = False
         self._busy = False
@@ -333,9 +340,9 @@ class MemberThread:
         self._connected = nodes
         self._wake()
 
-    def hear(self, sender: str, message: Consensus) -> None:
-        if len(self._heard) < WAITING_MAX:
-            self._heard.append((sender, message))
+    def receive(self, sender: str, message: Consensus) -> None:
+        if len(self._received) < WAITING_MAX:
+            self._received.append((sender, message))
         self._wake()
 
     def propose(self, number: int, change: str) -> None:
@@ -360,27 +367,27 @@ class MemberThread:
         if self._timer is not None:
             self._timer.cancel()
         self._busy = True
-        work = Work(self._connected, self._heard, self._proposals, self._leave)
-        self._heard, self._proposals, self._leave = [], [], False
-        self._thread.submit(lambda: self._turn(work), self._done)
+        work = Work(self._connected, self._received, self._proposals, self._leave)
+        self._received, self._proposals, self._leave = [], [], False
+        self._thread.submit(lambda: self._step(work), self._done)
 
-    def _turn(self, work: Work) -> Report:
+    def _step(self, work: Work) -> Report:
         if self._member is None:
-            self._member = self._make(overruled=self._overruled)
-            self._overruled = False
-        return self._member.turn(work)
+            self._member = self._make(conflicted=self._conflicted)
+            self._conflicted = False
+        return self._member.step(work)
 
     def _done(self, report: Report | None, error: BaseException | None) -> None:
         if self._closed:
             return
         if report is None:
             logger.error("coordination restarts from its files: %s", error, exc_info=error)
-            self._member, self._overruled = None, isinstance(error, Overruled)
+            self._member, self._conflicted = None, isinstance(error, CommittedLogConflict)
             self._timer = self._loop.call_later(RESTART_SECONDS, self._next)
             return
         self._busy = False
         self._on_report(report)
-        if self._heard or self._proposals or self._leave:
+        if self._received or self._proposals or self._leave:
             self._wake()
         # A sole voter can't lose its leadership, so it needs no ticks.
         elif not self._busy and not (self._alone and report.leader):

@@ -87,14 +87,14 @@ class Proposed(msgspec.Struct, frozen=True, array_like=True, tag=8):
     """The value of a `changes.Outcome`; empty if the change was not committed."""
 
 
-class Share(msgspec.Struct, frozen=True, array_like=True, tag=9):
+class MetadataUpdate(msgspec.Struct, frozen=True, array_like=True, tag=9):
     """The complete metadata, for nodes without a vote and for nodes that are behind."""
 
     controller: Annotated[str, Meta(max_length=63)]
     rows: Rows
 
 
-class Sees(msgspec.Struct, frozen=True, array_like=True, tag=11):
+class ConnectedNodes(msgspec.Struct, frozen=True, array_like=True, tag=11):
     """Reports to the controller which nodes the sender is connected to."""
 
     nodes: Annotated[list[Annotated[str, Meta(max_length=63)]], Meta(max_length=NODES_MAX)]
@@ -103,14 +103,14 @@ class Sees(msgspec.Struct, frozen=True, array_like=True, tag=11):
 Consensus = RequestVote | Vote | Append | Acknowledge | Snapshot | TimeoutNow
 
 
-class Among(msgspec.Struct, frozen=True, array_like=True, tag=10):
+class VoterMessage(msgspec.Struct, frozen=True, array_like=True, tag=10):
     """A consensus message from one voter to another of the same generation."""
 
     generation: Annotated[int, Meta(ge=0, lt=2**31)]
     message: Consensus
 
 
-Message = Among | Propose | Proposed | Share | Sees
+Message = VoterMessage | Propose | Proposed | MetadataUpdate | ConnectedNodes
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(Message)

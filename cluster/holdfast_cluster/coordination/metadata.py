@@ -72,7 +72,7 @@ class ClusterView(msgspec.Struct, frozen=True):
     replication: int = 0
     """The desired number of voters per partition. A smaller cluster has fewer."""
     nodes: Mapping[str, NodeRow] = msgspec.field(default_factory=lambda: MappingProxyType({}))
-    wishes: Mapping[int, DesiredPlacement] = msgspec.field(default_factory=lambda: MappingProxyType({}))
+    placements: Mapping[int, DesiredPlacement] = msgspec.field(default_factory=lambda: MappingProxyType({}))
     """The desired placement of each partition. A partition without one stays where it is."""
     founded_at_ms: int = 0
     """When the metadata was created, or created again after all of it was lost."""
@@ -119,7 +119,7 @@ class Metadata(Protocol):
     def subscribe(self, callback: Callable[[], None]) -> None:
         """Call ``callback`` after each change of ``view`` or ``controller``."""
 
-    async def set_placements(self, wishes: Mapping[int, DesiredPlacement], *, seen: int) -> None:
+    async def set_placements(self, placements: Mapping[int, DesiredPlacement], *, seen: int) -> None:
         """Replace the placements of these partitions, which were computed from the view with version ``seen``.
 
         Raises StaleView or NotCoordinated, in which case a part of a large update may have taken effect.
@@ -146,19 +146,19 @@ class Rows(msgspec.Struct, frozen=True, array_like=True):
     partitions: int
     replication: int
     nodes: list[NodeRow]
-    wishes: dict[int, DesiredPlacement]
+    placements: dict[int, DesiredPlacement]
     voters: tuple[str, ...]
     generation: int
 
 
 def to_rows(view: ClusterView) -> Rows:
-    nodes, wishes = list(view.nodes.values()), dict(view.wishes)
+    nodes, placements = list(view.nodes.values()), dict(view.placements)
     founded = (view.founded_at_ms, view.partitions, view.replication)
-    return Rows(view.version, *founded, nodes, wishes, view.voters, view.generation)
+    return Rows(view.version, *founded, nodes, placements, view.voters, view.generation)
 
 
 def from_rows(rows: Rows) -> ClusterView:
     nodes = MappingProxyType({row.name: row for row in rows.nodes})
-    wishes = MappingProxyType(rows.wishes)
+    placements = MappingProxyType(rows.placements)
     voting = (rows.founded_at_ms, rows.voters, rows.generation)
-    return ClusterView(rows.version, rows.partitions, rows.replication, nodes, wishes, *voting)
+    return ClusterView(rows.version, rows.partitions, rows.replication, nodes, placements, *voting)

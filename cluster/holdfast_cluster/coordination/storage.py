@@ -24,7 +24,7 @@ Command = tuple[bytes, int, int]
 """A log entry in pysyncobj's representation: command, index, term."""
 
 
-class Overruled(Exception):
+class CommittedLogConflict(Exception):
     """A committed entry would be truncated: a member has lost durable state, or the voters have changed."""
 
 
@@ -36,8 +36,8 @@ class _Stored(msgspec.Struct, array_like=True):
     entries: list[Entry]
 
 
-class Journal:
-    """Implements pysyncobj's ``Journal`` interface. Entries have consecutive indexes."""
+class CoordinationLog:
+    """Implements pysyncobj's ``CoordinationLog`` interface. Entries have consecutive indexes."""
 
     def __init__(self, disk: Disk, directory: str, method: int) -> None:
         """``method`` is the number of pysyncobj's replicated method."""
@@ -72,7 +72,7 @@ class Journal:
             write_file(self._disk, self._path, seal(msgspec.msgpack.encode(stored)))
             self._dirty = False
 
-    def begin_with(self, snapshot: StoredRows | None) -> None:
+    def align_with(self, snapshot: StoredRows | None) -> None:
         """Drop the entries that the snapshot covers.
 
         pysyncobj requires the log to start where the snapshot ends. Otherwise it discards the whole log, including
@@ -132,7 +132,7 @@ class Journal:
     def deleteEntriesFrom(self, entryFrom: int) -> None:
         """``entryFrom`` is a position, not an index."""
         if self.first_index + entryFrom <= self._commit:
-            raise Overruled("the other members have committed changes that differ from this node's")
+            raise CommittedLogConflict("the other members have committed changes that differ from this node's")
         del self._entries[entryFrom:]
         self._dirty = True
 

@@ -93,7 +93,7 @@ class VoterSet:
             await asyncio.wait((before,))
         if old is not None:
             await old.close()
-        while not await self._remember(view):
+        while not await self._store(view):
             with suppress(TimeoutError):
                 async with asyncio.timeout(RESTART_SECONDS):
                     await self._closing.wait()
@@ -103,7 +103,7 @@ class VoterSet:
             logger.info("the cluster is coordinated among %s now", ", ".join(view.voters))
             self.start()
 
-    async def _remember(self, view: ClusterView) -> bool:
+    async def _store(self, view: ClusterView) -> bool:
         """Write the generation's initial metadata. Return False if that fails, for example on a full disk."""
         data = seal(msgspec.msgpack.encode(to_rows(view)))
         try:

@@ -40,9 +40,9 @@ logger = logging.getLogger(__name__)
 
 JOINED_BODY_BYTES_MAX = 16 * 1024
 """A body up to this size is copied behind its headers; a larger one is cheaper as a buffer of its own."""
-HEADS_REMEMBERED_MAX = 4_096
+CACHED_HEADS_MAX = 4_096
 """Size of the head cache. Calls to an object have one head per key, and a cache miss makes them 50% more expensive."""
-HEAD_REMEMBERED_BYTES_MAX = 2_048
+CACHED_HEAD_BYTES_MAX = 2_048
 HTTP2_PREFACE = b"PRI * HTTP/2"
 CONTINUE = b"HTTP/1.1 100 Continue\r\n\r\n"
 CLOSE = b"connection: close\r\n"
@@ -69,9 +69,9 @@ class OrderedResponder(Responder):
 
     __slots__ = ("_connection", "connection_header", "head_only", "response", "unfinished")
 
-    def __init__(self, connection: HttpConnection, connection_header: bytes, head_only: bool) -> None:
-        self.on_disconnect = self.on_room = None  # inlines `Responder.__init__` to save a call per request
-        self._connection: HttpConnection | None = connection
+    def __init__(self, connection: Http1Connection, connection_header: bytes, head_only: bool) -> None:
+        self.on_disconnect = self.on_drained = None  # inlines `Responder.__init__` to save a call per request
+        self._connection: Http1Connection | None = connection
         self.connection_header = connection_header
         self.head_only = head_only
         self.response: list[bytes] | None = None
@@ -86,7 +86,7 @@ class OrderedResponder(Responder):
         self.on_disconnect = None
         server = connection.server
         server.answers[status] += 1
-        head = _HEAD % (server.starts[status], headers, self.connection_header, len(body))
+        head = _HEAD % (server.response_prefixes[status], headers, self.connection_header, len(body))
         if self.head_only:
             self.response = [head]
         elif len(body) <= JOINED_BODY_BYTES_MAX:
@@ -95,7 +95,7 @@ class OrderedResponder(Responder):
             self.response = [head, body]
         connection.answered(self)
 
-    def begin(self, status: int, headers: bytes) -> None:
+    def start(self, status: int, headers: bytes) -> None:
         """Start a streamed response that ends by closing the connection, which HTTP/1.0 clients and proxies support
         too.
         """
@@ -103,7 +103,10 @@ class OrderedResponder(Responder):
         if connection is not None:
             assert self.response is None, "a request has only one response"
             connection.server.answers[status] += 1
-            self.response, self.unfinished = [connection.server.starts[status] + headers + CLOSE + b"\r\n"], True
+            self.response, self.unfinished = (
+                [connection.server.response_prefixes[status] + headers + CLOSE + b"\r\n"],
+                True,
+            )
             connection.ends_with(self)
 
     def write(self, piece: bytes) -> None:
@@ -117,15 +120,15 @@ class OrderedResponder(Responder):
             self._connection.answered(self)
 
     @property
-    def has_room(self) -> bool:
-        return self._connection is None or self._connection.takes(self)
+    def is_writable(self) -> bool:
+        return self._connection is None or self._connection.is_writable_for(self)
 
     def disconnected(self) -> None:
         self._connection = None
         super().disconnected()
 
 
-class HttpConnection(asyncio.Protocol):
+class Http1Connection(asyncio.Protocol):
     """The server side of an HTTP/1.1 connection, driven by the transport and by httptools (the ``on_...`` methods)."""
 
     def __init__(self, server: ServerState) -> None:
@@ -141,7 +144,7 @@ class HttpConnection(asyncio.Protocol):
         self._out: list[bytes] = []
         self._flush_due = False
         self._continue_due = False
-        self._deaf = False  # set once the client was refused or has sent its last request
+        self._ignores_input = False  # set once the client was refused or has sent its last request
         self._closes = False  # close once everything is answered
         self._refusal: Refused | None = None  # sent after the responses to earlier requests
         self._refused = False
@@ -170,21 +173,21 @@ class HttpConnection(asyncio.Protocol):
         self._transport = transport = cast("asyncio.Transport", transport)  # uvloop's has another base class
         if not self.server.admit(self):
             limits = self.server.limits
-            self._deaf = True
+            self._ignores_input = True
             limit = f"{limits.connections_max} connections{limits.setting('connections_max')}"
             message = f"this listener has reached its limit of {limit}, or it is stopping"
             body = error_body(503, message)
-            head = self.server.starts[503] + ERROR_HEADERS + b"retry-after: 1\r\n" + CLOSE
+            head = self.server.response_prefixes[503] + ERROR_HEADERS + b"retry-after: 1\r\n" + CLOSE
             transport.write(b"%bcontent-length: %d\r\n\r\n%b" % (head, len(body), body))
             if transport.can_write_eof() and self.server.may_linger(self):
-                transport.write_eof()  # see `_hang_up`
+                transport.write_eof()  # see `_close`
                 self._loop.call_later(limits.linger_seconds, transport.abort)
             else:
                 transport.close()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._transport = None
-        self._deaf = True
+        self._ignores_input = True
         self._parsed.clear()
         self._out.clear()
         self.server.bodies.release(self)
@@ -196,7 +199,7 @@ class HttpConnection(asyncio.Protocol):
 
     def eof_received(self) -> bool:
         """Allow a short time for pending responses: a client that left can't be told from one that only half-closed."""
-        self._deaf = True
+        self._ignores_input = True
         if self._outstanding or self._parsed or self._out:
             self._closes = True
             self._half_closed_since = self._loop.time()
@@ -205,15 +208,15 @@ class HttpConnection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         end, server = 0, self.server
-        if self._phase is _IDLE and not (self._parsed or self._deaf or server.closing):
-            end = data.find(b"\r\n\r\n", 0, HEAD_REMEMBERED_BYTES_MAX) + 4
+        if self._phase is _IDLE and not (self._parsed or self._ignores_input or server.closing):
+            end = data.find(b"\r\n\r\n", 0, CACHED_HEAD_BYTES_MAX) + 4
             known = server.heads.get(data[:end])
             if known is not None and len(data) == end + known.length:
-                if known.again is not None and not (self._outstanding or self._out or self._blocked_since):
+                if known.fast_path is not None and not (self._outstanding or self._out or self._blocked_since):
                     responder = OrderedResponder(self, known.connection_header, False)
                     self._outstanding.append(responder)
                     try:
-                        taken = known.again(data[end:], responder)
+                        taken = known.fast_path(data[end:], responder)
                     except Exception:  # noqa: BLE001 - as in `_handle`
                         taken = True
                         self._failed(known.target, responder)
@@ -221,10 +224,10 @@ class HttpConnection(asyncio.Protocol):
                         server.requests += 1
                         return
                     self._outstanding.clear()
-                self._take_again(known, data[end:])
+                self._handle_cached(known, data[end:])
                 return
         self._received_at = self._loop.time()
-        if self._deaf:
+        if self._ignores_input:
             return
         try:
             self._feed(data)
@@ -233,9 +236,9 @@ class HttpConnection(asyncio.Protocol):
         except Refused as refused:
             self._refuse(refused)
         if end > 4 and len(self._parsed) == 1 and self._phase is _IDLE:
-            self._remember(data, end)
+            self._cache_head(data, end)
         if self._phase is not _IDLE:
-            self._watch_unfinished_head(len(data))
+            self._limit_unfinished_head(len(data))
         if self._phase is _IN_BODY and not self.server.bodies.hold(self, self._body_bytes):
             self._pause_reading()
         if self._continue_due:
@@ -253,7 +256,7 @@ class HttpConnection(asyncio.Protocol):
             if size > ANONYMOUS_BODY_BYTES_MAX:
                 raise Refused(413, self._limits.anonymous_body_too_large())
 
-    def _take_again(self, head: Head, body: bytes) -> None:
+    def _handle_cached(self, head: Head, body: bytes) -> None:
         """Handle a complete request whose head is in the cache, without running the parser."""
         self._phase_since = self._received_at = self._loop.time()
         self.server.requests += 1
@@ -264,20 +267,20 @@ class HttpConnection(asyncio.Protocol):
         else:
             self._handle(head.request(body), responder)
 
-    def _remember(self, data: bytes, end: int) -> None:
+    def _cache_head(self, data: bytes, end: int) -> None:
         """Cache the request's head the second time it is seen, because most unique heads never recur.
 
         Only a request that arrived in one read, with nothing after it and no special headers, is cached.
         """
         heads, start = self.server.heads, data[:end]
         if start not in heads:
-            if len(heads) >= HEADS_REMEMBERED_MAX:
+            if len(heads) >= CACHED_HEADS_MAX:
                 heads.clear()
             heads[start] = None
             return
         request, responder = self._parsed[0]
         headers = request.headers
-        special = self._deaf or self._refusal is not None or not headers.keys().isdisjoint(_SPECIAL_HEADERS)
+        special = self._ignores_input or self._refusal is not None or not headers.keys().isdisjoint(_SPECIAL_HEADERS)
         if not special and int(headers.get(b"content-length", b"0")) == len(request.body) == len(data) - end:
             request.head = heads[start] = Head(request, responder.connection_header)
 
@@ -288,7 +291,7 @@ class HttpConnection(asyncio.Protocol):
     def resume_writing(self) -> None:
         self._blocked_since = 0.0
         if self._outstanding:
-            self._outstanding[0].room_again()
+            self._outstanding[0].drained()
         self._advance()
 
     # ------------------------------------------------------------ parsing
@@ -304,17 +307,17 @@ class HttpConnection(asyncio.Protocol):
                 raise error.__context__ from None
             raise
         except httptools.HttpParserError as error:
-            if self._deaf:
+            if self._ignores_input:
                 return  # Ignore bytes after a request with "connection: close".
             if data.startswith(HTTP2_PREFACE) and not (self._outstanding or self._parsed):
-                self._speak_http2(data)
+                self._switch_to_http2(data)
                 return
             raise Refused(400, f"malformed HTTP request: {error}") from None
 
-    def _speak_http2(self, data: bytes) -> None:
+    def _switch_to_http2(self, data: bytes) -> None:
         """Hand the transport over to HTTP/2, whose preface is not a valid HTTP/1.1 request."""
         transport, self._transport = self._transport, None
-        self._deaf, self._phase = True, _IDLE
+        self._ignores_input, self._phase = True, _IDLE
         if transport is not None:
             connection = Http2Connection(self.server)
             self.server.connections.add(connection)
@@ -404,7 +407,7 @@ class HttpConnection(asyncio.Protocol):
         header = b""
         if not self._parser.should_keep_alive() or self.server.closing:
             header = CLOSE
-            self._deaf = self._closes = True
+            self._ignores_input = self._closes = True
         elif b"connection" in self._headers:
             header = KEEP_ALIVE  # HTTP/1.0 clients need this confirmation
         request = Request(self._method, self._target, self._headers, body)
@@ -423,7 +426,7 @@ class HttpConnection(asyncio.Protocol):
             raise Refused(417, f"expectation {value[:40].decode('latin-1')!r} is not known, only 100-continue")
         self._continue_due = True
 
-    def _watch_unfinished_head(self, size: int) -> None:
+    def _limit_unfinished_head(self, size: int) -> None:
         """Refuse a header or trailer that never ends, which the parser would buffer without reporting it.
 
         The count covers the bytes since the request started, or since the last byte of the body. The first read is
@@ -472,7 +475,7 @@ class HttpConnection(asyncio.Protocol):
             self._out += response
             if queue[0].unfinished:
                 queue[0].response = []
-                queue[0].room_again()  # The streamed response may have been waiting for earlier ones.
+                queue[0].drained()  # The streamed response may have been waiting for earlier ones.
                 break
             queue.popleft()
         if not self._flush_due:
@@ -481,24 +484,24 @@ class HttpConnection(asyncio.Protocol):
 
     def ends_with(self, responder: OrderedResponder) -> None:
         """Make this the connection's last response, and drop all later requests."""
-        self._deaf = self._closes = True
+        self._ignores_input = self._closes = True
         self._parsed.clear()
         self._refusal = None
         while self._outstanding[-1] is not responder:
             self._outstanding.pop().disconnected()
         self.answered(responder)
 
-    def takes(self, responder: OrderedResponder) -> bool:
+    def is_writable_for(self, responder: OrderedResponder) -> bool:
         return not self._blocked_since and self._outstanding[0] is responder
 
-    def go_on(self) -> None:
+    def resume_body(self) -> None:
         self._phase_since = self._loop.time()  # The delay was not the client's fault.
         self._resume_reading()
 
     def _refuse(self, refused: Refused) -> None:
         self._body = []
         self.server.bodies.release(self)
-        self._deaf = True
+        self._ignores_input = True
         self._continue_due = False
         self._phase = _IDLE
         self._refusal = refused
@@ -530,17 +533,17 @@ class HttpConnection(asyncio.Protocol):
         if self._parsed or self._refusal is not None or self._transport is None:
             return
         if self._closes and not self._outstanding and not self._out:
-            self._hang_up()
+            self._close()
         elif self._reading_paused and not self._blocked_since:
             self._resume_reading()
 
     def _send_continue(self) -> None:
-        """Send 100 Continue, unless an earlier request awaits its response: the client would attribute it to that one."""
+        """Send 100 Continue, unless an earlier request is unanswered: the client would attribute it to that one."""
         if not (self._outstanding or self._parsed or self._out) and self._transport is not None:
             self._continue_due = False
             self._transport.write(CONTINUE)
 
-    def _hang_up(self) -> None:
+    def _close(self) -> None:
         """Close the connection, lingering if the client was refused.
 
         A refused client may still be sending. Closing at once would reset the connection before it reads the error, so
@@ -558,7 +561,7 @@ class HttpConnection(asyncio.Protocol):
             transport.close()
 
     def _resume_reading(self) -> None:
-        if self.server.bodies.keeps_waiting(self):
+        if self.server.bodies.is_waiting(self):
             return
         if self._reading_paused and self._transport is not None and not self._transport.is_closing():
             self._reading_paused = False
@@ -585,10 +588,10 @@ class HttpConnection(asyncio.Protocol):
         elif self._half_closed_since:
             if now - self._half_closed_since > limits.half_closed_seconds_max:
                 self.abort()
-        elif limits.body_seconds_max < waited and self.server.bodies.keeps_waiting(self):
+        elif limits.body_seconds_max < waited and self.server.bodies.is_waiting(self):
             self._refuse(Refused(503, limits.bodies_too_many()))
             self._resume_reading()
-        elif self._reading_paused or self._deaf:
+        elif self._reading_paused or self._ignores_input:
             return  # The server itself is not reading.
         elif self._phase is _IN_HEAD:
             if waited > limits.head_seconds_max:
@@ -598,7 +601,7 @@ class HttpConnection(asyncio.Protocol):
             if waited > allowed:
                 self._too_slow(allowed, "body_seconds_max")
         elif waited > limits.idle_seconds_max and not (self._outstanding or self._parsed or self._out):
-            self._hang_up()
+            self._close()
 
     def _too_slow(self, seconds: float, field: str) -> None:
         self._refuse(Refused(408, self._limits.too_slow(self._phase.value, seconds, field)))
@@ -607,7 +610,7 @@ class HttpConnection(asyncio.Protocol):
         """Answer the pending requests, including a partly received one, then close. Called when the server stops."""
         if self._phase is not _IDLE:
             return
-        self._deaf = self._closes = True
+        self._ignores_input = self._closes = True
         for responder in self._outstanding:
             responder.connection_header = CLOSE
         self._advance()

@@ -34,7 +34,7 @@ STREAMS_MAX = 128
 """
 STREAM_WINDOW_BYTES = 256 * 1024
 """Bytes of its body that a request may send before `BodyBudget` decides whether it may send more."""
-GIVEN_UP_MAX = 1_000
+CANCELLED_MAX = 1_000
 """Number by which a client's cancelled requests may exceed its answered ones; each may have started an invocation."""
 NO_GRPC = (
     b"content-type: application/grpc\r\n"
@@ -49,7 +49,7 @@ RESET_SECONDS = 0.25
 """Delay between a response sent before the end of the body and the RST_STREAM that stops the body. Some clients (curl
 7.88) report a protocol error and hide the response if both arrive together.
 """
-LINES_REMEMBERED_MAX = 1_000
+CACHED_LINES_MAX = 1_000
 
 _lines: dict[bytes, bytes] = {}
 """Cache of response header lines in their HPACK encoding."""
@@ -130,11 +130,11 @@ class Http2Request(Responder, Receiver):
     def on_lost(self, error: StreamLost) -> None:
         connection, self._connection = self._connection, None
         if connection is not None:
-            connection.given_up(self)
+            connection.cancelled(self)
             connection.server.bodies.release(self)
         self.disconnected()
 
-    def go_on(self) -> None:
+    def resume_body(self) -> None:
         """Resume receiving the body after waiting for the `BodyBudget`."""
         if self._connection is not None:
             self._since = self._connection.now()
@@ -175,11 +175,13 @@ class Http2Request(Responder, Receiver):
         self, connection: Http2Connection, status: int, headers: bytes, fields: list[tuple[bytes, bytes]]
     ) -> bytes:
         connection.answered(status)
-        lines = (connection.server.starts[status] + headers).split(b"\r\n")[1:-1]  # skips the HTTP/1.1 status line
+        lines = (connection.server.response_prefixes[status] + headers).split(b"\r\n")[
+            1:-1
+        ]  # skips the HTTP/1.1 status line
         block: bytes = http2.response_block(status, fields)
         return block + b"".join([_lines.get(line) or _encode(line) for line in lines])
 
-    def begin(self, status: int, headers: bytes) -> None:
+    def start(self, status: int, headers: bytes) -> None:
         if self._connection is not None:
             self._unfinished = True
             self.stream.send_head(self._block(self._connection, status, headers, []))
@@ -196,11 +198,11 @@ class Http2Request(Responder, Receiver):
             connection.after_answer(self)
 
     @property
-    def has_room(self) -> bool:
+    def is_writable(self) -> bool:
         return not self.stream.buffered_bytes
 
     def on_writable(self) -> None:
-        self.room_again()
+        self.drained()
 
     def check_time(self, now: float) -> None:
         connection, stream = self._connection, self.stream
@@ -212,7 +214,7 @@ class Http2Request(Responder, Receiver):
         if self.is_grpc:
             if now - self._since > GRPC_SECONDS_MAX:
                 self.respond(200, NO_GRPC)
-        elif connection.server.bodies.keeps_waiting(self):
+        elif connection.server.bodies.is_waiting(self):
             if now - self._since > limits.body_seconds_max:
                 self.refuse(503, limits.bodies_too_many())
         elif now - self._since > (allowed := limits.body_seconds(stream.received_bytes)):
@@ -232,15 +234,15 @@ class Http2Connection(Http2Protocol):
             stream_window_bytes=STREAM_WINDOW_BYTES,
             header_bytes_max=2 * server.limits.header_bytes_max,  # a larger header block ends the connection
         )
-        super().__init__(self._begin, settings)
+        super().__init__(self._open_request, settings)
         self.server = server
         self.now = asyncio.get_running_loop().time
         self._requests: dict[Http2Stream, Http2Request] = {}
         self._complete: list[Http2Request] = []  # dispatched after the current read, unless cancelled within it
-        self._begun: list[Http2Request] = []  # requests with a body whose head arrived in the current read
+        self._unscreened: list[Http2Request] = []  # requests with a body whose head arrived in the current read
         self._idle_since = self.now()
         self._blocked_since = 0.0  # when the client stopped reading; 0 while it reads
-        self._answers = self._given_up = 0
+        self._answers = self._cancelled = 0
         self._closes = False  # accept no more requests, and close when all are answered
 
     # ------------------------------------------------------------ transport
@@ -251,7 +253,7 @@ class Http2Connection(Http2Protocol):
         for request in complete:
             if request.is_open:
                 self._dispatch(request)
-        begun, self._begun = self._begun, []
+        begun, self._unscreened = self._unscreened, []
         for request in begun:
             request.screen()
 
@@ -269,7 +271,7 @@ class Http2Connection(Http2Protocol):
 
     # ------------------------------------------------------------ requests
 
-    def _begin(self, stream: Http2Stream, head: http2.Head, ended: bool) -> None:
+    def _open_request(self, stream: Http2Stream, head: http2.Head, ended: bool) -> None:
         if self._closes:
             stream.reset(ErrorCode.REFUSED_STREAM)  # which allows the client to retry elsewhere
             return
@@ -280,7 +282,7 @@ class Http2Connection(Http2Protocol):
         elif ended:
             self.complete(request)
         else:
-            self._begun.append(request)
+            self._unscreened.append(request)
 
     def _refusal(self, head: http2.Head) -> tuple[int, str] | None:
         limits = self.server.limits
@@ -307,17 +309,17 @@ class Http2Connection(Http2Protocol):
         message = request.take()
         head, body = message.head, message.body
         try:
-            if head is None or head.again is None or len(body) != head.length or not head.again(body, request):
+            if head is None or head.fast_path is None or len(body) != head.length or not head.fast_path(body, request):
                 self.server.handler(message, request)
         except Exception:  # a bug met by one request must not end the connection of the others
             logger.exception("%s: handling %r failed", self.server.name, message.target[:200])
             if request.is_open:
                 request.refuse(500, INTERNAL_ERROR)
 
-    def given_up(self, request: Http2Request) -> None:
+    def cancelled(self, request: Http2Request) -> None:
         self._forget(request)
-        self._given_up += 1
-        if self._given_up > self._answers + GIVEN_UP_MAX:
+        self._cancelled += 1
+        if self._cancelled > self._answers + CANCELLED_MAX:
             self.connection.close("too many requests were cancelled", ErrorCode.ENHANCE_YOUR_CALM)
 
     # ------------------------------------------------------------ responses
@@ -375,7 +377,7 @@ class Http2Connection(Http2Protocol):
 def _encode(line: bytes) -> bytes:
     name, _, value = line.partition(b": ")
     encoded = http2.fields_block([(name, value)])
-    if len(_lines) >= LINES_REMEMBERED_MAX:
+    if len(_lines) >= CACHED_LINES_MAX:
         _lines.clear()
     _lines[line] = encoded
     return encoded

@@ -79,7 +79,7 @@ class HttpLimits(msgspec.Struct, frozen=True):
 class Head:
     """A parsed request line and headers, cached because clients send the same head again and again."""
 
-    __slots__ = ("again", "connection_header", "headers", "is_allowed", "length", "method", "target")
+    __slots__ = ("connection_header", "fast_path", "headers", "is_allowed", "length", "method", "target")
 
     def __init__(self, request: Request, connection_header: bytes) -> None:
         self.method = request.method
@@ -87,12 +87,12 @@ class Head:
         self.headers = dict(request.headers)
         self.length = len(request.body)
         self.connection_header = connection_header  # the Connection header of the response
-        self.again: Again | None = None
+        self.fast_path: FastPath | None = None
         """The handler's fast path for requests with this head; see `remember`."""
         self.is_allowed: Callable[[], bool] | None = None
         """Set by the handler's guard. Returns whether `fast_path` may still be used."""
 
-    def remember(self, again: Again, length: int) -> None:
+    def remember(self, fast_path: FastPath, length: int) -> None:
         """Register a fast path for later requests that have this head and a body of ``length`` bytes.
 
         The length is explicit because an HTTP/2 head need not contain it. If ``fast_path`` returns False, it has done
@@ -100,7 +100,9 @@ class Head:
         """
         self.length = length
         allowed = self.is_allowed
-        self.again = again if allowed is None else lambda body, responder: allowed() and again(body, responder)
+        self.fast_path = (
+            fast_path if allowed is None else lambda body, responder: allowed() and fast_path(body, responder)
+        )
 
     def request(self, body: bytes) -> Request:
         return Request(self.method, self.target, self.headers.copy(), body, self)
@@ -165,11 +167,11 @@ class Refused(Exception):
 class Responder(ABC):
     """Sends the response to one request."""
 
-    __slots__ = ("on_disconnect", "on_room")
+    __slots__ = ("on_disconnect", "on_drained")
 
     def __init__(self) -> None:
         self.on_disconnect: Callable[[], None] | None = None
-        self.on_room: Callable[[], None] | None = None
+        self.on_drained: Callable[[], None] | None = None
         """Called once, when `is_writable` becomes true again."""
 
     @abstractmethod
@@ -179,7 +181,7 @@ class Responder(ABC):
     # A streamed response is sent with `start`, one `write` for each piece, and `end`.
 
     @abstractmethod
-    def begin(self, status: int, headers: bytes) -> None: ...
+    def start(self, status: int, headers: bytes) -> None: ...
 
     @abstractmethod
     def write(self, piece: bytes) -> None:
@@ -190,11 +192,11 @@ class Responder(ABC):
 
     @property
     @abstractmethod
-    def has_room(self) -> bool:
+    def is_writable(self) -> bool:
         """Whether the client keeps up with the response. If it does not, further writes accumulate in memory."""
 
-    def room_again(self) -> None:
-        callback, self.on_room = self.on_room, None
+    def drained(self) -> None:
+        callback, self.on_drained = self.on_drained, None
         if callback is not None:
             callback()
 
@@ -210,7 +212,7 @@ class Responder(ABC):
             callback()
 
 
-Again = Callable[[bytes, Responder], bool]
+FastPath = Callable[[bytes, Responder], bool]
 """Handles a request with a known head, given its body and responder. Returns False to decline it."""
 
 

@@ -17,7 +17,7 @@ import asyncio
 import logging
 from contextlib import suppress
 
-from holdfast_cluster.http.http1_connection import HttpConnection
+from holdfast_cluster.http.http1_connection import Http1Connection
 from holdfast_cluster.http.message import HttpLimits
 from holdfast_cluster.http.server_state import Handler, ServerState
 from holdfast_log.runtime.connections import Listener
@@ -41,7 +41,7 @@ class HttpServer(ServerState):
 
     async def start(self, host: str, port: int, tls: Tls | None = None) -> None:
         """Raises OSError when the address can't be bound."""
-        self._server = Listener(self.name, lambda: HttpConnection(self), host, port, tls, BACKLOG)
+        self._server = Listener(self.name, lambda: Http1Connection(self), host, port, tls, BACKLOG)
         self.port = self._server.port
         self._sweep()
 
@@ -70,7 +70,7 @@ class HttpServer(ServerState):
             self._sweeper.cancel()
 
     def _sweep(self) -> None:
-        self.starts.clear()
+        self.response_prefixes.clear()
         loop = asyncio.get_running_loop()
         now = loop.time()
         for connection in list(self.connections):

@@ -19,7 +19,7 @@ BODY_FREE_BYTES = 64 * 1024
 
 
 class BodyOwner(Protocol):
-    def go_on(self) -> None:
+    def resume_body(self) -> None:
         """Resume receiving the body, because the budget allows it again."""
 
 
@@ -50,7 +50,7 @@ class BodyBudget:
             return False
         return True
 
-    def keeps_waiting(self, owner: BodyOwner) -> bool:
+    def is_waiting(self, owner: BodyOwner) -> bool:
         return owner in self._waiting
 
     def release(self, owner: BodyOwner) -> None:
@@ -67,10 +67,10 @@ class BodyBudget:
             del self._waiting[following]
             if self.used > self._bytes_max:
                 self._favoured = following
-            following.go_on()
+            following.resume_body()
 
 
-class Starts(dict[int, bytes]):
+class ResponsePrefixes(dict[int, bytes]):
     """Caches the status line and Date header for each status. The server clears it every second."""
 
     def __missing__(self, status: int) -> bytes:
@@ -109,7 +109,7 @@ class ServerState:
         self.heads: dict[bytes, Head | None] = {}
         """Parsed heads by their bytes (see `Http1Connection`); None for a head that has been seen only once."""
         self._dirty: list[Connection] = []
-        self.starts = Starts()
+        self.response_prefixes = ResponsePrefixes()
         self._emptied = asyncio.Event()
 
     def admit(self, connection: Connection) -> bool:

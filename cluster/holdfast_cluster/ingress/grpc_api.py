@@ -60,7 +60,7 @@ A = TypeVar("A")
 class GrpcIngress(ingress_pb2_grpc.IngressServicer):
     def __init__(self, ingress: Ingress) -> None:
         self._ingress = ingress
-        self._streams: set[_Stream | IngestStream] = set()
+        self._streams: set[_InvokeStream | IngestStream] = set()
         self._closing = False
 
     def close(self) -> None:
@@ -76,7 +76,7 @@ class GrpcIngress(ingress_pb2_grpc.IngressServicer):
             return call
 
         _take_trace(request, context)
-        return await _answer(self._ingress, context, start, announce=_is_curious(context))
+        return await _answer(self._ingress, context, start, announce=_wants_early_id(context))
 
     async def Send(self, request: pb.SendRequest, context: Context) -> pb.SendResponse:
         def start(future: asyncio.Future[pb.SendResponse]) -> FutureSend:
@@ -99,7 +99,7 @@ class GrpcIngress(ingress_pb2_grpc.IngressServicer):
             self._ingress.attach(call, _invocation_id(self._ingress, request), as_operator=_is_operator(context))
             return call
 
-        return await _answer(self._ingress, context, start, announce=_is_curious(context))
+        return await _answer(self._ingress, context, start, announce=_wants_early_id(context))
 
     async def GetOutput(self, request: pb.AttachRequest, context: Context) -> pb.OutputResponse:
         def start(future: asyncio.Future[pb.InvokeResponse]) -> FutureCall:
@@ -167,7 +167,7 @@ class GrpcIngress(ingress_pb2_grpc.IngressServicer):
     ) -> None:
         if self._closing:
             await _abort(context, IngressError(503, "the node is stopping", retry_after_seconds=RETRY_SECONDS))
-        stream = _Stream(self._ingress)
+        stream = _InvokeStream(self._ingress)
         self._streams.add(stream)
         try:
             await stream.run(context)
@@ -189,7 +189,7 @@ class GrpcIngress(ingress_pb2_grpc.IngressServicer):
             self._streams.discard(stream)
 
 
-class _Stream:
+class _InvokeStream:
     """One InvokeStream RPC, with its outstanding requests and the responses that wait to be written."""
 
     def __init__(self, ingress: Ingress) -> None:
@@ -197,7 +197,7 @@ class _Stream:
         self._outstanding: set[StreamCall] = set()
         self._answers: list[pb.InvokeResponse] = []
         self._wake = asyncio.Event()
-        self._room = asyncio.Event()
+        self._has_capacity = asyncio.Event()
         self._ended = False  # no more requests are read
         self._failure: BaseException | None = None  # an internal error of the reader; some requests stay unanswered
 
@@ -219,7 +219,7 @@ class _Stream:
                 self._wake.clear()
                 while self._answers:
                     await context.write(pb.InvokeBatchResponse(responses=self._take_answers()))
-                    self._room.set()
+                    self._has_capacity.set()
             if self._failure is not None:
                 raise self._failure
         finally:
@@ -252,23 +252,23 @@ class _Stream:
             for request in batch.requests:
                 # A response counts until it is written, so a client that does not read gets backpressure.
                 while len(self._outstanding) + len(self._answers) >= limit:
-                    self._room.clear()
-                    await self._room.wait()
+                    self._has_capacity.clear()
+                    await self._has_capacity.wait()
                 self._start(request)
 
     def _start(self, request: pb.InvokeRequest) -> None:
         call = StreamCall(self, request.correlation_id)
         self._outstanding.add(call)
-        self._begin(call, request, may_be_late=True)
+        self._submit(call, request, may_catch_up=True)
 
-    def _begin(self, call: StreamCall, request: pb.InvokeRequest, may_be_late: bool) -> None:
+    def _submit(self, call: StreamCall, request: pb.InvokeRequest, may_catch_up: bool) -> None:
         try:
             try:
                 _start_call(self.ingress, call, request)
             except Unregistered as error:
-                if not may_be_late:
+                if not may_catch_up:
                     raise
-                self.ingress.look_again(lambda: self._begin(call, request, may_be_late=False), error)
+                self.ingress.retry_after_catch_up(lambda: self._submit(call, request, may_catch_up=False), error)
         except IngressError as error:
             call.on_refused(error)
 
@@ -277,7 +277,7 @@ class _Stream:
 
 
 class StreamCall(CallRequest):
-    def __init__(self, stream: _Stream, correlation_id: int) -> None:
+    def __init__(self, stream: _InvokeStream, correlation_id: int) -> None:
         super().__init__(stream.ingress)
         self.stream = stream
         self.correlation_id = correlation_id
@@ -358,7 +358,7 @@ def _is_operator(context: Context) -> bool:
     return any(name == OPERATOR_METADATA for name, _ in context.invocation_metadata() or ())
 
 
-def _is_curious(context: Context) -> bool:
+def _wants_early_id(context: Context) -> bool:
     """Return whether the client wants the invocation's id before the result, so that it can follow the progress."""
     return any(name == ANNOUNCE_METADATA for name, _ in context.invocation_metadata() or ())
 
@@ -382,7 +382,7 @@ async def _answer(
             pending = start(future)
         except Unregistered as error:
             caught_up = asyncio.Event()
-            ingress.look_again(caught_up.set, error)
+            ingress.retry_after_catch_up(caught_up.set, error)
             await caught_up.wait()
             pending = start(future)
         if announce:
@@ -429,7 +429,7 @@ def _details(request: pb.InvokeRequest, callee: Callee) -> tuple[bytes, str | No
         return b"", callee.resolved.handler.input.content_type, key
     headers = {name.lower(): value for name, value in request.headers.items()}
     content_type = headers.get("content-type", callee.resolved.handler.input.content_type)
-    return payloads.of_grpc(headers.items(), callee.asked_for), content_type, key
+    return payloads.of_grpc(headers.items(), callee.allowed_secrets), content_type, key
 
 
 def _invocation_id(ingress: Ingress, request: pb.AttachRequest) -> bytes:

@@ -62,10 +62,10 @@ ERROR_FROM_INVOCATION = JSON_TYPE + b"x-restate-error-source: invocation\r\n" + 
 ACCEPTED = JSON_TYPE + CORS
 
 WANTS = {
-    routes.Look.ATTACH: Want.RESULT,
-    routes.Look.OUTPUT: Want.RESULT_NOW,
-    routes.Look.STATUS: Want.EXISTENCE,
-    routes.Look.LOOKUP: Want.EXISTENCE,
+    routes.FindMode.ATTACH: Want.RESULT,
+    routes.FindMode.OUTPUT: Want.RESULT_NOW,
+    routes.FindMode.STATUS: Want.EXISTENCE,
+    routes.FindMode.LOOKUP: Want.EXISTENCE,
 }
 
 
@@ -79,7 +79,7 @@ class Plan(NamedTuple):
     limit_key: str
 
 
-class SameCall:
+class RepeatedCall:
     """The fast path for repeated calls or sends that differ only in their body; see `Head.remember`."""
 
     def __init__(self, ingress: Ingress, plan: Plan, headers: bytes, content_type: str | None) -> None:
@@ -121,17 +121,17 @@ class IngressHttp:
 
     def __call__(self, request: Request, responder: Responder) -> None:
         if b"origin" in request.headers and request.target.startswith(RESTATE_PATHS):
-            responder = ToBrowser(responder, request.headers[b"origin"])
-        self._answer(request, responder, may_be_late=True)
+            responder = OriginResponder(responder, request.headers[b"origin"])
+        self._answer(request, responder, may_catch_up=True)
 
-    def _answer(self, request: Request, responder: Responder, may_be_late: bool) -> None:
+    def _answer(self, request: Request, responder: Responder, may_catch_up: bool) -> None:
         try:
             try:
                 self._handle(request, responder)
             except Unregistered as error:
-                if not may_be_late:
+                if not may_catch_up:
                     raise
-                self._ingress.look_again(lambda: self._answer(request, responder, may_be_late=False), error)
+                self._ingress.retry_after_catch_up(lambda: self._answer(request, responder, may_catch_up=False), error)
         except routes.RouteError as error:
             allowed = b"allow: %b\r\n" % b", ".join(error.allowed) if error.allowed else b""
             responder.respond(error.status, allowed + ERROR_HEADERS, error_body(error.status, error.message))
@@ -156,8 +156,8 @@ class IngressHttp:
         ingress = self._ingress
         route = routes.parse_route(request.method, request.target, ingress.is_keyed)
         match route:
-            case routes.Call():
-                as_restate = route.long or ingress.is_of_restate(route.service)
+            case routes.CallRoute():
+                as_restate = route.long or ingress.uses_restate_sdk(route.service)
                 _check_scope(route.scope, route.limit_key)
                 key = None if route.key is None else scope.within(route.scope, route.key)
                 callee = ingress.callee(route.service, route.handler, key, as_restate)
@@ -165,11 +165,11 @@ class IngressHttp:
                     responder.respond(200, CORS)
                     return
                 plan = Plan(callee, route.send, route.delay_ms, route.scope, route.limit_key)
-                if not callee.must_ask:  # a workflow's run is called once for each key
+                if not callee.may_exist:  # a workflow's run is called once for each key
                     self._plans[request.target] = plan
                 self._start(plan, request, responder)
-            case routes.Find(look=look, coordinates=coordinates):
-                self._find(look, coordinates or _coordinates(request.body), responder)
+            case routes.Find(mode=mode, coordinates=coordinates):
+                self._find(mode, coordinates or _coordinates(request.body), responder)
             case routes.ReadStream(coordinates=coordinates, offset=offset):
                 self._stream(coordinates, offset, request, responder)
             case routes.CompleteAwakeable(awakeable_id=awakeable_id, resolve=resolve):
@@ -207,7 +207,7 @@ class IngressHttp:
         if plan.callee.as_restate and not body:
             check_no_input(plan.callee.resolved.handler.input, plan.callee.name, content_type)
         key = _idempotency_key(request)
-        forwarded = self._headers.of_http(headers, request.target, plan.callee.asked_for)
+        forwarded = self._headers.of_http(headers, request.target, plan.callee.allowed_secrets)
         if plan.scope:
             key = None if key is None else scope.within(plan.scope, key)
             forwarded += encode_header(SCOPE_HEADER, plan.scope) + encode_header(LIMIT_KEY_HEADER, limit_key)
@@ -219,21 +219,21 @@ class IngressHttp:
             call = HttpCall(self._ingress, responder)
             self._ingress.call(call, plan.callee, forwarded, content_type, body, key)
         responder.on_disconnect = call.abandon
-        is_plain_call = key is None and headers is request.headers and type(responder) is not ToBrowser
+        is_plain_call = key is None and headers is request.headers and type(responder) is not OriginResponder
         if request.head is not None and is_plain_call and plan.delay_ms is None and are_plain(headers):
-            same = SameCall(self._ingress, plan, forwarded, content_type)
+            same = RepeatedCall(self._ingress, plan, forwarded, content_type)
             request.head.remember(same.take, len(body))
 
-    def _find(self, look: routes.Look, coordinates: routes.Coordinates, responder: Responder) -> None:
+    def _find(self, mode: routes.FindMode, coordinates: routes.Coordinates, responder: Responder) -> None:
         """Raises IngressError."""
         ingress = self._ingress
-        pending = WAITING[look](ingress, responder)
+        pending = REQUEST_CLASSES[mode](ingress, responder)
         if isinstance(coordinates, routes.ByWorkflow):  # A run may exist for a workflow that is no longer registered.
             ingress.check_public_workflow(coordinates.name)
             invocation_id = workflow_id(coordinates.name, coordinates.key)
         else:
             invocation_id = self._named(coordinates)
-        ingress.attach(pending, invocation_id, WANTS[look])
+        ingress.attach(pending, invocation_id, WANTS[mode])
         responder.on_disconnect = pending.abandon
 
     def _stream(self, coordinates: routes.Coordinates, offset: int, request: Request, responder: Responder) -> None:
@@ -282,9 +282,9 @@ class HttpCall(CallRequest):
             body = error_body(failure.code or status, failure.message, "invocation", dict(failure.metadata))
             self.responder.respond(status, head + ERROR_FROM_INVOCATION, body)
         elif value:
-            self.responder.respond(200, head + self.answer_type.with_body + CORS, value)
+            self.responder.respond(200, head + self.response_type.with_body + CORS, value)
         else:
-            self.responder.respond(200, head + self.answer_type.without_body + CORS)
+            self.responder.respond(200, head + self.response_type.without_body + CORS)
 
     def on_refused(self, error: IngressError) -> None:
         refuse(self.responder, error)
@@ -336,11 +336,11 @@ class HttpLookUp(IngressRequest):
             refuse(self.responder, error)
 
 
-WAITING: dict[routes.Look, type[HttpCall | HttpStatus | HttpLookUp]] = {
-    routes.Look.ATTACH: HttpAttached,
-    routes.Look.OUTPUT: HttpOutput,
-    routes.Look.STATUS: HttpStatus,
-    routes.Look.LOOKUP: HttpLookUp,
+REQUEST_CLASSES: dict[routes.FindMode, type[HttpCall | HttpStatus | HttpLookUp]] = {
+    routes.FindMode.ATTACH: HttpAttached,
+    routes.FindMode.OUTPUT: HttpOutput,
+    routes.FindMode.STATUS: HttpStatus,
+    routes.FindMode.LOOKUP: HttpLookUp,
 }
 
 
@@ -378,7 +378,7 @@ class HttpSignal(SignalRequest):
 # ---------------------------------------------------------------- responses
 
 
-class ToBrowser(Responder):
+class OriginResponder(Responder):
     """Wraps a responder so that its CORS header names the page's origin instead of the wildcard."""
 
     __slots__ = ("_headers", "_responder")
@@ -393,9 +393,9 @@ class ToBrowser(Responder):
         self.on_disconnect = None
         self._responder.respond(status, headers.replace(ANY_ORIGIN, self._headers), body)
 
-    def begin(self, status: int, headers: bytes) -> None:
-        self._responder.on_room = self.room_again
-        self._responder.begin(status, headers.replace(ANY_ORIGIN, self._headers))
+    def start(self, status: int, headers: bytes) -> None:
+        self._responder.on_drained = self.drained
+        self._responder.start(status, headers.replace(ANY_ORIGIN, self._headers))
 
     def write(self, piece: bytes) -> None:
         self._responder.write(piece)
@@ -405,9 +405,9 @@ class ToBrowser(Responder):
         self._responder.end()
 
     @property
-    def has_room(self) -> bool:
-        if not self._responder.has_room:
-            self._responder.on_room = self.room_again
+    def is_writable(self) -> bool:
+        if not self._responder.is_writable:
+            self._responder.on_drained = self.drained
             return False
         return True
 

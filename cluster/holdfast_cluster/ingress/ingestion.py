@@ -130,7 +130,7 @@ class IngestStream:
                 partition, ingest = self._ingest(record)
             except Unregistered as error:
                 caught_up = asyncio.Event()
-                self._ingress.look_again(caught_up.set, error)
+                self._ingress.retry_after_catch_up(caught_up.set, error)
                 await caught_up.wait()
                 partition, ingest = self._ingest(record)
         except IngressError as error:

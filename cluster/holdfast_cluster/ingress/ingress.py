@@ -26,11 +26,11 @@ from holdfast_cluster.ingress.latency import IngressLatency
 from holdfast_cluster.ingress.partition_rotation import PartitionRotation
 from holdfast_cluster.ingress.payloads import (
     ATTRIBUTES_HEADER,
-    AnswerType,
-    answer_type,
+    ResponseType,
     call_attributes,
     check_input,
-    secrets_asked_for,
+    response_type,
+    secrets_allowed_by,
 )
 from holdfast_cluster.ingress.requests import CallRequest, IngressRequest, SendRequest, SignalRequest
 from holdfast_cluster.ingress.spans import IngressTracing
@@ -39,10 +39,10 @@ from holdfast_cluster.routing.ingress_error import RETRY_SECONDS, IngressError, 
 from holdfast_cluster.routing.local_leader import refusal
 from holdfast_cluster.routing.messages import (
     Attach,
-    Call,
     Question,
     ReadStream,
-    Send,
+    StartCall,
+    StartSend,
     Submit,
     Want,
 )
@@ -74,11 +74,11 @@ SWEEP_SECONDS = 1.0
 LOCAL_REQUESTS_MAX = 512
 """With this many requests outstanding, new calls use the partitions of all nodes, not only this one's."""
 
-SEND_AGAIN_SECONDS_MAX = 60.0
+RESUBMIT_SECONDS_MAX = 60.0
 """Time during which a call whose leader vanished is resubmitted. Later its result may have been purged and it would run
 twice, so the request only attaches to it.
 """
-KEPT_MS_MIN = 2 * 60_000
+RETENTION_MS_MIN = 2 * 60_000
 """Minimum retention of results in a cluster, even if the configured one is shorter, so that resubmission is safe."""
 
 FULL_SECONDS_MAX = 5.0
@@ -109,11 +109,11 @@ class Callee(msgspec.Struct, frozen=True):
 
     resolved: ResolvedHandler
     call: ResolvedCall
-    answer_type: AnswerType
+    response_type: ResponseType
     name: str
-    must_ask: bool  # a workflow run, whose id may already exist even without an idempotency key
+    may_exist: bool  # a workflow run, whose id may already exist even without an idempotency key
     latency: LatencyCounts
-    asked_for: tuple[bytes, ...] = ()  # the secret headers that the handler receives; see `payloads.SECRETS`
+    allowed_secrets: tuple[bytes, ...] = ()  # the secret headers that the handler receives; see `payloads.SECRETS`
     as_restate: bool = False  # follow Restate: accept empty keys, and refuse a content type without a body
 
 
@@ -140,7 +140,7 @@ class Ingress:
         router.is_private = self.is_private
         self._catalog = catalog
         self._catch_up = catch_up
-        self._fresh_ids = IdGenerator(clock_ms)
+        self._new_id = IdGenerator(clock_ms)
         self._call_partitions = PartitionRotation(router, lambda: len(self._outstanding) < LOCAL_REQUESTS_MAX)
         # This node can't know how many of its sends are still running.
         self._send_partitions = PartitionRotation(router)
@@ -203,13 +203,13 @@ class Ingress:
         """Raises CatalogError."""
         resolved = catalog.resolve(service, handler)
         call = catalog.call(service, handler, key, None, as_restate)
-        must_ask = call.target.type is HandlerType.WORKFLOW_RUN
+        may_exist = call.target.type is HandlerType.WORKFLOW_RUN
         latency = self.latency.of(service, handler)
-        asked_for = secrets_asked_for(resolved.service.metadata, resolved.handler.metadata)
-        answer = answer_type(resolved.handler.output)
-        return Callee(resolved, call, answer, f"{service}/{handler}", must_ask, latency, asked_for, as_restate)
+        allowed_secrets = secrets_allowed_by(resolved.service.metadata, resolved.handler.metadata)
+        answer = response_type(resolved.handler.output)
+        return Callee(resolved, call, answer, f"{service}/{handler}", may_exist, latency, allowed_secrets, as_restate)
 
-    def look_again(self, again: Callable[[], None], error: Unregistered) -> None:
+    def retry_after_catch_up(self, again: Callable[[], None], error: Unregistered) -> None:
         """Call ``again`` once this node's catalog has caught up, because the unknown service may just have been
         registered.
 
@@ -223,7 +223,7 @@ class Ingress:
         registered = self._catalog().services.get(service)
         return registered is not None and registered.service.type is not ServiceType.SERVICE
 
-    def is_of_restate(self, service: str) -> bool:
+    def uses_restate_sdk(self, service: str) -> bool:
         """Return whether the service's app uses one of Restate's SDKs."""
         registered = self._catalog().services.get(service)
         return registered is not None and is_http(registered.deployment.address)
@@ -268,7 +268,7 @@ class Ingress:
         return idempotent_id(service, target.key, handler, idempotency_key)
 
     def _unknown(self, error: CatalogError) -> IngressError:
-        """Start an invocation for ``request``, with ``headers`` from `InputHeaders`. Raises IngressError."""
+        """Return the error for a failed lookup: 503 while the node is not ready, as its catalog may be incomplete."""
         if not self.router.ready:
             return self.not_ready()
         return ingress_error.from_catalog(error)
@@ -283,21 +283,21 @@ class Ingress:
         IngressError.
         """
         if self._tracing is not None and (b"traceparent" in headers or self._tracing.sampler.samples()):
-            request.span, headers = self._tracing.begin(headers, callee.call.target)
-        request.answer_type = callee.answer_type
+            request.span, headers = self._tracing.start(headers, callee.call.target)
+        request.response_type = callee.response_type
         request.latency = callee.latency
         fresh = self._fresh_id(callee, body, idempotency_key, self._call_partitions)
         command = self._command(callee, headers, content_type, body, idempotency_key, 0, fresh)
-        self._begin(request, command.id)
-        keyed = idempotency_key is not None or callee.must_ask
+        self._prepare(request, command.id)
+        keyed = idempotency_key is not None or callee.may_exist
         if len(body) > BODY_HELD_BYTES_MAX and not keyed and not self.router.alone:
-            self._ask(request, Send(command))  # The request attaches afterwards; see `CallRequest`.
+            self._ask(request, StartSend(command))  # The request attaches afterwards; see `CallRequest`.
         elif not keyed and (leader := self.router.local(request.partition)) is not None:
-            request.question = Call(command)
+            request.question = StartCall(command)
             self._outstanding[request] = None
             leader.call(request, command)
         else:
-            self._ask(request, Call(command))
+            self._ask(request, StartCall(command))
 
     def send(
         self, request: SendRequest, callee: Callee, headers: bytes, content_type: str | None, body: bytes,
@@ -308,12 +308,12 @@ class Ingress:
             raise bad_request(f"a delay of {delay_ms} ms is longer than a hundred years")
         request.latency = callee.latency
         if self._tracing is not None:
-            request.span, headers = self._tracing.begin(headers, callee.call.target)
+            request.span, headers = self._tracing.start(headers, callee.call.target)
         at = self.clock_ms() + delay_ms if delay_ms else 0
         fresh = self._fresh_id(callee, body, idempotency_key, self._send_partitions)
         command = self._command(callee, headers, content_type, body, idempotency_key, at, fresh)
-        self._begin(request, command.id)
-        self._ask(request, Send(replace(command, delay_ms=delay_ms) if delay_ms else command))
+        self._prepare(request, command.id)
+        self._ask(request, StartSend(replace(command, delay_ms=delay_ms) if delay_ms else command))
 
     def ingested(
         self, callee: Callee, headers: bytes, content_type: str | None, body: bytes, routed: bytes
@@ -323,7 +323,7 @@ class Ingress:
         The partition follows from the target's key, or else from the partition key ``routed``. Limits are ignored here:
         they can change, and a repeated record is recognised only by the partition that received it first.
         """
-        fresh = self._fresh_ids(routed)
+        fresh = self._new_id(routed)
         command = self._command(callee, headers, content_type, body, None, 0, fresh)
         if command.flow is not None:
             command = replace(command, id=invocation_id_of(command.target, None, fresh))
@@ -341,7 +341,7 @@ class Ingress:
 
     def accepted(self, request: CallRequest) -> None:
         """Attach a call that was submitted as a send, now that it is durable."""
-        request.perhaps_taken = True
+        request.maybe_accepted = True
         request.question = Attach(request.id)
         self.router.ask(request)
 
@@ -349,12 +349,12 @@ class Ingress:
         self, request: IngressRequest, invocation_id: bytes, want: Want = Want.RESULT, *, as_operator: bool = False
     ) -> None:
         """Pass an invocation's result to ``request``. Only an operator may name a private one. Raises IngressError."""
-        self._begin(request, invocation_id)
+        self._prepare(request, invocation_id)
         self._ask(request, Attach(invocation_id, want, public_only=not as_operator))
 
     def read_stream(self, request: IngressRequest, invocation_id: bytes, offset: int) -> None:
         """Pass the stream's items from ``offset`` on to ``request``, as soon as there are any. Raises IngressError."""
-        self._begin(request, invocation_id)
+        self._prepare(request, invocation_id)
         self._ask(request, ReadStream(invocation_id, offset, public_only=True))
 
     def complete_awakeable(
@@ -366,7 +366,7 @@ class Ingress:
         except MalformedIdentifier as error:
             raise bad_request(str(error)) from None
         notification = self._with_outcome(pb.Notification(signal_id=signal), value, reason)
-        self._begin(request, invocation_id)
+        self._prepare(request, invocation_id)
         self._ask(request, Submit(NotifySignal(invocation_id, notification)))
 
     def signal(
@@ -382,18 +382,18 @@ class Ingress:
         notification = self._with_outcome(pb.Notification(signal_name=name), value, reason)
         request.must_arrive = True
         # The id lets the next leader recognise the signal if it is sent again.
-        sent_id = self._fresh_ids()[UNIQUE] if idempotency_key is None else sha256(idempotency_key.encode()).digest()
-        self._begin(request, invocation_id)
+        sent_id = self._new_id()[UNIQUE] if idempotency_key is None else sha256(idempotency_key.encode()).digest()
+        self._prepare(request, invocation_id)
         self._ask(
             request, Submit(NotifySignal(invocation_id, notification, sent_id=sent_id), public_only=not as_operator)
         )
 
     def cancel(self, request: SignalRequest, invocation_id: bytes) -> None:
         """Request cancellation of an invocation; it is not an error if it has ended. Raises IngressError."""
-        self._begin(request, invocation_id)
+        self._prepare(request, invocation_id)
         self._ask(request, Submit(Cancel(invocation_id)))
 
-    def answer_type_of(self, deployment: str, service: str, handler: str) -> AnswerType:
+    def response_type_of(self, deployment: str, service: str, handler: str) -> ResponseType:
         """Return the response content type of the deployment that ran the handler, or else of the latest one."""
         catalog = self._catalog()
         try:
@@ -402,25 +402,27 @@ class Ingress:
             else:
                 resolved = catalog.resolve(service, handler)
         except CatalogError:
-            return AnswerType()
-        return answer_type(resolved.handler.output)
+            return ResponseType()
+        return response_type(resolved.handler.output)
 
     def ask_again(self, request: IngressRequest, error: LogError, taken: bool) -> None:
         """Retry a request whose leader stepped down or is full. ``taken`` means that it may have taken effect."""
-        request.perhaps_taken |= taken
+        request.maybe_accepted |= taken
         full_for_long = isinstance(error, LogFull) and time.monotonic() - request.started > FULL_SECONDS_MAX
         if self.router.alone or full_for_long:
-            wrong = ingress_error.lost(error, request.id) if request.perhaps_taken else ingress_error.from_log(error)
-            request.answered(refusal(wrong))
+            reported = (
+                ingress_error.lost(error, request.id) if request.maybe_accepted else ingress_error.from_log(error)
+            )
+            request.answered(refusal(reported))
         else:
             self.router.ask_again(request)
 
     def may_ask_again(self, request: IngressRequest) -> bool:
         """Return whether to resend a request. An old one must not restart an invocation that may have been purged."""
-        if time.monotonic() - request.started > SEND_AGAIN_SECONDS_MAX:
-            if isinstance(request.question, Call):
+        if time.monotonic() - request.started > RESUBMIT_SECONDS_MAX:
+            if isinstance(request.question, StartCall):
                 request.question = Attach(request.id)
-            elif isinstance(request.question, Send):
+            elif isinstance(request.question, StartSend):
                 no_leader = NotLeader(request.partition, None)
                 request.refuse(ingress_error.lost(no_leader, request.id))
                 return False
@@ -444,7 +446,7 @@ class Ingress:
         if self._outstanding.pop(request, self) is None:
             (request.latency or self.latency.other).observe(time.monotonic() - request.started)
 
-    def _check_room(self) -> None:
+    def _check_capacity(self) -> None:
         """Raise IngressError if the node is stopping or has too many outstanding requests."""
         if self.closing:
             raise IngressError(503, "the node is stopping", retry_after_seconds=RETRY_SECONDS)
@@ -455,9 +457,9 @@ class Ingress:
                 retry_after_seconds=RETRY_SECONDS,
             )  # fmt: skip
 
-    def _begin(self, request: IngressRequest, invocation_id: bytes) -> None:
+    def _prepare(self, request: IngressRequest, invocation_id: bytes) -> None:
         """Raises IngressError."""
-        self._check_room()
+        self._check_capacity()
         request.id = invocation_id
         request.partition = self.router.partition_of(invocation_id)
         request.started = time.monotonic()
@@ -485,8 +487,8 @@ class Ingress:
 
     def _fresh_id(self, callee: Callee, body: bytes, idempotency_key: str | None, rotation: PartitionRotation) -> bytes:
         if callee.call.target.key is not None or idempotency_key is not None:
-            return self._fresh_ids()  # the key decides the partition
-        return self._fresh_ids(rotation.partition_key(len(body), time.monotonic()))
+            return self._new_id()  # the key decides the partition
+        return self._new_id(rotation.partition_key(len(body), time.monotonic()))
 
     def _command(
         self, callee: Callee, headers: bytes, content_type: str | None, body: bytes, idempotency_key: str | None,
@@ -514,7 +516,7 @@ class Ingress:
             ),
             target=call.target,
             input=entry,
-            by_id=fresh[UNIQUE] if callee.must_ask or idempotency_key is not None else b"",
+            by_id=fresh[UNIQUE] if callee.may_exist or idempotency_key is not None else b"",
             idempotency_key=idempotency_key,
             execute_at_ms=execute_at_ms,
             completion_retention_ms=call.completion_retention_ms,
@@ -524,26 +526,26 @@ class Ingress:
         )
 
     def journal_retention_ms(self, call: ResolvedCall) -> int:
-        kept_ms = call.journal_retention_ms
-        if not self.router.alone and max(kept_ms, call.completion_retention_ms) < KEPT_MS_MIN:
-            return KEPT_MS_MIN
-        return kept_ms
+        retention_ms = call.journal_retention_ms
+        if not self.router.alone and max(retention_ms, call.completion_retention_ms) < RETENTION_MS_MIN:
+            return RETENTION_MS_MIN
+        return retention_ms
 
     def _flow(self, callee: Callee, headers: bytes, body: bytes) -> Flow | None:
         """Return the limits that apply to this call. Raises IngressError."""
-        brings = CallFlowOptions(callee.call.target.key, body, headers_of(headers))
+        call_data = CallFlowOptions(callee.call.target.key, body, headers_of(headers))
         try:
-            return self._catalog().flow(callee.resolved.flow, brings, _CALL_HEADERS in headers)
+            return self._catalog().flow(callee.resolved.flow, call_data, _CALL_HEADERS in headers)
         except CatalogError as error:
             raise ingress_error.from_catalog(error) from None
 
     def _sweep(self) -> None:
         self._sweeper = self._loop.call_later(SWEEP_SECONDS, self._sweep)  # first, in case a request's callback raises
         seconds = self.options.request_seconds_max
-        begun_before = time.monotonic() - seconds
+        started_before = time.monotonic() - seconds
         late = []
         for request in self._outstanding:
-            if request.started > begun_before:
+            if request.started > started_before:
                 break
             late.append(request)
         for request in late:
@@ -562,7 +564,7 @@ def _may_repeat(request: IngressRequest) -> bool:
     match request.question:
         case Attach() | ReadStream():
             return True
-        case Call(command) | Send(command):
+        case StartCall(command) | StartSend(command):
             return command.idempotency_key is not None
         case _:
             return isinstance(request, SignalRequest) and not request.must_arrive

@@ -13,11 +13,11 @@ from collections.abc import Callable
 
 from holdfast_cluster.routing.router import Router
 
-TURN_CALLS_MAX = 256
+BURST_CALLS_MAX = 256
 """Calls in one burst. It is well below the default number of attempts that a partition runs at once."""
-TURN_BYTES_MAX = 256 * 1024
+BURST_BYTES_MAX = 256 * 1024
 """Body bytes in one burst. Large bodies gain nothing from a batch, and would fill one partition's queue."""
-TURN_SECONDS_MAX = 0.25
+BURST_SECONDS_MAX = 0.25
 """Duration of a burst, so that a light load is spread too."""
 
 
@@ -34,12 +34,12 @@ class PartitionRotation:
     def partition_key(self, body_bytes: int, now: float) -> bytes:
         """Return the partition key for the next call. ``now`` is the monotonic time."""
         if self._calls_left == 0 or self._bytes_left <= 0 or now >= self._ends_at:
-            self._start_turn(now)
+            self._start_burst(now)
         self._calls_left -= 1
         self._bytes_left -= body_bytes
         return self._key
 
-    def _start_turn(self, now: float) -> None:
+    def _start_burst(self, now: float) -> None:
         router, partitions = self._router, self._router.partitions
         following = [(self._partition + step) % partitions for step in range(1, partitions + 1)]
         local = [each for each in following if router.local(each)] if self._prefers_local() else []
@@ -47,4 +47,4 @@ class PartitionRotation:
         first = -(-(self._partition << 64) // partitions)  # rounded up, as `partition_of` rounds down
         offset = int.from_bytes(os.urandom(8), "big") % (2**64 // partitions)
         self._key = (first + offset).to_bytes(8, "big")
-        self._calls_left, self._bytes_left, self._ends_at = TURN_CALLS_MAX, TURN_BYTES_MAX, now + TURN_SECONDS_MAX
+        self._calls_left, self._bytes_left, self._ends_at = BURST_CALLS_MAX, BURST_BYTES_MAX, now + BURST_SECONDS_MAX

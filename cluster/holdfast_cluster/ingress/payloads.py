@@ -69,18 +69,18 @@ def is_json(content_type: str) -> bool:
     return essence in (JSON, "text/json") or essence.endswith("+json")
 
 
-class AnswerType(NamedTuple):
+class ResponseType(NamedTuple):
     """The encoded content-type header of a response; empty if none is sent."""
 
     with_body: bytes = b""
     without_body: bytes = b""
 
 
-def answer_type(rule: PayloadRule) -> AnswerType:
+def response_type(rule: PayloadRule) -> ResponseType:
     if rule.content_type is None or not rule.content_type.isprintable() or not rule.content_type.isascii():
-        return AnswerType()
+        return ResponseType()
     header = f"content-type: {rule.content_type}\r\n".encode()
-    return AnswerType(header, header if rule.set_content_type_if_empty else b"")
+    return ResponseType(header, header if rule.set_content_type_if_empty else b"")
 
 
 # ---------------------------------------------------------------- normalizing JSON bodies
@@ -93,9 +93,9 @@ Headers = dict[bytes, bytes]
 AS_SENT_HEADER = b"x-holdfast-body"
 """Header that records the body's original encoding, for handlers that check a signature; see `as_sent`."""
 JSON = "application/json"
-_ESSENCE_OF_TEXT = re.compile(r"\s*($|;|text/|application/x-www-form-urlencoded)", re.IGNORECASE)
+_TEXT_LIKE_TYPE = re.compile(r"\s*($|;|text/|application/x-www-form-urlencoded)", re.IGNORECASE)
 """Content types that don't rule out JSON: none at all, text, or the default of tools such as curl."""
-_WINDOWS = {"gzip": 31, "x-gzip": 31, "deflate": 15}
+_ZLIB_WBITS = {"gzip": 31, "x-gzip": 31, "deflate": 15}
 """zlib's ``wbits`` for each supported content encoding."""
 
 
@@ -115,7 +115,7 @@ def as_json(headers: Headers, body: bytes, wanted: str | None, bytes_max: int) -
         return headers, body
     encoding = headers.get(b"content-encoding", b"").decode("latin-1").strip().lower()
     if encoding not in ("", "identity"):
-        body = _unpacked(encoding, body, bytes_max)
+        body = _decompress(encoding, body, bytes_max)
     stated = Message()
     stated["content-type"] = declared
     charset = stated.get_content_charset("") if body else ""
@@ -137,12 +137,12 @@ def sent_value(headers: Headers, body: bytes, bytes_max: int) -> bytes:
     string would fail the waiting handler permanently, and its sender would never find out.
     """
     declared = headers.get(b"content-type", b"").decode("latin-1")
-    if not body or not (is_json(declared) or (_ESSENCE_OF_TEXT.match(declared) and _is_text(body))):
+    if not body or not (is_json(declared) or (_TEXT_LIKE_TYPE.match(declared) and _is_text(body))):
         return body
     if declared != JSON or not (body.isascii() and b"\0" not in body and are_plain(headers)):
         _, _, parameters = declared.partition(";")
-        as_said = headers | {b"content-type": f"{JSON};{parameters}".rstrip(";").encode("latin-1")}
-        _, body = as_json(as_said, body, JSON, bytes_max)
+        as_declared = headers | {b"content-type": f"{JSON};{parameters}".rstrip(";").encode("latin-1")}
+        _, body = as_json(as_declared, body, JSON, bytes_max)
     try:
         check_json(body)
     except Unreadable as error:
@@ -162,10 +162,10 @@ def _is_text(body: bytes) -> bool:
         return False
 
 
-def _unpacked(encoding: str, body: bytes, bytes_max: int) -> bytes:
-    if encoding not in _WINDOWS:
+def _decompress(encoding: str, body: bytes, bytes_max: int) -> bytes:
+    if encoding not in _ZLIB_WBITS:
         raise IngressError(415, f"content-encoding {encoding[:40]!r} is not supported: send gzip, deflate or none")
-    stream = zlib.decompressobj(_WINDOWS[encoding])
+    stream = zlib.decompressobj(_ZLIB_WBITS[encoding])
     try:
         unpacked = stream.decompress(body, bytes_max + 1)
     except zlib.error:
@@ -185,19 +185,19 @@ def _unpacked(encoding: str, body: bytes, bytes_max: int) -> bytes:
 NOT_FORWARDED = (b"connection", b"host", b"idempotency-key", b"idempotency-expires")
 SECRETS = (b"authorization", b"cookie", b"proxy-authorization")
 """Headers that are neither stored nor shown to operators, unless the handler or its service opts in."""
-ASKED_FOR = "holdfast.headers"
+SECRETS_METADATA = "holdfast.headers"
 """Metadata key with which a service or handler opts in; its value is a comma-separated list of header names."""
 PATH_HEADER = "x-restate-ingress-path"
-REMEMBERED_MAX = 4_096
-REMEMBERED_BYTES_MAX = 256
+CACHED_HEADERS_MAX = 4_096
+CACHED_HEADER_BYTES_MAX = 256
 
 
 class InputHeaders:
     def __init__(self) -> None:
         self._encoded: dict[tuple[bytes, bytes], bytes] = {}
 
-    def of_http(self, headers: Mapping[bytes, bytes], target: bytes, asked_for: tuple[bytes, ...] = ()) -> bytes:
-        """Encode a request's headers, plus one for ``target`` (path and query). ``asked_for`` lists the `SECRETS` to
+    def of_http(self, headers: Mapping[bytes, bytes], target: bytes, allowed_secrets: tuple[bytes, ...] = ()) -> bytes:
+        """Encode the headers and ``target`` (path and query), omitting the `SECRETS` not in ``allowed_secrets``."""
         pass.
         """
         encoded = self._encoded
@@ -208,7 +208,7 @@ class InputHeaders:
         path = (b"", target)
         known = encoded.get(path)
         parts.append(self._encode(path) if known is None else known)
-        for name in asked_for:
+        for name in allowed_secrets:
             if name in headers:
                 parts.append(encode_header(name.decode(), _text(headers[name])))
         return b"".join(parts)
@@ -219,22 +219,22 @@ class InputHeaders:
             encoded = b""
         else:
             encoded = encode_header(_text(name) if name else PATH_HEADER, _text(value))
-        if len(encoded) <= REMEMBERED_BYTES_MAX:
-            if len(self._encoded) >= REMEMBERED_MAX:
+        if len(encoded) <= CACHED_HEADER_BYTES_MAX:
+            if len(self._encoded) >= CACHED_HEADERS_MAX:
                 self._encoded.clear()
             self._encoded[item] = encoded
         return encoded
 
 
-def of_grpc(headers: Iterable[tuple[str, str]], asked_for: tuple[bytes, ...] = ()) -> bytes:
-    hidden = {name.decode() for name in SECRETS if name not in asked_for}
+def of_grpc(headers: Iterable[tuple[str, str]], allowed_secrets: tuple[bytes, ...] = ()) -> bytes:
+    hidden = {name.decode() for name in SECRETS if name not in allowed_secrets}
     found = [pb.Header(key=name, value=value) for name, value in headers if name not in hidden]
     return pb.InputCommandMessage(headers=found).SerializeToString()
 
 
-def secrets_asked_for(*metadata: Iterable[tuple[str, str]]) -> tuple[bytes, ...]:
+def secrets_allowed_by(*metadata: Iterable[tuple[str, str]]) -> tuple[bytes, ...]:
     """Return the `SECRETS` that the metadata of a service or its handler opts in to."""
-    texts = [value for pairs in metadata for name, value in pairs if name == ASKED_FOR]
+    texts = [value for pairs in metadata for name, value in pairs if name == SECRETS_METADATA]
     wanted = {part.strip().lower().encode() for text in texts for part in text.split(",")}
     return tuple(name for name in SECRETS if name in wanted)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Protocol
 
 from holdfast_cluster.ingress.latency import IngressLatency
-from holdfast_cluster.ingress.payloads import AnswerType
+from holdfast_cluster.ingress.payloads import ResponseType
 from holdfast_cluster.ingress.spans import RequestSpan
 from holdfast_cluster.routing import ingress_error
 from holdfast_cluster.routing.ingress_error import IngressError
@@ -18,7 +18,7 @@ from holdfast_partition_processor.model.action import InvocationCompleted, Outco
 from holdfast_partition_processor.model.command import Failure
 
 CLIENT_GONE = Failure(499, "the client disconnected before the response")
-NO_TYPE = AnswerType()
+NO_TYPE = ResponseType()
 
 
 class RequestTracker(Protocol):
@@ -28,7 +28,7 @@ class RequestTracker(Protocol):
     latency: IngressLatency
 
     def accepted(self, request: CallRequest) -> None: ...
-    def answer_type_of(self, deployment: str, service: str, handler: str) -> AnswerType: ...
+    def response_type_of(self, deployment: str, service: str, handler: str) -> ResponseType: ...
     def ask_again(self, request: IngressRequest, error: LogError, taken: bool) -> None: ...
     def may_ask_again(self, request: IngressRequest) -> bool: ...
     def stranded(self, request: IngressRequest, asked: bool) -> None: ...
@@ -49,7 +49,7 @@ class IngressRequest(Request):
     latency: LatencyCounts | None = None
     """Latency histogram of the called handler, if the request has one."""
     started = 0.0
-    perhaps_taken = False
+    maybe_accepted = False
     """Whether a former leader may have accepted the request. If so, no error may claim that nothing was started."""
     settled = False
     span: RequestSpan | None = None
@@ -73,7 +73,7 @@ class IngressRequest(Request):
         if self.settled:
             return
         if isinstance(answer, Refused):
-            if self.perhaps_taken and answer.invocation_id is None and answer.retry_after_seconds is not None:
+            if self.maybe_accepted and answer.invocation_id is None and answer.retry_after_seconds is not None:
                 self.ingress.ask_again(self, LogError(answer.message), taken=False)
                 return
             self._settle(answer)
@@ -103,13 +103,13 @@ class IngressRequest(Request):
     # ------------------------------------------------------------ settling
 
     def refuse(self, error: IngressError) -> None:
-        self.let_go()
+        self.withdraw()
         if self._settle(error):
             self.on_refused(error)
 
     def abandon(self) -> None:
         """Settle the request because its client has disconnected. The invocation continues."""
-        self.let_go()
+        self.withdraw()
         self._settle(CLIENT_GONE)
 
     def _settle(self, failure: Failure | IngressError | Refused | None) -> bool:
@@ -126,7 +126,7 @@ class IngressRequest(Request):
 class InvokeRequest(IngressRequest):
     """A request that starts an invocation."""
 
-    answer_type = NO_TYPE
+    response_type = NO_TYPE
 
 
 class CallRequest(InvokeRequest):
@@ -142,7 +142,7 @@ class CallRequest(InvokeRequest):
         if self.state is not None:  # The request joined an existing invocation, so the leader adds details.
             super().completed(result)
         elif not self.settled:
-            self.place = None
+            self.holder = None
             self.on_result(result.value, result.failure)
             self._settle(result.failure)
 
@@ -156,14 +156,13 @@ class CallRequest(InvokeRequest):
         assert isinstance(answer, Result), answer
         self.stored, self.expires_ms = answer.stored, answer.expires_ms
         if answer.ran is not None:
-            self.answer_type = self.ingress.answer_type_of(*answer.ran)
+            self.response_type = self.ingress.response_type_of(*answer.ran)
             self.latency = self.ingress.latency.of(*answer.ran[1:])
         self.on_result(answer.value, answer.failure)
 
 
 class SendRequest(InvokeRequest):
     """A request that waits until the invocation is durable."""
-
 
     def on_accepted(self, previously: bool, execute_at_ms: int) -> None:
         raise NotImplementedError

@@ -41,7 +41,7 @@ class RouteError(Exception):
         self.allowed = allowed
 
 
-class Call(msgspec.Struct, frozen=True):
+class CallRoute(msgspec.Struct, frozen=True):
     """A call or a send to a handler.
 
     ``delay_ms`` is None for no delay, and ``long`` is set for the /restate form. ``scope`` is empty if there is none,
@@ -78,7 +78,7 @@ Coordinates: TypeAlias = ById | ByWorkflow | ByIdempotencyKey
 """The ways in which a client can name an invocation."""
 
 
-class Look(Enum):
+class FindMode(Enum):
     ATTACH = "attach"  # wait for the result
     OUTPUT = "output"  # return the result if there is one
     STATUS = "status"  # return the stage
@@ -88,7 +88,7 @@ class Look(Enum):
 class Find(msgspec.Struct, frozen=True):
     """A query about an existing invocation. ``coordinates`` is None if the JSON body names the invocation."""
 
-    look: Look
+    mode: FindMode
     coordinates: Coordinates | None
 
 
@@ -116,7 +116,7 @@ class Health(msgspec.Struct, frozen=True):
     pass
 
 
-Route: TypeAlias = Call | Find | ReadStream | CompleteAwakeable | Signal | Health
+Route: TypeAlias = CallRoute | Find | ReadStream | CompleteAwakeable | Signal | Health
 IsKeyed = Callable[[str], bool]
 """Returns whether a service is a registered virtual object or workflow."""
 
@@ -141,7 +141,7 @@ def _decode(segment: bytes) -> str:
         raise RouteError(400, f"the path is not UTF-8 when percent-decoded: {segment[:80]!r}") from None
 
 
-def _short_call(method: bytes, segments: list[str], query: bytes, is_keyed: IsKeyed) -> Call:
+def _short_call(method: bytes, segments: list[str], query: bytes, is_keyed: IsKeyed) -> CallRoute:
     match segments:
         case [service, handler]:
             return _call(method, service, None, handler, False, query)
@@ -197,7 +197,7 @@ def _stream(method: bytes, coordinates: Coordinates, query: bytes) -> ReadStream
 
 def _in_scope(
     scope: str, method: bytes, service: str, key: str | None, handler: str, send: bool, query: bytes
-) -> Call:  # fmt: skip
+) -> CallRoute:  # fmt: skip
     return replace(_call(method, service, key, handler, send, query), long=True, scope=scope)
 
 
@@ -205,7 +205,7 @@ def _find(method: bytes, segments: list[str]) -> Find:
     match segments:
         case ["attach" | "output" | "status" | "lookup" as verb]:
             _check_method(method, (b"POST",))
-            return Find(Look(verb), None)
+            return Find(FindMode(verb), None)
         case ["attach" | "output" | "status" as verb, invocation_id]:
             coordinates: Coordinates = ById(invocation_id)
         case [*target, "attach" | "output" | "status" as verb]:
@@ -213,7 +213,7 @@ def _find(method: bytes, segments: list[str]) -> Find:
         case _:
             raise _no_own_route(segments)
     _check_method(method, READ_METHODS)
-    return Find(Look(verb), coordinates)
+    return Find(FindMode(verb), coordinates)
 
 
 def _coordinates(target: list[str], segments: list[str]) -> Coordinates:
@@ -231,14 +231,14 @@ def _coordinates(target: list[str], segments: list[str]) -> Coordinates:
             raise _no_own_route(segments)
 
 
-def _call(method: bytes, service: str, key: str | None, handler: str, send: bool, query: bytes) -> Call:
+def _call(method: bytes, service: str, key: str | None, handler: str, send: bool, query: bytes) -> CallRoute:
     if method != b"HEAD":  # HEAD only checks that the handler exists.
         _check_method(method, CALL_METHODS)
     delay_ms = _delay_ms(query, send) if query else None
     if delay_ms is not None and not send:
         raise RouteError(400, "a delay is for sends; add /send to the path")
     limit_key = dict(parse_qsl(query.decode("latin-1"))).get("limit-key", "") if query else ""
-    return Call(service, key, handler, send, delay_ms, limit_key=limit_key)
+    return CallRoute(service, key, handler, send, delay_ms, limit_key=limit_key)
 
 
 def _delay_ms(query: bytes, send: bool) -> int | None:

@@ -33,13 +33,13 @@ class IngressTracing:
         self._spans = spans
         self._follows_client = follows_client
 
-    def begin(self, headers: bytes, target: Target) -> tuple[RequestSpan | None, bytes]:
+    def start(self, headers: bytes, target: Target) -> tuple[RequestSpan | None, bytes]:
         """Return the request's span, or None if it is not sampled, and the `InputHeaders` for the invocation."""
         client, others = split_context(headers)
         if client is None:
             if not self.sampler.samples():
                 return None, headers
-            own, parent_id = self.sampler.begin(), b""
+            own, parent_id = self.sampler.start(), b""
         else:
             sampled = client.sampled and (self._follows_client or self.sampler.takes(client.trace_id))
             if not sampled:
@@ -51,18 +51,18 @@ class IngressTracing:
 class RequestSpan:
     """The span from the arrival of a request to its response."""
 
-    __slots__ = ("_began_ns", "_context", "_parent_id", "_spans", "_target")
+    __slots__ = ("_context", "_parent_id", "_spans", "_started_ns", "_target")
 
     def __init__(self, spans: Spans, context: TraceContext, parent_id: bytes, target: Target) -> None:
         self._spans = spans
         self._context = context
         self._parent_id = parent_id
         self._target = target
-        self._began_ns = time.time_ns()
+        self._started_ns = time.time_ns()
 
     def end(self, invocation_id: bytes, error: str | None) -> None:
         span = Span(
-            self._context, self._parent_id, name_of("ingress", self._target), SERVER, self._began_ns, time.time_ns(),
+            self._context, self._parent_id, name_of("ingress", self._target), SERVER, self._started_ns, time.time_ns(),
             attributes_of(invocation_id, self._target), error,
         )  # fmt: skip
         self._spans.add(span)
@@ -85,6 +85,6 @@ def open_traces(
     from holdfast_cluster.tracing.exporter import Exporter
     from holdfast_cluster.tracing.sampler import Sampler
 
-    logger.info("exporting traces to %s", options.place)
+    logger.info("exporting traces to %s", options.safe_url)
     exporter = Exporter(options)
     return exporter, IngressTracing(Sampler(options.ratio), exporter, options.follows_client)

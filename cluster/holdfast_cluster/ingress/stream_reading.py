@@ -79,7 +79,7 @@ class EventStream:
         self._responder = responder
         self._id = invocation_id
         self._is_browser = is_browser
-        self._begun = False
+        self._started = False
         self._loop = asyncio.get_running_loop()
         self._silence = self._loop.call_later(UNKNOWN_SECONDS_MAX, self._write, b":\n\n")
         task = self._loop.create_task(self._run(ingress, offset))
@@ -90,12 +90,12 @@ class EventStream:
         try:
             async for page in read_stream(ingress, self._id, offset):
                 self._write(b"".join(map(_event, page.parts)) + (b"" if page.result is None else _end(page.result)))
-                while not responder.has_room:
-                    room = self._loop.create_future()
-                    responder.on_room = lambda room=room: room.done() or room.set_result(None)
-                    await room
+                while not responder.is_writable:
+                    drained = self._loop.create_future()
+                    responder.on_drained = lambda drained=drained: drained.done() or drained.set_result(None)
+                    await drained
         except IngressError as error:
-            if not self._begun:
+            if not self._started:
                 if not self._is_browser or error.retry_after_seconds is None:
                     responder.refuse(error.code, error.message)
                     return
@@ -105,10 +105,10 @@ class EventStream:
         responder.end()  # If the final event is missing, the client reconnects to this node or another.
 
     def _write(self, events: bytes) -> None:
-        if not self._begun:
-            self._begun = True
-            known_as = b"x-restate-id: %b\r\n" % encode_invocation_id(self._id).encode()
-            self._responder.begin(200, known_as + EVENTS_TYPE + CORS)
+        if not self._started:
+            self._started = True
+            id_header = b"x-restate-id: %b\r\n" % encode_invocation_id(self._id).encode()
+            self._responder.start(200, id_header + EVENTS_TYPE + CORS)
         self._responder.write(events)
         self._silence.cancel()
         self._silence = self._loop.call_later(SILENCE_SECONDS_MAX, self._write, b":\n\n")

@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Protocol
 
-from holdfast_cluster.metrics.problem_messages import BY_OPERATOR, over, remedy, trouble_words
+from holdfast_cluster.metrics.problem_messages import BY_OPERATOR, remedy, resolved_message, trouble_words
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.endpoints.endpoint_watch import EndpointWatch
 from holdfast_partition_processor.leader.processor import PartitionProcessor
@@ -29,12 +29,12 @@ from holdfast_proto.text import with_address_option
 
 logger = logging.getLogger(__name__)
 
-LOOK_SECONDS = 1.0
+CHECK_SECONDS = 1.0
 SETTLED_MS = 3_000
 """An endpoint that is back within this time is not logged."""
 FAILED_IN_A_ROW = 5
 REASON_CHARACTERS_MAX = 500
-SAID_AGAIN_SECONDS = 60.0
+REPEAT_LOG_SECONDS = 60.0
 """Minimum interval between log lines about more paused invocations of one handler; a line for each would flood the log.
 """
 
@@ -51,7 +51,7 @@ class AttendedNode(Protocol):
     attempts: AttemptCounts
 
     @property
-    def asked_at(self) -> str:
+    def cli_address(self) -> str:
         """The ``--address`` that CLI commands need to reach this node; empty if the default works."""
 
     @property
@@ -136,7 +136,7 @@ class Attention:
             long = [(partition, each.failing_long) for partition, each in found if each.failing_long]
             attempts = failing.get(name)
             under_way = sum(len(each.failing) + len(each.failing_long) for _, each in found)
-            if attempts is not None and (under_way or (not paused and _lately(attempts.failing_since_ms))):
+            if attempts is not None and (under_way or (not paused and _is_recent(attempts.failing_since_ms))):
                 trouble = self._stalled(pb.Trouble.FAILING, name, long)
                 trouble.invocations, trouble.since_ms = under_way, attempts.failing_since_ms
                 trouble.reason = attempts.last_failure
@@ -172,7 +172,7 @@ class Attention:
 
     async def _watch(self) -> None:
         while True:
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(CHECK_SECONDS)
             try:
                 self._probe()
                 self._announce(self.troubles())
@@ -192,12 +192,12 @@ class Attention:
             known = self._announced.get(key)
             if known is None:
                 logger.warning(
-                    "%s; %s", trouble_words(trouble), with_address_option(remedy(trouble), self._node.asked_at)
+                    "%s; %s", trouble_words(trouble), with_address_option(remedy(trouble), self._node.cli_address)
                 )
             elif trouble.kind != pb.Trouble.PAUSED or trouble.invocations <= known[0].invocations:
                 self._announced[key] = trouble, known[1]
                 continue
-            elif now - known[1] < SAID_AGAIN_SECONDS:
+            elif now - known[1] < REPEAT_LOG_SECONDS:
                 continue
             else:
                 logger.warning("%s by now", trouble_words(trouble))
@@ -206,7 +206,7 @@ class Attention:
             trouble, _ = self._announced.pop(key)
             # A trouble that has turned into one of these kinds is not over.
             if not any((kind, *key[1:]) in current for kind in (pb.Trouble.PAUSED, *_SOURCE_KINDS.values())):
-                logger.info("%s", over(trouble))
+                logger.info("%s", resolved_message(trouble))
 
 
 def trouble_key(trouble: pb.Trouble) -> Key:
@@ -220,7 +220,7 @@ def _oldest(ids: dict[bytes, int]) -> tuple[int, bytes]:
     return ids[invocation_id], invocation_id
 
 
-def _lately(since_ms: int) -> bool:
+def _is_recent(since_ms: int) -> bool:
     """Return whether the failures are recent, so that a handler that is no longer called is not reported forever."""
     return time.time_ns() // 1_000_000 - since_ms < 10 * 60_000
 

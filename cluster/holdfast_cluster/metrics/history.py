@@ -22,14 +22,14 @@ HANDLERS_MAX = 200
 _GROWTH = log(1.2)
 
 
-class Ended(msgspec.Struct, array_like=True):
+class EndedCounts(msgspec.Struct, array_like=True):
     """The counts of one handler in one slot. ``took`` maps each duration bucket to its count."""
 
     completed: int = 0
     failed: int = 0
     took: dict[int, int] = {}
 
-    def add(self, other: Ended) -> None:
+    def add(self, other: EndedCounts) -> None:
         self.completed += other.completed
         self.failed += other.failed
         for number, count in other.took.items():
@@ -45,7 +45,7 @@ class Ended(msgspec.Struct, array_like=True):
         return None
 
 
-Slot = dict[str, Ended]
+Slot = dict[str, EndedCounts]
 """The counts of one time slot, by "service/handler"."""
 
 
@@ -56,7 +56,7 @@ class Ring:
         self.seconds = seconds
         self.slots: deque[tuple[int, Slot]] = deque()
 
-    def add(self, at: int, ended: Mapping[tuple[str, str], Ended]) -> None:
+    def add(self, at: int, ended: Mapping[tuple[str, str], EndedCounts]) -> None:
         number = at // self.seconds
         if not self.slots or self.slots[-1][0] < number:
             while self.slots and self.slots[0][0] <= number - SLOTS:
@@ -67,31 +67,31 @@ class Ring:
             name = f"{service}/{handler}"
             if name not in slot and len(slot) >= HANDLERS_MAX:
                 name = "other"
-            slot.setdefault(name, Ended()).add(of_one)
+            slot.setdefault(name, EndedCounts()).add(of_one)
 
 
 class History:
     def __init__(self, clock: Callable[[], float] = time.time) -> None:
         self._clock = clock
         self._rings = {minutes: Ring(seconds) for minutes, seconds in RINGS.items()}
-        self._latest: dict[tuple[str, str], Ended] = {}  # not in the rings yet
+        self._latest: dict[tuple[str, str], EndedCounts] = {}  # not in the rings yet
         self._slot = 0
 
     def count(self, service: str, handler: str, took_ms: int, failed: bool, times: int = 1) -> None:
         """Count ``times`` ended invocations. This is on the hot path, so the rings are updated only once per slot."""
         slot = int(self._clock()) // FINEST_SECONDS
         if slot != self._slot:
-            self._put_away()
+            self._move_to_rings()
             self._slot = slot
         ended = self._latest.get((service, handler))
         if ended is None:
-            ended = self._latest[service, handler] = Ended()
+            ended = self._latest[service, handler] = EndedCounts()
         ended.completed += times
         ended.failed += times if failed else 0
         number = 1 + int(log(took_ms) / _GROWTH) if took_ms > 0 else 0
         ended.took[number] = ended.took.get(number, 0) + times
 
-    def _put_away(self) -> None:
+    def _move_to_rings(self) -> None:
         for ring in self._rings.values():
             if self._latest:
                 ring.add(self._slot * FINEST_SECONDS, self._latest)
@@ -99,7 +99,7 @@ class History:
 
     def encoded(self, minutes: int) -> bytes:
         """Encode one ring for `merged`, which may run on another node."""
-        self._put_away()
+        self._move_to_rings()
         return msgspec.msgpack.encode(list(self._rings[minutes].slots))
 
 
@@ -120,8 +120,8 @@ def merged(minutes: int, encoded: Iterable[bytes], now: float) -> tuple[int, lis
     seconds = RINGS[minutes]
     last = int(now // seconds)
     first = last - SLOTS + 1
-    points = [Ended() for _ in range(SLOTS)]
-    handlers: dict[str, Ended] = {}
+    points = [EndedCounts() for _ in range(SLOTS)]
+    handlers: dict[str, EndedCounts] = {}
     for one in encoded:
         slots: Sequence[tuple[int, Slot]] = msgspec.msgpack.decode(one, type=list[tuple[int, Slot]])
         for number, slot in slots:
@@ -129,11 +129,11 @@ def merged(minutes: int, encoded: Iterable[bytes], now: float) -> tuple[int, lis
                 continue
             for name, ended in slot.items():
                 points[number - first].add(ended)
-                handlers.setdefault(name, Ended()).add(ended)
+                handlers.setdefault(name, EndedCounts()).add(ended)
     by_time = [_point((first + n) * seconds * 1_000, ended) for n, ended in enumerate(points)]
     busiest = sorted(handlers.items(), key=lambda item: -item[1].completed)
     return seconds * 1_000, by_time, {name: _point(0, ended) for name, ended in busiest}
 
 
-def _point(at: int, ended: Ended) -> Point:
+def _point(at: int, ended: EndedCounts) -> Point:
     return Point(at, ended.completed, ended.failed, ended.quantile_ms(0.5), ended.quantile_ms(0.99))

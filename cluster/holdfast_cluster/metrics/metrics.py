@@ -27,7 +27,7 @@ def page(readings: Sequence[Reading]) -> bytes:
     registry = CollectorRegistry()
     ProcessCollector(registry=registry)
     GCCollector(registry=registry)
-    registry.register(_Readings(readings))
+    registry.register(_ReadingsCollector(readings))
     return generate_latest(registry)
 
 
@@ -38,12 +38,12 @@ def serve(host: str, port: int, readings: Callable[[], Iterable[Reading]]) -> in
     """
     registry = CollectorRegistry()
     ProcessCollector(registry=registry)
-    registry.register(_Fresh(readings))
+    registry.register(_LiveCollector(readings))
     server, _ = start_http_server(port, host, registry)
     return int(server.server_port)
 
 
-class _Fresh:
+class _LiveCollector:
     """A prometheus_client Collector that takes new readings for each scrape."""
 
     def __init__(self, readings: Callable[[], Iterable[Reading]]) -> None:
@@ -53,10 +53,10 @@ class _Fresh:
         return ()
 
     def collect(self) -> Iterable[Family]:
-        return _Readings(self._readings()).collect()
+        return _ReadingsCollector(self._readings()).collect()
 
 
-class _Readings:
+class _ReadingsCollector:
     """A prometheus_client Collector for readings that were already taken."""
 
     def __init__(self, readings: Iterable[Reading]) -> None:

@@ -76,7 +76,7 @@ def remedy(trouble: pb.Trouble) -> str:
             return f"they are retried automatically on their present deployment; `{resume}` moves them to a fixed one"
 
 
-def over(trouble: pb.Trouble) -> str:
+def resolved_message(trouble: pb.Trouble) -> str:
     """Return the message that a trouble has ended."""
     match trouble.kind:
         case pb.Trouble.UNREACHABLE:

@@ -61,7 +61,7 @@ class Fabric(msgspec.Struct, frozen=True):
         await self.transport.close()
 
 
-async def meet(config: Config, tls: Tls | None) -> Fabric | None:
+async def open_fabric(config: Config, tls: Tls | None) -> Fabric | None:
     """Listen for other nodes, which are dialled once the log starts. Return None for a single node. Raises OSError."""
     founders, listen, name = parse_members(config.cluster.nodes), config.listen, config.node.name
     if config.cluster.alone:

@@ -10,7 +10,7 @@ from holdfast_cluster.admin.listener import NO_LEADER, PROBES, AdminHttp, role
 from holdfast_cluster.config.config import Config
 from holdfast_cluster.http.server import HttpServer
 from holdfast_cluster.metrics.catalog import Reading
-from holdfast_cluster.node.fabric import Fabric, meet, open_log
+from holdfast_cluster.node.fabric import Fabric, open_fabric, open_log
 from holdfast_cluster.node.grpc_server import GrpcServer, log_service
 from holdfast_cluster.node.metrics_readings import read_log_server
 from holdfast_cluster.node.start_failure import cannot_listen
@@ -26,7 +26,7 @@ from holdfast_proto.text import format_address
 
 logger = logging.getLogger(__name__)
 
-LAST_ANSWERS_SECONDS = 1.0
+LAST_RESPONSES_SECONDS = 1.0
 """Extra time after the stop grace period, to send the responses that report that the node is stopping."""
 
 
@@ -64,7 +64,7 @@ class LogServer:
 
     async def _start(self) -> None:
         config, listen = self.config, self.config.listen
-        self._fabric = fabric = await meet(config, self.security.nodes)
+        self._fabric = fabric = await open_fabric(config, self.security.nodes)
         self.log = log = await open_log(config, 0, fabric)
         log.on_fatal = self._fail
         self.public_logs.open(log, config.log.public_logs)
@@ -110,7 +110,7 @@ class LogServer:
 
     async def stop(self) -> None:
         """Finish the accepted requests and close the write-ahead log."""
-        await self.grpc.close(self.config.node.stop_grace_ms / 1000 + LAST_ANSWERS_SECONDS)
+        await self.grpc.close(self.config.node.stop_grace_ms / 1000 + LAST_RESPONSES_SECONDS)
         if self._fabric is not None:
             await self._fabric.links.close()
         if self.log is not None:

@@ -16,8 +16,8 @@ import traceback
 
 logger = logging.getLogger(__name__)
 
-LOOK_SECONDS = 1.0
-HELD_UP_LOOKS = 5
+CHECK_SECONDS = 1.0
+BLOCKED_CHECKS = 5
 """Number of missed checks after which the loop counts as blocked. The thread counts checks rather than time, so a
 stopped process or a sleeping machine does not trigger it.
 """
@@ -32,26 +32,26 @@ def watch_loop(loop: asyncio.AbstractEventLoop, exit_code: int) -> None:
 def _watch(loop: asyncio.AbstractEventLoop, thread: int, exit_code: int) -> None:
     pause = threading.Event()  # never set
     while True:
-        came_by, looks = threading.Event(), 0
+        responded, missed = threading.Event(), 0
         try:
-            loop.call_soon_threadsafe(came_by.set)
+            loop.call_soon_threadsafe(responded.set)
         except RuntimeError:  # The loop is closed.
             return
-        while not came_by.wait(LOOK_SECONDS):
-            looks += 1
-            if looks == HELD_UP_LOOKS:
+        while not responded.wait(CHECK_SECONDS):
+            missed += 1
+            if missed == BLOCKED_CHECKS:
                 where = _innermost(thread)
                 logger.critical(
-                    "the node has been unresponsive for %g s: it is blocked in %s", looks * LOOK_SECONDS, where
+                    "the node has been unresponsive for %g s: it is blocked in %s", missed * CHECK_SECONDS, where
                 )
-            if looks >= HELD_UP_LOOKS and _asked_to_end():
+            if missed >= BLOCKED_CHECKS and _stop_signal_pending():
                 logger.critical(
                     "the node was asked to stop while blocked: it exits at once, and will recover from its disk"
                 )
                 os._exit(exit_code)
-        if looks >= HELD_UP_LOOKS:
-            logger.warning("the node is responsive again after %g s", looks * LOOK_SECONDS)
-        pause.wait(LOOK_SECONDS)
+        if missed >= BLOCKED_CHECKS:
+            logger.warning("the node is responsive again after %g s", missed * CHECK_SECONDS)
+        pause.wait(CHECK_SECONDS)
 
 
 def _innermost(thread: int) -> str:
@@ -62,7 +62,7 @@ def _innermost(thread: int) -> str:
     return f"{last.name} ({last.filename}:{last.lineno})"
 
 
-def _asked_to_end() -> bool:
+def _stop_signal_pending() -> bool:
     """Return whether SIGTERM or SIGINT is pending. A thread that is blocked on the disk does not take signals."""
     take = getattr(signal, "sigtimedwait", None)  # not available on every platform
     return take is not None and take((signal.SIGTERM, signal.SIGINT), 0) is not None

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 
 HANDLERS_MAX = 200
-LIMITS_LOOKED_AT = 1_000
+LIMITS_SCANNED_MAX = 1_000
 """Number of limits that each scrape reads per partition."""
 STALLED_STATES = ("paused", "backing_off", "failing", "cut_off")
 
@@ -104,9 +104,9 @@ def read_node(node: MeteredNode) -> list[Reading]:
 def _any_node(node: Watched) -> Iterator[Reading]:
     yield Reading(m.BUILD, 1, (release(), node.name, node.cluster))
     yield Reading(m.READY, node.readiness()[0])
-    for whom, tls in (("clients", node.security.clients), ("nodes", node.security.nodes)):
+    for audience, tls in (("clients", node.security.clients), ("nodes", node.security.nodes)):
         if tls is not None:
-            yield Reading(m.CERTIFICATE_EXPIRES, tls.material.expires_at, (whom,))
+            yield Reading(m.CERTIFICATE_EXPIRES, tls.material.expires_at, (audience,))
     if node.security.tokens is not None:
         for refusal in Refusal:
             yield Reading(m.REQUESTS_REFUSED, node.security.tokens.refused[refusal], (refusal.name.lower(),))
@@ -208,7 +208,7 @@ def _limits(node: MeteredNode) -> Iterator[Reading]:
         for service, latency in processor.counts.limit_waits.items():
             waits.setdefault(service if service in services else "other", []).append(latency)
         if processor.is_leading:
-            for _, state in processor.storage.scan(t.LIMITS, b"", limit=LIMITS_LOOKED_AT):
+            for _, state in processor.storage.scan(t.LIMITS, b"", limit=LIMITS_SCANNED_MAX):
                 service = state.name.partition("/")[0]
                 waiting[service if service in services else "other"] += state.waiting
     for service, count in waiting.items():

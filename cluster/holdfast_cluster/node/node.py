@@ -44,7 +44,7 @@ from holdfast_cluster.ingress.spans import open_traces
 from holdfast_cluster.metrics.attention import Attention
 from holdfast_cluster.metrics.catalog import Reading
 from holdfast_cluster.metrics.history import History
-from holdfast_cluster.node.fabric import Fabric, coordinate, meet, open_log
+from holdfast_cluster.node.fabric import Fabric, coordinate, open_fabric, open_log
 from holdfast_cluster.node.format_upgrade import FormatUpgrade
 from holdfast_cluster.node.grpc_server import GrpcServer, admin_service, ingress_service, log_service
 from holdfast_cluster.node.metrics_readings import read_node
@@ -89,10 +89,10 @@ logger = logging.getLogger(__name__)
 
 FAREWELL_SECONDS = 1.0
 """Time for which a stopping node of a cluster leaves idle connections open; see `HttpServer.close`."""
-LAST_ANSWERS_SECONDS = 1.0
+LAST_RESPONSES_SECONDS = 1.0
 """Extra time after the stop grace period, to send the responses that report that the node is stopping."""
 
-_HERE = ("", "0.0.0.0", "::", "127.0.0.1", "::1")
+_LOCAL_HOSTS = ("", "0.0.0.0", "::", "127.0.0.1", "::1")
 """Listen addresses at which the node is reachable through localhost."""
 
 
@@ -125,7 +125,7 @@ class Node:
         """The invoker of each partition that this node leads, or the last one if it no longer does."""
         self.router = Router(config.node.partitions, alone=config.cluster.alone)
         self.deployments = CatalogCache(self.router, _defaults(config))
-        self.deployments.on_change.append(self._tell_processors)
+        self.deployments.on_change.append(self._notify_processors)
         tls = self.security.endpoint_context
         self.traces: Exporter | None
         self.traces, tracing = open_traces(os.environ, self.name, self.cluster)
@@ -183,7 +183,7 @@ class Node:
         self.reconciler: Reconciler | None = None
         self._store_thread = ThreadPoolExecutor(1, thread_name_prefix="tables")
         self._changed = asyncio.Event()
-        self.router.on_looked = self._changed.set
+        self.router.on_refreshed = self._changed.set
         self._watch: asyncio.Task[None] | None = None
 
     @classmethod
@@ -226,13 +226,15 @@ class Node:
     @property
     def ingress_url(self) -> str:
         host = self.config.listen.host
-        return f"{self.security.scheme}://{'localhost' if host in _HERE else host}:{self.http.port}/"
+        return f"{self.security.scheme}://{'localhost' if host in _LOCAL_HOSTS else host}:{self.http.port}/"
 
     @property
-    def asked_at(self) -> str:
+    def cli_address(self) -> str:
         host, port = self.config.listen.host, self.grpc.port
         return (
-            "" if host in _HERE and port == GRPC_PORT else format_address("127.0.0.1" if host in _HERE else host, port)
+            ""
+            if host in _LOCAL_HOSTS and port == GRPC_PORT
+            else format_address("127.0.0.1" if host in _LOCAL_HOSTS else host, port)
         )
 
     def readings(self) -> list[Reading]:
@@ -255,7 +257,7 @@ class Node:
 
     async def _open(self) -> None:
         config = self.config
-        self._fabric = fabric = await meet(config, self.security.nodes)
+        self._fabric = fabric = await open_fabric(config, self.security.nodes)
         self.log = log = await open_log(config, config.node.partitions, fabric)
         log.on_fatal = self._fail
         self.public_logs.open(log, config.log.public_logs)
@@ -335,7 +337,7 @@ class Node:
             self._remote = self._fabric.requests(self.router, self.grpc.port, self.deployments)
             self.upkeep.others = AdminNodes(self._fabric.links, self._answer_node)
         if not self.router.alone:
-            self.deployments.begin()
+            self.deployments.start()
         self.metadata = coordinate(
             config=self.config, fabric=self._fabric, http=self.http.port, grpc=self.grpc.port, admin=self.admin.port,
             clock_ms=clock_ms, fail=self._fail,
@@ -353,13 +355,13 @@ class Node:
             self._changed.clear()
             await self._changed.wait()
         await self.grpc.set_ready(self.router.ready)
-        self._watch = asyncio.get_running_loop().create_task(self._tell_health())
+        self._watch = asyncio.get_running_loop().create_task(self._update_health())
         self.attention.start()
 
     def _reconcile(self, log: LogNode, metadata: Coordination) -> Reconciler:
         """Start the reconciler, which may add partitions to this node and remove them."""
         self.public_logs.leader_elsewhere = lambda number: leader_of_log(metadata.view, number)
-        keeper = PartitionHost(
+        host = PartitionHost(
             log,
             self.processors,
             self.public_logs,
@@ -368,11 +370,11 @@ class Node:
             close_processor=self._close_processor,
         )
         options = ReconcilerOptions(replace_after_ms=self.config.cluster.replace_after_ms)
-        reconciler = Reconciler(self.name, log, keeper, metadata, clock_ms=clock_ms, options=options)
+        reconciler = Reconciler(self.name, log, host, metadata, clock_ms=clock_ms, options=options)
         reconciler.start()
         return reconciler
 
-    async def _tell_health(self) -> None:
+    async def _update_health(self) -> None:
         """Keep the gRPC health status in step with the router's readiness."""
         ready = self.router.ready
         while True:
@@ -425,9 +427,9 @@ class Node:
         return invoker
 
     def _set_deployments(self, rows: CatalogRows) -> None:
-        self.deployments.hear(self.processors[CATALOG_PARTITION].deployments_index, rows)
+        self.deployments.update(self.processors[CATALOG_PARTITION].deployments_index, rows)
 
-    def _tell_processors(self) -> None:
+    def _notify_processors(self) -> None:
         for processor in self.processors.values():
             processor.catalog_changed()
 
@@ -456,8 +458,8 @@ class Node:
         grace = self.config.node.stop_grace_ms / 1000
         timer = asyncio.get_running_loop().call_later(grace, self.ingress.close)
         await asyncio.gather(
-            self.http.close(grace + LAST_ANSWERS_SECONDS, 0.0 if self.router.alone else FAREWELL_SECONDS),
-            self.grpc.close(grace + LAST_ANSWERS_SECONDS),
+            self.http.close(grace + LAST_RESPONSES_SECONDS, 0.0 if self.router.alone else FAREWELL_SECONDS),
+            self.grpc.close(grace + LAST_RESPONSES_SECONDS),
         )
         timer.cancel()
         self.ingress.close()

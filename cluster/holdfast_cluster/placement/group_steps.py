@@ -43,7 +43,7 @@ class GroupState(msgspec.Struct, frozen=True):
 
 
 class Step(msgspec.Struct, frozen=True):
-    words: str
+    description: str
     """A description of the step for operators; empty if the group matches its desired placement."""
 
 
@@ -60,64 +60,66 @@ class HandOver(Step, frozen=True):
     to: str
 
 
-def next_step(group: GroupState, wish: DesiredPlacement) -> Step:
+def next_step(group: GroupState, desired: DesiredPlacement) -> Step:
     if group.changing:
         return Wait("its members or its leader are changing")
-    wished = frozenset(wish.voters)
-    missing = wished - group.voters
+    desired_voters = frozenset(desired.voters)
+    missing = desired_voters - group.voters
     if missing != group.learners:
         return _admit(group, missing)
-    target = _reachable(group, wished, missing)
+    target = _reachable(group, desired_voters, missing)
     if target != group.voters:
-        return _replace(group, target, missing - target, wish)
+        return _replace(group, target, missing - target, desired)
     if any(not group.progress[name].ready for name in missing):
         return Wait(_filling(group, missing))
-    if group.voters != wished:
+    if group.voters != desired_voters:
         away = [name for name, progress in group.progress.items() if not progress.alive]
         return Wait(f"no voter can be replaced while {_names(away)} is away")
-    return _lead(group, wish)
+    return _lead(group, desired)
 
 
 def _admit(group: GroupState, missing: frozenset[str]) -> Step:
     """Add the missing voters as learners, and remove learners that are no longer desired."""
     new, old = missing - group.learners, group.learners - missing
-    words = f"adding {_names(new)}" if new else f"removing learner {_names(old)}"
-    return ChangeMembers(words, group.voters, missing)
+    description = f"adding {_names(new)}" if new else f"removing learner {_names(old)}"
+    return ChangeMembers(description, group.voters, missing)
 
 
-def _reachable(group: GroupState, wished: frozenset[str], missing: frozenset[str]) -> frozenset[str]:
+def _reachable(group: GroupState, desired_voters: frozenset[str], missing: frozenset[str]) -> frozenset[str]:
     """Return the best voter set possible now: the desired nodes that have the log, topped up with current voters."""
-    able = (wished & group.voters) | {name for name in missing if group.progress[name].ready}
-    spare = sorted(group.voters - wished, key=lambda name: (not group.progress[name].alive, name != group.leader, name))
-    target = able | frozenset(spare[: max(0, len(wished) - len(able))])
+    able = (desired_voters & group.voters) | {name for name in missing if group.progress[name].ready}
+    spare = sorted(
+        group.voters - desired_voters, key=lambda name: (not group.progress[name].alive, name != group.leader, name)
+    )
+    target = able | frozenset(spare[: max(0, len(desired_voters) - len(able))])
     alive = [name for name in target if group.progress[name].alive]
     return target if len(alive) > len(target) // 2 else group.voters
 
 
-def _replace(group: GroupState, target: frozenset[str], learners: frozenset[str], wish: DesiredPlacement) -> Step:
+def _replace(group: GroupState, target: frozenset[str], learners: frozenset[str], desired: DesiredPlacement) -> Step:
     if group.leader not in target:
-        heirs = sorted(name for name in target & group.voters if _can_lead(group, name))
-        if heirs:
-            to = wish.leader if wish.leader in heirs else heirs[0]
+        successors = sorted(name for name in target & group.voters if _can_lead(group, name))
+        if successors:
+            to = desired.leader if desired.leader in successors else successors[0]
             if not group.steady:
                 return Wait(f"{to} is to lead soon")
             return HandOver(f"leadership goes to {to}, as {group.leader} is to be taken out", to)
     new, old = target - group.voters, group.voters - target
     if new and old:
-        words = f"{_names(new)} takes the place of {_names(old)}"
+        description = f"{_names(new)} takes the place of {_names(old)}"
     else:
-        words = f"{_names(new)} becomes a voter" if new else f"taking out {_names(old)}"
-    return ChangeMembers(words, target, learners)
+        description = f"{_names(new)} becomes a voter" if new else f"taking out {_names(old)}"
+    return ChangeMembers(description, target, learners)
 
 
-def _lead(group: GroupState, wish: DesiredPlacement) -> Step:
-    if wish.leader in ("", group.leader) or wish.leader not in group.voters:
+def _lead(group: GroupState, desired: DesiredPlacement) -> Step:
+    if desired.leader in ("", group.leader) or desired.leader not in group.voters:
         return Wait("")
-    if not _can_lead(group, wish.leader):
-        return Wait(f"{wish.leader} is to lead when it is back and has everything")
+    if not _can_lead(group, desired.leader):
+        return Wait(f"{desired.leader} is to lead when it is back and has everything")
     if not group.steady:
-        return Wait(f"{wish.leader} is to lead soon")
-    return HandOver(f"leadership goes to {wish.leader}", wish.leader)
+        return Wait(f"{desired.leader} is to lead soon")
+    return HandOver(f"leadership goes to {desired.leader}", desired.leader)
 
 
 def _can_lead(group: GroupState, name: str) -> bool:
@@ -126,11 +128,11 @@ def _can_lead(group: GroupState, name: str) -> bool:
 
 
 def _filling(group: GroupState, missing: frozenset[str]) -> str:
-    said = []
+    parts = []
     for name in sorted(missing):
         progress = group.progress[name]
-        said.append(f"filling {name}, {progress.filled:.0%}" if progress.alive else f"{name} can't be reached")
-    return ", ".join(said).replace("%", " %")
+        parts.append(f"filling {name}, {progress.filled:.0%}" if progress.alive else f"{name} can't be reached")
+    return ", ".join(parts).replace("%", " %")
 
 
 def _names(names: frozenset[str] | list[str]) -> str:

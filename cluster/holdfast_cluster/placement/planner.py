@@ -26,23 +26,27 @@ def plan(view: ClusterView, *, now_ms: int, replace_after_ms: int) -> dict[int, 
     Nothing is planned until every partition has a placement, which its leader first reports. A node is lost once no
     node has reached it for ``replace_after_ms``.
     """
-    if not all(partition in view.wishes for partition in range(view.partitions)):
+    if not all(partition in view.placements for partition in range(view.partitions)):
         return {}
     voters = _Voters(view, now_ms, replace_after_ms)
     voters.evacuate()
     voters.fill()
     voters.spread()
-    if not voters.unsure:
+    if not voters.has_silent_node:
         voters.balance()
-    leaders = _lead(view.wishes, voters.of, voters.lost)
-    wishes = {
-        partition: _wish(view.wishes[partition], names, leaders.get(partition, ""))
+    leaders = _lead(view.placements, voters.of, voters.lost)
+    placements = {
+        partition: _desired(view.placements[partition], names, leaders.get(partition, ""))
         for partition, names in voters.of.items()
     }
-    return {partition: wish for partition, wish in wishes.items() if wish != view.wishes[partition] and wish.voters}
+    return {
+        partition: desired
+        for partition, desired in placements.items()
+        if desired != view.placements[partition] and desired.voters
+    }
 
 
-def _wish(before: DesiredPlacement, voters: set[str], leader: str) -> DesiredPlacement:
+def _desired(before: DesiredPlacement, voters: set[str], leader: str) -> DesiredPlacement:
     return DesiredPlacement(tuple(sorted(voters)), leader, held=before.held and leader == before.leader)
 
 
@@ -50,21 +54,23 @@ class _Voters:
     """The voters of each partition while a plan is being computed."""
 
     def __init__(self, view: ClusterView, now_ms: int, replace_after_ms: int) -> None:
-        self.of = {partition: set(wish.voters) for partition, wish in sorted(view.wishes.items())}
+        self.of = {partition: set(desired.voters) for partition, desired in sorted(view.placements.items())}
         self.lost = {
             name
             for name, row in view.nodes.items()
             if not row.alive and not row.seen_by and now_ms - row.since_ms >= replace_after_ms
         }
         self._silent = {name for name, row in view.nodes.items() if not row.alive}
-        keepers = [name for name, row in sorted(view.nodes.items()) if row.state is NodeState.ACTIVE]
-        self._leaving = view.nodes.keys() - set(keepers)
-        self._takers = [name for name in keepers if view.nodes[name].alive]
+        active = [name for name, row in sorted(view.nodes.items()) if row.state is NodeState.ACTIVE]
+        self._leaving = view.nodes.keys() - set(active)
+        self._available = [name for name in active if view.nodes[name].alive]
         # founders that have not started yet
-        unheard = {name for names in self.of.values() for name in names} - view.nodes.keys()
-        self.unsure = bool(unheard) or any(not view.nodes[name].alive and name not in self.lost for name in keepers)
+        unannounced = {name for names in self.of.values() for name in names} - view.nodes.keys()
+        self.has_silent_node = bool(unannounced) or any(
+            not view.nodes[name].alive and name not in self.lost for name in active
+        )
         """Whether a silent node may still return."""
-        self._wanted = max(1, min(view.replication, len(keepers) + len(unheard)))
+        self._wanted = max(1, min(view.replication, len(active) + len(unannounced)))
         # a node without a zone is its own zone
         self._zones = {name: row.zone or f"/{name}" for name, row in view.nodes.items()}
         self._load = Counter(name for names in self.of.values() for name in names)
@@ -91,13 +97,13 @@ class _Voters:
             while len(names) < self._wanted and self._candidates(partition):
                 self._add(partition)
             while len(names) > self._wanted:
-                self._remove(partition, max(names, key=lambda name: self._burden(partition, name)))
+                self._remove(partition, max(names, key=lambda name: self._cost(partition, name)))
 
     def _candidates(self, partition: int) -> list[str]:
-        return [name for name in self._takers if name not in self.of[partition]]
+        return [name for name in self._available if name not in self.of[partition]]
 
     def _add(self, partition: int) -> None:
-        name = min(self._candidates(partition), key=lambda name: self._burden(partition, name))
+        name = min(self._candidates(partition), key=lambda name: self._cost(partition, name))
         self.of[partition].add(name)
         self._load[name] += 1
 
@@ -110,7 +116,7 @@ class _Voters:
         self.of[partition].add(to)
         self._load[to] += 1
 
-    def _burden(self, partition: int, name: str) -> tuple[bool, int, int, str]:
+    def _cost(self, partition: int, name: str) -> tuple[bool, int, int, str]:
         """Return a sort key by which a better host for the partition is smaller."""
         return name in self._silent, self._neighbours(partition, name), self._load[name], name
 
@@ -158,7 +164,7 @@ class _Voters:
                 return
 
     def _best_move(self, stuck: set[tuple[str, str]]) -> tuple[int, str, str] | None:
-        by_load = sorted(self._takers, key=lambda name: (self._load[name], name))
+        by_load = sorted(self._available, key=lambda name: (self._load[name], name))
         for name in reversed(by_load):
             for to in by_load:
                 if self._load[name] - self._load[to] < 2:
@@ -178,14 +184,16 @@ class _Voters:
 # ---------------------------------------------------------------- leaders
 
 
-def _lead(wishes: Mapping[int, DesiredPlacement], voters: Mapping[int, set[str]], lost: set[str]) -> dict[int, str]:
+def _lead(placements: Mapping[int, DesiredPlacement], voters: Mapping[int, set[str]], lost: set[str]) -> dict[int, str]:
     """Choose each partition's leader.
 
     Start from the current leaders, then shift until no node leads two more partitions than one that could relieve it.
     """
     able = {partition: sorted(names - lost) for partition, names in voters.items() if names - lost}
-    able |= {p: [wishes[p].leader] for p, names in able.items() if wishes[p].held and wishes[p].leader in names}
-    leaders = {partition: wishes[partition].leader for partition in able}
+    able |= {
+        p: [placements[p].leader] for p, names in able.items() if placements[p].held and placements[p].leader in names
+    }
+    leaders = {partition: placements[partition].leader for partition in able}
     led = Counter({name: 0 for names in able.values() for name in names})
     led.update(leader for partition, leader in leaders.items() if leader in able[partition])
     for partition, names in able.items():

@@ -36,11 +36,11 @@ from holdfast_partition_processor.tables.errors import StoreError
 logger = logging.getLogger(__name__)
 
 
-class Keeper(Protocol):
+class ReplicaHost(Protocol):
     """Opens and drops this node's replicas, including their tables and processors."""
 
     @property
-    def kept(self) -> Collection[int]:
+    def hosted(self) -> Collection[int]:
         """The partitions that are open on this node."""
 
     async def open_partition(self, partition: int) -> None:
@@ -51,7 +51,7 @@ class Keeper(Protocol):
 
 
 class ReconcilerOptions(msgspec.Struct, frozen=True):
-    look_seconds: float = 0.5
+    poll_seconds: float = 0.5
     plan_seconds: float = 5.0
     """Interval at which an unchanged view is planned again, because a node may have been silent for too long by then.
     """
@@ -70,7 +70,7 @@ class Reconciler:
         self,
         node: str,
         log: LogNode,
-        keeper: Keeper,
+        host: ReplicaHost,
         metadata: Metadata,
         *,
         clock_ms: Callable[[], int],
@@ -80,7 +80,7 @@ class Reconciler:
         """A description of the current step for each partition that this node leads and is still moving."""
         self._node = node
         self._log = log
-        self._keeper = keeper
+        self._host = host
         self._metadata = metadata
         self._clock_ms = clock_ms
         self.options = options or ReconcilerOptions()
@@ -92,7 +92,9 @@ class Reconciler:
 
     def start(self) -> None:
         loop = asyncio.get_running_loop()
-        self._tasks = [loop.create_task(self._repeat(work)) for work in (self._plan, self._steer, self._keep)]
+        self._tasks = [
+            loop.create_task(self._repeat(work)) for work in (self._plan, self._steer_groups, self._sync_replicas)
+        ]
 
     async def close(self) -> None:
         """Stop the loops, but let a partition that is being opened or dropped finish first."""
@@ -114,7 +116,7 @@ class Reconciler:
                 except Exception:  # A bug here must not stop the partitions, which work where they are.
                     logger.exception("reconciling the placement of partitions failed")
             with suppress(TimeoutError):
-                async with asyncio.timeout(self.options.look_seconds):
+                async with asyncio.timeout(self.options.poll_seconds):
                     await self._closing.wait()
 
     # ------------------------------------------------------------ as the controller
@@ -127,50 +129,50 @@ class Reconciler:
         ):
             return
         self._planned = (view.version, now)
-        wishes = plan(view, now_ms=self._clock_ms(), replace_after_ms=self.options.replace_after_ms)
-        if wishes:
-            await self._metadata.set_placements(wishes, seen=view.version)
-            for partition, wish in wishes.items():
-                if wish.voters != view.wishes[partition].voters:
-                    logger.info("%s is assigned to %s", group_name(partition), ", ".join(wish.voters))
+        placements = plan(view, now_ms=self._clock_ms(), replace_after_ms=self.options.replace_after_ms)
+        if placements:
+            await self._metadata.set_placements(placements, seen=view.version)
+            for partition, desired in placements.items():
+                if desired.voters != view.placements[partition].voters:
+                    logger.info("%s is assigned to %s", group_name(partition), ", ".join(desired.voters))
 
     # ------------------------------------------------------------ as the leader of groups
 
-    async def _steer(self, view: ClusterView) -> None:
+    async def _steer_groups(self, view: ClusterView) -> None:
         unknown: dict[int, DesiredPlacement] = {}
         now = asyncio.get_running_loop().time()
-        for partition in self._keeper.kept:
+        for partition in self._host.hosted:
             replica = self._log.group(partition)
             if replica.raft.serves and self._led.get(partition, (0, now))[0] != replica.term:
                 self._led[partition] = (replica.term, now)
-            if not replica.raft.serves or self._is_as_wished(replica, view.wishes.get(partition)):
+            if not replica.raft.serves or self._matches_placement(replica, view.placements.get(partition)):
                 self.going_on.pop(partition, None)
-            elif partition in view.wishes:
-                self._take_step(replica, view.wishes[partition])
+            elif partition in view.placements:
+                self._take_step(replica, view.placements[partition])
             elif (members := replica.settled_members) is not None:
                 unknown[partition] = DesiredPlacement(tuple(sorted(members.voters.incoming)), self._node)
         if unknown:
             await self._metadata.set_placements(unknown, seen=view.version)
 
-    def _is_as_wished(self, replica: Replica, wish: DesiredPlacement | None) -> bool:
+    def _matches_placement(self, replica: Replica, desired: DesiredPlacement | None) -> bool:
         """Return whether the group matches its placement. This is a cheap check, because there may be a thousand
         groups.
         """
         members = replica.members
-        if wish is None or members.learners or members.joint or wish.leader not in ("", self._node):
+        if desired is None or members.learners or members.joint or desired.leader not in ("", self._node):
             return False
-        return members.voters.incoming == set(wish.voters)
+        return members.voters.incoming == set(desired.voters)
 
-    def _take_step(self, replica: Replica, wish: DesiredPlacement) -> None:
+    def _take_step(self, replica: Replica, desired: DesiredPlacement) -> None:
         partition = replica.partition
-        step = next_step(self._state(replica), wish)
+        step = next_step(self._state(replica), desired)
         try:
             self._carry_out(replica, step)
-            words = step.words
+            description = step.description
         except LogError as refusal:  # The next pass computes a new step.
-            words = f"{step.words}: {refusal}"
-        if words:
-            self.going_on[partition] = words
+            description = f"{step.description}: {refusal}"
+        if description:
+            self.going_on[partition] = description
         else:
             self.going_on.pop(partition, None)
 
@@ -182,7 +184,7 @@ class Reconciler:
             self._led[replica.partition] = (replica.term, asyncio.get_running_loop().time())
         else:
             return
-        logger.info("%s: %s", replica.name, step.words, extra={"partition": replica.partition})
+        logger.info("%s: %s", replica.name, step.description, extra={"partition": replica.partition})
 
     def _state(self, replica: Replica) -> GroupState:
         members, (_, since) = replica.members, self._led[replica.partition]
@@ -199,17 +201,17 @@ class Reconciler:
 
     # ------------------------------------------------------------ as a node
 
-    async def _keep(self, view: ClusterView) -> None:
-        kept = set(self._keeper.kept)
-        for partition, wish in view.wishes.items():
+    async def _sync_replicas(self, view: ClusterView) -> None:
+        hosted = set(self._host.hosted)
+        for partition, desired in view.placements.items():
             if self._closing.is_set():
                 return
-            wished = self._node in wish.voters
+            is_assigned = self._node in desired.voters
             try:
-                if wished and partition not in kept:
-                    await self._keeper.open_partition(partition)
+                if is_assigned and partition not in hosted:
+                    await self._host.open_partition(partition)
                     logger.info("%s was opened on this node", group_name(partition))
-                elif partition in kept and not wished:
+                elif partition in hosted and not is_assigned:
                     await self._leave(partition)
             except (LogError, StoreError, OSError) as error:
                 logger.warning("%s: %s; retrying", group_name(partition), error)
@@ -220,7 +222,7 @@ class Reconciler:
         if not replica.dismissed:
             replica.ask_dismissal()
             return
-        await self._keeper.drop_partition(partition)
+        await self._host.drop_partition(partition)
         logger.info("%s was dropped from this node", replica.name)
 
 
@@ -229,8 +231,8 @@ class Reconciler:
 
 def leader_of_log(view: ClusterView, number: int) -> str | None:
     """Return the desired leader of a public log, to redirect clients of a node that does not host it."""
-    wish = view.wishes.get(public_log_group(number))
-    return None if wish is None else wish.leader or None
+    desired = view.placements.get(public_log_group(number))
+    return None if desired is None else desired.leader or None
 
 
 class PartitionHost:
@@ -258,7 +260,7 @@ class PartitionHost:
         self._close_processor = close_processor
 
     @property
-    def kept(self) -> Collection[int]:
+    def hosted(self) -> Collection[int]:
         return [*self._processors, *(public_log_group(log.number) for log in self._public_logs)]
 
     async def open_partition(self, partition: int) -> None:
@@ -266,7 +268,7 @@ class PartitionHost:
         if partition not in self._log.hosted:  # It is hosted already if opening the tables failed last time.
             self._log.open_group(partition)
         if partition >= PUBLIC_LOG_FIRST:
-            self._public_logs.keep(self._log, partition - PUBLIC_LOG_FIRST)
+            self._public_logs.host(self._log, partition - PUBLIC_LOG_FIRST)
         else:
             (await self._open_processor(partition)).start()
 

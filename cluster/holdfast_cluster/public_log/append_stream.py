@@ -82,7 +82,7 @@ class AppendStream:
         self._unanswered_bytes = 0
         self._answers: list[pb.Appended] = []
         self._changed = asyncio.Event()
-        self._room = asyncio.Event()
+        self._has_capacity = asyncio.Event()
         self._ended = False  # no more requests are read
         self._refused: StreamRefused | None = None
 
@@ -125,7 +125,7 @@ class AppendStream:
             try:
                 if first:
                     first = False
-                    self._begin(request)
+                    self._start(request)
                     if not request.records:
                         self._ask_position()
                         continue
@@ -134,7 +134,7 @@ class AppendStream:
             except LogError as error:
                 self._refuse(error, request.first_sequence)
 
-    def _begin(self, request: pb.AppendRequest) -> None:
+    def _start(self, request: pb.AppendRequest) -> None:
         self._log, self._producer_id = request.log, request.producer_id.encode()
         self._streams.take_producer(self, *self.producer)
 
@@ -159,8 +159,8 @@ class AppendStream:
         """Raises LogError."""
         log = self._logs.get(self._log)
         while self._unanswered_bytes > UNANSWERED_BYTES_MAX or self._unanswered > UNANSWERED_REQUESTS_MAX:
-            self._room.clear()
-            await self._room.wait()
+            self._has_capacity.clear()
+            await self._has_capacity.wait()
         while not log.has_capacity:
             await log.capacity_available.wait()
         if self._ended:
@@ -170,9 +170,9 @@ class AppendStream:
 
         def done(appended: Sequence[Appended]) -> None:
             self._answered(size)
-            for place in appended:
+            for each in appended:
                 self._answers.append(
-                    pb.Appended(first_sequence=place.first_sequence, count=place.count, first_offset=place.first_offset)
+                    pb.Appended(first_sequence=each.first_sequence, count=each.count, first_offset=each.first_offset)
                 )
 
         def failed(error: LogError) -> None:
@@ -194,12 +194,12 @@ class AppendStream:
     def _answered(self, size: int) -> None:
         self._unanswered -= 1
         self._unanswered_bytes -= size
-        self._room.set()
+        self._has_capacity.set()
         self._changed.set()
 
     def _refuse(self, error: LogError, first_sequence: int) -> None:
         if self._refused is None:
             self._refused = StreamRefused(error, first_sequence)
         self._ended = True
-        self._room.set()
+        self._has_capacity.set()
         self._changed.set()

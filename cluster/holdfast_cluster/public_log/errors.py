@@ -25,7 +25,7 @@ from holdfast_proto import log_pb2 as pb
 DETAILS_METADATA = "grpc-status-details-bin"
 
 UNAVAILABLE = grpc.StatusCode.UNAVAILABLE
-NO_ROOM = grpc.StatusCode.RESOURCE_EXHAUSTED
+EXHAUSTED = grpc.StatusCode.RESOURCE_EXHAUSTED
 INVALID = grpc.StatusCode.INVALID_ARGUMENT
 OUT_OF_RANGE = grpc.StatusCode.OUT_OF_RANGE
 PRECONDITION = grpc.StatusCode.FAILED_PRECONDITION
@@ -102,8 +102,8 @@ _KINDS: Mapping[type[Exception], tuple[grpc.StatusCode, Callable[..., pb.LogErro
     NotLeader: (UNAVAILABLE, None),
     NotReady: (UNAVAILABLE, _plain("unavailable")),
     LogClosed: (UNAVAILABLE, _plain("unavailable")),
-    Overloaded: (NO_ROOM, _plain("overloaded")),
-    LogFull: (NO_ROOM, _plain("log_full")),
+    Overloaded: (EXHAUSTED, _plain("overloaded")),
+    LogFull: (EXHAUSTED, _plain("log_full")),
     RecordsTooLarge: (INVALID, _too_large),
     OffsetTrimmed: (OUT_OF_RANGE, _trimmed),
     BeyondTail: (OUT_OF_RANGE, _beyond),

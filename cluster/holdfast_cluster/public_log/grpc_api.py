@@ -48,11 +48,11 @@ class LogServicer(log_pb2_grpc.LogServicer):
             log = self._logs.get(request.log)
             log.append(request.producer_id.encode(), request.first_sequence, list(request.records), done, failed)
 
-        places = await self._answer(context, ask)
+        appended = await self._answer(context, ask)
         return pb.AppendResponse(
             appended=[
-                pb.Appended(first_sequence=place.first_sequence, count=place.count, first_offset=place.first_offset)
-                for place in places
+                pb.Appended(first_sequence=each.first_sequence, count=each.count, first_offset=each.first_offset)
+                for each in appended
             ]
         )
 

@@ -31,21 +31,21 @@ class PublicLogs:
         self._logs: dict[int, PublicLog] = {}
         self._count = 0
         self._opened = False
-        self._journal_turn = asyncio.Lock()
+        self._wal_read_lock = asyncio.Lock()
 
     def open(self, node: LogNode, count: int) -> None:
         """Open the hosted ones among the cluster's ``count`` logs. Call this before the log node starts."""
         self._count = count
         for number in range(count):
             if public_log_group(number) in node.hosted:
-                self.keep(node, number)
+                self.host(node, number)
         self._opened = True
 
     def __iter__(self) -> Iterator[PublicLog]:
         """Iterate over the logs that this node hosts."""
         return iter(self._logs.values())
 
-    def keep(self, node: LogNode, number: int) -> None:
+    def host(self, node: LogNode, number: int) -> None:
         """Start serving a log whose group this node hosts."""
         group, call_soon = node.group(public_log_group(number)), asyncio.get_running_loop().call_soon
         log = self._logs[number] = PublicLog(number, group, self.options, disk=self._disk, call_soon=call_soon)
@@ -74,7 +74,7 @@ class PublicLogs:
         return log
 
     def reader(self, log: PublicLog, offset: int) -> LogReader:
-        return LogReader(log, offset, self._journal_turn)
+        return LogReader(log, offset, self._wal_read_lock)
 
     def close(self) -> None:
         """Refuse new requests, and wake the readers that wait for records."""

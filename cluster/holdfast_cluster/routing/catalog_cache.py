@@ -17,7 +17,7 @@ from holdfast_log.types import LogError
 from holdfast_partition_processor.catalog.catalog import Catalog, Settings
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION, CatalogRows
 
-ASK_SECONDS = 1.0
+POLL_SECONDS = 1.0
 
 CaughtUp = Callable[[], None]
 
@@ -29,11 +29,11 @@ class CatalogCache:
         """Index of the last entry of partition 0's log that the catalog reflects."""
         self.on_change: list[Callable[[], None]] = []
         self._router = router
-        self._asking: _Asking | None = None
+        self._pending: _CatalogRequest | None = None
         self._waiting: list[CaughtUp] = []  # These arrived after the pending poll was sent, so they need the next one.
         self._timer: asyncio.TimerHandle | None = None
 
-    def hear(self, index: int, rows: CatalogRows) -> None:
+    def update(self, index: int, rows: CatalogRows) -> None:
         """Replace the catalog with the ``rows`` as of entry ``index`` of partition 0, unless they are older."""
         if index > self.index:
             self.index = index
@@ -41,45 +41,45 @@ class CatalogCache:
             for changed in self.on_change:
                 changed()
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Poll the leader now, unless this node has a replica of partition 0, whose log delivers the changes."""
-        if not self._router.hosts(CATALOG_PARTITION) and self._asking is None:
+        if not self._router.hosts(CATALOG_PARTITION) and self._pending is None:
             self._ask()
 
-    def begin(self) -> None:
+    def start(self) -> None:
         """Poll the leader of partition 0 periodically, whenever this node has no replica of it."""
-        self.look()
-        self._timer = asyncio.get_running_loop().call_later(ASK_SECONDS, self.begin)
+        self.poll()
+        self._timer = asyncio.get_running_loop().call_later(POLL_SECONDS, self.start)
 
     def catch_up(self, done: CaughtUp) -> None:
         """Call ``done`` once the catalog holds everything that was registered before this call."""
         self._waiting.append(done)
-        if self._asking is None:
+        if self._pending is None:
             self._ask()
 
     def close(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        if self._asking is not None:
-            self._asking.let_go()
+        if self._pending is not None:
+            self._pending.withdraw()
 
     def _ask(self) -> None:
         waiting, self._waiting = self._waiting, []
-        self._asking = _Asking(self._router, lambda answer: self._answered(answer, waiting))
-        self._asking.question = Deployments(self.index)
-        self._router.ask(self._asking)
+        self._pending = _CatalogRequest(self._router, lambda answer: self._answered(answer, waiting))
+        self._pending.question = Deployments(self.index)
+        self._router.ask(self._pending)
 
     def _answered(self, answer: Answer, waiting: list[CaughtUp]) -> None:
-        self._asking = None
+        self._pending = None
         if isinstance(answer, Deployed) and answer.rows is not None:
-            self.hear(answer.index, answer.registered())
+            self.update(answer.index, answer.registered())
         for done in waiting:
             done()
-        if self._waiting and self._asking is None:
+        if self._waiting and self._pending is None:
             self._ask()
 
 
-class _Asking(Request):
+class _CatalogRequest(Request):
     def __init__(self, router: Router, answered: Callable[[Answer], None]) -> None:
         super().__init__()
         self.partition = CATALOG_PARTITION

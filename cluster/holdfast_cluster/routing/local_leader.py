@@ -21,19 +21,19 @@ from holdfast_cluster.routing.messages import (
     Administered,
     Answer,
     Attach,
-    Call,
     Deployed,
     Deployments,
     ReadStream,
     Refused,
     Replied,
     Result,
-    Send,
+    StartCall,
+    StartSend,
     StreamRead,
     Submit,
     Want,
 )
-from holdfast_cluster.routing.request import Place, Request
+from holdfast_cluster.routing.request import Request, RequestHolder
 from holdfast_log.types import LogError, LogFull, NotLeader
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.machine.deployments import read_catalog_rows
@@ -53,13 +53,13 @@ from holdfast_proto.framing import HEADER_BYTES
 
 logger = logging.getLogger(__name__)
 
-STREAM_BYTES_AT_ONCE = 256 * 1024
+STREAM_PAGE_BYTES = 256 * 1024
 """Size of one page of a stream. A reader requests the next page when it is ready, so a stalled reader costs one page.
 """
 
 Administration = Callable[[str, bytes], Awaitable[bytes]]
 """Runs an admin RPC on a partition that this node leads. Raises AdminError."""
-Ran = tuple[str, str, str]
+HandlerRef = tuple[str, str, str]
 """The deployment, service and handler of an invocation."""
 
 
@@ -67,7 +67,7 @@ def refusal(error: IngressError) -> Refused:
     return Refused(error.code, error.message, error.retry_after_seconds, error.invocation_id)
 
 
-class LocalLeader(Place):
+class LocalLeader(RequestHolder):
     """The adapter between requests and the processor of one local partition.
 
     `Request.state` is None if the request started its invocation, True if an earlier request did, and a `HandlerRef` if
@@ -84,16 +84,16 @@ class LocalLeader(Place):
 
     def ask(self, request: Request) -> None:
         question = request.question
-        request.place, request.number, request.state = self, 0, None
+        request.holder, request.number, request.state = self, 0, None
         try:
             match question:
-                case Call(command=command) if (
+                case StartCall(command=command) if (
                     command.idempotency_key is None and command.target.type is not HandlerType.WORKFLOW_RUN
                 ):
                     request.id = command.id
                     self.call(request, command)
                 case (
-                    Call(command=command) | Send(command=command)
+                    StartCall(command=command) | StartSend(command=command)
                 ):  # The id may already exist, so the request needs the reply.
                     request.id = command.id
                     self._submit(request, command)
@@ -112,7 +112,7 @@ class LocalLeader(Place):
                     else:  # Committed items are valid even if this node has been deposed.
                         self.grew(request)
                 case Deployments(index=index):
-                    self._confirm(request, lambda: self._tell_deployments(request, index))
+                    self._confirm(request, lambda: self._send_catalog(request, index))
                 case Administer():
                     self._confirm(request, lambda: self._administer(request, question))
         except LogError as error:
@@ -120,7 +120,7 @@ class LocalLeader(Place):
 
     def call(self, request: Request, command: Invoke) -> None:
         """Start an invocation with a new id. On this fast path the request waits for the result without a reply."""
-        request.place, request.number, request.state = self, 0, None
+        request.holder, request.number, request.state = self, 0, None
         try:
             self.processor.wait_for(command.id, request)
             self.processor.submit(command)
@@ -131,7 +131,7 @@ class LocalLeader(Place):
 
     def _not_taken(self, request: Request, error: LogError) -> None:
         if isinstance(error, NotLeader | LogFull):
-            request.let_go()
+            request.withdraw()
             request.moved(error, taken=False)
         else:
             self._refuse(request, ingress_error.from_log(error))
@@ -177,17 +177,17 @@ class LocalLeader(Place):
         if isinstance(question, Submit):
             self._answer(request, Replied(reply.outcome, reply.detail))
             return
-        assert isinstance(question, Call | Send), "other questions ask for no reply"
-        if reply.outcome is Outcome.CONFLICT and isinstance(question, Call):
+        assert isinstance(question, StartCall | StartSend), "other questions ask for no reply"
+        if reply.outcome is Outcome.CONFLICT and isinstance(question, StartCall):
             self._refuse(
                 request, IngressError(409, "the workflow method was already invoked", invocation_id=request.id)
             )
             return
         previously = reply.outcome is not Outcome.ACCEPTED
         if previously and self._has_other_body(question.command):
-            words = "this idempotency key was used before, with another body; nothing was started"
-            self._refuse(request, IngressError(422, words, invocation_id=request.id))
-        elif isinstance(question, Call):
+            message = "this idempotency key was used before, with another body; nothing was started"
+            self._refuse(request, IngressError(422, message, invocation_id=request.id))
+        elif isinstance(question, StartCall):
             request.state = previously or None
             request.handed_over()
             self.processor.wait_for(request.id, request)
@@ -226,7 +226,7 @@ class LocalLeader(Place):
         asked = request.state = object()
 
         def confirmed(error: LogError | None) -> None:
-            if request.place is not self or request.state is not asked:
+            if request.holder is not self or request.state is not asked:
                 return  # it was dropped
             if error is not None:
                 request.lost(error)
@@ -270,9 +270,9 @@ class LocalLeader(Place):
             return
         if question.public_only and self._refuse_if_private(request, row.target):
             return
-        parts, following = read_stream(processor.storage, request.id, question.offset, STREAM_BYTES_AT_ONCE)
-        is_all = sum(size_of(part.values) for part in parts) < STREAM_BYTES_AT_ONCE
-        ended = processor.result(request.id) if is_all else None
+        parts, following = read_stream(processor.storage, request.id, question.offset, STREAM_PAGE_BYTES)
+        is_last_page = sum(size_of(part.values) for part in parts) < STREAM_PAGE_BYTES
+        ended = processor.result(request.id) if is_last_page else None
         if ended is not None:
             ran = (row.deployment, row.target.service, row.target.handler)
             result = Result(ended.value, ended.failure, True, _expires_ms(row), ran)
@@ -285,7 +285,7 @@ class LocalLeader(Place):
             except NotLeader as error:
                 request.lost(error)
 
-    def _tell_deployments(self, request: Request, index: int) -> None:
+    def _send_catalog(self, request: Request, index: int) -> None:
         processor = self.processor
         rows = read_catalog_rows(processor.storage) if index < processor.deployments_index else None
         self._answer(request, Deployed.of(processor.applied_index, rows))
@@ -293,14 +293,14 @@ class LocalLeader(Place):
     # ------------------------------------------------------------ operators
 
     def _administer(self, request: Request, question: Administer) -> None:
-        request.state = asyncio.get_running_loop().create_task(self._work(request, question))
+        request.state = asyncio.get_running_loop().create_task(self._run_admin_rpc(request, question))
 
-    async def _work(self, request: Request, question: Administer) -> None:
+    async def _run_admin_rpc(self, request: Request, question: Administer) -> None:
         answer: Answer
         try:
             answer = Administered(await self._administration(question.method, question.request))
-        except LeaderGone as gone:
-            request.lost(gone.why)
+        except LeaderGone as lost:
+            request.lost(lost.why)
             return
         except AdminError as error:
             answer = Refused(error.status.value[0], error.message, http_status=error.http_status)
@@ -313,12 +313,12 @@ class LocalLeader(Place):
 
     @staticmethod
     def _answer(request: Request, answer: Answer) -> None:
-        request.place = None
+        request.holder = None
         request.answered(answer)
 
     @staticmethod
     def _refuse(request: Request, error: IngressError) -> None:
-        request.let_go()
+        request.withdraw()
         request.answered(refusal(error))
 
 

@@ -29,11 +29,11 @@ from holdfast_partition_processor.model.flow import LimitRule
 from holdfast_partition_processor.model.stream import StreamPart
 
 
-class Call(msgspec.Struct, frozen=True, array_like=True, tag=1):
+class StartCall(msgspec.Struct, frozen=True, array_like=True, tag=1):
     command: Invoke
 
 
-class Send(msgspec.Struct, frozen=True, array_like=True, tag=2):
+class StartSend(msgspec.Struct, frozen=True, array_like=True, tag=2):
     command: Invoke
 
 
@@ -84,7 +84,7 @@ class ReadStream(msgspec.Struct, frozen=True, array_like=True, tag=35):
     public_only: bool = False
 
 
-Question: TypeAlias = Call | Send | Attach | Submit | Deployments | Administer | ReadStream
+Question: TypeAlias = StartCall | StartSend | Attach | Submit | Deployments | Administer | ReadStream
 
 
 class Result(msgspec.Struct, frozen=True, array_like=True, tag=1):

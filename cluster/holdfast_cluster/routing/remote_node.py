@@ -32,7 +32,7 @@ from holdfast_cluster.routing.messages import (
     decode,
     encode,
 )
-from holdfast_cluster.routing.request import Place, Request
+from holdfast_cluster.routing.request import Request, RequestHolder
 from holdfast_cluster.routing.router import Router
 from holdfast_log.types import LogError, LogFull, NotLeader
 from holdfast_partition_processor.model.command import Ingest
@@ -41,24 +41,24 @@ logger = logging.getLogger(__name__)
 
 SPREAD_SECONDS_MAX = 2.0
 """Longest wait for other nodes to learn of a registration. A slower node catches up when a client names the service."""
-SENT_TOGETHER_BYTES = 1024 * 1024
+BATCH_BYTES_MAX = 1024 * 1024
 """Size at which a batch is split into several link messages."""
-SEND_AGAIN_SECONDS = 0.02
+RESEND_SECONDS = 0.02
 """Delay before sending again when the peer's send queue is full."""
 
-Channels = tuple[int | bytes, int]
+PartitionPair = tuple[int | bytes, int]
 """Source and target partition."""
 
 
-class Sent(NamedTuple):
+class PendingDelivery(NamedTuple):
     """An outbox message that has not been acknowledged yet."""
 
-    channel: Channels
+    channel: PartitionPair
     durable: Callable[[], None]
     failed: Callable[[], None]
 
 
-class RemoteNode(Place):
+class RemoteNode(RequestHolder):
     """One connected node, with the requests in flight in both directions. Implements `Peer`."""
 
     def __init__(self, name: str, links: Links, router: Router) -> None:
@@ -67,11 +67,11 @@ class RemoteNode(Place):
         self._links = links
         self._router = router
         self._asked: dict[int, Request] = {}
-        self._sent: dict[int, Sent] = {}
+        self._sent: dict[int, PendingDelivery] = {}
         self._last_number = 0
-        self._epochs: dict[Channels, int] = {}
+        self._epochs: dict[PartitionPair, int] = {}
         self._forwarded: dict[int, ForwardedRequest] = {}
-        self._broken: dict[Channels, int] = {}  # the latest epoch in which a delivery failed here
+        self._broken: dict[PartitionPair, int] = {}  # the latest epoch in which a delivery failed here
         self._outgoing: deque[bytes] = deque()
         self._flush: asyncio.Handle | None = None
         self._closed = False
@@ -88,7 +88,7 @@ class RemoteNode(Place):
 
     def ask(self, request: Request) -> None:
         number = self._last_number = self._last_number + 1
-        request.place, request.number = self, number
+        request.holder, request.number = self, number
         self._asked[number] = request
         self.post(Asked(number, request.partition, request.question))
 
@@ -99,14 +99,14 @@ class RemoteNode(Place):
     def deliver(self, target: int, ingest: Ingest, durable: Callable[[], None], failed: Callable[[], None]) -> None:
         number = self._last_number = self._last_number + 1
         channel = (ingest.source, target)
-        self._sent[number] = Sent(channel, durable, failed)
+        self._sent[number] = PendingDelivery(channel, durable, failed)
         self.post(Delivery(number, target, self._epochs.get(channel, 0), ingest))
 
     def take_back(self, partition: int) -> list[Request]:
         waiting = [request for request in self._asked.values() if request.partition == partition]
         for request in waiting:
             del self._asked[request.number]
-            request.place = None
+            request.holder = None
         sent = [number for number, each in self._sent.items() if each.channel[1] == partition]
         for number in sent:
             self._delivered(number, durable=False)
@@ -114,28 +114,28 @@ class RemoteNode(Place):
 
     # ------------------------------------------------------------ messages from the peer
 
-    def hear(self, message: Message) -> None:
+    def receive(self, message: Message) -> None:
         match message:
             case Answered(number=number, answer=answer):
                 request = self._asked.pop(number, None)
                 if request is not None:
-                    request.place = None
+                    request.holder = None
                     request.answered(answer)
             case Asked():
                 self._serve(message)
             case Delivery():
-                self._take_in(message)
+                self._receive_delivery(message)
             case Delivered(number=number, durable=durable):
                 self._delivered(number, durable)
             case Moved(number=number, taken=taken, full=full):
                 request = self._asked.pop(number, None)
                 if request is not None:
-                    request.place = None
+                    request.holder = None
                     request.moved(LogFull(full) if full else NotLeader(request.partition, None), taken)
             case Dropped(number=number):
                 request = self._forwarded.pop(number, None)
                 if request is not None:
-                    request.let_go()
+                    request.withdraw()
             case Presence():
                 self.presence = message
 
@@ -163,7 +163,7 @@ class RemoteNode(Place):
         if self._forwarded.pop(message.number, None) is not None:
             self.post(message)
 
-    def _take_in(self, message: Delivery) -> None:
+    def _receive_delivery(self, message: Delivery) -> None:
         number, epoch, channel = message.number, message.epoch, (message.ingest.source, message.target)
         leader = self._router.direct(message.target)
 
@@ -204,12 +204,12 @@ class RemoteNode(Place):
         self._flush = None
         outgoing = self._outgoing
         while outgoing:
-            together, size = [outgoing.popleft()], 0
-            while outgoing and (size := size + len(together[-1])) < SENT_TOGETHER_BYTES:
-                together.append(outgoing.popleft())
-            if not self._links.send(self.name, Channel.REQUESTS, together):
-                outgoing.extendleft(reversed(together))
-                self._flush = asyncio.get_running_loop().call_later(SEND_AGAIN_SECONDS, self._send)
+            batch, size = [outgoing.popleft()], 0
+            while outgoing and (size := size + len(batch[-1])) < BATCH_BYTES_MAX:
+                batch.append(outgoing.popleft())
+            if not self._links.send(self.name, Channel.REQUESTS, batch):
+                outgoing.extendleft(reversed(batch))
+                self._flush = asyncio.get_running_loop().call_later(RESEND_SECONDS, self._send)
                 return
 
     def close(self) -> None:
@@ -224,7 +224,7 @@ class RemoteNode(Place):
             self._flush.cancel()
         forwarded, self._forwarded = self._forwarded, {}
         for request in forwarded.values():
-            request.let_go()
+            request.withdraw()
 
 
 class ForwardedRequest(Request):
@@ -234,13 +234,13 @@ class ForwardedRequest(Request):
         super().__init__()
         self.question, self.partition = message.question, message.partition
         self._node = node
-        self._theirs = message.number
+        self._remote_number = message.number
 
     def answered(self, answer: Answer) -> None:
-        self._node.done(Answered(self._theirs, answer))
+        self._node.done(Answered(self._remote_number, answer))
 
     def moved(self, error: LogError, taken: bool) -> None:
-        self._node.done(Moved(self._theirs, taken, str(error) if isinstance(error, LogFull) else ""))
+        self._node.done(Moved(self._remote_number, taken, str(error) if isinstance(error, LogFull) else ""))
 
 
 class RemotePartitions:
@@ -253,10 +253,10 @@ class RemotePartitions:
         self._grpc_address = grpc_address
         self._catalog = catalog
         self._nodes: dict[str, RemoteNode] = {}
-        self._heard = asyncio.Event()  # set when a peer sends its presence or disconnects
-        router.on_leading = self._tell_all
+        self._presence_changed = asyncio.Event()  # set when a peer sends its presence or disconnects
+        router.on_leading = self._announce
         if catalog is not None:
-            catalog.on_change.append(self._tell_all)
+            catalog.on_change.append(self._announce)
         links.listen(Channel.REQUESTS, self)
 
     def grpc_address(self, node: str) -> str:
@@ -271,8 +271,8 @@ class RemotePartitions:
         try:
             async with asyncio.timeout(SPREAD_SECONDS_MAX):
                 while any(remote.presence.catalog < index for remote in self._nodes.values()):
-                    self._heard.clear()
-                    await self._heard.wait()
+                    self._presence_changed.clear()
+                    await self._presence_changed.wait()
         except TimeoutError:
             logger.info("some nodes do not have the new catalog yet; they will fetch it when a request needs it")
 
@@ -286,15 +286,15 @@ class RemotePartitions:
         remote = self._nodes.pop(node)
         del self._router.peers[node]
         remote.close()
-        self._heard.set()
-        self._router.look()
+        self._presence_changed.set()
+        self._router.refresh()
 
     def on_messages(self, node: str, payloads: Sequence[bytes]) -> None:
         remote = self._nodes[node]
         for payload in payloads:
             try:
                 message = decode(payload)
-                remote.hear(message)
+                remote.receive(message)
             except msgspec.ValidationError as error:
                 logger.warning("node %s sent a message that this release can't decode: %s", node, error)
                 remote.decline(payload)
@@ -304,12 +304,12 @@ class RemotePartitions:
                 asyncio.get_running_loop().call_exception_handler(context)
                 continue
             if isinstance(message, Presence):
-                self._heard.set()
+                self._presence_changed.set()
                 self._router.changed()
                 if self._catalog is not None and message.catalog > self._catalog.index:
-                    self._catalog.look()
+                    self._catalog.poll()
 
-    def _tell_all(self) -> None:
+    def _announce(self) -> None:
         presence = self._presence()
         for remote in self._nodes.values():
             remote.post(presence)

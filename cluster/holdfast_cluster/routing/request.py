@@ -16,7 +16,7 @@ from holdfast_log.types import LogError, LogFull
 from holdfast_partition_processor.model.action import InvocationCompleted, Reply
 
 
-class Place:
+class RequestHolder:
     """The component that currently holds a request: the router, the local leader or a remote node."""
 
     def drop(self, request: Request) -> None:
@@ -44,7 +44,7 @@ class Request:
     partition: int
     id = b""
     """Id of the invocation that the request concerns, if any."""
-    place: Place | None = None
+    holder: RequestHolder | None = None
     number: int
     """The number by which `holder` identifies the request."""
     state: object = None
@@ -75,26 +75,26 @@ class Request:
     def handed_over(self) -> None:
         """Note that the local leader has the question, so `question` is needed only to retry at a later leader."""
 
-    def let_go(self) -> None:
+    def withdraw(self) -> None:
         """Remove the request from its holder, so that it receives no answer."""
-        place, self.place = self.place, None
-        if place is not None:
-            place.drop(self)
+        holder, self.holder = self.holder, None
+        if holder is not None:
+            holder.drop(self)
 
     # ------------------------------------------------------------ Waiter
 
     def replied(self, reply: Reply) -> None:
-        assert self.place is not None, "the processor forgets withdrawn requests"
-        self.place.replied(self, reply)
+        assert self.holder is not None, "the processor forgets withdrawn requests"
+        self.holder.replied(self, reply)
 
     def completed(self, result: InvocationCompleted) -> None:
-        assert self.place is not None, "the processor forgets withdrawn requests"
-        self.place.completed(self, result)
+        assert self.holder is not None, "the processor forgets withdrawn requests"
+        self.holder.completed(self, result)
 
     def grew(self) -> None:
-        assert self.place is not None, "the processor forgets withdrawn requests"
-        self.place.grew(self)
+        assert self.holder is not None, "the processor forgets withdrawn requests"
+        self.holder.grew(self)
 
     def lost(self, error: LogError) -> None:
-        self.place = None
+        self.holder = None
         self.moved(error, taken=not isinstance(error, LogFull))

@@ -19,13 +19,13 @@ from typing import Protocol, TypeAlias, cast
 from holdfast_cluster.routing.admin_error import Unavailable
 from holdfast_cluster.routing.ingress_error import RETRY_SECONDS, IngressError
 from holdfast_cluster.routing.local_leader import Administration, LocalLeader, refusal
-from holdfast_cluster.routing.request import Place, Request
+from holdfast_cluster.routing.request import Request, RequestHolder
 from holdfast_log.types import NotLeader
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model.command import Ingest
 from holdfast_partition_processor.model.ids import partition_of_id
 
-ASK_AGAIN_SECONDS = 0.1
+RETRY_INTERVAL_SECONDS = 0.1
 """Interval at which parked requests are retried, in case a change of leader went unnoticed."""
 LEADERLESS_SECONDS_MAX = 5.0
 """Time without a leader after which a partition counts as stranded: several times the duration of an election."""
@@ -54,7 +54,7 @@ class Peer(Protocol):
 Leader: TypeAlias = LocalLeader | Peer
 
 
-class Router(Place):
+class Router(RequestHolder):
     """Sends each request to its partition's leader, and holds requests while there is none."""
 
     def __init__(self, partitions: int, *, alone: bool = True) -> None:
@@ -65,17 +65,17 @@ class Router(Place):
         """Runs the admin operations that arrive through `ask` for partitions that this node leads."""
         self.is_private: Callable[[str, str], bool] = lambda service, handler: False
         """Returns whether a handler's invocations are hidden from clients."""
-        self.on_looked: Callable[[], None] = lambda: None
+        self.on_refreshed: Callable[[], None] = lambda: None
         """Called after each refresh, when the leader of any partition may have changed."""
         self.alone = alone
         """Whether this is a single-node cluster, in which no other node can lead."""
         self._local: dict[int, LocalLeader] = {}
         self._leaders: list[Leader | None] = [None] * partitions
         self._leaderless_since = [time.monotonic()] * partitions
-        self._given_up: set[int] = set()  # partitions that have had no leader for too long
+        self._stranded: set[int] = set()  # partitions that have had no leader for too long
         self._parked: list[dict[Request, bool]] = [{} for _ in range(partitions)]
-        self._again: asyncio.TimerHandle | None = None
-        self._looking = False
+        self._retry_timer: asyncio.TimerHandle | None = None
+        self._refresh_scheduled = False
 
     # ------------------------------------------------------------ leaders
 
@@ -129,7 +129,7 @@ class Router(Place):
     def leave(self, partition: int) -> None:
         """Unregister this node's replica of a partition."""
         del self._local[partition]
-        self.look()
+        self.refresh()
 
     def direct(self, partition: int) -> Leader | None:
         """Return the leader if it is this node or a directly connected one. Requests are relayed at most once."""
@@ -146,13 +146,13 @@ class Router(Place):
 
     def changed(self) -> None:
         """Schedule a `refresh` for the next loop iteration, because the caller is in the middle of its own update."""
-        if not self._looking:
-            self._looking = True
-            asyncio.get_running_loop().call_soon(self.look)
+        if not self._refresh_scheduled:
+            self._refresh_scheduled = True
+            asyncio.get_running_loop().call_soon(self.refresh)
 
-    def look(self) -> None:
+    def refresh(self) -> None:
         """Determine each partition's leader again, and move pending requests to the new leaders."""
-        self._looking = False
+        self._refresh_scheduled = False
         before_all = (self.leads, self.reaches)
         for partition, before in enumerate(self._leaders):
             leader = self._leader(partition)
@@ -162,13 +162,13 @@ class Router(Place):
             waiting = before.take_back(partition) if before is not None and not isinstance(before, LocalLeader) else []
             self._leaders[partition] = leader
             self._leaderless_since[partition] = time.monotonic()
-            self._given_up.discard(partition)
+            self._stranded.discard(partition)
             for request in waiting:
                 request.moved(NotLeader(partition, None), taken=True)
             self._ask_parked(partition)
         if (self.leads, self.reaches) != before_all:
             self.on_leading()
-        self.on_looked()
+        self.on_refreshed()
 
     def _leader(self, partition: int) -> Leader | None:
         local = self._local.get(partition)
@@ -206,11 +206,11 @@ class Router(Place):
 
     def _park(self, request: Request, asked: bool) -> None:
         """Hold a request until there is a leader. ``asked`` means that an earlier leader may have executed it."""
-        request.place = self
+        request.holder = self
         self._parked[request.partition][request] = asked
-        if self._again is None:
-            self._again = asyncio.get_running_loop().call_later(ASK_AGAIN_SECONDS, self._ask_all_again)
-        if request.partition in self._given_up:
+        if self._retry_timer is None:
+            self._retry_timer = asyncio.get_running_loop().call_later(RETRY_INTERVAL_SECONDS, self._retry_parked)
+        if request.partition in self._stranded:
             request.stranded(asked)
 
     def _ask_parked(self, partition: int) -> None:
@@ -220,17 +220,17 @@ class Router(Place):
             for request, asked in parked.items():
                 if not asked or request.may_ask_again():
                     leader.ask(request)
-        elif partition not in self._given_up and self.is_stranded(partition):
-            self._given_up.add(partition)
+        elif partition not in self._stranded and self.is_stranded(partition):
+            self._stranded.add(partition)
             for request, asked in list(self._parked[partition].items()):
                 request.stranded(asked)
 
-    def _ask_all_again(self) -> None:
-        self._again = None
+    def _retry_parked(self) -> None:
+        self._retry_timer = None
         for partition in range(len(self._parked)):
             self._ask_parked(partition)
-        if any(self._parked) and self._again is None:
-            self._again = asyncio.get_running_loop().call_later(ASK_AGAIN_SECONDS, self._ask_all_again)
+        if any(self._parked) and self._retry_timer is None:
+            self._retry_timer = asyncio.get_running_loop().call_later(RETRY_INTERVAL_SECONDS, self._retry_parked)
 
     # ------------------------------------------------------------ between partitions
 

@@ -10,7 +10,7 @@ import grpc
 import grpc.aio
 
 from holdfast_cluster.http.message import Refused, Request, Responder, Screening
-from holdfast_cluster.http.server import Handler
+from holdfast_cluster.http.server_state import Handler
 from holdfast_cluster.security.permissions import Permission
 from holdfast_cluster.security.tokens import TOKEN, Refusal, Tokens
 

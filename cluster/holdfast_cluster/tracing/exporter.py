@@ -37,7 +37,7 @@ from holdfast_proto.text import one_line
 logger = logging.getLogger(__name__)
 
 SCOPE = "holdfast"
-MAY_COME_BACK = frozenset((429, 502, 503, 504))
+RETRYABLE_STATUSES = frozenset((429, 502, 503, 504))
 """The statuses that OTLP defines as retryable."""
 TOO_LARGE = 413
 REQUEST_BYTES_MAX = 1_000_000
@@ -45,10 +45,10 @@ REQUEST_BYTES_MAX = 1_000_000
 TEXT_CHARACTERS_MAX = 4_000
 """Longest error message or attribute value that is exported. A handler's error can hold a whole response body."""
 PAUSE_SECONDS, PAUSE_SECONDS_MAX = 1.0, 30.0
-FAREWELL_SECONDS_MAX = 2.0
+CLOSE_SECONDS_MAX = 2.0
 """Longest time that a stopping node waits for its last spans to be sent."""
 ANSWER_BYTES_MAX = 64 * 1024
-ATTRIBUTES_REMEMBERED = 1_024
+CACHED_ATTRIBUTES_MAX = 1_024
 
 
 class Exporter:
@@ -64,7 +64,7 @@ class Exporter:
         self.exported = 0
         self._wake = threading.Event()
         self._closing = threading.Event()
-        self._answers = True
+        self._healthy = True
         self._request_bytes_max = REQUEST_BYTES_MAX  # lowered when the collector answers 413
         named = [pb.KeyValue(key=key, value=pb.AnyValue(string_value=text)) for key, text in options.resource.items()]
         resource = pb.Resource(attributes=named)
@@ -93,10 +93,10 @@ class Exporter:
             self._wake.set()
 
     def close(self) -> None:
-        """Send the remaining spans, waiting at most FAREWELL_SECONDS_MAX."""
+        """Send the remaining spans, waiting at most CLOSE_SECONDS_MAX."""
         self._closing.set()
         self._wake.set()
-        self._thread.join(FAREWELL_SECONDS_MAX)
+        self._thread.join(CLOSE_SECONDS_MAX)
 
     # ------------------------------------------------------------ in the thread
 
@@ -147,33 +147,33 @@ class Exporter:
             error.close()
             if error.code == TOO_LARGE and count > 1:
                 raise _TooLarge from None
-            self._tell(f"it answers with HTTP status {error.code}")
-            if error.code in MAY_COME_BACK:
+            self._log_problem(f"it answers with HTTP status {error.code}")
+            if error.code in RETRYABLE_STATUSES:
                 fields = {name.lower().encode(): value.encode() for name, value in error.headers.items()}
                 return (retry_after_ms(fields) or 0) / 1000
             self._refused += count
         except (OSError, HTTPException, ValueError) as error:
-            self._tell(str(error))
+            self._log_problem(str(error))
             return 0
         except DecodeError:
-            self._tell("its response is not valid OTLP")
+            self._log_problem("its response is not valid OTLP")
             self._refused += count
         else:
             rejected = min(max(answer.partial_success.rejected_spans, 0), count)
             self._refused += rejected
             self.exported += count - rejected
             if rejected:
-                self._tell(f"it rejects spans: {answer.partial_success.error_message}")
-            elif not self._answers:
-                self._answers = True
-                logger.info("the collector at %s accepts traces again", self._options.place)
+                self._log_problem(f"it rejects spans: {answer.partial_success.error_message}")
+            elif not self._healthy:
+                self._healthy = True
+                logger.info("the collector at %s accepts traces again", self._options.safe_url)
         return None
 
-    def _tell(self, problem: str) -> None:
+    def _log_problem(self, problem: str) -> None:
         """Log a problem, but only once until an export succeeds again."""
-        if self._answers:
-            self._answers = False
-            logger.warning("traces can't be exported to %s: %s", self._options.place, one_line(problem, 300))
+        if self._healthy:
+            self._healthy = False
+            logger.warning("traces can't be exported to %s: %s", self._options.safe_url, one_line(problem, 300))
 
 
 class _TooLarge(Exception):
@@ -228,7 +228,7 @@ def _encoded(span: Span) -> bytes:
     return encoded.SerializeToString()
 
 
-@lru_cache(ATTRIBUTES_REMEMBERED)
+@lru_cache(CACHED_ATTRIBUTES_MAX)
 def _attribute(name: str, value: str | int) -> bytes:
     """Encode an attribute. The result is cached because consecutive spans share most of their attributes."""
     if isinstance(value, str):

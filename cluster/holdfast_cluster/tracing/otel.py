@@ -49,7 +49,7 @@ class TracingOptions(msgspec.Struct, frozen=True):
     tls: ssl.SSLContext | None = None
 
     @property
-    def place(self) -> str:
+    def safe_url(self) -> str:
         """The endpoint for log messages, without credentials and query, which may hold secrets."""
         parts = urlsplit(self.endpoint)
         return f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}{parts.path}"

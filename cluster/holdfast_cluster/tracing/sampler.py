@@ -26,7 +26,7 @@ class Sampler:
         self._draw()
 
     def samples(self) -> bool:
-        """Return whether to sample this call. Once it is True, it stays True until `begin` is called."""
+        """Return whether to sample this call. Once it is True, it stays True until `start` is called."""
         if self.left:
             self.left -= 1
             return False
@@ -38,7 +38,7 @@ class Sampler:
         self.left -= passing
         return passing
 
-    def begin(self) -> TraceContext:
+    def start(self) -> TraceContext:
         """Return the context of a new trace and its first span."""
         self._draw()
         trace_id = self._random.randbytes(8) + self._random.randrange(max(1, self._bound)).to_bytes(8, "big")

@@ -107,8 +107,8 @@ FLAGS = [
     ("services.retry_factor", "nan", "from 1 to 1000"),
     ("services.retry_on_max_attempts", "panic", "pause or kill"),
     ("cluster.nodes", "node-1", "'node-1' is not of the form name=host:port"),
-    ("cluster.nodes", "node-1=10.0.0.1:5122,node-1=10.0.0.2:5122", "the name node-1 is there 2 times"),
-    ("cluster.nodes", "node-1=10.0.0.1:5122,node-2=10.0.0.1:5122", "the address 10.0.0.1:5122 is there 2 times"),
+    ("cluster.nodes", "node-1=10.0.0.1:5122,node-1=10.0.0.2:5122", "the name node-1 appears 2 times"),
+    ("cluster.nodes", "node-1=10.0.0.1:5122,node-2=10.0.0.1:5122", "the address 10.0.0.1:5122 appears 2 times"),
     ("cluster.join", "node-2=10.0.0.2:512222", "has the port 512222; ports go from 1 to 65535"),
     (
         "listen.host",

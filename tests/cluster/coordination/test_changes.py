@@ -6,7 +6,7 @@ import pytest
 
 from holdfast_cluster.coordination.changes import (
     NODES_MAX,
-    WISHES_MAX,
+    PLACEMENTS_MAX,
     Announce,
     BadChange,
     Change,
@@ -36,7 +36,7 @@ def after(*changes: Change, view: ClusterView = FOUNDED) -> ClusterView:
 
 
 def test_a_cluster_is_founded_first_and_once() -> None:
-    assert apply(ClusterView(), Announce("n1", HERE)) == (ClusterView(), Outcome.NOT_HERE)
+    assert apply(ClusterView(), Announce("n1", HERE)) == (ClusterView(), Outcome.WRONG_GENERATION)
     assert (FOUNDED.partitions, FOUNDED.replication) == (8, 3)
     assert apply(FOUNDED, Found(2, 16, 1)) == (FOUNDED, Outcome.REFUSED)
 
@@ -69,9 +69,12 @@ def test_silence_is_dated_from_when_it_began() -> None:
 
 def test_wishes_that_follow_from_an_older_view_are_refused() -> None:
     view = after(Announce("n1", HERE))
-    wished = after(SetPlacements({0: DesiredPlacement(("n1",))}, seen=view.version), view=view)
-    assert wished.wishes == {0: DesiredPlacement(("n1",))}
-    assert apply(wished, SetPlacements({0: DesiredPlacement(("n2",))}, seen=view.version)) == (wished, Outcome.STALE)
+    desired_voters = after(SetPlacements({0: DesiredPlacement(("n1",))}, seen=view.version), view=view)
+    assert desired_voters.placements == {0: DesiredPlacement(("n1",))}
+    assert apply(desired_voters, SetPlacements({0: DesiredPlacement(("n2",))}, seen=view.version)) == (
+        desired_voters,
+        Outcome.STALE,
+    )
 
 
 def test_replication_changes_after_the_founding_and_wishes_of_before_are_stale() -> None:
@@ -84,7 +87,7 @@ def test_replication_changes_after_the_founding_and_wishes_of_before_are_stale()
 def test_as_many_wishes_as_one_change_may_have_fit_in() -> None:
     names = tuple(f"{number:063}" for number in range(9))
     change = SetPlacements(
-        {2**31 + group: DesiredPlacement(names, names[0], held=True) for group in range(WISHES_MAX)}, seen=2**62
+        {2**31 + group: DesiredPlacement(names, names[0], held=True) for group in range(PLACEMENTS_MAX)}, seen=2**62
     )
     assert decode_change(encode_change(change)) == change
 

@@ -11,8 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from holdfast_cluster.coordination import maintenance as maintenance
-from holdfast_cluster.coordination import member
+from holdfast_cluster.coordination import maintenance, member
 from holdfast_cluster.coordination.changes import Announce, Found
 from holdfast_cluster.coordination.coordination import Coordination
 from holdfast_cluster.coordination.maintenance import SILENCE_MS_MIN
@@ -86,12 +85,12 @@ async def test_nodes_find_each_other_agree_and_notice_who_is_gone(tmp_path: Path
     await cluster.until(lambda node: {row.state for row in node.view.nodes.values()} == {NodeState.DRAINING})
     with pytest.raises(StaleView):
         await cluster.nodes["later"].set_placements({0: DesiredPlacement(("n1",))}, seen=1)
-    gone = cluster.nodes["n1"].controller
-    await cluster.stop(gone)
-    await cluster.until(lambda node: node.controller not in ("", gone) and not node.view.nodes[gone].alive)
-    cluster.start(gone, port=6122)
-    await cluster.until(lambda node: node.view.nodes.get(gone) is not None and node.view.nodes[gone].alive)
-    await cluster.until(lambda node: node.view.nodes[gone].addresses.fabric == f"{gone}:6122")
+    departed = cluster.nodes["n1"].controller
+    await cluster.stop(departed)
+    await cluster.until(lambda node: node.controller not in ("", departed) and not node.view.nodes[departed].alive)
+    cluster.start(departed, port=6122)
+    await cluster.until(lambda node: node.view.nodes.get(departed) is not None and node.view.nodes[departed].alive)
+    await cluster.until(lambda node: node.view.nodes[departed].addresses.fabric == f"{departed}:6122")
     await cluster.stop(*cluster.nodes)
 
 
@@ -101,13 +100,13 @@ async def test_all_partitions_and_public_logs_can_be_wished_elsewhere_at_once(tm
     node = cluster.nodes["n1"]
     await cluster.until(lambda node: "n1" in node.view.nodes)
     names = tuple(f"holdfast-{number}.holdfast.production" for number in range(3))
-    wishes = {group: DesiredPlacement(names, names[0]) for group in range(1_024 + 4_096)}
+    placements = {group: DesiredPlacement(names, names[0]) for group in range(1_024 + 4_096)}
     for _ in range(10):
         with contextlib.suppress(StaleView):  # a node that has just started makes changes of its own
-            await node.set_placements(wishes, seen=node.view.version)
+            await node.set_placements(placements, seen=node.view.version)
             break
         await asyncio.sleep(0.1)
-    await cluster.until(lambda node: node.view.wishes == wishes)
+    await cluster.until(lambda node: node.view.placements == placements)
     await cluster.stop("n1")
 
 
@@ -190,7 +189,7 @@ async def test_a_node_that_lost_only_the_controller_is_seen_by_another(tmp_path:
     cluster.network.disconnect(controller, "later")
     await cluster.until(lambda node: node.view.nodes["later"].seen_by in others and not node.view.nodes["later"].alive)
     coordinates = cluster.nodes[controller]
-    coordinates._show(coordinates.view, "")  # it is elected anew, so soon that nobody else notices
+    coordinates._adopt(coordinates.view, "")  # it is elected anew, so soon that nobody else notices
     await cluster.until(lambda node: node.controller == controller)
     await asyncio.sleep(SILENCE_MS_MIN / 1000 + 2)
     assert coordinates.view.nodes["later"].seen_by in others

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from holdfast_cluster.coordination import voter_set as voter_set
+from holdfast_cluster.coordination import voter_set
 from holdfast_cluster.coordination.metadata import ClusterView
 from holdfast_cluster.coordination.voter_set import VoterSet
 from holdfast_log.runtime.disk import FileDisk

@@ -14,7 +14,7 @@ import pytest
 from holdfast_cluster.coordination import member
 from holdfast_cluster.coordination.changes import Announce, Change, Found, Outcome, apply, encode_change
 from holdfast_cluster.coordination.member import ELECTION_SECONDS_MAX, TICK_SECONDS, Member, Report, Work
-from holdfast_cluster.coordination.message import Among, Consensus, decode, encode
+from holdfast_cluster.coordination.message import Consensus, VoterMessage, decode, encode
 from holdfast_cluster.coordination.metadata import Addresses, ClusterView
 from holdfast_log.runtime.files import write_all
 from holdfast_log.simulated_disk import SimulatedDisk, keep_nothing, keep_some_sectors
@@ -44,15 +44,15 @@ class Voter:
         self.report = None
         self.member = self._start()
 
-    def turn(self) -> None:
-        heard: list[tuple[str, Consensus]] = []
+    def step(self) -> None:
+        received: list[tuple[str, Consensus]] = []
         for sender, waiting in self.inbox.items():
             while waiting and waiting[0][0] <= self._world.now:
-                heard.append((sender, decode(waiting.popleft()[1]).message))  # type: ignore[union-attr]
+                received.append((sender, decode(waiting.popleft()[1]).message))  # type: ignore[union-attr]
         proposals, self.proposals = self.proposals, []
-        self.report = self.member.turn(Work(self._world.connected(self.name), heard, proposals))
-        for to, message in self.report.said:
-            self._world.carry(self.name, to, encode(Among(0, message)))
+        self.report = self.member.step(Work(self._world.connected(self.name), received, proposals))
+        for to, message in self.report.outgoing:
+            self._world.carry(self.name, to, encode(VoterMessage(0, message)))
         for number, outcome in self.report.outcomes:
             if outcome is Outcome.DONE:
                 self._world.acknowledged.add(number)
@@ -73,7 +73,7 @@ class World:
         self._next = FOUNDED
         random.seed(seed)  # pysyncobj draws its timeouts from it
         patch.setattr(member, "apply", self._apply)
-        patch.setattr(member, "ENTRIES_KEPT", self.chance.choice((4, 16, 64)))
+        patch.setattr(member, "COMPACTION_ENTRIES", self.chance.choice((4, 16, 64)))
         patch.setattr(pysyncobj.syncobj, "monotonicTime", lambda: self.now)
         patch.setattr(pysyncobj.syncobj.os.path, "isfile", self._is_file)
         patch.setattr(pysyncobj.serializer, "open", self._open, raising=False)
@@ -110,7 +110,7 @@ class World:
             self.now += TICK_SECONDS / 5
             for voter in self.chance.sample(list(self.voters.values()), len(self.voters)):
                 if not voter.paused and self.chance.random() < 0.5:
-                    voter.turn()
+                    voter.step()
 
     def write(self) -> None:
         """Announce another node through each that takes itself for the leader, as a paused one still does."""

@@ -66,7 +66,7 @@ async def main(directory: str, name: str, nodes: str) -> None:
         directory=directory,
         clock_ms=lambda: time.time_ns() // 1_000_000,
     )
-    node.subscribe(lambda: tell_lead(node))
+    node.subscribe(lambda: print_leadership(node))
     node.start()
     links.begin(name.encode())
     stop, acknowledged = asyncio.Event(), list[str]()
@@ -81,7 +81,7 @@ async def main(directory: str, name: str, nodes: str) -> None:
 led = ""
 
 
-def tell_lead(node: Coordination) -> None:
+def print_leadership(node: Coordination) -> None:
     global led
     if node.controller != led:
         led = node.controller

@@ -68,7 +68,7 @@ class FakePartition:
     def router(self) -> Router:
         self._router = Router(1)
         self._router.host(cast("PartitionProcessor", self))
-        self._router.look()
+        self._router.refresh()
         return self._router
 
     def several_nodes(self) -> None:
@@ -76,11 +76,11 @@ class FakePartition:
 
     def stop_leading(self) -> None:
         self.is_leading = False
-        self._router.look()
+        self._router.refresh()
 
     def lead_again(self) -> None:
         self.is_leading = True
-        self._router.look()
+        self._router.refresh()
 
     # ------------------------------------------------------------ as the ingress sees it
 

@@ -13,8 +13,7 @@ from h2.config import H2Configuration
 from h2.connection import H2Connection
 from h2.errors import ErrorCodes
 
-from holdfast_cluster.http import http2_connection
-from holdfast_cluster.http import server as http_server
+from holdfast_cluster.http import http2_connection, server_state
 from holdfast_cluster.http.message import HttpLimits, Request, Responder
 from holdfast_cluster.http.server import HttpServer
 from tests.cluster.ingress.raw_http import Held, quick, serving
@@ -204,7 +203,7 @@ async def test_a_grpc_client_is_refused_when_it_has_written(client: Client, monk
 
 async def test_of_many_large_bodies_only_one_is_taken_at_a_time(handler: Held, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http2_connection, "STREAM_WINDOW_BYTES", 100_000)
-    monkeypatch.setattr(http_server, "BODY_FREE_BYTES", 0)
+    monkeypatch.setattr(server_state, "BODY_FREE_BYTES", 0)
     async with serving(handler, HttpLimits(bodies_bytes_max=0)) as server:
         client = Client(*await asyncio.open_connection("127.0.0.1", server.port))
         await until(lambda: client.h2.remote_settings.initial_window_size == 100_000)
@@ -262,7 +261,7 @@ async def test_a_request_that_is_taken_back_at_once_is_none(client: Client, hand
 async def test_who_begins_and_gives_up_without_end_is_sent_away(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(http2_connection, "GIVEN_UP_MAX", 5)
+    monkeypatch.setattr(http2_connection, "CANCELLED_MAX", 5)
     for _ in range(7):
         client.h2.reset_stream(client.ask("/hold"), ErrorCodes.CANCEL)
     client.send()
@@ -326,7 +325,7 @@ async def test_an_answer_may_be_written_while_it_comes_to_be(client: Client, han
     number = client.ask("/hold")
     await until(lambda: bool(handler.held))
     [(_, responder)] = handler.held
-    responder.begin(200, b"x-a: b\r\n")
+    responder.start(200, b"x-a: b\r\n")
     responder.write(b"first ")
     await until(lambda: client.answers[number].body == b"first ")
     assert not client.answers[number].ended
@@ -343,8 +342,8 @@ async def test_who_writes_an_answer_hears_when_nobody_reads_it(client: Client, h
     await until(lambda: bool(handler.held))
     [(_, responder)] = handler.held
     responder.on_disconnect = gone.set
-    responder.begin(200, b"")
-    while responder.has_room:
+    responder.start(200, b"")
+    while responder.is_writable:
         responder.write(b"x" * 10_000)
         await asyncio.sleep(0)
     await asyncio.wait_for(gone.wait(), 20)

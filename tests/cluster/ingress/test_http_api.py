@@ -15,7 +15,7 @@ from holdfast_cluster.http.message import HttpLimits
 from holdfast_cluster.http.server import HttpServer
 from holdfast_cluster.ingress import ingress as ingress_module
 from holdfast_cluster.ingress.http_api import IngressHttp
-from holdfast_cluster.ingress.ingress import SEND_AGAIN_SECONDS_MAX, Ingress, IngressOptions
+from holdfast_cluster.ingress.ingress import RESUBMIT_SECONDS_MAX, Ingress, IngressOptions
 from holdfast_cluster.ingress.requests import IngressRequest
 from holdfast_log.types import LogError, LogFull, NotLeader, Overloaded, PayloadTooLarge
 from holdfast_partition_processor.model.action import InvocationCompleted, Outcome
@@ -91,7 +91,7 @@ async def test_on_several_nodes_results_are_kept_for_whoever_asks_again(site: Si
     site.partition.several_nodes()
     async with connect(site.server.port) as client:
         await site.asked(client, "/greeter/forgotten")
-        assert site.partition.invoke.journal_retention_ms > 1_000 * SEND_AGAIN_SECONDS_MAX
+        assert site.partition.invoke.journal_retention_ms > 1_000 * RESUBMIT_SECONDS_MAX
 
 
 @pytest.mark.parametrize(("code", "status"), [(402, 402), (409, 409), (599, 599), (200, 500), (0, 500), (9_999, 500)])

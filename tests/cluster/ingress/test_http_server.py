@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from holdfast_cluster.config.loading import describe
 from holdfast_cluster.http import server as http_server
+from holdfast_cluster.http import server_state
 from holdfast_cluster.http.message import SETTINGS, HttpLimits, Request, Responder
 from holdfast_cluster.http.server import HttpServer
 from tests.cluster.ingress.raw_http import LIMITS, Held, ask, connect, quick, serving
@@ -125,10 +126,10 @@ async def test_an_answer_that_is_written_piece_by_piece_waits_for_its_turn(serve
         await handler.wait_for(3)
         first, second, behind = (responder for _, responder in handler.held)
         room = asyncio.Event()
-        second.on_room = room.set
-        second.begin(200, b"x-a: b\r\n")
+        second.on_drained = room.set
+        second.start(200, b"x-a: b\r\n")
         second.write(b"piece ")
-        assert not second.has_room
+        assert not second.is_writable
         first.respond(200, b"", b"first")
         await asyncio.wait_for(room.wait(), 10)
         behind.respond(200, b"", b"which would stand in the stream")
@@ -165,7 +166,7 @@ async def test_a_body_may_come_in_chunks_and_in_pieces(server: HttpServer) -> No
 
 async def test_unfinished_bodies_share_one_budget(handler: Held, monkeypatch: pytest.MonkeyPatch) -> None:
     """Beyond it one goes on at a time, those that are small wait for nobody, and all are taken in the end."""
-    monkeypatch.setattr(http_server, "BODY_FREE_BYTES", 10_000)
+    monkeypatch.setattr(server_state, "BODY_FREE_BYTES", 10_000)
     size = 3_000_000
     head = b"POST / HTTP/1.1\r\nhost: x\r\ncontent-length: %d\r\n\r\n" % size
     async with serving(handler, HttpLimits(bodies_bytes_max=100_000)) as server, AsyncExitStack() as stack:
@@ -185,7 +186,7 @@ async def test_unfinished_bodies_share_one_budget(handler: Held, monkeypatch: py
 @quick(body_seconds_max=0.1)
 async def test_who_waits_long_for_room_is_told_so(handler: Held, limits: HttpLimits, monkeypatch) -> None:
     monkeypatch.setattr(http_server, "SWEEP_SECONDS", 0.02)
-    monkeypatch.setattr(http_server, "BODY_FREE_BYTES", 0)
+    monkeypatch.setattr(server_state, "BODY_FREE_BYTES", 0)
     limits = replace(limits, bodies_bytes_max=0, body_bytes_per_second_min=10)
     head = b"POST / HTTP/1.1\r\nhost: x\r\ncontent-length: 900\r\n\r\n"
     async with serving(handler, limits) as server, connect(server.port) as first, connect(server.port) as second:

@@ -6,12 +6,12 @@ import pytest
 
 from holdfast_cluster.ingress.id_generator import POOL_BYTES, IdGenerator
 from holdfast_cluster.ingress.payloads import (
-    REMEMBERED_MAX,
-    AnswerType,
+    CACHED_HEADERS_MAX,
     InputHeaders,
-    answer_type,
+    ResponseType,
     check_input,
     of_grpc,
+    response_type,
 )
 from holdfast_cluster.routing.ingress_error import IngressError
 from holdfast_partition_processor.model.command import PayloadRule
@@ -66,13 +66,13 @@ def test_input_that_a_handler_refuses(rule: PayloadRule, content_type: str | Non
 
 def test_the_answers_type_is_what_the_handler_says() -> None:
     header = b"content-type: application/json\r\n"
-    assert answer_type(JSON) == AnswerType(header, b"")
-    assert answer_type(PayloadRule(content_type="text/plain", set_content_type_if_empty=True)).without_body
-    assert answer_type(NOTHING) == AnswerType()
+    assert response_type(JSON) == ResponseType(header, b"")
+    assert response_type(PayloadRule(content_type="text/plain", set_content_type_if_empty=True)).without_body
+    assert response_type(NOTHING) == ResponseType()
 
 
 def test_a_content_type_can_not_smuggle_headers_into_answers() -> None:
-    assert answer_type(PayloadRule(content_type="text/plain\r\nset-cookie: a=b")) == AnswerType()
+    assert response_type(PayloadRule(content_type="text/plain\r\nset-cookie: a=b")) == ResponseType()
 
 
 def headers_of(encoded: bytes) -> dict[str, str]:
@@ -101,9 +101,9 @@ def test_headers_reach_the_handler_but_for_those_of_the_connection() -> None:
 
 def test_headers_that_differ_each_time_are_not_remembered_without_end() -> None:
     headers = InputHeaders()
-    for number in range(REMEMBERED_MAX + 10):
+    for number in range(CACHED_HEADERS_MAX + 10):
         headers.of_http({b"traceparent": b"%d" % number}, b"/a/b")
-    assert len(headers._encoded) <= REMEMBERED_MAX
+    assert len(headers._encoded) <= CACHED_HEADERS_MAX
     headers.of_http({b"x": b"y" * 10_000}, b"/a/b")
     assert all(len(encoded) < 1_000 for encoded in headers._encoded.values())
 

@@ -9,9 +9,9 @@ from types import SimpleNamespace
 import pytest
 
 from holdfast_cluster.ingress.partition_rotation import (
-    TURN_BYTES_MAX,
-    TURN_CALLS_MAX,
-    TURN_SECONDS_MAX,
+    BURST_BYTES_MAX,
+    BURST_CALLS_MAX,
+    BURST_SECONDS_MAX,
     PartitionRotation,
 )
 from holdfast_partition_processor.model.ids import partition_of_id
@@ -26,14 +26,14 @@ def partitions_of(calls, *, count=4, local=(), leaderless=(), prefers_local=Fals
 
 @pytest.mark.parametrize("count", [2, 3, 7, 24])
 def test_a_burst_is_spread_evenly_in_long_runs(count):
-    chosen = partitions_of([(10, 1.0)] * (2 * count * TURN_CALLS_MAX), count=count)
-    assert Counter(chosen) == dict.fromkeys(range(count), 2 * TURN_CALLS_MAX)
-    assert {len(list(run)) for _, run in groupby(chosen)} == {TURN_CALLS_MAX}
+    chosen = partitions_of([(10, 1.0)] * (2 * count * BURST_CALLS_MAX), count=count)
+    assert Counter(chosen) == dict.fromkeys(range(count), 2 * BURST_CALLS_MAX)
+    assert {len(list(run)) for _, run in groupby(chosen)} == {BURST_CALLS_MAX}
 
 
 def test_large_bodies_and_rare_calls_change_the_partition_each_time():
-    assert sorted(partitions_of([(TURN_BYTES_MAX, 1.0)] * 4)) == [0, 1, 2, 3]
-    assert sorted(partitions_of([(10, number * TURN_SECONDS_MAX) for number in range(4)])) == [0, 1, 2, 3]
+    assert sorted(partitions_of([(BURST_BYTES_MAX, 1.0)] * 4)) == [0, 1, 2, 3]
+    assert sorted(partitions_of([(10, number * BURST_SECONDS_MAX) for number in range(4)])) == [0, 1, 2, 3]
 
 
 @pytest.mark.parametrize(
@@ -48,4 +48,4 @@ def test_large_bodies_and_rare_calls_change_the_partition_each_time():
     ],
 )
 def test_partitions_are_skipped_only_while_better_ones_exist(situation, expected):
-    assert set(partitions_of([(TURN_BYTES_MAX, 1.0)] * 8, **situation)) == expected
+    assert set(partitions_of([(BURST_BYTES_MAX, 1.0)] * 8, **situation)) == expected

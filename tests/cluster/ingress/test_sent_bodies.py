@@ -50,7 +50,7 @@ async def test_who_takes_bytes_gets_them_as_they_came(real):
     ("body", "headers", "status", "words"),
     [
         (b'"x"', {"content_encoding": "br"}, 415, "content-encoding 'br' is not supported"),
-        (b'"x"', {"content_encoding": "gzip"}, 400, "the body is said to be gzip, and is not"),
+        (b'"x"', {"content_encoding": "gzip"}, 400, "not valid gzip data"),
         (gzip.compress(b'"x"' * 99, mtime=0)[:-9], {"content_encoding": "gzip"}, 400, "truncated gzip"),
         (
             gzip.compress(bytes(40 * MIB), mtime=0),

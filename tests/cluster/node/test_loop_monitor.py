@@ -6,17 +6,17 @@ import signal
 import subprocess
 import sys
 
-HELD_UP = """
+BLOCKING_PROGRAM = """
 import asyncio, logging, signal, sys, threading, time
-from holdfast_cluster.node import loop_monitor as loop_watch
+from holdfast_cluster.node import loop_monitor
 
 logging.basicConfig(format="%(message)s")
-# As of a thread that waits for its disk: nobody takes it.
+# Imitate a thread that is blocked on the disk, which takes no signals.
 signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
-loop_watch.LOOK_SECONDS = 0.05
+loop_monitor.CHECK_SECONDS = 0.05
 
 async def main():
-    loop_watch.watch_loop(asyncio.get_running_loop(), 3)
+    loop_monitor.watch_loop(asyncio.get_running_loop(), 3)
     await asyncio.sleep(0.2)
     fdatasync(0.5)
     await asyncio.sleep(0.2)
@@ -30,11 +30,11 @@ asyncio.run(main())
 
 
 def test_a_node_that_is_held_up_says_where_and_can_be_stopped() -> None:
-    with subprocess.Popen([sys.executable, "-c", HELD_UP], stderr=subprocess.PIPE, text=True) as node:
+    with subprocess.Popen([sys.executable, "-c", BLOCKING_PROGRAM], stderr=subprocess.PIPE, text=True) as node:
         assert node.stderr is not None
         assert "unresponsive for 0.25 s: it is blocked in fdatasync" in node.stderr.readline()
-        assert "goes on" in node.stderr.readline()
-        assert "held up in fdatasync" in node.stderr.readline()
+        assert "responsive again" in node.stderr.readline()
+        assert "blocked in fdatasync" in node.stderr.readline()
         node.send_signal(signal.SIGTERM)
-        assert "ends at once" in node.stderr.readline()
+        assert "exits at once" in node.stderr.readline()
         assert node.wait(10) == 3

@@ -9,7 +9,7 @@ from http.client import HTTPConnection
 from pathlib import Path
 
 from holdfast_cluster.config.config import Config
-from holdfast_cluster.node.server import allow_open_files, leave_files
+from holdfast_cluster.node.server import allow_open_files, limit_connections
 from tests.cluster.real_node import start_node
 
 
@@ -33,8 +33,8 @@ def test_a_node_opens_as_many_files_as_the_system_lets_it(tmp_path: Path) -> Non
 
 
 def test_clients_are_left_half_of_few_files(caplog) -> None:
-    assert leave_files(Config(), 20_000) == Config()
-    assert leave_files(Config(), 300).ingress.connections_max == 150
+    assert limit_connections(Config(), 20_000) == Config()
+    assert limit_connections(Config(), 300).ingress.connections_max == 150
     assert "at most 150 HTTP connections, not 10000" in caplog.text
 
 

@@ -2,7 +2,7 @@
 
 import google_crc32c
 
-from holdfast_cluster.node.server import complaints, file_system
+from holdfast_cluster.node.server import environment_warnings, file_system
 
 MOUNTS = """\
 22 1 8:1 / / rw,relatime shared:1 - ext4 /dev/sda1 rw
@@ -20,4 +20,4 @@ def test_the_file_system_is_that_of_the_nearest_mount(tmp_path):
 
 def test_slow_checksums_are_not_kept_quiet(tmp_path, monkeypatch):
     monkeypatch.setattr(google_crc32c, "implementation", "python")
-    assert "use an image with glibc" in complaints(str(tmp_path))[0]
+    assert "use an image with glibc" in environment_warnings(str(tmp_path))[0]

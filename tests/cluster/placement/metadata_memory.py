@@ -44,8 +44,8 @@ class MemoryMetadata:
         self.controller = controller
         self._tell()
 
-    async def set_placements(self, wishes: Mapping[int, DesiredPlacement], *, seen: int) -> None:
-        if self.change(SetPlacements(dict(wishes), seen)) is Outcome.STALE:
+    async def set_placements(self, placements: Mapping[int, DesiredPlacement], *, seen: int) -> None:
+        if self.change(SetPlacements(dict(placements), seen)) is Outcome.STALE:
             raise StaleView(f"version {seen} is not the latest any more")
 
     async def set_replication(self, replication: int) -> None:

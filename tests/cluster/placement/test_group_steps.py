@@ -22,7 +22,7 @@ def group(voters: str, leader: str = "a", learners: str = "", **progress: Member
     return GroupState(3, leader, frozenset(voters), frozenset(learners), False, LAST, known)
 
 
-def wish(voters: str, leader: str = "") -> DesiredPlacement:
+def desired(voters: str, leader: str = "") -> DesiredPlacement:
     return DesiredPlacement(tuple(voters), leader)
 
 
@@ -32,43 +32,46 @@ def members(step: Step) -> tuple[str, str]:
 
 
 def test_a_voter_is_replaced_when_the_new_one_has_the_log() -> None:
-    step = next_step(group("abc"), wish("abd"))
-    assert (members(step), step.words) == (("abc", "d"), "adding d")
-    assert next_step(group("abc", learners="d", d=FILLING), wish("abd")) == Wait("filling d, 61 %")
-    step = next_step(group("abc", learners="d"), wish("abd"))
-    assert (members(step), step.words) == (("abd", ""), "d takes the place of c")
-    assert next_step(group("abd"), wish("abd", "b")) == HandOver("leadership goes to b", "b")
-    assert next_step(group("abd", "b"), wish("abd", "b")) == Wait("")
+    step = next_step(group("abc"), desired("abd"))
+    assert (members(step), step.description) == (("abc", "d"), "adding d")
+    assert next_step(group("abc", learners="d", d=FILLING), desired("abd")) == Wait("filling d, 61 %")
+    step = next_step(group("abc", learners="d"), desired("abd"))
+    assert (members(step), step.description) == (("abd", ""), "d takes the place of c")
+    assert next_step(group("abd"), desired("abd", "b")) == HandOver("leadership goes to b", "b")
+    assert next_step(group("abd", "b"), desired("abd", "b")) == Wait("")
 
 
 def test_a_leader_that_is_taken_out_hands_over_first() -> None:
-    assert next_step(group("abc", learners="d"), wish("bcd", "c")) == HandOver(
+    assert next_step(group("abc", learners="d"), desired("bcd", "c")) == HandOver(
         "leadership goes to c, as a is to be taken out", "c"
     )
-    assert members(next_step(group("abc", "c", learners="d"), wish("bcd", "c"))) == ("bcd", "")
-    assert members(next_step(group("a", learners="b"), wish("b"))) == ("b", ""), "there is nobody yet to hand over to"
+    assert members(next_step(group("abc", "c", learners="d"), desired("bcd", "c"))) == ("bcd", "")
+    assert members(next_step(group("a", learners="b"), desired("b"))) == ("b", ""), (
+        "there is nobody yet to hand over to"
+    )
 
 
 def test_what_can_be_had_is_not_held_up_by_who_is_away() -> None:
     state = group("abc", learners="de", d=replace(AWAY, ready=False))
-    assert members(next_step(state, wish("ade"))) == ("abe", "d")
+    assert members(next_step(state, desired("ade"))) == ("abe", "d")
     assert (
-        next_step(group("abe", learners="d", d=replace(AWAY, ready=False)), wish("ade")).words == "d can't be reached"
+        next_step(group("abe", learners="d", d=replace(AWAY, ready=False)), desired("ade")).description
+        == "d can't be reached"
     )
 
 
 def test_nobody_is_taken_out_when_too_few_would_be_left_alive() -> None:
-    step = next_step(group("abc", b=AWAY), wish("ab"))
+    step = next_step(group("abc", b=AWAY), desired("ab"))
     assert step == Wait("no voter can be replaced while b is away")
 
 
 def test_a_learner_that_is_not_wished_any_more_is_let_go() -> None:
-    step = next_step(group("abc", learners="d"), wish("abc"))
-    assert (members(step), step.words) == (("abc", ""), "removing learner d")
+    step = next_step(group("abc", learners="d"), desired("abc"))
+    assert (members(step), step.description) == (("abc", ""), "removing learner d")
 
 
 @pytest.mark.parametrize(
-    ("state", "words"),
+    ("state", "description"),
     [
         (replace(group("abc"), changing=True), "its members or its leader are changing"),
         (replace(group("abc"), steady=False), "b is to lead soon"),
@@ -76,24 +79,34 @@ def test_a_learner_that_is_not_wished_any_more_is_let_go() -> None:
         (group("abc", b=replace(HAS_ALL, match=LAST - 300)), "b is to lead when it is back and has everything"),
     ],
 )
-def test_it_says_what_it_waits_for(state: GroupState, words: str) -> None:
-    assert next_step(state, wish("abc", "b")) == Wait(words)
+def test_it_says_what_it_waits_for(state: GroupState, description: str) -> None:
+    assert next_step(state, desired("abc", "b")) == Wait(description)
 
 
 NAMES = "abcdefg"
 some = st.frozensets(st.sampled_from(NAMES), min_size=1, max_size=5)
 
 
-@given(voters=some, wished=some, learners=some, away=st.frozensets(st.sampled_from(NAMES), max_size=3), data=st.data())
+@given(
+    voters=some,
+    desired_voters=some,
+    learners=some,
+    away=st.frozensets(st.sampled_from(NAMES), max_size=3),
+    data=st.data(),
+)
 def test_every_way_is_safe_and_ends_where_it_is_wished(
-    voters: frozenset[str], wished: frozenset[str], learners: frozenset[str], away: frozenset[str], data: st.DataObject
+    voters: frozenset[str],
+    desired_voters: frozenset[str],
+    learners: frozenset[str],
+    away: frozenset[str],
+    data: st.DataObject,
 ) -> None:
     """Those who are away can't be led by, can't be filled, and may hold things up, but never make a step unsafe."""
     leader = data.draw(st.sampled_from(sorted(voters)))
     away -= {leader}
     if len(voters - away) <= len(voters) // 2:
         return  # nobody leads such a group
-    wanted = DesiredPlacement(tuple(sorted(wished)), data.draw(st.sampled_from(["", *sorted(wished)])))
+    wanted = DesiredPlacement(tuple(sorted(desired_voters)), data.draw(st.sampled_from(["", *sorted(desired_voters)])))
     learners -= voters
     for _ in range(12):
         progress = {
@@ -106,13 +119,13 @@ def test_every_way_is_safe_and_ends_where_it_is_wished(
         elif isinstance(step, ChangeMembers):
             assert step.voters <= voters | learners, "a voter was a learner first"
             assert len(step.voters - away) > len(step.voters) // 2
-            assert len(step.voters) >= min(len(voters), len(wished))
+            assert len(step.voters) >= min(len(voters), len(desired_voters))
             voters, learners = step.voters, step.learners
             if leader not in voters:
                 leader = min(voters - away)
         else:
             break
     assert isinstance(step, Wait), "it comes to rest"
-    if not wished & away and not voters & away:
-        assert (voters, learners, step.words) == (wished, frozenset(), "")
+    if not desired_voters & away and not voters & away:
+        assert (voters, learners, step.description) == (desired_voters, frozenset(), "")
         assert leader == (wanted.leader or leader)

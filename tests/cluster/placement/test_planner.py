@@ -38,19 +38,19 @@ def with_row(view: ClusterView, name: str, **changes: object) -> ClusterView:
 
 def planned(view: ClusterView) -> ClusterView:
     """As it is when the plan has come true."""
-    return replace(view, wishes={**view.wishes, **plan(view, now_ms=NOW_MS, replace_after_ms=DELAY_MS)})
+    return replace(view, placements={**view.placements, **plan(view, now_ms=NOW_MS, replace_after_ms=DELAY_MS)})
 
 
 def loads(view: ClusterView) -> Counter[str]:
-    return Counter(name for wish in view.wishes.values() for name in wish.voters)
+    return Counter(name for desired in view.placements.values() for name in desired.voters)
 
 
-def leads(wishes: Mapping[int, DesiredPlacement]) -> Counter[str]:
-    return Counter(wish.leader for wish in wishes.values())
+def leads(placements: Mapping[int, DesiredPlacement]) -> Counter[str]:
+    return Counter(desired.leader for desired in placements.values())
 
 
 def moved(before: ClusterView, after: ClusterView) -> int:
-    return sum(len(set(after.wishes[p].voters) - set(before.wishes[p].voters)) for p in before.wishes)
+    return sum(len(set(after.placements[p].voters) - set(before.placements[p].voters)) for p in before.placements)
 
 
 def difference(counts: Counter[str], names: list[str]) -> int:
@@ -79,7 +79,7 @@ def test_whatever_happens_the_plan_is_sound_and_comes_to_rest(
 def test_a_node_that_only_the_controller_does_not_see_keeps_what_it_has() -> None:
     view = founded(partitions=8, replication=3, nodes=4)
     assert loads(planned(with_row(view, "n1", **LOST)))["n1"] == 0
-    assert planned(with_row(view, "n1", **LOST, seen_by="n2")).wishes == view.wishes
+    assert planned(with_row(view, "n1", **LOST, seen_by="n2")).placements == view.placements
 
 
 def test_a_founder_that_has_not_spoken_yet_keeps_what_it_has() -> None:
@@ -113,25 +113,25 @@ def check(view: ClusterView) -> None:
         return
     lost = {name for name in active if not rows[name].alive and rows[name].since_ms == LOST["since_ms"]}
     wanted = min(view.replication, len(active))
-    for wish in view.wishes.values():
-        voters = set(wish.voters)
-        assert list(wish.voters) == sorted(voters)
+    for desired in view.placements.values():
+        voters = set(desired.voters)
+        assert list(desired.voters) == sorted(voters)
         assert voters <= active, "nothing is left on a node that goes"
         assert len(voters) == wanted or voters >= set(takers)
         assert not voters & lost or voters >= set(takers), "what a lost node had is elsewhere, if there is room"
-        assert wish.leader in voters - lost or voters <= lost
+        assert desired.leader in voters - lost or voters <= lost
         if active == set(takers):
             zones = {each.zone or name for name, each in rows.items() if name in active}
             assert len({rows[name].zone or name for name in voters}) == min(wanted, len(zones))
     if active == set(takers) and not any(rows[name].zone for name in active):
         assert difference(loads(view), takers) <= 1
-        assert difference(leads(view.wishes), takers) <= 1
+        assert difference(leads(view.placements), takers) <= 1
 
 
 def test_founders_who_keep_everything_share_it() -> None:
     view = founded(8, 3, 4)
     assert set(loads(view).values()) == {6}
-    assert set(leads(view.wishes).values()) == {2}
+    assert set(leads(view.placements).values()) == {2}
 
 
 def test_a_node_that_joins_gets_its_share_and_nothing_else_moves() -> None:
@@ -147,7 +147,7 @@ def test_what_a_drained_node_had_is_all_that_moves() -> None:
     assert loads(after)["n2"] == 0
     assert moved(before, after) == 9
     last = planned(with_row(with_row(after, "n1", state=NodeState.DRAINING), "n0", state=NodeState.DRAINING))
-    assert all(wish == DesiredPlacement(("n3",), "n3") for wish in last.wishes.values()), (
+    assert all(desired == DesiredPlacement(("n3",), "n3") for desired in last.placements.values()), (
         "fewer nodes keep fewer copies"
     )
 
@@ -162,30 +162,32 @@ def test_a_silent_node_is_replaced_after_the_delay_and_not_before() -> None:
 
 def test_a_lost_node_that_nobody_can_replace_stays_a_voter_but_leads_nothing() -> None:
     after = planned(with_row(founded(6, 3, 3), "n0", **LOST))
-    assert all(wish.voters == ("n0", "n1", "n2") for wish in after.wishes.values())
-    assert leads(after.wishes) == {"n1": 3, "n2": 3}
+    assert all(desired.voters == ("n0", "n1", "n2") for desired in after.placements.values())
+    assert leads(after.placements) == {"n1": 3, "n2": 3}
 
 
 def test_voters_are_moved_apart_when_zones_become_known() -> None:
     view = founded(6, 3, 6)
     for number in range(6):
         view = with_row(view, f"n{number}", zone=f"z{number // 2}")
-    for wish in planned(view).wishes.values():
-        assert {view.nodes[name].zone for name in wish.voters} == {"z0", "z1", "z2"}
+    for desired in planned(view).placements.values():
+        assert {view.nodes[name].zone for name in desired.voters} == {"z0", "z1", "z2"}
 
 
 def test_copies_are_given_up_where_nobody_is_there_to_keep_them() -> None:
     view = with_row(founded(6, 5, 5), "n0", **SILENT)
     fewer = planned(replace(view, replication=3))
-    assert all(len(wish.voters) == 3 and "n0" not in wish.voters for wish in fewer.wishes.values())
-    assert planned(replace(with_row(fewer, "n0", alive=True), replication=5)).wishes.keys() == view.wishes.keys()
+    assert all(len(desired.voters) == 3 and "n0" not in desired.voters for desired in fewer.placements.values())
+    assert (
+        planned(replace(with_row(fewer, "n0", alive=True), replication=5)).placements.keys() == view.placements.keys()
+    )
 
 
 def test_nothing_is_planned_before_it_is_known_who_keeps_each_partition() -> None:
     view = with_row(founded(4, 3, 4), "n4")
-    known = {partition: wish for partition, wish in view.wishes.items() if partition != 2}
+    known = {partition: desired for partition, desired in view.placements.items() if partition != 2}
     assert plan(view, now_ms=NOW_MS, replace_after_ms=DELAY_MS) != {}
-    assert plan(replace(view, wishes=known), now_ms=NOW_MS, replace_after_ms=DELAY_MS) == {}
+    assert plan(replace(view, placements=known), now_ms=NOW_MS, replace_after_ms=DELAY_MS) == {}
 
 
 def test_a_large_cluster_is_planned_within_a_moment() -> None:
@@ -197,9 +199,11 @@ def test_a_large_cluster_is_planned_within_a_moment() -> None:
 
 def test_a_leader_that_an_operator_chose_stays_until_it_leaves() -> None:
     view = founded(partitions=6, replication=3, nodes=3)
-    wishes = {partition: DesiredPlacement(wish.voters, "n0", held=True) for partition, wish in view.wishes.items()}
-    held = planned(replace(view, wishes=wishes))
-    assert leads(held.wishes) == {"n0": 6}
+    placements = {
+        partition: DesiredPlacement(desired.voters, "n0", held=True) for partition, desired in view.placements.items()
+    }
+    held = planned(replace(view, placements=placements))
+    assert leads(held.placements) == {"n0": 6}
     draining = planned(with_row(held, "n0", state=NodeState.DRAINING))
-    assert "n0" not in leads(draining.wishes)
-    assert not any(wish.held for wish in draining.wishes.values())
+    assert "n0" not in leads(draining.placements)
+    assert not any(desired.held for desired in draining.placements.values())

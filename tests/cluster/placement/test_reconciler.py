@@ -26,7 +26,7 @@ def found() -> Iterator[Found]:
         world.end()
 
 
-def kept(world: PlacementWorld) -> dict[str, int]:
+def hosted(world: PlacementWorld) -> dict[str, int]:
     return {name: len(node.tables) for name, node in world.cluster.nodes.items()}
 
 
@@ -53,7 +53,7 @@ def test_a_fourth_node_gets_its_share(found: Found) -> None:
         world.propose(b"%d" % number)
         world.cluster.run(0.2)
     world.settle()
-    assert sorted(kept(world).values()) == [4, 4, 5, 5]
+    assert sorted(hosted(world).values()) == [4, 4, 5, 5]
     assert sorted(led(world).values()) == [1, 1, 2, 2]
     world.check()
 
@@ -66,7 +66,7 @@ def test_a_drained_node_gives_everything_up(found: Found) -> None:
         world.propose(b"%d" % number)
         world.cluster.run(0.2)
     world.settle()
-    assert kept(world) == {"a": 6, "b": 0, "c": 6, "d": 6}
+    assert hosted(world) == {"a": 6, "b": 0, "c": 6, "d": 6}
     world.check()
 
 
@@ -76,14 +76,14 @@ def test_a_node_that_is_lost_for_good_is_replaced_after_the_delay(found: Found) 
     world.propose(b"before")
     world.crash("c")
     world.cluster.run(OPTIONS.replace_after_ms / 1000 - 5)
-    assert sorted(kept(world).values()) != [6, 6, 6]
+    assert sorted(hosted(world).values()) != [6, 6, 6]
     world.propose(b"while it is away")
     world.settle()
-    assert sorted(kept(world).values()) == [6, 6, 6]
+    assert sorted(hosted(world).values()) == [6, 6, 6]
     world.check()
     world.start("c")
     world.settle()
-    assert sorted(kept(world).values()) == [4, 4, 5, 5]
+    assert sorted(hosted(world).values()) == [4, 4, 5, 5]
     world.check()
 
 
@@ -94,7 +94,7 @@ def test_a_cluster_grows_from_one_node(found: Found) -> None:
         world.start(name)
         world.propose(name.encode())
     world.settle()
-    assert sum(kept(world).values()) == 9
+    assert sum(hosted(world).values()) == 9
     world.crash("a")
     world.propose(b"without the first")
 

@@ -15,14 +15,14 @@ from tests.log.cluster import Cluster, Member
 OPTIONS = ReconcilerOptions(replace_after_ms=20_000, steady_seconds=3.0)
 
 
-class TablesKeeper:
-    """Implements `Keeper`."""
+class MemberHost:
+    """Implements `ReplicaHost`."""
 
     def __init__(self, member: Member) -> None:
         self._member = member
 
     @property
-    def kept(self) -> Collection[int]:
+    def hosted(self) -> Collection[int]:
         return list(self._member.tables)
 
     async def open_partition(self, partition: int) -> None:
@@ -65,7 +65,7 @@ class PlacementWorld:
             on_ran=lambda: None,
         )
         reconciler = self.reconcilers[name] = Reconciler(
-            name, member.log, TablesKeeper(member), self.metadata, clock_ms=self.now_ms, options=OPTIONS
+            name, member.log, MemberHost(member), self.metadata, clock_ms=self.now_ms, options=OPTIONS
         )
         process.run(reconciler.start)
 
@@ -105,14 +105,14 @@ class PlacementWorld:
         self.cluster.until(self.is_settled, seconds_max)
 
     def is_settled(self) -> bool:
-        wishes = self.view.wishes
-        if len(wishes) < self.view.partitions or self._plan():
+        placements = self.view.placements
+        if len(placements) < self.view.partitions or self._plan():
             return False
         return all(
-            list(self.cluster.hosts(partition)) == [name for name in self.cluster.nodes if name in wish.voters]
-            and self.cluster.leader(partition) == wish.leader
-            and self._voters(partition) == set(wish.voters)
-            for partition, wish in wishes.items()
+            list(self.cluster.hosts(partition)) == [name for name in self.cluster.nodes if name in desired.voters]
+            and self.cluster.leader(partition) == desired.leader
+            and self._voters(partition) == set(desired.voters)
+            for partition, desired in placements.items()
         )
 
     def _plan(self) -> dict[int, DesiredPlacement]:

@@ -13,7 +13,7 @@ from holdfast_cluster.admin.leader_requests import at_leader
 from holdfast_cluster.routing import remote_node
 from holdfast_cluster.routing.admin_error import AdminError, NotFound, Unavailable
 from holdfast_cluster.routing.links import Links
-from holdfast_cluster.routing.messages import Answer, Asked, Call, Message, Refused, Result, encode
+from holdfast_cluster.routing.messages import Answer, Asked, Message, Refused, Result, StartCall, encode
 from holdfast_cluster.routing.remote_node import RemotePartitions
 from holdfast_cluster.routing.request import Request
 from holdfast_cluster.routing.router import Router
@@ -71,7 +71,7 @@ class Nodes:
         self._terms += 1
         self.partitions[name].term = self._terms
         self.partitions[name].is_leading = True
-        self.routers[name].look()
+        self.routers[name].refresh()
         await until(lambda: all(router.ready for router in self.routers.values()))
         await asyncio.sleep(0.01)  # until all have heard of it
 
@@ -87,7 +87,7 @@ class Client(Request):
         self.router = nodes.routers[node]
         self.partition = 0
         self.answers: list[Answer] = []
-        self.question = Call(Invoke(ID, Target("greeter", "greet", None, HandlerType.SERVICE), body))
+        self.question = StartCall(Invoke(ID, Target("greeter", "greet", None, HandlerType.SERVICE), body))
         self.router.ask(self)
 
     def answered(self, answer: Answer) -> None:
@@ -131,7 +131,7 @@ async def test_a_question_whose_leader_is_gone_is_asked_again_of_the_next_and_an
         nodes.network.crash("b")
     elif how == "it says so itself":
         nodes.partitions["b"].is_leading = False
-        nodes.routers["b"].look()
+        nodes.routers["b"].refresh()
     await nodes.elect("c")
     await nodes.asked("c")
     nodes.partitions["b"].complete(ID, b"from the past")
@@ -143,7 +143,7 @@ async def test_what_others_say_at_once_of_who_leads_is_looked_at_once(nodes: Nod
     """A look goes through all partitions and nodes, and after a restart of many everybody has much to say."""
     await nodes.elect("b")
     looks: list[None] = []
-    nodes.routers["a"].on_looked = lambda: looks.append(None)
+    nodes.routers["a"].on_refreshed = lambda: looks.append(None)
     for _ in range(10):
         nodes.routers["b"].on_leading()
         nodes.routers["c"].on_leading()
@@ -165,7 +165,7 @@ async def test_nobody_waits_at_the_leader_for_a_client_that_is_gone(nodes: Nodes
     await nodes.elect("b")
     client = Client(nodes, "a")
     await nodes.asked("b")
-    client.let_go()
+    client.withdraw()
     await until(lambda: nodes.partitions["b"].idle)
 
 
@@ -175,7 +175,7 @@ async def test_what_nobody_waits_for_is_not_asked_of_the_next_leader(nodes: Node
     await nodes.asked("b")
     nodes.network.crash("b")
     await until(lambda: nodes.routers["a"].waiting == 1)
-    client.let_go()
+    client.withdraw()
     await nodes.elect("c")
     assert nodes.partitions["c"].submitted == []
 

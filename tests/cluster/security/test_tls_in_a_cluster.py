@@ -56,7 +56,7 @@ def test_a_certificate_alone_makes_no_member(tmp_path: Path) -> None:
         first, address = cluster.nodes[0], cluster.grpc[0]
         cluster.add(*settings(authority, *names))
         newcomer = cluster.nodes[3]
-        words = "node 'node-4' is no member of this cluster: `holdfast cluster add node-4` lets it in"
+        words = "node 'node-4' is not a member of this cluster: `holdfast cluster add node-4` lets it in"
         eventually(lambda: words in newcomer.log.read_text(), "it is told what to do", 60, newcomer)
         assert "node-4" not in {row["name"] for row in cli(address, "nodes")}
         cli(address, "cluster", "add", "node-4")

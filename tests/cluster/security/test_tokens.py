@@ -80,9 +80,9 @@ def test_a_request_that_is_known_by_its_head_needs_a_token_that_still_counts(fil
     first = Request(b"POST", b"/", {b"authorization": f"Bearer {BOB}".encode()}, b"1")
     first.head = Head(first, b"")
     guard_http(handler, tokens, Permission.READ)(first, None)
-    assert first.head.again(b"2", None)
+    assert first.head.fast_path(b"2", None)
     file.write_text(entry(ADA))
-    assert not first.head.again(b"3", None)
+    assert not first.head.fast_path(b"3", None)
     assert seen == [b"2"]
     assert not tokens.refused.total(), "whoever handles all of it counts it"
 

@@ -93,7 +93,7 @@ def test_the_share_of_calls_that_begin_a_trace(ratio: float) -> None:
     for _ in range(100_000):
         if sampler.samples():
             assert sampler.samples(), "it stays a yes until the trace begins"
-            begun.append(sampler.begin())
+            begun.append(sampler.start())
     assert len(begun) == pytest.approx(100_000 * ratio, rel=0.1)
     assert all(sampler.takes(each.trace_id) for each in begun), "whoever samples by the id agrees"
 
@@ -113,7 +113,7 @@ def test_who_decides_about_a_clients_trace(follows_client: bool, flags: int, rat
     told = Told()
     tracing = IngressTracing(Sampler(ratio), told, follows_client)
     client = TraceContext(b"t" * 16, b"s" * 8, flags)
-    span, headers = tracing.begin(context_headers(client), Target("a", "b", None, HandlerType.SERVICE))
+    span, headers = tracing.start(context_headers(client), Target("a", "b", None, HandlerType.SERVICE))
     sampled = bool(flags) and (follows_client or ratio == 1.0)
     assert (span is not None) is sampled
     context = context_of(encode_frame(MessageType.INPUT, headers))
@@ -131,7 +131,7 @@ def test_calls_that_come_together_are_sampled_as_often_as_others(together: int) 
         left = together
         while left := left - sampler.passed(left):
             assert sampler.samples()
-            sampler.begin()
+            sampler.start()
             sampled += 1
             left -= 1
     assert 850 < sampled < 1_150

@@ -198,7 +198,7 @@ class ClusterAdmin:
             raise InvalidRequest("leader and target are empty: there is nothing to change")
         for _ in range(ATTEMPTS_MAX):
             view = metadata.view
-            wish = view.wishes.get(number)
+            wish = view.placements.get(number)
             if wish is None:
                 raise Unavailable(f"who keeps partition {number} is not known yet")
             try:

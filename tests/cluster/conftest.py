@@ -1,5 +1,4 @@
-"""The event loop that a node runs on, and the node and app of `real_node`, started when the first test of a worker asks
-for them."""
+"""Shared fixtures: the node's event loop, and one real node with its app for each test worker."""
 
 from __future__ import annotations
 
@@ -22,7 +21,7 @@ def pytest_asyncio_loop_factories() -> Mapping[str, Callable[[], asyncio.Abstrac
 
 @pytest.fixture(scope="session")
 def node_and_app() -> Iterator[RealNode]:
-    # Not below pytest's own directory: the path of a unix socket has 107 bytes at most.
+    # This is outside pytest's directory, because a Unix socket's path is limited to 107 bytes.
     with TemporaryDirectory(prefix="holdfast-test-", ignore_cleanup_errors=True) as name:
         real = start_node(Path(name), "--set", "services.journal_retention_max=30d")
         try:
@@ -44,5 +43,5 @@ def real(node_and_app: RealNode) -> RealNode:
 
 @pytest.fixture
 def key() -> str:
-    """A key that no other test uses."""
+    """Return a key that no other test uses."""
     return uuid4().hex

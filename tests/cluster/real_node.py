@@ -1,7 +1,7 @@
-"""A real node and a real app as processes, and the command line as people use it on them.
+"""A real node and a real app as processes, with helpers that run the CLI against them.
 
-One pair serves all tests of a test worker, so each test works on keys of its own. The node chooses its ports itself and
-the app listens on a unix socket: nothing can collide with another worker.
+One pair serves all tests of a worker, so each test uses its own keys. The node picks free ports and the app listens on
+a Unix socket, so workers can't collide.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class Told:
-    """What a command printed, and its exit code."""
+    """The exit code and the output of a command."""
 
     code: int
     out: str
@@ -54,14 +54,14 @@ class RealNode:
     grpc: int = 0
     admin: int = 0
     environment: dict[str, str] = field(default_factory=dict)
-    """Of commands."""
+    """Environment variables for CLI commands."""
 
     @property
     def address(self) -> str:
         return f"127.0.0.1:{self.grpc}"
 
     def cli(self, *arguments: str, input: str | bytes | None = None) -> Told:
-        """``holdfast ARGUMENTS``, within this process: half a second less than a new one."""
+        """Run ``holdfast ARGUMENTS`` in this process, which is half a second faster than starting a new one."""
         environment = {"HOLDFAST_ADDRESS": self.address, **self.environment}
         ended = CliRunner().invoke(cli, arguments, prog_name="holdfast", env=environment, input=input)
         if ended.exception is not None and not isinstance(ended.exception, SystemExit):
@@ -69,18 +69,18 @@ class RealNode:
         return Told(ended.exit_code, ended.stdout, ended.stderr)
 
     def done(self, *arguments: str, input: str | bytes | None = None) -> str:
-        """What a command that must succeed prints."""
-        told = self.cli(*arguments, input=input)
-        assert told.code == 0, told
-        return told.out.strip()
+        """Run a command that must succeed, and return its output."""
+        result = self.cli(*arguments, input=input)
+        assert result.code == 0, result
+        return result.out.strip()
 
     def json(self, *arguments: str) -> Any:
-        """The document of a command that must succeed."""
+        """Run a command that must succeed with ``--json``, and return the parsed output."""
         return json.loads(self.done(*arguments, "--json"))
 
     @property
     def app_address(self) -> str:
-        """Where the app of `tests.app` listens, for other nodes."""
+        """The address of the app in `tests.app`, for registering it with other nodes."""
         addresses = [item["address"] for item in self.json("deployments", "list")["deployments"]]
         return str(next(address for address in addresses if address.endswith("/app.sock")))
 
@@ -106,7 +106,7 @@ class RealNode:
 
 
 def _is_listened_on(path: Path) -> bool:
-    """The file is there a moment before connections are taken."""
+    """Return whether the socket accepts connections; its file appears slightly earlier."""
     with socket.socket(socket.AF_UNIX) as probe:
         return probe.connect_ex(str(path)) == 0
 
@@ -115,7 +115,7 @@ def start_node(directory: Path, *options: str) -> RealNode:
     command = [_SCRIPT, "server", "--data-dir", str(directory / "data"), "--port-base", "0", *options]
     node = RealNode(directory, Process("node", command, directory / "node.log"))
     log = node.process.log
-    before = log.stat().st_size if log.exists() else 0  # of a node that ran here earlier
+    before = log.stat().st_size if log.exists() else 0  # skips the log of an earlier run
     node.process.start()
 
     def ports() -> list[tuple[str, str, str]]:

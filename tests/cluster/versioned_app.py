@@ -1,6 +1,6 @@
-"""One service in as many versions as a test wants, told apart by the environment.
+"""An app with one service, whose version is chosen by environment variables.
 
-SERVICE names it, ANSWER is what its handler says, KIND makes it a service, an object or nothing of the sort.
+SERVICE is its name, ANSWER is its handler's result, and KIND selects the kind of service.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Invocations from somebody's numbered sequence, such as a topic's partition: each record begins one, exactly once.
+"""Starts one invocation, exactly once, for each record of a producer's numbered sequence, such as a Kafka partition.
 
 ::
 
@@ -6,8 +6,8 @@
                                            └▶ lane to partition 1 ─▶ …
            ◀── the offset up to which all are durable ───────────┘
 
-A partition remembers the highest offset of each producer, as it does of other partitions' outboxes, and drops what
-comes again. So what holds there holds here: in a lane no record may overtake one that is not known to be durable.
+A partition stores each producer's highest offset, as it does for other partitions' outboxes, and drops repeats. So the
+outbox's rule applies here too: no record may overtake one to the same partition that is not known to be durable.
 """
 
 from __future__ import annotations
@@ -32,10 +32,11 @@ from holdfast_proto import ingress_pb2 as pb
 
 PRODUCER_NAME_BYTES_MAX = 256
 OFFSET_MAX = 2**64 - 2
-"""Partitions count from 1, in 64 bits."""
+"""The largest offset. Partitions store the offset plus one, in 64 bits."""
 WINDOW_BYTES = 16 * 1024 * 1024
-"""Records of one stream that are not durable yet. Beyond that, or beyond `ingress.stream_requests_max` of them, it is
-not read on."""
+"""Limit on a stream's record bytes that are not durable yet. Reading pauses beyond it, or beyond
+`ingress.stream_requests_max` records.
+"""
 WINDOW_MAX = 1 << 20
 """Of records to one partition: more than a stream may have open."""
 
@@ -43,7 +44,7 @@ Context = grpc.aio.ServicerContext[Any, Any]
 
 
 class IngestStream:
-    """One stream of one producer."""
+    """One Ingest RPC, which carries the records of one producer."""
 
     def __init__(self, ingress: Ingress) -> None:
         self._ingress = ingress
@@ -51,33 +52,33 @@ class IngestStream:
         self._lanes: dict[int, _Lane] = {}
         self._open: dict[int, bool] = {}  # offsets, ascending, and whether they are durable
         self._open_bytes = 0
-        self._last = -1  # offset that was read
-        self._durable = self._told = -1  # all up to this one are; the client knows
+        self._last = -1  # the last offset that was read
+        self._durable = self._acknowledged = -1  # the offsets up to which all records are durable, and acknowledged
         self._changed = asyncio.Event()
-        self._has_room = asyncio.Event()
+        self._has_capacity = asyncio.Event()
         self._ended = False  # no more is read
         self._refusal: IngressError | None = None
         self._cut_off = False
 
     def end(self) -> None:
-        """The node is stopping."""
+        """Stop reading, because the node is stopping."""
         self._refusal = self._refusal or IngressError(503, "the node is stopping", retry_after_seconds=RETRY_SECONDS)
         self._ended = True
         self._changed.set()
 
     async def run(self, context: Context) -> None:
-        """Raises IngressError when all before the record that is to blame is durable, and the client knows."""
+        """Serve the stream. An IngressError is raised only after all earlier records are durable and acknowledged."""
         reader = asyncio.get_running_loop().create_task(self._read(context))
         reader.add_done_callback(lambda _: self._changed.set())
         try:
             while not self._cut_off and (
-                self._open or self._told < self._durable or not (reader.done() or self._ended)
+                self._open or self._acknowledged < self._durable or not (reader.done() or self._ended)
             ):
                 await self._changed.wait()
                 self._changed.clear()
-                if self._told < self._durable:
-                    self._told = self._durable
-                    await context.write(pb.IngestAck(offset=self._told))
+                if self._acknowledged < self._durable:
+                    self._acknowledged = self._durable
+                    await context.write(pb.IngestAck(offset=self._acknowledged))
             if reader.done():
                 reader.result()
             if self._refusal is not None:
@@ -94,17 +95,17 @@ class IngestStream:
                 if batch is grpc.aio.EOF:
                     return
                 assert isinstance(batch, pb.IngestBatch)
-                self._name(batch.producer)
+                self._set_producer(batch.producer)
                 for record in batch.records:
                     while self._is_full():
-                        self._has_room.clear()
-                        await self._has_room.wait()
+                        self._has_capacity.clear()
+                        await self._has_capacity.wait()
                     await self._take(record)
         except IngressError as error:
             self._refusal = error
 
-    def _name(self, producer: str) -> None:
-        """Raises IngressError."""
+    def _set_producer(self, producer: str) -> None:
+        """Record the stream's producer, or check that it is unchanged. Raises IngressError."""
         if not producer and self._producer:
             return
         name = producer.encode()
@@ -112,7 +113,7 @@ class IngestStream:
             raise bad_request(f"producer must have 1 to {PRODUCER_NAME_BYTES_MAX} bytes, not {len(name)}")
         key = sha256(name).digest()[:PRODUCER_BYTES]
         if self._producer not in (b"", key):
-            raise bad_request(f"producer {producer!r} is another than before; a stream has one")
+            raise bad_request(f"producer {producer!r} differs from the stream's first; a stream has one producer")
         self._producer = key
 
     def _is_full(self) -> bool:
@@ -149,13 +150,13 @@ class IngestStream:
         callee = self._ingress.callee(target.service, target.handler, target.key if target.HasField("key") else None)
         headers = {name.lower(): value for name, value in record.headers.items()}
         content_type = headers.get("content-type", callee.resolved.handler.input.content_type)
-        # The same record belongs to the same partition, whenever and to whichever node it is sent.
+        # A record must map to the same partition whenever it is sent, and to whichever node.
         routed = sha256(self._producer + record.offset.to_bytes(8, "big")).digest()[:PARTITION_KEY_BYTES]
         partition, invoke = self._ingress.ingested(callee, of_grpc(headers.items()), content_type, record.body, routed)
         return partition, Ingest(self._producer, record.offset + 1, invoke)
 
     def _not_delivered(self, partition: int) -> None:
-        """The lane tries again, unless another node may do better: to that one the client can send the same."""
+        """End the stream if the partition is stranded, so that the client resends to another node; otherwise retry."""
         try:
             self._ingress.check_reach(partition)
         except IngressError as error:
@@ -169,7 +170,7 @@ class IngestStream:
             del self._open[first]
             self._durable = first
         self._changed.set()
-        self._has_room.set()
+        self._has_capacity.set()
 
 
 class _Lane:

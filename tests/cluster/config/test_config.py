@@ -1,4 +1,4 @@
-"""Configuration: where values come from, and what is said about wrong ones."""
+"""Configuration: the sources of values, and the errors for invalid ones."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def test_defaults_need_nothing() -> None:
     assert (config.listen.http, config.listen.grpc, config.listen.admin) == (8080, 8081, 9070)
 
 
-def test_parts_that_are_told_nothing_do_as_a_node_does() -> None:
+def test_component_defaults_equal_the_defaults_of_the_settings() -> None:
     config, ingress, invoker = Config(), IngressOptions(), InvokerOptions()
     assert ingress.request_seconds_max * 1000 == config.ingress.request_timeout_ms
     assert ingress.requests_outstanding_max == config.ingress.requests_outstanding_max
@@ -122,18 +122,18 @@ FLAGS = [
 ]
 
 
-@pytest.mark.parametrize(("key", "value", "words"), FLAGS)
-def test_wrong_flags_are_named_with_what_is_allowed(key: str, value: object, words: str) -> None:
+@pytest.mark.parametrize(("key", "value", "expected_text"), FLAGS)
+def test_wrong_flags_are_named_with_what_is_allowed(key: str, value: object, expected_text: str) -> None:
     with pytest.raises(ConfigError) as caught:
         load(env={}, overrides={key: value})
     message = str(caught.value)
-    assert words in message
-    if words not in ("listen.grpc_port", "65532 at most"):
+    assert expected_text in message
+    if expected_text not in ("listen.grpc_port", "65532 at most"):
         assert key in message
         assert repr(value) in message
 
 
-def test_a_length_of_time_may_stand_in_a_file_as_toml_has_times(tmp_path: Path) -> None:
+def test_a_duration_may_be_a_toml_time(tmp_path: Path) -> None:
     (tmp_path / "c.toml").write_text("[ingress]\nrequest_timeout = 00:20:00\n")
     assert load(tmp_path / "c.toml", env={}).ingress.request_timeout_ms == 20 * 60_000
 
@@ -160,13 +160,13 @@ FILES = [
 ]
 
 
-@pytest.mark.parametrize(("text", "key", "words"), FILES)
-def test_wrong_files_are_named_with_key_and_reason(tmp_path: Path, text: str, key: str, words: str) -> None:
+@pytest.mark.parametrize(("text", "key", "expected_text"), FILES)
+def test_wrong_files_are_named_with_key_and_reason(tmp_path: Path, text: str, key: str, expected_text: str) -> None:
     path = tmp_path / "holdfast.toml"
     path.write_text(text)
     with pytest.raises(ConfigError) as caught:
         load(path, {})
-    for part in (key, words, str(path)):
+    for part in (key, expected_text, str(path)):
         assert part in str(caught.value)
 
 
@@ -209,9 +209,9 @@ AMBIGUOUS = [
 ]
 
 
-@pytest.mark.parametrize(("key", "value", "words"), AMBIGUOUS)
-def test_what_may_mean_several_things_is_refused_with_the_cure(key: str, value: object, words: str) -> None:
-    with pytest.raises(ConfigError, match=re.escape(words)) as caught:
+@pytest.mark.parametrize(("key", "value", "expected_text"), AMBIGUOUS)
+def test_an_ambiguous_value_is_refused_with_the_remedy(key: str, value: object, expected_text: str) -> None:
+    with pytest.raises(ConfigError, match=re.escape(expected_text)) as caught:
         load(env={}, overrides={key: value})
     assert f"{key} = {value!r}" in str(caught.value)
 
@@ -224,15 +224,15 @@ def test_a_file_may_be_saved_as_other_systems_do(tmp_path: Path, encoding: str, 
     assert load(path, {}).ingress.request_timeout_ms == 180_000
 
 
-def test_a_file_that_can_not_be_read_says_why(tmp_path: Path) -> None:
+def test_an_unreadable_file_is_refused_with_the_reason(tmp_path: Path) -> None:
     path = tmp_path / "holdfast.toml"
-    for content, words in (
+    for content, expected_text in (
         ("[node]\nname = 'caf\xe9'".encode("latin-1"), "is not UTF-8: line 2 has the byte 0xe9; save it as UTF-8"),
         (gzip.compress(FILE.encode(), mtime=0), "is compressed (gzip): unpack it first"),
         ("[node]\nname = \u201cn7\u201d".encode(), "line 2 has '\u201c' (U+201C), which only looks like what is meant"),
     ):
         path.write_bytes(content)
-        with pytest.raises(ConfigError, match=re.escape(words)):
+        with pytest.raises(ConfigError, match=re.escape(expected_text)):
             load(path, {})
 
 
@@ -250,7 +250,7 @@ def test_a_node_of_a_cluster_is_one_of_its_nodes() -> None:
         load(env={}, overrides={"cluster.nodes": nodes, "node.name": "other"})
 
 
-def test_nodes_that_others_reach_prove_who_they_are() -> None:
+def test_an_externally_reachable_cluster_node_needs_node_certificates() -> None:
     files = {f"security.{name}": name for name in ("certificate", "key", "tokens")}
     reached = files | {"listen.host": "10.0.0.4", "node.name": "node-4"}
     assert load(env={}, overrides=reached).security.tokens
@@ -268,7 +268,7 @@ def test_a_missing_file_is_named(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("variable", "value", "words"),
+    ("variable", "value", "expected_text"),
     [
         ("HOLDFAST_NODE_PARTITONS", "4", "did you mean HOLDFAST_NODE_PARTITIONS?"),
         ("HOLDFAST_NOD_PARTITIONS", "4", "did you mean HOLDFAST_NODE_PARTITIONS?"),
@@ -277,14 +277,14 @@ def test_a_missing_file_is_named(tmp_path: Path) -> None:
         ("HOLDFAST_LISTEN_HTTP_PORT", "http", "an integer from 0 to 65535"),
     ],
 )
-def test_wrong_variables_are_named(variable: str, value: str, words: str) -> None:
+def test_wrong_variables_are_named(variable: str, value: str, expected_text: str) -> None:
     with pytest.raises(ConfigError) as caught:
         load(env={variable: value})
     assert variable in str(caught.value)
-    assert words in str(caught.value)
+    assert expected_text in str(caught.value)
 
 
-def test_variables_of_others_are_left_alone() -> None:
+def test_unrelated_variables_are_ignored() -> None:
     env = {"HOLDFAST_BIND": "x", "HOLDFAST_ADDRESS": "x", "HOLDFAST_SEED": "x", "HOLDFAST_MY_APP": "x", "NODE_NAM": "x"}
     assert load(env=env) == Config()
 

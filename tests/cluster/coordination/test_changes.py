@@ -1,4 +1,4 @@
-"""What each change does to the rows that all nodes share."""
+"""The effect of each change on the cluster metadata."""
 
 from __future__ import annotations
 
@@ -41,14 +41,14 @@ def test_a_cluster_is_founded_first_and_once() -> None:
     assert apply(FOUNDED, Found(2, 16, 1)) == (FOUNDED, Outcome.REFUSED)
 
 
-def test_a_founder_is_missed_until_it_comes() -> None:
+def test_a_founder_counts_as_silent_until_it_announces_itself() -> None:
     view, _ = apply(ClusterView(), Found(7, 4, 3, founders={"n1": "127.0.0.1:5122", "n2": "127.0.0.2:5122"}))
     assert [(row.alive, row.since_ms) for row in view.nodes.values()] == [(False, 7), (False, 7)]
     row = after(Announce("n1", HERE, at_ms=9), view=view).nodes["n1"]
     assert (row.alive, row.since_ms, row.addresses) == (True, 9, HERE)
 
 
-def test_a_node_that_moved_keeps_its_state_and_one_that_says_nothing_new_changes_nothing() -> None:
+def test_a_new_address_retains_the_state_and_a_repeated_announcement_changes_nothing() -> None:
     view = after(Announce("n1", HERE), SetState("n1", NodeState.DRAINING), Announce("n1", THERE, zone="b"))
     row = view.nodes["n1"]
     assert (row.addresses, row.zone, row.state) == (THERE, "b", NodeState.DRAINING)
@@ -67,7 +67,7 @@ def test_silence_is_dated_from_when_it_began() -> None:
     assert apply(view, SetAlive("n9", False, since_ms=5)) == (view, Outcome.NO_SUCH_NODE)
 
 
-def test_wishes_that_follow_from_an_older_view_are_refused() -> None:
+def test_placements_computed_from_an_older_view_are_refused() -> None:
     view = after(Announce("n1", HERE))
     desired_voters = after(SetPlacements({0: DesiredPlacement(("n1",))}, seen=view.version), view=view)
     assert desired_voters.placements == {0: DesiredPlacement(("n1",))}
@@ -77,14 +77,14 @@ def test_wishes_that_follow_from_an_older_view_are_refused() -> None:
     )
 
 
-def test_replication_changes_after_the_founding_and_wishes_of_before_are_stale() -> None:
+def test_changing_the_replication_makes_earlier_plans_stale() -> None:
     view = after(SetReplication(5))
     assert (view.replication, view.partitions) == (5, 8)
     assert apply(view, SetPlacements({0: DesiredPlacement(("n1",))}, seen=FOUNDED.version)) == (view, Outcome.STALE)
     assert apply(view, SetReplication(5)) == (view, Outcome.DONE)
 
 
-def test_as_many_wishes_as_one_change_may_have_fit_in() -> None:
+def test_the_largest_placement_change_fits_the_size_limit() -> None:
     names = tuple(f"{number:063}" for number in range(9))
     change = SetPlacements(
         {2**31 + group: DesiredPlacement(names, names[0], held=True) for group in range(PLACEMENTS_MAX)}, seen=2**62
@@ -97,14 +97,14 @@ def test_announcements_do_not_fill_the_memory() -> None:
     assert apply(view, Announce("one-more", HERE)) == (view, Outcome.REFUSED)
 
 
-def test_removed_nodes_make_room_for_new_ones_the_first_gone_first() -> None:
-    """Machines that are replaced again and again, each time under another name."""
+def test_the_oldest_removed_node_is_evicted_for_a_new_one() -> None:
+    """This happens when machines are replaced repeatedly, each time under a new name."""
     view = after(*(Announce(f"n{number}", HERE) for number in range(NODES_MAX)))
     for name, since_ms in (("n7", 30), ("n8", 10), ("n9", 20)):
         view = after(SetState(name, NodeState.REMOVED), SetAlive(name, False, since_ms), view=view)
     view = after(
         SetPlacements({0: DesiredPlacement(("n8",))}, seen=view.version), view=view
-    )  # what it keeps is still to be moved
+    )  # n8 still has a partition to hand over
     view, outcome = apply(view, Announce("new", THERE))
     assert outcome is Outcome.DONE
     assert "n9" not in view.nodes
@@ -122,6 +122,6 @@ def test_removed_nodes_make_room_for_new_ones_the_first_gone_first() -> None:
         '{"type":"state","name":"n1","state":"odd"}',
     ],
 )
-def test_what_is_no_change_is_refused(text: str) -> None:
+def test_an_invalid_change_is_refused(text: str) -> None:
     with pytest.raises(BadChange):
         decode_change(text)

@@ -1,4 +1,4 @@
-"""Nodes that agree on who is there, who is alive, and what is wished. Real threads and files, links in memory."""
+"""Nodes agree on membership, liveness and placements, with real threads and files over in-memory links."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ class Cluster:
             await self.links.pop(name).close()
 
     async def until(self, condition: Callable[[Coordination], bool]) -> None:
-        """For every node."""
+        """Wait until the condition holds on every node."""
         async with asyncio.timeout(WAIT_SECONDS_MAX):
             while not all(condition(node) for node in self.nodes.values()):  # noqa: ASYNC110 - several events, no order
                 await asyncio.sleep(0.02)
@@ -76,7 +76,7 @@ def is_draining(node: Coordination, name: str) -> bool:
     return node.view.nodes[name].state is NodeState.DRAINING
 
 
-async def test_nodes_find_each_other_agree_and_notice_who_is_gone(tmp_path: Path) -> None:
+async def test_nodes_find_each_other_agree_and_notice_a_stopped_node(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path)
     cluster.start(*FOUNDERS, "later")
     await cluster.until(lambda node: set(node.view.nodes) == {*FOUNDERS, "later"} and node.controller in FOUNDERS)
@@ -94,7 +94,7 @@ async def test_nodes_find_each_other_agree_and_notice_who_is_gone(tmp_path: Path
     await cluster.stop(*cluster.nodes)
 
 
-async def test_all_partitions_and_public_logs_can_be_wished_elsewhere_at_once(tmp_path: Path) -> None:
+async def test_all_partitions_and_public_logs_can_be_reassigned_at_once(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, founders=("n1",))
     cluster.start("n1")
     node = cluster.nodes["n1"]
@@ -127,7 +127,7 @@ async def test_rows_survive_a_restart_of_all_and_come_back_when_they_are_lost(tm
     await cluster.stop(*FOUNDERS)
 
 
-async def test_who_came_later_goes_on_when_the_founder_is_gone(tmp_path: Path) -> None:
+async def test_nodes_that_joined_later_continue_without_the_founder(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, founders=("n1",))
     cluster.start("n1", "n2", "n3")
     await cluster.until(lambda node: set(node.view.voters) == set(FOUNDERS) and node.controller != "")
@@ -136,12 +136,12 @@ async def test_who_came_later_goes_on_when_the_founder_is_gone(tmp_path: Path) -
     await cluster.until(lambda node: node.controller in ("n2", "n3") and not node.view.nodes["n1"].alive)
     await cluster.nodes["n2"].set_state("n3", NodeState.ACTIVE)
     await cluster.stop("n2", "n3")
-    cluster.start("n2", "n3")  # they remember that they vote, though they did not found anything
+    cluster.start("n2", "n3")  # They remember that they are voters, although they are not founders.
     await cluster.until(lambda node: node.controller in ("n2", "n3") and not node.view.nodes["n1"].alive)
     await cluster.stop("n2", "n3")
 
 
-async def test_a_node_joins_a_cluster_of_one_in_which_nothing_happens(tmp_path: Path) -> None:
+async def test_a_node_joins_an_idle_single_node_cluster(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, founders=("n1",))
     cluster.start("n1")
     await cluster.until(lambda node: "n1" in node.view.nodes)
@@ -150,17 +150,17 @@ async def test_a_node_joins_a_cluster_of_one_in_which_nothing_happens(tmp_path: 
     await cluster.stop("n1", "n2")
 
 
-async def test_nodes_that_fail_one_after_the_other_leave_nobody_alone_with_the_vote(
+async def test_successive_failures_never_shrink_the_voters_to_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The last one never comes back: partitions work with the two others, which have to be able to replace it."""
+    """The last node to fail never returns. The partitions work with the other two, which must be able to remove it."""
     monkeypatch.setattr(maintenance, "REPLACE_MS", SILENCE_MS_MIN + 500)
     cluster = Cluster(tmp_path)
     cluster.start(*FOUNDERS)
     await cluster.until(lambda node: len(node.view.nodes) == 3 and all(row.alive for row in node.view.nodes.values()))
     await cluster.stop("n1")
     await cluster.until(lambda node: not node.view.nodes["n1"].alive and node.controller != "")
-    await asyncio.sleep(2)  # until it is taken for lost
+    await asyncio.sleep(2)  # until n1 counts as lost
     await cluster.stop("n2")
     cluster.start("n1")
     await cluster.until(lambda node: node.controller in ("n1", "n3") and not node.view.nodes["n2"].alive)
@@ -168,9 +168,7 @@ async def test_nodes_that_fail_one_after_the_other_leave_nobody_alone_with_the_v
     await cluster.stop("n1", "n3")
 
 
-async def test_a_voter_that_stays_away_is_replaced_though_nothing_else_happens(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_lost_voter_is_replaced_in_an_idle_cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(maintenance, "REPLACE_MS", SILENCE_MS_MIN + 2_000)
     cluster = Cluster(tmp_path)
     cluster.start(*FOUNDERS, "n4")
@@ -189,7 +187,7 @@ async def test_a_node_that_lost_only_the_controller_is_seen_by_another(tmp_path:
     cluster.network.disconnect(controller, "later")
     await cluster.until(lambda node: node.view.nodes["later"].seen_by in others and not node.view.nodes["later"].alive)
     coordinates = cluster.nodes[controller]
-    coordinates._adopt(coordinates.view, "")  # it is elected anew, so soon that nobody else notices
+    coordinates._adopt(coordinates.view, "")  # It is re-elected so quickly that no other node notices.
     await cluster.until(lambda node: node.controller == controller)
     await asyncio.sleep(SILENCE_MS_MIN / 1000 + 2)
     assert coordinates.view.nodes["later"].seen_by in others
@@ -198,14 +196,14 @@ async def test_a_node_that_lost_only_the_controller_is_seen_by_another(tmp_path:
     before_ms = time.time_ns() // 1_000_000
     left = cluster.nodes.pop("later")
     await cluster.until(lambda node: not node.view.nodes["later"].seen_by)
-    assert cluster.nodes[controller].view.nodes["later"].since_ms >= before_ms  # only now it has fallen silent
+    assert cluster.nodes[controller].view.nodes["later"].since_ms >= before_ms  # Its silence starts only now.
     cluster.network.heal()
     cluster.nodes["later"] = left
     await cluster.until(lambda node: node.view.nodes["later"].alive and not node.view.nodes["later"].seen_by)
     await cluster.stop(*cluster.nodes)
 
 
-async def test_a_new_controller_takes_nobody_for_lost_whom_only_the_last_one_saw(tmp_path: Path) -> None:
+async def test_a_new_controller_restarts_the_silence_of_a_node_that_only_the_old_one_reached(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path)
     cluster.start(*FOUNDERS, "later")
     await cluster.until(lambda node: set(node.view.nodes) == {*FOUNDERS, "later"} and node.controller in FOUNDERS)

@@ -1,4 +1,4 @@
-"""No change that was acknowledged is ever lost, whatever happens to the voters, and all apply the same ones."""
+"""Under any faults of the voters, no acknowledged change is lost and all voters apply the same changes."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ SEEDS = [int(os.environ["HOLDFAST_SEED"])] if "HOLDFAST_SEED" in os.environ else
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_what_was_acknowledged_survives_pauses_cuts_and_power_failures(
+def test_acknowledged_changes_survive_pauses_partitions_and_power_failures(
     monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
     names = tuple("abcde"[: random.Random(seed).choice((1, 3, 3, 3, 5))])
@@ -37,7 +37,7 @@ def test_what_was_acknowledged_survives_pauses_cuts_and_power_failures(
     world.settle()
 
 
-def test_who_is_cut_off_from_the_leader_alone_does_not_unseat_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_voter_cut_off_from_only_the_leader_does_not_depose_it(monkeypatch: pytest.MonkeyPatch) -> None:
     world = World(monkeypatch, 1)
     world.found()
     leader = world.leader()

@@ -1,4 +1,4 @@
-"""Who should vote on the rows, as nodes come and go."""
+"""The choice of coordination voters as nodes join and leave."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ NOW_MS = 10 * REPLACE_MS
 
 
 def view(voters: str, **nodes: str) -> ClusterView:
-    """Each node is active unless it is said to be ``draining``, ``removed``, ``silent`` or ``lost``."""
+    """Build a view in which each node is active, ``draining``, ``removed``, ``silent`` or ``lost``."""
     rows = {}
     for name, what in nodes.items():
         state = NodeState(what) if what in ("draining", "removed") else NodeState.ACTIVE
@@ -34,11 +34,11 @@ def view(voters: str, **nodes: str) -> ClusterView:
         (view("abcde", a="", b="", c="", d="", e="", f="", g=""), "abcde"),
         (view("abc", a="silent", b="", c="", d=""), "abc"),  # it may come back
         (view("abc", a="lost", b="", c="", d=""), "bcd"),
-        (view("abc", a="lost", b="", c=""), "abc"),  # b alone could take the rows with it
+        (view("abc", a="lost", b="", c=""), "abc"),  # with b as the only voter, losing it would lose the metadata
         (view("abcde", a="lost", b="lost", c="", d="", e=""), "cde"),
         (view("cde", a="lost", b="lost", c="lost", d="", e=""), "cde"),
         (view("abc", a="removed", b="", c=""), "b"),
-        (view("abc", a="draining", b="", c=""), "abc"),  # as long as it is there
+        (view("abc", a="draining", b="", c=""), "abc"),  # until there is a replacement
         (view("abc", a="draining", b="", c="", d=""), "bcd"),
         (view("abc", a="silent", b="silent", c=""), "abc"),  # no majority could take over
     ],

@@ -1,5 +1,7 @@
-"""The coordination's leader is paused under load for longer than an election takes, and comes back with what it had:
-pysyncobj as it is loses 64 to 512 acknowledged changes then."""
+"""The coordination's leader is paused under load for longer than an election takes, and then resumes.
+
+Without the guard, pysyncobj loses 64 to 512 acknowledged changes in this situation.
+"""
 
 from __future__ import annotations
 
@@ -44,14 +46,14 @@ def lines(voter: Process) -> list[str]:
 
 
 def leader(voters: list[Process], since: float) -> Process:
-    """Who began to lead last, after ``since``."""
+    """Wait for a voter to become the leader after ``since``, and return the latest one."""
     deadline = time.monotonic() + WAIT_SECONDS_MAX
     while time.monotonic() < deadline:
         terms = [(float(line.split()[1]), voter) for voter in voters for line in lines(voter) if line[:6] == "leads "]
         if terms and max(terms, key=lambda term: term[0])[0] > since:
             return max(terms, key=lambda term: term[0])[1]
         time.sleep(0.1)
-    raise TimeoutError("nobody leads")
+    raise TimeoutError("no voter became the leader")
 
 
 def outcome(voter: Process) -> dict[str, object]:
@@ -70,13 +72,13 @@ def test_a_paused_leader_loses_no_acknowledged_change(voters: list[Process]) -> 
         time.sleep(PAUSE_SECONDS)
         os.kill(paused.pid, signal.SIGCONT)
     leader(voters, since)
-    time.sleep(2)  # whoever was paused last learns what the others have agreed on
+    time.sleep(2)  # for the last paused voter to catch up
     found = [outcome(voter) for voter in voters]
     acknowledged = {change for one in found for change in one["acknowledged"]}  # type: ignore[attr-defined]
     applied: dict[str, str] = {}
     for one in found:
         for version, change in one["applied"].items():  # type: ignore[attr-defined]
             assert applied.setdefault(version, change) == change, f"two changes made version {version}"
-    assert len(acknowledged) > 10 * PAUSES, "this was no load"
+    assert len(acknowledged) > 10 * PAUSES, "the load was too light"
     print(f"{len(acknowledged)} acknowledged, {len(applied)} applied")
     assert not acknowledged - set(applied.values()), "acknowledged, and lost"

@@ -1,4 +1,4 @@
-"""Who votes next, when the disk does not take it at once."""
+"""Switching to a new generation of voters while the disk is full."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.waiting import until
 
 
 class FullDisk(FileDisk):
-    """Until there is room again."""
+    """A disk that refuses new files until ``full`` is cleared."""
 
     refused = 0
     full = True
@@ -27,7 +27,7 @@ class FullDisk(FileDisk):
         return super().create(path)
 
 
-async def test_a_new_voter_whose_disk_is_full_votes_when_there_is_room(
+async def test_a_new_voter_with_a_full_disk_votes_once_there_is_space(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(voter_set, "RESTART_SECONDS", 0.01)

@@ -1,5 +1,7 @@
-"""Voters of the coordination under a virtual clock: the production code, pysyncobj included, over a network and disks
-that a test controls. A run with the same seed repeats itself."""
+"""A deterministic simulation of the coordination's voters.
+
+The production code, including pysyncobj, runs on a virtual clock over a network and disks that the test controls.
+"""
 
 from __future__ import annotations
 
@@ -65,11 +67,11 @@ class World:
         self.chance = random.Random(seed)
         self.cut: set[frozenset[str]] = set()
         self.lag: dict[tuple[str, str], float] = {}
-        """Seconds that a message takes from one to another."""
+        """The delay in seconds from one voter to another."""
         self.acknowledged: set[int] = set()
-        """Numbers of the nodes whose announcement somebody was told to be agreed on."""
+        """The numbers of the announcements that were acknowledged."""
         self.history: dict[int, int] = {}
-        """The number of the announcement that made each version."""
+        """The number of the announcement that produced each version."""
         self._next = FOUNDED
         random.seed(seed)  # pysyncobj draws its timeouts from it
         patch.setattr(member, "apply", self._apply)
@@ -88,23 +90,23 @@ class World:
         return frozenset(other for other in self.names if other != name and frozenset((name, other)) not in self.cut)
 
     def carry(self, sender: str, to: str, data: bytes) -> None:
-        """In order, and lost with the connection. What a paused process was sent waits in its sockets."""
+        """Queue a message in order, unless the connection is cut. Messages to a paused voter wait, as in a socket."""
         if frozenset((sender, to)) not in self.cut:
             waiting = self.voters[to].inbox[sender]
             due = self.now + self.lag.get((sender, to), 0)
             waiting.append((max(due, waiting[-1][0]) if waiting else due, data))
 
     def toggle(self, pair: frozenset[str]) -> None:
-        """Cut a connection, with what is on its way, or mend it."""
+        """Cut or restore a connection, dropping the messages in flight."""
         self.cut ^= {pair}
         for name in pair:
             for other in pair - {name}:
                 self.voters[name].inbox[other].clear()
 
-    # ------------------------------------------------------------ what happens
+    # ------------------------------------------------------------ driving the simulation
 
     def run(self, seconds: float) -> None:
-        """Turns in any order; whoever has heard something takes one soon."""
+        """Advance the clock, stepping the running voters in random order."""
         end = self.now + seconds
         while self.now < end:
             self.now += TICK_SECONDS / 5
@@ -113,7 +115,7 @@ class World:
                     voter.step()
 
     def write(self) -> None:
-        """Announce another node through each that takes itself for the leader, as a paused one still does."""
+        """Propose announcements at every voter that believes it is the leader, as a paused one may."""
         for voter in self.voters.values():
             if voter.report is not None and voter.report.leader == voter.name:
                 for _ in range(self.chance.randrange(1, PROPOSALS_AT_ONCE_MAX)):
@@ -122,7 +124,7 @@ class World:
                     voter.proposals.append((self._next, encode_change(change)))
 
     def leader(self) -> str:
-        """Who takes itself for it; empty: nobody does."""
+        """Return a voter that believes it is the leader, or an empty string."""
         return next((name for name, voter in self.voters.items() if voter.report and voter.report.leader == name), "")
 
     def found(self) -> None:
@@ -133,19 +135,19 @@ class World:
         assert FOUNDED in self.acknowledged
 
     def crash(self, voter: Voter) -> None:
-        """The power fails: of what was not synced, any part may be left."""
+        """Simulate a power failure, which may preserve any part of the unsynced data."""
         voter.disk.crash(self.chance.choice([keep_nothing, keep_some_sectors(self.chance)]),
                          keep_names=self.chance.random() < 0.5)  # fmt: skip
         voter.restart()
 
     def settle(self) -> None:
-        """All is well again; afterwards everybody has everything that anybody was told to be agreed on."""
+        """Heal all faults, then check that every voter has every acknowledged change."""
         self.cut.clear()
         self.lag.clear()
         for voter in self.voters.values():
             voter.paused = False
         self.run(3 * ELECTION_SECONDS_MAX)
-        self.write()  # what a new leader has of the former one is agreed on with its first own change
+        self.write()  # A new leader commits its predecessor's entries with its own first change.
         self.run(2 * ELECTION_SECONDS_MAX)
         views = [voter.report.view for voter in self.voters.values() if voter.report]
         assert views == [views[0]] * len(self.names), "not all have the same rows"
@@ -153,10 +155,10 @@ class World:
         lost = self.acknowledged - set(self.history.values())
         assert not lost, f"acknowledged and lost: {sorted(lost)}"
 
-    # ------------------------------------------------------------ what was agreed on
+    # ------------------------------------------------------------ checking applied changes
 
     def _apply(self, view: ClusterView, change: Change) -> tuple[ClusterView, Outcome]:
-        """Whoever applies the change that made a version finds the same one as all others."""
+        """Apply a change, and check that every voter derives each version from the same change."""
         after, outcome = apply(view, change)
         number = int(change.addresses.fabric) if isinstance(change, Announce) else FOUNDED
         if after is not view:

@@ -1,9 +1,9 @@
-"""One voter of the coordination as a process of its own, which changes rows without end.
+"""One coordination voter as a separate process, which proposes changes continuously.
 
     python -m tests.cluster.coordination.writing_voter DIRECTORY NAME NODES
 
-Prints ``leads`` with the time whenever it becomes the controller, and when it is told to stop (SIGTERM) one line of
-JSON: the changes that were acknowledged to it, and all that it has applied, by version.
+It prints ``leads`` and the time whenever it becomes the controller. On SIGTERM it prints one line of JSON with its
+acknowledged changes, and all that it has applied by version.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ def apply_and_note(view: ClusterView, change: Change) -> tuple[ClusterView, Outc
 
 
 async def write(node: Coordination, writer: int, acknowledged: list[str]) -> None:
-    """Each change is another one, so that it can be found again."""
+    """Propose changes forever. Each is unique, so that the test can find it again."""
     number = 0
     while True:
         number += 1

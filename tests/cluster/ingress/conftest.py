@@ -1,4 +1,4 @@
-"""The server that tests of HTTP talk to."""
+"""Fixtures for an HTTP server with a scripted handler."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ import pytest
 from holdfast_cluster.http import server as http_server
 from holdfast_cluster.http.message import HttpLimits
 from holdfast_cluster.http.server import HttpServer
-from tests.cluster.ingress.raw_http import LIMITS, Held, serving
+from tests.cluster.ingress.raw_http import LIMITS, ScriptedHandler, serving
 
 
 @pytest.fixture
-async def handler() -> Held:
-    return Held()
+async def handler() -> ScriptedHandler:
+    return ScriptedHandler()
 
 
 @pytest.fixture
@@ -23,7 +23,9 @@ def limits() -> HttpLimits:
 
 
 @pytest.fixture
-async def server(handler: Held, limits: HttpLimits, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[HttpServer]:
+async def server(
+    handler: ScriptedHandler, limits: HttpLimits, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[HttpServer]:
     monkeypatch.setattr(http_server, "SWEEP_SECONDS", 0.02)
     async with serving(handler, limits) as server:
         yield server

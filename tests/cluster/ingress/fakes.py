@@ -1,4 +1,4 @@
-"""A partition whose answers a test gives, and a catalog with one service of each kind."""
+"""A fake partition that the test controls, and a catalog with one service of each kind."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ CATALOG = Catalog.of([Deployment("dp_1", "x:1", 0, "sdk", 6, 6, (GREETER, COUNTE
 
 
 class FakePartition:
-    """What `Ingress` uses of a PartitionProcessor."""
+    """The part of a PartitionProcessor that `Ingress` uses."""
 
     def __init__(self) -> None:
         self.partition = 0
@@ -82,7 +82,7 @@ class FakePartition:
         self.is_leading = True
         self._router.refresh()
 
-    # ------------------------------------------------------------ as the ingress sees it
+    # ------------------------------------------------------------ called by the ingress
 
     def submit(self, command: Command) -> None:
         if self.refuses is not None:
@@ -118,7 +118,7 @@ class FakePartition:
             invocation_id, self.storage.get(t.OUTPUT, t.sortable_id(invocation_id), b""), row.failure
         )
 
-    # ------------------------------------------------------------ as the test plays it
+    # ------------------------------------------------------------ called by the test
 
     @property
     def invoke(self) -> Invoke:
@@ -129,7 +129,7 @@ class FakePartition:
 
     @property
     def idle(self) -> bool:
-        """Nobody waits."""
+        """Whether no request is waiting."""
         return not self.waiters.take_all()
 
     def reply(self, outcome: Outcome, request: int | None = None) -> None:
@@ -143,7 +143,7 @@ class FakePartition:
             waiter.completed(InvocationCompleted(invocation_id, value, None))
 
     def store(self, command: Invoke, status: Status, output: bytes = b"", completed_ms: int = 0) -> None:
-        """As if ``command`` had been applied."""
+        """Write the rows that applying ``command`` would produce."""
         row = Invocation(
             command.id, command.target, status, 0, 0, command.by, b"", (), command.idempotency_key,
             command.execute_at_ms, command.completion_retention_ms, command.journal_retention_ms,

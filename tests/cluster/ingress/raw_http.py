@@ -1,4 +1,4 @@
-"""A client that sends exactly what a test says, and reads answers as a careful client would; a server to talk to."""
+"""An HTTP client that sends exactly the bytes that a test specifies, and a test server with a scripted handler."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ class RawClient:
         return await self.answer(head_only=method == "HEAD")
 
     async def closed(self, seconds: float = 5.0) -> bool:
-        """Whether the server ends the connection without another byte."""
+        """Return whether the server closes the connection without sending another byte."""
         try:
             return await asyncio.wait_for(self.reader.read(1), seconds) == b""
         except ConnectionResetError:
@@ -92,22 +92,21 @@ LIMITS = HttpLimits(
 
 
 def quick(**seconds_max: float) -> pytest.MarkDecorator:
-    """The server of this test has little patience in one respect. The others have as much as any: on a busy machine
-    each would meet the limits of another by chance."""
+    """Shorten only these timeouts for a test. If all were short, a busy machine would hit the wrong one by chance."""
     limits = replace(LIMITS, **seconds_max)  # type: ignore[arg-type]
     return pytest.mark.parametrize("limits", [limits], ids=list(seconds_max))
 
 
-class Held:
-    """A handler that answers at once with what it was sent, or holds the answer back for `/hold`."""
+class ScriptedHandler:
+    """A handler that echoes requests immediately, but holds back the response for paths under `/hold`."""
 
     def __init__(self) -> None:
         self.held: list[tuple[Request, Responder]] = []
-        self.gone: list[bytes] = []
+        self.disconnected: list[bytes] = []
 
     def __call__(self, request: Request, responder: Responder) -> None:
         if request.target.startswith(b"/hold"):
-            responder.on_disconnect = lambda: self.gone.append(request.target)
+            responder.on_disconnect = lambda: self.disconnected.append(request.target)
             self.held.append((request, responder))
         elif request.target == b"/bug":
             raise ZeroDivisionError
@@ -121,7 +120,7 @@ class Held:
 
 
 @asynccontextmanager
-async def serving(handler: Held, limits: HttpLimits = LIMITS) -> AsyncIterator[HttpServer]:
+async def serving(handler: ScriptedHandler, limits: HttpLimits = LIMITS) -> AsyncIterator[HttpServer]:
     server = HttpServer("test", handler, limits)
     await server.start("127.0.0.1", 0)
     try:

@@ -1,7 +1,7 @@
-"""Bad requests to a real node, one row each: status, who speaks, and the words that name what is wrong.
+"""Invalid requests to a real node, each with its expected status, error source and message.
 
-After each row the same connection, or a fresh one where HTTP does not allow to go on, serves a good call, and nothing
-was started that should not have been.
+After each, the same connection, or a new one if HTTP requires that, must serve a valid call, and nothing may have been
+started by mistake.
 """
 
 from __future__ import annotations
@@ -32,23 +32,23 @@ class Bad:
     method: str
     target: str
     status: int
-    words: str
+    expected_text: str
     body: bytes = b""
     headers: dict[str, str] = field(default_factory=dict)
     source: str = "ingress"
 
     @property
     def is_absent(self) -> bool:
-        """It would attach to an invocation that is not there, which is said in its name."""
-        return self.status == 404 and "not found" in self.words and "attach" in self.target
+        """Whether the request attaches to a missing invocation, which is reported with the source "invocation"."""
+        return self.status == 404 and "not found" in self.expected_text and "attach" in self.target
 
 
-def call(what: str, target: str, status: int, words: str, body: bytes = b"", **headers: str) -> Bad:
-    return Bad(what, "POST", target, status, words, body, {**(JSON if body else {}), **headers})
+def call(what: str, target: str, status: int, expected_text: str, body: bytes = b"", **headers: str) -> Bad:
+    return Bad(what, "POST", target, status, expected_text, body, {**(JSON if body else {}), **headers})
 
 
 ROWS = [
-    # -- what there is not
+    # -- unknown targets
     call("unknown service", "/nobody/greet", 404, "service 'nobody' is not registered", GREET),
     call("unknown handler", "/greeter/nope", 404, "service 'greeter' has no handler 'nope'", GREET),
     call("unknown handler of an object", "/counter/k/nope", 404, "'counter' has no handler 'nope'", b"1"),
@@ -149,14 +149,14 @@ ROWS = [
         idempotency_key="k",
     ),
     call("delay of a call", "/greeter/greet?delay=5s", 400, "a delay is for sends", GREET),
-    call("delay that is none", "/greeter/greet/send?delay=soon", 400, "'soon' is not a duration", GREET),
+    call("invalid delay", "/greeter/greet/send?delay=soon", 400, "'soon' is not a duration", GREET),
     call("misspelt delay", "/greeter/greet/send?dealy=1h", 400, "'dealy' is not known: a delay is written as", GREET),
     call("delay of another API", "/greeter/greet/send?delay_ms=500", 400, "'delay_ms' is not known", GREET),
     call("delay below a millisecond", "/greeter/greet/send?delay=5.5", 400, "'5.5' is not a duration", GREET),
     call("limit key", "/greeter/greet?limit-key=a", 400, "a limit key needs a scope", GREET),
     call("delay of ages", "/greeter/greet/send?delay=99999999d", 400, "hundred years", GREET),
     call("private handler", "/greeter/secret", 400, "greeter/secret is private"),
-    call("scope that is none", "/restate/scope/s%20t/call/counter/k/add", 400, "the scope 's t' must have", b"1"),
+    call("invalid scope", "/restate/scope/s%20t/call/counter/k/add", 400, "the scope 's t' must have", b"1"),
     call("limit key of three", "/restate/scope/s/call/greeter/greet?limit-key=a/b/c", 400, "two parts", GREET),
     # -- ids
     Bad("malformed invocation id", "GET", "/restate/attach/inv_1zzz", 400, "not an invocation id"),
@@ -164,7 +164,7 @@ ROWS = [
     call("malformed awakeable id", "/restate/awakeables/sign_1zzz/resolve", 400, "not an awakeable id", b"1"),
     call("awakeable id of something else", f"/restate/a/{UNKNOWN_ID}/reject", 400, "not an awakeable id", b"1"),
     call("reason that is not UTF-8", f"/restate/awakeables/{AWAKEABLE}/reject", 400, "UTF-8", b"\xff"),
-    call("signal to nobody", "/restate/invocation/inv_x/signal/news", 400, "invocation id", b"1"),
+    call("signal to a malformed id", "/restate/invocation/inv_x/signal/news", 400, "invocation id", b"1"),
     call("signal without a name", f"/restate/invocation/{UNKNOWN_ID}/signal/", 404, "no route", b"1"),
     call("long signal", f"/restate/invocation/{UNKNOWN_ID}/signal/{'x' * 1_025}", 400, "1 to 1024 bytes", b"1"),
     call("target that is no JSON", "/restate/attach", 400, "must name an invocation, as JSON", b"inv_1"),
@@ -177,7 +177,7 @@ ROWS = [
         b'{"target":"workflow","workflowName":"publish"}',
     ),
     call(
-        "target with a scope that is none",
+        "target with an invalid scope",
         "/restate/attach",
         400,
         "must have 1 to 36 letters",
@@ -187,12 +187,12 @@ ROWS = [
 
 
 @pytest.mark.parametrize("row", ROWS, ids=lambda row: row.what)
-async def test_a_bad_request_is_refused_clearly_and_the_connection_goes_on(real: RealNode, row: Bad) -> None:
+async def test_a_bad_request_is_refused_clearly_and_the_connection_stays_usable(real: RealNode, row: Bad) -> None:
     async with connect(real.http) as client:
         answer = await client.ask(row.method, row.target, row.body, **row.headers)
         assert answer.status == row.status, answer
         assert answer.json["code"] == row.status
-        assert row.words in answer.json["message"]
+        assert row.expected_text in answer.json["message"]
         assert (
             answer.json["source"]
             == answer.headers["x-restate-error-source"]
@@ -206,7 +206,7 @@ async def test_a_bad_request_is_refused_clearly_and_the_connection_goes_on(real:
         assert (good.status, good.body) == (200, b'"Hello Ada"')
 
 
-def test_each_row_has_a_name_of_its_own() -> None:
+def test_row_names_are_unique() -> None:
     assert len({row.what for row in ROWS}) == len(ROWS)
 
 
@@ -227,7 +227,7 @@ async def test_a_body_over_the_limit_is_refused_with_the_limit(real: RealNode) -
 
 @pytest.fixture(scope="module")
 def tight(node_and_app: RealNode) -> Iterator[RealNode]:
-    """A node of its own, with the same app."""
+    """A separate node with low limits, which uses the same app."""
     limits = {
         "body_max": "1KiB", "header_max": "1KiB", "header_count_max": "10", "head_timeout": "300ms",
         "body_timeout": "300ms", "request_timeout": "1s",
@@ -268,25 +268,27 @@ RAW = [
 ]
 
 
-@pytest.mark.parametrize(("sent", "status", "words"), RAW, ids=[words for _, _, words in RAW])
-async def test_the_limits_are_those_of_the_configuration(tight: RealNode, sent: bytes, status: int, words: str) -> None:
+@pytest.mark.parametrize(("sent", "status", "expected_text"), RAW, ids=[expected_text for _, _, expected_text in RAW])
+async def test_the_limits_are_those_of_the_configuration(
+    tight: RealNode, sent: bytes, status: int, expected_text: str
+) -> None:
     async with connect(tight.http) as client:
         client.send(sent)
         answer = await client.answer()
         assert (answer.status, answer.json["code"]) == (status, status)
-        assert words in answer.json["message"]
+        assert expected_text in answer.json["message"]
         assert await client.closed()
     await assert_serves(tight)
 
 
-async def test_a_call_that_takes_too_long_is_told_its_id(tight: RealNode, key: str) -> None:
+async def test_a_timed_out_call_receives_its_invocation_id(tight: RealNode, key: str) -> None:
     answer = await ask(tight.http, "POST", f"/desk/{key}/wait", b'"x"', content_type="application/json")
     assert (answer.status, answer.json["source"]) == (503, "ingress")
     name = answer.headers["x-restate-id"]
-    assert f"no result within 1 s (ingress.request_timeout); invocation {name} goes on" in answer.json["message"]
+    assert f"no result within 1 s (ingress.request_timeout); invocation {name} continues" in answer.json["message"]
     assert answer.headers["retry-after"] == "1"
     awakeable = eventually(lambda: tight.json("call", f"desk/{key}/awakeable")["value"], "the handler waits")
     tight.done("awakeables", "resolve", awakeable, '"yes"')
     assert (await ask(tight.http, "GET", f"/restate/attach/{name}")).body == b'"yes"'
-    told = tight.cli("call", f"desk/{key}/wait", '"x"')
-    assert (told.code, "(ingress.request_timeout)" in told.err) == (4, True)
+    result = tight.cli("call", f"desk/{key}/wait", '"x"')
+    assert (result.code, "(ingress.request_timeout)" in result.err) == (4, True)

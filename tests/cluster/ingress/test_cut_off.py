@@ -1,4 +1,4 @@
-"""A node that reaches no leader, and what it tells its clients: to go elsewhere, unless something may have begun."""
+"""A node without a reachable leader sends its clients elsewhere, unless their call may have started."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Node:
         self.port = port
 
     async def call(self, client: RawClient, **headers: str) -> bytes:
-        """Its invocation, when the leader has it."""
+        """Send a call and return its invocation id once the leader has it."""
         before = len(self.partition.submitted)
         client.request("POST", "/greeter/greet", b"1", content_type="application/json", **headers)
         await until(lambda: len(self.partition.submitted) > before)
@@ -55,7 +55,7 @@ async def node(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Node]:
     await server.close(0)
 
 
-async def test_what_was_not_started_is_refused_soon_and_says_so(node: Node) -> None:
+async def test_a_call_that_was_not_started_is_refused_as_such(node: Node) -> None:
     node.cut_off()
     for _ in range(2):
         answer = await node.refused()
@@ -63,7 +63,7 @@ async def test_what_was_not_started_is_refused_soon_and_says_so(node: Node) -> N
         assert answer.json["message"].endswith("another node may; nothing was started")
 
 
-async def test_what_may_have_been_started_is_refused_only_when_it_is_safe_to_repeat(node: Node) -> None:
+async def test_a_call_that_may_have_started_is_refused_only_if_it_is_safe_to_repeat(node: Node) -> None:
     async with connect(node.port) as plain, connect(node.port) as keyed:
         repeatable = await node.call(keyed, idempotency_key="k")
         invocation = await node.call(plain)
@@ -74,16 +74,16 @@ async def test_what_may_have_been_started_is_refused_only_when_it_is_safe_to_rep
         assert (await node.refused()).status == 503
 
         node.partition.lead_again()
-        await until(lambda: len(node.partition.submitted) == 3)  # the other one was kept, and is asked for again
+        await until(lambda: len(node.partition.submitted) == 3)  # The call without a key is resubmitted.
         node.partition.complete(invocation, b"1")
         assert (await plain.answer()).status == 200
 
 
 @pytest.mark.parametrize("error", [Overloaded("too much waits"), LogFull("the disk is full")])
-async def test_what_one_leader_may_have_begun_is_not_said_to_be_nothing_by_the_next(
+async def test_a_call_that_may_have_started_is_retried_when_the_next_leader_refuses_it(
     node: Node, error: LogError
 ) -> None:
-    """Told that nothing was started, a client would call again, and pay twice."""
+    """A client that read "nothing was started" would call again, and pay twice."""
     async with connect(node.port) as client:
         invocation = await node.call(client)
         node.cut_off()
@@ -96,7 +96,7 @@ async def test_what_one_leader_may_have_begun_is_not_said_to_be_nothing_by_the_n
         assert (await client.answer()).status == 200
 
 
-async def test_a_call_that_was_accepted_is_not_refused_because_its_result_can_not_be_asked_for_now(
+async def test_an_accepted_call_survives_a_refused_read_of_its_result(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ingress, "BODY_HELD_BYTES_MAX", 0)  # so it is accepted first
@@ -108,7 +108,7 @@ async def test_a_call_that_was_accepted_is_not_refused_because_its_result_can_no
         assert (await client.answer()).status == 200
 
 
-async def test_when_all_disks_are_full_what_an_earlier_leader_may_have_begun_is_named(
+async def test_with_all_disks_full_the_error_names_an_invocation_that_may_have_started(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ingress, "FULL_SECONDS_MAX", 0.0)

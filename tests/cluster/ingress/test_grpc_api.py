@@ -1,4 +1,4 @@
-"""The gRPC ingress over a partition that the test plays."""
+"""The gRPC ingress against a fake partition."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class Site:
     stub: Any
 
     async def asked(self, call: Any) -> asyncio.Future[Any]:
-        """Wait until the partition has what ``call`` asks; the future is its answer."""
+        """Start the RPC, wait until the partition has its command, and return a future for its response."""
         before = len(self.partition.submitted)
         answer = asyncio.ensure_future(_await(call))
         await until(lambda: len(self.partition.submitted) > before or answer.done())
@@ -82,7 +82,7 @@ S = grpc.StatusCode
     ("error", "status"),
     [(Overloaded("much"), S.RESOURCE_EXHAUSTED), (LogFull("full"), S.UNAVAILABLE), (NotLeader(0, None), S.UNAVAILABLE)],
 )
-async def test_what_the_log_refuses_was_not_started(site: Site, error: Exception, status: grpc.StatusCode) -> None:
+async def test_a_log_error_maps_to_a_grpc_status(site: Site, error: Exception, status: grpc.StatusCode) -> None:
     site.partition.refuses = error  # type: ignore[assignment]
     with pytest.raises(grpc.aio.AioRpcError) as caught:
         await site.stub.Invoke(greet())
@@ -99,7 +99,7 @@ async def test_a_second_run_of_a_workflow_is_a_conflict(site: Site) -> None:
     assert metadata[INVOCATION_ID_METADATA] == encode_invocation_id(site.partition.invoke.id)
 
 
-async def test_nobody_waits_for_ever(site: Site) -> None:
+async def test_a_request_times_out(site: Site) -> None:
     site.ingress.options = replace(site.ingress.options, request_seconds_max=0.05)
     with pytest.raises(grpc.aio.AioRpcError) as caught:
         await site.stub.Invoke(greet())
@@ -141,7 +141,7 @@ async def test_a_stream_answers_in_the_order_of_completion(site: Site) -> None:
     assert await call.code() is S.OK
 
 
-async def test_a_stream_with_too_many_requests_is_not_read_on(site: Site) -> None:
+async def test_reading_pauses_while_a_stream_has_too_many_requests(site: Site) -> None:
     call = site.stub.InvokeStream()
     await call.write(pb.InvokeBatch(requests=[greet(number) for number in range(6)]))
     await until(lambda: len(site.partition.submitted) == 4)
@@ -153,7 +153,7 @@ async def test_a_stream_with_too_many_requests_is_not_read_on(site: Site) -> Non
     await until(lambda: len(site.partition.submitted) == 5)
 
 
-async def test_a_client_that_does_not_read_its_answers_is_not_read_on(site: Site) -> None:
+async def test_reading_pauses_while_the_client_does_not_read_responses(site: Site) -> None:
     call = site.stub.InvokeStream()
     completed = 0
 
@@ -172,7 +172,7 @@ async def test_a_client_that_does_not_read_its_answers_is_not_read_on(site: Site
     for _ in range(50):
         await asyncio.sleep(0.01)
         complete_new()
-    assert completed < 20, "some travel, four wait, the rest is not even read"
+    assert completed < 20, "a few are in flight, four are queued, and the rest is unread"
     answers = 0
     while answers < 60:
         complete_new()
@@ -182,7 +182,7 @@ async def test_a_client_that_does_not_read_its_answers_is_not_read_on(site: Site
     await sending
 
 
-async def test_a_bug_of_ours_ends_a_stream_with_an_error(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_internal_error_ends_a_stream_with_an_error(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("holdfast_cluster.ingress.grpc_api._start_call", lambda *arguments: 1 / 0)
     call = site.stub.InvokeStream()
     await call.write(pb.InvokeBatch(requests=[greet(1)]))
@@ -198,7 +198,7 @@ async def test_headers_are_lower_case_for_handlers_however_they_come(site: Site)
     }  # fmt: skip
 
 
-async def test_answers_that_are_large_together_come_in_several_messages(site: Site) -> None:
+async def test_large_responses_are_split_into_several_messages(site: Site) -> None:
     call = site.stub.InvokeStream()
     await call.write(pb.InvokeBatch(requests=[greet(number) for number in range(4)]))
     await until(lambda: len(site.partition.submitted) == 4)

@@ -1,4 +1,4 @@
-"""HTTP/2 without TLS, with clients that behave and clients that don't."""
+"""HTTP/2 without TLS, with well-behaved and misbehaving clients."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from h2.errors import ErrorCodes
 from holdfast_cluster.http import http2_connection, server_state
 from holdfast_cluster.http.message import HttpLimits, Request, Responder
 from holdfast_cluster.http.server import HttpServer
-from tests.cluster.ingress.raw_http import Held, quick, serving
+from tests.cluster.ingress.raw_http import ScriptedHandler, quick, serving
 from tests.waiting import until
 
 POST = [(":method", "POST"), (":scheme", "http"), (":authority", "test")]
@@ -32,13 +32,13 @@ class Answer:
 
 
 class Client:
-    """Sends what a test says. It gives credit for what it reads, if ``reads``."""
+    """A scriptable HTTP/2 client. It grants flow-control credit only while ``reads`` is set."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.h2 = H2Connection(H2Configuration(client_side=True, header_encoding="utf-8"))
         self.answers: dict[int, Answer] = {}
         self.closed = False
-        self.goodbye: int | None = None
+        self.goaway_code: int | None = None
         self.reads = True
         self.reader, self.writer = reader, writer
         self.h2.initiate_connection()
@@ -49,7 +49,7 @@ class Client:
         self.writer.write(self.h2.data_to_send())
 
     def ask(self, path: str, body: bytes | None = b"", /, **headers: str) -> int:
-        """``body`` None: it is to follow."""
+        """Start a request and return its stream id. With ``body`` None, the stream stays open for a body."""
         number = self.h2.get_next_available_stream_id()
         self.answers[number] = Answer()
         fields = [*POST, (":path", path), *((name.replace("_", "-"), value) for name, value in headers.items())]
@@ -80,7 +80,7 @@ class Client:
                     case events.StreamReset(stream_id=int(number), error_code=code):
                         self.answers[number].reset = code
                     case events.ConnectionTerminated(error_code=code):
-                        self.goodbye = int(code or 0)
+                        self.goaway_code = int(code or 0)
                     case _:
                         pass
             self.send()
@@ -98,7 +98,7 @@ async def client(server: HttpServer) -> AsyncIterator[Client]:
     await made.close()
 
 
-async def test_a_usual_client_is_served_many_at_once(handler: Held) -> None:
+async def test_an_ordinary_client_can_make_many_concurrent_requests(handler: ScriptedHandler) -> None:
     async with (
         serving(handler, HttpLimits()) as server,
         httpx.AsyncClient(http1=False, http2=True, base_url=f"http://127.0.0.1:{server.port}") as client,
@@ -113,7 +113,7 @@ async def test_a_usual_client_is_served_many_at_once(handler: Held) -> None:
         assert len(server.connections) == 1
 
 
-async def test_answers_come_when_they_are_there_and_not_in_order(client: Client, handler: Held) -> None:
+async def test_responses_may_be_sent_out_of_order(client: Client, handler: ScriptedHandler) -> None:
     slow = client.ask("/hold", authorization="Bearer x", cookie="a=1")
     assert (await client.answer(client.ask("/quick", b"body"))).body == b"/quick body"
     [(request, responder)] = handler.held
@@ -124,10 +124,8 @@ async def test_answers_come_when_they_are_there_and_not_in_order(client: Client,
     assert "date" in answer.headers
 
 
-async def test_a_head_that_does_not_say_how_long_the_body_is_says_nothing_of_it(
-    client: Client, server: HttpServer
-) -> None:
-    """What is known from one request is true of those with a body as long."""
+async def test_the_fast_path_applies_only_to_bodies_of_the_same_length(client: Client, server: HttpServer) -> None:
+    """An HTTP/2 head need not contain the body's length, so an equal head does not imply an equal length."""
     bodies: dict[int, set[int]] = {}
 
     def remembers(request: Request, responder: Responder) -> None:
@@ -148,12 +146,12 @@ async def test_a_head_that_does_not_say_how_long_the_body_is_says_nothing_of_it(
 
 
 @quick(body_seconds_max=0.1)
-async def test_limits_are_those_of_http_1_and_cost_their_request_only(client: Client, server: HttpServer) -> None:
+async def test_the_limits_of_http_1_apply_and_fail_only_their_request(client: Client, server: HttpServer) -> None:
     large = client.ask("/", b"x" * 1_001)
     many = client.ask("/", b"", **{f"x{number}": "1" for number in range(10)})
     long = client.ask("/" + "x" * 1_000)
     never_ends = client.ask("/", None)
-    for number, status, words in (
+    for number, status, expected_text in (
         (large, 413, b"the limit is 1000 (ingress.body_max)"),
         (many, 431, b"more than 10 headers"),
         (long, 431, b"more than 1000 bytes"),
@@ -161,7 +159,7 @@ async def test_limits_are_those_of_http_1_and_cost_their_request_only(client: Cl
     ):
         answer = await client.answer(number)
         assert answer.status == status
-        assert words in answer.body
+        assert expected_text in answer.body
     await until(lambda: client.answers[never_ends].reset == ErrorCodes.NO_ERROR)
     assert (await client.answer(client.ask("/still"))).status == 200
     assert server.answers == {413: 1, 431: 2, 408: 1, 200: 1}
@@ -176,8 +174,10 @@ async def test_a_body_that_is_announced_as_too_large_is_refused_before_it_comes(
     assert not client.answers[fits].ended
 
 
-async def test_who_still_sends_can_read_why_it_was_refused(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A reset that comes with the answer hides it from curl."""
+async def test_a_client_that_is_still_sending_can_read_its_refusal(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """curl hides the response if a reset arrives together with it."""
     monkeypatch.setattr(http2_connection, "RESET_SECONDS", 600)
     number = client.ask("/", None, content_length="1001")
     assert (await client.answer(number)).status == 413
@@ -186,8 +186,10 @@ async def test_who_still_sends_can_read_why_it_was_refused(client: Client, monke
     assert client.answers[number].reset is None
 
 
-async def test_a_grpc_client_is_refused_when_it_has_written(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Earlier it would be told that writing failed, and not why."""
+async def test_a_grpc_client_is_refused_after_its_first_message(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """If it were refused earlier, it would report a failed write instead of the reason."""
     monkeypatch.setattr(http2_connection, "GRPC_SECONDS_MAX", 600)
     kind = "application/grpc+proto"
     waits = client.ask("/x.Y/Stream", None, content_type=kind)
@@ -201,7 +203,9 @@ async def test_a_grpc_client_is_refused_when_it_has_written(client: Client, monk
     await until(lambda: client.answers[waits].reset == ErrorCodes.NO_ERROR)
 
 
-async def test_of_many_large_bodies_only_one_is_taken_at_a_time(handler: Held, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_only_one_large_body_proceeds_while_the_budget_is_exhausted(
+    handler: ScriptedHandler, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(http2_connection, "STREAM_WINDOW_BYTES", 100_000)
     monkeypatch.setattr(server_state, "BODY_FREE_BYTES", 0)
     async with serving(handler, HttpLimits(bodies_bytes_max=0)) as server:
@@ -210,11 +214,11 @@ async def test_of_many_large_bodies_only_one_is_taken_at_a_time(handler: Held, m
         left = {client.ask("/", None): 400_000 for _ in range(20)}
 
         async def send(*numbers: int) -> None:
-            """As much as the client may."""
+            """Send as much as flow control allows."""
             for _ in range(10):
                 for number in numbers:
-                    while left[number] and (room := client.h2.local_flow_control_window(number)):
-                        size = min(room, left[number], client.h2.max_outbound_frame_size)
+                    while left[number] and (window := client.h2.local_flow_control_window(number)):
+                        size = min(window, left[number], client.h2.max_outbound_frame_size)
                         left[number] -= size
                         client.h2.send_data(number, b"x" * size, end_stream=not left[number])
                 client.send()
@@ -223,7 +227,7 @@ async def test_of_many_large_bodies_only_one_is_taken_at_a_time(handler: Held, m
         first, *others = left
         for _ in range(4):
             client.h2.send_data(first, b"x" * 16_000)
-        left[first] -= 64_000  # more than half of its window: it has the first turn, and makes no use of it
+        left[first] -= 64_000  # Over half of its window, so this body may proceed first, but it stalls.
         await send(*others)
         assert [left[number] for number in others] == [300_000] * len(others)
         while any(left.values()):
@@ -238,19 +242,23 @@ async def test_a_bug_in_a_handler_is_a_500_for_that_request_only(client: Client)
     assert (await client.answer(client.ask("/"))).status == 200
 
 
-async def test_who_gives_up_a_request_or_the_connection_is_noticed(client: Client, handler: Held) -> None:
-    given_up = client.ask("/hold/1")
+async def test_the_handler_learns_of_a_cancelled_request_and_a_closed_connection(
+    client: Client, handler: ScriptedHandler
+) -> None:
+    cancelled = client.ask("/hold/1")
     client.ask("/hold/2")
     await handler.wait_for(2)
-    client.h2.reset_stream(given_up, ErrorCodes.CANCEL)
+    client.h2.reset_stream(cancelled, ErrorCodes.CANCEL)
     client.send()
-    await until(lambda: handler.gone == [b"/hold/1"])
+    await until(lambda: handler.disconnected == [b"/hold/1"])
     handler.held[0][1].respond(200, b"", b"nobody reads this")
     client.writer.close()
-    await until(lambda: handler.gone == [b"/hold/1", b"/hold/2"])
+    await until(lambda: handler.disconnected == [b"/hold/1", b"/hold/2"])
 
 
-async def test_a_request_that_is_taken_back_at_once_is_none(client: Client, handler: Held) -> None:
+async def test_a_request_that_is_cancelled_immediately_is_not_dispatched(
+    client: Client, handler: ScriptedHandler
+) -> None:
     number = client.h2.get_next_available_stream_id()
     client.h2.send_headers(number, [*POST, (":path", "/hold")], end_stream=True)
     client.h2.reset_stream(number, ErrorCodes.CANCEL)
@@ -258,7 +266,7 @@ async def test_a_request_that_is_taken_back_at_once_is_none(client: Client, hand
     assert not handler.held
 
 
-async def test_who_begins_and_gives_up_without_end_is_sent_away(
+async def test_a_client_that_cancels_too_many_requests_is_disconnected(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(http2_connection, "CANCELLED_MAX", 5)
@@ -266,26 +274,26 @@ async def test_who_begins_and_gives_up_without_end_is_sent_away(
         client.h2.reset_stream(client.ask("/hold"), ErrorCodes.CANCEL)
     client.send()
     await until(lambda: client.closed)
-    assert client.goodbye == ErrorCodes.ENHANCE_YOUR_CALM
+    assert client.goaway_code == ErrorCodes.ENHANCE_YOUR_CALM
 
 
 @quick(write_seconds_max=0.2)
-async def test_an_answer_that_is_not_taken_is_given_up(client: Client) -> None:
+async def test_a_response_that_is_not_read_is_reset(client: Client) -> None:
     client.reads = False
     big = client.ask("/big")
     await until(lambda: client.answers[big].reset == ErrorCodes.CANCEL)
     assert 0 < len(client.answers[big].body) < 8_000_000
 
 
-async def test_what_is_no_http_2_ends_the_connection(client: Client) -> None:
-    client.writer.write(bytes(9))  # an empty frame of data, for no request
+async def test_a_protocol_error_ends_the_connection(client: Client) -> None:
+    client.writer.write(bytes(9))  # an empty DATA frame on stream 0
     await until(lambda: client.closed)
-    assert client.goodbye is not None
+    assert client.goaway_code is not None
 
 
 @quick(idle_seconds_max=0.2)
 async def test_an_idle_connection_is_closed_and_a_waiting_one_is_not(
-    client: Client, handler: Held, limits: HttpLimits
+    client: Client, handler: ScriptedHandler, limits: HttpLimits
 ) -> None:
     number = client.ask("/hold")
     await asyncio.sleep(limits.idle_seconds_max * 2)
@@ -293,11 +301,11 @@ async def test_an_idle_connection_is_closed_and_a_waiting_one_is_not(
     handler.held[0][1].respond(200, b"")
     await client.answer(number)
     await until(lambda: client.closed)
-    assert client.goodbye == ErrorCodes.NO_ERROR
+    assert client.goaway_code == ErrorCodes.NO_ERROR
 
 
-async def test_a_server_that_stops_answers_what_was_asked_and_refuses_what_is_new(
-    client: Client, server: HttpServer, handler: Held
+async def test_a_stopping_server_answers_pending_requests_and_refuses_new_ones(
+    client: Client, server: HttpServer, handler: ScriptedHandler
 ) -> None:
     asked = client.ask("/hold")
     await handler.wait_for(1)
@@ -308,11 +316,13 @@ async def test_a_server_that_stops_answers_what_was_asked_and_refuses_what_is_ne
     handler.held[0][1].respond(200, b"", b"done")
     assert (await client.answer(asked)).body == b"done"
     await closing
-    assert client.goodbye == ErrorCodes.NO_ERROR
+    assert client.goaway_code == ErrorCodes.NO_ERROR
 
 
 @quick(body_seconds_max=0.05)
-async def test_who_waits_for_an_answer_is_not_blamed_for_a_slow_body(client: Client, handler: Held) -> None:
+async def test_the_body_timeout_does_not_apply_while_the_response_is_pending(
+    client: Client, handler: ScriptedHandler
+) -> None:
     waiting = client.ask("/hold", b"all of it")
     await until(lambda: bool(handler.held))
     await asyncio.sleep(0.2)
@@ -321,7 +331,7 @@ async def test_who_waits_for_an_answer_is_not_blamed_for_a_slow_body(client: Cli
     assert (await client.answer(waiting)).body == b"late"
 
 
-async def test_an_answer_may_be_written_while_it_comes_to_be(client: Client, handler: Held) -> None:
+async def test_a_response_can_be_streamed(client: Client, handler: ScriptedHandler) -> None:
     number = client.ask("/hold")
     await until(lambda: bool(handler.held))
     [(_, responder)] = handler.held
@@ -336,15 +346,17 @@ async def test_an_answer_may_be_written_while_it_comes_to_be(client: Client, han
 
 
 @quick(write_seconds_max=0.3)
-async def test_who_writes_an_answer_hears_when_nobody_reads_it(client: Client, handler: Held) -> None:
-    number, gone = client.ask("/hold"), asyncio.Event()
+async def test_a_streaming_handler_learns_that_the_client_stopped_reading(
+    client: Client, handler: ScriptedHandler
+) -> None:
+    number, disconnected = client.ask("/hold"), asyncio.Event()
     client.reads = False
     await until(lambda: bool(handler.held))
     [(_, responder)] = handler.held
-    responder.on_disconnect = gone.set
+    responder.on_disconnect = disconnected.set
     responder.start(200, b"")
     while responder.is_writable:
         responder.write(b"x" * 10_000)
         await asyncio.sleep(0)
-    await asyncio.wait_for(gone.wait(), 20)
+    await asyncio.wait_for(disconnected.wait(), 20)
     await until(lambda: client.answers[number].reset is not None)

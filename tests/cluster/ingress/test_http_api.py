@@ -1,4 +1,4 @@
-"""The HTTP ingress over a partition that the test plays: each answer, each refusal, each way that a wait ends."""
+"""The HTTP ingress against a fake partition: its responses, its refusals, and the ways in which a wait ends."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class Site:
         return await ask(self.server.port, method, target, body, **headers)
 
     async def asked(self, client: RawClient, target: str, body: bytes = b'"Ada"', **headers: str) -> None:
-        """Send a request that waits, until the partition has it."""
+        """Send a request, and wait until the partition has its command."""
         before = len(self.partition.submitted)
         client.request("POST", target, body, **{"content_type": JSON, **headers})
         await until(lambda: len(self.partition.submitted) > before)
@@ -67,7 +67,7 @@ async def site(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
 # ---------------------------------------------------------------- calls
 
 
-async def test_a_call_whose_head_is_known_is_like_the_first(site: Site) -> None:
+async def test_a_call_with_a_cached_head_behaves_like_the_first(site: Site) -> None:
     async with connect(site.server.port) as client:
         for number in range(5):
             await site.asked(client, "/greeter/greet", b"%d" % number, x_tenant="a")
@@ -80,10 +80,10 @@ async def test_a_call_whose_head_is_known_is_like_the_first(site: Site) -> None:
         site.partition.refuses = Overloaded("full")
         assert (await client.ask("POST", "/greeter/greet", b"7", content_type=JSON, x_tenant="a")).status == 429
         marked = await client.ask("POST", "/greeter/greet", b"\xff", content_type=JSON, x_tenant="a")
-        assert marked.status == 400, "what is no JSON is refused however often its head was seen"
+        assert marked.status == 400, "invalid JSON is refused even with a cached head"
 
 
-async def test_on_several_nodes_results_are_kept_for_whoever_asks_again(site: Site) -> None:
+async def test_a_cluster_retains_results_long_enough_for_resubmission(site: Site) -> None:
     """Without its result, a call that is sent again would run twice."""
     async with connect(site.server.port) as client:
         await site.asked(client, "/greeter/forgotten")
@@ -110,8 +110,8 @@ async def test_a_failed_invocation_answers_with_its_code(site: Site, code: int, 
     }  # fmt: skip
 
 
-async def test_whether_an_address_is_there_can_be_asked_without_calling_it(site: Site) -> None:
-    """Some senders of webhooks do so before they send anything."""
+async def test_head_checks_a_handler_without_calling_it(site: Site) -> None:
+    """Some webhook senders probe an address this way before they use it."""
     assert (await site.ask("HEAD", "/greeter/greet")).status == 200
     assert (await site.ask("HEAD", "/greeter/gret")).status == 404
     assert not site.partition.submitted
@@ -120,7 +120,7 @@ async def test_whether_an_address_is_there_can_be_asked_without_calling_it(site:
 # ---------------------------------------------------------------- idempotency and workflows
 
 
-async def test_a_stored_result_says_until_when_it_is_kept(site: Site) -> None:
+async def test_a_stored_result_carries_its_expiry(site: Site) -> None:
     async with connect(site.server.port) as client:
         await site.asked(client, "/greeter/greet", idempotency_key="k")
         invoke = site.partition.invoke
@@ -139,7 +139,7 @@ async def test_a_stored_result_says_until_when_it_is_kept(site: Site) -> None:
     (Status.SCHEDULED, "created"), (Status.INBOXED, "created"), (Status.INVOKED, "started"),
     (Status.PAUSED, "started"), (Status.COMPLETED, "completed"),
 ])  # fmt: skip
-async def test_the_status_says_how_far_an_invocation_is(site: Site, status: Status, stage: str) -> None:
+async def test_the_status_route_reports_the_stage(site: Site, status: Status, stage: str) -> None:
     async with connect(site.server.port) as client:
         await site.asked(client, "/publish/ep1/run", b"1")
     site.partition.store(site.partition.invoke, status, b"1")
@@ -150,7 +150,7 @@ async def test_the_status_says_how_far_an_invocation_is(site: Site, status: Stat
     assert (nobody.status, nobody.headers["x-restate-error-source"]) == (404, "ingress")
 
 
-async def test_a_result_that_is_asked_for_by_id_says_until_when(site: Site) -> None:
+async def test_a_result_fetched_by_id_carries_its_expiry(site: Site) -> None:
     async with connect(site.server.port) as client:
         await site.asked(client, "/greeter/greet")
         invoke = site.partition.invoke
@@ -162,7 +162,7 @@ async def test_a_result_that_is_asked_for_by_id_says_until_when(site: Site) -> N
         assert parsedate_to_datetime(answer.headers["idempotency-expires"]).timestamp() == until_ms // 1000
 
 
-async def test_empty_keys_are_keys_by_the_long_spelling(site: Site) -> None:
+async def test_the_long_form_accepts_empty_keys(site: Site) -> None:
     async with connect(site.server.port) as client, connect(site.server.port) as other:
         await site.asked(client, "/restate/call/counter//add", b"1")
         assert site.partition.invoke.target.key == ""
@@ -173,13 +173,13 @@ async def test_empty_keys_are_keys_by_the_long_spelling(site: Site) -> None:
     assert (await site.ask("GET", "/restate/invocation/greeter/greet//output")).body == b"7"
 
 
-async def test_a_body_of_json_may_be_empty(site: Site) -> None:
+async def test_a_json_body_may_be_empty(site: Site) -> None:
     async with connect(site.server.port) as client:
         client.request("POST", "/restate/call/greeter/greet", content_type=JSON)
         await until(lambda: len(site.partition.submitted) == 1)
 
 
-async def test_a_body_that_is_too_large_is_refused_in_plain_text_by_the_long_spelling(site: Site) -> None:
+async def test_the_long_form_refuses_a_large_body_in_plain_text(site: Site) -> None:
     answer = await site.ask("POST", "/restate/call/greeter/greet", bytes(1_001), content_type=JSON)
     assert (answer.status, answer.headers["content-type"]) == (413, "text/plain; charset=utf-8")
     assert b"the limit is 1000 (ingress.body_max)" in answer.body
@@ -193,8 +193,8 @@ TO = [f"awakeables/{AWAKEABLE}/resolve", f"invocation/{UNKNOWN_ID}/signal/news"]
 
 @pytest.mark.parametrize("to", TO)
 @pytest.mark.parametrize("content_type", [None, "text/plain", "application/x-www-form-urlencoded", "application/json"])
-async def test_a_text_without_quotes_is_refused(site: Site, to: str, content_type: str | None) -> None:
-    """The handler that waits would end with an error, and whoever sent it would believe that all is well."""
+async def test_an_unquoted_string_is_refused(site: Site, to: str, content_type: str | None) -> None:
+    """Otherwise the waiting handler would fail, while the sender believed that all was well."""
     headers = {} if content_type is None else {"content_type": content_type}
     answer = await site.ask("POST", f"/restate/{to}", b"go ahead", **headers)
     assert (answer.status, "Put a string in quotes" in answer.json["message"]) == (400, True)
@@ -209,7 +209,9 @@ async def test_a_text_without_quotes_is_refused(site: Site, to: str, content_typ
         ("application/json; charset=utf-16", '"ja"'.encode("utf-16"), b'"ja"'),
     ],
 )
-async def test_a_value_is_json_or_says_what_it_is(site: Site, content_type: str, body: bytes, sent: bytes) -> None:
+async def test_a_value_is_json_unless_it_declares_another_type(
+    site: Site, content_type: str, body: bytes, sent: bytes
+) -> None:
     async with connect(site.server.port) as client:
         await site.asked(client, f"/restate/{TO[0]}", body, content_type=content_type)
     command = site.partition.submitted[-1]
@@ -218,9 +220,7 @@ async def test_a_value_is_json_or_says_what_it_is(site: Site, content_type: str,
 
 
 @pytest.mark.parametrize("to", TO)
-async def test_a_value_that_no_endpoint_could_be_sent_is_refused(
-    site: Site, monkeypatch: pytest.MonkeyPatch, to: str
-) -> None:
+async def test_a_value_too_large_for_a_frame_is_refused(site: Site, monkeypatch: pytest.MonkeyPatch, to: str) -> None:
     monkeypatch.setattr(ingress_module, "FRAME_BYTES_MAX", 500)
     answer = await site.ask("POST", f"/restate/{to}", b'"%b"' % (b"x" * 498))
     assert (answer.status, "with its name 500" in answer.json["message"]) == (413, True)
@@ -228,7 +228,9 @@ async def test_a_value_that_no_endpoint_could_be_sent_is_refused(
 
 
 @pytest.mark.parametrize(("outcome", "status"), [(Outcome.NOT_FOUND, 404), (Outcome.ALREADY_COMPLETED, 202)])
-async def test_awakeables_of_invocations_that_are_over(site: Site, outcome: Outcome, status: int) -> None:
+async def test_completing_an_awakeable_of_a_missing_or_ended_invocation(
+    site: Site, outcome: Outcome, status: int
+) -> None:
     async with connect(site.server.port) as client:
         await site.asked(client, f"/restate/a/{AWAKEABLE}/resolve")
         site.partition.reply(outcome)
@@ -249,7 +251,7 @@ async def test_a_signal_for_an_unknown_invocation_is_not_submitted(site: Site) -
 
 
 @pytest.mark.parametrize(("outcome", "status"), [(Outcome.NOT_FOUND, 404), (Outcome.ALREADY_COMPLETED, 409)])
-async def test_signals_that_nobody_gets_are_refused(site: Site, outcome: Outcome, status: int) -> None:
+async def test_a_signal_to_a_missing_or_ended_invocation_is_refused(site: Site, outcome: Outcome, status: int) -> None:
     recipient = stored_recipient(site)
     async with connect(site.server.port) as client:
         await site.asked(client, f"/restate/invocation/{recipient}/signal/news")
@@ -257,8 +259,8 @@ async def test_signals_that_nobody_gets_are_refused(site: Site, outcome: Outcome
         assert (await client.answer()).status == status
 
 
-async def test_a_signal_has_a_number_that_tells_it_from_others(site: Site) -> None:
-    """So that the next leader may be asked again, and a client that has a key may send it again."""
+async def test_a_signal_has_a_unique_id_unless_its_idempotency_key_repeats(site: Site) -> None:
+    """The id makes it safe to resend the signal, to the next leader or from a client with an idempotency key."""
     keys: tuple[dict[str, str], ...] = ({}, {}, {"idempotency_key": "k"}, {"idempotency_key": "k"})
     recipient = stored_recipient(site)
     async with connect(site.server.port) as client:
@@ -289,10 +291,10 @@ async def test_browsers_may_call(site: Site) -> None:
         assert (named.headers["access-control-allow-origin"], named.headers["vary"]) == ("http://a", "origin")
     assert "POST" in answer.headers["access-control-allow-methods"]
     allowed = answer.headers["access-control-allow-headers"].split(", ")
-    assert {"*", "authorization"} <= set(allowed), "by the Fetch standard * does not stand for the header of tokens"
+    assert {"*", "authorization"} <= set(allowed), "in the Fetch standard, * does not cover authorization"
 
 
-# ---------------------------------------------------------------- trouble
+# ---------------------------------------------------------------- failures
 
 
 LOG_REFUSALS: list[tuple[LogError, int]] = [
@@ -305,7 +307,9 @@ LOG_REFUSALS: list[tuple[LogError, int]] = [
 
 @pytest.mark.parametrize(("error", "status"), LOG_REFUSALS)
 @pytest.mark.parametrize("target", ["/greeter/greet", "/publish/ep1/run", "/greeter/greet/send"])
-async def test_what_the_log_refuses_was_not_started(site: Site, error: LogError, status: int, target: str) -> None:
+async def test_a_call_that_the_log_refuses_is_not_started(
+    site: Site, error: LogError, status: int, target: str
+) -> None:
     site.partition.refuses = error
     answer = await site.ask("POST", target, b"1", content_type=JSON)
     assert (answer.status, str(error) in answer.json["message"]) == (status, True)
@@ -315,7 +319,7 @@ async def test_what_the_log_refuses_was_not_started(site: Site, error: LogError,
     assert site.ingress.outstanding == 0
 
 
-async def test_before_the_partitions_lead_nothing_is_unknown_yet(site: Site) -> None:
+async def test_an_unknown_service_gets_a_503_while_there_is_no_leader(site: Site) -> None:
     site.partition.stop_leading()
     for target in ("/greeter/greet", "/nobody/greet"):
         answer = await site.ask("POST", target, b"1", content_type=JSON)
@@ -323,7 +327,7 @@ async def test_before_the_partitions_lead_nothing_is_unknown_yet(site: Site) -> 
 
 
 @pytest.mark.parametrize("target", ["/greeter/greet", "/publish/ep1/run", "/greeter/greet/send"])
-async def test_a_lost_leader_is_told_with_the_id(site: Site, target: str) -> None:
+async def test_losing_the_leader_gives_an_error_with_the_invocation_id(site: Site, target: str) -> None:
     async with connect(site.server.port) as client:
         await site.asked(client, target)
         for waiter in site.partition.waiters.take_all():
@@ -334,7 +338,7 @@ async def test_a_lost_leader_is_told_with_the_id(site: Site, target: str) -> Non
 
 
 @pytest.mark.parametrize("target", ["/greeter/greet", "/publish/ep1/run", "/greeter/greet/send"])
-async def test_nobody_waits_for_ever(site: Site, target: str) -> None:
+async def test_a_request_times_out(site: Site, target: str) -> None:
     async with connect(site.server.port) as client:
         await site.asked(client, target)
         answer = await client.answer()
@@ -345,12 +349,12 @@ async def test_nobody_waits_for_ever(site: Site, target: str) -> None:
     assert site.ingress.outstanding == 0
 
 
-async def test_a_client_that_fails_at_its_answer_does_not_end_the_deadlines_of_others(site: Site) -> None:
+async def test_a_failing_callback_does_not_stop_the_timeouts_of_other_requests(site: Site) -> None:
     asyncio.get_running_loop().set_exception_handler(lambda loop, context: None)
     async with connect(site.server.port) as first, connect(site.server.port) as second:
         await site.asked(first, "/greeter/greet")
         site.partition.store(site.partition.invoke, Status.INVOKED)
-        site.ingress.attach(IngressRequest(site.ingress), site.partition.invoke.id)  # it can't be told of a refusal
+        site.ingress.attach(IngressRequest(site.ingress), site.partition.invoke.id)  # Its on_refused raises.
         await site.asked(second, "/greeter/greet")
         assert [(await client.answer()).status for client in (first, second)] == [503, 503]
 
@@ -368,7 +372,7 @@ async def test_a_client_that_goes_away_leaves_nothing_behind(site: Site, target:
     site.partition.complete(site.partition.invoke.id, b"1")
 
 
-async def test_only_so_many_requests_wait(site: Site) -> None:
+async def test_outstanding_requests_are_limited(site: Site) -> None:
     async with connect(site.server.port) as a, connect(site.server.port) as b, connect(site.server.port) as c:
         for client in (a, b, c):
             await site.asked(client, "/greeter/greet")
@@ -379,7 +383,7 @@ async def test_only_so_many_requests_wait(site: Site) -> None:
         await site.asked(c, "/greeter/greet")
 
 
-async def test_stopping_answers_those_who_wait(site: Site) -> None:
+async def test_stopping_answers_waiting_requests(site: Site) -> None:
     async with connect(site.server.port) as client:
         await site.asked(client, "/greeter/greet")
         site.ingress.close()

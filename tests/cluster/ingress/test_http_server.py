@@ -1,4 +1,4 @@
-"""The HTTP listener against clients that behave and clients that don't."""
+"""The HTTP/1.1 listener, with well-behaved and misbehaving clients."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from holdfast_cluster.http import server as http_server
 from holdfast_cluster.http import server_state
 from holdfast_cluster.http.message import SETTINGS, HttpLimits, Request, Responder
 from holdfast_cluster.http.server import HttpServer
-from tests.cluster.ingress.raw_http import LIMITS, Held, ask, connect, quick, serving
+from tests.cluster.ingress.raw_http import LIMITS, ScriptedHandler, ask, connect, quick, serving
 from tests.waiting import until
 
 
@@ -25,8 +25,10 @@ async def test_a_connection_serves_many_requests(server: HttpServer) -> None:
     assert server.requests == 3
 
 
-async def test_what_is_said_again_and_again_is_understood_the_same(server: HttpServer, handler: Held) -> None:
-    """The head of a request is parsed twice, and then known by its bytes: the bodies still differ."""
+async def test_requests_with_a_cached_head_are_handled_like_parsed_ones(
+    server: HttpServer, handler: ScriptedHandler
+) -> None:
+    """A head is parsed twice and then served from the cache, while the bodies still differ."""
     async with connect(server.port) as client:
         for number in range(5):
             answer = await client.ask("POST", "/same", b"body %d" % number)
@@ -50,8 +52,8 @@ async def test_what_is_said_again_and_again_is_understood_the_same(server: HttpS
         assert await client.closed()
 
 
-class Knows(Held):
-    """From the second time on it needs no more than the body, unless that is ``?``."""
+class FastPathHandler(ScriptedHandler):
+    """A handler that registers a fast path, which declines the body ``?`` and raises for ``!``."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -59,10 +61,10 @@ class Knows(Held):
 
     def __call__(self, request: Request, responder: Responder) -> None:
         if request.head is not None:
-            request.head.remember(self.again, len(request.body))
+            request.head.remember(self.fast_path, len(request.body))
         responder.respond(200, b"", b"parsed " + request.body)
 
-    def again(self, body: bytes, responder: Responder) -> bool:
+    def fast_path(self, body: bytes, responder: Responder) -> bool:
         if body == b"!":
             raise ZeroDivisionError
         if body != b"?":
@@ -70,8 +72,8 @@ class Knows(Held):
         return body != b"?"
 
 
-async def test_a_request_of_which_only_the_body_is_new_keeps_its_place() -> None:
-    handler = Knows()
+async def test_the_fast_path_preserves_the_order_of_responses() -> None:
+    handler = FastPathHandler()
     async with serving(handler) as server, connect(server.port) as client:
         for _ in range(2):
             assert (await client.ask("POST", "/", b"a")).body == b"parsed a"
@@ -79,7 +81,7 @@ async def test_a_request_of_which_only_the_body_is_new_keeps_its_place() -> None
         assert (await client.ask("POST", "/", b"!")).status == 500
         client.request("POST", "/", b"b")
         await until(lambda: bool(handler.taken))
-        client.request("POST", "/", b"c")  # before the answer to the one before
+        client.request("POST", "/", b"c")  # before the previous response
         client.request("GET", "/other")
         await until(lambda: server.requests == 7)
         body, responder = handler.taken.pop()
@@ -94,22 +96,22 @@ async def test_a_request_of_which_only_the_body_is_new_keeps_its_place() -> None
         assert await client.closed()
 
 
-async def test_an_answer_that_is_there_at_once_does_not_overtake_the_one_before() -> None:
-    handler = Knows()
+async def test_an_immediate_response_does_not_overtake_an_unflushed_one() -> None:
+    handler = FastPathHandler()
     async with serving(handler) as server, connect(server.port) as client:
         for _ in range(2):
             await client.ask("POST", "/", b"a")
         client.request("POST", "/", b"b")
         await until(lambda: bool(handler.taken))
         [connection] = server.connections
-        handler.taken.pop()[1].respond(200, b"", b"x" * 20_000)  # written when this turn of the event loop is over
+        handler.taken.pop()[1].respond(200, b"", b"x" * 20_000)  # written at the end of this loop iteration
         connection.data_received(b"POST / HTTP/1.1\r\nhost: test\r\ncontent-length: 1\r\n\r\nc")
         for body, responder in handler.taken:
             responder.respond(200, b"", b"taken " + body)
         assert [len((await client.answer()).body) for _ in range(2)] == [20_000, len(b"parsed c")]
 
 
-async def test_pipelined_answers_keep_the_order_of_the_requests(server: HttpServer, handler: Held) -> None:
+async def test_pipelined_answers_keep_the_order_of_the_requests(server: HttpServer, handler: ScriptedHandler) -> None:
     async with connect(server.port) as client:
         for target in ("/hold/1", "/2", "/hold/3", "/4"):
             client.request("GET", target)
@@ -119,19 +121,19 @@ async def test_pipelined_answers_keep_the_order_of_the_requests(server: HttpServ
         assert [(await client.answer()).body.strip() for _ in range(4)] == [b"/hold/1", b"/2", b"/hold/3", b"/4"]
 
 
-async def test_an_answer_that_is_written_piece_by_piece_waits_for_its_turn(server: HttpServer, handler: Held) -> None:
+async def test_a_streamed_response_waits_for_earlier_responses(server: HttpServer, handler: ScriptedHandler) -> None:
     async with connect(server.port) as client:
         for number in (1, 2, 3):
             client.request("GET", f"/hold/{number}")
         await handler.wait_for(3)
         first, second, behind = (responder for _, responder in handler.held)
-        room = asyncio.Event()
-        second.on_drained = room.set
+        drained = asyncio.Event()
+        second.on_drained = drained.set
         second.start(200, b"x-a: b\r\n")
         second.write(b"piece ")
         assert not second.is_writable
         first.respond(200, b"", b"first")
-        await asyncio.wait_for(room.wait(), 10)
+        await asyncio.wait_for(drained.wait(), 10)
         behind.respond(200, b"", b"which would stand in the stream")
         second.write(b"by piece")
         second.end()
@@ -141,7 +143,9 @@ async def test_an_answer_that_is_written_piece_by_piece_waits_for_its_turn(serve
         assert await asyncio.wait_for(client.reader.read(), 10) == b"piece by piece"
 
 
-async def test_only_so_many_pipelined_requests_are_handled_at_once(server: HttpServer, handler: Held) -> None:
+async def test_the_number_of_concurrently_handled_pipelined_requests_is_limited(
+    server: HttpServer, handler: ScriptedHandler
+) -> None:
     async with connect(server.port) as client:
         for number in range(10):
             client.request("GET", f"/hold/{number}")
@@ -164,8 +168,8 @@ async def test_a_body_may_come_in_chunks_and_in_pieces(server: HttpServer) -> No
         assert (await client.answer()).body == b"/c hello world"
 
 
-async def test_unfinished_bodies_share_one_budget(handler: Held, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Beyond it one goes on at a time, those that are small wait for nobody, and all are taken in the end."""
+async def test_unfinished_bodies_share_one_budget(handler: ScriptedHandler, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Beyond the budget one body proceeds at a time, small bodies never wait, and all complete eventually."""
     monkeypatch.setattr(server_state, "BODY_FREE_BYTES", 10_000)
     size = 3_000_000
     head = b"POST / HTTP/1.1\r\nhost: x\r\ncontent-length: %d\r\n\r\n" % size
@@ -173,8 +177,8 @@ async def test_unfinished_bodies_share_one_budget(handler: Held, monkeypatch: py
         clients = [await stack.enter_async_context(connect(server.port)) for _ in range(10)]
         for client in clients:
             client.send(head + bytes(size - 1))
-        await until(lambda: sum(map(server.bodies.keeps_waiting, server.connections)) == 9)
-        assert server.bodies.used < 2 * size, "what waits is in the clients' buffers, but for a little"
+        await until(lambda: sum(map(server.bodies.is_waiting, server.connections)) == 9)
+        assert server.bodies.used < 2 * size, "waiting bodies stay mostly in the clients' buffers"
         assert (await ask(server.port, "POST", "/", b"small")).body == b"/ small"
         for client in clients:
             client.send(b"x")
@@ -184,7 +188,9 @@ async def test_unfinished_bodies_share_one_budget(handler: Held, monkeypatch: py
 
 
 @quick(body_seconds_max=0.1)
-async def test_who_waits_long_for_room_is_told_so(handler: Held, limits: HttpLimits, monkeypatch) -> None:
+async def test_a_body_that_waits_too_long_for_the_budget_gets_a_503(
+    handler: ScriptedHandler, limits: HttpLimits, monkeypatch
+) -> None:
     monkeypatch.setattr(http_server, "SWEEP_SECONDS", 0.02)
     monkeypatch.setattr(server_state, "BODY_FREE_BYTES", 0)
     limits = replace(limits, bodies_bytes_max=0, body_bytes_per_second_min=10)
@@ -199,8 +205,8 @@ async def test_who_waits_long_for_room_is_told_so(handler: Held, limits: HttpLim
         assert (await first.answer()).status == 200
 
 
-async def test_what_follows_a_body_is_no_header(server: HttpServer, handler: Held) -> None:
-    """A gateway that takes headers out, such as those that say who the caller is, looks before the body."""
+async def test_trailers_are_not_treated_as_headers(server: HttpServer, handler: ScriptedHandler) -> None:
+    """A gateway that strips headers, such as those that identify the caller, does not inspect trailers."""
     async with connect(server.port) as client:
         client.send(
             b"POST /hold HTTP/1.1\r\nhost: x\r\nx-user: ada\r\ntransfer-encoding: chunked\r\n\r\n"
@@ -242,7 +248,7 @@ async def test_an_offer_to_upgrade_is_ignored(server: HttpServer) -> None:
 
 
 @pytest.mark.parametrize(
-    ("sent", "status", "words"),
+    ("sent", "status", "expected_text"),
     [
         (b"garbage\r\n\r\n", 400, "malformed"),
         (b"\x16\x03\x01\x02\x00\x01\x00\x01", 400, "malformed"),  # TLS to a plain port
@@ -267,21 +273,23 @@ async def test_an_offer_to_upgrade_is_ignored(server: HttpServer) -> None:
         (b"GET / HTTP/1.1\r\nhost: x\r\na: " + b"x" * 1001 + b"\r\n\r\n", 431, "ingress.header_max"),
     ],
 )
-async def test_what_breaks_a_rule_is_refused_with_the_reason(
-    server: HttpServer, sent: bytes, status: int, words: str
+async def test_an_invalid_request_is_refused_with_the_reason(
+    server: HttpServer, sent: bytes, status: int, expected_text: str
 ) -> None:
     async with connect(server.port) as client:
         client.send(sent)
         answer = await client.answer()
         assert answer.status == status, answer
-        assert words in answer.json["message"]
+        assert expected_text in answer.json["message"]
         assert (answer.json["code"], answer.json["source"]) == (status, "ingress")
         assert answer.headers["connection"] == "close"
         assert await client.closed()
     assert (await ask(server.port, "GET", "/after")).status == 200
 
 
-async def test_a_refused_request_does_not_overtake_the_answers_before_it(server: HttpServer, handler: Held) -> None:
+async def test_a_refused_request_does_not_overtake_the_answers_before_it(
+    server: HttpServer, handler: ScriptedHandler
+) -> None:
     async with connect(server.port) as client:
         client.request("GET", "/hold")
         client.send(b"garbage\r\n\r\n")
@@ -308,7 +316,7 @@ async def test_a_header_that_never_ends_is_refused(server: HttpServer, before: b
 
 
 @pytest.mark.parametrize(
-    ("limits", "first", "words"),
+    ("limits", "first", "expected_text"),
     [
         (replace(LIMITS, head_seconds_max=0.1), b"GET / HTTP/1.1\r\nhost: x\r\n", "ingress.head_timeout"),
         (
@@ -319,19 +327,21 @@ async def test_a_header_that_never_ends_is_refused(server: HttpServer, before: b
     ],
     ids=["head", "body"],
 )
-async def test_a_request_sent_drop_by_drop_is_cut(server: HttpServer, first: bytes, words: str) -> None:
+async def test_a_request_that_arrives_too_slowly_is_refused(
+    server: HttpServer, first: bytes, expected_text: str
+) -> None:
     async with connect(server.port) as client:
         client.send(first)
         answer = asyncio.ensure_future(client.answer())
         while not answer.done():
             client.send(b"a")
             await asyncio.sleep(0.01)
-        assert (answer.result().status, words in answer.result().json["message"]) == (408, True)
+        assert (answer.result().status, expected_text in answer.result().json["message"]) == (408, True)
 
 
 @quick(idle_seconds_max=0.5)
 async def test_an_idle_connection_is_closed_and_a_waiting_one_is_not(
-    server: HttpServer, handler: Held, limits: HttpLimits
+    server: HttpServer, handler: ScriptedHandler, limits: HttpLimits
 ) -> None:
     async with connect(server.port) as idle, connect(server.port) as waiting:
         waiting.request("GET", "/hold")
@@ -351,20 +361,20 @@ async def test_a_client_that_does_not_read_is_cut(server: HttpServer) -> None:
         await until(lambda: not server.connections)
 
 
-async def test_connections_over_the_limit_are_told_so(server: HttpServer) -> None:
+async def test_a_connection_over_the_limit_gets_a_503(server: HttpServer) -> None:
     async with AsyncClients(server.port, LIMITS.connections_max), connect(server.port) as client:
         answer = await client.answer()
         assert (answer.status, "ingress.connections_max" in answer.json["message"]) == (503, True)
         assert await client.closed()
 
 
-async def test_who_sends_at_once_on_a_connection_over_the_limit_reads_why(handler: Held) -> None:
+async def test_a_client_over_the_limit_can_read_the_503_even_if_it_sends_first(handler: ScriptedHandler) -> None:
     async with serving(handler) as server, AsyncClients(server.port, LIMITS.connections_max):
         for _ in range(50):
             assert (await ask(server.port, "POST", "/x", b"y" * 500)).status == 503
 
 
-async def test_a_refused_sender_may_go_on_for_a_while_before_it_reads_why(handler: Held) -> None:
+async def test_a_refused_client_can_keep_sending_and_still_read_the_error(handler: ScriptedHandler) -> None:
     async with serving(handler, replace(LIMITS, linger_seconds=2.0)) as server:
         reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
         writer.write(b"POST / HTTP/1.1\r\nhost: x\r\ncontent-length: 9999999\r\n\r\n")
@@ -391,16 +401,20 @@ class AsyncClients:
             writer.transport.abort()
 
 
-async def test_the_handler_learns_that_nobody_waits_any_more(server: HttpServer, handler: Held) -> None:
+async def test_the_handler_learns_that_the_client_has_disconnected(
+    server: HttpServer, handler: ScriptedHandler
+) -> None:
     async with connect(server.port) as client:
         client.request("GET", "/hold")
         await handler.wait_for(1)
-    await until(lambda: handler.gone == [b"/hold"])
+    await until(lambda: handler.disconnected == [b"/hold"])
     handler.held[0][1].respond(200, b"", b"to nobody")  # does nothing
     assert (await ask(server.port, "GET", "/after")).status == 200
 
 
-async def test_a_client_that_closed_its_side_still_gets_its_answer(server: HttpServer, handler: Held) -> None:
+async def test_a_client_that_closed_its_side_still_gets_its_answer(
+    server: HttpServer, handler: ScriptedHandler
+) -> None:
     async with connect(server.port) as client:
         client.request("GET", "/hold")
         client.writer.write_eof()
@@ -429,12 +443,12 @@ async def test_connection_close_and_http_1_0_are_honoured(server: HttpServer) ->
         assert await client.closed()
 
 
-async def test_a_large_answer_arrives_whole(handler: Held) -> None:
+async def test_a_large_answer_arrives_whole(handler: ScriptedHandler) -> None:
     async with serving(handler) as server, connect(server.port) as client:
         assert len((await client.ask("GET", "/big")).body) == 8_000_000
 
 
-async def test_stopping_answers_what_was_asked_and_takes_nothing_new(handler: Held) -> None:
+async def test_stopping_answers_pending_requests_and_refuses_new_ones(handler: ScriptedHandler) -> None:
     server = HttpServer("test", handler, LIMITS)
     await server.start("127.0.0.1", 0)
     async with connect(server.port) as busy, connect(server.port) as idle:
@@ -451,7 +465,7 @@ async def test_stopping_answers_what_was_asked_and_takes_nothing_new(handler: He
         await ask(server.port, "GET", "/")
 
 
-async def test_stopping_cuts_what_takes_too_long(handler: Held) -> None:
+async def test_stopping_aborts_requests_after_the_grace_period(handler: ScriptedHandler) -> None:
     server = HttpServer("test", handler, LIMITS)
     await server.start("127.0.0.1", 0)
     async with connect(server.port) as client:
@@ -459,7 +473,7 @@ async def test_stopping_cuts_what_takes_too_long(handler: Held) -> None:
         await handler.wait_for(1)
         await server.close(0.05)
         assert await client.closed()
-    assert handler.gone == [b"/hold"]
+    assert handler.disconnected == [b"/hold"]
 
 
 def test_answers_name_settings_that_exist() -> None:

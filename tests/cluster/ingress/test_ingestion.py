@@ -1,4 +1,4 @@
-"""A producer's sequence of records over gRPC, by a partition that the test plays, and on a real node."""
+"""The Ingest RPC, against a fake partition and on a real node."""
 
 from __future__ import annotations
 
@@ -30,17 +30,17 @@ WINDOW = 4
 
 
 class Partition(FakePartition):
-    """The test says what becomes of what it was sent."""
+    """A partition that holds each delivery until the test completes or fails it."""
 
     def __init__(self) -> None:
         super().__init__()
         self.deliveries: list[tuple[Ingest, Callable[[], None], Callable[[], None]]] = []
-        self.room = 1_000
+        self.capacity = 1_000
 
     def submit(
         self, command: Command, durable: Callable[[], None] | None = None, failed: Callable[[], None] | None = None
     ) -> None:
-        if len(self.deliveries) == self.room:
+        if len(self.deliveries) == self.capacity:
             raise Overloaded("too much")
         super().submit(command)
         assert isinstance(command, Ingest)
@@ -79,7 +79,7 @@ def batch(*offsets: int, producer: str = "orders-3", **target: str) -> pb.Ingest
 
 
 async def refused(stream: Any) -> str:
-    """Why the stream ended, after all acknowledgements."""
+    """Return the error that ends the stream, skipping the acknowledgements before it."""
     try:
         while await stream.read() is not grpc.aio.EOF:
             pass
@@ -110,15 +110,15 @@ async def test_records_are_acknowledged_when_all_before_them_are_durable_too() -
         await again.write(batch(7))
         await partition.delivered(4)
         repeated = partition.deliveries[3][0]
-        assert (repeated.source, repeated.sequence) == (last.source, last.sequence), "its partition knows it by that"
+        assert (repeated.source, repeated.sequence) == (last.source, last.sequence), "these identify a repeat"
         assert isinstance(repeated.message, Invoke)
         assert isinstance(last.message, Invoke)
         assert repeated.message.id[:PARTITION_KEY_BYTES] == last.message.id[:PARTITION_KEY_BYTES], (
-            "and it is the same one"
+            "a repeat goes to the same partition"
         )
 
 
-async def test_a_record_comes_to_the_same_partition_whatever_limits_are_set_meanwhile() -> None:
+async def test_a_record_maps_to_the_same_partition_after_limits_change() -> None:
     rule = {"greeter": LimitRule(Limit(at_once=5))}
     catalogs = [CATALOG, Catalog.of(CATALOG.deployments.values(), limits=rule, version=7)]
     partition = Partition()
@@ -133,7 +133,7 @@ async def test_a_record_comes_to_the_same_partition_whatever_limits_are_set_mean
     assert isinstance(again, Invoke)
     assert (before.flow is None, again.flow is None) == (True, False)
     assert again.id[:PARTITION_KEY_BYTES] == before.id[:PARTITION_KEY_BYTES], (
-        "no other partition knows that it was there"
+        "another partition would not recognise the repeat"
     )
 
 
@@ -145,8 +145,8 @@ async def test_a_node_that_is_cut_off_sends_the_producer_away(monkeypatch: pytes
         partition.stop_leading()
         stream = stub.Ingest()
         await stream.write(batch(0, 1))
-        said = await asyncio.wait_for(refused(stream), 10)
-        assert said.startswith("UNAVAILABLE: this node reaches no leader of partition 0")
+        error = await asyncio.wait_for(refused(stream), 10)
+        assert error.startswith("UNAVAILABLE: this node reaches no leader of partition 0")
 
 
 async def test_nothing_overtakes_a_record_that_may_be_lost() -> None:
@@ -168,9 +168,9 @@ async def test_nothing_overtakes_a_record_that_may_be_lost() -> None:
         assert partition.sequences == [2, 3, 4, 3, 4, 5]
 
 
-async def test_a_partition_that_has_room_for_some_at_a_time_gets_all_of_them() -> None:
+async def test_all_records_reach_a_partition_that_accepts_only_a_few_at_a_time() -> None:
     partition = Partition()
-    partition.room = 2
+    partition.capacity = 2
     async with served(partition) as (stub, _):
         stream = stub.Ingest()
         await stream.write(batch(*range(20)))
@@ -189,7 +189,7 @@ async def until_acknowledged(stream: Any, offset: int) -> None:
         pass
 
 
-async def test_who_is_faster_than_the_disk_is_not_read_on() -> None:
+async def test_reading_pauses_while_the_window_of_records_is_full() -> None:
     partition = Partition()
     async with served(partition) as (stub, _):
         stream = stub.Ingest()
@@ -202,17 +202,19 @@ async def test_who_is_faster_than_the_disk_is_not_read_on() -> None:
 
 
 @pytest.mark.parametrize(
-    ("wrong", "words"),
+    ("wrong", "expected_text"),
     [
         (batch(2, service="nobody"), "NOT_FOUND: record at offset 2: service 'nobody' is not registered"),
         (batch(2, key="k"), "INVALID_ARGUMENT: record at offset 2: "),
         (batch(1), "INVALID_ARGUMENT: offset 1 comes after 1: they must ascend"),
         (batch(2**64 - 1), "INVALID_ARGUMENT: offset 18446744073709551615 is over the limit"),
-        (batch(2, producer="another"), "INVALID_ARGUMENT: producer 'another' is another than before"),
+        (batch(2, producer="another"), "INVALID_ARGUMENT: producer 'another' differs"),
         (batch(2, producer="x" * 257), "INVALID_ARGUMENT: producer must have 1 to 256 bytes, not 257"),
     ],
 )
-async def test_what_is_wrong_ends_the_stream_behind_what_was_right(wrong: pb.IngestBatch, words: str) -> None:
+async def test_an_invalid_record_ends_the_stream_after_earlier_ones_are_acknowledged(
+    wrong: pb.IngestBatch, expected_text: str
+) -> None:
     partition = Partition()
     async with served(partition) as (stub, _):
         stream = stub.Ingest()
@@ -221,11 +223,11 @@ async def test_what_is_wrong_ends_the_stream_behind_what_was_right(wrong: pb.Ing
         await partition.delivered(1)
         partition.deliveries[0][1]()
         assert (await stream.read()).offset == 1
-        assert (await refused(stream)).startswith(words)
+        assert (await refused(stream)).startswith(expected_text)
         assert len(partition.deliveries) == 1
 
 
-async def test_a_producer_needs_a_name_and_a_node_may_stop() -> None:
+async def test_a_stream_ends_without_a_producer_name_or_when_the_node_stops() -> None:
     partition = Partition()
     async with served(partition) as (stub, servicer):
         nameless = stub.Ingest()
@@ -240,7 +242,7 @@ async def test_a_producer_needs_a_name_and_a_node_may_stop() -> None:
         assert await refused(stream) == "UNAVAILABLE: the node is stopping"
 
 
-def test_what_comes_again_counts_once(real: RealNode, key: str) -> None:
+def test_a_repeated_record_runs_once(real: RealNode, key: str) -> None:
     def counted(*offsets: int) -> int:
         target = pb.Target(service="counter", handler="add", key=key)
         records = [pb.IngestRecord(offset=offset, target=target, body=b"1") for offset in offsets]

@@ -1,4 +1,4 @@
-"""The small parts of the ingress: input rules, headers, ids."""
+"""Unit tests of the ingress's input rules, headers and ids."""
 
 from __future__ import annotations
 
@@ -55,16 +55,18 @@ def test_input_that_a_handler_takes(rule: PayloadRule, content_type: str | None,
     check_input(rule, "greeter/greet", content_type, body)
 
 
-@pytest.mark.parametrize(("rule", "content_type", "body", "words"), REFUSED)
-def test_input_that_a_handler_refuses(rule: PayloadRule, content_type: str | None, body: bytes, words: str) -> None:
+@pytest.mark.parametrize(("rule", "content_type", "body", "expected_text"), REFUSED)
+def test_input_that_a_handler_refuses(
+    rule: PayloadRule, content_type: str | None, body: bytes, expected_text: str
+) -> None:
     with pytest.raises(IngressError) as caught:
         check_input(rule, "greeter/greet", content_type, body)
     assert caught.value.code == 400
-    assert words in caught.value.message
+    assert expected_text in caught.value.message
     assert "greeter/greet" in caught.value.message
 
 
-def test_the_answers_type_is_what_the_handler_says() -> None:
+def test_the_response_type_is_the_one_that_the_handler_declares() -> None:
     header = b"content-type: application/json\r\n"
     assert response_type(JSON) == ResponseType(header, b"")
     assert response_type(PayloadRule(content_type="text/plain", set_content_type_if_empty=True)).without_body
@@ -79,7 +81,7 @@ def headers_of(encoded: bytes) -> dict[str, str]:
     return {header.key: header.value for header in pb.InputCommandMessage.FromString(encoded).headers}
 
 
-def test_headers_reach_the_handler_but_for_those_of_the_connection() -> None:
+def test_all_headers_except_connection_headers_reach_the_handler() -> None:
     headers = {
         b"host": b"h",
         b"connection": b"keep-alive",
@@ -89,7 +91,7 @@ def test_headers_reach_the_handler_but_for_those_of_the_connection() -> None:
         b"x-name": b"Ad\xe8le",
         b"x-utf8": "Adèle".encode(),
     }
-    for _ in range(2):  # the second time they are remembered
+    for _ in range(2):  # the second time from the cache
         assert headers_of(InputHeaders().of_http(headers, b"/greeter/greet?x=1")) == {
             "content-type": "text/plain",
             "traceparent": "00-1",
@@ -99,7 +101,7 @@ def test_headers_reach_the_handler_but_for_those_of_the_connection() -> None:
         }
 
 
-def test_headers_that_differ_each_time_are_not_remembered_without_end() -> None:
+def test_the_header_cache_is_bounded() -> None:
     headers = InputHeaders()
     for number in range(CACHED_HEADERS_MAX + 10):
         headers.of_http({b"traceparent": b"%d" % number}, b"/a/b")

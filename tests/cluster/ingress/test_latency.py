@@ -1,4 +1,4 @@
-"""However many handlers clients name, the metrics page stays readable."""
+"""The number of latency histograms is bounded, however many handlers clients call."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Calls without a key go to one partition for a while, and the partitions take turns."""
+"""Calls without a key go to one partition in bursts, which rotate over the partitions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The gRPC listener of a real node, with a real app behind it, as a client in any language meets it."""
+"""The gRPC listener of a real node with a real app, as a client in any language sees it."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def ingress(channel: grpc.Channel) -> IngressStub:
 
 
 def request(target: str, body: bytes = b"", **fields: Any) -> pb.InvokeRequest:
-    """``target`` as the command line takes it."""
+    """Build a request for a ``target`` of the form service[/key]/handler."""
     service, *key, handler = target.split("/")
     wanted = pb.Target(service=service, handler=handler, key=key[0] if key else None)
     return pb.InvokeRequest(target=wanted, body=body, **fields)
@@ -91,7 +91,7 @@ def test_a_client_without_our_stubs_finds_and_calls_everything_by_reflection(cha
     assert (status.node, status.cluster) == ("node-1", "holdfast")
 
 
-def test_every_admin_rpc_answers_with_a_status_and_words_for_an_empty_request(channel: grpc.Channel) -> None:
+def test_every_admin_rpc_answers_an_empty_request_with_a_status_and_a_message(channel: grpc.Channel) -> None:
     admin = admin_pb2_grpc.AdminStub(channel)
     wanted = {
         "RegisterDeployment": (S.INVALID_ARGUMENT, "address is empty"),
@@ -158,7 +158,7 @@ def test_every_admin_rpc_answers_with_a_status_and_words_for_an_empty_request(ch
 # ---------------------------------------------------------------- Invoke, Send, Attach, GetOutput
 
 
-def test_a_call_gives_the_result_or_the_failure(ingress: IngressStub) -> None:
+def test_a_call_returns_the_result_or_the_failure(ingress: IngressStub) -> None:
     answer = ingress.Invoke(request("greeter/greet", b'"Ada"'), timeout=SECONDS)
     assert (answer.value, answer.HasField("failure")) == (b'"Hello Ada"', False)
     assert answer.invocation_id.startswith("inv_1")
@@ -208,7 +208,7 @@ def test_a_delayed_send_runs_later(real: RealNode, ingress: IngressStub) -> None
 
 
 def waiting(real: RealNode, ingress: IngressStub, key: str) -> tuple[str, str]:
-    """An invocation that waits for an awakeable, and the awakeable."""
+    """Start an invocation that waits for an awakeable, and return the ids of both."""
     sent = ingress.Send(pb.SendRequest(request=request(f"desk/{key}/wait", b'"x"')), timeout=SECONDS)
     awakeable = eventually(lambda: real.json("call", f"desk/{key}/awakeable")["value"], "the handler waits")
     return sent.invocation_id, str(awakeable)
@@ -267,26 +267,28 @@ BAD_CALLS: list[tuple[pb.InvokeRequest, grpc.StatusCode, str]] = [
 ]
 
 
-@pytest.mark.parametrize(("bad", "code", "words"), BAD_CALLS, ids=[words for _, _, words in BAD_CALLS])
+@pytest.mark.parametrize(
+    ("bad", "code", "expected_text"), BAD_CALLS, ids=[expected_text for _, _, expected_text in BAD_CALLS]
+)
 def test_bad_calls_are_refused_alike_as_call_send_and_in_a_stream(
-    ingress: IngressStub, bad: pb.InvokeRequest, code: grpc.StatusCode, words: str
+    ingress: IngressStub, bad: pb.InvokeRequest, code: grpc.StatusCode, expected_text: str
 ) -> None:
     for refusal in (
         refused(lambda: ingress.Invoke(bad, timeout=SECONDS)),
         refused(lambda: ingress.Send(pb.SendRequest(request=bad), timeout=SECONDS)),
     ):
         assert refusal[0] is code
-        assert words in refusal[1]
+        assert expected_text in refusal[1]
     good = request("greeter/greet", b'"Ada"', correlation_id=2)
     bad.correlation_id = 1
     answers = list(ingress.InvokeStream(iter([pb.InvokeBatch(requests=[bad, good])]), timeout=SECONDS))
-    told = {answer.correlation_id: answer for batch in answers for answer in batch.responses}
-    assert words in told[1].error.message
-    assert told[2].value == b'"Hello Ada"'
+    result = {answer.correlation_id: answer for batch in answers for answer in batch.responses}
+    assert expected_text in result[1].error.message
+    assert result[2].value == b'"Hello Ada"'
 
 
 @pytest.mark.parametrize(
-    ("rpc", "message", "code", "words"),
+    ("rpc", "message", "code", "expected_text"),
     [
         ("Attach", pb.AttachRequest(), S.INVALID_ARGUMENT, "target must be"),
         ("Attach", pb.AttachRequest(invocation_id="inv_1x"), S.INVALID_ARGUMENT, "not an invocation id"),
@@ -309,15 +311,17 @@ def test_bad_calls_are_refused_alike_as_call_send_and_in_a_stream(
         ("RejectAwakeable", pb.RejectAwakeableRequest(awakeable_id=""), S.INVALID_ARGUMENT, "awakeable id"),
     ],
 )
-def test_bad_requests_for_what_exists(
-    ingress: IngressStub, rpc: str, message: Any, code: grpc.StatusCode, words: str
+def test_bad_requests_about_existing_invocations_are_refused(
+    ingress: IngressStub, rpc: str, message: Any, code: grpc.StatusCode, expected_text: str
 ) -> None:
     refusal = refused(lambda: getattr(ingress, rpc)(message, timeout=SECONDS))
     assert refusal[0] is code
-    assert words in refusal[1]
+    assert expected_text in refusal[1]
 
 
-def test_a_message_that_is_no_protobuf_is_refused_and_harms_nobody(channel: grpc.Channel, ingress: IngressStub) -> None:
+def test_an_unparsable_message_is_refused_without_affecting_other_calls(
+    channel: grpc.Channel, ingress: IngressStub
+) -> None:
     raw: Any = channel.unary_unary("/holdfast.ingress.v1.Ingress/Invoke")
     assert refused(lambda: raw(b"\xff\xff\xff", timeout=SECONDS))[0] in (S.INTERNAL, S.UNKNOWN, S.INVALID_ARGUMENT)
     unknown: Any = channel.unary_unary("/holdfast.ingress.v1.Ingress/Nothing")
@@ -356,7 +360,7 @@ def test_a_slow_call_of_a_stream_does_not_hold_up_the_others(real: RealNode, ing
     assert not list(answers), "the stream ends when all is answered"
 
 
-def test_a_reader_that_is_slow_gets_everything_and_holds_up_nobody(ingress: IngressStub) -> None:
+def test_a_slow_reader_receives_everything_and_blocks_no_other_client(ingress: IngressStub) -> None:
     body = bytes(1024 * 1024)
     calls = [request("greeter/echo", body, correlation_id=number) for number in range(24)]
     answers = ingress.InvokeStream((pb.InvokeBatch(requests=[call]) for call in calls), timeout=60)
@@ -367,11 +371,11 @@ def test_a_reader_that_is_slow_gets_everything_and_holds_up_nobody(ingress: Ingr
     assert all(answer.value == body for answer in received)
 
 
-# ---------------------------------------------------------------- what is no request
+# ---------------------------------------------------------------- malformed requests
 
 
 @pytest.mark.parametrize("method", ["ingress.v1.Ingress/Invoke", "admin.v1.Admin/GetService", "log.v1.Log/Read"])
-def test_a_malformed_request_is_the_fault_of_its_sender(channel: grpc.Channel, method: str) -> None:
+def test_a_malformed_request_is_an_invalid_argument(channel: grpc.Channel, method: str) -> None:
     send = channel.unary_unary(f"/holdfast.{method}")
     assert refused(lambda: send(b"\xff" * 20, timeout=SECONDS)) == (
         S.INVALID_ARGUMENT,

@@ -1,5 +1,4 @@
-"""The HTTP ingress of a real node with a real app behind it: routes, headers, status codes and bodies as clients of
-Restate know them."""
+"""The HTTP ingress of a real node with a real app: routes, headers, statuses and bodies as Restate's clients expect."""
 
 from __future__ import annotations
 
@@ -31,7 +30,7 @@ async def get(real: RealNode, target: str, **headers: str) -> Answer:
 
 
 def error(answer: Answer) -> tuple[int, str]:
-    """Code and source, which status, header and body must agree about."""
+    """Return an error's code and source, checking that status, header and body agree."""
     assert answer.headers["content-type"] == JSON
     assert answer.headers["access-control-allow-origin"] == "*"
     body = answer.json
@@ -62,7 +61,7 @@ async def test_secrets_of_callers_reach_only_handlers_that_ask_for_them(real: Re
     assert (asked["cookie"], "authorization" in asked) == ("session=s3cret", False)
 
 
-async def test_the_whole_url_may_stand_in_the_request_as_proxies_send_it(real: RealNode) -> None:
+async def test_an_absolute_url_is_accepted_as_the_target(real: RealNode) -> None:
     assert (await post(real, f"http://127.0.0.1:{real.http}/greeter/greet", b'"Ada"')).body == b'"Hello Ada"'
 
 
@@ -75,8 +74,8 @@ async def test_a_result_that_is_empty_has_no_content_type(real: RealNode) -> Non
     assert (answer.status, answer.body, "content-type" in answer.headers) == (200, b"", False)
 
 
-async def test_no_body_is_no_json_of_a_schema_by_the_long_spelling(real: RealNode) -> None:
-    """Also after calls of the same head that had one."""
+async def test_the_long_form_refuses_an_empty_json_body_for_a_handler_with_a_schema(real: RealNode) -> None:
+    """This also holds after earlier calls with the same head had a body."""
     async with connect(real.http) as client:
         for name in ("Ada", "Bob"):
             client.request("POST", "/restate/call/greeter/welcome", json.dumps(name).encode(), content_type=JSON)
@@ -111,7 +110,7 @@ async def test_bytes_go_through_as_they_are(real: RealNode) -> None:
     assert answer.headers["content-type"] == "application/octet-stream"
 
 
-async def test_a_failure_of_the_handler_is_told_as_its_own(real: RealNode) -> None:
+async def test_a_handler_failure_has_the_source_invocation(real: RealNode) -> None:
     answer = await post(real, "/greeter/refuse", b'"no money"')
     assert error(answer) == (418, "invocation")
     assert answer.json == {
@@ -121,26 +120,28 @@ async def test_a_failure_of_the_handler_is_told_as_its_own(real: RealNode) -> No
 
 
 async def test_bad_json_is_the_invocations_failure(real: RealNode) -> None:
-    """The node passes bodies on unparsed; the endpoint says what is wrong with them."""
+    """The node passes bodies on unparsed, so the endpoint reports the error."""
     for body in (b"{", b"Ada", b'"\xff"', b"5"):
         answer = await post(real, "/greeter/greet", body)
         assert error(answer) == (400, "invocation")
         assert "input of greeter/greet is not valid" in answer.json["message"]
 
 
-@pytest.mark.parametrize(("verb", "words"), [("cancel", "cancelled"), ("kill", "killed")])
-async def test_who_waits_hears_that_it_was_ended(real: RealNode, key: str, verb: str, words: str) -> None:
+@pytest.mark.parametrize(("verb", "expected_text"), [("cancel", "cancelled"), ("kill", "killed")])
+async def test_a_waiting_client_learns_that_its_invocation_was_cancelled_or_killed(
+    real: RealNode, key: str, verb: str, expected_text: str
+) -> None:
     waiting = asyncio.ensure_future(post(real, f"/desk/{key}/wait", b'"x"'))
     await running(real, key)
     [item] = real.json("invocations", "list", "--key", key, "--handler", "wait")["invocations"]
     real.done("invocations", verb, item["id"])
     answer = await waiting
     assert error(answer) == (409, "invocation")
-    assert answer.json["message"] == words
+    assert answer.json["message"] == expected_text
 
 
 async def running(real: RealNode, key: str) -> str:
-    """Wait until the handler of `desk` waits for its awakeable, whose id it gives."""
+    """Wait until the handler of `desk` waits for its awakeable, and return the awakeable's id."""
     for _ in range(500):
         answer = await get(real, f"/desk/{key}/awakeable")
         if answer.json:
@@ -163,7 +164,7 @@ async def test_a_send_is_accepted_with_its_id(real: RealNode, target: str) -> No
 
 
 @pytest.mark.parametrize("delay", ["PT1H", "3600s", "1h", "60m"])
-async def test_a_delayed_send_says_when(real: RealNode, delay: str) -> None:
+async def test_a_delayed_send_reports_its_execution_time(real: RealNode, delay: str) -> None:
     answer = await post(real, f"/greeter/greet/send?delay={delay}", b'"Ada"')
     assert answer.status == 202
     when = datetime.fromisoformat(answer.json["executionTime"])
@@ -172,7 +173,7 @@ async def test_a_delayed_send_says_when(real: RealNode, delay: str) -> None:
     real.done("invocations", "kill", answer.json["invocationId"])
 
 
-async def test_a_delay_of_no_length_says_when_too(real: RealNode) -> None:
+async def test_a_zero_delay_also_reports_an_execution_time(real: RealNode) -> None:
     answer = await post(real, "/greeter/greet/send?delay=0", b'"Ada"')
     when = datetime.fromisoformat(answer.json["executionTime"])
     assert abs((when - datetime.now(UTC)).total_seconds()) < 60
@@ -377,9 +378,7 @@ async def test_the_admin_listener_answers_probes(real: RealNode) -> None:
     assert (await ask(real.admin, "POST", "/health")).status == 405
 
 
-async def test_a_delay_without_a_unit_is_in_milliseconds_and_a_lookup_finds_ids_of_what_never_ran(
-    real: RealNode, key: str
-) -> None:
+async def test_a_bare_delay_is_in_milliseconds_and_lookup_returns_the_id_before_a_run(real: RealNode, key: str) -> None:
     begun = time.time()
     answer = await post(real, f"/counter/{key}/add/send?delay=60000", b"1")
     due = datetime.fromisoformat(answer.json["executionTime"]).timestamp()

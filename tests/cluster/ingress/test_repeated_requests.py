@@ -7,7 +7,6 @@ import gc
 from collections import defaultdict
 from pathlib import Path
 from random import Random
-from typing import TYPE_CHECKING
 
 import pytest
 from msgspec.structs import replace
@@ -20,9 +19,6 @@ from holdfast_cluster.ingress.http_api import IngressHttp
 from holdfast_cluster.node.node import Node
 from tests.cluster.ingress.raw_http import RawClient, connect
 from tests.waiting import until
-
-if TYPE_CHECKING:
-    pass
 
 JSON = "application/json"
 bench = Service("bench")
@@ -81,7 +77,7 @@ async def test_requests_to_an_object_run_in_the_order_in_which_they_arrive(tmp_p
         await asyncio.gather(*[node.stop() for node in cluster])
 
 
-NAMES = ("Ada", "Bob", "Cyd", "Dan")  # clients say the same head again and again, and it is remembered
+NAMES = ("Ada", "Bob", "Cyd", "Dan")  # several requests with the same head, so that it gets cached
 
 
 async def by_http(node: Node, headers: dict[str, str], path: str = "/bench/greet") -> list[bytes]:
@@ -93,30 +89,30 @@ async def by_http(node: Node, headers: dict[str, str], path: str = "/bench/greet
     return [answer.body for answer in answers]
 
 
-async def test_heads_are_known_again_after_a_change_of_the_catalog(
+async def test_the_fast_path_resumes_after_a_change_of_the_catalog(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    looked_at: list[bytes] = []
+    parsed: list[bytes] = []
     handle = IngressHttp._handle
     monkeypatch.setattr(
-        IngressHttp, "_handle", lambda self, request, to: (looked_at.append(request.body), handle(self, request, to))
+        IngressHttp, "_handle", lambda self, request, to: (parsed.append(request.body), handle(self, request, to))
     )
     node = await Node.start(load(None, {}, {"node.data_dir": str(tmp_path), "listen.port_base": 0}))
     try:
         async with Endpoint([bench]).running("127.0.0.1:0") as port, Endpoint([door]).running("127.0.0.1:0") as other:
             await node.deployment_admin.register(f"127.0.0.1:{port}")
             assert len(await by_http(node, {})) == len(await by_http(node, {})) == len(NAMES)
-            looked_at.clear()
+            parsed.clear()
             await node.deployment_admin.register(f"127.0.0.1:{other}")
             assert await by_http(node, {}) == [f'"Hello {name}"'.encode() for name in NAMES]
-        assert looked_at == [b'"Ada"']
+        assert parsed == [b'"Ada"']
         assert not any(b"Ada" in each.body for each in gc.get_objects() if type(each) is Request), "none is kept"
     finally:
         await node.stop()
 
 
-async def test_what_was_wrong_with_a_request_is_wrong_with_the_next_one_like_it(tmp_path: Path) -> None:
-    """Its head is known by then, and looked at no more."""
+async def test_the_fast_path_refuses_the_same_requests_as_the_ordinary_one(tmp_path: Path) -> None:
+    """Later requests have a cached head, which is not parsed again."""
     node = await Node.start(load(None, {}, {"node.data_dir": str(tmp_path), "listen.port_base": 0}))
     try:
         async with Endpoint([bench]).running("127.0.0.1:0") as port, connect(node.http.port) as client:

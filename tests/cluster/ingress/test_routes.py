@@ -1,4 +1,4 @@
-"""Every route of the ingress, and everything that is none."""
+"""Every route of the ingress, and the errors for paths that match none."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ ROUTES: list[tuple[str, str, Route]] = [
     ("POST", "/counter/a%2Fb%20%C3%A9/add", CallRoute("counter", "a/b é", "add")),
     ("POST", "/counter/\xc3\xa9/add", CallRoute("counter", "é", "add")),
     ("POST", "/counter//add", CallRoute("counter", "", "add")),
-    ("POST", "/greeter/greet/oops", CallRoute("greeter", "greet", "oops")),  # the catalog says that it has no keys
+    ("POST", "/greeter/greet/oops", CallRoute("greeter", "greet", "oops")),  # the catalog refuses the key later
     ("POST", "/restate/call/greeter/greet", CallRoute("greeter", None, "greet", long=True)),
     ("POST", "/restate/call/counter/ada/add", CallRoute("counter", "ada", "add", long=True)),
     ("POST", "/restate/call/counter//add", CallRoute("counter", "", "add", long=True)),
@@ -120,11 +120,11 @@ def test_routes(method: str, target: str, route: Route) -> None:
     assert parse_route(method.encode(), target.encode("latin-1"), is_keyed) == route
 
 
-@pytest.mark.parametrize(("method", "target", "status", "words"), NO_ROUTES)
-def test_what_is_no_route_says_why(method: str, target: str, status: int, words: str) -> None:
+@pytest.mark.parametrize(("method", "target", "status", "expected_text"), NO_ROUTES)
+def test_an_invalid_route_is_refused_with_the_reason(method: str, target: str, status: int, expected_text: str) -> None:
     with pytest.raises(RouteError) as caught:
         parse_route(method.encode(), target.encode("latin-1"), is_keyed)
-    assert (caught.value.status, words in caught.value.message) == (status, True), caught.value.message
+    assert (caught.value.status, expected_text in caught.value.message) == (status, True), caught.value.message
     assert (status == 405) == bool(caught.value.allowed)
 
 

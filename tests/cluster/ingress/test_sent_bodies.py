@@ -25,7 +25,7 @@ MIB = 1024 * 1024
         (zlib.compress(NAME.encode("utf-16")), {"content_type": JSON, "content_encoding": "Deflate"}),
     ],
 )
-async def test_the_handler_gets_what_was_meant(real, body, headers):
+async def test_the_handler_receives_plain_utf8_json(real, body, headers):
     answer = await ask(real.http, "POST", "/greeter/greet", body, **headers)
     assert (answer.status, answer.body.decode()) == (200, '"Hello Zoë"')
 
@@ -40,14 +40,14 @@ async def test_a_signature_can_be_checked_over_the_bytes_as_they_were_sent(real,
     assert (answer.status, answer.body) == (200, body)
 
 
-async def test_who_takes_bytes_gets_them_as_they_came(real):
+async def test_a_handler_that_takes_bytes_receives_them_unchanged(real):
     sent = gzip.compress(b"signed", mtime=0)
     headers = {"content_type": "application/octet-stream", "content_encoding": "gzip"}
     assert (await ask(real.http, "POST", "/greeter/echo", sent, **headers)).body == sent
 
 
 @pytest.mark.parametrize(
-    ("body", "headers", "status", "words"),
+    ("body", "headers", "status", "expected_text"),
     [
         (b'"x"', {"content_encoding": "br"}, 415, "content-encoding 'br' is not supported"),
         (b'"x"', {"content_encoding": "gzip"}, 400, "not valid gzip data"),
@@ -62,9 +62,9 @@ async def test_who_takes_bytes_gets_them_as_they_came(real):
         (b'"\xeb"', {"content_type": f"{JSON}; charset=klingon"}, 400, "which is no known character set"),
     ],
 )
-async def test_what_can_not_be_read_is_refused_by_its_name(real, body, headers, status, words):
+async def test_an_undecodable_body_is_refused_with_the_reason(real, body, headers, status, expected_text):
     answer = await ask(real.http, "POST", "/greeter/greet", body, **{"content_type": JSON} | headers)
-    assert (answer.status, words in answer.json["message"]) == (status, True), answer
+    assert (answer.status, expected_text in answer.json["message"]) == (status, True), answer
 
 
 async def test_a_target_nested_too_deeply_is_a_bad_request(real):

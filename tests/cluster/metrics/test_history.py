@@ -1,4 +1,4 @@
-"""The memory of how invocations went: what ages, what is added up, and how exact durations are."""
+"""The history of ended invocations: its expiry, its merging and the accuracy of its quantiles."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_quantiles_are_off_by_a_tenth_at_most(seed):
     assert found.p99 == pytest.approx(took[989], rel=0.12, abs=1)
 
 
-def test_handlers_without_end_share_a_row():
+def test_handlers_beyond_the_limit_share_a_row():
     history = History()
     for number in range(2 * HANDLERS_MAX):
         history.count("s", f"h{number}", 1, False)

@@ -1,4 +1,4 @@
-"""What a node says about itself to Prometheus, after calls that were made on purpose."""
+"""A node's Prometheus metrics and JSON log lines after a known set of calls."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ JSON = "application/json"
 
 
 async def metrics(admin_port: int) -> dict[str, float]:
-    """By name and labels, as on the page."""
+    """Return the values on the metrics page, by name with labels."""
     page = await ask(admin_port, "GET", "/metrics")
     assert page.status == 200
     lines = [line for line in page.body.decode().splitlines() if not line.startswith("#")]
@@ -29,7 +29,7 @@ async def metrics(admin_port: int) -> dict[str, float]:
 
 async def test_metrics_follow_a_call_through_all_stages(node_and_app: RealNode) -> None:
     with TemporaryDirectory(prefix="holdfast-metrics-") as name:
-        node = start_node(Path(name))  # one in which nothing else goes on
+        node = start_node(Path(name))  # a separate node, so that no other test affects it
         try:
             node.done("deployments", "register", node_and_app.app_address)
             await follow_calls(node)
@@ -65,14 +65,14 @@ async def follow_calls(real: RealNode) -> None:
 
 
 def names(page: dict[str, float]) -> set[str]:
-    """Of our own metrics."""
+    """Return the names of Holdfast's own metrics on the page."""
     series = {name.partition("{")[0] for name in page if name.startswith("holdfast_")}
     histograms = {metric.name for metric in METRICS if metric.kind is Kind.HISTOGRAM}
     parts = {name + part: name for name in histograms for part in ("_bucket", "_count", "_sum")}
     return {parts.get(name, name) for name in series}
 
 
-async def test_a_node_for_logs_only_tells_of_its_logs(tmp_path: Path) -> None:
+async def test_a_log_only_node_reports_its_logs(tmp_path: Path) -> None:
     settings = {"node.role": "log", "node.data_dir": str(tmp_path), "listen.port_base": 0, "log.public_logs": 2}
     server = await LogServer.start(load(env={}, overrides=settings))
     try:
@@ -88,7 +88,7 @@ async def test_a_node_for_logs_only_tells_of_its_logs(tmp_path: Path) -> None:
         await server.stop()
 
 
-async def test_log_lines_for_programs_name_what_they_are_about(node_and_app: RealNode) -> None:
+async def test_json_log_lines_carry_their_partition_term_and_invocation(node_and_app: RealNode) -> None:
     with TemporaryDirectory(prefix="holdfast-logging-") as name:
         node = start_node(Path(name), "--set", "logging.format=json", "--log-level", "debug")
         try:

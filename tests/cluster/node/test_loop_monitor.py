@@ -1,4 +1,4 @@
-"""A node whose event loop is held up, by its disk for instance."""
+"""A node whose event loop is blocked, for instance by its disk."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ asyncio.run(main())
 """
 
 
-def test_a_node_that_is_held_up_says_where_and_can_be_stopped() -> None:
+def test_a_blocked_node_logs_where_and_can_be_stopped() -> None:
     with subprocess.Popen([sys.executable, "-c", BLOCKING_PROGRAM], stderr=subprocess.PIPE, text=True) as node:
         assert node.stderr is not None
         assert "unresponsive for 0.25 s: it is blocked in fdatasync" in node.stderr.readline()

@@ -1,4 +1,4 @@
-"""A node needs an open file for each connection and each segment: more than most shells allow at first."""
+"""A node needs a file descriptor for each connection and each segment: more than most shells allow by default."""
 
 from __future__ import annotations
 
@@ -32,13 +32,13 @@ def test_a_node_opens_as_many_files_as_the_system_lets_it(tmp_path: Path) -> Non
             assert answer.status == 200
 
 
-def test_clients_are_left_half_of_few_files(caplog) -> None:
+def test_connections_are_limited_to_half_of_the_open_files(caplog) -> None:
     assert limit_connections(Config(), 20_000) == Config()
     assert limit_connections(Config(), 300).ingress.connections_max == 150
     assert "at most 150 HTTP connections, not 10000" in caplog.text
 
 
-def test_where_the_system_names_no_limit_the_shells_counts(monkeypatch) -> None:
-    """As on macOS, which begins with 256."""
+def test_the_soft_limit_applies_when_there_is_no_hard_limit(monkeypatch) -> None:
+    """This is the case on macOS, whose soft limit is 256."""
     monkeypatch.setattr(resource, "getrlimit", lambda _: (256, resource.RLIM_INFINITY))
     assert allow_open_files() == 256

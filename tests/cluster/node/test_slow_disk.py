@@ -1,4 +1,4 @@
-"""A node without others whose disk hangs: who needs the disk waits, and nobody else."""
+"""A single node whose disk hangs: only the requests that need the disk wait."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from tests.cluster.ingress.raw_http import connect
 
 
 async def test_probes_and_other_clients_are_answered(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    goes_on = Event()
-    goes_on.set()
+    disk_ready = Event()
+    disk_ready.set()
 
     def write(disk: FileDisk, handle: int, buffers: Sequence[bytes], offset: int) -> None:
-        goes_on.wait(10)
+        disk_ready.wait(10)
         write_all(disk, handle, buffers, offset)
 
     monkeypatch.setattr(FileDisk, "write_synced", write)
@@ -32,9 +32,9 @@ async def test_probes_and_other_clients_are_answered(tmp_path: Path, monkeypatch
             connect(node.admin.port) as probe,
             connect(node.http.port) as client,
         ):
-            for _ in range(50):  # until then it was quick
+            for _ in range(50):  # The disk is fast at first.
                 assert (await operator.ask("PUT", "/limits/rules/model", b'{"at_once": 5}')).status == 200
-            goes_on.clear()
+            disk_ready.clear()
             operator.request("PUT", "/limits/rules/model", b'{"at_once": 6}')
             waits = asyncio.create_task(operator.answer())
             async with asyncio.timeout(5):
@@ -43,8 +43,8 @@ async def test_probes_and_other_clients_are_answered(tmp_path: Path, monkeypatch
                     assert (await probe.ask("GET", path)).status == 200
                 assert (await client.ask("GET", "/restate/health")).status == 200
             assert not waits.done()
-            goes_on.set()
+            disk_ready.set()
             assert (await waits).status == 200
     finally:
-        goes_on.set()
+        disk_ready.set()
         await node.stop()

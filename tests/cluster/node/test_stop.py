@@ -1,4 +1,4 @@
-"""A real node is told to stop while clients wait, and started again on its data."""
+"""A real node is stopped while clients wait, and restarted on the same data."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ async def waiting_call(node: RealNode, key: str) -> asyncio.Task[Answer]:
 
 
 @pytest.mark.parametrize("how", [signal.SIGTERM, signal.SIGINT])
-async def test_who_waits_is_told_where_to_attach(start: Start, key: str, how: signal.Signals) -> None:
+async def test_a_waiting_client_receives_the_id_to_attach_to(start: Start, key: str, how: signal.Signals) -> None:
     node = start()
     call = await waiting_call(node, key)
     async with connect(node.http) as idle:

@@ -1,4 +1,4 @@
-"""What a node says about its machine."""
+"""A node's warnings about its machine and its file system."""
 
 import google_crc32c
 
@@ -18,6 +18,6 @@ def test_the_file_system_is_that_of_the_nearest_mount(tmp_path):
         assert file_system(type(tmp_path)(path), mounts) == kind
 
 
-def test_slow_checksums_are_not_kept_quiet(tmp_path, monkeypatch):
+def test_slow_checksums_cause_a_warning(tmp_path, monkeypatch):
     monkeypatch.setattr(google_crc32c, "implementation", "python")
     assert "use an image with glibc" in environment_warnings(str(tmp_path))[0]

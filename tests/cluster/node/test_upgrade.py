@@ -1,4 +1,4 @@
-"""Which nodes may not be able to read what is new, as a leader asks before it writes that into a log."""
+"""Which nodes may be unable to read a new format, which a leader checks before writing it to a log."""
 
 from types import SimpleNamespace
 
@@ -18,12 +18,12 @@ ROWS = {
 @pytest.mark.parametrize(
     ("view", "formats", "behind"),
     [
-        (ClusterView(), {"node-2": 2}, ["node-3"]),  # nothing is agreed on yet: those that are expected count
+        (ClusterView(), {"node-2": 2}, ["node-3"]),  # before the founding, the expected nodes count
         (ClusterView(partitions=4, nodes=ROWS), {"node-2": 2}, ["node-3"]),
         (ClusterView(partitions=4, nodes=ROWS), {"node-2": 2, "node-3": 2}, []),
     ],
 )
-def test_nobody_is_taken_for_upgraded_who_did_not_say_so(view, formats, behind):
+def test_a_node_counts_as_upgraded_only_after_it_has_reported_its_format(view, formats, behind):
     node = SimpleNamespace(
         name="node-1", _fabric=object(), metadata=SimpleNamespace(view=view, expected=ClusterView(nodes=ROWS))
     )

@@ -1,4 +1,4 @@
-"""The in-memory twin of coordination: one set of rows that every node of a test sees at once."""
+"""An in-memory replacement for the coordination: one view that all nodes of a test see immediately."""
 
 from __future__ import annotations
 
@@ -33,16 +33,16 @@ class MemoryMetadata:
         self._subscribers.append(callback)
 
     def change(self, change: Change) -> Outcome:
-        """As if it had been agreed on."""
+        """Apply a change as if it had been committed."""
         before = self.view
         self.view, outcome = apply(before, change)
         if self.view is not before:
-            self._tell()
+            self._notify()
         return outcome
 
     def elect(self, controller: str) -> None:
         self.controller = controller
-        self._tell()
+        self._notify()
 
     async def set_placements(self, placements: Mapping[int, DesiredPlacement], *, seen: int) -> None:
         if self.change(SetPlacements(dict(placements), seen)) is Outcome.STALE:
@@ -59,6 +59,6 @@ class MemoryMetadata:
         if self.change(SetState(node, state)) is Outcome.NO_SUCH_NODE:
             raise KeyError(node)
 
-    def _tell(self) -> None:
+    def _notify(self) -> None:
         for callback in self._subscribers:
             callback()

@@ -1,4 +1,4 @@
-"""The steps by which a group comes to be as it is wished: that each is safe, and that they end."""
+"""The steps that move a group to its desired placement: each one is safe, and the sequence ends."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def test_a_voter_is_replaced_when_the_new_one_has_the_log() -> None:
     assert next_step(group("abd", "b"), desired("abd", "b")) == Wait("")
 
 
-def test_a_leader_that_is_taken_out_hands_over_first() -> None:
+def test_a_leader_that_is_being_removed_hands_over_first() -> None:
     assert next_step(group("abc", learners="d"), desired("bcd", "c")) == HandOver(
         "leadership goes to c, as a is to be taken out", "c"
     )
@@ -51,7 +51,7 @@ def test_a_leader_that_is_taken_out_hands_over_first() -> None:
     )
 
 
-def test_what_can_be_had_is_not_held_up_by_who_is_away() -> None:
+def test_an_unreachable_learner_does_not_block_other_replacements() -> None:
     state = group("abc", learners="de", d=replace(AWAY, ready=False))
     assert members(next_step(state, desired("ade"))) == ("abe", "d")
     assert (
@@ -60,12 +60,12 @@ def test_what_can_be_had_is_not_held_up_by_who_is_away() -> None:
     )
 
 
-def test_nobody_is_taken_out_when_too_few_would_be_left_alive() -> None:
+def test_no_voter_is_removed_if_a_live_majority_would_not_remain() -> None:
     step = next_step(group("abc", b=AWAY), desired("ab"))
     assert step == Wait("no voter can be replaced while b is away")
 
 
-def test_a_learner_that_is_not_wished_any_more_is_let_go() -> None:
+def test_a_learner_that_is_no_longer_desired_is_removed() -> None:
     step = next_step(group("abc", learners="d"), desired("abc"))
     assert (members(step), step.description) == (("abc", ""), "removing learner d")
 
@@ -79,7 +79,7 @@ def test_a_learner_that_is_not_wished_any_more_is_let_go() -> None:
         (group("abc", b=replace(HAS_ALL, match=LAST - 300)), "b is to lead when it is back and has everything"),
     ],
 )
-def test_it_says_what_it_waits_for(state: GroupState, description: str) -> None:
+def test_a_wait_describes_its_reason(state: GroupState, description: str) -> None:
     assert next_step(state, desired("abc", "b")) == Wait(description)
 
 
@@ -94,18 +94,18 @@ some = st.frozensets(st.sampled_from(NAMES), min_size=1, max_size=5)
     away=st.frozensets(st.sampled_from(NAMES), max_size=3),
     data=st.data(),
 )
-def test_every_way_is_safe_and_ends_where_it_is_wished(
+def test_every_sequence_of_steps_is_safe_and_reaches_the_desired_placement(
     voters: frozenset[str],
     desired_voters: frozenset[str],
     learners: frozenset[str],
     away: frozenset[str],
     data: st.DataObject,
 ) -> None:
-    """Those who are away can't be led by, can't be filled, and may hold things up, but never make a step unsafe."""
+    """Unreachable nodes can't lead or catch up, and may delay progress, but never make a step unsafe."""
     leader = data.draw(st.sampled_from(sorted(voters)))
     away -= {leader}
     if len(voters - away) <= len(voters) // 2:
-        return  # nobody leads such a group
+        return  # Such a group has no leader.
     wanted = DesiredPlacement(tuple(sorted(desired_voters)), data.draw(st.sampled_from(["", *sorted(desired_voters)])))
     learners -= voters
     for _ in range(12):
@@ -125,7 +125,7 @@ def test_every_way_is_safe_and_ends_where_it_is_wished(
                 leader = min(voters - away)
         else:
             break
-    assert isinstance(step, Wait), "it comes to rest"
+    assert isinstance(step, Wait), "the steps converge"
     if not desired_voters & away and not voters & away:
         assert (voters, learners, step.description) == (desired_voters, frozenset(), "")
         assert leader == (wanted.leader or leader)

@@ -1,4 +1,4 @@
-"""The plan that says which nodes keep which partitions: what is wanted of it, over drawn lives of a cluster."""
+"""The planner meets its goals, in examples and in random histories of a cluster."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ SILENT: dict[str, object] = {"alive": False, "since_ms": NOW_MS - DELAY_MS + 1}
 def founded(partitions: int, replication: int, nodes: int, zones: int = 0) -> ClusterView:
     names = [f"n{number}" for number in range(nodes)]
     rows = {name: row(name, f"z{number % zones}" if zones else "") for number, name in enumerate(names)}
-    everybody = DesiredPlacement(tuple(names), names[0])
-    view = ClusterView(1, partitions, replication, rows, dict.fromkeys(range(partitions), everybody))
+    all_nodes = DesiredPlacement(tuple(names), names[0])
+    view = ClusterView(1, partitions, replication, rows, dict.fromkeys(range(partitions), all_nodes))
     return planned(view)
 
 
@@ -37,7 +37,7 @@ def with_row(view: ClusterView, name: str, **changes: object) -> ClusterView:
 
 
 def planned(view: ClusterView) -> ClusterView:
-    """As it is when the plan has come true."""
+    """Return the view after its plan has been applied."""
     return replace(view, placements={**view.placements, **plan(view, now_ms=NOW_MS, replace_after_ms=DELAY_MS)})
 
 
@@ -67,7 +67,7 @@ CHANGES = st.sampled_from(["join", "drain", "lose", "silence", "return", "remove
     zones=st.integers(0, 4),
     changes=st.lists(st.tuples(CHANGES, st.integers(0, 11)), max_size=6),
 )
-def test_whatever_happens_the_plan_is_sound_and_comes_to_rest(
+def test_the_plan_is_valid_and_stable_after_any_sequence_of_events(
     partitions: int, replication: int, nodes: int, zones: int, changes: list[tuple[str, int]]
 ) -> None:
     view = planned(founded(partitions, replication, nodes, zones))
@@ -76,14 +76,14 @@ def test_whatever_happens_the_plan_is_sound_and_comes_to_rest(
         check(view)
 
 
-def test_a_node_that_only_the_controller_does_not_see_keeps_what_it_has() -> None:
+def test_a_node_that_only_the_controller_cannot_reach_retains_its_partitions() -> None:
     view = founded(partitions=8, replication=3, nodes=4)
     assert loads(planned(with_row(view, "n1", **LOST)))["n1"] == 0
     assert planned(with_row(view, "n1", **LOST, seen_by="n2")).placements == view.placements
 
 
-def test_a_founder_that_has_not_spoken_yet_keeps_what_it_has() -> None:
-    """It may have died in its first second. To do with two voters until it is back would not survive the next loss."""
+def test_a_founder_that_has_not_announced_itself_retains_its_partitions() -> None:
+    """It may have crashed at startup. Shrinking to two voters until it returns would not survive another failure."""
     view = founded(4, 3, 3)
     early = replace(view, nodes={name: view.nodes[name] for name in ("n0", "n1")})
     assert plan(early, now_ms=NOW_MS, replace_after_ms=DELAY_MS) == {}
@@ -116,9 +116,9 @@ def check(view: ClusterView) -> None:
     for desired in view.placements.values():
         voters = set(desired.voters)
         assert list(desired.voters) == sorted(voters)
-        assert voters <= active, "nothing is left on a node that goes"
+        assert voters <= active, "no partition stays on a leaving node"
         assert len(voters) == wanted or voters >= set(takers)
-        assert not voters & lost or voters >= set(takers), "what a lost node had is elsewhere, if there is room"
+        assert not voters & lost or voters >= set(takers), "a lost node is replaced where possible"
         assert desired.leader in voters - lost or voters <= lost
         if active == set(takers):
             zones = {each.zone or name for name, each in rows.items() if name in active}
@@ -128,7 +128,7 @@ def check(view: ClusterView) -> None:
         assert difference(leads(view.placements), takers) <= 1
 
 
-def test_founders_who_keep_everything_share_it() -> None:
+def test_the_founders_share_the_partitions_evenly() -> None:
     view = founded(8, 3, 4)
     assert set(loads(view).values()) == {6}
     assert set(leads(view.placements).values()) == {2}
@@ -141,7 +141,7 @@ def test_a_node_that_joins_gets_its_share_and_nothing_else_moves() -> None:
     assert moved(before, after) == 9
 
 
-def test_what_a_drained_node_had_is_all_that_moves() -> None:
+def test_only_the_partitions_of_a_drained_node_move() -> None:
     before = founded(12, 3, 4)
     after = planned(with_row(before, "n2", state=NodeState.DRAINING))
     assert loads(after)["n2"] == 0
@@ -160,7 +160,7 @@ def test_a_silent_node_is_replaced_after_the_delay_and_not_before() -> None:
     assert moved(before, after) == 9
 
 
-def test_a_lost_node_that_nobody_can_replace_stays_a_voter_but_leads_nothing() -> None:
+def test_a_lost_node_without_a_replacement_stays_a_voter_but_leads_nothing() -> None:
     after = planned(with_row(founded(6, 3, 3), "n0", **LOST))
     assert all(desired.voters == ("n0", "n1", "n2") for desired in after.placements.values())
     assert leads(after.placements) == {"n1": 3, "n2": 3}
@@ -174,7 +174,7 @@ def test_voters_are_moved_apart_when_zones_become_known() -> None:
         assert {view.nodes[name].zone for name in desired.voters} == {"z0", "z1", "z2"}
 
 
-def test_copies_are_given_up_where_nobody_is_there_to_keep_them() -> None:
+def test_lowering_the_replication_removes_silent_nodes_first() -> None:
     view = with_row(founded(6, 5, 5), "n0", **SILENT)
     fewer = planned(replace(view, replication=3))
     assert all(len(desired.voters) == 3 and "n0" not in desired.voters for desired in fewer.placements.values())
@@ -183,15 +183,15 @@ def test_copies_are_given_up_where_nobody_is_there_to_keep_them() -> None:
     )
 
 
-def test_nothing_is_planned_before_it_is_known_who_keeps_each_partition() -> None:
+def test_nothing_is_planned_until_every_partition_has_a_placement() -> None:
     view = with_row(founded(4, 3, 4), "n4")
     known = {partition: desired for partition, desired in view.placements.items() if partition != 2}
     assert plan(view, now_ms=NOW_MS, replace_after_ms=DELAY_MS) != {}
     assert plan(replace(view, placements=known), now_ms=NOW_MS, replace_after_ms=DELAY_MS) == {}
 
 
-def test_a_large_cluster_is_planned_within_a_moment() -> None:
-    """The controller's event loop does it."""
+def test_a_large_cluster_is_planned_quickly() -> None:
+    """Planning runs on the controller's event loop."""
     view = with_row(founded(1024, 3, 12, 3), "n99", zone="z1")
     after = planned(view)
     assert difference(loads(after), [name for name, each in after.nodes.items() if each.zone == "z1"]) <= 1

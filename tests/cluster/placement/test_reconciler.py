@@ -1,4 +1,4 @@
-"""Nodes come, go and are lost, and the partitions move by themselves: nothing acknowledged is lost on the way."""
+"""Partitions move automatically as nodes join, leave and fail, without losing acknowledged entries."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ Found = Callable[..., PlacementWorld]
 
 @pytest.fixture
 def found() -> Iterator[Found]:
-    """Makes worlds, and ends them."""
+    """Yield a factory for simulated clusters, and shut them down afterwards."""
     worlds: list[PlacementWorld] = []
 
     def make(founders: str = "abc", **settings: int) -> PlacementWorld:
@@ -34,7 +34,7 @@ def led(world: PlacementWorld) -> Counter[str | None]:
     return Counter(world.cluster.leader(partition) for partition in range(world.view.partitions))
 
 
-def test_who_founds_a_cluster_shares_the_lead(found: Found) -> None:
+def test_the_founders_share_the_leadership(found: Found) -> None:
     world = found()
     world.propose(b"before")
     world.settle()
@@ -58,7 +58,7 @@ def test_a_fourth_node_gets_its_share(found: Found) -> None:
     world.check()
 
 
-def test_a_drained_node_gives_everything_up(found: Found) -> None:
+def test_a_drained_node_hands_over_all_partitions(found: Found) -> None:
     world = found("abcd")
     world.settle()
     world.drain("b")
@@ -101,24 +101,24 @@ def test_a_cluster_grows_from_one_node(found: Found) -> None:
 
 @pytest.mark.parametrize("seed", range(4))
 def test_partitions_move_while_nodes_fail(found: Found, seed: int) -> None:
-    """One node at a time is away, for a moment or for longer than the delay; nodes are drained and come back."""
+    """One node at a time is down, briefly or for longer than the delay; other nodes are drained or added."""
     world = found("abcd", partitions=4, seed=seed)
-    world.settle()  # all founders have to be there once
-    dice = world.cluster.rng
+    world.settle()  # All founders must have been up together once.
+    rng = world.cluster.rng
     for number in range(8):
-        name = dice.choice(sorted(world.cluster.nodes))
-        match dice.choice(["crash", "crash", "drain", "join"]):
+        name = rng.choice(sorted(world.cluster.nodes))
+        match rng.choice(["crash", "crash", "drain", "join"]):
             case "crash":
                 world.crash(name)
-                for step in range(dice.choice([1, 5, 30])):
+                for step in range(rng.choice([1, 5, 30])):
                     world.propose(b"%d %d" % (number, step))
-                    world.cluster.run(dice.random() * 2)
+                    world.cluster.run(rng.random() * 2)
                 world.start(name)
             case "drain" if len(world.cluster.nodes) > 3:
                 world.drain(name)
             case "join" if len(world.cluster.nodes) < 6:
                 world.start("efghijklm"[number])
         world.propose(b"%d" % number)
-        world.cluster.run(dice.random() * 8)
+        world.cluster.run(rng.random() * 8)
     world.settle(120)
     world.check()

@@ -1,4 +1,4 @@
-"""Nodes that see to their partitions by themselves: real logs and reconcilers on virtual time, and one set of rows."""
+"""A simulated cluster with real logs and reconcilers on virtual time, and in-memory metadata."""
 
 from __future__ import annotations
 
@@ -85,12 +85,12 @@ class PlacementWorld:
         self.metadata.change(SetState(name, NodeState.DRAINING))
 
     def _report(self, error: BaseException) -> None:
-        raise AssertionError("a mistake in a reconciler") from error
+        raise AssertionError("a reconciler failed") from error
 
     # ------------------------------------------------------------ partitions
 
     def propose(self, payload: bytes) -> None:
-        """To every partition."""
+        """Propose the payload to every partition."""
         for partition, acknowledged in self.acknowledged.items():
             self.cluster.until(lambda partition=partition: self._takes(partition))  # type: ignore[misc]
             self.cluster.propose(payload, partition=partition)
@@ -101,7 +101,7 @@ class PlacementWorld:
         return leader is not None and self.cluster.nodes[leader].group(partition).writable
 
     def settle(self, seconds_max: float = 60.0) -> None:
-        """Until every partition is kept and led as it is wished, and nobody keeps more."""
+        """Run until every partition has exactly its desired hosts and leader."""
         self.cluster.until(self.is_settled, seconds_max)
 
     def is_settled(self) -> bool:
@@ -125,7 +125,7 @@ class PlacementWorld:
         return set() if members is None or members.learners else set(members.voters.all())
 
     def check(self) -> None:
-        """Everybody who keeps a partition has all that was acknowledged."""
+        """Check that every replica has all acknowledged entries."""
         for partition, acknowledged in self.acknowledged.items():
             self.cluster.settle(partition)
             for name, payloads in self.cluster.payloads(partition).items():

@@ -59,10 +59,10 @@ async def serving(
 
 
 @contextmanager
-def refused(code: grpc.StatusCode, kind: str, words: str | None = None) -> Iterator[pb.LogError]:
-    """The block gets this status, with details of this kind."""
+def refused(code: grpc.StatusCode, kind: str, expected_text: str | None = None) -> Iterator[pb.LogError]:
+    """Assert that the block fails with this status and with details of this kind."""
     details = pb.LogError()
-    with pytest.raises(grpc.aio.AioRpcError, match=words) as error:
+    with pytest.raises(grpc.aio.AioRpcError, match=expected_text) as error:
         yield details
     assert error.value.code() is code, error.value.details()
     metadata = dict(iter(error.value.trailing_metadata() or ()))

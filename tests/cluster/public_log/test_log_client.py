@@ -1,4 +1,4 @@
-"""The client against a real listener: pipelining, retries that stay idempotent, errors that say what to do."""
+"""The log client against a real listener: pipelining, idempotent retries and actionable errors."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from tests.cluster.public_log.site import Site, serving
 
 
 class Frozen(LogServicer):
-    """A node whose connections are there, and that does nothing."""
+    """A node that accepts connections but never responds."""
 
     async def Tail(self, request: pb.TailRequest, context: Any) -> None:  # type: ignore[override]
         await asyncio.sleep(60)
@@ -60,12 +60,12 @@ async def contents(client: LogClient) -> list[bytes]:
 
 
 class TestAppending:
-    async def test_one_after_the_other(self, client: LogClient) -> None:
+    async def test_sequential_appends_get_consecutive_offsets(self, client: LogClient) -> None:
         assert [await client.append(b"%d" % number) for number in range(5)] == [0, 1, 2, 3, 4]
         assert await client.append_many([b"a", b"b", b"c"]) == range(5, 8)
         assert await client.read(6) == [Record(6, b"b"), Record(7, b"c")]
 
-    async def test_what_is_no_record_is_refused_and_disturbs_nobody(self, client: LogClient) -> None:
+    async def test_an_invalid_record_fails_without_affecting_others(self, client: LogClient) -> None:
         appends = [client.append(record) for record in (b"a", "text", b"b")]  # type: ignore[arg-type]
         first, wrong, last = await asyncio.gather(*appends, return_exceptions=True)
         assert (first, str(wrong), last) == (0, "a record is bytes, not str", 1)
@@ -80,7 +80,7 @@ class TestAppending:
         assert await contents(client) == [b"%d" % number for number in range(10_000)]
         assert site.node.group(0x8000).last_index - entries < 100
 
-    async def test_of_several_clients(self, site: Site) -> None:
+    async def test_concurrent_clients_get_distinct_offsets(self, site: Site) -> None:
         clients = [LogClient(site.address) for _ in range(4)]
         offsets = await asyncio.gather(*(client.append(b"%d" % n) for n in range(50) for client in clients))
         assert sorted(offsets) == list(range(200))
@@ -97,7 +97,7 @@ class TestAppending:
         assert [await before, await behind] == [0, 1]
         assert await contents(client) == [b"before", b"behind"]
 
-    async def test_what_no_node_takes_is_refused_at_once(self, client: LogClient) -> None:
+    async def test_a_batch_over_the_protocol_limits_is_refused_immediately(self, client: LogClient) -> None:
         with pytest.raises(TooLarge, match="33,554,432"):
             await client.append_many([b"x" * (1 << 24)] * 3)
         for count in (0, 65_537):
@@ -110,7 +110,7 @@ class TestAppending:
                 with pytest.raises(UnknownLog, match="there are logs 0 to 1"):
                     await asked
 
-    async def test_one_that_gives_up_waiting_does_not_disturb_the_others(self, client: LogClient) -> None:
+    async def test_a_cancelled_append_does_not_affect_others(self, client: LogClient) -> None:
         gone = asyncio.ensure_future(client.append(b"gone"))
         other = asyncio.ensure_future(client.append(b"other"))
         await asyncio.sleep(0)
@@ -119,7 +119,7 @@ class TestAppending:
 
 
 class Interrupter:
-    """Breaks streams of appends now and then, after the node has taken requests but before it answers."""
+    """Breaks append streams periodically, after the node has accepted requests but before it responds."""
 
     def __init__(self, site: Site, monkeypatch: pytest.MonkeyPatch, every: int) -> None:
         from holdfast_cluster.public_log import append_stream
@@ -141,7 +141,9 @@ class Interrupter:
 
 
 class TestRetries:
-    async def test_broken_streams_neither_lose_nor_double(self, site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def test_broken_streams_neither_lose_nor_duplicate_records(
+        self, site: Site, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
         interrupter = Interrupter(site, monkeypatch, every=7)
         async with LogClient(site.address) as client:
             offsets = []
@@ -195,8 +197,8 @@ class TestRetries:
                 with pytest.raises(LogUnavailable, match=r"127\.0\.0\.1:1"):
                     await asked
 
-    async def test_a_node_that_falls_silent_is_left(self, site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-        """Paused, or cut off: the connection stays, no answer comes."""
+    async def test_the_client_fails_over_from_a_silent_node(self, site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+        """The node is paused or cut off: the connection stays open, but no response arrives."""
         monkeypatch.setattr("holdfast._log.producer.ATTEMPT_SECONDS_MAX", 0.2)
 
         async def silent(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -211,7 +213,7 @@ class TestRetries:
 
 
 class TestProducers:
-    async def test_a_named_producer_goes_on_where_it_stopped(self, site: Site) -> None:
+    async def test_a_named_producer_resumes_where_it_stopped(self, site: Site) -> None:
         async with LogClient(site.address, producer_id="import") as first:
             assert await first.next_sequence() == 0
             await asyncio.gather(*(first.append(b"%d" % number) for number in range(10)))
@@ -220,9 +222,12 @@ class TestProducers:
             assert await second.append(b"10") == 10
             assert await second.next_sequence() == 11
 
-    async def test_two_programs_under_one_name_are_told(self, site: Site) -> None:
-        """One of them. What a node says when it ends a stream is lost if something is written just then; whoever wrote
-        takes the name back, and the other one is told."""
+    async def test_two_programs_with_one_producer_name_get_a_conflict(self, site: Site) -> None:
+        """At least one of them gets the error.
+
+        The status that ends a stream is lost if the client writes at that moment. That client then takes the name back,
+        and the other one gets the error.
+        """
         async with (
             LogClient(site.address, producer_id="p") as first,
             LogClient(site.address, producer_id="p") as second,
@@ -248,13 +253,13 @@ class TestProducers:
                 assert await second.append(b"b") == 2 * number + 1
             assert await contents(first) == [b"a", b"b"] * 3
 
-    async def test_only_a_named_one_can_ask_where_it_stands(self, client: LogClient) -> None:
+    async def test_next_sequence_requires_a_named_producer(self, client: LogClient) -> None:
         with pytest.raises(ValueError, match="producer_id of its own"):
             await client.next_sequence()
 
 
 class TestReading:
-    async def test_tail_gives_what_is_there_and_what_comes(self, client: LogClient) -> None:
+    async def test_tail_yields_existing_and_new_records(self, client: LogClient) -> None:
         await client.append_many([b"a", b"b"])
         found: list[Record] = []
 
@@ -303,7 +308,7 @@ class TestReading:
             assert await asyncio.wait_for(following, 20) == Record(0, b"at last")
             await client.close()
 
-    async def test_a_tail_turns_away_from_a_node_that_is_frozen(
+    async def test_a_tail_fails_over_from_a_frozen_node(
         self, site: Site, client: LogClient, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setattr("holdfast._log.client.ATTEMPT_SECONDS_MAX", 0.3)
@@ -318,7 +323,7 @@ class TestReading:
                 await asyncio.wait_for(anext(lost.tail(0)), 5)
         await server.stop(None)
 
-    async def test_what_is_gone_and_what_is_not_there_yet(self, client: LogClient) -> None:
+    async def test_trimmed_and_future_offsets_are_refused(self, client: LogClient) -> None:
         await client.append_many([b"a", b"b", b"c"])
         assert await client.trim(2) == 2
         with pytest.raises(Trimmed, match="the log begins at 2") as trimmed:
@@ -338,7 +343,7 @@ class TestReading:
 
 
 class TestClosing:
-    async def test_what_waits_is_told(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def test_closing_fails_pending_appends(self, monkeypatch: pytest.MonkeyPatch) -> None:
         client = LogClient("127.0.0.1:1")
         waiting = asyncio.ensure_future(client.append(b"x"))
         await asyncio.sleep(0.05)
@@ -348,9 +353,7 @@ class TestClosing:
         with pytest.raises(RuntimeError, match="closed"):
             await client.append(b"y")
 
-    async def test_a_mistake_in_the_client_fails_those_that_wait(
-        self, site: Site, monkeypatch: pytest.MonkeyPatch
-    ) -> None:
+    async def test_an_internal_error_fails_pending_appends(self, site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
         def broken(*_: Any) -> Any:
             raise ZeroDivisionError
 
@@ -394,5 +397,5 @@ class TestSync:
         await asyncio.to_thread(work)
 
 
-def test_silence_is_noticed_well_after_an_election_takes() -> None:
+def test_the_attempt_timeout_exceeds_an_election() -> None:
     assert 1.0 <= ATTEMPT_SECONDS_MAX <= 5.0

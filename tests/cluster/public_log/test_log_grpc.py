@@ -1,4 +1,4 @@
-"""Public logs over gRPC: what a client in any language meets."""
+"""Public logs over gRPC, as a client in any language sees them."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ async def test_append_read_and_find_the_tail(site: Site) -> None:
     assert (await site.stub.FindTail(pb.FindTailRequest(log=1))).tail_offset == 0
 
 
-async def test_read_keeps_to_the_limits_of_who_asks(site: Site) -> None:
+async def test_read_respects_the_limits_of_the_request(site: Site) -> None:
     await site.stub.Append(pb.AppendRequest(records=[b"x" * 100] * 20))
     assert len((await site.stub.Read(pb.ReadRequest(max_records=3))).records) == 3
     assert len((await site.stub.Read(pb.ReadRequest(max_bytes=550))).records) == 5
@@ -72,11 +72,11 @@ async def test_trim(site: Site) -> None:
 
 
 class TestRefusals:
-    """Each names what is wrong, for people and for programs, and harms nobody else."""
+    """Each refusal has a message for people and details for programs, and affects no other request."""
 
     async def test_unknown_log(self, site: Site) -> None:
-        words = "there is no log 7; there are logs 0 to 1"
-        with refused(Code.NOT_FOUND, "unknown_log", words) as details:
+        expected_text = "there is no log 7; there are logs 0 to 1"
+        with refused(Code.NOT_FOUND, "unknown_log", expected_text) as details:
             await site.stub.Append(pb.AppendRequest(log=7, records=[b"x"]))
         assert details.unknown_log.logs == 2
         for call in (
@@ -84,9 +84,9 @@ class TestRefusals:
             site.stub.FindTail(pb.FindTailRequest(log=7)),
             site.stub.Trim(pb.TrimRequest(log=7)),
         ):
-            with refused(Code.NOT_FOUND, "unknown_log", words):
+            with refused(Code.NOT_FOUND, "unknown_log", expected_text):
                 await call
-        with refused(Code.NOT_FOUND, "unknown_log", words):
+        with refused(Code.NOT_FOUND, "unknown_log", expected_text):
             await all_of(site.stub.Tail(pb.TailRequest(log=7)))
 
     async def test_too_large(self, site: Site) -> None:
@@ -122,7 +122,7 @@ class TestRefusals:
                     await site.stub.Append(pb.AppendRequest(records=[b"x"]))
         assert places(await site.stub.Append(pb.AppendRequest(records=[b"x"]))) == [(0, 1, 0)]
 
-    async def test_a_follower_says_who_leads_and_where(self, site: Site) -> None:
+    async def test_a_follower_names_the_leader_and_its_address(self, site: Site) -> None:
         log = site.logs.get(0)
         log.on_follower(9, "node-2")
         for call in (
@@ -174,7 +174,7 @@ class TestAppendStream:
             with refused(Code.INVALID_ARGUMENT, "invalid", "stream's first request"):
                 await all_of(site.stub.AppendStream(requests()))
 
-    async def test_it_may_ask_first_where_the_producer_stands(self, site: Site) -> None:
+    async def test_an_empty_first_request_returns_the_next_sequence(self, site: Site) -> None:
         await site.stub.Append(pb.AppendRequest(producer_id="p", records=[b"a", b"b"]))
         for producer, expected in (("p", 2), ("q", 0)):
             call = site.stub.AppendStream()
@@ -189,8 +189,8 @@ class TestAppendStream:
             await call.write(pb.AppendRequest())
             await call.read()
 
-    async def test_a_producer_s_next_stream_takes_over(self, site: Site) -> None:
-        """What the first one still had on its way would otherwise be taken for what the second one sends."""
+    async def test_a_new_stream_of_a_producer_ends_the_old_one(self, site: Site) -> None:
+        """Otherwise the old stream's requests in flight could be mistaken for those of the new one."""
         first, second = site.stub.AppendStream(), site.stub.AppendStream()
         await first.write(pb.AppendRequest(producer_id="p", records=[b"a"]))
         assert places(await first.read()) == [(0, 1, 0)]
@@ -204,7 +204,7 @@ class TestAppendStream:
         await second.write(pb.AppendRequest(first_sequence=1, records=[b"b"]))
         assert places(await second.read()) == [(1, 1, 1)]
 
-    async def test_a_deposed_leader_answers_what_is_unanswered_with_where_to_go(self, site: Site) -> None:
+    async def test_a_deposed_leader_refuses_pending_requests_with_the_new_leader(self, site: Site) -> None:
         log, call = site.logs.get(0), site.stub.AppendStream()
         await call.write(pb.AppendRequest(producer_id="p", records=[b"x"]))
         assert places(await call.read()) == [(0, 1, 0)]
@@ -215,8 +215,8 @@ class TestAppendStream:
                 pass
         assert details.not_leader.address == "10.0.0.2:8081"
 
-    async def test_it_is_not_read_on_while_too_much_waits(self) -> None:
-        """A client that sends faster than the log takes is held back, not refused, and memory stays bounded."""
+    async def test_reading_pauses_while_too_much_is_pending(self) -> None:
+        """A client that outpaces the log gets backpressure instead of errors, and memory stays bounded."""
         options = PublicLogOptions(waiting_bytes_soft=100_000, waiting_bytes_max=300_000)
         async with serving(options=options) as site:
             log: PublicLog = site.logs.get(0)
@@ -241,7 +241,7 @@ class TestAppendStream:
 
 
 class TestTail:
-    async def test_what_is_there_and_then_what_comes(self, site: Site) -> None:
+    async def test_existing_records_are_followed_by_new_ones(self, site: Site) -> None:
         await site.stub.Append(pb.AppendRequest(records=[b"a", b"b"]))
         call, found = site.stub.Tail(pb.TailRequest(from_offset=1)), list[tuple[int, bytes]]()
 
@@ -258,12 +258,12 @@ class TestTail:
         assert found[:4] == [(1, b"b"), (2, b"c"), (3, b"d"), (4, b"e")]
         call.cancel()
 
-    async def test_without_an_offset_it_begins_with_what_comes(self, site: Site) -> None:
+    async def test_without_an_offset_only_new_records_are_sent(self, site: Site) -> None:
         await site.stub.Append(pb.AppendRequest(records=[b"old"]))
         call = site.stub.Tail(pb.TailRequest())
         reading = asyncio.ensure_future(call.read())
         number = 0
-        while not reading.done():  # the tail may not be there yet
+        while not reading.done():  # The tail may not have started yet.
             await site.stub.Append(pb.AppendRequest(records=[b"new %d" % number]))
             number += 1
         message = reading.result()
@@ -271,7 +271,7 @@ class TestTail:
         assert b"old" not in message.records
         call.cancel()
 
-    async def test_one_that_does_not_read_on_holds_up_nobody_and_misses_nothing(self) -> None:
+    async def test_a_slow_reader_blocks_no_other_and_misses_nothing(self) -> None:
         async with serving(options=PublicLogOptions(recent_bytes=200_000)) as site:
             slow = site.stub.Tail(pb.TailRequest(from_offset=0))
             for number in range(100):
@@ -285,7 +285,7 @@ class TestTail:
             assert records == [b"%05d" % number * 20_000 for number in range(100)]
             slow.cancel()
 
-    async def test_a_reader_that_a_trim_overtakes_is_told_where_the_log_begins(self) -> None:
+    async def test_a_reader_overtaken_by_a_trim_gets_the_new_first_offset(self) -> None:
         async with serving(options=PublicLogOptions(recent_bytes=1)) as site:
             for number in range(100):
                 await site.stub.Append(pb.AppendRequest(records=[b"%05d" % number * 20_000]))
@@ -297,7 +297,7 @@ class TestTail:
                     pass
             assert details.trimmed.first_offset == 99
 
-    async def test_a_node_that_stops_ends_it(self, site: Site) -> None:
+    async def test_a_stopping_node_ends_tails_and_append_streams(self, site: Site) -> None:
         call, stream = site.stub.Tail(pb.TailRequest(from_offset=0)), site.stub.AppendStream()
         await stream.write(pb.AppendRequest(producer_id="p", records=[b"x"]))
         await stream.read()

@@ -1,4 +1,4 @@
-"""A node asks another by name, over a network in memory."""
+"""Admin requests from one named node to another, over an in-memory network."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from holdfast_log.runtime.scheduler import LoopScheduler
 from tests.waiting import until
 
 
-class Asked:
-    """What the node b does when it is asked."""
+class RecordingHandler:
+    """A request handler that records its calls and fails or hangs on demand."""
 
     def __init__(self) -> None:
         self.methods: list[str] = []
@@ -47,9 +47,9 @@ async def links() -> AsyncIterator[dict[str, Links]]:
         await each.close()
 
 
-async def test_a_node_answers_refuses_and_breaks_for_the_one_who_asked(links: dict[str, Links]) -> None:
-    asked = Asked()
-    a, _ = AdminNodes(links["a"], Asked()), AdminNodes(links["b"], asked)
+async def test_responses_refusals_and_internal_errors_reach_the_caller(links: dict[str, Links]) -> None:
+    asked = RecordingHandler()
+    a, _ = AdminNodes(links["a"], RecordingHandler()), AdminNodes(links["b"], asked)
     assert links["a"].send("b", Channel.ADMINISTRATION, [b"\x92\x63\x01"]), "what a later release may say"
     answers = await asyncio.gather(*(a.ask("b", 0, "Do", b"%d" % number) for number in range(3)))
     assert answers == [b"Do0", b"Do1", b"Do2"]
@@ -60,9 +60,9 @@ async def test_a_node_answers_refuses_and_breaks_for_the_one_who_asked(links: di
         await a.ask("b", 0, "Broken", b"")
 
 
-async def test_who_is_not_there_or_goes_is_named_at_once(links: dict[str, Links]) -> None:
-    asked = Asked()
-    a, _ = AdminNodes(links["a"], Asked()), AdminNodes(links["b"], asked)
+async def test_a_missing_or_disconnected_node_is_reported_immediately(links: dict[str, Links]) -> None:
+    asked = RecordingHandler()
+    a, _ = AdminNodes(links["a"], RecordingHandler()), AdminNodes(links["b"], asked)
     with pytest.raises(Unavailable, match="c can't be reached"):
         await a.ask("c", 0, "Do", b"")
     waiting = asyncio.create_task(a.ask("b", 0, "Slow", b""))

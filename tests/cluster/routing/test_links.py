@@ -1,4 +1,4 @@
-"""Messages between nodes: the real connections and their twin in memory do the same."""
+"""Links between nodes behave the same over TCP, gRPC and the in-memory network."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ OPTIONS = TransportOptions(redial_seconds_min=0.01, redial_seconds_max=0.05, que
 
 
 class Receiver:
-    """What somebody who listens on a channel is told, in order."""
+    """Records the events of one channel in order."""
 
     def __init__(self) -> None:
         self.calls: list[tuple[str, object]] = []
@@ -37,7 +37,7 @@ class Receiver:
 
 
 class Pair:
-    """Two nodes, a and b, with links; ``groups``: what is beside them for the log."""
+    """Two nodes, a and b, with links. ``groups`` holds their transports for Raft."""
 
     def __init__(self, kind: str) -> None:
         self.kind = kind
@@ -78,14 +78,14 @@ async def pair(request: pytest.FixtureRequest) -> AsyncIterator[Pair]:
     await made.close(*made.links)
 
 
-async def test_payloads_arrive_in_order_at_who_listens_on_their_channel(pair: Pair) -> None:
+async def test_payloads_arrive_in_order_at_the_receiver_of_their_channel(pair: Pair) -> None:
     a, b = pair.links["a"], pair.links["b"]
     assert not a.send("c", Channel.REQUESTS, [b"to nobody"])
     requests, coordination, back = Receiver(), Receiver(), Receiver()
     b.listen(Channel.REQUESTS, requests)
     b.listen(Channel.COORDINATION, coordination)
     await until(lambda: bool(a.connected and b.connected))
-    a.listen(Channel.REQUESTS, back)  # told of b all the same
+    a.listen(Channel.REQUESTS, back)  # A late receiver also learns that b is connected.
     sent = [str(number).encode() for number in range(100)]
     assert all(a.send("b", Channel.REQUESTS, sent[start : start + 10]) for start in range(0, 100, 10))
     assert a.send("b", Channel.COORDINATION, [b"other"])
@@ -96,7 +96,7 @@ async def test_payloads_arrive_in_order_at_who_listens_on_their_channel(pair: Pa
     assert back.calls == [("b", "connected"), ("b", b"back")]
 
 
-async def test_everybody_is_told_when_a_node_ends(pair: Pair) -> None:
+async def test_receivers_are_notified_when_a_node_disconnects(pair: Pair) -> None:
     b, receiver = pair.links["b"], Receiver()
     b.listen(Channel.REQUESTS, receiver)
     await until(lambda: bool(b.connected))
@@ -120,7 +120,7 @@ async def test_a_receiver_that_fails_breaks_neither_the_connection_nor_others(pa
 
 
 @pytest.mark.parametrize("pair", ["grpc", "tcp"], indirect=True)
-async def test_more_than_a_node_takes_is_refused_at_once(pair: Pair) -> None:
+async def test_a_send_is_refused_while_the_queue_is_full(pair: Pair) -> None:
     a, b, receiver = pair.links["a"], pair.links["b"], Receiver()
     b.listen(Channel.REQUESTS, receiver)
     await until(lambda: bool(a.connected and b.connected))

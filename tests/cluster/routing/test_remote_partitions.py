@@ -1,4 +1,4 @@
-"""Nodes that ask each other for what one of them leads, over a network in memory. The test plays the partitions."""
+"""Nodes forward requests to partition leaders, over an in-memory network and with fake partitions."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ ID = bytes(range(24))
 
 
 class Partition(FakePartition):
-    """One node's replica. Deliveries are kept until the test says what becomes of them."""
+    """One node's replica, which holds each delivery until the test completes or fails it."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -47,7 +47,7 @@ class Partition(FakePartition):
 
 
 class Nodes:
-    """a, b and c, connected with each other; each has a replica of the one partition."""
+    """Three connected nodes, a, b and c, each with a replica of the only partition."""
 
     def __init__(self) -> None:
         self.network = MemoryNetwork(LoopScheduler())
@@ -67,20 +67,20 @@ class Nodes:
             links.begin(b"disk")
 
     async def elect(self, name: str) -> None:
-        """Whoever led before does not know it yet."""
+        """Make a node the leader, without informing the previous one."""
         self._terms += 1
         self.partitions[name].term = self._terms
         self.partitions[name].is_leading = True
         self.routers[name].refresh()
         await until(lambda: all(router.ready for router in self.routers.values()))
-        await asyncio.sleep(0.01)  # until all have heard of it
+        await asyncio.sleep(0.01)  # until all nodes have learned of it
 
     async def asked(self, name: str, count: int = 1) -> None:
         await until(lambda: len(self.partitions[name].submitted) >= count)
 
 
 class Client(Request):
-    """At one node. It asks for as long as it must."""
+    """A request at one node, which retries until it is answered."""
 
     def __init__(self, nodes: Nodes, node: str, body: bytes = b"") -> None:
         super().__init__()
@@ -111,7 +111,7 @@ async def nodes() -> AsyncIterator[Nodes]:
         await links.close()
 
 
-async def test_a_question_waits_for_a_leader_and_is_answered_by_it_wherever_it_is(nodes: Nodes) -> None:
+async def test_a_request_at_any_node_waits_for_a_leader_and_is_answered(nodes: Nodes) -> None:
     clients = [Client(nodes, name, bytes(20_000_000)) for name in "abc"]
     await nodes.elect("b")
     await nodes.asked("b", 3)
@@ -121,9 +121,7 @@ async def test_a_question_waits_for_a_leader_and_is_answered_by_it_wherever_it_i
 
 
 @pytest.mark.parametrize("how", ["it ends", "another leads", "it says so itself"])
-async def test_a_question_whose_leader_is_gone_is_asked_again_of_the_next_and_answered_once(
-    nodes: Nodes, how: str
-) -> None:
+async def test_a_request_is_resent_to_the_next_leader_and_answered_once(nodes: Nodes, how: str) -> None:
     await nodes.elect("b")
     client = Client(nodes, "a")
     await nodes.asked("b")
@@ -139,20 +137,20 @@ async def test_a_question_whose_leader_is_gone_is_asked_again_of_the_next_and_an
     assert await client.answer() == Result(b"now")
 
 
-async def test_what_others_say_at_once_of_who_leads_is_looked_at_once(nodes: Nodes) -> None:
-    """A look goes through all partitions and nodes, and after a restart of many everybody has much to say."""
+async def test_a_burst_of_presence_messages_is_handled_by_few_refreshes(nodes: Nodes) -> None:
+    """A refresh visits all partitions and nodes, and a restart of many nodes causes many announcements."""
     await nodes.elect("b")
-    looks: list[None] = []
-    nodes.routers["a"].on_refreshed = lambda: looks.append(None)
+    refreshes: list[None] = []
+    nodes.routers["a"].on_refreshed = lambda: refreshes.append(None)
     for _ in range(10):
         nodes.routers["b"].on_leading()
         nodes.routers["c"].on_leading()
-    await until(lambda: bool(looks))
+    await until(lambda: bool(refreshes))
     await asyncio.sleep(0.01)
-    assert len(looks) <= 2
+    assert len(refreshes) <= 2
 
 
-async def test_a_node_that_can_not_reach_the_leader_asks_by_way_of_another(nodes: Nodes) -> None:
+async def test_a_node_that_cannot_reach_the_leader_relays_through_another(nodes: Nodes) -> None:
     await nodes.elect("b")
     nodes.network.disconnect("a", "b")
     client = Client(nodes, "a")
@@ -161,7 +159,7 @@ async def test_a_node_that_can_not_reach_the_leader_asks_by_way_of_another(nodes
     assert await client.answer() == Result(b"1")
 
 
-async def test_nobody_waits_at_the_leader_for_a_client_that_is_gone(nodes: Nodes) -> None:
+async def test_a_withdrawn_request_is_removed_at_the_leader(nodes: Nodes) -> None:
     await nodes.elect("b")
     client = Client(nodes, "a")
     await nodes.asked("b")
@@ -169,7 +167,7 @@ async def test_nobody_waits_at_the_leader_for_a_client_that_is_gone(nodes: Nodes
     await until(lambda: nodes.partitions["b"].idle)
 
 
-async def test_what_nobody_waits_for_is_not_asked_of_the_next_leader(nodes: Nodes) -> None:
+async def test_a_withdrawn_request_is_not_sent_to_the_next_leader(nodes: Nodes) -> None:
     await nodes.elect("b")
     client = Client(nodes, "a")
     await nodes.asked("b")
@@ -180,8 +178,8 @@ async def test_what_nobody_waits_for_is_not_asked_of_the_next_leader(nodes: Node
     assert nodes.partitions["c"].submitted == []
 
 
-async def test_what_must_not_be_done_twice_is_not_asked_of_the_next_leader(nodes: Nodes) -> None:
-    """Such as an operator's restart of an invocation."""
+async def test_an_unrepeatable_operation_is_not_sent_to_the_next_leader(nodes: Nodes) -> None:
+    """An example is an operator's restart of an invocation."""
     began: list[str] = []
 
     async def administer(method: str, request: bytes) -> bytes:
@@ -201,7 +199,7 @@ async def test_what_must_not_be_done_twice_is_not_asked_of_the_next_leader(nodes
     assert began == ["RestartInvocation"]
 
 
-async def test_an_operator_is_told_when_the_leader_fails_at_what_he_asked(nodes: Nodes) -> None:
+async def test_an_internal_error_at_the_leader_reaches_the_operator(nodes: Nodes) -> None:
     async def administer(method: str, request: bytes) -> bytes:
         raise ZeroDivisionError
 
@@ -212,8 +210,8 @@ async def test_an_operator_is_told_when_the_leader_fails_at_what_he_asked(nodes:
         await asyncio.wait_for(at_leader(nodes.routers["a"], 0, "ListServices", b""), 5)
 
 
-async def test_an_operator_hears_the_error_that_the_leader_had(nodes: Nodes) -> None:
-    """By its kind: removing what is not there is no failure for some routes, on whatever node."""
+async def test_an_admin_error_retains_its_class_across_nodes(nodes: Nodes) -> None:
+    """Some routes treat NotFound as success when removing something, whichever node leads."""
 
     async def administer(method: str, request: bytes) -> bytes:
         raise NotFound("there is none")
@@ -226,7 +224,7 @@ async def test_an_operator_hears_the_error_that_the_leader_had(nodes: Nodes) -> 
             await asyncio.wait_for(at_leader(nodes.routers[asked], 0, "SetLimit", b""), 5)
 
 
-async def test_a_refusal_comes_back_as_it_is(nodes: Nodes) -> None:
+async def test_a_refusal_is_forwarded_unchanged(nodes: Nodes) -> None:
     await nodes.elect("b")
     nodes.partitions["b"].refuses = Overloaded("too much waits")
     answer = await Client(nodes, "c").answer()
@@ -234,7 +232,7 @@ async def test_a_refusal_comes_back_as_it_is(nodes: Nodes) -> None:
     assert (answer.code, answer.message) == (429, "too much waits; nothing was started")
 
 
-async def test_what_an_older_release_does_not_understand_is_refused_at_once(
+async def test_a_request_that_an_older_release_cannot_decode_is_refused_immediately(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await nodes.elect("b")
@@ -251,12 +249,12 @@ async def test_what_an_older_release_does_not_understand_is_refused_at_once(
 async def test_no_message_between_partitions_overtakes_one_that_failed(nodes: Nodes) -> None:
     """A target ignores what has a lower number than the last one, so an overtaken message would be lost."""
     await nodes.elect("b")
-    told: list[str] = []
+    outcomes: list[str] = []
 
     def deliver(sequence: int) -> None:
         message = Ingest(3, sequence, Cancel(ID))
         nodes.routers["a"].deliver(
-            0, message, lambda: told.append(f"durable {sequence}"), lambda: told.append(f"failed {sequence}")
+            0, message, lambda: outcomes.append(f"durable {sequence}"), lambda: outcomes.append(f"failed {sequence}")
         )
 
     deliver(1)
@@ -266,9 +264,9 @@ async def test_no_message_between_partitions_overtakes_one_that_failed(nodes: No
     deliveries[0][1]()
     deliveries[1][2]()
     deliver(3)  # before the failure is known here
-    await until(lambda: told == ["durable 1", "failed 2", "failed 3"])
+    await until(lambda: outcomes == ["durable 1", "failed 2", "failed 3"])
     assert [sequence for sequence, _, _ in deliveries] == [1, 2]
     deliver(2)
     await until(lambda: len(deliveries) == 3)
     await nodes.elect("c")
-    assert told[3:] == ["failed 2"], "what was on its way to the last leader must be sent again before what follows"
+    assert outcomes[3:] == ["failed 2"], "a message in flight to the old leader must be resent before later ones"

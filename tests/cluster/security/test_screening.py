@@ -20,7 +20,7 @@ from holdfast_cluster.ui.pages import Pages
 from holdfast_log.runtime.tls import Tls
 from holdfast_proto import admin_pb2_grpc, http2
 from holdfast_proto.grpc_wire import SETTINGS, Code, start_call
-from tests.cluster.ingress.raw_http import Held, connect, serving
+from tests.cluster.ingress.raw_http import ScriptedHandler, connect, serving
 from tests.cluster.ingress.test_http2 import Client
 from tests.cluster.security.certificates import Authority
 from tests.cluster.security.test_tokens import ADA, BOB, entry
@@ -47,7 +47,7 @@ def tokens(tmp_path):
 
 @pytest.fixture
 async def server(tokens):
-    guarded = guard_http(Held(), tokens, Permission.CALL, b"/health")
+    guarded = guard_http(ScriptedHandler(), tokens, Permission.CALL, b"/health")
     async with serving(Pages(guarded, guarded, tokens, secure=False, grpc_port=lambda: 0), HttpLimits()) as server:
         yield server
 
@@ -107,7 +107,9 @@ def test_a_tls_client_that_sends_its_whole_body_first_still_reads_the_refusal(to
             connection.close()
 
     async def main():
-        server = HttpServer("test", guard_http(Held(), tokens, Permission.CALL), HttpLimits(linger_seconds=20))
+        server = HttpServer(
+            "test", guard_http(ScriptedHandler(), tokens, Permission.CALL), HttpLimits(linger_seconds=20)
+        )
         await server.start("127.0.0.1", 0, Tls(replace(authority.files("127.0.0.1"), ca="")))
         try:
             return await asyncio.to_thread(post, server.port)

@@ -1,4 +1,4 @@
-"""OpenTelemetry's variables, and which calls they have traced."""
+"""The OpenTelemetry environment variables, and the sampling that they configure."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def options(**environment: str) -> TracingOptions | None:
         {"OTEL_EXPORTER_OTLP_ENDPOINT": "http://"},
     ],
 )
-def test_without_a_collector_that_it_can_speak_with_a_node_traces_nothing(environment: dict[str, str]) -> None:
+def test_nothing_is_traced_without_a_usable_collector(environment: dict[str, str]) -> None:
     assert options(**environment) is None
 
 
@@ -39,20 +39,21 @@ def test_without_a_collector_that_it_can_speak_with_a_node_traces_nothing(enviro
     ("environment", "endpoint"),
     [
         ({}, "http://collector:4318/v1/traces"),
-        ({"OTEL_EXPORTER_OTLP_ENDPOINT": '"collector:4318"'}, "http://collector:4318/v1/traces"),  # as docker keeps it
+        # Docker passes the quotes on.
+        ({"OTEL_EXPORTER_OTLP_ENDPOINT": '"collector:4318"'}, "http://collector:4318/v1/traces"),
         ({"OTEL_EXPORTER_OTLP_TRACES_ENDPOINT": "https://t.example/x"}, "https://t.example/x"),
         ({"OTEL_EXPORTER_OTLP_ENDPOINT": "", "OTEL_TRACES_EXPORTER": "otlp"}, "http://localhost:4318/v1/traces"),
         ({"OTEL_EXPORTER_OTLP_PROTOCOL": "grpc", "OTEL_EXPORTER_OTLP_TRACES_PROTOCOL": "http/protobuf"},
          "http://collector:4318/v1/traces"),
     ],
 )  # fmt: skip
-def test_where_traces_go(environment: dict[str, str], endpoint: str) -> None:
+def test_the_endpoint_is_derived_from_the_variables(environment: dict[str, str], endpoint: str) -> None:
     found = options(**environment)
     assert found is not None
     assert found.endpoint == endpoint
 
 
-def test_headers_names_and_times_are_taken_and_mistakes_left_out(caplog: pytest.LogCaptureFixture) -> None:
+def test_valid_variables_are_used_and_invalid_ones_ignored(caplog: pytest.LogCaptureFixture) -> None:
     found = options(
         OTEL_EXPORTER_OTLP_HEADERS="authorization=Bearer%20x, tenant = a",
         OTEL_SERVICE_NAME="orders",
@@ -89,16 +90,16 @@ def test_samplers(sampler: dict[str, str], ratio: float, follows_client: bool) -
 
 @pytest.mark.parametrize("ratio", [0.0, 0.01, 0.3, 1.0])
 def test_the_share_of_calls_that_begin_a_trace(ratio: float) -> None:
-    sampler, begun = Sampler(ratio, Random(7)), []
+    sampler, started = Sampler(ratio, Random(7)), []
     for _ in range(100_000):
         if sampler.samples():
-            assert sampler.samples(), "it stays a yes until the trace begins"
-            begun.append(sampler.start())
-    assert len(begun) == pytest.approx(100_000 * ratio, rel=0.1)
-    assert all(sampler.takes(each.trace_id) for each in begun), "whoever samples by the id agrees"
+            assert sampler.samples(), "it stays true until the trace starts"
+            started.append(sampler.start())
+    assert len(started) == pytest.approx(100_000 * ratio, rel=0.1)
+    assert all(sampler.takes(each.trace_id) for each in started), "sampling by trace id must agree"
 
 
-class Told:
+class SpanRecorder:
     def __init__(self) -> None:
         self.spans: list[Span] = []
 
@@ -109,19 +110,19 @@ class Told:
 @pytest.mark.parametrize("follows_client", [True, False])
 @pytest.mark.parametrize("flags", [0, 1])
 @pytest.mark.parametrize("ratio", [0.0, 1.0])
-def test_who_decides_about_a_clients_trace(follows_client: bool, flags: int, ratio: float) -> None:
-    told = Told()
-    tracing = IngressTracing(Sampler(ratio), told, follows_client)
+def test_a_client_trace_is_sampled_by_its_flag_and_the_sampler(follows_client: bool, flags: int, ratio: float) -> None:
+    recorder = SpanRecorder()
+    tracing = IngressTracing(Sampler(ratio), recorder, follows_client)
     client = TraceContext(b"t" * 16, b"s" * 8, flags)
     span, headers = tracing.start(context_headers(client), Target("a", "b", None, HandlerType.SERVICE))
     sampled = bool(flags) and (follows_client or ratio == 1.0)
     assert (span is not None) is sampled
     context = context_of(encode_frame(MessageType.INPUT, headers))
     assert context is not None
-    assert (context.trace_id, context.sampled) == (client.trace_id, sampled), "the trace goes on in any case"
+    assert (context.trace_id, context.sampled) == (client.trace_id, sampled), "the trace is always propagated"
     if span is not None:
         span.end(b"i" * 24, None)
-        assert [(each.parent_id, each.context) for each in told.spans] == [(client.span_id, context)]
+        assert [(each.parent_id, each.context) for each in recorder.spans] == [(client.span_id, context)]
 
 
 @pytest.mark.parametrize("together", [1, 7, 50])

@@ -34,7 +34,7 @@ T = TypeVar("T")
 
 
 @dataclass(frozen=True)
-class Told:
+class CommandResult:
     """The exit code and the output of a command."""
 
     code: int
@@ -60,13 +60,13 @@ class RealNode:
     def address(self) -> str:
         return f"127.0.0.1:{self.grpc}"
 
-    def cli(self, *arguments: str, input: str | bytes | None = None) -> Told:
+    def cli(self, *arguments: str, input: str | bytes | None = None) -> CommandResult:
         """Run ``holdfast ARGUMENTS`` in this process, which is half a second faster than starting a new one."""
         environment = {"HOLDFAST_ADDRESS": self.address, **self.environment}
         ended = CliRunner().invoke(cli, arguments, prog_name="holdfast", env=environment, input=input)
         if ended.exception is not None and not isinstance(ended.exception, SystemExit):
             raise ended.exception
-        return Told(ended.exit_code, ended.stdout, ended.stderr)
+        return CommandResult(ended.exit_code, ended.stdout, ended.stderr)
 
     def done(self, *arguments: str, input: str | bytes | None = None) -> str:
         """Run a command that must succeed, and return its output."""

@@ -198,8 +198,6 @@ class InputHeaders:
 
     def of_http(self, headers: Mapping[bytes, bytes], target: bytes, allowed_secrets: tuple[bytes, ...] = ()) -> bytes:
         """Encode the headers and ``target`` (path and query), omitting the `SECRETS` not in ``allowed_secrets``."""
-        pass.
-        """
         encoded = self._encoded
         parts = []
         for item in headers.items():

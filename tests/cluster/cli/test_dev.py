@@ -14,7 +14,7 @@ import pytest
 
 from examples.demo.processes import ROOT, Process
 from tests.cluster.cli.test_exit_codes import SCRIPT, script
-from tests.cluster.real_node import RealNode, Told
+from tests.cluster.real_node import CommandResult, RealNode
 from tests.waiting import eventually
 
 APP = """
@@ -79,7 +79,7 @@ class Dev:
     def call(self, target: str = "shop/say") -> str:
         return self.node.done("call", target)
 
-    def cli(self, *arguments: str) -> Told:
+    def cli(self, *arguments: str) -> CommandResult:
         return self.node.cli(*arguments)
 
 

@@ -47,7 +47,7 @@ def test_a_leader_that_is_being_removed_hands_over_first() -> None:
     )
     assert members(next_step(group("abc", "c", learners="d"), desired("bcd", "c"))) == ("bcd", "")
     assert members(next_step(group("a", learners="b"), desired("b"))) == ("b", ""), (
-        "there is nobody yet to hand over to"
+        "no other voter can lead yet"
     )
 
 

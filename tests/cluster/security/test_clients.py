@@ -23,7 +23,7 @@ from holdfast import Certificate, Client, Context, Credentials, Endpoint, Ingres
 from holdfast.log import LogClient, LogError
 from holdfast_log.runtime.tls import TlsFiles
 from tests.cluster.ingress.raw_http import Answer, connect
-from tests.cluster.real_node import RealNode, Told, start_node
+from tests.cluster.real_node import CommandResult, RealNode, start_node
 from tests.cluster.security.certificates import Authority
 from tests.waiting import eventually
 
@@ -41,7 +41,7 @@ class Guarded:
     def ca(self) -> str:
         return self.files.ca
 
-    def cli(self, role: str, *arguments: str) -> Told:
+    def cli(self, role: str, *arguments: str) -> CommandResult:
         self.node.environment = {"HOLDFAST_CA": self.ca, "HOLDFAST_TOKEN": self.by_role.get(role, role)}
         return self.node.cli(*arguments)
 

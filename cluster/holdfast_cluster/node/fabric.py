@@ -44,9 +44,9 @@ class Fabric(msgspec.Struct, frozen=True):
         host = self.transport.address.rpartition(":")[0]
         return RemotePartitions(self.links, router, f"{host}:{grpc_port}", catalog)
 
-    def begin(self, log: LogNode) -> None:
+    def start(self, log: LogNode) -> None:
         """Connect the links. Register all receivers first, because peers send their first message only once."""
-        self.links.begin(log.wal.incarnation)
+        self.links.start(log.wal.incarnation)
 
     def connect(self, node: str, address: str) -> None:
         self.transport.connect(node, address)

@@ -78,7 +78,7 @@ class LogServer:
                 raise cannot_listen(what, setting, listen.host, port, error) from error
         if fabric is not None:
             self._remote = fabric.requests(Router(0, alone=False), self.grpc.port)
-            fabric.begin(log)
+            fabric.start(log)
         await log.start()
         await self.grpc.set_ready(True)
 

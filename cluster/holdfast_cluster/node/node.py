@@ -343,7 +343,7 @@ class Node:
             clock_ms=clock_ms, fail=self._fail,
         )  # fmt: skip
         if self._fabric is not None:
-            self._fabric.begin(self.log)
+            self._fabric.start(self.log)
         await self.log.start()
         if self._fabric is not None:
             self.reconciler = self._reconcile(self.log, self.metadata)

@@ -46,7 +46,7 @@ class Links:
         self._transport = transport
         self._receivers: dict[int, LinkReceiver] = {}
 
-    def begin(self, incarnation: bytes) -> None:
+    def start(self, incarnation: bytes) -> None:
         """Start opening and accepting connections. ``incarnation`` is that of the node's write-ahead log."""
         self._transport.start(self, incarnation)
 

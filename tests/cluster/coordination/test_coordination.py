@@ -58,7 +58,7 @@ class Cluster:
                 clock_ms=lambda: time.time_ns() // 1_000_000,
             )
             node.start()
-            links.begin(name.encode())
+            links.start(name.encode())
 
     async def stop(self, *names: str) -> None:
         for name in names:

@@ -68,7 +68,7 @@ async def main(directory: str, name: str, nodes: str) -> None:
     )
     node.subscribe(lambda: print_leadership(node))
     node.start()
-    links.begin(name.encode())
+    links.start(name.encode())
     stop, acknowledged = asyncio.Event(), list[str]()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
     writing = [asyncio.create_task(write(node, writer, acknowledged)) for writer in range(WRITERS)]

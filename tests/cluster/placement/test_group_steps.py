@@ -46,9 +46,7 @@ def test_a_leader_that_is_being_removed_hands_over_first() -> None:
         "leadership goes to c, as a is to be taken out", "c"
     )
     assert members(next_step(group("abc", "c", learners="d"), desired("bcd", "c"))) == ("bcd", "")
-    assert members(next_step(group("a", learners="b"), desired("b"))) == ("b", ""), (
-        "no other voter can lead yet"
-    )
+    assert members(next_step(group("a", learners="b"), desired("b"))) == ("b", ""), "no other voter can lead yet"
 
 
 def test_an_unreachable_learner_does_not_block_other_replacements() -> None:

@@ -40,7 +40,7 @@ async def links() -> AsyncIterator[dict[str, Links]]:
     made = {name: Links(network.transport("c", name), name) for name in "ab"}
     for name, other in ("ab", "ba"):
         made[name].connect(other, other)
-        made[name].begin(b"disk")
+        made[name].start(b"disk")
     await until(lambda: all(each.connected for each in made.values()))
     yield made
     for each in made.values():

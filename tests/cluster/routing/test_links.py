@@ -50,8 +50,8 @@ class Pair:
         for name, other in (("a", "b"), ("b", "a")):
             self.groups[name].connect(other, addresses[other])
             self.links[name].connect(other, addresses[other])
-            self.groups[name].begin(Listening(), b"disk")
-            self.links[name].begin(b"disk")
+            self.groups[name].start(Listening(), b"disk")
+            self.links[name].start(b"disk")
 
     async def _open(self, name: str) -> str:
         if self.kind == "memory":

@@ -64,7 +64,7 @@ class Nodes:
         for name, links in self.links.items():
             for other in "abc".replace(name, ""):
                 links.connect(other, other)
-            links.begin(b"disk")
+            links.start(b"disk")
 
     async def elect(self, name: str) -> None:
         """Make a node the leader, without informing the previous one."""

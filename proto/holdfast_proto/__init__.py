@@ -1,4 +1,4 @@
-"""The wire: .proto files with their generated stubs, the common framing, and identifiers as people see them.
+"""The wire formats: .proto files with their generated stubs, framing, HTTP/2, and the text forms of identifiers.
 
-Shared by the server packages and the SDK, and importing nothing of either.
+The server packages and the SDK share this package, which imports nothing from either.
 """

@@ -81,7 +81,7 @@ def has_callbacks(future: asyncio.Future[Any]) -> bool:
 
 
 def abandon_task(task: Any) -> None:
-    """Give up a pending task for good: it is not woken up, and is freed without a warning."""
+    """Abandon a pending task permanently: it is never woken, and is freed without a warning."""
     task._log_destroy_pending = False
     future = task._fut_waiter
     for callback, _ in getattr(future, "_callbacks", None) or ():

@@ -50,7 +50,7 @@ class EndpointServicer(object):
     """Missing associated documentation comment in .proto file."""
 
     def Discover(self, request, context):
-        """Which services and handlers this endpoint runs.
+        """List the services and handlers that this endpoint runs.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -45,7 +45,7 @@ class FabricServicer(object):
     """Missing associated documentation comment in .proto file."""
 
     def Connect(self, request_iterator, context):
-        """The first Batch in each direction holds a Hello and nothing else; a node that is refused is told why in the status.
+        """The first Batch in each direction holds only a Hello. A refused node receives the reason in the status.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -1,7 +1,7 @@
-"""Identifiers as people and SDKs see them.
+"""The text forms of identifiers, as users and SDKs see them.
 
-An invocation id is 24 bytes: the partition key (u64, big-endian), which routes it, then 16 bytes that make it
-unique. Written ``inv_1`` + base62 of the key (11 characters) + base62 of the rest (22). An awakeable id is an
+An invocation id is 24 bytes: the partition key (u64, big-endian), which routes it, then 16 bytes that make it unique.
+It is written as ``inv_1`` + base62 of the key (11 characters) + base62 of the rest (22). An awakeable id is an
 invocation id with the index of the signal that completes it: ``sign_1`` + base64url without padding.
 """
 
@@ -36,7 +36,7 @@ class MalformedIdentifier(ValueError):
 
 
 def encode_invocation_id(raw: bytes) -> str:
-    """``raw`` has 24 bytes."""
+    """Return the text form of a 24-byte invocation id."""
     return invocation_id_bytes(raw).decode()
 
 
@@ -49,18 +49,18 @@ def invocation_id_bytes(raw: bytes) -> bytes:
 
 @lru_cache(maxsize=4_096)
 def _key_digits(key: bytes) -> bytes:
-    """All ids of one object have this in common, and hundreds that were made together."""
+    """Encode the prefix and partition key. This is cached, as all ids of one object or one burst of calls share it."""
     return b"inv_1" + _twelve_digits(int.from_bytes(key, "big"))[1:]
 
 
 @lru_cache(maxsize=1_024)
 def _high_digits(high: int) -> bytes:
-    """And all that were made in the same moment this."""
+    """Encode the high part of the unique bytes. This is cached, as ids created at the same time share it."""
     return _twelve_digits(high)[2:]
 
 
 def decode_invocation_id(text: str) -> bytes:
-    """Raises MalformedIdentifier."""
+    """Return the 24 bytes of an invocation id. Raises MalformedIdentifier."""
     body = text[len(_INVOCATION_PREFIX) :]
     if not text.startswith(_INVOCATION_PREFIX) or len(body) != _KEY_CHARACTERS + _UUID_CHARACTERS:
         raise MalformedIdentifier(f"not an invocation id (inv_1 and 33 characters): {text[:80]!r}")
@@ -72,7 +72,7 @@ def decode_invocation_id(text: str) -> bytes:
 
 
 def seed_of(invocation_id: bytes) -> int:
-    """For the handler's random numbers: the same in each attempt."""
+    """Return the seed of a handler's random numbers, which is the same in each attempt."""
     first, second, third = _THREE_WORDS.unpack(invocation_id)
     return int(first ^ second ^ third)
 
@@ -86,7 +86,7 @@ def new_subscription_id() -> str:
 
 
 def _new_id(prefix: str) -> str:
-    """With 128 random bits in base 62: clients of Restate's admin API read no others."""
+    """Return a new id with 128 random bits in base62, the only form that clients of Restate's admin API accept."""
     high, low = divmod(secrets.randbits(128), _TWELVE_DIGITS)
     return prefix + (_twelve_digits(high)[2:] + _twelve_digits(low)).decode()
 
@@ -97,7 +97,7 @@ def encode_awakeable_id(invocation_id: bytes, signal_index: int) -> str:
 
 
 def decode_awakeable_id(text: str) -> tuple[bytes, int]:
-    """The invocation id and the signal index. Raises MalformedIdentifier."""
+    """Return the invocation id and the signal index in an awakeable id. Raises MalformedIdentifier."""
     body = text[len(_AWAKEABLE_PREFIX) :]
     try:
         raw = base64.b64decode(body + "=" * (-len(body) % 4), altchars=b"-_", validate=True)
@@ -109,8 +109,11 @@ def decode_awakeable_id(text: str) -> tuple[bytes, int]:
 
 
 def _twelve_digits(number: int) -> bytes:
-    """Every attempt needs its id in writing, so: few divisions of long numbers, two digits at a time, and a table that
-    is small enough to stay in the processor's cache."""
+    """Encode a number as twelve base62 digits.
+
+    Every attempt needs this, so it uses few big-number divisions and looks up two digits at a time, in a table that is
+    small enough to stay in the CPU cache.
+    """
     top, rest = divmod(number, _EIGHT_DIGITS)
     high, low = divmod(rest, _FOUR_DIGITS)
     return _SIX_PAIRS.pack(

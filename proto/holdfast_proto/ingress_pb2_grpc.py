@@ -102,7 +102,7 @@ class IngressServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def InvokeStream(self, request_iterator, context):
-        """The same, many at once: responses come in order of completion and carry the correlation id of their request.
+        """Invoke for many calls on one stream. Responses arrive in order of completion, with their request's correlation id.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -131,14 +131,14 @@ class IngressServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def GetOutput(self, request, context):
-        """The result, without waiting.
+        """Return the result of an invocation without waiting.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Stream(self, request, context):
-        """The items that an invocation emits, from any offset, while it runs and afterwards. The last message has its result.
+        """Read the items that an invocation emits, from any offset, while it runs or later. The last message has its result.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -40,7 +40,7 @@ class IngressStub:
     Invoke: _grpc.UnaryUnaryMultiCallable[_ingress_pb2.InvokeRequest, _ingress_pb2.InvokeResponse]
     """Call a handler and wait for its result."""
     InvokeStream: _grpc.StreamStreamMultiCallable[_ingress_pb2.InvokeBatch, _ingress_pb2.InvokeBatchResponse]
-    """The same, many at once: responses come in order of completion and carry the correlation id of their request."""
+    """Invoke for many calls on one stream. Responses arrive in order of completion, with their request's correlation id."""
     Send: _grpc.UnaryUnaryMultiCallable[_ingress_pb2.SendRequest, _ingress_pb2.SendResponse]
     """Start an invocation and return once it is durable."""
     Ingest: _grpc.StreamStreamMultiCallable[_ingress_pb2.IngestBatch, _ingress_pb2.IngestAck]
@@ -50,9 +50,9 @@ class IngressStub:
     Attach: _grpc.UnaryUnaryMultiCallable[_ingress_pb2.AttachRequest, _ingress_pb2.InvokeResponse]
     """Wait for the result of an existing invocation."""
     GetOutput: _grpc.UnaryUnaryMultiCallable[_ingress_pb2.AttachRequest, _ingress_pb2.OutputResponse]
-    """The result, without waiting."""
+    """Return the result of an invocation without waiting."""
     Stream: _grpc.UnaryStreamMultiCallable[_ingress_pb2.StreamRequest, _ingress_pb2.StreamBatch]
-    """The items that an invocation emits, from any offset, while it runs and afterwards. The last message has its result."""
+    """Read the items that an invocation emits, from any offset, while it runs or later. The last message has its result."""
     ResolveAwakeable: _grpc.UnaryUnaryMultiCallable[_ingress_pb2.ResolveAwakeableRequest, _ingress_pb2.CompletionResponse]
     RejectAwakeable: _grpc.UnaryUnaryMultiCallable[_ingress_pb2.RejectAwakeableRequest, _ingress_pb2.CompletionResponse]
     Signal: _grpc.UnaryUnaryMultiCallable[_ingress_pb2.SignalRequest, _ingress_pb2.CompletionResponse]
@@ -66,7 +66,7 @@ class IngressAsyncStub(IngressStub):
     Invoke: _aio.UnaryUnaryMultiCallable[_ingress_pb2.InvokeRequest, _ingress_pb2.InvokeResponse]  # type: ignore[assignment]
     """Call a handler and wait for its result."""
     InvokeStream: _aio.StreamStreamMultiCallable[_ingress_pb2.InvokeBatch, _ingress_pb2.InvokeBatchResponse]  # type: ignore[assignment]
-    """The same, many at once: responses come in order of completion and carry the correlation id of their request."""
+    """Invoke for many calls on one stream. Responses arrive in order of completion, with their request's correlation id."""
     Send: _aio.UnaryUnaryMultiCallable[_ingress_pb2.SendRequest, _ingress_pb2.SendResponse]  # type: ignore[assignment]
     """Start an invocation and return once it is durable."""
     Ingest: _aio.StreamStreamMultiCallable[_ingress_pb2.IngestBatch, _ingress_pb2.IngestAck]  # type: ignore[assignment]
@@ -76,9 +76,9 @@ class IngressAsyncStub(IngressStub):
     Attach: _aio.UnaryUnaryMultiCallable[_ingress_pb2.AttachRequest, _ingress_pb2.InvokeResponse]  # type: ignore[assignment]
     """Wait for the result of an existing invocation."""
     GetOutput: _aio.UnaryUnaryMultiCallable[_ingress_pb2.AttachRequest, _ingress_pb2.OutputResponse]  # type: ignore[assignment]
-    """The result, without waiting."""
+    """Return the result of an invocation without waiting."""
     Stream: _aio.UnaryStreamMultiCallable[_ingress_pb2.StreamRequest, _ingress_pb2.StreamBatch]  # type: ignore[assignment]
-    """The items that an invocation emits, from any offset, while it runs and afterwards. The last message has its result."""
+    """Read the items that an invocation emits, from any offset, while it runs or later. The last message has its result."""
     ResolveAwakeable: _aio.UnaryUnaryMultiCallable[_ingress_pb2.ResolveAwakeableRequest, _ingress_pb2.CompletionResponse]  # type: ignore[assignment]
     RejectAwakeable: _aio.UnaryUnaryMultiCallable[_ingress_pb2.RejectAwakeableRequest, _ingress_pb2.CompletionResponse]  # type: ignore[assignment]
     Signal: _aio.UnaryUnaryMultiCallable[_ingress_pb2.SignalRequest, _ingress_pb2.CompletionResponse]  # type: ignore[assignment]
@@ -101,7 +101,7 @@ class IngressServicer(metaclass=_abc_1.ABCMeta):
         request_iterator: _MaybeAsyncIterator[_ingress_pb2.InvokeBatch],
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_ingress_pb2.InvokeBatchResponse], _abc.AsyncIterator[_ingress_pb2.InvokeBatchResponse]]:
-        """The same, many at once: responses come in order of completion and carry the correlation id of their request."""
+        """Invoke for many calls on one stream. Responses arrive in order of completion, with their request's correlation id."""
 
     @_abc_1.abstractmethod
     def Send(
@@ -135,7 +135,7 @@ class IngressServicer(metaclass=_abc_1.ABCMeta):
         request: _ingress_pb2.AttachRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_ingress_pb2.OutputResponse, _abc.Awaitable[_ingress_pb2.OutputResponse]]:
-        """The result, without waiting."""
+        """Return the result of an invocation without waiting."""
 
     @_abc_1.abstractmethod
     def Stream(
@@ -143,7 +143,7 @@ class IngressServicer(metaclass=_abc_1.ABCMeta):
         request: _ingress_pb2.StreamRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_ingress_pb2.StreamBatch], _abc.AsyncIterator[_ingress_pb2.StreamBatch]]:
-        """The items that an invocation emits, from any offset, while it runs and afterwards. The last message has its result."""
+        """Read the items that an invocation emits, from any offset, while it runs or later. The last message has its result."""
 
     @_abc_1.abstractmethod
     def ResolveAwakeable(

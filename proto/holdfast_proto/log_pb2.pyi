@@ -338,7 +338,7 @@ class LogError(_message.Message):
 
         LOGS_FIELD_NUMBER: _builtins.int
         logs: _builtins.int
-        """they are numbered from 0"""
+        """the number of logs, which are numbered from 0"""
         def __init__(
             self,
             *,

@@ -77,10 +77,10 @@ class LogServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def AppendStream(self, request_iterator, context):
-        """The same, many requests at once: responses come in request order, several in one message. The first
+        """Append for many requests on one stream. Responses arrive in request order, several in one message. The first
         refused request ends the stream with its error, after the responses to those before it; LogError.first_sequence
         names it, and no later request was appended. The node stops reading while too much is unacknowledged.
-        The first request may have no records: it is answered with the producer's next sequence (count 0), once
+        The first request may have no records. It is then answered with the producer's next sequence (count 0), once
         everything that its earlier streams sent is either in the log or never will be.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -88,22 +88,22 @@ class LogServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Read(self, request, context):
-        """Records starting at an offset, as many as fit the limits; none at the tail.
+        """Return the records from an offset on, as many as fit the limits; none at the tail.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Tail(self, request, context):
-        """Records starting at an offset, then each new one, until the client cancels. The node ends the stream only with an
-        error. A client that stops reading blocks no other client.
+        """Stream the records from an offset on, then each new one, until the client cancels. The node ends the stream only
+        with an error. A client that stops reading blocks no other client.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def FindTail(self, request, context):
-        """A log's first and tail offsets, and a producer's next sequence.
+        """Return a log's first and tail offsets, and a producer's next sequence.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -67,20 +67,20 @@ class LogStub:
     Append: _grpc.UnaryUnaryMultiCallable[_log_pb2.AppendRequest, _log_pb2.AppendResponse]
     """Append records atomically and contiguously."""
     AppendStream: _grpc.StreamStreamMultiCallable[_log_pb2.AppendRequest, _log_pb2.AppendResponse]
-    """The same, many requests at once: responses come in request order, several in one message. The first
+    """Append for many requests on one stream. Responses arrive in request order, several in one message. The first
     refused request ends the stream with its error, after the responses to those before it; LogError.first_sequence
     names it, and no later request was appended. The node stops reading while too much is unacknowledged.
-    The first request may have no records: it is answered with the producer's next sequence (count 0), once
+    The first request may have no records. It is then answered with the producer's next sequence (count 0), once
     everything that its earlier streams sent is either in the log or never will be.
     """
     Read: _grpc.UnaryUnaryMultiCallable[_log_pb2.ReadRequest, _log_pb2.ReadResponse]
-    """Records starting at an offset, as many as fit the limits; none at the tail."""
+    """Return the records from an offset on, as many as fit the limits; none at the tail."""
     Tail: _grpc.UnaryStreamMultiCallable[_log_pb2.TailRequest, _log_pb2.ReadResponse]
-    """Records starting at an offset, then each new one, until the client cancels. The node ends the stream only with an
-    error. A client that stops reading blocks no other client.
+    """Stream the records from an offset on, then each new one, until the client cancels. The node ends the stream only
+    with an error. A client that stops reading blocks no other client.
     """
     FindTail: _grpc.UnaryUnaryMultiCallable[_log_pb2.FindTailRequest, _log_pb2.FindTailResponse]
-    """A log's first and tail offsets, and a producer's next sequence."""
+    """Return a log's first and tail offsets, and a producer's next sequence."""
     Trim: _grpc.UnaryUnaryMultiCallable[_log_pb2.TrimRequest, _log_pb2.TrimResponse]
     """Permanently delete the records before an offset. Idempotent."""
 
@@ -90,20 +90,20 @@ class LogAsyncStub(LogStub):
     Append: _aio.UnaryUnaryMultiCallable[_log_pb2.AppendRequest, _log_pb2.AppendResponse]  # type: ignore[assignment]
     """Append records atomically and contiguously."""
     AppendStream: _aio.StreamStreamMultiCallable[_log_pb2.AppendRequest, _log_pb2.AppendResponse]  # type: ignore[assignment]
-    """The same, many requests at once: responses come in request order, several in one message. The first
+    """Append for many requests on one stream. Responses arrive in request order, several in one message. The first
     refused request ends the stream with its error, after the responses to those before it; LogError.first_sequence
     names it, and no later request was appended. The node stops reading while too much is unacknowledged.
-    The first request may have no records: it is answered with the producer's next sequence (count 0), once
+    The first request may have no records. It is then answered with the producer's next sequence (count 0), once
     everything that its earlier streams sent is either in the log or never will be.
     """
     Read: _aio.UnaryUnaryMultiCallable[_log_pb2.ReadRequest, _log_pb2.ReadResponse]  # type: ignore[assignment]
-    """Records starting at an offset, as many as fit the limits; none at the tail."""
+    """Return the records from an offset on, as many as fit the limits; none at the tail."""
     Tail: _aio.UnaryStreamMultiCallable[_log_pb2.TailRequest, _log_pb2.ReadResponse]  # type: ignore[assignment]
-    """Records starting at an offset, then each new one, until the client cancels. The node ends the stream only with an
-    error. A client that stops reading blocks no other client.
+    """Stream the records from an offset on, then each new one, until the client cancels. The node ends the stream only
+    with an error. A client that stops reading blocks no other client.
     """
     FindTail: _aio.UnaryUnaryMultiCallable[_log_pb2.FindTailRequest, _log_pb2.FindTailResponse]  # type: ignore[assignment]
-    """A log's first and tail offsets, and a producer's next sequence."""
+    """Return a log's first and tail offsets, and a producer's next sequence."""
     Trim: _aio.UnaryUnaryMultiCallable[_log_pb2.TrimRequest, _log_pb2.TrimResponse]  # type: ignore[assignment]
     """Permanently delete the records before an offset. Idempotent."""
 
@@ -122,10 +122,10 @@ class LogServicer(metaclass=_abc_1.ABCMeta):
         request_iterator: _MaybeAsyncIterator[_log_pb2.AppendRequest],
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_log_pb2.AppendResponse], _abc.AsyncIterator[_log_pb2.AppendResponse]]:
-        """The same, many requests at once: responses come in request order, several in one message. The first
+        """Append for many requests on one stream. Responses arrive in request order, several in one message. The first
         refused request ends the stream with its error, after the responses to those before it; LogError.first_sequence
         names it, and no later request was appended. The node stops reading while too much is unacknowledged.
-        The first request may have no records: it is answered with the producer's next sequence (count 0), once
+        The first request may have no records. It is then answered with the producer's next sequence (count 0), once
         everything that its earlier streams sent is either in the log or never will be.
         """
 
@@ -135,7 +135,7 @@ class LogServicer(metaclass=_abc_1.ABCMeta):
         request: _log_pb2.ReadRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_log_pb2.ReadResponse, _abc.Awaitable[_log_pb2.ReadResponse]]:
-        """Records starting at an offset, as many as fit the limits; none at the tail."""
+        """Return the records from an offset on, as many as fit the limits; none at the tail."""
 
     @_abc_1.abstractmethod
     def Tail(
@@ -143,8 +143,8 @@ class LogServicer(metaclass=_abc_1.ABCMeta):
         request: _log_pb2.TailRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_log_pb2.ReadResponse], _abc.AsyncIterator[_log_pb2.ReadResponse]]:
-        """Records starting at an offset, then each new one, until the client cancels. The node ends the stream only with an
-        error. A client that stops reading blocks no other client.
+        """Stream the records from an offset on, then each new one, until the client cancels. The node ends the stream only
+        with an error. A client that stops reading blocks no other client.
         """
 
     @_abc_1.abstractmethod
@@ -153,7 +153,7 @@ class LogServicer(metaclass=_abc_1.ABCMeta):
         request: _log_pb2.FindTailRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_log_pb2.FindTailResponse, _abc.Awaitable[_log_pb2.FindTailResponse]]:
-        """A log's first and tail offsets, and a producer's next sequence."""
+        """Return a log's first and tail offsets, and a producer's next sequence."""
 
     @_abc_1.abstractmethod
     def Trim(

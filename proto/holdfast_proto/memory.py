@@ -1,7 +1,7 @@
-"""Keeps memory that was freed for the next large payload, but only for a few seconds.
+"""Tunes glibc's allocator to reuse freed memory for the next large payload, but to retain it only for a few seconds.
 
-glibc gives what is free at the end of the heap back to the kernel, which hands it out again page by page, each filled
-with zeros first. For a payload of a megabyte that cost more than everything else that is done with it.
+glibc returns free memory at the end of the heap to the kernel, which hands it out again page by page, zero-filled. For
+a payload of a megabyte, that costs more than all other processing.
 
 Free memory in the middle of the heap, on the other hand, glibc never returns unless it is asked to. After a burst of
 large payloads a process would stay at its peak size.
@@ -16,9 +16,9 @@ import time
 from typing import Any
 
 KEPT_BYTES = 16 * 1024 * 1024
-"""At most, once so much was used."""
+"""Maximum amount of free memory that is retained at the end of the heap."""
 MAPPED_BYTES_MIN = 8 * 1024 * 1024
-"""What is larger has memory of its own, which goes back at once."""
+"""Larger allocations are mapped separately, and returned to the kernel as soon as they are freed."""
 RELEASE_INTERVAL_SECONDS = 3.0
 RELEASE_TIME_SHARE_MAX = 0.005
 """Releasing blocks the event loop. Where the heap is so large that it takes long, it is done less often."""
@@ -26,7 +26,9 @@ _TRIM_THRESHOLD, _MMAP_THRESHOLD = -1, -3  # of <malloc.h>
 
 
 def keep_freed_memory() -> None:
-    """For processes that are ours, unless somebody has set the allocator. Others than glibc's need nothing."""
+    """Set glibc's thresholds, unless the operator has tuned the allocator. Call it only in processes that Holdfast
+    owns.
+    """
     mallopt = _allocator_function("mallopt")
     if mallopt is not None:
         mallopt(_TRIM_THRESHOLD, KEPT_BYTES)
@@ -38,9 +40,9 @@ def release_freed_memory_periodically(loop: asyncio.AbstractEventLoop) -> None:
     malloc_trim = _allocator_function("malloc_trim")
 
     def release() -> None:
-        began = time.thread_time()
+        started = time.thread_time()
         malloc_trim(KEPT_BYTES)
-        loop.call_later(max(RELEASE_INTERVAL_SECONDS, (time.thread_time() - began) / RELEASE_TIME_SHARE_MAX), release)
+        loop.call_later(max(RELEASE_INTERVAL_SECONDS, (time.thread_time() - started) / RELEASE_TIME_SHARE_MAX), release)
 
     if malloc_trim is not None:
         loop.call_later(RELEASE_INTERVAL_SECONDS, release)

@@ -3,8 +3,8 @@
 isort:skip_file
 The journal of an invocation, and the frames that server and endpoint exchange about it.
 
-Message codes, field numbers and meaning are those of the Restate service protocol V6, so that one journal
-model serves the native gRPC endpoints and, later, every SDK that speaks that protocol over HTTP.
+Message codes, field numbers and meaning are those of the Restate service protocol V6, so that one journal model
+serves the native gRPC endpoints and every SDK that speaks that protocol over HTTP.
 A frame on the wire is an 8-byte header (see framing.py) followed by one of these messages.
 """
 
@@ -55,7 +55,7 @@ class _ErrorBehaviorEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorBe
     PAUSE: _ErrorBehavior.ValueType  # 1
     FAIL: _ErrorBehavior.ValueType  # 2
     KEEP_TRYING: _ErrorBehavior.ValueType  # 100
-    """ours: retry, whatever the invocation's policy says of attempts; a step's own policy ends it"""
+    """Holdfast extension: retry regardless of the invocation's attempt limit; the step's own policy applies"""
 
 class ErrorBehavior(_ErrorBehavior, metaclass=_ErrorBehaviorEnumTypeWrapper): ...
 
@@ -63,7 +63,7 @@ RETRY: ErrorBehavior.ValueType  # 0
 PAUSE: ErrorBehavior.ValueType  # 1
 FAIL: ErrorBehavior.ValueType  # 2
 KEEP_TRYING: ErrorBehavior.ValueType  # 100
-"""ours: retry, whatever the invocation's policy says of attempts; a step's own policy ends it"""
+"""Holdfast extension: retry regardless of the invocation's attempt limit; the step's own policy applies"""
 Global___ErrorBehavior: _TypeAlias = ErrorBehavior  # noqa: Y015
 
 @_typing.final
@@ -297,8 +297,8 @@ Global___Future: _TypeAlias = Future  # noqa: Y015
 
 @_typing.final
 class FutureLevel(_message.Message):
-    """The same bytes as Future, read one level at a time: a tree may be deeper than parsers go. A SuspensionMessage can be
-    read as one too, whose first completed child ends it.
+    """The same bytes as Future, for reading one level at a time, because a tree may exceed a parser's depth limit. A
+    SuspensionMessage can also be read as one, which completes with its first completed child.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -378,7 +378,7 @@ class StartMessage(_message.Message):
     id: _builtins.bytes
     """24 bytes: partition key, uuid"""
     debug_id: _builtins.str
-    """the same as people see it: inv_1..."""
+    """the id in text form: inv_1..."""
     known_entries: _builtins.int
     """frames of the journal that follow; at least 1"""
     partial_state: _builtins.bool
@@ -431,7 +431,7 @@ Global___StartMessage: _TypeAlias = StartMessage  # noqa: Y015
 
 @_typing.final
 class SuspensionMessage(_message.Message):
-    """0x0001, endpoint to server: the attempt ends until one of these is there."""
+    """0x0001, endpoint to server: the attempt ends, and the invocation resumes when one of these arrives."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -467,9 +467,9 @@ Global___SuspensionMessage: _TypeAlias = SuspensionMessage  # noqa: Y015
 
 @_typing.final
 class AwaitingOnMessage(_message.Message):
-    """0x0006, endpoint to server: what the handler waits for now, for people who ask. It is not stored.
-    Before version 7 only signals are named, of which the journal does not say that somebody waits. Without awaiting_on
-    it is a sign of life while a step runs.
+    """0x0006, endpoint to server: what the handler currently waits for, for diagnostics. It is not stored.
+    Before version 7 it names only signals, because the journal does not record a wait for one. Without awaiting_on it is
+    a heartbeat while a step runs.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -479,7 +479,7 @@ class AwaitingOnMessage(_message.Message):
     NOTE_FIELD_NUMBER: _builtins.int
     executing_side_effects: _builtins.bool
     note: _builtins.str
-    """ours: why its steps don't begin, if that is so for long"""
+    """Holdfast extension: why the handler's steps have not started for a long time"""
     @_builtins.property
     def awaiting_on(self) -> Global___Future: ...
     def __init__(
@@ -595,8 +595,8 @@ Global___CommandAckMessage: _TypeAlias = CommandAckMessage  # noqa: Y015
 
 @_typing.final
 class ProposeRunCompletionAckMessage(_message.Message):
-    """0x0007, server to endpoint (V7): the outcome that it proposed with a request for acknowledgement is stored. It stands
-    for the notification 0x8011, which the journal has.
+    """0x0007, server to endpoint (V7): an outcome that was proposed with REQUESTED_ACK is stored. It is sent in place of
+    the notification 0x8011, which the journal contains.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -749,7 +749,7 @@ class SetStateCommandMessage(_message.Message):
     key: _builtins.bytes
     name: _builtins.str
     kept_ms: _builtins.int
-    """of our own: the value is gone after that. 0: it stays"""
+    """Holdfast extension: the value's time to live; 0 means forever"""
     @_builtins.property
     def value(self) -> Global___Value: ...
     def __init__(
@@ -850,7 +850,7 @@ class GetEagerStateCommandMessage(_message.Message):
     VALUE_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     dropped_bytes: _builtins.int
-    """ours: the value had so many, and is not kept after the invocation's end"""
+    """Holdfast extension: the size of a value that was dropped after the invocation's end"""
     name: _builtins.str
     @_builtins.property
     def void(self) -> Global___Void: ...
@@ -1329,9 +1329,9 @@ Global___CompleteAwakeableCommandMessage: _TypeAlias = CompleteAwakeableCommandM
 
 @_typing.final
 class Attribute(_message.Message):
-    """Ours, in journals of native endpoints only.
+    """Holdfast extensions, which occur only in the journals of native endpoints.
 
-    What people know an invocation by: "customer" is "c-7". One without a value is taken away.
+    A search attribute of an invocation, such as "customer" = "c-7". An attribute without a value is removed.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -1392,8 +1392,8 @@ Global___SetAttributesCommandMessage: _TypeAlias = SetAttributesCommandMessage  
 
 @_typing.final
 class IssuedAt(_message.Message):
-    """A field that commands of the Python SDK have behind their own: where in the handler's code they were issued. It is for
-    people; whoever does not know it skips it.
+    """Extra fields that the Python SDK appends to its commands, for diagnostics: where in the handler's code each was
+    issued. Other readers skip them as unknown fields.
     """
 
     DESCRIPTOR: _descriptor.Descriptor

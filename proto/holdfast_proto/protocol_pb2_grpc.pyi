@@ -3,8 +3,8 @@
 isort:skip_file
 The journal of an invocation, and the frames that server and endpoint exchange about it.
 
-Message codes, field numbers and meaning are those of the Restate service protocol V6, so that one journal
-model serves the native gRPC endpoints and, later, every SDK that speaks that protocol over HTTP.
+Message codes, field numbers and meaning are those of the Restate service protocol V6, so that one journal model
+serves the native gRPC endpoints and every SDK that speaks that protocol over HTTP.
 A frame on the wire is an 8-byte header (see framing.py) followed by one of these messages.
 """
 

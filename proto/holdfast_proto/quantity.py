@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 DURATION_MS_MAX = 100 * 365 * 24 * 60 * 60 * 1000
-"""A hundred years: more is a mistake in the unit, and would not fit into every clock."""
+"""The longest duration, a hundred years. A longer one has the wrong unit, and would overflow some clocks."""
 SIZE_BYTES_MAX = 1 << 50
 CHARACTERS_MAX = 200
 """Longest text that is parsed. Quantities come from the network, and parsing blocks the event loop."""
@@ -30,7 +30,7 @@ _ISO = re.compile(
     rf"P(?:{_NUMBER}W)?(?:{_NUMBER}D)?(?:T(?:{_NUMBER}H)?(?:{_NUMBER}M)?(?:{_NUMBER}S)?)?", re.ASCII | re.IGNORECASE
 )
 _CLOCK = re.compile(r"(?:(\d{1,6}) days?, )?(\d{1,6}):([0-5]\d):([0-5]\d(?:\.\d{1,9})?)", re.ASCII)
-"""As Python and spreadsheets show one: "0:05:00", "1 day, 2:00:00"."""
+"""Matches a duration as Python and spreadsheets print it: "0:05:00", "1 day, 2:00:00"."""
 _CLOCK_MS = (86_400_000, 3_600_000, 60_000, 1_000)
 _ISO_MS = (7 * 86_400_000, 86_400_000, 3_600_000, 60_000, 1_000)
 
@@ -39,11 +39,11 @@ _UNDERSCORE = re.compile(r"(?<=\d)_(?=\d)")
 
 
 class BadQuantity(ValueError):
-    """Not a duration or size; the message says what is allowed."""
+    """The text is not a duration or size. The message lists the accepted forms."""
 
 
 def plain_digits(text: str) -> str:
-    """``1_000`` as 1000: so TOML and Python write it."""
+    """Remove the digit separators of TOML and Python, as in ``1_000``."""
     return _UNDERSCORE.sub("", text)
 
 
@@ -64,7 +64,7 @@ def parse_duration(text: str) -> int:
 
 
 def parse_size(text: str) -> int:
-    """Bytes. Raises BadQuantity."""
+    """Return the size in bytes. Raises BadQuantity."""
     _check_length(text, "size")
     total = _sum_of_parts(text, _BYTES)
     if total is None:
@@ -82,11 +82,11 @@ def _check_length(text: str, kind: str) -> None:
 
 
 def _about_comma(text: str) -> str:
-    return "; a fraction has a point, thousands have no mark" if re.search(r"\d,\d", text) else ""
+    return "; use a point for fractions, and no thousands separator" if re.search(r"\d,\d", text) else ""
 
 
 def format_duration(milliseconds: int) -> str:
-    """The shortest exact form with one unit: 90000 is "90s"."""
+    """Return the shortest exact form with one unit: 90000 is "90s"."""
     for unit in ("d", "h", "m", "s"):
         if milliseconds and milliseconds % _MS[unit] == 0:
             return f"{milliseconds // _MS[unit]}{unit}"
@@ -104,7 +104,7 @@ def format_size(size: int) -> str:
 
 
 def size_words(size: int) -> str:
-    """Rounded, for people: "1.5 MiB"."""
+    """Return a rounded size for display, such as "1.5 MiB"."""
     for unit, name in _BINARY_UNITS:
         if size >= unit:
             return f"{size / unit:.1f} {name}"
@@ -120,7 +120,7 @@ def _sum_of_parts(text: str, units: dict[str, int]) -> float | None:
         if part is None or part[2].lower() not in units or len(part[1]) > 20:
             return None
         if part[2] == "M":
-            return None  # months for Restate and ISO 8601: a delay that is taken for minutes ends far too early
+            return None  # Restate and ISO 8601 mean months; read as minutes, a delay would end far too early.
         total += float(part[1]) * units[part[2].lower()]
         position = part.end()
     return total if position else None

@@ -1,11 +1,11 @@
-"""When a schedule is due: cron lines and intervals, in a time zone.
+"""Computes when a schedule is due, from a cron line or an interval, in a time zone.
 
-Cron lines mean what they mean to Debian's cron, also where the clocks change (`cronsim` does that)::
+Cron lines have the semantics of Debian's cron, also across daylight-saving changes (`cronsim` implements them)::
 
-    30 2 * * *     where 02:30 does not exist, it runs right after the gap; where it comes twice, the first time
-    */30 * * * *   goes by time that has passed: every half hour, whatever the clocks show
+    30 2 * * *     if 02:30 is skipped, it runs right after the gap; if it occurs twice, only the first time
+    */30 * * * *   follows elapsed time: every half hour, whatever the clocks show
 
-Only what can be asked again is kept: all here are functions of a point in time, in milliseconds since 1970.
+A recurrence has no state. All its methods are functions of a point in time, in milliseconds since the epoch.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ from holdfast_proto.quantity import BadQuantity, format_duration, parse_duration
 from holdfast_proto.time_zones import UnknownTimeZone, canonical_time_zone, load_time_zone, misleading_time_zone
 
 EVERY_MS_MIN = 1_000
-"""What runs more often than once a second is a loop, not a schedule."""
+"""The shortest interval. Anything more frequent should be a loop, not a schedule."""
 CRON_CHARACTERS_MAX = 200
 _SPANS_MS = (60_000, 3_600_000, 25 * 3_600_000, 32 * 86_400_000, 367 * 86_400_000, 9 * 366 * 86_400_000)
-"""How far back `Recurrence.latest` looks for a cron line's last time, one after the other."""
+"""The growing spans over which `Recurrence.latest` searches backwards for a cron line's last due time."""
 
 _ALIASES = {
     "@yearly": "0 0 1 1 *",
@@ -77,22 +77,25 @@ _UTC_NAMES = ("UTC", "Etc/UTC")
 
 
 class BadRecurrence(ValueError):
-    """The message says what is wrong, and what would be right."""
+    """The recurrence is invalid. The message names the mistake and the remedy."""
 
 
 class Recurrence(msgspec.Struct, frozen=True):
-    """Either ``cron``, five fields, or ``every_ms``. Of ``start_ms`` and ``end_ms`` 0 means that there is none."""
+    """The due times of a schedule, given either by ``cron``, with five fields, or by ``every_ms``."""
 
     cron: str = ""
     every_ms: int = 0
     time_zone: str = "UTC"
     start_ms: int = 0
-    """Nothing is due before; an interval counts from here, and from 1970 without it, so that it keeps its phase."""
+    """The earliest due time. An interval counts from here, or from the epoch if this is 0, so that it keeps its phase.
+    """
     end_ms: int = 0
-    """Nothing is due after."""
+    """The latest due time; 0 means no end."""
 
     def after(self, time_ms: int) -> int | None:
-        """The first time after this one. Raises BadRecurrence for a time zone that this machine does not know."""
+        """Return the first due time after ``time_ms``, if any. Raises BadRecurrence if this machine lacks the time
+        zone.
+        """
         after_ms = max(time_ms, self.start_ms - 1)
         if self.every_ms:
             due = after_ms - (after_ms - self.start_ms) % self.every_ms + self.every_ms
@@ -104,14 +107,14 @@ class Recurrence(msgspec.Struct, frozen=True):
         return due if not self.end_ms or due <= self.end_ms else None
 
     def between(self, after_ms: int, until_ms: int) -> Iterator[int]:
-        """All times after the one up to the other (inclusive), in order."""
+        """Yield the due times after ``after_ms`` and up to and including ``until_ms``, in order."""
         due = self.after(after_ms)
         while due is not None and due <= until_ms:
             yield due
             due = self.after(due)
 
     def latest(self, after_ms: int, until_ms: int) -> int | None:
-        """The last one of `between`, without going through all of them."""
+        """Return the last time that `between` would yield, without computing all of them."""
         if self.end_ms:
             until_ms = min(until_ms, self.end_ms)
         if self.every_ms:
@@ -124,7 +127,7 @@ class Recurrence(msgspec.Struct, frozen=True):
         return None
 
     def words(self) -> str:
-        """For people: "0 7 * * 1-5 Europe/Berlin", "every 5m"."""
+        """Describe the recurrence for display, as in "0 7 * * 1-5 Europe/Berlin" or "every 5m"."""
         return f"{self.cron} {self.time_zone}" if self.cron else f"every {format_duration(self.every_ms)}"
 
 
@@ -143,7 +146,7 @@ def parse_recurrence(cron: str, every_ms: int, time_zone: str = "", start_ms: in
             raise BadRecurrence("a schedule has either a cron line or an interval, not both")
         cron, every_ms, zone = _read_line(cron)
         if zone and time_zone and zone != time_zone:
-            raise BadRecurrence(f"the cron line names the time zone {zone}, and time_zone says {time_zone}")
+            raise BadRecurrence(f"the cron line names the time zone {zone}, but time_zone is {time_zone}")
         time_zone = zone or time_zone
     if not cron and not every_ms:
         raise BadRecurrence(
@@ -167,7 +170,7 @@ def parse_recurrence(cron: str, every_ms: int, time_zone: str = "", start_ms: in
 
 
 def misleading(recurrence: Recurrence) -> str | None:
-    """Explain why a valid recurrence is not due when it seems to be. Return None if it means what it says."""
+    """Explain why a valid recurrence is not due when it seems to be. Return None if it is not misleading."""
     if not recurrence.cron:
         if recurrence.time_zone in _UTC_NAMES:
             return None
@@ -202,7 +205,7 @@ def _misleading_step(field: int, term: str) -> str | None:
         return "has a step that does not count anything"
     first, last, step = _number(field, found["first"]), found["last"], int(found["step"])
     if field == 4 and last is None and found["first"].isalpha():
-        return f"counts days within one week, not weeks; say every {7 * step} d, with a start, instead"
+        return f"counts days within one week, not weeks; use every {7 * step} d, with a start, instead"
     if step == cycle:
         return None
     if last is not None and _number(field, last) - first < highest - lowest:
@@ -210,7 +213,7 @@ def _misleading_step(field: int, term: str) -> str | None:
         return None if fits else "has a step that is longer than its range, so only the first value counts"
     if 2 * step <= highest - lowest + 1:
         return None
-    instead = f"say every {step} {unit} instead, or list the values" if unit else "list the months instead"
+    instead = f"use every {step} {unit} instead, or list the values" if unit else "list the months instead"
     return f"is not an interval, because the count starts again when the {_FIELDS[field][0]} does: {instead}"
 
 
@@ -237,7 +240,8 @@ def _misleading_days(of_month: str, of_week: str) -> str | None:
 
 @lru_cache(maxsize=16_384)
 def _cron_after(cron: str, time_zone: str, seconds: int) -> int | None:
-    """Remembered, because many schedules are due at the same time: all that run at midnight."""
+    """Return the first due second after ``seconds``. It is cached, because many schedules share times,
+    like midnight."""
     from cronsim import CronSim
 
     try:
@@ -246,11 +250,11 @@ def _cron_after(cron: str, time_zone: str, seconds: int) -> int | None:
         raise BadRecurrence(str(error)) from None
     try:
         for found in CronSim(cron, datetime.fromtimestamp(seconds, zone)):
-            # Around the hour that comes twice it counts by the clock on the wall, which may lead back.
+            # In a repeated hour cronsim follows the local time, which may lead into the past.
             if (due := int(found.timestamp())) > seconds:
                 return due
     except (OverflowError, ValueError):
-        pass  # calendars end with the year 9999
+        pass  # datetime ends with the year 9999.
     return None
 
 
@@ -265,15 +269,15 @@ def _check_cron(cron: str) -> None:
             CronSim(" ".join(alone), begin)
         except CronSimError:
             name, allowed = _FIELDS[number]
-            raise BadRecurrence(f"the {name} of the cron line {cron!r} can't be {given!r}: it is {allowed}") from None
+            raise BadRecurrence(f"the {name} of the cron line {cron!r} must be {allowed}; got {given!r}") from None
     try:
         CronSim(cron, begin)
-    except CronSimError:  # each field is right, but there is no 30th of February
+    except CronSimError:  # Each field is valid, but the date does not exist, such as 30 February.
         raise BadRecurrence(f"the cron line {cron!r} is never due: no such month has that day") from None
 
 
 def _read_line(line: str) -> tuple[str, int, str]:
-    """As a line of five fields, or an interval; and the time zone that it names. Raises BadRecurrence."""
+    """Return a line's five normalised fields or its interval, and the time zone that it names. Raises BadRecurrence."""
     if len(line) > CRON_CHARACTERS_MAX:
         raise BadRecurrence(f"the cron line has {len(line)} characters, the limit is {CRON_CHARACTERS_MAX}")
     text, zone = line.strip("\ufeff \t\r\n\"'`"), ""
@@ -289,7 +293,7 @@ def _read_line(line: str) -> tuple[str, int, str]:
             except BadQuantity as error:
                 raise BadRecurrence(f"@every: {error}") from None
         if word not in _ALIASES or rest:
-            raise BadRecurrence(f"{text[:80]!r} is none of {', '.join(_ALIASES)} and @every 5m")
+            raise BadRecurrence(f"{text[:80]!r} is not one of {', '.join(_ALIASES)} or @every 5m")
         return _ALIASES[word], 0, zone
     text = re.sub("[\u2010-\u2015]", "-", text)
     fields = re.sub(r"\s*([,-])\s*", r"\1", text).upper().split()
@@ -308,10 +312,11 @@ def _range_to_sunday(found: re.Match[str]) -> str:
 def _wrong_count(text: str, count: int) -> str:
     wanted = "five are needed: minute, hour, day of the month, month, day of the week"
     if count in (6, 7):
-        wanted += "; a schedule has no field for seconds (say every 10s instead), for years or for a command"
+        wanted += "; a schedule has no field for seconds (use every 10s instead), for years or for a command"
     return f"the cron line {text[:80]!r} has {count} field{'' if count == 1 else 's'}, {wanted}"
 
 
 def _short(found: re.Match[str]) -> str:
-    """MONDAY is MON, and so is MONDA; what is no name stays, and is refused."""
+    """Abbreviate the name of a day or month, such as MONDAY or MONDA, to MON. Other words stay, and are
+    refused later."""
     return found[0][:3] if any(name.startswith(found[0]) for name in _NAMES) else found[0]

@@ -1,19 +1,20 @@
-"""A session between a node and a process that runs handlers: many streams over one, with credit in both directions.
+"""A session between a node and an app: many streams over one connection, with flow control in both directions.
 
 ::
 
-    a stream's user ── Stream.send ──▶ [backlog, while credit lacks] ──▶ take() ──▶ one SessionFlush per turn
-    a stream's user ◀─ received ─ by stream id ◀──────────────────── receive() ◀── one SessionFlush
+    stream user ── send ──▶ [backlog, while credit is lacking] ──▶ take() ──▶ one SessionFlush per loop iteration
+    stream user ◀─ received ◀─ dispatch by stream id ◀────────── receive() ◀── one SessionFlush
 
-No IO in here, and one machine for both ends: the node opens streams, the app accepts them. Duties of a stream's user:
-`consumed` for every byte received once it is dealt with, and `close`, `finish` or `reset` at the end.
+This module does no IO, and both ends use the same state machine: the node opens streams, and the app accepts them. A
+stream's user must call `consumed` for every received byte once it is processed, and `close`, `finish` or `reset` at the
+end.
 
-**Credit.** Each side says in its `Hello` how much it takes, per stream and over all. A sender sends while both
-balances are above zero, and its last piece may overdraw them: so a frame that is larger than the whole window still
-passes, and nobody waits for credit that can't come. Credit comes back when half of a window is consumed; a short
-stream never causes any. The last frame of a stream, and those that steer it, wait for none. Some peers send only what
-their balance covers, and something larger than the window only when all of it is back: for them `settle` returns the
-rest when nothing is outstanding.
+**Credit.** Each side announces its windows in its `Hello`, per stream and for the session. A sender sends while both
+balances are above zero, and its last piece may overdraw them. So a frame that is larger than the whole window still
+passes, and no sender waits for credit that cannot come. The receiver returns credit when half of a window is consumed,
+so a short stream never causes a Credit frame. A stream's last frame and its control frames need no credit. Some peers
+send only what their balance covers, and send a frame larger than the window only when all credit is back. For them,
+`settle` returns the remainder once everything received has been consumed.
 """
 
 from __future__ import annotations
@@ -45,31 +46,33 @@ logger = logging.getLogger(__name__)
 SESSION_VERSION = 1
 MIB = 1024 * 1024
 PIECE_BYTES_MAX = 256 * 1024
-"""What is longer goes out in pieces of about this size, so that the streams take turns."""
+"""Longer data is sent in pieces of about this size, so that streams are interleaved."""
 FLUSH_BYTES_MAX = 256 * 1024
-"""A flush ends after this many bytes; what is left goes into the next, as the peer reads each in one turn of its event
-loop. One piece may be larger by itself, and takes the stream's end along: what came together is stored together."""
+"""Maximum size of a flush, because the peer reads each one in a single loop iteration. A single piece may be larger.
+Its stream's last frame then goes with it, so that both are stored in one log entry.
+"""
 LARGE_BYTES = 64 * 1024
 """Pieces above this size are not joined with their neighbours, which would copy them."""
 UNCOPIED_BYTES = 2 * FLUSH_BYTES_MAX
-"""Only a flush with a large piece exceeds this. It is read without protobuf, which would copy it twice."""
+"""A flush above this size contains a large piece. It is parsed without protobuf, which would copy it twice."""
 JOINED_PIECE_BYTES = 1_024
-"""If the pieces of a flush are larger than this on average, it is written without protobuf, for the same reason."""
+"""A flush whose pieces are larger than this on average is encoded without protobuf, which would copy them twice."""
 END_BYTES_MAX = 64
-"""Of a stream's last frame if it says no more than that: so long is none that has something to tell."""
+"""Maximum size of a frame that is assumed to be a stream's bare last frame; see `FLUSH_BYTES_MAX`."""
 PIECES_MAX = 32
-"""With so many to send they leave before the turn of the event loop is over: the peer works on them while we go on."""
+"""With this many pieces pending, a flush is sent before the loop iteration ends, so that the peer can work in parallel.
+"""
 STREAM_ID_MAX = 0xFFFF_FFFF
 OVERDRAFT_BYTES_MAX = 2 * FRAME_BYTES_MAX
-"""What a peer may send beyond its credit: its last piece, which is at most one message."""
+"""How far a peer may exceed its credit: by its last piece, which is at most one message."""
 CREDIT_BYTES_MAX = 1 << 62
-"""A peer that grants absurd amounts is not believed beyond this."""
+"""The cap on a credit balance, in case a peer grants absurd amounts."""
 PROTOCOL_VIOLATION = 571
 UNKNOWN_STREAM = 404
 
 
 class SessionViolation(Exception):
-    """The peer broke the session's rules in a way that can't be blamed on one stream."""
+    """The peer broke the session's rules in a way that cannot be attributed to one stream."""
 
 
 class FrameTooLarge(Exception):
@@ -77,84 +80,85 @@ class FrameTooLarge(Exception):
 
 
 class Limits(msgspec.Struct, frozen=True):
-    """What the sender of a Hello imposes on what it receives. By default half of the session's credit is more than the
-    largest frame, so that a peer which sends only what its credit covers never starves."""
+    """The limits and capabilities that one end announces in its Hello. By default, half of the session's credit exceeds
+    the largest frame, so that a peer that sends only what its credit covers never starves.
+    """
 
     stream_credit_bytes: int = 8 * MIB
     session_credit_bytes: int = 80 * MIB
     frame_bytes_max: int = FRAME_BYTES_MAX
-    streams_max: int = 0  # 0: as many as there are ids
-    log_level: int = 0  # a node wants what handlers log from this level on; 0: nothing
-    watches_threads: bool = False  # an app answers WatchThreads
-    pipelines: bool = False  # an app understands Open.predecessor
+    streams_max: int = 0  # 0 means no limit.
+    log_level: int = 0  # A node stores handlers' log lines from this level on; 0 means none.
+    watches_threads: bool = False  # Whether an app answers WatchThreads.
+    pipelines: bool = False  # Whether an app understands Open.predecessor.
 
 
 class StreamUser(Protocol):
-    """Whoever is behind a stream."""
+    """The callbacks through which a stream reports to its owner."""
 
     def opened(self, stream: SessionStream) -> None:
-        """There is room: the stream is the user's, its first frame must be Open."""
+        """Take ownership of a newly opened stream. The first frame sent on it must be Open."""
 
     def received(self, data: bytes) -> None:
-        """One or more frames, or garbage: whatever the peer put there."""
+        """Process received bytes. They should be whole frames, but have not been validated."""
 
     def lost(self, code: int, message: str) -> None:
-        """The stream is gone, or was never opened because the app can't be reached. Nothing more will come."""
+        """Handle the loss of the stream, or the failure to open it because the app is unreachable. No calls follow."""
 
 
-class _Gone:
-    """The user of a stream that is closed: nothing that it remembers is kept by the stream."""
+class _ClosedUser:
+    """The user of a closed stream. It replaces the real user, so that the stream does not keep that alive."""
 
     def opened(self, stream: SessionStream) -> None: ...
     def received(self, data: bytes) -> None: ...
     def lost(self, code: int, message: str) -> None: ...
 
 
-_GONE = _Gone()
+_CLOSED_USER = _ClosedUser()
 
 
 class Flow:
-    """Credit both ways: of a stream, or of all together, which is stream 0."""
+    """The flow-control state, in both directions, of one stream or of the whole session, which has the id 0."""
 
-    __slots__ = ("_due", "_outstanding", "_session", "_window", "credit", "id")
+    __slots__ = ("_consumed", "_outstanding", "_session", "_window", "credit", "id")
 
     def __init__(self, session: Session, id: int, window: int, credit: int) -> None:
         self.id = id
         self.credit = credit
-        """Bytes that may still be sent, below zero after an overdraft."""
+        """Bytes that may still be sent; negative after an overdraft."""
         self._session = session
         self._window = window
-        self._outstanding = 0  # bytes received, and no credit given for them yet
-        self._due = 0  # of those: consumed, so credit may be given
+        self._outstanding = 0  # Received bytes for which no credit has been returned yet.
+        self._consumed = 0  # The part of `_outstanding` that is consumed, so that its credit may be returned.
 
     def consumed(self, size: int) -> None:
-        """So many bytes of what was received are dealt with: the peer may send as many again."""
-        self._due += size
-        if 2 * self._due >= self._window:
-            self._give()
+        """Record that ``size`` received bytes are processed, so that the peer may send as many again."""
+        self._consumed += size
+        if 2 * self._consumed >= self._window:
+            self._return_credit()
 
     def settle(self) -> None:
-        """Give the rest of the credit back when nothing is outstanding. Called now and then, not for each frame."""
-        if self._due and self._due == self._outstanding:
-            self._give()
+        """Return the remaining credit if all received bytes are consumed. Call it periodically, not for each frame."""
+        if self._consumed and self._consumed == self._outstanding:
+            self._return_credit()
 
-    def _give(self) -> None:
-        assert self._due <= self._outstanding, "only what was received can be consumed"
-        self._outstanding -= self._due
-        grant, self._due = self._due, 0
-        self._steer(encode_frame(MessageType.CREDIT, ep.Credit(bytes=grant).SerializeToString()))
+    def _return_credit(self) -> None:
+        assert self._consumed <= self._outstanding, "only what was received can be consumed"
+        self._outstanding -= self._consumed
+        grant, self._consumed = self._consumed, 0
+        self._send_control(encode_frame(MessageType.CREDIT, ep.Credit(bytes=grant).SerializeToString()))
 
-    def _steer(self, frame: bytes) -> None:
+    def _send_control(self, frame: bytes) -> None:
         self._session.put(self.id, frame)
 
     def _excess(self) -> str:
-        """What is wrong when more came than was allowed."""
+        """Describe the peer's flow-control violation."""
         allowed = f"{self._window} bytes and one message of {OVERDRAFT_BYTES_MAX}"
-        return f"{self._outstanding} bytes sent without credit, allowed are {allowed}"
+        return f"{self._outstanding} bytes sent without credit, the limit is {allowed}"
 
 
 class SessionStream(Flow):
-    """One attempt's share of a session, as its user sees it."""
+    """One stream of a session, which carries one attempt."""
 
     __slots__ = ("_announced", "_backlog", "_last", "_ready", "backlog_bytes", "user")
 
@@ -162,15 +166,15 @@ class SessionStream(Flow):
         self.id = id
         self.credit = session.peer.stream_credit_bytes
         self.backlog_bytes = 0
-        """That wait for credit."""
+        """The size of the frames that wait for credit."""
         self._session = session
         self._window = session.own.stream_credit_bytes
-        self._outstanding = self._due = 0
+        self._outstanding = self._consumed = 0
         self._backlog: deque[bytes] | None = None
-        self._last = b""  # ends the stream once the backlog has left
-        self._announced = user is None  # the peer knows the stream
-        self._ready = False  # stands in the session's queue of streams that lack nothing but the session's credit
-        self.user: StreamUser = user or _GONE
+        self._last = b""  # The frame that ends the stream once the backlog is sent.
+        self._announced = user is None  # Whether the peer knows of the stream.
+        self._ready = False  # Whether the stream is in the session's queue, waiting only for session credit.
+        self.user: StreamUser = user or _CLOSED_USER
 
     @property
     def session(self) -> Session:
@@ -180,7 +184,8 @@ class SessionStream(Flow):
     def accepts_successor(self) -> bool:
         """Whether a stream that names this one as its predecessor can be opened now.
 
-        Such streams may wait for long, so they leave half of the session to the calls that they may be waiting for."""
+        Such streams may wait for a long time, so they leave half of the session to the calls that they may depend on.
+        """
         session = self._session
         if not session.peer.pipelines or self._backlog or session.last_id != self.id or session.exhausted:
             return False
@@ -190,7 +195,7 @@ class SessionStream(Flow):
         self._session.open(user)
 
     def send(self, frames: bytes) -> None:
-        """Whole frames; they wait here while credit lacks. Raises FrameTooLarge."""
+        """Send whole frames, buffering them while credit is lacking. Raises FrameTooLarge."""
         session, size = self._session, len(frames)
         if self.credit > 0 and session.credit > 0 and size <= session.piece_bytes_max and not self._backlog:
             self._announced = True
@@ -205,7 +210,7 @@ class SessionStream(Flow):
         session.pump(self)
 
     def finish(self, frames: bytes, last: bytes) -> None:
-        """Send these, then ``last``, which waits for no credit, and close."""
+        """Send ``frames``, then ``last``, which needs no credit, and close the stream."""
         session = self._session
         if frames and (
             self._backlog or self.credit <= 0 or session.credit <= 0 or len(frames) > session.piece_bytes_max
@@ -217,60 +222,61 @@ class SessionStream(Flow):
             return
         if len(frames) > LARGE_BYTES:
             session.put(self.id, frames)
-            session.put(self.id, last)  # `_join_flush` puts them together without one more copy
+            session.put(self.id, last)  # `_join_flush` joins the two without an extra copy.
         else:
             session.put(self.id, frames + last)
         self.close()
 
     def consumed(self, size: int) -> None:
-        self._due += size
-        if 2 * self._due >= self._window:
-            self._give()
+        self._consumed += size
+        if 2 * self._consumed >= self._window:
+            self._return_credit()
         self._session.consumed(size)
 
     def granted(self, size: int) -> None:
-        """A Credit frame came."""
+        """Add the credit from a received Credit frame."""
         self.credit = min(self.credit + size, CREDIT_BYTES_MAX)
         if self._backlog:
             self._session.pump(self)
 
     def close(self) -> None:
-        """Both sides are through with it: End, Suspension, Error or Reset was said."""
-        self.user = _GONE
+        """Release the stream after End, Suspension, Error or Reset was sent or received."""
+        self.user = _CLOSED_USER
         self._backlog = None
         self.backlog_bytes = 0
-        self._session.forget(self, self._outstanding - self._due)
-        self._outstanding = self._due = 0
+        self._session.forget(self, self._outstanding - self._consumed)
+        self._outstanding = self._consumed = 0
 
     def reset(self, code: int, message: str) -> None:
-        """Tell the peer that the stream is over at once."""
+        """End the stream immediately, and notify the peer if it knows of the stream."""
         if self._announced:
             self._session.put(self.id, _reset_frame(code, message))
         self.close()
 
     def take(self, data: bytes) -> None:
+        """Pass received bytes to the stream's user."""
         self._outstanding += len(data)
         if self._outstanding > self._window + OVERDRAFT_BYTES_MAX:
-            self._blame(PROTOCOL_VIOLATION, f"it ignored flow control: {self._excess()}")
+            self._fail(PROTOCOL_VIOLATION, f"it ignored flow control: {self._excess()}")
             return
         try:
             self.user.received(data)
         except Exception as error:
-            # Our own mistake must cost this attempt only: the rest of the flush belongs to others.
+            # A bug of ours must fail this attempt only, because the rest of the flush belongs to others.
             logger.exception("reading stream %d failed", self.id)
             if self.id in self._session.streams:
-                words = (
-                    f"{self._session.name} failed to read what it was sent ({type(error).__name__}); its log says more"
+                message = (
+                    f"{self._session.name} failed to process received frames ({type(error).__name__}); see its log"
                 )
-                self._blame(500, words)
+                self._fail(500, message)
 
-    def _blame(self, code: int, message: str) -> None:
+    def _fail(self, code: int, message: str) -> None:
         user = self.user
         self.reset(code, message)
         user.lost(code, message)
 
     def send_piece(self) -> bool:
-        """Of the backlog, as far as this stream's own credit is concerned. False: nothing can go."""
+        """Send one piece of the backlog if the stream's own credit allows it. Return whether a piece was sent."""
         backlog = self._backlog
         if not backlog or self.credit <= 0:
             return False
@@ -287,14 +293,17 @@ class SessionStream(Flow):
                 self._session.drained(self)
         return True
 
-    def _steer(self, frame: bytes) -> None:
+    def _send_control(self, frame: bytes) -> None:
         self.credit -= len(frame)
         self._session.put(self.id, frame)
 
 
 class Session(Flow):
-    """See the module. ``wake`` is called when there is something to `take`, `hurry` when that should be done at once,
-    ``on_room`` when a stream has ended."""
+    """One end of a session.
+
+    ``wake`` is called when there is something to `take`, ``flush_now`` when that should happen immediately, and
+    ``on_room`` when a stream has ended.
+    """
 
     def __init__(
         self,
@@ -308,20 +317,20 @@ class Session(Flow):
         self.name = name
         self.peer = Limits(0, 0)
         self.peer_name = "unknown"
-        """For logs."""
+        """The name from the peer's Hello, for log messages."""
         self.ready = False
-        """The peer has said hello."""
+        """Whether the peer's Hello has arrived."""
         self.piece_bytes_max = PIECE_BYTES_MAX
         self.streams: dict[int, SessionStream] = {}
         self.last_id = 0
-        self.hurry: Callable[[], None] = lambda: None
+        self.flush_now: Callable[[], None] = lambda: None
         self.wake = wake
         self.on_room = on_room
-        self._queue: deque[SessionStream] = deque()  # streams with a backlog and credit
-        self._ids: list[int] = []  # of what is to be sent, beside the frames
+        self._queue: deque[SessionStream] = deque()  # Streams that have a backlog and stream credit.
+        self._ids: list[int] = []  # The stream id of each pending piece in `_frames`.
         self._frames: list[bytes] = []
         self.outgoing_bytes = 0
-        """Of frames that are to be taken."""
+        """The size of the pieces that wait for `take`."""
         self._hello: ep.Hello | None = ep.Hello(
             session_version=SESSION_VERSION,
             stream_credit_bytes=own.stream_credit_bytes,
@@ -339,26 +348,27 @@ class Session(Flow):
 
     @property
     def exhausted(self) -> bool:
-        """All ids are used: a new session must take over."""
+        """Whether all stream ids are used, so that a new session must take over."""
         return self.last_id >= STREAM_ID_MAX
 
     @property
     def has_room(self) -> bool:
+        """Whether another stream can be opened now."""
         streams_max = self.peer.streams_max
         return self.ready and (not streams_max or len(self.streams) < streams_max) and self.last_id < STREAM_ID_MAX
 
     def open(self, user: StreamUser) -> None:
-        assert self.has_room, "the caller lets attempts wait for room"
+        assert self.has_room, "the caller checks has_room first"
         self.last_id += 1
         stream = self.streams[self.last_id] = SessionStream(self, self.last_id, user)
         user.opened(stream)
 
     def accept(self, stream: SessionStream) -> StreamUser | None:
-        """An app's: who is behind a stream that the node opens."""
+        """Return the user for a stream that the peer has opened, or None to refuse it. Apps override this."""
         return None
 
     def drained(self, stream: SessionStream) -> None:
-        """Its backlog has left."""
+        """Called when a stream's backlog has been sent. Apps override this."""
 
     def forget(self, stream: SessionStream, unconsumed: int) -> None:
         if self.streams.pop(stream.id, None) is not None:
@@ -367,7 +377,7 @@ class Session(Flow):
             self.on_room()
 
     def fail(self, code: int, message: str) -> None:
-        """The session is lost, and all streams with it."""
+        """Report the loss of the session to all its streams."""
         streams, self.streams = self.streams, {}
         for stream in streams.values():
             stream.user.lost(code, message)
@@ -382,11 +392,11 @@ class Session(Flow):
         self._frames.append(frames)
         self.outgoing_bytes += size
         self.credit -= size
-        if len(ids) == PIECES_MAX:  # once: while the network takes nothing, more of it would be of no use
-            self.hurry()
+        if len(ids) == PIECES_MAX:  # Only once, because flushing again is useless while the connection is blocked.
+            self.flush_now()
 
     def pump(self, stream: SessionStream | None = None) -> None:
-        """Move backlogs on, one piece per stream in turn, while the session has credit."""
+        """Send backlogs round-robin, one piece per stream, while the session has credit."""
         queue = self._queue
         if stream is not None and not stream._ready:
             stream._ready = True
@@ -399,7 +409,7 @@ class Session(Flow):
                 stream._ready = False
 
     def take(self) -> bytes | None:
-        """The next message to write; None when there is nothing to say."""
+        """Return the next message to send, or None if nothing is pending."""
         ids, frames, hello = self._ids, self._frames, self._hello
         if not ids and hello is None:
             return None
@@ -425,7 +435,7 @@ class Session(Flow):
     # ------------------------------------------------------------ incoming
 
     def receive(self, data: bytes) -> None:
-        """Hand one message to the streams it is for. Raises SessionViolation."""
+        """Dispatch a received message to its streams. Raises SessionViolation."""
         ids: Sequence[int]
         frames: Sequence[bytes]
         if len(data) > UNCOPIED_BYTES and self.ready and (split := _split_flush(data)) is not None:
@@ -452,7 +462,7 @@ class Session(Flow):
                 self._session_frames(piece)
                 self.consumed(len(piece))
                 continue
-            stream = streams.get(id) or self._stranger(id, piece)
+            stream = streams.get(id) or self._unknown_stream(id, piece)
             if stream is not None:
                 stream.take(piece)
 
@@ -480,8 +490,10 @@ class Session(Flow):
         self.credit += self.peer.session_credit_bytes
         self.ready = True
 
-    def _stranger(self, id: int, piece: bytes) -> SessionStream | None:
-        """A new stream; the tail of one that is over; or something the peer made up."""
+    def _unknown_stream(self, id: int, piece: bytes) -> SessionStream | None:
+        """Handle frames for an unknown stream id. Return the stream if it is new and accepted, or None if it has
+        already ended or was never opened.
+        """
         if id > self.last_id:
             stream = SessionStream(self, id)
             user = self.accept(stream)
@@ -508,14 +520,16 @@ class Session(Flow):
             self.pump()
 
     def stray(self, what: str) -> None:
-        if not self._strays_seen:  # once per session is enough to know, more would let a peer fill the log
+        """Handle unexpected frames that do not endanger the session."""
+        if not self._strays_seen:  # Only once per session, so that a peer cannot fill the log.
             self._strays_seen = True
             logger.warning("%s sent %s; ignored", self.peer_name, what)
 
 
 def _join_flush(ids: Sequence[int], frames: Sequence[bytes]) -> bytes:
-    """What protobuf makes of a `SessionFlush`, with each byte copied once instead of twice. Neighbours of one stream
-    are put together: the peer would have to."""
+    """Encode a `SessionFlush` like protobuf, but copy each byte once instead of twice. Adjacent pieces of the same
+    stream are merged, which saves the peer from doing it.
+    """
     numbers: list[int] = []
     parts = [b""]  # The ids come first.
     previous, size, head = -1, 0, 0
@@ -538,7 +552,7 @@ def _piece_prefix(size: int) -> bytes:
 
 
 def _split_flush(data: bytes) -> tuple[list[int], list[bytes]] | None:
-    """The reverse of `_join_flush`. None: it looks different, which protobuf may understand."""
+    """Decode what `_join_flush` encodes. Return None for any other layout, which protobuf may still accept."""
     ids: list[int] = []
     frames: list[bytes] = []
     position, size = 0, len(data)
@@ -564,7 +578,7 @@ def _split_flush(data: bytes) -> tuple[list[int], list[bytes]] | None:
 
 
 def _merged(pairs: Iterable[tuple[int, bytes]]) -> Iterable[tuple[int, bytes]]:
-    """Join the pieces of each stream, so that what one flush brought for an attempt becomes one command."""
+    """Join the pieces of each stream, so that an attempt's frames from one flush become one command."""
     pieces: dict[int, list[bytes]] = {}
     for id, piece in pairs:
         pieces.setdefault(id, []).append(piece)
@@ -572,7 +586,7 @@ def _merged(pairs: Iterable[tuple[int, bytes]]) -> Iterable[tuple[int, bytes]]:
 
 
 def _pieces(frames: bytes, piece_bytes_max: int, frame_bytes_max: int) -> list[bytes]:
-    """``frames`` cut between frames into pieces of about ``piece_bytes_max``. Raises FrameTooLarge."""
+    """Cut ``frames`` at frame boundaries into pieces of about ``piece_bytes_max``. Raises FrameTooLarge."""
     if len(frames) <= piece_bytes_max:
         return [frames]
     pieces: list[bytes] = []
@@ -582,7 +596,8 @@ def _pieces(frames: bytes, piece_bytes_max: int, frame_bytes_max: int) -> list[b
             size = f"{end - start} bytes, the peer accepts {frame_bytes_max} (frame_bytes_max)"
             raise FrameTooLarge(f"a frame of type 0x{code:04x} has {size}")
         head = start - HEADER_BYTES
-        if end - begin > piece_bytes_max and head - begin > LARGE_BYTES:  # what is small goes with what is large
+        # A small piece stays with the large frame after it.
+        if end - begin > piece_bytes_max and head - begin > LARGE_BYTES:
             pieces.append(frames[begin:head])
             begin = head
     pieces.append(frames[begin:])

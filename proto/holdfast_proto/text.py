@@ -1,11 +1,11 @@
-"""Text as people save and type it: the one place through which files, arguments and settings written by people go.
+"""Parses text that people write in files, arguments and settings, and escapes text for display.
 
 ::
 
-    saved   UTF-8, with or without a byte-order mark; UTF-16 and UTF-32, as PowerShell and Excel write; any line ends
-    typed   spaces, quotes and invisible marks around a value; http:// before an address, a slash behind it
+    files   UTF-8, with or without a byte-order mark; UTF-16 and UTF-32, as PowerShell and Excel write; any line ends
+    values  spaces, quotes and invisible characters around a value; http:// before an address, a slash after it
 
-What is plain becomes what was meant. What is not raises `Unreadable`, whose message says what it is and what to do.
+Unambiguous input is normalised. Anything else raises `Unreadable`, whose message names the problem and the remedy.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from typing import Any, NoReturn
 
 PORT_MAX = 65_535
 
-_MARKS = (  # UTF-32 first: its little-endian mark begins like that of UTF-16
+_BYTE_ORDER_MARKS = (  # UTF-32 first: its little-endian mark begins like that of UTF-16
     (codecs.BOM_UTF8, "utf-8-sig"),
     (codecs.BOM_UTF32_LE, "utf-32"),
     (codecs.BOM_UTF32_BE, "utf-32"),
@@ -29,24 +29,24 @@ _MARKS = (  # UTF-32 first: its little-endian mark begins like that of UTF-16
 _COMPRESSED = {b"\x1f\x8b": "gzip", b"PK\x03\x04": "zip"}
 _QUOTES = {'"': '"', "'": "'", "\N{LEFT DOUBLE QUOTATION MARK}": "\N{RIGHT DOUBLE QUOTATION MARK}"}
 _INVISIBLE = "\N{ZERO WIDTH NO-BREAK SPACE}\N{ZERO WIDTH SPACE}\N{LEFT-TO-RIGHT MARK}"
-_ASKS_A_NODE = re.compile(r"`holdfast (?!dev|server|kafka|outbox|config|token|identity|simulate)[^`]+(?<!--help)(?=`)")
+_NODE_COMMAND = re.compile(r"`holdfast (?!dev|server|kafka|outbox|config|token|identity|simulate)[^`]+(?<!--help)(?=`)")
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029\u200e\u200f\u202a-\u202e\u2066-\u2069]")
 
 
 class Unreadable(ValueError):
-    """The message is for people: it follows the name of what can't be read."""
+    """Invalid input. The message is written to follow the input's name, as in "config.toml is not UTF-8"."""
 
 
-# ---------------------------------------------------------------- saved
+# ---------------------------------------------------------------- files and bodies
 
 
 def decode(data: bytes, charset: str = "") -> str:
-    """``charset`` is what the sender says that it is; a mark in the text goes before it. Raises Unreadable."""
-    encoding = next((name for mark, name in _MARKS if data.startswith(mark)), "") or charset or _guess(data)
+    """Decode text. A byte-order mark takes precedence over the sender's declared ``charset``. Raises Unreadable."""
+    encoding = next((name for mark, name in _BYTE_ORDER_MARKS if data.startswith(mark)), "") or charset or _guess(data)
     try:
         return data.decode(encoding)
     except LookupError:
-        raise Unreadable(f"is said to be {charset[:40]!r}, which is no known character set: send UTF-8") from None
+        raise Unreadable(f"declares the unknown character set {charset[:40]!r}: send UTF-8") from None
     except UnicodeDecodeError as error:
         for magic, what in _COMPRESSED.items():
             if data.startswith(magic):
@@ -58,45 +58,52 @@ def decode(data: bytes, charset: str = "") -> str:
 
 
 def _guess(data: bytes) -> str:
-    """UTF-16 without a mark has a zero beside each of the first characters, since all that we read begins in ASCII."""
+    """Detect UTF-16 without a byte-order mark. Our inputs start with ASCII, so one of its first two bytes is zero."""
     if len(data) >= 2 and len(data) % 2 == 0 and (data[0] == 0) is not (data[1] == 0):
         return "utf-16-be" if data[0] == 0 else "utf-16-le"
     return "utf-8"
 
 
 def read(path: str | Path) -> str:
-    """A file, with line ends as here. Raises Unreadable, OSError."""
+    """Read a text file and normalise its line ends. Raises Unreadable, OSError."""
     return decode(Path(path).read_bytes()).replace("\r\n", "\n").replace("\r", "\n")
 
 
 def read_secret(path: str | Path) -> str:
-    """The token that a file has. Raises Unreadable, OSError."""
+    """Read a token from a file. Raises Unreadable, OSError."""
     return secret(read(path))
 
 
 def json_bytes(data: bytes, charset: str = "") -> bytes:
-    """The same JSON in UTF-8 without a mark, as the standard wants it. Not parsed. Raises Unreadable."""
+    """Convert JSON to UTF-8 without a byte-order mark, without parsing it. Raises Unreadable."""
     return data if data.isascii() and b"\0" not in data[:4] else decode(data, charset).encode()
 
 
-_AS_SENT = re.compile(r"(utf-(8|16|32)(-[lb]e)?|iso8859-[0-9]+|cp125[0-9])(;bom)?")
-"""What `as_sent` takes. ASCII is the same in all of them, or they are Unicode: no text passes for another."""
+_RESTORABLE_ENCODING = re.compile(r"(utf-(8|16|32)(-[lb]e)?|iso8859-[0-9]+|cp125[0-9])(;bom)?")
+"""The encodings that `restore_encoding` accepts. Each is Unicode or a superset of ASCII, so that no text can be made to
+pass for another.
+"""
 
 
 def original_encoding(data: bytes, plain: bytes, charset: str = "") -> str:
-    """What `as_sent` needs to make ``data`` of ``plain``, which `json_bytes` gave for it. Empty: that can't be done."""
-    mark, encoding = next(((mark, name) for mark, name in _MARKS if data.startswith(mark)), (b"", ""))
+    """Return the encoding with which `restore_encoding` turns ``plain``, the result of `json_bytes`, back into
+    ``data``. It is empty if there is none.
+    """
+    mark, encoding = next(((mark, name) for mark, name in _BYTE_ORDER_MARKS if data.startswith(mark)), (b"", ""))
     encoding = encoding.removesuffix("-sig") or charset or _guess(data)
     if mark and encoding != "utf-8":
         encoding += "-le" if mark[0] == 0xFF else "-be"
     how = codecs.lookup(encoding).name + (";bom" if mark else "")
-    return how if _AS_SENT.fullmatch(how) and restore_encoding(plain, how) == data else ""
+    return how if _RESTORABLE_ENCODING.fullmatch(how) and restore_encoding(plain, how) == data else ""
 
 
 def restore_encoding(plain: bytes, how: str) -> bytes:
-    """The bytes that came, of a text in UTF-8: signatures are made over them. ``how`` may be anybody's: what can't be
-    written so stays as it is, since a question mark in its place would make one text pass for another."""
-    if _AS_SENT.fullmatch(how) is None:
+    """Convert UTF-8 text back to the bytes that the client sent, over which signatures are computed.
+
+    ``how`` is untrusted. Text that it cannot encode stays unchanged, because a replacement character would let one text
+    pass for another.
+    """
+    if _RESTORABLE_ENCODING.fullmatch(how) is None:
         return plain
     encoding, _, mark = how.partition(";")
     try:
@@ -107,7 +114,7 @@ def restore_encoding(plain: bytes, how: str) -> bytes:
 
 
 def check_json(data: bytes) -> None:
-    """Of what `json_bytes` gave. Raises Unreadable, with no more than the reason."""
+    """Validate the result of `json_bytes` as strict JSON. Raises Unreadable with the bare reason."""
     try:
         value = _STRICT_JSON.decode(data.decode(json.detect_encoding(data), "surrogatepass"))
         if b"\\u" in data:
@@ -118,24 +125,24 @@ def check_json(data: bytes) -> None:
         raise
     except UnicodeEncodeError as error:
         half = ascii(error.object[error.start])[1:-1]
-        raise Unreadable(f"{half} is half of a character: a text was cut there") from None
+        raise Unreadable(f"{half} is half of a character (an unpaired surrogate); a string was truncated") from None
     except ValueError as error:
         raise Unreadable(str(error)) from None
 
 
 def _refuse_constant(name: str) -> NoReturn:
-    raise Unreadable(f"{name} is no JSON value: a number must be finite, or null")
+    raise Unreadable(f"{name} is not a JSON value: a number must be finite, or null")
 
 
 _STRICT_JSON = json.JSONDecoder(parse_constant=_refuse_constant)
 """`json.loads` with options would make a decoder for each call."""
 
 
-# ---------------------------------------------------------------- typed
+# ---------------------------------------------------------------- typed values
 
 
 def strip_input(text: str) -> str:
-    """Without what stands around a value by mistake: `docker --env-file`, for one, keeps the quotes of a line."""
+    """Strip whitespace, invisible characters and quotes around a value. `docker --env-file`, for one, leaves quotes."""
     text = text.strip().strip(_INVISIBLE).strip()
     if len(text) > 1 and _QUOTES.get(text[0]) == text[-1]:
         return text[1:-1].strip()
@@ -143,10 +150,10 @@ def strip_input(text: str) -> str:
 
 
 def file_path(text: str) -> str:
-    """Of a file or directory, ``~`` replaced. Raises Unreadable."""
+    """Parse the path of a file or directory, expanding ``~``. Raises Unreadable."""
     plain = os.path.expanduser(strip_input(text).removeprefix("file://"))
     if plain.startswith("~"):
-        raise Unreadable("this machine knows no such home directory")
+        raise Unreadable("the home directory does not exist on this machine")
     if any(part.startswith(("$", "%")) and len(part) > 1 for part in plain.split("/")):
         raise Unreadable("variables are not replaced here: write the path out")
     if " #" in plain:
@@ -155,10 +162,10 @@ def file_path(text: str) -> str:
 
 
 def secret(text: str) -> str:
-    """A token. Raises Unreadable, which does not show it."""
+    """Parse a token. Raises Unreadable, whose message never contains the token."""
     plain = strip_input(text)
     if re.fullmatch(r"[!-~]+", plain) is None:
-        raise Unreadable("holds no token: that is one word, as `holdfast token` prints it")
+        raise Unreadable("holds no token: expected one word, as `holdfast token` prints it")
     return plain
 
 
@@ -167,37 +174,37 @@ _ADDRESS = re.compile(r"(\[[0-9a-fA-F:.]+(?:%\w+)?\]|[^\s:/@?#\[\]=,;]+)(?::([0-
 
 
 def host_name(text: str) -> str:
-    """To listen on, without brackets. Raises Unreadable."""
+    """Parse a host to listen on, and return it without brackets. Raises Unreadable."""
     plain = _without_scheme(strip_input(text))
     bare = plain.removeprefix("[").removesuffix("]")
     if bare.count(":") > 1:  # IPv6
         return bare
     match = _ADDRESS.fullmatch(plain)
     if match is None:
-        raise Unreadable("is no host name or IP address")
+        raise Unreadable("is not a host name or IP address")
     if match[2]:
-        raise Unreadable(f"has a port: it takes the host alone, {match[1]}")
+        raise Unreadable(f"has a port: give only the host, {match[1]}")
     return match[1]
 
 
 def grpc_target(text: str, port: int | None = None) -> tuple[str, bool]:
-    """What gRPC dials, and whether the address says that it speaks TLS. Raises Unreadable."""
+    """Return the gRPC target for an address, and whether its scheme asks for TLS. Raises Unreadable."""
     plain = strip_input(text)
     if plain.startswith(_GRPC_SCHEMES):
         return plain, False
     if re.search(r"[0-9][,;]\s*\S", plain):
         raise Unreadable(
-            "names several: write ipv4:10.0.0.1:8081,10.0.0.2:8081, or a name that stands for all in the DNS"
+            "lists several addresses: write ipv4:10.0.0.1:8081,10.0.0.2:8081, or a DNS name that resolves to all"
         )
     return host_port(plain, port), plain.lower().startswith(("https://", "grpcs://"))
 
 
 _GRPC_SCHEMES = ("unix:", "unix-abstract:", "dns:", "ipv4:", "ipv6:", "xds:")
-"""Of gRPC itself, and left to it."""
+"""gRPC's own schemes. Targets that use them are passed on unchanged."""
 
 
 def host_port(text: str, port: int | None = None, port_min: int = 1) -> str:
-    """``host:port``, IPv6 in brackets. ``port`` is taken when there is none. Raises Unreadable."""
+    """Normalise an address to ``host:port``, with IPv6 in brackets. ``port`` is the default. Raises Unreadable."""
     plain = _without_scheme(strip_input(text))
     if plain.count(":") > 1 and not plain.startswith("["):
         raise Unreadable("is not of the form host:port; an IPv6 address needs brackets, as in [::1]:8081")
@@ -211,7 +218,7 @@ def host_port(text: str, port: int | None = None, port_min: int = 1) -> str:
 
 
 def format_address(host: str, port: int) -> str:
-    """One text, with the brackets that IPv6 needs there."""
+    """Return ``host:port``, with brackets around an IPv6 address."""
     return f"[{host}]:{port}" if ":" in host and not host.startswith("[") else f"{host}:{port}"
 
 
@@ -220,7 +227,7 @@ def _without_scheme(text: str) -> str:
     return text if scheme is None else text[scheme.end() :].rstrip("/")
 
 
-# ---------------------------------------------------------------- shown
+# ---------------------------------------------------------------- display
 
 
 CONTINUATION = "\n  | "
@@ -246,22 +253,21 @@ def printable_json(document: Any, indent: int | None = None) -> str:
 
 
 def one_line(text: Any, characters_max: int = 2_000) -> str:
-    """What others said, for a log or a terminal: nothing in it ends the line, colours it or turns it around."""
+    """Truncate and escape untrusted text, so that it cannot end a log line, colour a terminal or reverse the text."""
     shown = escaped(str(text)[: characters_max + 1])
     return shown if len(shown) <= characters_max else f"{shown[:characters_max]}…"
 
 
 def with_address_option(text: str, address: str) -> str:
-    """``text`` with the commands in it as they have to be typed to ask the node at ``address``. Empty: they do so by
-    themselves."""
-    return _ASKS_A_NODE.sub(rf"\g<0> --address {address}", text) if address else text
+    """Add ``--address`` to each command quoted in ``text`` that contacts a node. An empty address changes nothing."""
+    return _NODE_COMMAND.sub(rf"\g<0> --address {address}", text) if address else text
 
 
-# ---------------------------------------------------------------- looked for
+# ---------------------------------------------------------------- search attributes
 
 
 def attribute_text(value: str | float) -> str:
-    """An attribute of an invocation as people write it, and look for it: 12, not 12.0; true."""
+    """Format an invocation's attribute as people write it in a search: 12 instead of 12.0, true instead of True."""
     if isinstance(value, bool):
         return "true" if value else "false"
     if isinstance(value, float) and value.is_integer():
@@ -270,7 +276,7 @@ def attribute_text(value: str | float) -> str:
 
 
 def parse_attribute(text: str) -> str | float:
-    """What is written like a number or a truth is one."""
+    """Parse an attribute's value: a number or a boolean if it is written like one, otherwise the string."""
     if text in ("true", "false"):
         return text == "true"
     for kind in (int, float):

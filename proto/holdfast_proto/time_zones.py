@@ -69,7 +69,7 @@ def misleading_time_zone(name: str) -> str | None:
     """Explain why an existing zone may not be what its name suggests. Return None for an unambiguous name."""
     if name in _ABBREVIATIONS:
         return (
-            f"the time zone {name!r} is an abbreviation, which does not say whether clocks change in summer; "
+            f"the time zone {name!r} is an abbreviation, which leaves open whether clocks change in summer; "
             f"name a place, such as {_ABBREVIATIONS[name]}"
         )
     if offset := _OFFSET.fullmatch(name):
@@ -113,4 +113,4 @@ def _advice(name: str) -> str:
         )
         if close:
             return f"; did you mean {names[close[0]]}?"
-    return "; it is named after a place, as in Europe/Berlin, so that it knows when the clocks change"
+    return "; zones are named after a place, as in Europe/Berlin, which determines when the clocks change"

@@ -1,6 +1,6 @@
-"""``python -m holdfast serve TARGET``: serve what an attribute of a file or module holds.
+"""``python -m holdfast serve TARGET``: serve the services in an attribute of a file or module.
 
-TARGET is FILE:ATTRIBUTE or MODULE:ATTRIBUTE; the attribute is a service, or a list of services. It listens on
+TARGET is FILE:ATTRIBUTE or MODULE:ATTRIBUTE; the attribute is a service, or a list of services. The server listens on
 HOLDFAST_BIND, as `holdfast.serve` does. `holdfast dev` uses this for apps that do not call ``serve`` themselves.
 """
 
@@ -19,11 +19,14 @@ EXIT_USAGE = 2
 
 
 class TargetError(Exception):
-    """TARGET does not lead to services. The message is for the person who wrote it."""
+    """TARGET does not name any services. The message is shown to the user."""
 
 
 def find_services(target: str) -> list[Any]:
-    """Raises TargetError; whatever the module itself raises is not caught, so that its trace is seen."""
+    """Import the services that ``target`` names. Raises TargetError.
+
+    Errors raised by the imported module propagate, so that the user sees their traceback.
+    """
     from holdfast._handler.registration import ServiceBase
 
     place, colon, attribute = target.rpartition(":")
@@ -61,7 +64,7 @@ def _load(place: str) -> ModuleType:
     spec = importlib.util.spec_from_file_location(path.stem, path)
     if not path.is_file() or spec is None or spec.loader is None:
         raise TargetError(f"there is no file {place}")
-    sys.path.insert(0, str(path.parent))  # as when the file is run
+    sys.path.insert(0, str(path.parent))  # Python does the same when it runs a file.
     module = importlib.util.module_from_spec(spec)
     sys.modules[path.stem] = module
     spec.loader.exec_module(module)

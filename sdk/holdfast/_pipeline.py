@@ -63,7 +63,9 @@ class Pipelines:
         return self._last
 
     def ended(self, link: Link, state: StateSnapshot, *, is_sent: bool) -> None:
-        """The attempt has ended with End. ``is_sent``: none of its frames waits for credit."""
+        """Pass the final state of an attempt that sent End to its successor. ``is_sent`` is false if any of the
+        attempt's frames waits for credit.
+        """
         successor, link.successor = link.successor, None
         if not is_sent:  # The frames of its successors could use up the credit that it waits for.
             if successor is not None:

@@ -1,4 +1,4 @@
-"""Codecs transform payloads before they leave the process: encryption, compression.
+"""Codecs transform payloads before they leave the process, for encryption or compression.
 
 ::
 
@@ -12,10 +12,10 @@
     serve([orders], codec=Compressed())
 
 Nodes store and forward the output of ``encode``: step results, state, promises, arguments and results of calls. Names,
-keys, headers and error messages stay readable. Encoded payloads are marked, so a program with a codec can read what
-others sent without one; and a client without one gets a plaintext response from the handler that it called.
+keys, headers and error messages stay readable. Encoded payloads are marked, so a program with a codec can read payloads
+that were sent without one, and a client without a codec gets a plaintext response from the handler that it called.
 
-Both methods are called on the event loop, for each payload: they must not block. A codec may encode the same data
+Both methods are called on the event loop, for each payload, and must not block. A codec may encode the same data
 differently each time, as good ciphers do. Keep old keys for as long as journals and state need them.
 """
 
@@ -26,13 +26,14 @@ from typing import Protocol
 from holdfast._values.wire import format_error
 
 MARK = b"\0hfc\x01"
-"""Begins what was encoded. No JSON does."""
+"""The prefix of every encoded payload. No JSON document starts with it."""
 CODED_HEADER = "x-holdfast-coded"
-"""Of a request whose caller can decode the answer."""
+"""The request header that indicates that the caller can decode an encoded response."""
 
 
 class Codec(Protocol):
-    """Encrypts or compresses: ``decode`` is the inverse of ``encode``. Neither may block."""
+    """The interface for encrypting or compressing payloads. ``decode`` is the inverse of ``encode``; neither
+    may block."""
 
     def encode(self, data: bytes, /) -> bytes: ...
     def decode(self, data: bytes, /) -> bytes: ...
@@ -43,7 +44,7 @@ class CodecFailed(Exception):
 
 
 def encode(codec: Codec, data: bytes) -> bytes:
-    """Empty data stays empty. Raises CodecFailed."""
+    """Encode and mark a payload. Empty data stays empty. Raises CodecFailed."""
     if not data:
         return data
     try:
@@ -53,7 +54,7 @@ def encode(codec: Codec, data: bytes) -> bytes:
 
 
 def decode(codec: Codec, data: bytes) -> bytes:
-    """Raises CodecFailed."""
+    """Decode a marked payload, and return any other unchanged. Raises CodecFailed."""
     if not data.startswith(MARK):
         return data
     try:

@@ -1,4 +1,4 @@
-"""Sagas: undoing completed steps when the whole can't complete.
+"""Sagas: undoing completed steps when a later step fails.
 
 ::
 
@@ -12,16 +12,16 @@ When a final error (a `TerminalError`, a cancellation, an ``asyncio.timeout``) l
 compensations run in reverse order, each as a durable step; then the error propagates. Any other error leads to a retry,
 which continues where this attempt failed, so nothing is undone.
 
-Register before the step, not after it: a failed step may still have done its work. So a compensation must tolerate
-having nothing to undo and, like every step, running again.
+Register a compensation before its step, because a failed step may still have done its work. A compensation must
+therefore tolerate having nothing to undo and, like every step, running again.
 
 Steps that the block started and that are still running, for example alongside the failed one, finish before anything is
-undone: otherwise a room might be booked after its booking was cancelled. They are not retried. To stop waiting for one
-that hangs, cancel the invocation, or cancel it again.
+undone: otherwise a room might be booked after its booking was cancelled. They are not retried. To stop waiting for a
+step that hangs, cancel the invocation, or cancel it again.
 
-Calls are not waited for, as they may take months. With concurrent calls, let each finish before the block fails:
-``asyncio.gather(..., return_exceptions=True)``. (A virtual object always handles the compensation after the call: it
-runs the calls of a key in order.)
+The saga does not wait for calls, as they may take months. With concurrent calls, let each finish before the block
+fails: ``asyncio.gather(..., return_exceptions=True)``. (A virtual object always handles the compensation after the
+call, because it runs the calls of a key in order.)
 """
 
 from __future__ import annotations
@@ -47,14 +47,14 @@ P = ParamSpec("P")
 
 
 class Saga:
-    """Returned by `saga`. In a ``def`` handler it is a plain ``with`` block."""
+    """The context manager that `saga` returns. Use ``async with``, or a plain ``with`` in a ``def`` handler."""
 
     def __init__(self, ctx: Context) -> None:
         self._ctx = ctx
         self._registered: list[tuple[str, Callable[[], Future[Any]]]] = []
-        self._problems: list[str] = []
-        self._begun: list[int] = []
-        self._around: list[int] | None = None  # those of the block that this one is in
+        self._failures: list[str] = []
+        self._started_steps: list[int] = []
+        self._outer_steps: list[int] | None = None  # The started steps of the enclosing saga.
 
     @overload
     def undo(self, action: Handler[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> None: ...
@@ -63,94 +63,96 @@ class Saga:
     def undo(self, action: Any, /, *args: Any, **kwargs: Any) -> None:
         """Run ``action`` with these arguments if the block fails: a function as with ``ctx.run``, a handler as with
         ``ctx.call``."""
-        begin: Callable[..., Future[Any]] = self._ctx.call if isinstance(action, Handler) else self._ctx.run
+        start: Callable[..., Future[Any]] = self._ctx.call if isinstance(action, Handler) else self._ctx.run
         name = describe(action.definition.function if isinstance(action, Handler) else action)
-        self._registered.append((name, partial(begin, action, *args, **kwargs)))
+        self._registered.append((name, partial(start, action, *args, **kwargs)))
 
-    def _begin(self) -> None:
-        self._around = BEGUN.get()
-        BEGUN.set(self._begun)
+    def _enter(self) -> None:
+        self._outer_steps = BEGUN.get()
+        BEGUN.set(self._started_steps)
 
-    def _end(self, error: BaseException | None) -> Future[None] | None:
-        """Leave the block. What to wait for before things are undone, if there is something."""
-        BEGUN.set(self._around)
-        if self._around is not None:
-            self._around += self._begun
+    def _exit(self, error: BaseException | None) -> Future[None] | None:
+        """Leave the block. Return a future for the steps that must end before the compensations run, if any."""
+        BEGUN.set(self._outer_steps)
+        if self._outer_steps is not None:
+            self._outer_steps += self._started_steps
         if error is None or not _is_final(error):
             self._registered.clear()
-        if not self._registered or not self._begun:
+        if not self._registered or not self._started_steps:
             return None
-        return cast("HandlerContext", self._ctx).end_of(self._begun)
+        return cast("HandlerContext", self._ctx).end_of(self._started_steps)
 
-    def _settle(self, problem: TerminalError | None) -> None:
-        """The last one that is registered has run. If somebody cancelled once more meanwhile, it runs again: that is no
-        reason to leave things half undone."""
+    def _record_outcome(self, problem: TerminalError | None) -> None:
+        """Record the outcome of the last registered compensation. If a second cancellation interrupted it, it stays
+        registered and runs again, so that the work is not left half undone.
+        """
         if not isinstance(problem, Cancelled):
             name, _ = self._registered.pop()
             if problem is not None:
-                self._problems.append(f"{name}: {problem.message}")
+                self._failures.append(f"{name}: {problem.message}")
 
-    def _report(self, error: BaseException | None) -> None:
-        """Raises TerminalError when something could not be undone: somebody has to look at it."""
-        if self._problems:
-            assert error is not None, "or nothing was to be undone"
+    def _raise_failures(self, error: BaseException | None) -> None:
+        """Raise TerminalError if a compensation failed, because that needs a person's attention."""
+        if self._failures:
+            assert error is not None, "compensations run only after an error"
             cause = final_cause(error) or Cancelled()
-            message = f"{cause.message}; and this could not be undone: {'; '.join(self._problems)}"
+            message = f"{cause.message}; these steps could not be undone: {'; '.join(self._failures)}"
             raise TerminalError(message, code=cause.code) from error
 
     # ---------------------------------------------------------------- in an ``async def`` handler
 
     async def __aenter__(self) -> Self:
-        self._begin()
+        self._enter()
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        others = self._end(error)
+        others = self._exit(error)
         if others is not None:
             with suppress(Cancelled):
-                await _through(others)
+                await _await_shielded(others)
         while self._registered:
-            _, begin = self._registered[-1]
+            _, start = self._registered[-1]
             try:
-                await _through(begin())
-                self._settle(None)
+                await _await_shielded(start())
+                self._record_outcome(None)
             except TerminalError as problem:
-                self._settle(problem)
-        self._report(error)
+                self._record_outcome(problem)
+        self._raise_failures(error)
 
     # ---------------------------------------------------------------- in a ``def`` handler
 
     def __enter__(self) -> Self:
-        self._begin()
+        self._enter()
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        others = self._end(error)
+        others = self._exit(error)
         if others is not None:
             with suppress(Cancelled):
                 others.result()
         while self._registered:
-            _, begin = self._registered[-1]
+            _, start = self._registered[-1]
             try:
-                begin().result()
-                self._settle(None)
+                start().result()
+                self._record_outcome(None)
             except TerminalError as problem:
-                self._settle(problem)
-        self._report(error)
+                self._record_outcome(problem)
+        self._raise_failures(error)
 
 
 def saga(ctx: Context) -> Saga:
-    """A block whose steps are undone when it fails; see `holdfast.compensation`."""
+    """Return a context manager that undoes its block's steps if the block fails; see `holdfast.compensation`."""
     return Saga(ctx)
 
 
-async def _through(future: Future[Any]) -> None:
-    """Wait for it also when a timeout around the block goes off, or a sibling in a task group fails: they cancel what
-    is awaited, and things would be left half undone."""
+async def _await_shielded(future: Future[Any]) -> None:
+    """Await ``future`` despite asyncio cancellations, from an enclosing timeout or a failed sibling in a task group.
+    They would leave the work half undone.
+    """
     while True:
         try:
             await asyncio.shield(future)

@@ -1,11 +1,12 @@
-"""What a handler can do: the contexts, as interfaces. Start here to learn Holdfast.
+"""The contexts: the interfaces through which a handler performs durable operations. Start here to learn Holdfast.
 
-A handler is an ordinary function. What it does through its context is *durable*: it is recorded, and when the handler
-must start again (its process died, it was redeployed, it waited for a month), recorded results are replayed and nothing
-is done twice. For that a handler must do the same things in the same order each time; so anything that touches the
-outside world (a database, an HTTP service, the clock) goes into a durable step, ``await ctx.run(...)``.
+A handler is an ordinary function. Every operation on its context is *durable*: it is recorded in the invocation's
+journal. When the handler must start again (its process died, it was redeployed, it waited for a month), the recorded
+results are replayed and no operation is repeated. A handler must therefore perform the same operations in the same
+order each time, and anything that touches the outside world (a database, an HTTP service, the clock) belongs in a
+durable step, ``await ctx.run(...)``.
 
-Every operation here starts at once and returns a `Future`: await it in an ``async def`` handler; in a plain ``def``
+Every operation starts immediately and returns a `Future`. Await it in an ``async def`` handler; in a plain ``def``
 handler call ``.result()``, which blocks. Combine futures with the usual asyncio tools::
 
     a, b = await asyncio.gather(ctx.run(f), ctx.call(g, 1))
@@ -42,18 +43,20 @@ Attribute: TypeAlias = str | int | float | bool
 if TYPE_CHECKING:
 
     class _Awaitable(asyncio.Future[T_co], Coroutine[Any, Any, T_co]):  # type: ignore[type-var]
-        """What asyncio's functions take: some want a future, `create_task` wants a coroutine."""
+        """A type that all of asyncio's functions accept: some need a future, and `create_task` needs a coroutine."""
 else:
 
     class _Awaitable(ABC, Generic[T_co]):
-        """In an ``async def`` handler a future of asyncio; its event loop makes tasks of those, too."""
+        """The run-time base class. In an ``async def`` handler the object is an asyncio future, which the handler's
+        event loop also accepts in `create_task`.
+        """
 
 
 class Future(_Awaitable[T_co]):
     """The eventual result of a durable operation.
 
-    In an ``async def`` handler: ``await`` it, or hand it to ``asyncio.gather``, ``asyncio.wait``, ``asyncio.wait_for``,
-    a TaskGroup. It may be awaited more than once. In a ``def`` handler: ``.result()``.
+    In an ``async def`` handler, ``await`` it, or pass it to ``asyncio.gather``, ``asyncio.wait``, ``asyncio.wait_for``
+    or a TaskGroup. It may be awaited more than once. In a ``def`` handler, call ``.result()``.
     """
 
     @abstractmethod
@@ -61,12 +64,15 @@ class Future(_Awaitable[T_co]):
 
     @abstractmethod
     def result(self) -> T_co:
-        """In a ``def`` handler, wait for the result. In an ``async def`` handler, return it if it is ready, as
-        asyncio's futures do. Raises the error if the operation failed."""
+        """Return the result, or raise the operation's error.
+
+        In a ``def`` handler this blocks until the result is ready. In an ``async def`` handler the result must already
+        be ready, as with asyncio's futures.
+        """
 
     @abstractmethod
     def done(self) -> bool:
-        """Whether the result is ready."""
+        """Return whether the result is ready."""
 
     @abstractmethod
     def cancel(self, msg: Any = None) -> bool:
@@ -74,7 +80,7 @@ class Future(_Awaitable[T_co]):
 
 
 class CallFuture(Future[T_co]):
-    """A call of another handler: its result, and its invocation id, which is known much earlier."""
+    """The future of a call to another handler. Its ``invocation_id`` is available long before the result."""
 
     @property
     @abstractmethod
@@ -82,7 +88,7 @@ class CallFuture(Future[T_co]):
 
 
 class Sent(ABC):
-    """A one-way call: it has an invocation id, but its result is not awaited here."""
+    """A call started by `Context.send`. It has an invocation id, but the sender does not wait for its result."""
 
     @property
     @abstractmethod
@@ -90,8 +96,9 @@ class Sent(ABC):
 
 
 class Awakeable(Future[T_co]):
-    """A result that comes from outside: anyone who knows ``id`` resolves or rejects it, by ``ctx.resolve_awakeable`` in
-    any handler or over HTTP."""
+    """A future that is completed from outside the invocation. Anyone who knows its ``id`` can resolve or reject it,
+    over HTTP or with ``ctx.resolve_awakeable`` in any handler.
+    """
 
     @property
     @abstractmethod
@@ -99,48 +106,55 @@ class Awakeable(Future[T_co]):
 
 
 class Promise(ABC, Generic[T]):
-    """A named result that belongs to one run of a workflow, resolved or rejected once, by any of its handlers."""
+    """A named result that belongs to one run of a workflow. Any of the workflow's handlers can resolve or reject it,
+    once.
+    """
 
     @abstractmethod
     def __await__(self) -> Generator[Any, Any, T]:
-        """The same as ``wait()``."""
+        """Wait for the value, like `wait`."""
 
     @abstractmethod
     def wait(self) -> Future[T]:
-        """The value, once it is resolved. Raises the TerminalError that it was rejected with."""
+        """Wait for the value. Raises TerminalError if the promise is rejected."""
 
     @abstractmethod
     def peek(self) -> Future[T | None]:
-        """The value if it is already resolved, or None."""
+        """Return the value if the promise is already resolved, otherwise None."""
 
     @abstractmethod
     def resolve(self, value: T) -> Future[None]:
-        """Raises TerminalError (409) when the promise was completed before."""
+        """Complete the promise with a value. Raises TerminalError (409) if it is already completed."""
 
     @abstractmethod
     def reject(self, message: str, *, code: int = 500) -> Future[None]:
-        """Waiters get a TerminalError. Raises TerminalError (409) when the promise was completed before."""
+        """Fail the promise: waiting handlers receive a TerminalError. Raises TerminalError (409) if it is already
+        completed.
+        """
 
 
 class StepOptions(TypedDict, total=False):
-    """Options of a step."""
+    """The options of `Context.step`."""
 
     name: str | None
     """The name shown in the journal. Default: the function's name."""
     retry: RetryPolicy | None
-    """When it is exhausted, the step fails with a TerminalError that holds the last error's message. Without one, or
-    with one that sets no limits, the invocation's policy limits the retries."""
+    """The step's retry policy. When it is exhausted, the step fails with a TerminalError that holds the last error's
+    message. Without a policy, or with one that sets no limits, the invocation's policy limits the retries.
+    """
     timeout: Duration | None
-    """Per execution. One that takes longer fails with a TimeoutError, and the step is retried as after any other error.
-    An ``async def`` is cancelled; a ``def`` keeps running in its thread, and its result is dropped."""
+    """The time limit for each execution of the step. An execution that takes longer fails with a TimeoutError and is
+    retried like any other failure. An ``async def`` is cancelled; a ``def`` continues in its thread, and its result is
+    discarded.
+    """
     limit: Limit | str | None
-    """Concurrency limit for the step: cluster-wide when it has a name, otherwise per process."""
+    """A concurrency limit for the step. It is cluster-wide if it has a name, otherwise per process."""
     type: Any
-    """The result type, for functions without a type hint, or a `Serde`."""
+    """The result type or a `Serde`, for functions without a return type hint."""
 
 
 class Step(Protocol):
-    """What ``ctx.step(...)`` returns: ``ctx.run`` with options."""
+    """The return type of `Context.step`: a function like `Context.run` that applies the options."""
 
     @overload
     def __call__(
@@ -153,32 +167,35 @@ class Step(Protocol):
 
 
 class CalledWith(TypedDict, total=False):
-    """Options of a call, see `Context.options`."""
+    """The options of `Context.call`; see also `Context.options`."""
 
     idempotency_key: str
+    """Calls with the same key run the handler once and share its result."""
     headers: Mapping[str, str]
+    """Headers for the called handler, which reads them as ``ctx.headers``."""
 
 
 class SentWith(CalledWith, total=False):
-    """Options of a send, see `Context.options`."""
+    """The options of `Context.send`; see also `Context.options`."""
 
     delay: When
+    """Start the invocation after this delay, or at a timezone-aware datetime. A time in the past means now."""
 
 
 class CallOptions(ABC):
-    """What ``ctx.options(...)`` returns: ``call`` and ``send`` with options."""
+    """The return type of `Context.options`: ``call`` and ``send`` methods that apply the options."""
 
     @abstractmethod
     def call(self, handler: Handler[P, R], /, *args: P.args, **kwargs: P.kwargs) -> CallFuture[R]:
-        """Like `Context.call`."""
+        """Call a handler with these options; see `Context.call`."""
 
     @abstractmethod
     def send(self, handler: Handler[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Sent:
-        """Like `Context.send`."""
+        """Start a handler with these options; see `Context.send`."""
 
 
 class Context(ABC):
-    """The context of a `Service` handler, and the part that all contexts share."""
+    """The context of a `Service` handler, and the base class of all other contexts."""
 
     # ---------------------------------------------------------------- about this invocation
 
@@ -190,12 +207,14 @@ class Context(ABC):
     @property
     @abstractmethod
     def attempt(self) -> int:
-        """How often this invocation was started or resumed, from 1. It changes on replay: don't branch on it."""
+        """The number of times this invocation was started or resumed, counting from 1. It changes on replay, so do not
+        branch on it.
+        """
 
     @property
     @abstractmethod
     def headers(self) -> Mapping[str, str]:
-        """Headers of the request that started this invocation."""
+        """The headers of the request that started this invocation."""
 
     @property
     @abstractmethod
@@ -205,7 +224,7 @@ class Context(ABC):
     @property
     @abstractmethod
     def log(self) -> logging.LoggerAdapter[logging.Logger]:
-        """A logger that names the invocation and is silent while recorded steps are replayed."""
+        """A logger that tags its records with the invocation and is silent during replay."""
 
     @abstractmethod
     def set_attributes(self, **attributes: Attribute | None) -> None:
@@ -213,38 +232,43 @@ class Context(ABC):
 
             ctx.set_attributes(customer=order.customer, amount=order.cents)
 
-        Search with `Client.find`, ``holdfast invocations list --attribute customer=c-7``, SQL or the web UI. Earlier
-        attributes stay unless they are set again; None removes one. Up to 32 strings (1 KiB), numbers and booleans.
-        They are stored unencoded, even with a codec."""
+        Search with `Client.find`, ``holdfast invocations list --attribute customer=c-7``, SQL or the web UI. Attributes
+        that were set earlier remain unless they are set again; None removes one. An invocation can have up to 32
+        attributes: strings of up to 1 KiB, numbers and booleans. They are stored unencoded, even with a codec.
+        """
 
     # ---------------------------------------------------------------- values that stay the same on replay
 
     @property
     @abstractmethod
     def random(self) -> Random:
-        """Random numbers, the same in each attempt."""
+        """A random number generator that produces the same sequence in each attempt."""
 
     @abstractmethod
     def uuid(self) -> UUID:
-        """A random UUID, the same in each attempt: good as an idempotency key for other services."""
+        """Return a random UUID that is the same in each attempt, for example as an idempotency key for
+        another service."""
 
     @abstractmethod
     def now(self) -> datetime:
-        """The time (UTC), recorded when it is first read. It does not advance until the handler has waited."""
+        """Return the current time in UTC. The value is recorded for replay, and does not advance until the handler has
+        waited.
+        """
 
-    # ---------------------------------------------------------------- code that changes
+    # ---------------------------------------------------------------- versioning
 
     @abstractmethod
     def patched(self, change: str) -> bool:
-        """Whether to take the new code path: False for an invocation that passed this point before the change::
+        """Return whether to take a new code path: False for an invocation that passed this point before the change::
 
             if ctx.patched("charge after packing"):
                 ...  # the new code
             else:
                 ...  # the old code, for invocations that started with it
 
-        The answer for ``change`` is the same throughout an invocation. When no invocations from before the change are
-        left, keep the new path and remove the check."""
+        The result for ``change`` is the same throughout an invocation. When no invocations from before the change are
+        left, keep the new path and remove the check.
+        """
 
     # ---------------------------------------------------------------- durable steps
 
@@ -265,9 +289,11 @@ class Context(ABC):
 
     @abstractmethod
     def step(self, **options: Unpack[StepOptions]) -> Step:
-        """`run` with options::
+        """Return a function like `run` that applies the given options::
 
-        await ctx.step(name="charge", retry=RetryPolicy(max_attempts=5), timeout=10)(charge, card, cents)
+            await ctx.step(name="charge", retry=RetryPolicy(max_attempts=5), timeout=10)(charge, card, cents)
+
+        `StepOptions` lists the options.
         """
 
     def emit(self, item: Any, /, *, serde: Serde[Any] | None = None) -> Future[None]:
@@ -294,8 +320,11 @@ class Context(ABC):
 
     @abstractmethod
     def sleep(self, duration: When, /) -> Future[None]:
-        """Wait for seconds, for ``"3d"``, or until a timezone-aware datetime; costs nothing meanwhile. A time in the
-        past means no wait. (``asyncio.sleep`` in a handler is the same, for seconds.)"""
+        """Sleep for a number of seconds, a duration such as ``"3d"``, or until a timezone-aware datetime.
+
+        A suspended invocation uses no resources of the app. A time in the past means no wait. ``asyncio.sleep`` in a
+        handler is equally durable.
+        """
 
     # ---------------------------------------------------------------- other handlers
 
@@ -307,9 +336,12 @@ class Context(ABC):
     def call(self, handler: Handler[[], R], /, **options: Unpack[CalledWith]) -> CallFuture[R]: ...
     @abstractmethod
     def call(self, handler: Handler[Any, Any], /, *args: Any, **kwargs: Any) -> CallFuture[Any]:
-        """Call a handler and wait for its result. It runs exactly once, wherever it is served. Its TerminalError is
-        raised here; cancelling this invocation cancels the call. An exclusive handler that calls one of its own key
-        would wait for itself: TerminalError (508)."""
+        """Call a handler and wait for its result.
+
+        The handler runs exactly once, whichever app serves it. Its TerminalError is raised here, and cancelling this
+        invocation cancels the call. An exclusive handler that calls an exclusive handler of its own key would deadlock,
+        so that raises TerminalError (508).
+        """
 
     @overload
     def send(self, handler: Handler[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Sent: ...
@@ -319,7 +351,7 @@ class Context(ABC):
     def send(self, handler: Handler[[], R], /, **options: Unpack[SentWith]) -> Sent: ...
     @abstractmethod
     def send(self, handler: Handler[Any, Any], /, *args: Any, **kwargs: Any) -> Sent:
-        """Call a handler without waiting for it."""
+        """Start an invocation of a handler without waiting for its result."""
 
     @abstractmethod
     def options(
@@ -329,7 +361,7 @@ class Context(ABC):
         idempotency_key: str | None = None,
         headers: Mapping[str, str] | None = None,
     ) -> CallOptions:
-        """`call` and `send` with options::
+        """Return an object whose ``call`` and ``send`` apply the given options::
 
             ctx.options(delay=60, idempotency_key="k").send(remind, "Ada")
 
@@ -358,21 +390,25 @@ class Context(ABC):
     def output(self, invocation: Handler[..., R], /, *, idempotency_key: str | None = None) -> Future[R | None]: ...
     @abstractmethod
     def output(self, invocation: Any, type: Any = None, *, idempotency_key: str | None = None) -> Future[Any]:
-        """Like `attach`, without waiting: None when there is no result yet, or no such invocation."""
+        """Return an invocation's result like `attach`, but without waiting. The result is None if the invocation has
+        not completed or does not exist.
+        """
 
     @abstractmethod
     def cancel(self, invocation_id: str) -> None:
         """Cancel another invocation; `Cancelled` is raised in it."""
 
-    # ---------------------------------------------------------------- the world outside, later
+    # ---------------------------------------------------------------- awakeables
 
     @abstractmethod
     def awakeable(self, type: type[T]) -> Awakeable[T]:
-        """A result that is delivered from outside, by its ``id``::
+        """Create a future that is completed from outside, by its ``id``::
 
-        approval = ctx.awakeable(bool)
-        await ctx.run(mail_link, approval.id)
-        if await approval: ...
+            approval = ctx.awakeable(bool)
+            await ctx.run(mail_link, approval.id)
+            if await approval: ...
+
+        ``type`` is the type of the value.
         """
 
     @abstractmethod
@@ -387,15 +423,16 @@ class Context(ABC):
 
     @abstractmethod
     def signal(self, name: str, type: type[T]) -> Future[T]:
-        """The next value that a client or another handler sends to this invocation under ``name``. Values that arrive
-        before they are requested are buffered, in order::
+        """Wait for the next value that a client or another handler sends to this invocation under ``name``::
 
-        while (item := await ctx.signal("items", str)) != "the end": ...
+            while (item := await ctx.signal("items", str)) != "the end": ...
+
+        Values that arrive before they are requested are buffered, in order.
         """
 
     @abstractmethod
     def send_signal(self, invocation_id: str, name: str, value: Any = None) -> None:
-        """Send a value to another invocation. One that has ended does not get it."""
+        """Send a signal to another invocation. The signal is dropped if that invocation has ended."""
 
     @abstractmethod
     def reject_signal(self, invocation_id: str, name: str, message: str, *, code: int = 500) -> None:
@@ -408,7 +445,7 @@ class SharedContext(Context):
     @property
     @abstractmethod
     def key(self) -> str:
-        """Which object (or workflow run) this is."""
+        """The key of this virtual object or workflow run."""
 
     @overload
     def get(self, name: str, type: type[T]) -> Future[T | None]: ...
@@ -416,25 +453,31 @@ class SharedContext(Context):
     def get(self, name: str, type: type[T], default: T) -> Future[T]: ...
     @abstractmethod
     def get(self, name: str, type: Any, default: Any = None) -> Future[Any]:
-        """The value stored under ``name``, or ``default``. ``type`` says what to read it as, or is a `Serde`."""
+        """Read the value stored under ``name``, or ``default`` if there is none. ``type`` is the value's type, or a
+        `Serde`.
+        """
 
     @abstractmethod
     def keys(self) -> Future[list[str]]:
-        """The names under which something is stored."""
+        """List the names of this key's stored values."""
 
 
 class ObjectContext(SharedContext):
-    """The context of a virtual object's exclusive handler: the only one that runs for its key, so it may write."""
+    """The context of a virtual object's exclusive handler. Only one exclusive handler runs per key at a time, so it may
+    write the state.
+    """
 
     @abstractmethod
     def set(self, name: str, value: Any, *, serde: Serde[Any] | None = None, ttl: Duration | None = None) -> None:
-        """Store a value under ``name``, for this key. It is not rolled back if the handler fails later: undo it if
-        needed. With ``ttl`` it expires after that time, unless it is stored again:
-        ``ctx.set("token", token, ttl="1h")``."""
+        """Store a value under ``name`` in the state of this key.
+
+        The write is not rolled back if the handler fails later; undo it yourself if needed. With ``ttl`` the value
+        expires after that time, unless it is stored again: ``ctx.set("token", token, ttl="1h")``.
+        """
 
     @abstractmethod
     def clear(self, name: str | None = None) -> None:
-        """Delete the value under ``name``; without a name, all state of this key."""
+        """Delete the value stored under ``name``. Without a name, delete all state of this key."""
 
 
 class WorkflowContext(ObjectContext):
@@ -442,7 +485,7 @@ class WorkflowContext(ObjectContext):
 
     @abstractmethod
     def promise(self, name: str, type: type[T]) -> Promise[T]:
-        """The promise of that name, of this run."""
+        """Return this workflow run's promise with the given name and value type."""
 
 
 class WorkflowSharedContext(SharedContext):
@@ -450,4 +493,4 @@ class WorkflowSharedContext(SharedContext):
 
     @abstractmethod
     def promise(self, name: str, type: type[T]) -> Promise[T]:
-        """The promise of that name, of this run."""
+        """Return this workflow run's promise with the given name and value type."""

@@ -13,7 +13,9 @@ from __future__ import annotations
 
 
 class IngressError(Exception):
-    """``invocation_id`` is set when an invocation exists that one can attach to."""
+    """The node refused a request. ``code`` is an HTTP status, and ``invocation_id`` is set if there is an invocation to
+    attach to.
+    """
 
     def __init__(self, message: str, code: int, invocation_id: str | None = None) -> None:
         super().__init__(message)
@@ -26,15 +28,18 @@ class IngressError(Exception):
 
 
 class Unavailable(IngressError):
-    """Unless the message says that nothing was started, the request may still take effect. With an idempotency key it
-    is safe to retry."""
+    """No node responded, or none was ready. The request may still take effect, unless the message states that nothing
+    was started. With an idempotency key it is safe to retry.
+    """
 
     def __init__(self, message: str, code: int = 503, invocation_id: str | None = None) -> None:
         super().__init__(message, code, invocation_id)
 
 
 class CallTimeout(IngressError, TimeoutError):
-    """Also a `TimeoutError`, so existing timeout handling catches it."""
+    """No result arrived within the timeout; the invocation, if it was started, continues. This is also a
+    `TimeoutError`.
+    """
 
     def __init__(self, message: str, code: int = 504, invocation_id: str | None = None) -> None:
         super().__init__(message, code, invocation_id)

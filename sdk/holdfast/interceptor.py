@@ -36,39 +36,40 @@ if TYPE_CHECKING:
 
 
 class Proceed(Protocol):
-    """What an interceptor wraps: the next interceptor, or the handler or step itself."""
+    """The function that an interceptor wraps: the next interceptor, or the handler or step itself."""
 
     def __call__(self) -> Awaitable[Any]:
-        """Await it to run it; returns its result or raises its error."""
+        """Run the wrapped function. Awaiting the call returns its result or raises its error."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class HandlerCall:
-    """An attempt to run a handler."""
+    """Describes one attempt of a handler to an interceptor."""
 
     service: str
     handler: str
     key: str
-    """Empty for a `Service`."""
+    """The key of the virtual object or workflow; empty for a `Service`."""
     id: str
-    """The invocation id: the same in all attempts."""
+    """The invocation id, which is the same in all attempts."""
     attempt: int
     headers: Mapping[str, str]
     args: Sequence[Any]
-    """What the handler is called with, after the context."""
+    """The handler's positional arguments, without the context."""
     kwargs: Mapping[str, Any]
     _invocation: Invocation = field(repr=False)
 
     @property
     def replaying(self) -> bool:
-        """Whether an earlier attempt already passed this point, and so has logged and counted what happens now."""
+        """Whether the handler is being replayed, so that an earlier attempt has already logged and counted
+        this point."""
         return self._invocation.replaying
 
 
 @dataclass(frozen=True, slots=True)
 class StepCall:
-    """An execution of a step."""
+    """Describes one execution of a step to an interceptor."""
 
     call: HandlerCall
     """The attempt of the handler that the step belongs to."""
@@ -78,15 +79,19 @@ class StepCall:
 
 
 class Interceptor:
-    """Override either method, or both. One instance serves all invocations, concurrently."""
+    """The base class of interceptors. Override either method, or both. One instance serves all invocations,
+    concurrently.
+    """
 
     async def handler(self, ctx: Context, call: HandlerCall, proceed: Proceed) -> Any:
-        """Wraps a handler. It may await ``proceed()`` and operations of ``ctx``.
+        """Wrap a handler. The method may await ``proceed()`` and operations of ``ctx``.
 
-        An attempt that suspends ends inside ``proceed()``: ``finally`` runs, ``except Exception`` does not."""
+        An attempt that suspends ends inside ``proceed()``: ``finally`` runs, ``except Exception`` does not.
+        """
         return await proceed()
 
     async def step(self, step: StepCall, proceed: Proceed) -> Any:
-        """Wraps a step, on the process's event loop; a plain ``def`` step still runs in its thread. Extra parameters
-        may be resources, as in steps: ``db: Pool = needs(database)``."""
+        """Wrap a step. The method runs on the process's event loop; a plain ``def`` step still runs in its thread.
+        Extra parameters may be resources, as in steps: ``db: Pool = needs(database)``.
+        """
         return await proceed()

@@ -32,19 +32,21 @@ class Limit:
     __slots__ = ("__weakref__", "at_once", "burst", "name", "rate")
 
     def __init__(self, at_once: int | None = None, name: str = "", *, rate: str = "", burst: int = 0) -> None:
-        """``rate`` is how many may start per period, as in ``"300/m"`` or ``"5/10s"``, and ``burst`` how many of them
-        in one go. With ``at_once`` None and no rate, operators set the number (``holdfast limits set``)."""
-        if isinstance(at_once, float) and math.isfinite(at_once):  # half of the cores, say
+        """``at_once`` is the maximum concurrency. ``rate`` is how many may start per period, as in ``"300/m"`` or
+        ``"5/10s"``, and ``burst`` how many of them may start together. Without ``at_once`` and ``rate``, operators set
+        the number (``holdfast limits set``).
+        """
+        if isinstance(at_once, float) and math.isfinite(at_once):  # such as os.cpu_count() / 2
             at_once = math.ceil(at_once)
         if not isinstance(at_once, int | float | None):  # pyright: ignore[reportUnnecessaryIsInstance]
             advice = f"; for a name alone write Limit(name={at_once!r})" if isinstance(at_once, str) else ""
-            raise TypeError(f"at_once is a whole number, not {at_once!r}{advice}")
+            raise TypeError(f"at_once must be an integer, got {at_once!r}{advice}")
         if at_once is not None and at_once < 1:
             raise ValueError(f"at_once must be at least 1, not {at_once!r}")
         if rate and not _RATE.fullmatch(str(rate).strip()):
             raise ValueError(f"{rate!r} is not a rate, as in '10/s', '300/m' or '5/10s'")
         if burst < 0 or (burst and not rate):
-            raise ValueError("burst says how many of a rate may begin in one go; it needs a rate")
+            raise ValueError(f"burst needs a rate and must not be negative, got burst={burst!r}")
         if isinstance(name, str) and name:  # pyright: ignore[reportUnnecessaryIsInstance]
             if name.isspace():
                 raise ValueError(f"the name of a limit must not be blank, got {name!r}")
@@ -61,9 +63,9 @@ class Limit:
 
 
 def for_nodes(limit: Limit) -> dict[str, str | int]:
-    """An entry of the metadata ``holdfast.limits``."""
+    """Return the limit as an entry of the metadata ``holdfast.limits``."""
     return {name: value for name in ("name", "at_once", "rate", "burst") if (value := getattr(limit, name))}
 
 
 StepLimit = Limit
-"""The former name of `Limit`, from when it was for steps only."""
+"""An alias of `Limit`, for compatibility."""

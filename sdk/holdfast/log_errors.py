@@ -16,18 +16,20 @@ from __future__ import annotations
 
 
 class LogError(Exception):
-    """The message is human-readable; nothing was changed unless it says so."""
+    """The base class of log errors. The log is unchanged unless the message states otherwise."""
 
 
 class LogUnavailable(LogError):
-    pass
+    """No node completed the request in time. An append may or may not be in the log."""
 
 
 class UnknownLog(LogError):
-    pass
+    """There is no log with the requested number."""
 
 
 class Trimmed(LogError):
+    """The requested records were trimmed. The log starts at ``first_offset``."""
+
     def __init__(self, message: str, first_offset: int) -> None:
         super().__init__(message)
         self.first_offset = first_offset
@@ -37,6 +39,8 @@ class Trimmed(LogError):
 
 
 class BeyondTail(LogError):
+    """The requested offset does not exist yet. The next record gets ``tail_offset``."""
+
     def __init__(self, message: str, tail_offset: int) -> None:
         super().__init__(message)
         self.tail_offset = tail_offset
@@ -46,6 +50,8 @@ class BeyondTail(LogError):
 
 
 class TooLarge(LogError):
+    """A record or an append is larger than ``limit`` bytes, and was not appended."""
+
     def __init__(self, message: str, limit: int) -> None:
         super().__init__(message)
         self.limit = limit
@@ -55,4 +61,4 @@ class TooLarge(LogError):
 
 
 class ProducerConflict(LogError):
-    pass
+    """Another program appends with the same producer id, or the log has forgotten the id."""

@@ -1,12 +1,12 @@
 """Log records tagged with their invocation, and suppressed during replay.
 
-``serve`` sets this up. Where a program has its own logging, put an `InvocationFilter` on its handlers (on the handlers,
-not on a logger: a logger's filters do not see what its children log)::
+``serve`` sets this up. If a program configures its own logging, add an `InvocationFilter` to its log handlers. Do not
+add it to a logger, whose filters do not see the records of child loggers::
 
     for handler in logging.getLogger().handlers:
         handler.addFilter(holdfast.logging.InvocationFilter())
 
-`EscapingFormatter` keeps text from clients from forging lines in such a log.
+`EscapingFormatter` prevents text from clients from forging lines in such a log.
 """
 
 from __future__ import annotations
@@ -26,24 +26,28 @@ FORMAT = "%(asctime)s %(levelname)-7s %(name)s %(invocation)s%(message)s"
 
 
 class InvocationFilter(logging.Filter):
-    """Adds to each record the fields ``invocation_id``, ``service``, ``handler``, ``key``, ``attempt`` and ``trace_id``
-    (empty outside of handlers) and ``invocation``, a readable summary; and drops what a handler logs during replay.
-    Records that pass are also stored with the invocation, at the node's `invoker.log_level` and above: see
-    ``holdfast invocations describe --logs``."""
+    """A logging filter that tags records with their invocation, and drops those that a handler logs during replay.
+
+    It adds the fields ``invocation_id``, ``service``, ``handler``, ``key``, ``attempt`` and ``trace_id`` (empty outside
+    of handlers) and ``invocation``, a readable summary. Records that pass are also stored with the invocation, at the
+    node's `invoker.log_level` and above; see ``holdfast invocations describe --logs``.
+    """
 
     def filter(self, record: logging.LogRecord) -> bool:
         invocation: Invocation | None
         invocation, in_handler = getattr(record, "holdfast", None) or current()
         if invocation is None:
-            _mark(record, "", "", "", "", "", 0)
+            _set_fields(record, "", "", "", "", "", 0)
             record.trace_id = ""
             return True
         if in_handler and invocation.replaying:
             return False
         if invocation.log_level and record.levelno >= invocation.log_level and not hasattr(record, "invocation_id"):
-            _keep(invocation, record)  # once, however many handlers there are
+            _buffer_for_node(invocation, record)  # Only once, even if several log handlers have this filter.
         prefix = f"[{escaped(invocation.path)} {invocation.id}] "
-        _mark(record, prefix, invocation.id, invocation.service, invocation.handler, invocation.key, invocation.attempt)
+        _set_fields(
+            record, prefix, invocation.id, invocation.service, invocation.handler, invocation.key, invocation.attempt
+        )
         record.trace_id = invocation.trace_id
         return True
 
@@ -57,26 +61,28 @@ class EscapingFormatter(logging.Formatter):
 
 
 def replaying() -> bool:
-    """Whether the current handler is being replayed. For loggers other than Python's own, which should call it once for
-    each record::
+    """Return whether the current handler is being replayed. Other logging libraries can call it for each record::
 
         loguru.logger.add(sys.stderr, filter=lambda record: not replaying())
+
+    With Python's ``logging``, use `InvocationFilter` instead.
     """
     invocation, in_handler = current()
     return in_handler and invocation is not None and invocation.replaying
 
 
 LINE_CHARACTERS_MAX = 4_000
-"""Of a longer one its beginning and its end are kept."""
+"""Maximum length of a stored log line. A longer one loses its middle."""
 _PLAIN = logging.Formatter()
 
 
-def _keep(invocation: Invocation, record: logging.LogRecord) -> None:
-    """For the node, which keeps it with the invocation. It leaves with what the attempt has to say anyway, or within a
-    second."""
+def _buffer_for_node(invocation: Invocation, record: logging.LogRecord) -> None:
+    """Buffer a record for the node, which stores it with the invocation. It is sent with the attempt's next frames, or
+    within a second.
+    """
     try:
         text = _PLAIN.format(record)  # with the traceback, if there is one
-    except Exception:  # noqa: BLE001 - arguments that do not fit: whoever prints the record complains of them
+    except Exception:  # noqa: BLE001 - bad format arguments; the log handler that prints the record reports them
         return
     if len(text) > LINE_CHARACTERS_MAX:
         text = f"{text[: LINE_CHARACTERS_MAX // 2]} [...] {text[-LINE_CHARACTERS_MAX // 2 :]}"
@@ -89,7 +95,7 @@ def _keep(invocation: Invocation, record: logging.LogRecord) -> None:
 
 
 class InvocationLogger(logging.LoggerAdapter[logging.Logger]):
-    """``ctx.log``: silent during replay whether or not the filter is installed."""
+    """The logger behind ``ctx.log``. It is silent during replay, whether or not the filter is installed."""
 
     def __init__(self, logger: logging.Logger, invocation: Invocation) -> None:
         super().__init__(logger, {})
@@ -117,7 +123,9 @@ def set_up(level: int = logging.INFO) -> None:
             handler.addFilter(InvocationFilter())
 
 
-def _mark(record: logging.LogRecord, prefix: str, id: str, service: str, handler: str, key: str, attempt: int) -> None:
+def _set_fields(
+    record: logging.LogRecord, prefix: str, id: str, service: str, handler: str, key: str, attempt: int
+) -> None:
     record.invocation = prefix
     record.invocation_id = id
     record.service = service

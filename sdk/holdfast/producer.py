@@ -29,12 +29,12 @@ RECORD_OPTION_NAMES = frozenset(("offset", "headers"))
 
 
 class RecordOptions(TypedDict, total=False):
-    """Options of a record."""
+    """The options of a record."""
 
     offset: Required[int]
-    """Its number in the sequence: 0 or more, and greater than the previous record's. There may be gaps."""
+    """The record's number in the sequence: 0 or more, and greater than the previous record's. There may be gaps."""
     headers: Mapping[str, str]
-    """Passed to the handler as ``ctx.headers``."""
+    """Headers for the handler, which reads them as ``ctx.headers``."""
 
 
 class Producer:
@@ -46,7 +46,7 @@ class Producer:
         self._headers = headers
 
     async def __aenter__(self) -> Self:
-        self._stream.begin()
+        self._stream.start()
         return self
 
     async def __aexit__(
@@ -60,13 +60,15 @@ class Producer:
 
     @property
     def durable(self) -> int:
-        """The offset up to which all sent records have durable invocations; -1: none yet."""
+        """The offset up to which all sent records have durable invocations; -1 if none has yet."""
         return self._stream.durable
 
     def options(self, **options: Unpack[RecordOptions]) -> Record:
-        """For handlers with several parameters, or with one that has the name of an option::
+        """Return a record with the given options, ready to be sent::
 
-        await producer.options(offset=7).send(place, sku="tea", count=2)
+            await producer.options(offset=7).send(place, sku="tea", count=2)
+
+        Use it for handlers with several parameters, or with a parameter that has the name of an option.
         """
         return Record(self._stream, {"headers": self._headers, **options})
 
@@ -75,11 +77,12 @@ class Producer:
     @overload
     async def send(self, handler: Handler[[], Any], /, **options: Unpack[RecordOptions]) -> None: ...
     async def send(self, handler: Handler[Any, Any], /, *args: Any, **kwargs: Any) -> None:
-        """Send one record. Waits only when thousands are not durable yet.
+        """Send one record. This waits only when thousands of earlier records are not durable yet.
 
-        Raises IngressError when this or an earlier record was refused: the message names its offset, all records before
-        it are durable, and none after it was accepted. Unavailable, CallTimeout; ValueError for an offset that does not
-        increase; InvalidValue for an argument that can't be serialised."""
+        Raises IngressError if this or an earlier record was refused: the message names its offset, all records before
+        it are durable, and none after it was accepted. Also raises Unavailable, CallTimeout, ValueError for an offset
+        that does not increase, and InvalidValue for an argument that can't be serialised.
+        """
         checked_handler(handler)
         options: Any = split_options(handler, kwargs, RECORD_OPTION_NAMES)
         if "offset" not in options:

@@ -37,8 +37,8 @@ from holdfast_proto.identifiers import decode_invocation_id
 
 RESULT_CHARACTERS_MAX = 80
 _NO_CODEC = (
-    "its journal was encoded by a codec, and there is none here. Replay the program that gives its codec to serve, as "
-    "it is run: FILE:ATTRIBUTE names services only"
+    "its journal was encoded by a codec, but the replay has none. Replay the program that passes the codec to serve(); "
+    "FILE:ATTRIBUTE names services only"
 )
 
 End = Literal["ended", "waits", "goes on", "differs", "failed"]
@@ -49,7 +49,7 @@ _READ = completion_of(MessageType.GET_LAZY_STATE)
 
 
 class NotReplayable(Exception):
-    """The recording does not match the services, or is incomplete. The message says why."""
+    """The recording does not match the services, or is incomplete. The message gives the reason."""
 
 
 class HandlerGone(NotReplayable):
@@ -67,8 +67,10 @@ class Line:
 
 @dataclass
 class Replayed:
-    """``end``: the handler ended or waits as recorded, continues past the end of the journal, diverged from it, or
-    raised an error that would be retried."""
+    """The outcome of a replay. ``end`` is "ended" or "waits" if the handler behaved as recorded, "goes on" if it
+    continues past the end of the journal, "differs" if it diverged, and "failed" if it raised an error that would be
+    retried.
+    """
 
     target: str
     id: str
@@ -89,8 +91,11 @@ def replay(
     interceptors: Iterable[Interceptor] = (),
     wrap: Wrap | None = None,
 ) -> Replayed:
-    """Must not be called from a running event loop. ``codec`` and ``interceptors`` are as for `serve`. ``wrap`` may
-    wrap the handler's function, for example in a debugger. Raises NotReplayable."""
+    """Replay a recorded invocation on ``services``. Raises NotReplayable.
+
+    It must not be called from a running event loop. ``codec`` and ``interceptors`` are as for `serve`. ``wrap`` may
+    wrap the handler's function, for example in a debugger.
+    """
     definition = _handler_of(services, interceptors, recording.invocation)
     if wrap is not None:
         definition = copy.copy(definition)
@@ -99,23 +104,25 @@ def replay(
 
 
 def _handler_of(
-    services: Iterable[ServiceBase], interceptors: Iterable[Interceptor], wanted: admin_pb2.Invocation
+    services: Iterable[ServiceBase], interceptors: Iterable[Interceptor], invocation: admin_pb2.Invocation
 ) -> HandlerDefinition:
     handlers = handlers_of(check_services(services), interceptors)
-    found = handlers.get((wanted.service, wanted.handler))
+    found = handlers.get((invocation.service, invocation.handler))
     if found is None:
         served = ", ".join(f"{service}/{handler}" for service, handler in handlers)
-        problem = HandlerGone if any(service == wanted.service for service, _ in handlers) else NotReplayable
-        raise problem(f"{wanted.id} ran {wanted.service}/{wanted.handler}, and the app serves only {served}")
+        problem = HandlerGone if any(service == invocation.service for service, _ in handlers) else NotReplayable
+        raise problem(
+            f"{invocation.id} ran {invocation.service}/{invocation.handler}, and the app serves only {served}"
+        )
     return found
 
 
 EMITTED = 2**63
-"""Items that nobody wants to hear again: all."""
+"""An item count so high that the attempt treats every emitted item as already stored."""
 
 
 class _Replay:
-    """Implements `Stream`."""
+    """Runs one attempt on a recording, and acts as the attempt's output stream."""
 
     congested = False
 
@@ -128,11 +135,11 @@ class _Replay:
         self._journal: _TracedJournal | None = None
         self._error: BaseException | None = None
         self._attempt: Attempt | None = None
-        self._over: asyncio.Future[tuple[End, str]]
+        self._outcome: asyncio.Future[tuple[End, str]]
 
     async def run(self) -> Replayed:
         loop = asyncio.get_running_loop()
-        self._over = loop.create_future()
+        self._outcome = loop.create_future()
         threads = WorkerThreads(loop, "holdfast-handler", 1)
         surroundings = Surroundings(
             loop,
@@ -143,46 +150,46 @@ class _Replay:
             journal=self._make_journal,
         )
         logger = logging.getLogger("holdfast")
-        disabled, logger.disabled = logger.disabled, True  # it would speak of attempts and nodes
+        disabled, logger.disabled = logger.disabled, True  # Its messages about attempts and nodes would mislead.
         try:
-            loop.call_soon(self._begin, surroundings)
-            end, message = await self._over
+            loop.call_soon(self._start_attempt, surroundings)
+            end, message = await self._outcome
         finally:
             if self._attempt is not None:
                 self._attempt.abort()
             logger.disabled = disabled
             threads.close()
-        wanted = self._recording.invocation
-        key = f"/{wanted.key}" if wanted.key else ""
+        invocation = self._recording.invocation
+        key = f"/{invocation.key}" if invocation.key else ""
         lines = self._journal.lines if self._journal is not None else []
-        return Replayed(f"{wanted.service}{key}/{wanted.handler}", wanted.id, end, message, lines)
+        return Replayed(f"{invocation.service}{key}/{invocation.handler}", invocation.id, end, message, lines)
 
     def _make_journal(self, invocation_id: str, command_bytes_max: int) -> Journal:
         self._journal = _TracedJournal(invocation_id, command_bytes_max)
         return self._journal
 
-    def _begin(self, surroundings: Surroundings) -> None:
-        """In a callback: a handler must not run within another task."""
-        wanted, entries = self._recording.invocation, self._recording.journal
+    def _start_attempt(self, surroundings: Surroundings) -> None:
+        """Feed the recording to a new attempt. This runs as a callback, because a handler must not run in a task."""
+        invocation, entries = self._recording.invocation, self._recording.journal
         opening = ep.Open(
-            service=wanted.service,
-            handler=wanted.handler,
-            key=wanted.key,
+            service=invocation.service,
+            handler=invocation.handler,
+            key=invocation.key,
             protocol_version=PROTOCOL_VERSION,
-            attempt=wanted.attempt,
-            invocation_id=wanted.id,
+            attempt=invocation.attempt,
+            invocation_id=invocation.id,
             features=1,
             items=EMITTED,
-            awakeables=wanted.awakeables,
+            awakeables=invocation.awakeables,
         )
-        raw_id = decode_invocation_id(wanted.id)
+        raw_id = decode_invocation_id(invocation.id)
         start = protocol_pb2.StartMessage(
             id=raw_id,
-            debug_id=wanted.id,
+            debug_id=invocation.id,
             known_entries=len(entries),
-            partial_state=True,  # what was read is recorded
-            key=wanted.key,
-            random_seed=wanted.random_seed or random_seed(raw_id),
+            partial_state=True,  # The journal contains every value that was read.
+            key=invocation.key,
+            random_seed=invocation.random_seed or random_seed(raw_id),
         )
         try:
             if self._codec is None and any(MARK in entry.raw for entry in entries):
@@ -190,66 +197,66 @@ class _Replay:
             self._attempt = attempt = Attempt(self._definition, opening, self, surroundings)
             attempt.receive(MessageType.START, start.SerializeToString())
             if dropped := next(filter(_lacks_its_value, entries), None):
-                what = f"entry {dropped.index} read a large value of state, which is not kept after the end"
-                self._settle("failed", f"{what}: replay one that still runs")
+                what = f"entry {dropped.index} read a large state value, which is not retained after completion"
+                self._finish("failed", f"{what}: replay an invocation that is still running")
                 return
             for entry in entries:
                 attempt.receive(entry.type, entry.raw)
-            attempt.half_close()  # so it says that it waits
+            attempt.half_close()  # This makes the attempt suspend when it has to wait.
             attempt.advance()
         except CodecFailed as error:
-            self._settle("failed", str(error))
-        except Exception as error:  # noqa: BLE001 - it is raised where the replay is waited for
-            self._over.set_exception(error)
+            self._finish("failed", str(error))
+        except Exception as error:  # noqa: BLE001 - it is re-raised by `run`
+            self._outcome.set_exception(error)
 
-    # ---------------------------------------------------------------- Stream
+    # ---------------------------------------------------------------- the attempt's output
 
     def send(self, frames: list[bytes]) -> None:
-        self._beyond(frames)
+        self._stop_at_new_command(frames)
 
     def end(self, frames: list[bytes], last: bytes) -> None:
         assert self._journal is not None, "an attempt has a journal from the beginning"
         self._journal.note_signals()
-        self._beyond(frames)
-        if self._over.done():
+        self._stop_at_new_command(frames)
+        if self._outcome.done():
             return
         code, _, _ = HEADER.unpack_from(last)
         if code == MessageType.END:
-            self._settle("ended", "it ends as recorded")
+            self._finish("ended", "it ends as recorded")
         elif code == MessageType.CHECKPOINT:
-            self._settle("ended", "it goes on from a checkpoint, with an empty journal")
+            self._finish("ended", "it continues from a checkpoint, with an empty journal")
         elif code == MessageType.SUSPENSION:
             open_lines = [line for line in self._lines if not line.result]
             waits_for = "; ".join(f"{line.command}, in {line.where}" for line in open_lines)
-            self._settle("waits", f"it waits for {waits_for or 'a signal'}")
+            self._finish("waits", f"it waits for {waits_for or 'a signal'}")
         else:
             self._failed()
 
-    def _beyond(self, frames: list[bytes]) -> None:
-        """New commands: the journal has ended before."""
+    def _stop_at_new_command(self, frames: list[bytes]) -> None:
+        """End the replay if the frames contain a new command, which lies beyond the end of the journal."""
         for frame in frames:
             code, _, _ = HEADER.unpack_from(frame)
-            if is_command(code) and code != MessageType.RUN and not self._over.done():
+            if is_command(code) and code != MessageType.RUN and not self._outcome.done():
                 assert self._journal is not None, "an attempt has a journal from the beginning"
                 line = self._journal.first_new
                 assert line is not None, "a command that is sent was issued"
-                self._settle("goes on", f"the journal ends here; next comes {line.command}, in {line.where}")
+                self._finish("goes on", f"the journal ends here; next comes {line.command}, in {line.where}")
 
     def _would_run(self, step: Step) -> None:
-        self._settle("goes on", f'the journal ends here; next it runs "{step.name}", in {self._lines[-1].where}')
+        self._finish("goes on", f'the journal ends here; next it runs "{step.name}", in {self._lines[-1].where}')
 
     def _failed(self) -> None:
-        assert self._error is not None, "an attempt says what it failed with"
+        assert self._error is not None, "a failed attempt reports its error"
         if self._journal is not None and self._error is self._journal.failure:
-            self._settle("differs", str(self._error))
+            self._finish("differs", str(self._error))
         elif isinstance(self._error, BdbQuit):
-            self._settle("goes on", "the debugger was left here")
+            self._finish("goes on", "the debugger was left here")
         else:
-            self._settle("failed", "".join(traceback.format_exception(self._error)).rstrip())
+            self._finish("failed", "".join(traceback.format_exception(self._error)).rstrip())
 
-    def _settle(self, end: End, message: str) -> None:
-        if not self._over.done():
-            self._over.set_result((end, message))
+    def _finish(self, end: End, message: str) -> None:
+        if not self._outcome.done():
+            self._outcome.set_result((end, message))
 
     @property
     def _lines(self) -> list[Line]:
@@ -264,7 +271,7 @@ def _lacks_its_value(entry: admin_pb2.JournalEntry) -> bool:
 
 
 class _TracedJournal(Journal):
-    """Writes down who issued which command."""
+    """A journal that notes each command, the line of code that issued it, and its result."""
 
     __slots__ = ("_awaited_signals", "_delivered_signals", "_results", "first_new", "lines")
 
@@ -300,17 +307,19 @@ class _TracedJournal(Journal):
     def patched(self, change: str) -> bool:
         issued = len(self.lines)
         answer = super().patched(change)
-        if len(self.lines) == issued:  # else it is new, and was written down as a command
+        if len(self.lines) == issued:  # A new patch was already listed by `command`.
             self.lines.append(Line(f'patched "{change}"', caller(), "yes" if answer else "no"))
         return answer
 
     def note_signals(self) -> None:
-        """Which of them have come: unlike other results they belong to nobody before they are handed over."""
+        """Mark the awaited signals that have arrived. Unlike other results, a signal belongs to no line until it is
+        delivered.
+        """
         for line, waiter in self._awaited_signals:
             line.result = "came" if waiter.done() else ""
 
     def command(self, code: int, message: Message | bytes, place: bytes | None = None, depth: int = 1) -> bytes | None:
-        is_output = code == MessageType.OUTPUT  # which the handler's code does not issue
+        is_output = code == MessageType.OUTPUT  # The handler's code does not issue this command itself.
         body = message if isinstance(message, bytes) else message.SerializeToString()
         line = Line(describe(code, body), "" if is_output else caller())
         self.lines.append(line)
@@ -322,7 +331,7 @@ class _TracedJournal(Journal):
         return recorded
 
     def _result(self, recorded: Any) -> str:
-        """What is known to have come of a command. One that nothing comes of is done."""
+        """Describe a command's recorded result: empty if it is pending, "done" if the command has no result."""
         number: int = getattr(recorded, "result_completion_id", 0)
         if not number:
             return _text(recorded)
@@ -331,16 +340,20 @@ class _TracedJournal(Journal):
 
 
 class _NoSteps(StepExecutor):
-    def __init__(self, loop: asyncio.AbstractEventLoop, threads: WorkerThreads, told: Callable[[Step], None]) -> None:
+    """A step executor that reports each step instead of running it."""
+
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, threads: WorkerThreads, on_step: Callable[[Step], None]
+    ) -> None:
         super().__init__(loop, threads)
-        self._told = told
+        self._on_step = on_step
 
     def start(self, step: Step, done: StepDone) -> None:
-        self._told(step)
+        self._on_step(step)
 
 
 def random_seed(raw_id: bytes) -> int:
-    """As nodes compute it: the words of the id, combined."""
+    """Return the seed that nodes derive from an invocation id: the XOR of its three 64-bit words."""
     words = [int.from_bytes(raw_id[at : at + 8], "big") for at in (0, 8, 16)]
     return words[0] ^ words[1] ^ words[2]
 

@@ -1,4 +1,4 @@
-"""What steps need besides their arguments: a pool of database connections, an HTTP client, a model in memory.
+"""Resources that are injected into steps: a pool of database connections, an HTTP client, a model in memory.
 
 ::
 
@@ -29,7 +29,7 @@ Provider = Callable[[], Any]
 
 
 class Needed:
-    """Stands as the default of a parameter until the step runs."""
+    """The placeholder that `needs` returns. It is replaced by the resource when the step runs."""
 
     __slots__ = ("provider",)
 
@@ -51,5 +51,5 @@ def needs(provider: Provider, /) -> Any:
     loop: it returns the resource, an awaitable of it, or an async context manager, which is exited when the process
     stops."""
     if not callable(provider):
-        raise TypeError(f"needs takes a function that makes the resource, not {provider!r}")
+        raise TypeError(f"needs() takes a function that creates the resource, got {provider!r}")
     return Needed(provider)

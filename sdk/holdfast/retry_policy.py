@@ -1,4 +1,4 @@
-"""Retry policies: how often and how soon to retry."""
+"""Retry policies, and the conversion of durations and points in time to milliseconds."""
 
 from __future__ import annotations
 
@@ -16,18 +16,20 @@ When = Duration | datetime
 
 
 SECONDS_END = 1e12
-"""Some thirty thousand years: what is longer is a mistake."""
+"""The exclusive upper bound of a duration, about thirty thousand years. A longer one is a mistake."""
 
 
 def wait_ms(duration: Duration, what: str) -> int:
-    """As `to_ms`, but a time that is over is no reason to wait, nor to fail: code often says "until then" by a
-    difference."""
+    """Like `to_ms`, but return 0 for a negative duration, because code often computes a wait as a difference
+    of times."""
     return 0 if _seconds(duration, what) < 0 else to_ms(duration, what)
 
 
 def to_ms(duration: Duration, what: str = "duration") -> int:
-    """Milliseconds, rounded up so that a short wait never becomes none. Raises ValueError for negative ones, TypeError
-    for what is no length of time."""
+    """Convert a duration to milliseconds, rounding up so that a short wait never becomes zero.
+
+    Raises ValueError if it is out of range, and TypeError if it is not a duration.
+    """
     seconds = _seconds(duration, what)
     if not 0 <= seconds < SECONDS_END:  # also refuses nan
         raise ValueError(f"{what} must be from 0 to {SECONDS_END:,.0f} seconds, not {duration!r}")
@@ -36,14 +38,14 @@ def to_ms(duration: Duration, what: str = "duration") -> int:
 
 
 def point_ms(at: datetime) -> int:
-    """Milliseconds since 1970. Raises ValueError for a datetime that may be one of many points in time, TypeError for
-    anything else."""
+    """Convert a datetime to milliseconds since the epoch. Raises ValueError if it is naive, TypeError for
+    other types."""
     if not isinstance(at, datetime):  # pyright: ignore[reportUnnecessaryIsInstance]
-        raise TypeError(f"a point in time is a datetime with a time zone, not {at!r}")
+        raise TypeError(f"expected a datetime with a time zone, got {at!r}")
     if at.tzinfo is None or at.utcoffset() is None:
         raise ValueError(
-            f"{at!r} does not say in which time zone it is: use ctx.now() or datetime.now(UTC) for the time from which "
-            "you count, or .astimezone() if it is that of this machine"
+            f"{at!r} has no time zone: start from ctx.now() or datetime.now(UTC), or call .astimezone() if it is in "
+            "this machine's local time"
         )
     return round(at.timestamp() * 1000)
 
@@ -53,20 +55,20 @@ def _seconds(duration: Duration, what: str) -> float:
         return duration.total_seconds()
     if isinstance(duration, str):
         try:
-            return float(duration)  # just a number, such as an HTTP header's: seconds, as everywhere here
+            return float(duration)  # A bare number, as in an HTTP header, means seconds.
         except ValueError:
             return parse_duration(duration) / 1000
-    if duration is not True:  # False is in order: `delay=is_early and 5`
+    if duration is not True:  # False is allowed, as in `delay=is_early and 5`.
         try:
-            return float(duration) if duration < SECONDS_END else math.inf  # Decimal, too
+            return float(duration) if duration < SECONDS_END else math.inf  # This also accepts Decimal.
         except TypeError:
-            pass  # It can't be compared with a number, such as numpy's own lengths of time.
+            pass  # The value can't be compared with a number, as with numpy's timedelta64.
     advice = ", not a point in time" if isinstance(duration, date) else ""
-    raise TypeError(f"{what} is a length of time{advice}: seconds, a timedelta or a text as '90s', not {duration!r}")
+    raise TypeError(f"{what} must be a duration{advice}: seconds, a timedelta or a string like '90s'; got {duration!r}")
 
 
 class _Default(float):
-    """A default value that can be told from an argument with the same value."""
+    """A default value that can be distinguished from an equal argument."""
 
 
 DEFAULT_MAX_INTERVAL = _Default(60.0)
@@ -97,11 +99,13 @@ class RetryPolicy:
             object.__setattr__(self, "max_interval", self.initial_interval if is_capped else float(self.max_interval))
         for name, number in (("factor", self.factor), ("max_attempts", self.max_attempts)):
             if isinstance(number, str):  # pyright: ignore[reportUnnecessaryIsInstance]
-                raise TypeError(f"{name} is a number, not the text {number!r}")
+                raise TypeError(f"{name} must be a number, got the string {number!r}")
         if not 1.0 <= self.factor <= 1e6:
             raise ValueError(f"factor must be from 1 to a million, not {self.factor!r}")
         if self.max_attempts is not None and not self.max_attempts >= 1:
-            raise ValueError(f"max_attempts counts the first execution too: at least 1, not {self.max_attempts!r}")
+            raise ValueError(
+                f"max_attempts counts the first execution and must be at least 1, not {self.max_attempts!r}"
+            )
         if self.max_attempts is not None and self.max_attempts != math.inf and self.max_attempts % 1:
             whole = int(self.max_attempts)
             warnings.warn(f"max_attempts={self.max_attempts} is not a whole number; {whole} is used", stacklevel=3)
@@ -110,18 +114,18 @@ class RetryPolicy:
             to_ms(self.max_duration, "max_duration")
 
     def delay_ms(self, failures: int) -> int:
-        """How long to wait after this many failures (at least 1)."""
+        """Return the delay before the next retry, after this many failures (at least 1)."""
         longest = to_ms(self.max_interval)
         growth = self.factor ** min(failures - 1, 64)
         return min(longest, int(to_ms(self.initial_interval) * growth))
 
     @property
     def ends(self) -> bool:
-        """Whether it sets when to give up, or explicitly never gives up."""
+        """Whether the policy sets a limit of its own, including an explicit ``math.inf``."""
         return self.max_attempts is not None or self.max_duration is not None
 
     def exhausted(self, failures: int, elapsed_ms: int) -> bool:
-        """Whether this many failures, over ``elapsed_ms``, exhaust the policy."""
+        """Return whether this many failures, over ``elapsed_ms``, exhaust the policy."""
         if self.max_attempts is not None and failures >= self.max_attempts:
             return True
         return self.max_duration is not None and elapsed_ms >= to_ms(self.max_duration)

@@ -36,12 +36,13 @@ class ScheduleOptions(TypedDict, total=False):
     """Options of a schedule, besides its handler and when it is due."""
 
     name: str
-    """The name that operators see, after the service's: ``reports/daily``. Default: the handler's. Changing it makes it
-    a different schedule."""
+    """The name that operators see after the service's, as in ``reports/daily``. Default: the handler's name. Changing
+    it creates a different schedule.
+    """
     input: Any
     """The handler's argument; for several, a dict by name."""
     time_zone: str
-    """For the cron expression, such as ``Europe/Berlin``. Default: UTC. An interval has no time zone."""
+    """The time zone of the cron expression, such as ``Europe/Berlin``. Default: UTC. An interval has no time zone."""
     overlap: Literal["skip", "queue", "cancel", "parallel"]
     """If the previous run is still active: skip the new one, queue it, cancel the previous one and start after it, or
     run both at once. Default: skip."""
@@ -70,27 +71,27 @@ class ScheduleDefinition:
     ) -> None:
         """Raises DefinitionError."""
         if not isinstance(handler, Handler | Keyed):  # pyright: ignore[reportUnnecessaryIsInstance]
-            raise DefinitionError(f"{service}: a handler made by @{service}.handler is needed, not {handler!r}")
+            raise DefinitionError(f"{service}: expected a handler made by @{service}.handler, got {handler!r}")
         if handler.service != service:
-            raise DefinitionError(f"{service}: {handler!r} is of another service; schedule it there")
+            raise DefinitionError(f"{service}: {handler!r} belongs to another service; schedule it there")
         if unknown := options.keys() - ScheduleOptions.__annotations__.keys():
             known = ", ".join(sorted(ScheduleOptions.__annotations__))
-            raise DefinitionError(f"{service}: unknown option {min(unknown)!r} of a schedule; known are {known}")
+            raise DefinitionError(f"{service}: unknown option {min(unknown)!r} of a schedule; the options are {known}")
         self._handler: HandlerDefinition = handler.definition
         self._options = options
         self.name = options.get("name", handler.name)
         if not isinstance(self.name, str):  # pyright: ignore[reportUnnecessaryIsInstance]
-            raise DefinitionError(f"{service}: the name of a schedule is a text, not {self.name!r}")
+            raise DefinitionError(f"{service}: the name of a schedule must be a string, got {self.name!r}")
         try:
             self._message = self._read(cron, every, handler.key if isinstance(handler, Handler) else None)
         except (TypeError, ValueError) as error:
             raise DefinitionError(f"schedule {service}/{self.name}: {error}") from None
 
     def _read(self, cron: str | None, every: Duration | None, key: str | None) -> ep.Schedule:
-        from holdfast_proto.recurrence import read_recurrence  # only who has schedules needs time zones
+        from holdfast_proto.recurrence import read_recurrence  # Only apps with schedules should load time zones.
 
         if not isinstance(cron, str | None):  # pyright: ignore[reportUnnecessaryIsInstance]
-            raise TypeError(f"a cron line is a text, not {cron!r}; an interval is every={cron!r}")
+            raise TypeError(f"cron must be a string, got {cron!r}; for an interval, pass every={cron!r}")
         options = self._options
         start = point_ms(options["start"]) if "start" in options else 0
         end = max(1, point_ms(options["end"])) if "end" in options else 0  # 0 means no end.
@@ -105,7 +106,7 @@ class ScheduleDefinition:
             raise ValueError('missed_age must be above zero; missed="none" catches up no runs')
         when = read_recurrence(cron or "", every_ms, zone, start, end)
         if self._handler.type in (HandlerType.EXCLUSIVE, HandlerType.SHARED) and key is None:
-            raise ValueError(f"say for which key, as in {self._handler.name}['key']")
+            raise ValueError(f"the handler needs a key, as in {self._handler.name}['key']")
         return ep.Schedule(
             name=self.name,
             handler=self._handler.name,
@@ -122,8 +123,10 @@ class ScheduleDefinition:
         )
 
     def message(self) -> ep.Schedule:
-        """As nodes are told. Only now is the input looked at: its type may be defined further down than the schedule.
-        Raises DefinitionError."""
+        """Return the schedule as it is sent to nodes. Raises DefinitionError.
+
+        The input is encoded only here, because its type may be defined later in the module than the schedule.
+        """
         where = f"schedule {self._handler.service}/{self.name}"
         parameters = self._handler.parameters
         names = parameters.signature.parameters
@@ -136,7 +139,7 @@ class ScheduleDefinition:
             elif isinstance(given, Mapping):
                 body = parameters.encode((), cast("Mapping[str, Any]", given))
             else:
-                raise InvalidValue(f"{self._handler.name} takes {len(names)} arguments: give a dict by their names")
+                raise InvalidValue(f"{self._handler.name} takes {len(names)} arguments: pass them as a dict, by name")
         except (InvalidValue, TypeError) as error:
             raise DefinitionError(f"{where}: its input does not fit: {error}") from None
         message = ep.Schedule()
@@ -148,5 +151,5 @@ class ScheduleDefinition:
 
 def _one_of(known: Mapping[str, Any], what: str, given: str) -> Any:
     if given not in known:
-        raise ValueError(f"{what} is one of {', '.join(known)}, not {given!r}")
+        raise ValueError(f"{what} must be one of {', '.join(known)}, got {given!r}")
     return known[given]

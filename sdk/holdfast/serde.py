@@ -1,8 +1,8 @@
-"""Values to bytes and back, chosen by type hint.
+"""Serialisation of values, chosen by type hint.
 
-JSON (by msgspec) unless the type says otherwise: ``bytes`` are passed as they are, ``None`` is an empty body, pydantic
-models go through pydantic. Dataclasses, TypedDicts, msgspec structs, enums, dates, UUIDs, decimals and collections
-of all these work as they are. A type with needs of its own gets a `Serde`, given to the handler's decorator.
+The format is JSON (by msgspec), with these exceptions: ``bytes`` are passed unchanged, ``None`` is an empty body, and
+pydantic models go through pydantic. Dataclasses, TypedDicts, msgspec structs, enums, dates, UUIDs, decimals and
+collections of these need no configuration. For any other type, pass a `Serde` to the handler's decorator.
 
 The same value gives the same bytes in every process (sets and dicts are sorted), because replay compares bytes.
 """
@@ -32,35 +32,37 @@ from holdfast.errors import InvalidValue
 
 T = TypeVar("T")
 _Defaults = dict[type, tuple[dict[str, Any], set[str]]]
-"""By class: the defaults of its fields, and the fields in which there may be more of them."""
+"""For each class: the defaults of its fields, and the fields that may contain further dataclasses."""
 EXACT_END = 2.0**53
-"""From here on a float may be another whole number than what was meant."""
+"""The first magnitude at which a float cannot represent every integer exactly."""
 TOO_DEEP = "the JSON is nested too deeply"
-_HALF_A_CHARACTER = re.compile(rb"\\u[dD][89abAB][0-9a-fA-F]{2}(?!\\u[dD][c-fC-F])")
-"""JSON has two escapes for what is beyond U+FFFF, such as an emoji: this is the first one without the other."""
-_WHOLE_NEEDED = re.compile(r"\bint\b[^`]*`( [<>]=? .*)?, got `float`")
+_UNPAIRED_SURROGATE = re.compile(rb"\\u[dD][89abAB][0-9a-fA-F]{2}(?!\\u[dD][c-fC-F])")
+"""Matches the JSON escape of a high surrogate without the low surrogate that must follow, as in a truncated emoji."""
+_INT_EXPECTED = re.compile(r"\bint\b[^`]*`( [<>]=? .*)?, got `float`")
 _BINARY = (bytes, bytearray, memoryview)
 _COLLECTIONS = (list, tuple, set, frozenset)
 
 
 @runtime_checkable
 class Serde(Protocol[T]):
-    """How values of one type are serialised. ``content_type`` is what callers over HTTP see and must send."""
+    """The interface for serialising values of one type. ``content_type`` is what HTTP callers receive and must send."""
 
     @property
     def content_type(self) -> str: ...
 
     def serialize(self, value: T) -> bytes:
-        """Raises InvalidValue (or any ValueError or TypeError) for what can't be serialised."""
+        """Convert a value to bytes. Raises InvalidValue, or any ValueError or TypeError, if that is not possible."""
         ...
 
     def deserialize(self, data: bytes) -> T:
-        """Raises InvalidValue (or any ValueError or TypeError) for what is not valid."""
+        """Convert bytes to a value. Raises InvalidValue, or any ValueError or TypeError, if they are invalid."""
         ...
 
 
 class JsonSerde(Generic[T]):
-    """JSON of any type that msgspec knows; with pydantic models anywhere inside. As `Any`, no bytes at all are None."""
+    """Serialises any type that msgspec supports as JSON, including nested pydantic models. For `Any`, an empty body is
+    None.
+    """
 
     content_type = JSON
 
@@ -71,11 +73,11 @@ class JsonSerde(Generic[T]):
         try:
             decoder: Any = msgspec.json.Decoder(type_hint, dec_hook=_from_json)
             self._decode: Callable[[bytes], T] = decoder.decode
-            parts = list(_parts(msgspec.inspect.type_info(type_hint), set()))
+            parts = list(_nested_types(msgspec.inspect.type_info(type_hint), set()))
         except TypeError as error:
             raise InvalidValue(f"{format_type(type_hint)} is not a type that JSON can be read into: {error}") from None
         self._defaults = _defaults_in(parts)
-        self._left_out = ", ".join(_left_out_of(parts))
+        self._omitted_fields = ", ".join(_omitted_fields_of(parts))
         unknown = next((part.cls for part in parts if _is_unknown(part)), None)
         if unknown is not None:
             where = "" if unknown is type_hint else f" in {format_type(type_hint)}"
@@ -85,9 +87,9 @@ class JsonSerde(Generic[T]):
             )
 
     def serialize(self, value: T) -> bytes:
-        data = _encode(value if self._plain is None or type(value) is self._plain else _as_plain(value, self._plain))
-        if self._left_out and _loses(value, self.deserialize(data)):
-            raise InvalidValue(f"it would not arrive as it is: JSON leaves out {self._left_out}, for its underscore")
+        data = _encode(value if self._plain is None or type(value) is self._plain else _coerce(value, self._plain))
+        if self._omitted_fields and _loses_private_field(value, self.deserialize(data)):
+            raise InvalidValue(f"it would not arrive unchanged: JSON omits the private field {self._omitted_fields}")
         return data
 
     def deserialize(self, data: bytes) -> T:
@@ -95,21 +97,21 @@ class JsonSerde(Generic[T]):
             try:
                 value: T = self._decode(data if data or not self._empty_is_none else b"null")
             except msgspec.ValidationError as error:
-                if _WHOLE_NEEDED.search(str(error)) is None:
+                if _INT_EXPECTED.search(str(error)) is None:
                     raise
                 value = self._decode(msgspec.json.encode(_WHOLE_NUMBERS.decode(data)))
             if self._defaults:
-                _fill_in(value, self._defaults)
-        except msgspec.DecodeError as error:  # a ValidationError is one as well
-            half = _HALF_A_CHARACTER.search(data) if "truncated" in str(error) else None
-            words = _half(half[0].decode()) if half else str(error)
-            raise InvalidValue(words) from None
+                _fill_defaults(value, self._defaults)
+        except msgspec.DecodeError as error:  # This includes ValidationError.
+            half = _UNPAIRED_SURROGATE.search(data) if "truncated" in str(error) else None
+            message = _surrogate_message(half[0].decode()) if half else str(error)
+            raise InvalidValue(message) from None
         except RecursionError:
             raise InvalidValue(TOO_DEEP) from None
         return value
 
     def json_schema(self) -> dict[str, Any] | None:
-        """None for types that have none."""
+        """Return the type's JSON schema, or None if it has none."""
         try:
             return msgspec.json.schema(self.type_hint, schema_hook=_schema_of)
         except TypeError:
@@ -117,7 +119,7 @@ class JsonSerde(Generic[T]):
 
 
 class BytesSerde:
-    """Bytes as they are."""
+    """Passes bytes through unchanged."""
 
     content_type = OCTETS
 
@@ -133,7 +135,7 @@ class BytesSerde:
 
 
 class NoneSerde:
-    """None is an empty body; a JSON null is accepted too."""
+    """Serialises None as an empty body. A JSON null is accepted too."""
 
     content_type = ""
     type_hint = None
@@ -149,7 +151,7 @@ class NoneSerde:
 
 
 def serde_for(type_hint: Any) -> Serde[Any]:
-    """The serde of a type hint. Raises InvalidValue for types that can't travel."""
+    """Return the serde for a type hint. Raises InvalidValue for a type that can't be serialised."""
     try:
         return _cached(type_hint)
     except TypeError:  # unhashable hints, such as Annotated with a list in it
@@ -157,7 +159,7 @@ def serde_for(type_hint: Any) -> Serde[Any]:
 
 
 def as_serde(type_or_serde: Any) -> Serde[Any]:
-    """What people give where a type is asked for may be a serde as well."""
+    """Return the serde for an argument that may be either a type or a serde."""
     if not isinstance(type_or_serde, type) and hasattr(type_or_serde, "deserialize"):
         serde: Serde[Any] = type_or_serde
         return serde
@@ -165,17 +167,17 @@ def as_serde(type_or_serde: Any) -> Serde[Any]:
 
 
 def serde_of(value: object) -> Serde[Any]:
-    """The serde for a value whose type nobody declared."""
+    """Return the serde for a value without a declared type."""
     return _BYTES if isinstance(value, _BINARY) else ANY
 
 
 def type_name(serde: Serde[Any]) -> str:
-    """What ``serde`` reads, for people; of one of the user's its own name."""
+    """Return the name of the type that ``serde`` reads, for messages. For a user's serde, return its class name."""
     return format_type(getattr(serde, "type_hint", type(serde)))
 
 
 def schema_text(serde: Serde[Any], *, of_output: bool = False) -> str:
-    """The JSON schema of what ``serde`` carries, as text; empty when there is none."""
+    """Return the JSON schema of the serde's type as a string, which is empty if there is none."""
     schema_function = getattr(serde, "json_schema", None)
     if of_output:
         schema_function = getattr(serde, "output_schema", schema_function)
@@ -196,7 +198,7 @@ def _choose(type_hint: Any) -> Serde[Any]:
         return JsonSerde(type_hint)
     except InvalidValue as error:
         if find_spec("pydantic") is None:
-            raise InvalidValue(f"{error}. With pydantic installed more types can") from None
+            raise InvalidValue(f"{error}. More types are supported with pydantic installed") from None
         try:
             return AdapterSerde(type_hint)
         except InvalidValue:
@@ -206,27 +208,27 @@ def _choose(type_hint: Any) -> Serde[Any]:
 _cached = lru_cache(maxsize=4096)(_choose)
 
 
-def _parts(node: Any, seen: set[int]) -> Iterator[Any]:
-    """A type and those inside of it."""
+def _nested_types(node: Any, seen: set[int]) -> Iterator[Any]:
+    """Yield a msgspec type description and all those nested in it."""
     if id(node) in seen:  # a type may contain itself
         return
     seen.add(id(node))
     if isinstance(node, tuple):
         for member in node:  # pyright: ignore[reportUnknownVariableType]
-            yield from _parts(member, seen)
+            yield from _nested_types(member, seen)
     elif isinstance(node, msgspec.inspect.Type | msgspec.inspect.Field):
         yield node
         for name in node.__struct_fields__:
-            yield from _parts(getattr(node, name), seen)
+            yield from _nested_types(getattr(node, name), seen)
 
 
 def _is_unknown(part: Any) -> bool:
-    """Whether only a hook of ours could read it, and it can't."""
+    """Return whether neither msgspec nor our decoding hook supports this type."""
     return isinstance(part, msgspec.inspect.CustomType) and not is_pydantic(part.cls) and part.cls is not object
 
 
-def _left_out_of(parts: list[Any]) -> Iterator[str]:
-    """Fields of attrs' classes that msgspec takes for none."""
+def _omitted_fields_of(parts: list[Any]) -> Iterator[str]:
+    """Yield the private fields of attrs classes, which msgspec omits."""
     for part in parts:
         if isinstance(part, msgspec.inspect.DataclassType):
             for field in getattr(part.cls, "__attrs_attrs__", ()):
@@ -234,14 +236,15 @@ def _left_out_of(parts: list[Any]) -> Iterator[str]:
                     yield f"{part.cls.__name__}.{field.name}"
 
 
-def _loses(sent: Any, read: Any) -> bool:
-    """Whether a private field of an attrs class anywhere in ``sent`` has another value in ``read``. That the rest may
-    differ, a tuple that comes back as a list, is another matter."""
+def _loses_private_field(sent: Any, read: Any) -> bool:
+    """Return whether a private attrs field anywhere in ``sent`` has a different value in ``read``. Other differences,
+    such as a tuple that comes back as a list, are ignored.
+    """
     kinds: set[type[Any]] = {type(sent), type(read)}
     if all(issubclass(kind, dict) for kind in kinds):
-        return any(map(_loses, sent.values(), read.values()))
+        return any(map(_loses_private_field, sent.values(), read.values()))
     if all(issubclass(kind, list | tuple) for kind in kinds):
-        return any(map(_loses, sent, read))
+        return any(map(_loses_private_field, sent, read))
     if len(kinds) > 1:
         return False
     fields = getattr(sent, "__attrs_attrs__", ())
@@ -250,11 +253,11 @@ def _loses(sent: Any, read: Any) -> bool:
         return True
     names = [field.name for field in fields if not field.name.startswith("_")]
     names += [*getattr(sent, "__dataclass_fields__", ()), *getattr(sent, "__struct_fields__", ())]
-    return any(_loses(getattr(sent, name, None), getattr(read, name, None)) for name in names)
+    return any(_loses_private_field(getattr(sent, name, None), getattr(read, name, None)) for name in names)
 
 
 def _defaults_in(parts: list[Any]) -> _Defaults:
-    """Empty when there are none to fill in: nearly always."""
+    """Collect the dataclass defaults that `_fill_defaults` needs. The result is usually empty."""
     found: _Defaults = {}
     for part in parts:
         if isinstance(part, msgspec.inspect.DataclassType | msgspec.inspect.StructType):
@@ -262,43 +265,48 @@ def _defaults_in(parts: list[Any]) -> _Defaults:
             for field in part.fields:
                 if isinstance(part, msgspec.inspect.DataclassType) and field.default is not msgspec.NODEFAULT:
                     defaults[field.name] = field.default
-                if any(isinstance(inner, msgspec.inspect.DataclassType) for inner in _parts(field.type, set())):
+                if any(isinstance(inner, msgspec.inspect.DataclassType) for inner in _nested_types(field.type, set())):
                     deeper.add(field.name)
     return found if any(defaults for defaults, _ in found.values()) else {}
 
 
-def _fill_in(value: Any, known: _Defaults) -> None:
-    """msgspec leaves a dataclass's default to the class when the data lack it; but what it writes are the object's own
-    attributes, so the field would be missing wherever the object goes."""
+def _fill_defaults(value: Any, known: _Defaults) -> None:
+    """Copy dataclass defaults into the decoded instances.
+
+    For a field that the data lacks, msgspec leaves the default on the class. It encodes only instance attributes, so
+    the field would be missing when the object is serialised again.
+    """
     found = known.get(value.__class__)
     if found is not None:
         defaults, deeper = found
         own = getattr(value, "__dict__", None)
-        if own is not None:  # with slots nothing is missing
+        if own is not None:  # Instances with slots have all their fields.
             for name, default in defaults.items():
                 own.setdefault(name, default)
         for name in deeper:
-            _fill_in(getattr(value, name), known)
+            _fill_defaults(getattr(value, name), known)
     elif isinstance(value, dict):
         for member in value.values():  # pyright: ignore[reportUnknownVariableType]
-            _fill_in(member, known)
+            _fill_defaults(member, known)
     elif isinstance(value, _COLLECTIONS):
         for member in value:  # pyright: ignore[reportUnknownVariableType]
-            _fill_in(member, known)
+            _fill_defaults(member, known)
 
 
-def _as_plain(value: Any, kind: type) -> Any:
-    """What Python takes for such a value, and JSON does not: True is a whole number, and so is 2.0."""
+def _coerce(value: Any, kind: type) -> Any:
+    """Convert a value that Python treats as a ``kind`` but JSON does not, such as True or 2.0 for an int."""
     if kind is int and (value is True or value is False or (type(value) is float and value.is_integer())):
         return int(value)
     if kind is str and isinstance(value, bytes | bytearray | memoryview):
-        # Not refused: programs live with it, and their journals hold it.
-        warnings.warn("expected str, got bytes, which arrive as base64: `.decode()` makes a text of them", stacklevel=2)
+        # This only warns, because existing programs rely on it and their journals contain it.
+        warnings.warn("expected str, got bytes, which arrive as base64; call `.decode()` on them", stacklevel=2)
     return value  # pyright: ignore[reportUnknownVariableType]
 
 
 def _whole_or_as_written(number: str) -> int | msgspec.Raw:
-    """Spreadsheets and JavaScript may write a 12 as 12.0, which is the same number. Others keep all their digits."""
+    """Parse a whole float such as 12.0, as spreadsheets and JavaScript write it, as an int. Other numbers retain all
+    their digits.
+    """
     value = float(number)
     is_whole = value.is_integer() and abs(value) < EXACT_END and len(number) < 20 and Decimal(number) == int(value)
     return int(value) if is_whole else msgspec.Raw(number.encode())
@@ -308,14 +316,14 @@ _WHOLE_NUMBERS = msgspec.json.Decoder(float_hook=_whole_or_as_written)
 
 
 def is_scalar(value: Any) -> bool:
-    """Whether it is a single value of numpy's, or of what does as numpy does: the sum of a column."""
+    """Return whether the value is a numpy scalar or behaves like one, such as the sum of a column."""
     return getattr(value, "shape", None) == () and hasattr(value, "item")
 
 
 def _to_json(value: Any) -> Any:
     if is_pydantic(type(value)):
         return dump_model(value)
-    if isinstance(value, str):  # of a class of its own, as templates have for safe texts
+    if isinstance(value, str):  # A subclass, such as a template engine's safe string.
         return str.__str__(value)
     if isinstance(value, int):
         return int.__int__(value)
@@ -328,7 +336,7 @@ def _to_json(value: Any) -> Any:
     if isinstance(value, deque):
         return list(value)  # pyright: ignore[reportUnknownArgumentType, reportUnknownVariableType]
     if inspect.isawaitable(value):
-        raise InvalidValue("it is a result that was not waited for: write `await` before it")
+        raise InvalidValue("the value is an awaitable; write `await` before it")
     raise InvalidValue(f"a value of type {format_type(type(value))} can't be written as JSON")
 
 
@@ -357,7 +365,7 @@ def _encode(value: object) -> bytes:
     try:
         try:
             data = _ENCODER.encode(value)
-        except TypeError:  # keys that are not texts, such as ints, can't be sorted as they are
+        except TypeError:  # msgspec can't sort keys that are not strings, such as ints.
             data = _ENCODER.encode(_to_builtins(value))
         if data.find(b"null") >= 0 and value is not None:  # `in` takes ten times as long for bytes
             check_finite(value, _to_json)
@@ -365,7 +373,7 @@ def _encode(value: object) -> bytes:
     except InvalidValue:
         raise
     except UnicodeEncodeError as error:
-        raise InvalidValue(_half(ascii(error.object[error.start])[1:-1])) from None
+        raise InvalidValue(_surrogate_message(ascii(error.object[error.start])[1:-1])) from None
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
         raise InvalidValue(str(error)) from None
 
@@ -373,9 +381,9 @@ def _encode(value: object) -> bytes:
 def _to_builtins(value: object) -> Any:
     try:
         return msgspec.to_builtins(value, str_keys=True, order="deterministic", enc_hook=_to_json)
-    except TypeError:  # nor can the members of a set that have no order, such as enums
+    except TypeError:  # msgspec can't sort sets of unordered members, such as enums.
         return sort_sets(value, msgspec.to_builtins(value, str_keys=True, enc_hook=_to_json))
 
 
-def _half(character: str) -> str:
-    return f"{character} is half of a character: a text was cut there"
+def _surrogate_message(character: str) -> str:
+    return f"{character} is half of a character (an unpaired surrogate); the string was probably truncated"

@@ -1,15 +1,15 @@
-"""What an invocation emits while it runs, as its readers see it::
+"""Reading the items that an invocation emits while it runs::
 
     handle = await client.send(chat, "Why is the sky blue?")
     async for token in handle.stream(str):
         print(token, end="")
     answer = await handle.result()
 
-Reading starts at the first item, however late, and survives lost connections and nodes. It ends when the invocation
-does, and raises its TerminalError if it failed.
+Reading starts at the first item, however late the reader connects, and survives lost connections and nodes. It ends
+when the invocation does, and raises the invocation's TerminalError if it failed.
 
-A step that emits may run again, and emit different items. Readers then get a `Rewind` among the items, which says how
-many of them are still valid. If you keep them in a list, write ``del items[item.keep:]``.
+A step that emits may run again and emit different items. Readers then get a `Rewind` among the items, which gives the
+number of items that are still valid. If you collect them in a list, write ``del items[item.keep:]``.
 """
 
 from __future__ import annotations
@@ -39,9 +39,9 @@ class ItemStream(AsyncIterator[T | Rewind], Generic[T]):
 
     def __init__(self, connection: Connection, request: pb.StreamRequest, serde: Serde[T]) -> None:
         self._connection = connection
-        self._request = request  # its offset goes on with each batch
+        self._request = request  # Its offset advances with each batch.
         self._batches = connection.stream(request)
-        self._result = pb.InvokeResponse()  # until it comes
+        self._result = pb.InvokeResponse()  # Empty until the last batch arrives.
         self._serde = serde
         self._ready: deque[tuple[int, T | Rewind]] = deque()
         self._ended = False
@@ -58,23 +58,23 @@ class ItemStream(AsyncIterator[T | Rewind], Generic[T]):
         return self
 
     async def __anext__(self) -> T | Rewind:
-        """Raises the invocation's TerminalError at its end, and IngressError."""
+        """Return the next item. Raises IngressError, or the invocation's TerminalError after the last item."""
         if not self._ready and not await self.more():
             raise StopAsyncIteration
         self.offset, item = self._ready.popleft()
         return item
 
     def take(self) -> T | Rewind:
-        """The next buffered item."""
+        """Return the next buffered item."""
         self.offset, item = self._ready.popleft()
         return item
 
     async def more(self) -> bool:
-        """Wait until items are available. False: the invocation has ended, and all were returned."""
+        """Wait until items are available. Return False if the invocation has ended and all its items were returned."""
         while not self._ready and not self._ended:
             try:
                 batch = await anext(self._batches)
-            except BaseException:  # a timeout of the reader's, say: who asks again gets the rest
+            except BaseException:  # After a timeout of the reader, for example, the next call must resume the stream.
                 self._batches = self._connection.stream(self._request)
                 raise
             for part in batch.parts:

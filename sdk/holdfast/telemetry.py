@@ -24,19 +24,19 @@ class SilentOnReplay(SpanProcessor):
 
     def __init__(self, processor: SpanProcessor) -> None:
         self._processor = processor
-        self._replayed: dict[int, SpanContext | None] = {}  # by their ids: the next span above that is passed on
-        self._moved: dict[int, SpanContext | None] = {}  # spans that are passed on, and hang from that
+        self._replayed: dict[int, SpanContext | None] = {}  # Replayed span id -> its nearest exported ancestor.
+        self._moved: dict[int, SpanContext | None] = {}  # Exported span id -> its new parent.
 
     def on_start(self, span: Span, parent_context: Context | None = None) -> None:
         invocation, in_handler = current()
-        above = span.parent
-        if above is not None and above.span_id in self._replayed:
-            above = self._replayed[above.span_id]
+        parent = span.parent
+        if parent is not None and parent.span_id in self._replayed:
+            parent = self._replayed[parent.span_id]
         if in_handler and invocation is not None and invocation.replaying:
-            self._replayed[_id(span)] = above
+            self._replayed[_id(span)] = parent
             return
-        if above is not span.parent:
-            self._moved[_id(span)] = above
+        if parent is not span.parent:
+            self._moved[_id(span)] = parent
         self._processor.on_start(span, parent_context)
 
     def on_end(self, span: ReadableSpan) -> None:
@@ -44,7 +44,7 @@ class SilentOnReplay(SpanProcessor):
         if number in self._replayed:
             del self._replayed[number]
         elif number in self._moved:
-            self._processor.on_end(_below(self._moved.pop(number), span))
+            self._processor.on_end(_with_parent(self._moved.pop(number), span))
         else:
             self._processor.on_end(span)
 
@@ -55,7 +55,7 @@ class SilentOnReplay(SpanProcessor):
         return self._processor.force_flush(timeout_millis)
 
 
-def _below(parent: SpanContext | None, span: ReadableSpan) -> ReadableSpan:
+def _with_parent(parent: SpanContext | None, span: ReadableSpan) -> ReadableSpan:
     return ReadableSpan(
         span.name,
         span.get_span_context(),

@@ -15,19 +15,21 @@ R = TypeVar("R")
 
 
 class Workflow(ServiceBase):
-    """A process with a beginning and an end: its main handler runs once for each key, however often it is called::
+    """A process whose main handler runs once for each key, however often it is called::
 
-    publish = Workflow("publish")
+        publish = Workflow("publish")
 
-    @publish.main
-    async def run(ctx: WorkflowContext, episode: Episode) -> Report:
-        text = await ctx.run(transcribe, episode.url)
-        who = await ctx.promise("approved", str)
-        ...
+        @publish.main
+        async def run(ctx: WorkflowContext, episode: Episode) -> Report:
+            text = await ctx.run(transcribe, episode.url)
+            who = await ctx.promise("approved", str)
+            ...
 
-    @publish.handler
-    async def approve(ctx: WorkflowSharedContext, by: str) -> None:
-        await ctx.promise("approved", str).resolve(by)
+        @publish.handler
+        async def approve(ctx: WorkflowSharedContext, by: str) -> None:
+            await ctx.promise("approved", str).resolve(by)
+
+    The other handlers run alongside the main one, and communicate with it through promises.
     """
 
     def __init__(self, name: str, *, documentation: str = "", **options: Unpack[HandlerOptions]) -> None:
@@ -58,7 +60,7 @@ class Workflow(ServiceBase):
         output_serde: Serde[Any] | None = None,
         **options: Unpack[HandlerOptions],
     ) -> Any:
-        """Make a function the main handler: once for each key. A workflow has exactly one."""
+        """Make a function the main handler, which runs once for each key. A workflow has exactly one."""
         return self._decorate(HandlerType.WORKFLOW_RUN, function, name, (input_serde, output_serde), options)
 
     @overload

@@ -8,6 +8,6 @@ from holdfast_proto.framing import value_prefix
 
 @pytest.mark.parametrize("size", [0, 1, 125, 126, 127, 128, 16_380, 16_384, 3_000_000])
 @pytest.mark.parametrize("kind", [pb.InputCommandMessage, pb.OutputCommandMessage])
-def test_a_value_behind_its_prefix_is_what_protobuf_writes(kind, size):
+def test_value_prefix_matches_protobuf_encoding(kind, size):
     value = b"x" * size
     assert value_prefix(size) + value == kind(value=pb.Value(content=value)).SerializeToString()

@@ -8,7 +8,7 @@ import pytest
 import trustme
 
 from holdfast_proto.http2 import Http2Protocol, Receiver, connect, request_block, response_block
-from holdfast_proto.http2.protocol import ALPN, READ_AT_ONCE
+from holdfast_proto.http2.protocol import ALPN, READ_YIELD_BYTES
 
 
 class Answer(Receiver):
@@ -64,12 +64,12 @@ async def client(request):
     server.close()
 
 
-async def test_many_bodies_of_any_size_come_back(client):
+async def test_concurrent_bodies_of_any_size_are_echoed(client):
     bodies = [bytes((n,)) * size for n, size in enumerate([1, 100, 20_000] * 10 + [3_000_000] * 3)]
     assert await asyncio.wait_for(asyncio.gather(*[ask(client, body) for body in bodies]), 20) == bodies
 
 
-async def test_what_one_turn_says_is_one_write(client):
+async def test_output_of_one_loop_iteration_is_one_write(client):
     await ask(client, b"x")
     writes = []
     client._transport, transport = (
@@ -84,7 +84,7 @@ async def test_what_one_turn_says_is_one_write(client):
     assert len(writes) == 1
 
 
-async def test_a_silent_peer_is_given_up():
+async def test_keepalive_aborts_a_silent_connection():
     kept = []  # a writer that is dropped closes its connection
     server = await asyncio.start_server(lambda reader, writer: kept.append(writer), "127.0.0.1", 0)
     port = server.sockets[0].getsockname()[1]
@@ -95,24 +95,24 @@ async def test_a_silent_peer_is_given_up():
     server.close()
 
 
-async def test_silence_counts_from_the_last_word():
+async def test_keepalive_counts_from_the_last_received_bytes():
     timers, now = [], 0.0
     transport = Mock(get_extra_info=lambda _: None, is_closing=lambda: False)
-    transport.abort.side_effect = lambda: given_up.append(now)
-    given_up = []
+    transport.abort.side_effect = lambda: aborted_at.append(now)
+    aborted_at = []
     protocol = Http2Protocol(keepalive_s=20, keepalive_timeout_s=10)
     protocol._loop = Mock(time=lambda: now, call_at=lambda when, call, *args: timers.append((when, call, args)))
-    protocol._heard_at = now
+    protocol._last_received_at = now
     protocol.connection_made(transport)
     now = 1.0
     protocol.data_received(b"")
     while timers:
         now, call, args = timers.pop()
         call(*args)
-    assert given_up == [31.0]
+    assert aborted_at == [31.0]
 
 
-async def test_a_peer_that_has_much_to_say_leaves_others_their_turn():
+async def test_large_read_pauses_reading_for_one_loop_iteration():
     protocol, transport = Http2Protocol(echo), Mock()
     transport.get_extra_info.return_value = None
     transport.is_closing.return_value = False
@@ -120,7 +120,7 @@ async def test_a_peer_that_has_much_to_say_leaves_others_their_turn():
     protocol.connection = Mock()
     protocol.data_received(b"a little")
     assert not transport.pause_reading.called
-    protocol.data_received(bytes(READ_AT_ONCE))
+    protocol.data_received(bytes(READ_YIELD_BYTES))
     assert transport.pause_reading.called
     assert not transport.resume_reading.called
     await asyncio.sleep(0)

@@ -20,7 +20,7 @@ print(faults() - before)
 
 @pytest.mark.skipif(sys.platform != "linux", reason="glibc's allocator")
 def test_memory_for_large_payloads_is_used_again():
-    """Else each of them is asked of the kernel page by page: 2,000 each time."""
+    """Without the tuning, each round would cause about 2,000 page faults."""
     faults = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, check=True, env={})
     assert int(faults.stdout) < 5_000
 

@@ -1,4 +1,4 @@
-"""Durations and sizes: what people write, and what must not pass for one."""
+"""Parsing and formatting of durations and sizes."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def test_durations(text: str, milliseconds: int) -> None:
 
 
 @pytest.mark.parametrize("text", NOT_DURATIONS)
-def test_what_is_no_duration_is_refused(text: str) -> None:
+def test_invalid_durations_are_refused(text: str) -> None:
     with pytest.raises(BadQuantity):
         parse_duration(text)
 
@@ -72,13 +72,13 @@ def test_sizes(text: str, size: int) -> None:
 
 
 @pytest.mark.parametrize("text", NOT_SIZES)
-def test_what_is_no_size_is_refused(text: str) -> None:
+def test_invalid_sizes_are_refused(text: str) -> None:
     with pytest.raises(BadQuantity):
         parse_size(text)
 
 
 @given(st.integers(0, 10**12))
-def test_what_is_shown_can_be_written(number: int) -> None:
+def test_formatted_quantities_parse_back(number: int) -> None:
     assert parse_duration(format_duration(number)) == number
     assert parse_size(format_size(number)) == number
 

@@ -1,4 +1,4 @@
-"""When schedules are due: held against a clock that is looked at each minute."""
+"""The due times of schedules, compared with a model that checks every minute."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from holdfast_proto.recurrence import (
 
 MINUTE, HOUR, DAY = 60_000, 3_600_000, 86_400_000
 BERLIN = "Europe/Berlin"
-CHANGES = [  # of clocks, each within these days
+CHANGES = [  # Each zone's clocks change within a few days of the date.
     (BERLIN, datetime(2026, 3, 28)),
     (BERLIN, datetime(2026, 10, 24)),
     ("America/New_York", datetime(2026, 3, 7)),
@@ -76,7 +76,7 @@ def test_a_cron_line_is_due_in_the_minutes_that_it_names(seed: int) -> None:
 
 
 @pytest.mark.parametrize(("zone", "begin"), CHANGES)
-def test_what_runs_once_a_day_does_so_on_the_days_on_which_clocks_change(zone: str, begin: datetime) -> None:
+def test_daily_schedule_runs_once_on_days_when_clocks_change(zone: str, begin: datetime) -> None:
     for minute in range(0, 24 * 60, 10):
         when = read_recurrence(f"{minute % 60} {minute // 60} * * *", 0, zone)
         due = list(when.between(ms(begin, zone) - 1, ms(begin + timedelta(days=4), zone) - 1))
@@ -86,13 +86,13 @@ def test_what_runs_once_a_day_does_so_on_the_days_on_which_clocks_change(zone: s
 
 
 @pytest.mark.parametrize(("zone", "begin"), CHANGES)
-def test_what_runs_every_half_hour_does_so_whatever_the_clocks_show(zone: str, begin: datetime) -> None:
+def test_half_hourly_schedule_follows_elapsed_time_when_clocks_change(zone: str, begin: datetime) -> None:
     due = list(read_recurrence("*/30 * * * *", 0, zone).between(ms(begin, zone), ms(begin + timedelta(days=3), zone)))
     assert {after - before for before, after in pairwise(due)} == {30 * MINUTE}
 
 
-def test_asking_from_anywhere_gives_the_same_times() -> None:
-    """A schedule is asked again after each run, by another leader perhaps, and a little late."""
+def test_next_due_time_does_not_depend_on_the_starting_point() -> None:
+    """The next time is computed after each run, possibly by another leader and slightly late."""
     when = read_recurrence("30 2 * * *", 0, BERLIN)
     for begin in (datetime(2026, 3, 28), datetime(2026, 10, 24)):
         first = ms(begin, BERLIN)
@@ -111,7 +111,7 @@ def test_intervals_keep_their_phase() -> None:
     assert from_noon.after(26 * HOUR) is None
 
 
-def test_the_last_time_of_a_year_of_minutes_is_found_at_once() -> None:
+def test_latest_due_time_is_found_without_enumerating_all() -> None:
     when = read_recurrence("* * * * *", 0, BERLIN)
     now = ms(datetime(2026, 12, 20, 10, 0, 30))
     assert when.latest(0, now) == now - 30_000
@@ -122,7 +122,7 @@ def test_the_last_time_of_a_year_of_minutes_is_found_at_once() -> None:
     ("written", "meant"),
     [
         ("  0  7 *\t* 1-5 ", "0 7 * * 1-5"),
-        ("0 7 * * mon–fri", "0 7 * * MON-FRI"),  # as word processors have it
+        ("0 7 * * mon–fri", "0 7 * * MON-FRI"),  # An en dash, as word processors insert it.
         ("'0 7 * * Monday'", "0 7 * * MON"),
         ("0 7 ? june sun", "0 7 * JUN SUN"),
         ("0 7 * * fri-sun", "0 7 * * FRI-7"),
@@ -144,20 +144,20 @@ def test_a_line_may_name_its_time_zone_and_be_an_interval() -> None:
 
 
 @pytest.mark.parametrize(
-    ("line", "every_ms", "zone", "words"),
+    ("line", "every_ms", "zone", "expected"),
     [
         ("0 0 7 * * *", 0, "", "has 6 fields, five are needed: minute, hour"),
         ("0 7 * *", 0, "", "has 4 fields"),
-        ("60 7 * * *", 0, "", "the minute of the cron line '60 7 * * *' can't be '60': it is 0 to 59"),
+        ("60 7 * * *", 0, "", "the minute of the cron line '60 7 * * *' must be 0 to 59; got '60'"),
         ("0 7 * * MONKEY", 0, "", "day of the week"),
-        ("*/90 * * * *", 0, "", "say every 90 min instead"),
+        ("*/90 * * * *", 0, "", "every 90 min instead"),
         ("0 0 30 2 *", 0, "", "never due"),
         ("@reboot", 0, "", "@yearly"),
         ("0 7 * * *", 0, "Berlin", "there is no time zone 'Berlin'; did you mean Europe/Berlin?"),
         ("0 7 * * *", 0, "Europe/Berln", "did you mean Europe/Berlin?"),
         ("0 7 * * *", 0, "New_Yrk", "did you mean America/New_York?"),
         ("0 7 * * *", 0, "CEST", "named after a place"),
-        ("0 7 * * *", 0, "GMT+2", "there is no time zone 'GMT+2'; it is named after a place"),
+        ("0 7 * * *", 0, "GMT+2", "there is no time zone 'GMT+2'; zones are named after a place"),
         ("0 7 * * *", 0, "../../etc/passwd", "there is no time zone"),
         ("CRON_TZ=Asia/Tokyo 0 7 * * *", 0, BERLIN, "names the time zone Asia/Tokyo"),
         ("0 7 * * *", HOUR, "", "not both"),
@@ -166,13 +166,13 @@ def test_a_line_may_name_its_time_zone_and_be_an_interval() -> None:
         ("0 7 " + "*" * 200, 0, "", "the limit is 200"),
     ],
 )
-def test_a_mistake_is_named(line: str, every_ms: int, zone: str, words: str) -> None:
+def test_invalid_recurrence_is_refused_with_the_cause(line: str, every_ms: int, zone: str, expected: str) -> None:
     with pytest.raises(BadRecurrence) as refused:
         read_recurrence(line, every_ms, zone)
-    assert words in str(refused.value)
+    assert expected in str(refused.value)
 
 
-def test_what_is_over_before_it_begins_is_refused() -> None:
+def test_recurrence_that_ends_before_its_first_run_is_refused() -> None:
     with pytest.raises(BadRecurrence, match="never due before the end"):
         read_recurrence("0 0 1 1 *", 0, end_ms=ms(datetime(1970, 1, 1)) + HOUR)
 
@@ -186,7 +186,7 @@ def test_a_range_from_sunday_to_sunday_is_sunday(days: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("line", "zone", "words"),
+    ("line", "zone", "expected"),
     [
         ("0 0 */45 * *", "", "every 45 d"),
         ("0 0 */30 * *", "", "every 30 d"),
@@ -210,10 +210,10 @@ def test_a_range_from_sunday_to_sunday_is_sunday(days: str) -> None:
         ("@daily", "Factory", "depends on the machine"),
     ],
 )
-def test_misleading_input_is_refused_but_can_still_be_evaluated(line: str, zone: str, words: str) -> None:
+def test_misleading_input_is_refused_but_can_still_be_evaluated(line: str, zone: str, expected: str) -> None:
     with pytest.raises(BadRecurrence) as refused:
         read_recurrence(line, 0, zone)
-    assert words in str(refused.value)
+    assert expected in str(refused.value)
     assert parse_recurrence(line, 0, zone).after(ms(datetime(2026, 6, 1))) is not None
 
 

@@ -1,4 +1,4 @@
-"""Multiplexing and flow control, without IO: the arithmetic against a model, and who is served when credit lacks."""
+"""Session multiplexing and flow control, without IO: credit accounting, and fairness when credit is scarce."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class Counter:
 
 
 def mux_of(own: Limits | None = None, peer: Limits | None = None, wake=lambda: None, on_room=lambda: None) -> Session:
-    """A node's end; the app has said hello."""
+    """Return a node's end of a session that has received the app's Hello."""
     mux = Session(own or Limits(), "node", wake, on_room)
     mux.take()
     mux.receive(Session(peer or Limits(), "app").take())
@@ -61,7 +61,7 @@ def flush(*pairs: tuple[int, bytes]) -> bytes:
 
 
 def taken(mux: Session) -> list[tuple[int, bytes]]:
-    """The next flush; empty: there is none."""
+    """Return the stream ids and pieces of the next flush; an empty list if there is none."""
     data = mux.take()
     message = ep.SessionFlush.FromString(data or b"")
     return list(zip(message.stream_ids, message.frames, strict=True))
@@ -86,8 +86,8 @@ def granted(pairs: list[tuple[int, bytes]], stream_id: int) -> int:
 
 
 @dataclass
-class Far:
-    """A stream's user that holds what comes until it is told to consume it."""
+class HoldingUser:
+    """A stream user that holds received data until the test calls `consume`."""
 
     stream: SessionStream | None = None
     got: bytes = b""
@@ -95,7 +95,7 @@ class Far:
 
     def opened(self, stream: SessionStream) -> None:
         self.stream = stream
-        stream.send(encode_frame(M.OPEN, b""))  # an app counts on it that streams begin in the order of their ids
+        stream.send(encode_frame(M.OPEN, b""))  # An app expects streams to start in the order of their ids.
 
     def received(self, data: bytes) -> None:
         assert self.stream is not None
@@ -114,16 +114,15 @@ class Far:
 
 
 class App(Session):
-    """An app's end that accepts whatever comes."""
+    """An app's end of a session, which accepts every stream."""
 
-    def accept(self, stream: SessionStream) -> Far:
-        return Far(stream)
+    def accept(self, stream: SessionStream) -> HoldingUser:
+        return HoldingUser(stream)
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_the_two_ends_never_disagree_and_never_stand_still(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Random pieces on random streams, consumed in random portions: nobody complains, and when all is consumed all has
-    arrived, whatever the sizes were."""
+def test_random_traffic_never_violates_flow_control_or_deadlocks(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Random frames on random streams are consumed in random portions. All data must arrive, without a violation."""
     monkeypatch.setattr(sessions, "OVERDRAFT_BYTES_MAX", 6_000)
     rng = random.Random(seed)
     app = App(Limits(rng.randrange(1, 2_000), rng.randrange(1, 6_000)), "app")
@@ -139,7 +138,7 @@ def test_the_two_ends_never_disagree_and_never_stand_still(seed: int, monkeypatc
                     moved = True
 
     exchange()
-    near = [Far() for _ in range(5)]
+    near = [HoldingUser() for _ in range(5)]
     for user in near:
         node.open(user)
     sent = [b""] * 5
@@ -151,12 +150,14 @@ def test_the_two_ends_never_disagree_and_never_stand_still(seed: int, monkeypatc
         assert stream is not None
         stream.send(encode_frame(M.INPUT, body))
         exchange()
-        holding = [stream.user for stream in app.streams.values() if isinstance(stream.user, Far) and stream.user.held]
+        holding = [
+            stream.user for stream in app.streams.values() if isinstance(stream.user, HoldingUser) and stream.user.held
+        ]
         if holding:
             user = rng.choice(holding)
             user.consume(rng.randrange(1, user.held + 1))
             exchange()
-    far = [stream.user for _, stream in sorted(app.streams.items()) if isinstance(stream.user, Far)]
+    far = [stream.user for _, stream in sorted(app.streams.items()) if isinstance(stream.user, HoldingUser)]
     while any(user.held for user in far):
         for user in far:
             user.consume(user.held)
@@ -175,15 +176,15 @@ def test_credit_is_returned_by_halves_of_the_window() -> None:
     assert given == [0, 0, 50, 50]
 
 
-def test_more_than_window_and_one_message_costs_the_stream(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_exceeding_window_plus_overdraft_fails_the_stream(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sessions, "OVERDRAFT_BYTES_MAX", 50)
     mux = mux_of(own=Limits(stream_credit_bytes=100))
     user, stream = open_stream(mux)
     mux.receive(flush((stream.id, bytes(150))))
     assert not user.losses
     mux.receive(flush((stream.id, b"x")))
-    ((code, words),) = user.losses
-    assert (code, "151 bytes" in words) == (571, True)
+    ((code, expected),) = user.losses
+    assert (code, "151 bytes" in expected) == (571, True)
 
 
 def test_absurd_grants_do_not_grow_without_bound() -> None:
@@ -194,8 +195,8 @@ def test_absurd_grants_do_not_grow_without_bound() -> None:
     assert max(stream.credit, mux.credit) <= 2**62
 
 
-def test_a_sender_that_waits_until_its_credit_covers_everything_is_served_too() -> None:
-    """It sends what is larger than the window only when all credit is back, which halves alone never bring about."""
+def test_settle_returns_the_remaining_credit() -> None:
+    """Some senders wait for the full window, which returning credit by halves alone would never restore."""
     mux = mux_of(own=Limits(stream_credit_bytes=100))
     _, stream = open_stream(mux)
     mux.receive(flush((stream.id, bytes(30))))
@@ -211,7 +212,7 @@ def test_a_sender_that_waits_until_its_credit_covers_everything_is_served_too() 
 # ---------------------------------------------------------------- outgoing
 
 
-def test_what_is_sent_within_a_turn_is_one_flush_and_wakes_the_writer_once() -> None:
+def test_output_of_one_loop_iteration_is_one_flush_with_one_wakeup() -> None:
     woken = Counter()
     mux = mux_of(wake=woken)
     for _ in range(100):
@@ -221,7 +222,7 @@ def test_what_is_sent_within_a_turn_is_one_flush_and_wakes_the_writer_once() -> 
     assert woken.calls == 1
 
 
-def test_a_large_turn_becomes_several_messages_of_bounded_size() -> None:
+def test_large_output_is_split_into_bounded_messages() -> None:
     mux = mux_of()
     for _ in range(10):
         open_stream(mux)[1].send(encode_frame(M.START, b"x" * 50_000))
@@ -232,8 +233,8 @@ def test_a_large_turn_becomes_several_messages_of_bounded_size() -> None:
     assert max(sizes) <= sessions.FLUSH_BYTES_MAX
 
 
-def test_many_small_frames_of_one_stream_are_no_message_without_bounds() -> None:
-    """They gather while the network takes nothing, and the peer reads each message in one turn of its event loop."""
+def test_many_small_frames_of_one_stream_are_split_into_bounded_messages() -> None:
+    """Frames accumulate while the connection is blocked, and the peer reads each message in one loop iteration."""
     mux = mux_of()
     _, stream = open_stream(mux)
     for _ in range(20_000):
@@ -243,7 +244,7 @@ def test_many_small_frames_of_one_stream_are_no_message_without_bounds() -> None
 
 
 def test_a_large_result_and_the_end_behind_it_arrive_together() -> None:
-    """They are one entry of the log then."""
+    """Arriving together, they become one log entry."""
     mux = mux_of()
     _, stream = open_stream(mux)
     result, end = encode_frame(M.OUTPUT, bytes(2 * sessions.FLUSH_BYTES_MAX)), encode_frame(M.END, b"")
@@ -251,7 +252,7 @@ def test_a_large_result_and_the_end_behind_it_arrive_together() -> None:
     assert taken(mux) == [(1, result + end)]
 
 
-def test_a_stream_without_credit_waits_and_holds_up_nobody() -> None:
+def test_stream_without_credit_does_not_block_other_streams() -> None:
     mux = mux_of(peer=Limits(stream_credit_bytes=100))
     _, slow = open_stream(mux)
     _, quick = open_stream(mux)
@@ -266,7 +267,7 @@ def test_a_stream_without_credit_waits_and_holds_up_nobody() -> None:
     assert drain(mux) == [(slow.id, second)]
 
 
-def test_streams_take_turns_when_the_session_has_little_credit() -> None:
+def test_streams_alternate_when_session_credit_is_scarce() -> None:
     frame = encode_frame(M.INPUT, b"z" * 200_000)
     mux = mux_of(peer=Limits(stream_credit_bytes=10**9, session_credit_bytes=1))
     _, first = open_stream(mux)
@@ -277,7 +278,7 @@ def test_streams_take_turns_when_the_session_has_little_credit() -> None:
     for _ in range(20):
         order += [stream_id for stream_id, _ in drain(mux)]
         mux.receive(flush((0, credit(len(frame)))))
-    assert order == [1, 1, 2, 1, 2, 2]  # the first was alone when it began; from then on they alternate
+    assert order == [1, 1, 2, 1, 2, 2]  # The first stream starts alone; then they alternate.
 
 
 def test_pieces_are_cut_between_frames_and_lose_nothing() -> None:
@@ -295,7 +296,7 @@ def test_pieces_are_cut_between_frames_and_lose_nothing() -> None:
         assert sum(HEADER_BYTES + end - start for _, _, start, end in decode_frames(piece)) == len(piece)
 
 
-def test_a_frame_the_peer_does_not_take_is_refused_before_it_is_sent() -> None:
+def test_frame_above_the_peers_limit_is_refused_before_sending() -> None:
     mux = mux_of(peer=Limits(frame_bytes_max=100))
     _, stream = open_stream(mux)
     with pytest.raises(FrameTooLarge, match="accepts 100"):
@@ -316,7 +317,7 @@ def test_reset_drops_the_backlog_and_is_not_held_up_by_credit() -> None:
     assert not mux.streams
 
 
-def test_a_stream_the_peer_never_heard_of_is_not_reset() -> None:
+def test_stream_unknown_to_the_peer_sends_no_reset() -> None:
     mux = mux_of()
     _, stream = open_stream(mux)
     stream.reset(499, "enough")
@@ -333,7 +334,7 @@ def test_session_credit_is_returned_also_for_streams_that_ended_with_unread_byte
         _, stream = open_stream(mux)
         mux.receive(flush((stream.id, b"x" * 100)))
         stream.close()
-        mux.receive(flush((stream.id, b"late" * 25)))  # of a stream that is over
+        mux.receive(flush((stream.id, b"late" * 25)))  # The stream is already closed.
     for stream_id, frames in drain(mux):
         assert stream_id == 0
         granted += ep.Credit.FromString(frames[HEADER_BYTES:]).bytes
@@ -358,7 +359,7 @@ def test_a_long_stream_gets_credit_of_its_own() -> None:
     assert (stream_id, ep.Credit.FromString(frames[HEADER_BYTES:]).bytes) == (stream.id, 60)
 
 
-def test_a_mistake_of_ours_while_reading_costs_one_stream_only() -> None:
+def test_exception_in_a_stream_user_fails_only_that_stream() -> None:
     mux = mux_of()
     broken, _ = open_stream(mux)
     fine, _ = open_stream(mux)
@@ -377,7 +378,7 @@ def test_a_session_that_sends_without_credit_is_a_violation(monkeypatch: pytest.
         mux.receive(flush(*((stream.id, b"x" * 100) for stream in streams)))
 
 
-def test_ids_ascend_and_end() -> None:
+def test_session_is_exhausted_after_the_last_stream_id() -> None:
     mux = mux_of()
     mux.last_id = sessions.STREAM_ID_MAX - 1
     _, stream = open_stream(mux)

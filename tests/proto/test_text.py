@@ -1,4 +1,4 @@
-"""Text as people save and type it: the same as clean text, or a message that says what to do."""
+"""Text from files and arguments is normalised, or refused with a message that names the remedy."""
 
 from __future__ import annotations
 
@@ -32,54 +32,54 @@ def test_json_is_the_same_however_it_was_saved(encoding, line_end):
         ("5 €".encode("cp1252"), "windows-1252"),
     ],
 )
-def test_the_bytes_that_were_sent_can_be_made_again(sent, charset):
+def test_original_bytes_can_be_restored(sent, charset):
     plain = text.json_bytes(sent, charset)
     assert text.restore_encoding(plain, text.original_encoding(sent, plain, charset)) == sent
 
 
 @pytest.mark.parametrize("how", ["unicode_escape", "utf-7", "hex", "", "utf-8;x"])
-def test_no_other_text_is_made_of_a_body(how):
+def test_unsafe_encodings_are_not_applied(how):
     assert text.restore_encoding(b"+AGE-\\n", how) == b"+AGE-\\n"
 
 
 @pytest.mark.parametrize("how", ["iso8859-1", "cp1252", "iso8859-99", "cp1259"])
-def test_a_body_that_was_not_sent_so_stays_as_it_is(how):
-    """Else a signature over "pay ?" would hold for other texts."""
+def test_body_that_the_encoding_cannot_represent_is_unchanged(how):
+    """With a replacement character, a signature over "pay ?" would be valid for other texts."""
     body = "pay \N{BLACK STAR}".encode()
     assert text.restore_encoding(body, how) == body
 
 
-def test_a_declared_character_set_counts_unless_a_mark_says_otherwise():
+def test_byte_order_mark_overrides_the_declared_charset():
     assert text.decode("Zoë".encode("latin-1"), "ISO-8859-1") == "Zoë"
     assert text.decode("Zoë".encode("utf-8-sig"), "ISO-8859-1") == "Zoë"
 
 
 @pytest.mark.parametrize(
-    ("data", "charset", "words"),
+    ("data", "charset", "expected"),
     [
         ("[1,\n Zoë]".encode("latin-1"), "", "is not UTF-8: line 2 has the byte 0xeb; save it as UTF-8"),
         (b"\x1f\x8b\x08\x00\xff\xff", "", "is compressed (gzip): unpack it first"),
         (b"PK\x03\x04\xff", "", "is compressed (zip)"),
         (b"\xff\xfea", "", "is not UTF-16"),
-        (b"x", "klingon", "is said to be 'klingon', which is no known character set"),
+        (b"x", "klingon", "unknown character set 'klingon'"),
     ],
 )
-def test_what_is_no_text_says_what_it_is(data, charset, words):
-    with pytest.raises(text.Unreadable, match=re.escape(words)):
+def test_undecodable_data_is_refused_with_the_cause(data, charset, expected):
+    with pytest.raises(text.Unreadable, match=re.escape(expected)):
         text.decode(data, charset)
 
 
 @pytest.mark.parametrize(
-    ("data", "words"),
+    ("data", "expected"),
     [
-        (b"[NaN]", "NaN is no JSON value"),
+        (b"[NaN]", "NaN is not a JSON value"),
         (b"[" * 100_000, "nested too deeply"),
         (b"{", "Expecting"),
         (rb'{"tea \ud83d": 1}', r"\\ud83d is half of a character"),
     ],
 )
-def test_what_only_python_takes_for_json_is_refused(data, words):
-    with pytest.raises(text.Unreadable, match=words):
+def test_nonstandard_or_malformed_json_is_refused(data, expected):
+    with pytest.raises(text.Unreadable, match=expected):
         text.check_json(data)
 
 
@@ -100,7 +100,7 @@ def test_addresses_of_nodes(typed, meant):
 
 
 @pytest.mark.parametrize(
-    ("typed", "words"),
+    ("typed", "expected"),
     [
         ("host", "not of the form host:port"),
         ("host:70000", "has the port 70000; ports go from 1 to 65535"),
@@ -111,12 +111,12 @@ def test_addresses_of_nodes(typed, meant):
         ("http://host:8081/path", "not of the form host:port"),
     ],
 )
-def test_what_is_no_address_says_so(typed, words):
-    with pytest.raises(text.Unreadable, match=re.escape(words)):
+def test_malformed_address_is_refused_with_the_cause(typed, expected):
+    with pytest.raises(text.Unreadable, match=re.escape(expected)):
         text.host_port(typed)
 
 
-def test_how_to_name_several_nodes_is_said():
+def test_address_list_is_refused_with_the_grpc_syntax():
     with pytest.raises(text.Unreadable, match="write ipv4:"):
         text.grpc_target("10.0.0.1:8081, 10.0.0.2:8081")
 
@@ -131,7 +131,7 @@ def test_the_file_of_a_token_may_come_from_windows_but_holds_one_word(tmp_path):
     assert "ada" not in str(caught.value)
 
 
-def test_words_of_others_stay_on_one_plain_line():
-    said = text.one_line("down\r\nERROR \x1b[31mred\x9b2J \u202egpj.exe", 200)
-    assert said == r"down\r\nERROR \x1b[31mred\x9b2J \u202egpj.exe"
+def test_one_line_escapes_control_characters_and_truncates():
+    line = text.one_line("down\r\nERROR \x1b[31mred\x9b2J \u202egpj.exe", 200)
+    assert line == r"down\r\nERROR \x1b[31mred\x9b2J \u202egpj.exe"
     assert len(text.one_line("x" * 10_000)) == 2_001

@@ -1,4 +1,4 @@
-"""An app's session, and a node that answers at once: what a call comes to."""
+"""A test rig that connects an app's real session to a scripted node, which responds immediately."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ TRACE = "0af7651916cd43dd8448eb211c80319c"
 
 
 class Call:
-    """One invocation, on the node's side."""
+    """One invocation, as the scripted node sees it."""
 
     def __init__(self, name: str, body: bytes, number: int, answers: bool = True, key: str = "") -> None:
         self.service, self.handler = name.split("/")
@@ -50,14 +50,14 @@ class Call:
         self.proposal_flags = 0
         self.raw_id = hashlib.sha256(f"{name} {number}".encode()).digest()[:24]
         self.answers = answers
-        """Steps are recorded at once, and calls come to something."""
+        """Whether the node acknowledges each step's result immediately."""
         self.stream: SessionStream
         self.commands: list[tuple[int, Any]] = []
         self.last: tuple[int, bytes] | None = None
-        """The frame that ended it."""
+        """The frame that ended the attempt."""
         self.proposed: list[bytes] = []
         self.logged: list[tuple[int, str, str]] = []
-        """Level, logger and text."""
+        """The level, logger and text of each received log line."""
 
     def opened(self, stream: SessionStream) -> None:
         self.stream = stream
@@ -101,7 +101,7 @@ class Call:
             self.stream.close()
 
     def _called(self, code: int, command: Any) -> None:
-        """It comes to what it was given; a text is why it fails."""
+        """Complete a call by echoing its argument. A string argument becomes a failure with that message."""
         number = command.invocation_id_notification_idx
         called = pb.Notification(completion_id=number, invocation_id=f"inv_{number}")
         self.say((M.CALL_INVOCATION_ID_COMPLETION, called))
@@ -114,7 +114,7 @@ class Call:
             self.say((M.CALL_COMPLETION, done))
 
     def answer(self) -> None:
-        """The oldest proposal is recorded."""
+        """Acknowledge the oldest proposed step result."""
         proposal = pb.ProposeRunCompletionMessage.FromString(self.proposed.pop(0))
         done = pb.Notification(completion_id=proposal.result_completion_id)
         if proposal.HasField("failure"):
@@ -131,7 +131,7 @@ class Call:
 
     @property
     def output(self) -> Any:
-        """Its value, or its failure."""
+        """The invocation's result value, or the code and message of its failure."""
         assert self.last is not None
         if self.last[0] != M.END:
             return self.last[0], pb.ErrorMessage.FromString(self.last[1]).message.partition(" (")[0]
@@ -140,7 +140,7 @@ class Call:
 
 
 class Bench:
-    """See the module. To be made in a running event loop."""
+    """An app's session and a scripted node. Create it inside a running event loop."""
 
     def __init__(self, services: Iterable[ServiceBase], **around: Any) -> None:
         loop = asyncio.get_running_loop()
@@ -170,7 +170,7 @@ class Bench:
         return call
 
     def exchange(self) -> bool:
-        """One flush each way. False: nobody has anything to say."""
+        """Deliver one flush in each direction. Return False if there was none."""
         to_app = self.node.take()
         if to_app is not None:
             self.app.receive(to_app)
@@ -180,7 +180,7 @@ class Bench:
         return to_app is not None or to_node is not None
 
     async def settle(self, *calls: Call) -> None:
-        """Until these have ended; without any, until nobody says anything for some turns of the event loop."""
+        """Run until ``calls`` have ended or, without any, until both sides were silent for ten loop iterations."""
         quiet = 0
         async with asyncio.timeout(10):
             while any(call.last is None for call in calls) if calls else quiet < 10:

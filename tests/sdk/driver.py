@@ -1,9 +1,9 @@
-"""A node in memory, for tests of the SDK: it keeps journals as a real one does and speaks the protocol to attempts.
+"""An in-memory node for tests of the SDK. It stores journals like a real node, and speaks the protocol to attempts.
 
-Two ways to run an invocation: ``live`` keeps one attempt and hands it each notification; ``replay`` half-closes every
-attempt at once, so that a handler is suspended at each wait, and replayed from its journal when a notification is
-there. Both must give the same journal. `check_every_prefix` goes further: whatever part of a journal is known, the code
-continues it as it went.
+It runs an invocation in one of two ways. By default it keeps one attempt alive and delivers each notification to it.
+With ``replay`` it half-closes every attempt at once, so that a handler is suspended at each wait and replayed when a
+notification arrives. Both must produce the same journal. `check_every_prefix` goes further: from any prefix of a
+journal, the handler must continue as it originally did.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ R = TypeVar("R")
 Entry = tuple[int, bytes]
 START_MS = 1_700_000_000_000
 SPEED_UP = 1000
-"""The driver's clock runs so much faster than the real one."""
+"""How many times faster than real time the driver's timers run."""
 
 
 class AttemptFailed(Exception):
@@ -48,7 +48,7 @@ class AttemptFailed(Exception):
 
 @dataclass
 class Record:
-    """One invocation."""
+    """The driver's record of one invocation."""
 
     id: str
     raw_id: bytes
@@ -58,7 +58,7 @@ class Record:
     done: asyncio.Future[bytes]
     state_before: dict[bytes, bytes]
     attempts: int = 0
-    known: int = 0  # entries of the journal when the attempt began
+    known: int = 0  # The journal's length when the attempt started.
     failures: int = 0
     failed_at_ms: int = 0
     errors: list[pb.ErrorMessage] = field(default_factory=list)
@@ -72,7 +72,7 @@ class Record:
 
 
 class DriverStream:
-    """What one attempt sends."""
+    """Receives the frames of one attempt."""
 
     def __init__(self, driver: Driver, record: Record | None) -> None:
         self._driver = driver
@@ -95,7 +95,7 @@ class DriverStream:
 
 
 class Driver:
-    """See the module. To be made and used inside a running event loop."""
+    """The in-memory node. Create and use it inside a running event loop."""
 
     def __init__(
         self,
@@ -111,14 +111,14 @@ class Driver:
         self.replay = replay
         self.retries = retries
         self.eager_state = eager_state
-        """Names of the state that is sent with each start; None: all."""
+        """The names of the state that is sent with each start; None sends all."""
         self.now_ms = START_MS
         self.state: dict[tuple[str, str], dict[bytes, bytes]] = {}
         self.promises: dict[tuple[str, str, str], pb.Notification] = {}
         self.records: dict[str, Record] = {}
         self._promise_waiters: dict[tuple[str, str, str], list[tuple[Record, int]]] = {}
         self._timers: list[tuple[int, int, Record, int]] = []
-        self._timers_made = 0  # breaks ties: of two that are due at once the older one is first
+        self._timers_made = 0  # Breaks ties, so that the older of two equally due timers fires first.
         self._loop = asyncio.get_running_loop()
         self._threads = WorkerThreads(self._loop, "driver", 16)
         self.handler_threads = WorkerThreads(self._loop, "driver-handler", handler_threads)
@@ -174,7 +174,7 @@ class Driver:
     # ---------------------------------------------------------------- attempts
 
     def attempt(self, record: Record, journal: list[Entry], stream: DriverStream) -> Attempt:
-        """An attempt that has received its start and ``journal``, but not yet run."""
+        """Return an attempt that has received its start and ``journal``, but has not run yet."""
         definition = record.definition
         opening = ep.Open(
             service=definition.service,
@@ -268,7 +268,7 @@ class Driver:
                     if notification.completion_id in suspension.waiting_completions:
                         return True
                 elif notification.signal_id == SIGNAL_CANCEL:
-                    if index >= record.known:  # else the attempt has dealt with it
+                    if index >= record.known:  # An earlier cancellation was already handled by the attempt.
                         return True
                 elif notification.signal_id in suspension.waiting_signals:
                     return True
@@ -277,11 +277,11 @@ class Driver:
     def _complete(self, record: Record, output: pb.OutputCommandMessage) -> None:
         if output.HasField("failure"):
             record.done.set_exception(from_failure(output.failure))
-            record.done.exception()  # looked at
+            record.done.exception()  # Mark the exception as retrieved.
         else:
             record.done.set_result(output.value.content)
 
-    # ---------------------------------------------------------------- what commands do
+    # ---------------------------------------------------------------- the effects of commands
 
     def _notify(self, record: Record, code: int, notification: pb.Notification) -> None:
         body = notification.SerializeToString()
@@ -339,8 +339,9 @@ class Driver:
                 assert code in (M.RUN, M.GET_EAGER_STATE, M.GET_EAGER_STATE_KEYS), code
 
     def _fire(self, patience: int = 200) -> None:
-        """Steps that run go before timers, on a busy machine too; but one that takes long on purpose does not hold up
-        time for ever."""
+        """Fire the next timer. Running steps finish first, even on a busy machine, but a deliberately slow step delays
+        the timer only ``patience`` times.
+        """
         if patience and self._threads._jobs:
             self._loop.call_later(0.001, self._fire, patience - 1)
             return
@@ -365,7 +366,7 @@ class Driver:
         elif error is None:
             reply.value.content = done.result()
         else:
-            return  # An invocation that is tried again for ever never answers.
+            return  # An invocation that is retried forever never responds.
         self._notify(record, code, reply)
 
     def _promise(self, record: Record, code: int, command: Any, reply: pb.Notification) -> None:
@@ -414,7 +415,7 @@ MakeDriver = Callable[..., Driver]
 
 
 def timeless(entry: Entry) -> tuple[int, Any]:
-    """A command without the times in it."""
+    """Return a journal entry with its timestamps cleared."""
     code, body = entry
     message: Any = MESSAGES[code].FromString(body)
     if code == M.SLEEP:
@@ -425,8 +426,9 @@ def timeless(entry: Entry) -> tuple[int, Any]:
 
 
 async def check_every_prefix(driver: Driver, record: Record) -> int:
-    """Start the handler with each prefix of its journal: what it does then must be what it went on to do. Gives how
-    many prefixes there were."""
+    """Start the handler on each prefix of its journal, and check that it issues the recorded commands next. Return the
+    number of prefixes.
+    """
     full = [timeless(entry) for entry in record.commands()]
     for length in range(1, len(record.journal) + 1):
         prefix = record.journal[:length]

@@ -1,4 +1,4 @@
-"""Handlers made inside of tests, and what becomes of them."""
+"""Helpers for tests that define a handler inline and run it on the `Driver`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Handlers of every kind, for tests of determinism. Each is a real little program."""
+"""Small handlers that cover every kind of operation, for the tests of determinism."""
 
 from __future__ import annotations
 

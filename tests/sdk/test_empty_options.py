@@ -37,7 +37,7 @@ def test_the_name_of_a_limit_is_trimmed():
         ({"end": datetime.fromtimestamp(0, UTC)}, "never due"),
     ],
 )
-def test_a_schedule_does_not_lose_a_bound(options, message):
+def test_empty_or_zero_schedule_bounds_are_refused(options, message):
     service = Service("clock")
     with pytest.raises(DefinitionError, match=message):
         service.schedule(service.handler(tick), "0 7 * * *", **options)

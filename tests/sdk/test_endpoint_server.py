@@ -1,4 +1,4 @@
-"""What an app's port does for others than nodes, and where it listens."""
+"""An endpoint's listening socket: its addresses, health checks, and behaviour in threads and forks."""
 
 from __future__ import annotations
 
@@ -22,35 +22,35 @@ async def nothing(ctx: Context) -> None: ...
 
 
 async def names(address: str) -> list[str]:
-    """Of the services, as grpcio is told."""
+    """Return the service names that the endpoint reports to a grpcio client."""
     async with grpc.aio.insecure_channel(address) as channel:
         answer = await EndpointStub(channel).Discover(ep.DiscoverRequest(), timeout=5)
         return [service.name for service in answer.services]
 
 
 @pytest.mark.parametrize("bind", ["127.0.0.1:0", "localhost:0", "0.0.0.0:0", "[::]:0"])
-async def test_it_listens_where_it_is_told(bind: str) -> None:
+async def test_endpoint_listens_on_each_form_of_address(bind: str) -> None:
     async with Endpoint([plain]).running(bind) as port:
         assert await names(f"127.0.0.1:{port}") == ["plain"]
 
 
-async def test_it_listens_on_a_socket_in_the_file_system(tmp_path) -> None:
+async def test_endpoint_listens_on_a_unix_socket(tmp_path) -> None:
     async with Endpoint([plain]).running(f"unix:{tmp_path}/app"):
         assert await names(f"unix:{tmp_path}/app") == ["plain"]
 
 
-async def test_a_taken_port_is_named() -> None:
+async def test_port_in_use_raises_with_the_address() -> None:
     async with Endpoint([plain]).running("127.0.0.1:0") as port:
         with pytest.raises(OSError, match=f"127.0.0.1:{port}: .*in use"):
             await Endpoint([plain]).start(f"127.0.0.1:{port}")
 
 
-def test_serving_in_a_thread_names_the_way_to_do_it() -> None:
+def test_serve_outside_the_main_thread_suggests_endpoint() -> None:
     with ThreadPoolExecutor() as threads, pytest.raises(RuntimeError, match=r"async with Endpoint\(\[\.\.\.\]\)"):
         threads.submit(serve, [plain], bind="127.0.0.1:0").result()
 
 
-async def test_probes_that_speak_grpc_are_answered_and_others_told() -> None:
+async def test_health_check_is_served_and_unknown_methods_are_unimplemented() -> None:
     async with (
         Endpoint([plain]).running("127.0.0.1:0") as port,
         grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel,
@@ -67,7 +67,7 @@ def _live_on(parent) -> None:
 
 
 async def test_a_forked_child_does_not_keep_the_port() -> None:
-    """As those of a process pool, which may live on when the app is killed: whoever connected would wait for ever."""
+    """A process pool's workers may outlive a killed app, and a client that connected to them would hang."""
     async with Endpoint([plain]).running("127.0.0.1:0") as port:
         assert await names(f"127.0.0.1:{port}") == ["plain"]
         context = multiprocessing.get_context("fork")

@@ -1,5 +1,6 @@
-"""What ordinary Python programs do around handlers: exceptions and serdes of their own, threads that hang, logging,
-tasks that nobody awaits, and the slips of beginners."""
+"""Ordinary Python around handlers: custom exceptions and serdes, hanging threads, logging, unawaited tasks, and
+beginners' mistakes.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +49,7 @@ from tests.sdk import programs as p
 from tests.sdk.driver import MakeDriver
 from tests.sdk.made import failure, service, settle
 
-# -------------------------------------------------------------------- errors that fail themselves
+# -------------------------------------------------------------------- unusual errors
 
 
 class NoStock(Exception):
@@ -60,7 +61,7 @@ class NoStock(Exception):
 
 
 class NoMoney(TerminalError):
-    def __init__(self, account: str) -> None:  # and nothing to ours
+    def __init__(self, account: str) -> None:  # It does not call super().__init__.
         self.account = account
 
 
@@ -79,7 +80,7 @@ def raise_no_stock() -> None:
 
 
 @pytest.mark.parametrize("in_step", [False, True])
-async def test_an_error_without_words_fails_its_attempt_by_its_name(make_driver: MakeDriver, in_step: bool) -> None:
+async def test_error_whose_str_raises_is_reported_by_its_type(make_driver: MakeDriver, in_step: bool) -> None:
     def handler(ctx: Context) -> None:
         if in_step:
             ctx.run(raise_no_stock).result()
@@ -87,11 +88,11 @@ async def test_an_error_without_words_fails_its_attempt_by_its_name(make_driver:
 
     made, target = service(handler)
     error = await failure(make_driver(made), target)
-    assert error.message.startswith("NoStock: its text can't be made: AttributeError")
+    assert error.message.startswith("NoStock: str() of the error raised AttributeError")
 
 
-async def test_what_would_end_a_program_fails_a_step_of_it(make_driver: MakeDriver) -> None:
-    """The app has other invocations."""
+async def test_keyboard_interrupt_in_a_step_fails_only_the_step(make_driver: MakeDriver) -> None:
+    """The app must continue to serve its other invocations."""
 
     async def interrupted() -> None:
         raise KeyboardInterrupt
@@ -103,9 +104,7 @@ async def test_what_would_end_a_program_fails_a_step_of_it(make_driver: MakeDriv
     assert "KeyboardInterrupt" in (await failure(make_driver(made), target)).message
 
 
-async def test_an_error_with_a_whole_response_in_it_is_cut(
-    make_driver: MakeDriver, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_huge_error_message_is_truncated(make_driver: MakeDriver, caplog: pytest.LogCaptureFixture) -> None:
     async def handler(ctx: Context) -> None:
         raise ValueError("<html>" * 1_000_000)
 
@@ -125,21 +124,21 @@ async def test_a_serde_that_raises_anything_fails_its_attempt(make_driver: MakeD
     assert "KeyError: 'no such field'" in (await failure(make_driver(broken), handler)).message
 
 
-async def test_what_one_callback_raises_does_not_keep_the_others_from_running() -> None:
-    """They are called together, for all threads that have finished meanwhile."""
+async def test_exception_in_one_thread_callback_does_not_block_the_others() -> None:
+    """The callbacks of all threads that have finished run in one batch."""
     loop = asyncio.get_running_loop()
-    told: list[dict[str, Any]] = []
-    loop.set_exception_handler(lambda _, context: told.append(context))
+    reported: list[dict[str, Any]] = []
+    loop.set_exception_handler(lambda _, context: reported.append(context))
     workers, ended = WorkerThreads(loop, "test", 4), loop.create_future()
     workers.submit(lambda job: None, lambda: {}["missing"], raise_no_stock)
     workers.submit(lambda job: time.sleep(0.05), lambda: ended.set_result(None), raise_no_stock)
-    time.sleep(0.2)  # noqa: ASYNC251 - so that both are there
+    time.sleep(0.2)  # noqa: ASYNC251 - so that both callbacks are in one batch
     await asyncio.wait_for(ended, 10)
     workers.close()
-    assert isinstance(told[0]["exception"], KeyError)
+    assert isinstance(reported[0]["exception"], KeyError)
 
 
-async def test_an_error_of_ones_own_needs_no_words_for_us(make_driver: MakeDriver) -> None:
+async def test_terminal_error_subclass_works_without_calling_super_init(make_driver: MakeDriver) -> None:
     async def handler(ctx: Context) -> None:
         raise NoMoney("a-7")
 
@@ -149,7 +148,7 @@ async def test_an_error_of_ones_own_needs_no_words_for_us(make_driver: MakeDrive
 
 
 @pytest.mark.parametrize("where", ["result", "state"])
-async def test_a_value_that_is_too_large_is_the_callers_failure(make_driver: MakeDriver, where: str) -> None:
+async def test_oversized_value_fails_the_invocation_with_413(make_driver: MakeDriver, where: str) -> None:
     box = VirtualObject("box")
 
     @box.handler
@@ -173,7 +172,7 @@ def fork_and(end: Callable[[], Any]) -> int:
 
 
 @pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
-async def test_a_child_that_a_step_forks_is_no_second_app(make_driver: MakeDriver) -> None:
+async def test_child_forked_in_a_step_exits_instead_of_serving(make_driver: MakeDriver) -> None:
     async def handler(ctx: Context) -> list[int]:
         return [await ctx.run(fork_and, end) for end in (lambda: 0, lambda: sys.exit(3), lambda: {}["a"])]
 
@@ -181,7 +180,7 @@ async def test_a_child_that_a_step_forks_is_no_second_app(make_driver: MakeDrive
     assert await make_driver(made).call(target) == [0, 3, 1]
 
 
-async def test_who_holds_all_threads_is_named(
+async def test_exhausted_thread_pool_logs_the_functions_that_hold_it(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(threads, "FULL_SECONDS", 0.05)
@@ -206,7 +205,7 @@ async def test_who_holds_all_threads_is_named(
     workers.close()
 
 
-async def test_a_thread_can_see_that_nobody_waits_for_it() -> None:
+async def test_step_cancelled_is_true_in_a_thread_after_its_timeout() -> None:
     seen: list[str] = []
 
     def export() -> None:
@@ -233,7 +232,7 @@ async def test_a_thread_can_see_that_nobody_waits_for_it() -> None:
 # -------------------------------------------------------------------- tasks, logs, context variables
 
 
-async def test_the_error_of_a_task_that_nobody_awaits_is_logged(
+async def test_error_of_an_unawaited_task_is_logged_once(
     make_driver: MakeDriver, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def forgotten() -> None:
@@ -253,12 +252,12 @@ async def test_the_error_of_a_task_that_nobody_awaits_is_logged(
     assert isinstance(found[0].exc_info[1], KeyError)
 
 
-async def test_configured_logging_does_not_silence_us(make_driver: MakeDriver) -> None:
-    said: list[str] = []
+async def test_dict_config_does_not_disable_the_sdk_loggers(make_driver: MakeDriver) -> None:
+    lines: list[str] = []
 
     class Keep(logging.Handler):
         def emit(self, record: logging.LogRecord) -> None:
-            said.append(record.getMessage())
+            lines.append(record.getMessage())
 
     async def handler(ctx: Context) -> None:
         ctx.log.warning("the handler speaks")
@@ -280,14 +279,14 @@ async def test_configured_logging_does_not_silence_us(make_driver: MakeDriver) -
         root.setLevel(level)
         for name, was in disabled.items():
             logging.getLogger(name).disabled = was
-    assert any("the handler speaks" in text for text in said)
-    assert any("failed and will be tried again" in text for text in said)
+    assert any("the handler speaks" in text for text in lines)
+    assert any("failed and will be tried again" in text for text in lines)
 
 
-async def test_a_log_that_fails_ends_nothing_that_it_is_told_of(
+async def test_failing_log_handler_does_not_affect_the_attempt(
     make_driver: MakeDriver, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Its disk is full, or who collects the lines can't be reached."""
+    """A log handler may fail because its disk is full, or its collector is unreachable."""
 
     class Full(logging.Handler):
         def emit(self, record: logging.LogRecord) -> None:
@@ -303,12 +302,12 @@ async def test_a_log_that_fails_ends_nothing_that_it_is_told_of(
     finally:
         logging.getLogger().removeHandler(full)
     assert error.message.startswith("KeyError")
-    told = capsys.readouterr().err
-    assert "no space left" in told
-    assert "%s failed and %s" in told
+    reported = capsys.readouterr().err
+    assert "no space left" in reported
+    assert "%s failed and %s" in reported
 
 
-async def test_the_line_that_speaks_is_named_in_the_log(
+async def test_sdk_log_records_name_the_file_that_logged_them(
     make_driver: MakeDriver, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def handler(ctx: Context) -> None:
@@ -321,40 +320,42 @@ async def test_the_line_that_speaks_is_named_in_the_log(
     ]
 
 
-async def test_loggers_that_are_not_pythons_own_can_ask_what_is_news() -> None:
-    said: list[int] = []
+async def test_replaying_lets_other_loggers_skip_replayed_lines() -> None:
+    lines: list[int] = []
     speaker = Service("speaker")
 
     @speaker.handler
     async def handler(ctx: Context) -> None:
         for number in range(3):
             if not replaying():
-                said.append(number)
+                lines.append(number)
             await ctx.sleep(1)
 
     async with Engine([speaker]) as engine:
         await engine.call(handler)
-    assert said == [0, 1, 2], "though each await is a replay"
+    assert lines == [0, 1, 2], "though each await is a replay"
     assert not replaying()
 
 
-async def test_the_same_failure_is_told_in_full_once(make_driver: MakeDriver, caplog: pytest.LogCaptureFixture) -> None:
+async def test_repeated_failure_is_logged_with_a_traceback_only_once(
+    make_driver: MakeDriver, caplog: pytest.LogCaptureFixture
+) -> None:
     async def handler(ctx: Context) -> None:
         raise ConnectionError("the bank is down")
 
     made, target = service(handler)
     await failure(make_driver(made, retries=3), target)
-    told = [record for record in caplog.records if " failed " in record.getMessage()]
-    assert [record.exc_info is not None for record in told] == [True, False, False, False]
-    assert "the bank is down" in told[-1].getMessage()
+    reported = [record for record in caplog.records if " failed " in record.getMessage()]
+    assert [record.exc_info is not None for record in reported] == [True, False, False, False]
+    assert "the bank is down" in reported[-1].getMessage()
 
 
 @pytest.mark.parametrize("end", ["returns", "fails", "waits"])
-async def test_what_an_attempt_held_goes_when_it_is_over(
+async def test_handler_locals_are_freed_without_the_cycle_collector(
     make_driver: MakeDriver, caplog: pytest.LogCaptureFixture, end: str
 ) -> None:
-    """Python looks for cycles so seldom that a hundred large bodies may be in memory by then."""
-    caplog.set_level(logging.CRITICAL, "holdfast")  # the records of errors are kept by pytest
+    """The cycle collector runs so rarely that a hundred large bodies could accumulate in between."""
+    caplog.set_level(logging.CRITICAL, "holdfast")  # pytest would retain the error's log record.
     held: list[weakref.ref[Any]] = []
 
     async def handler(ctx: Context) -> None:
@@ -386,7 +387,7 @@ async def test_what_an_attempt_held_goes_when_it_is_over(
 tenant: ContextVar[str] = ContextVar("tenant", default="nobody")
 
 
-async def test_each_attempt_begins_with_clean_context_variables() -> None:
+async def test_each_attempt_starts_with_clean_context_variables() -> None:
     seen: list[str] = []
     tenants = Service("tenants")
 
@@ -407,7 +408,7 @@ async def test_each_attempt_begins_with_clean_context_variables() -> None:
     assert set(seen) == {"nobody"}
 
 
-# -------------------------------------------------------------------- slips
+# -------------------------------------------------------------------- programming mistakes
 
 
 def check() -> bool:
@@ -420,7 +421,7 @@ async def free() -> int:
 
 @pytest.mark.filterwarnings("ignore:coroutine 'free' was never awaited")
 @pytest.mark.parametrize(
-    ("slip", "words"),
+    ("mistake", "expected"),
     [
         (lambda ctx: "yes" if ctx.run(check) else "no", "write `await`"),
         (lambda ctx: ctx.run(free) == 3, "is compared with int"),
@@ -431,14 +432,14 @@ async def free() -> int:
         (lambda ctx: ctx.run(p.add, 1), "write ctx.call(add[key], ...)"),
         (lambda ctx: ctx.run(check, ctx.run(free)), "is given a result that was not waited for"),
         (lambda ctx: ctx.call(p.greet, "Ada", "Bob"), "things/greet can't be called like this"),
-        (lambda ctx: ctx.sleep(datetime(2030, 1, 1)), "does not say in which time zone it is"),
+        (lambda ctx: ctx.sleep(datetime(2030, 1, 1)), "has no time zone"),
         (lambda ctx: ctx.sleep("5 minits"), "is not a duration"),
-        (lambda ctx: ctx.sleep(None), "the length of a sleep is a length of time"),
-        (lambda ctx: ctx.send(p.greet, "Ada", delay=True), "delay is a length of time"),
-        (lambda ctx: ctx.send(check, delay=60), "a handler made by @service.handler is needed"),
+        (lambda ctx: ctx.sleep(None), "the length of a sleep must be a duration"),
+        (lambda ctx: ctx.send(p.greet, "Ada", delay=True), "delay must be a duration"),
+        (lambda ctx: ctx.send(check, delay=60), "expected a handler made by @service.handler"),
         (
             lambda ctx: ctx.call(p.greet, "Ada", idempotency_key=7),
-            "the idempotency key is a text, not 7: write str(...)",
+            "the idempotency key must be a string, got 7; convert it with str(...)",
         ),
         (lambda ctx: ctx.run(check, retry=3), "retry is a RetryPolicy, such as RetryPolicy(max_attempts=3), not 3"),
         (lambda ctx: ctx.run(check, retry=RetryPolicy(max_attempts=0)), "at least 1, not 0"),
@@ -450,22 +451,22 @@ async def free() -> int:
         (lambda ctx: [*ctx.run(free)], "write `await` before it"),
     ],
 )
-async def test_a_slip_is_named_with_its_line_and_cure(
-    make_driver: MakeDriver, slip: Callable[[Any], Any], words: str
+async def test_mistake_pauses_the_invocation_and_names_line_and_remedy(
+    make_driver: MakeDriver, mistake: Callable[[Any], Any], expected: str
 ) -> None:
     async def handler(ctx: Context) -> None:
-        slip(ctx)
+        mistake(ctx)
 
     made, target = service(handler)
     error = await failure(make_driver(made, p.things, p.counter), target)
-    assert words in error.message
+    assert expected in error.message
     assert "test_ordinary_programs.py:" in error.message
-    assert error.behavior == pb.PAUSE, "another attempt would come to the same"
+    assert error.behavior == pb.PAUSE, "a retry would fail in the same way"
 
 
 @pytest.mark.parametrize("is_async", [True, False])
-async def test_a_sleep_that_nobody_waits_for_is_named(make_driver: MakeDriver, is_async: bool) -> None:
-    """The card would be charged now, and not in three days."""
+async def test_unawaited_sleep_is_reported(make_driver: MakeDriver, is_async: bool) -> None:
+    """Otherwise the code after the sleep would run now instead of in three days."""
 
     async def waits(ctx: Context) -> None:
         ctx.sleep("3d")
@@ -479,7 +480,7 @@ async def test_a_sleep_that_nobody_waits_for_is_named(make_driver: MakeDriver, i
     assert ("write `await`" if is_async else "write `.result()`") in error.message
 
 
-async def test_futures_may_be_logged_printed_and_made_by_others(make_driver: MakeDriver) -> None:
+async def test_futures_may_be_logged_printed_and_created_indirectly(make_driver: MakeDriver) -> None:
     async def handler(ctx: Context) -> int:
         waits: list[Any] = []
         waits.extend(map(ctx.sleep, (0.001, 0.002)))
@@ -495,7 +496,7 @@ async def test_futures_may_be_logged_printed_and_made_by_others(make_driver: Mak
     assert await make_driver(made).call(target) == 5
 
 
-async def test_a_mistake_ends_what_is_to_be_given_up() -> None:
+async def test_mistake_fails_the_invocation_with_on_max_attempts_kill() -> None:
     hasty = Service("hasty", on_max_attempts="kill")
 
     @hasty.handler
@@ -507,7 +508,9 @@ async def test_a_mistake_ends_what_is_to_be_given_up() -> None:
             await engine.call(handler)
 
 
-async def test_a_result_may_be_kept_for_later(make_driver: MakeDriver, caplog: pytest.LogCaptureFixture) -> None:
+async def test_truth_test_of_a_future_that_is_awaited_later_only_warns(
+    make_driver: MakeDriver, caplog: pytest.LogCaptureFixture
+) -> None:
     async def handler(ctx: Context) -> int:
         pending = ctx.run(free) if ctx.attempt else None
         return await pending if pending else 0
@@ -517,7 +520,7 @@ async def test_a_result_may_be_kept_for_later(make_driver: MakeDriver, caplog: p
     assert any("`is not None`" in record.getMessage() for record in caplog.records)
 
 
-async def test_a_step_that_is_called_wrongly_is_not_tried_again(make_driver: MakeDriver) -> None:
+async def test_step_called_with_wrong_arguments_is_not_retried(make_driver: MakeDriver) -> None:
     def charge(card: str, cents: int) -> None:
         raise AssertionError("it never begins")
 
@@ -530,7 +533,7 @@ async def test_a_step_that_is_called_wrongly_is_not_tried_again(make_driver: Mak
     assert error.behavior == pb.PAUSE
 
 
-async def test_options_may_stand_with_the_arguments(make_driver: MakeDriver) -> None:
+async def test_options_may_be_passed_with_the_arguments(make_driver: MakeDriver) -> None:
     async def handler(ctx: Context) -> int:
         ctx.send(p.greet, "Ada", delay="1h", headers={"a": "b"})
         ctx.send(p.greet, "Ada", delay=ctx.now() + timedelta(hours=1))
@@ -551,16 +554,16 @@ async def test_options_may_stand_with_the_arguments(make_driver: MakeDriver) -> 
     assert step.name == "free of charge"
 
 
-def test_a_handler_without_a_context_is_told_so() -> None:
+def test_handler_without_a_context_parameter_is_refused() -> None:
     made = Service("made")
-    with pytest.raises(DefinitionError, match=r"takes 'name' where the context comes"):
+    with pytest.raises(DefinitionError, match=r"takes 'name' in place of the context"):
 
         @made.handler
         async def greet(name: str) -> str:  # type: ignore[misc]
             return name
 
 
-def test_errors_of_ones_own_are_whole() -> None:
+def test_error_subclasses_have_default_attributes() -> None:
     class Busy(RetryableError):
         def __init__(self, who: str) -> None:
             self.who = who
@@ -575,21 +578,21 @@ def test_errors_of_ones_own_are_whole() -> None:
     assert issubclass(UsageError, TypeError)
 
 
-def test_when_to_try_again_may_be_said_as_http_does() -> None:
+def test_retry_after_accepts_the_forms_of_the_http_header() -> None:
     at = datetime.now(UTC) + timedelta(hours=1)
     for after in (3600, "3600", "1h", Decimal(3600), at, format_datetime(at, usegmt=True)):
-        told = RetryableError("busy", after=after)  # type: ignore[arg-type]
-        assert told.after_ms is not None
-        assert abs(told.after_ms - 3_600_000) < 10_000
+        reported = RetryableError("busy", after=after)  # type: ignore[arg-type]
+        assert reported.after_ms is not None
+        assert abs(reported.after_ms - 3_600_000) < 10_000
     unclear = RetryableError("busy", after="in a while")
     assert unclear.after_ms is None
-    assert str(unclear).startswith("busy (tried again by its retry policy: 'in a while' is not a duration")
+    assert str(unclear).startswith("busy (the retry policy sets the delay, because `after` is invalid: 'in a while'")
 
 
-def test_options_may_be_what_python_takes_for_a_number_or_a_text() -> None:
+def test_options_accept_number_like_and_string_like_values() -> None:
     assert [wait_ms(given, "delay") for given in (False, -1, Decimal("0.5"))] == [0, 0, 500]  # type: ignore[arg-type]
     assert headers_for({"X-Tenant": b"acme"}, "")["x-tenant"] == "acme"  # type: ignore[dict-item]
-    with pytest.raises(TypeError, match="is a text, not 5"):
+    with pytest.raises(TypeError, match="must be a string, got 5"):
         headers_for({"X-Tenant": 5}, "")  # type: ignore[dict-item]
 
 
@@ -607,21 +610,21 @@ async def test_a_sleep_may_end_at_a_point_in_time() -> None:
         assert 3 * 86_400 <= await engine.call(handler) < 3 * 86_400 + 600
 
 
-async def test_a_length_of_time_does_not_depend_on_the_apps_clock() -> None:
-    """An app that is an hour behind its node, and is put right in between."""
+async def test_node_clock_does_not_depend_on_the_apps_wall_clock() -> None:
+    """The app's clock is an hour behind the node's, and is corrected during the test."""
     behind_ms, node_ms, passed_ms = 3_600_000, 1_700_000_000_000, 0
     clock = NodeClock(lambda: node_ms - behind_ms, lambda: 5_000 + passed_ms)
-    assert clock.now_ms() == node_ms - behind_ms, "a node of an older release does not say what time it is"
+    assert clock.now_ms() == node_ms - behind_ms, "a node of an older release does not send its time"
     clock.heard(node_ms)
     passed_ms, behind_ms = 800, 0
     assert clock.now_ms() == node_ms + 800
-    clock.heard(node_ms + 300)  # it lay here for half a second
+    clock.heard(node_ms + 300)  # The message was delayed by half a second.
     assert clock.now_ms() == node_ms + 800
     passed_ms = 5_000
-    clock.heard(node_ms + 900)  # a handler held the process up for four seconds
+    clock.heard(node_ms + 900)  # A handler blocked the process for four seconds.
     assert clock.now_ms() == node_ms + 5_000
     passed_ms = 20_000
-    clock.heard(node_ms - 50_000)  # the node's clock was put back
+    clock.heard(node_ms - 50_000)  # The node's clock was set back.
     assert clock.now_ms() == node_ms - 50_000
 
 
@@ -649,6 +652,6 @@ asyncio.run(main())
 """
 
 
-def test_to_end_a_child_process_does_not_end_the_app() -> None:
+def test_terminating_a_forked_child_does_not_stop_the_app() -> None:
     done = subprocess.run([sys.executable, "-c", PARENT], capture_output=True, text=True, timeout=40, check=False)
     assert done.stdout == "-15 []\n", done.stderr

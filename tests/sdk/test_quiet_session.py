@@ -1,4 +1,4 @@
-"""A session on which nothing happens for long."""
+"""Keepalive on idle sessions."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ OPENING = b"".join(
         (M.INPUT, pb.InputCommandMessage()),
     )
 )
-"""Of an attempt."""
+"""The frames that start an attempt."""
 quiet = Service("quiet")
 
 
@@ -43,7 +43,7 @@ async def waits(ctx: Context) -> str:
 
 
 @pytest.mark.slow
-async def test_a_quiet_session_is_not_ended_for_the_pings_that_watch_over_it() -> None:
+async def test_idle_session_tolerates_keepalive_pings() -> None:
     options = (("grpc.keepalive_time_ms", PING_INTERVAL_MS), ("grpc.http2.max_pings_without_data", 0))
     async with (
         Endpoint([quiet]).running("127.0.0.1:0") as port,
@@ -62,8 +62,8 @@ async def test_a_quiet_session_is_not_ended_for_the_pings_that_watch_over_it() -
 
 
 @pytest.mark.slow
-async def test_a_node_that_is_gone_without_a_word_leaves_nothing_behind(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its connection stays open, and nothing comes over it any more: the attempts it had here end all the same."""
+async def test_attempts_end_when_the_node_vanishes_silently(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The connection stays open but carries nothing, so only the keepalive can detect the loss."""
     monkeypatch.setattr(_servicer, "KEEPALIVE_SECONDS", 0.5)
     monkeypatch.setattr(_servicer, "KEEPALIVE_TIMEOUT_SECONDS", 0.5)
     served = Endpoint([quiet])
@@ -81,5 +81,5 @@ async def test_a_node_that_is_gone_without_a_word_leaves_nothing_behind(monkeypa
 
 async def until(what: Callable[[], bool]) -> None:
     async with asyncio.timeout(10):
-        while not what():  # noqa: ASYNC110 - nobody tells
+        while not what():  # noqa: ASYNC110 - there is no event to wait for
             await asyncio.sleep(0.02)

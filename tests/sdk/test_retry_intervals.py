@@ -1,4 +1,4 @@
-"""What a RetryPolicy makes of its arguments."""
+"""How RetryPolicy interprets its arguments."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def test_only_an_explicit_max_interval_shortens_the_initial_interval(arguments, 
     assert [policy.delay_ms(failures) / 1000 for failures in (1, 2, 3)] == delays
 
 
-def test_a_fraction_of_an_attempt_is_reported_and_not_made() -> None:
+def test_fractional_max_attempts_is_rounded_down_with_a_warning() -> None:
     with pytest.warns(UserWarning, match="max_attempts=2.5 is not a whole number; 2 is used") as caught:
         policy = RetryPolicy(max_attempts=2.5)
     assert caught[0].filename == __file__
@@ -32,5 +32,5 @@ def test_a_fraction_of_an_attempt_is_reported_and_not_made() -> None:
 
 @pytest.mark.filterwarnings("error")
 @pytest.mark.parametrize("attempts", [3, 3.0, math.inf])
-def test_whole_and_endless_attempts_are_kept(attempts) -> None:
+def test_integer_and_infinite_max_attempts_are_unchanged(attempts) -> None:
     assert RetryPolicy(max_attempts=attempts).max_attempts == attempts

@@ -1,4 +1,4 @@
-"""The SDK's session against the node's multiplexer, in memory: nothing but their own code between the two."""
+"""The SDK's session connected in memory to the node's multiplexer."""
 
 from __future__ import annotations
 
@@ -49,12 +49,12 @@ async def many(ctx: ObjectContext, data: bytes) -> None:
 
 @dataclass
 class Attempt:
-    """One stream's user on the node's side. It consumes what it is sent at once, as a fast log would."""
+    """The node's side of one stream. It consumes received frames immediately, as a fast log would."""
 
     handler: str
     body: bytes = b""
     last: int = 0
-    """Code of the frame that ended it."""
+    """The code of the last received frame."""
     stream: SessionStream | None = None
     codes: list[int] = field(default_factory=list)
 
@@ -97,7 +97,7 @@ class Attempt:
 
 
 class Pair:
-    """A session and a multiplexer that are handed each other's flushes."""
+    """An SDK session and a node's multiplexer that exchange their flushes directly."""
 
     def __init__(self, limits: Limits) -> None:
         loop = asyncio.get_running_loop()
@@ -110,11 +110,11 @@ class Pair:
         self.node.receive(self.sdk.take() or b"")
         self.sdk.receive(self.node.take() or b"")
         self.sent_bytes = 0
-        """By the SDK."""
+        """The bytes of frames that the SDK has sent."""
         self.largest_flush_bytes = 0
 
     def exchange(self) -> bool:
-        """One flush in each direction; False when nobody has anything to say."""
+        """Deliver one flush in each direction. Return False if there was none."""
         to_sdk, to_node = self.node.take(), self.sdk.take()
         if to_sdk is not None:
             self.sdk.receive(to_sdk)
@@ -146,8 +146,9 @@ async def pair() -> AsyncIterator[Pair]:
 async def test_session_credit_is_the_same_on_both_sides_however_streams_end(
     pair: Pair, handler: str, body: bytes, last: int
 ) -> None:
-    """What is sent without being charged comes back all the same: over many streams the balance would grow without end,
-    until the node ends the session for ignoring flow control."""
+    """The node returns credit even for bytes that the SDK did not charge. The SDK's balance would then grow with every
+    stream, until the node ends the session for ignoring flow control.
+    """
     window = pair.limits.session_credit_bytes
     while pair.sent_bytes < 3 * window:
         attempts = [Attempt(handler, body) for _ in range(50)]
@@ -165,7 +166,7 @@ async def test_a_frame_larger_than_all_credit_passes(pair: Pair) -> None:
     assert big.codes[-2:] == [M.OUTPUT, M.END]
 
 
-async def test_what_a_handler_sends_in_one_go_is_split_into_messages_that_a_node_takes(pair: Pair) -> None:
+async def test_large_handler_output_is_split_into_bounded_messages(pair: Pair) -> None:
     many = Attempt("many", b"m" * MIB)
     await pair.run([many, Attempt("reply", b"beside")])
     assert many.codes.count(M.SET_STATE) == MANY

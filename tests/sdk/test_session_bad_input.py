@@ -1,5 +1,4 @@
-"""What a node might send that makes no sense: one stream is reset, or the session ended, with words; nothing else is
-disturbed."""
+"""Invalid input from a node resets one stream or ends the session, with a reason, and affects nothing else."""
 
 from __future__ import annotations
 
@@ -99,18 +98,18 @@ def flush(**fields: Any) -> bytes:
 
 
 def replies(session: Session) -> dict[int, list[tuple[int, bytes]]]:
-    """What the session has to say, by stream."""
-    said: dict[int, list[tuple[int, bytes]]] = {}
+    """Return the session's pending frames by stream."""
+    by_stream: dict[int, list[tuple[int, bytes]]] = {}
     while (data := session.take()) is not None:
         flush = ep.SessionFlush.FromString(data)
         for number, data in zip(flush.stream_ids, flush.frames, strict=True):
             frames = [(code, data[begin:end]) for code, _, begin, end in decode_frames(data)]
-            said.setdefault(number, []).extend(frames)
-    return said
+            by_stream.setdefault(number, []).extend(frames)
+    return by_stream
 
 
-async def until_said(session: Session, number: int, wanted: int) -> bytes:
-    """The body of the first frame of that type on that stream."""
+async def wait_for_frame(session: Session, number: int, wanted: int) -> bytes:
+    """Wait for the first frame of type ``wanted`` on the stream ``number``, and return its body."""
     async with asyncio.timeout(10):
         while True:
             for code, body in replies(session).get(number, []):
@@ -120,16 +119,16 @@ async def until_said(session: Session, number: int, wanted: int) -> bytes:
 
 
 @pytest.mark.parametrize("name", BAD_STREAMS)
-async def test_what_makes_no_sense_on_a_stream_costs_that_stream_only(threads: list[WorkerThreads], name: str) -> None:
-    frames, code, words = BAD_STREAMS[name]
+async def test_invalid_frames_reset_only_their_stream(threads: list[WorkerThreads], name: str) -> None:
+    frames, code, expected = BAD_STREAMS[name]
     session = make_session(threads)
     session.receive(flush(hello=HELLO, stream_ids=[GOOD, BAD], frames=[RUNNING, frames]))
-    reset = ep.Reset.FromString(await until_said(session, BAD, M.RESET))
-    assert (reset.code, words in reset.message) == (code, True), reset.message
+    reset = ep.Reset.FromString(await wait_for_frame(session, BAD, M.RESET))
+    assert (reset.code, expected in reset.message) == (code, True), reset.message
     proposal = pb.Notification(completion_id=1, value=pb.Value(content=b'"1"'))
     done = encode_frame(M.RUN_COMPLETION, proposal.SerializeToString())
     session.receive(flush(stream_ids=[BAD, GOOD], frames=[b"whatever still comes", done]))
-    output = pb.OutputCommandMessage.FromString(await until_said(session, GOOD, M.OUTPUT))
+    output = pb.OutputCommandMessage.FromString(await wait_for_frame(session, GOOD, M.OUTPUT))
     assert output.value.content == b'"Ada1"'
     assert not session.streams
 
@@ -154,9 +153,9 @@ BAD_SESSIONS: dict[str, tuple[list[ep.SessionFlush], str]] = {
 
 
 @pytest.mark.parametrize("name", BAD_SESSIONS)
-async def test_what_can_be_blamed_on_no_stream_ends_the_session_and_the_next_one_works(name: str) -> None:
-    """Over gRPC, so that the words reach the node."""
-    flushes, words = BAD_SESSIONS[name]
+async def test_session_violation_ends_the_session_and_the_next_one_works(name: str) -> None:
+    """This runs over gRPC, to check that the reason reaches the node."""
+    flushes, expected = BAD_SESSIONS[name]
     async with (
         Endpoint([greeter]).running("127.0.0.1:0") as port,
         grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel,
@@ -167,7 +166,7 @@ async def test_what_can_be_blamed_on_no_stream_ends_the_session_and_the_next_one
         assert isinstance(await session.read(), ep.SessionFlush)  # its hello
         with pytest.raises(grpc.aio.AioRpcError, match="INVALID_ARGUMENT") as ended:
             await session.read()
-        assert words in str(ended.value.details())
+        assert expected in str(ended.value.details())
         assert await answer_of(EndpointStub(channel).Session()) == b'"Ada1"'
 
 

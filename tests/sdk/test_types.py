@@ -1,4 +1,4 @@
-"""What type checkers say about users' code, in their strictest mode: nothing about good code, everything about bad."""
+"""In their strictest mode, type checkers accept correct user code and find every mistake in wrong code."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.slow(40), pytest.mark.timeout(SECONDS_MAX + 30)]
 
 @pytest.fixture
 def program(tmp_path: Path) -> Path:
-    """A folder as a user has it: two files, and holdfast is installed. Nothing of this repository's settings holds."""
+    """A user's project with two files and holdfast installed. None of this repository's settings apply to it."""
     shutil.copy(TYPED / "user_code.py", tmp_path / "user_code.py")
     shutil.copy(TYPED / "wrong_code.txt", tmp_path / "wrong_code.py")
     return tmp_path
@@ -40,7 +40,7 @@ def check(command: list[str], folder: Path) -> str:
 def test_mypy_strict_accepts_good_code_and_finds_every_mistake(program: Path) -> None:
     output = check([sys.executable, "-m", "mypy", "--strict", "user_code.py", "wrong_code.py"], program)
     found = re.findall(r"^(\w+)\.py:(\d+): error: (.*)$", output, re.MULTILINE)
-    assert [f"{line}: {words}" for name, line, words in found if name == "user_code"] == []
+    assert [f"{line}: {message}" for name, line, message in found if name == "user_code"] == []
     assert {int(line) for name, line, _ in found if name == "wrong_code"} == marked_lines()
 
 
@@ -56,12 +56,12 @@ def test_pyright_strict_accepts_good_code_and_finds_every_mistake(program: Path)
         for item in report["generalDiagnostics"]
         if item["severity"] == "error"
     ]
-    assert [f"{line}: {words}" for name, line, words in found if name == "user_code"] == []
+    assert [f"{line}: {message}" for name, line, message in found if name == "user_code"] == []
     assert {line for name, line, _ in found if name == "wrong_code"} == marked_lines()
 
 
 def test_the_sdk_itself_is_clean_under_pyright() -> None:
-    """mypy checks it with all else; pyright's strict mode is what many users' editors run over it."""
+    """Many users' editors run pyright's strict mode over the SDK. mypy checks it with the rest of the repository."""
     if shutil.which("node") is None:
         pytest.skip("pyright runs on node.js, which is not installed here (it would have to be downloaded)")
     root = Path(__file__).parents[2]

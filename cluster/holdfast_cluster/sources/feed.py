@@ -197,7 +197,7 @@ class Feed:
 
     async def _batches(self) -> AsyncIterator[pb.IngestBatch]:
         """Yield the window's records in batches, stopping before the first invalid record."""
-        self._window.begin_again()
+        self._window.rewind()
         while True:
             while records := self._window.next_batch():
                 valid = records

@@ -1,10 +1,10 @@
-"""A lean HTTP/2 (RFC 9113) for connections that carry much: the session with an app, endpoints over HTTP.
+"""A lean HTTP/2 implementation (RFC 9113) for high-volume connections: sessions with apps, and endpoints over HTTP.
 
-| file | |
+| module | contents |
 |---|---|
-| `frames` | the bytes of frames, and the numbers of the RFC |
-| `headers` | header blocks: written without a table, read once for each that differs |
-| `connection` | the rules, without IO, for both ends |
+| `frames` | frame encoding, and the constants of the RFC |
+| `headers` | header blocks: encoded without a dynamic table, and decoded with a cache |
+| `connection` | the protocol's state machine, without IO, for both ends |
 | `protocol` | a connection on asyncio |
 """
 

@@ -1,20 +1,20 @@
-"""One HTTP/2 connection (RFC 9113) without IO: either end of it.
+"""The state machine of one HTTP/2 connection (RFC 9113), without IO, for clients and servers.
 
 ::
 
     bytes from the peer ─▶ receive ─▶ each stream's Receiver: on_head, on_data, on_trailers, on_lost
-    bytes for the peer  ◀─ take ◀──── Stream: send, finish, reset      `on_outgoing` says that there are some again
+    bytes for the peer  ◀─ take ◀──── Http2Stream: send, finish, reset      `on_outgoing` signals new output
 
-What its user has to do:
+The owner of a connection must:
 
-1. Hand all that comes to `receive`, send all that `take` gives, and close the transport when `closed` is true and
-   `take` gave its last.
-2. Set `writable` to what the transport says: while it is false nothing of any body is added to what is to be sent.
-3. Call `Http2Stream.consumed` for the bytes of a body once processed. Until then the peer may send no more than the
-   stream's window. (The window of the connection as a whole opens by itself: no stream can hold up the others.)
+1. Pass all received bytes to `receive`, send everything that `take` returns, and close the transport when `closed` is
+   true and `take` has returned its last bytes.
+2. Keep `writable` equal to the transport's state. While it is false, no body data is added to the output.
+3. Call `Http2Stream.consumed` for body bytes once they are processed. Until then the peer may send no more than the
+   stream's window. (The connection's window is replenished automatically, so no stream can block the others.)
 
-A peer that breaks a rule never raises anything here: its stream is reset, or the connection says why and is closed, and
-each `Receiver` that is concerned is told.
+A protocol violation by the peer never raises an exception. The stream is reset, or the connection is closed with a
+GOAWAY that gives the reason, and each affected `Receiver` is notified.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from collections.abc import Callable
 import msgspec
 from hpack.exceptions import HPACKError
 
-import holdfast_proto.http2.frames as frames  # not by way of the package, which gathers all names
+import holdfast_proto.http2.frames as frames  # Not through the package, whose __init__ imports this module.
 from holdfast_proto.http2.frames import (
     ACK,
     DATA,
@@ -50,65 +50,66 @@ from holdfast_proto.http2.headers import DEFAULT_TABLE_BYTES, EMPTY_TABLE, Head,
 logger = logging.getLogger(__name__)
 
 STREAMS_BEFORE_SETTINGS = 100
-"""A client opens no more before it was told how many it may."""
+"""Maximum number of streams that a client opens before it has received the server's limit."""
 CONTROL_FRAMES_MAX = 2_000
-"""That a peer may have sent beyond CONTROL_FRAMES_FORGIVEN with each piece of data received: pings, settings, resets of
-what it began. They make work and carry nothing, so only a flood gets there."""
+"""Maximum backlog of frames that cause work but carry no data: pings, settings, and resets of the peer's own streams.
+Each read forgives `CONTROL_FRAMES_FORGIVEN` of them, so only a flood reaches the limit.
+"""
 CONTROL_FRAMES_FORGIVEN = 20
 OUTGOING_BYTES_MAX = 1024 * 1024
-"""Of bodies, in one go: the others and the event loop get their turn in between."""
+"""Maximum body bytes in one `take`, so that other connections and callbacks can run in between."""
 GOAWAY_TEXT_BYTES_MAX = 200
 UNLIMITED = 2**63
 
 
 class Settings(msgspec.Struct, frozen=True):
-    """What we impose on the peer."""
+    """The limits that this end imposes on the peer."""
 
-    streams_max: int = 128  # that a client may have open; RFC 9113 wants at least 100
-    stream_window_bytes: int = 256 * 1024  # of a body, received and not consumed
-    connection_window_bytes: int = 16 * 1024 * 1024  # on their way to us
+    streams_max: int = 128  # Concurrent streams of a client; RFC 9113 recommends at least 100.
+    stream_window_bytes: int = 256 * 1024  # Received but unconsumed body bytes of one stream.
+    connection_window_bytes: int = 16 * 1024 * 1024  # Body bytes in flight to this end, over all streams.
     frame_bytes_max: int = DEFAULT_FRAME_BYTES_MAX
-    header_bytes_max: int = 64 * 1024  # of all headers of a message, uncompressed
+    header_bytes_max: int = 64 * 1024  # The uncompressed size of all headers of a message.
 
 
 DEFAULT_SETTINGS = Settings()
 
 
 class StreamLost(Exception):
-    """A stream is over before its end. The message is for people."""
+    """A stream ended prematurely. The message is suitable for users."""
 
     def __init__(self, message: str, code: int = ErrorCode.CANCEL, unprocessed: bool = False) -> None:
         super().__init__(message)
         self.code = code
         self.unprocessed = unprocessed
-        """The peer did nothing with the request: it may be sent again, whatever it does."""
+        """Whether the peer has certainly not processed the request, so that it is safe to send again."""
 
 
 class Receiver:
-    """Who hears what comes on a stream. `ended`: the peer says no more."""
+    """The callbacks for the events of one stream. ``ended`` is true if the peer has finished sending."""
 
     __slots__ = ()
 
     def on_head(self, head: Head, ended: bool) -> None:
-        """A client's: the head of the answer."""
+        """Handle the response headers; on clients only."""
 
     def on_data(self, data: bytes, ended: bool) -> None: ...
 
     def on_trailers(self, head: Head) -> None:
-        """The peer says no more."""
+        """Handle the trailers, which end the peer's message."""
 
     def on_lost(self, error: StreamLost) -> None:
-        """Nothing more will come, and nothing more is sent."""
+        """Handle the loss of the stream. Nothing more is received or sent."""
 
     def on_writable(self) -> None:
-        """All that was sent has left, after some of it had to wait."""
+        """Called when the stream's send buffer has drained."""
 
 
-_NOBODY = Receiver()
+_NULL_RECEIVER = Receiver()
 
 
 class _ConnectionError(Exception):
-    """The peer broke a rule that concerns all streams."""
+    """A connection error in the sense of RFC 9113: a violation that ends all streams."""
 
     def __init__(self, code: ErrorCode, message: str) -> None:
         super().__init__(message)
@@ -116,15 +117,15 @@ class _ConnectionError(Exception):
 
 
 class Http2Stream:
-    """One request with its answer. `receiver` is its user."""
+    """One request and its response. Events are reported to `receiver`."""
 
     __slots__ = (
         "_allowance",
         "_connection",
-        "_due",
+        "_consumed",
         "_ends",
         "_expected",
-        "_headed",
+        "_has_headers",
         "_peer_ended",
         "_trailers",
         "_waiting",
@@ -132,7 +133,7 @@ class Http2Stream:
         "buffered_bytes",
         "closed",
         "id",
-        "in_line",
+        "is_queued",
         "received_bytes",
         "receiver",
         "window",
@@ -142,36 +143,36 @@ class Http2Stream:
         self.id = number
         self.receiver = receiver
         self.closed = False
-        """Nothing can be sent on it any more."""
+        """Whether the sending side is closed."""
         self.received_bytes = 0
-        """Of the body."""
+        """The number of body bytes received so far."""
         self.body_bytes_max = UNLIMITED
-        """The stream is lost when more comes."""
+        """The largest accepted body; the stream fails if more arrives."""
         self.buffered_bytes = 0
-        """That wait until the peer, or the network, takes more."""
-        self.window = connection.peer_window  # bytes that we may send
-        self.in_line = False  # among the streams that wait for the connection
+        """The body bytes that wait for flow-control credit or for the transport."""
+        self.window = connection.peer_window  # The bytes that this end may still send.
+        self.is_queued = False  # Whether the stream is in the connection's send queue.
         self._connection = connection
         self._waiting: deque[memoryview] = deque()
-        self._ends = False  # behind what waits there is nothing more
-        self._trailers = b""  # but for these
-        self._headed = False  # the head of what the peer says is there
+        self._ends = False  # Whether the stream ends after the buffered data.
+        self._trailers = b""  # The trailers to send after the buffered data.
+        self._has_headers = False  # Whether the peer's headers have arrived.
         self._peer_ended = False
-        self._expected = -1  # bytes of the body, as announced
-        self._allowance = connection.settings.stream_window_bytes  # bytes that the peer may send
-        self._due = 0  # bytes that it may send beyond those, and was not told yet
+        self._expected = -1  # The peer's content-length, or -1.
+        self._allowance = connection.settings.stream_window_bytes  # The bytes that the peer may still send.
+        self._consumed = 0  # Consumed bytes for which no WINDOW_UPDATE has been sent yet.
 
     # ------------------------------------------------------------ sending
 
     def send_head(self, block: bytes, end: bool = False) -> None:
-        """A server's answer begins with it, see `response_block`."""
+        """Send a header block, such as one from `response_block`."""
         if not self.closed:
             self._connection.put_head(self.id, block, end)
             if end:
                 self._end()
 
     def send(self, data: bytes, end: bool = False) -> None:
-        """More of the body. Does nothing when the stream is closed, which its user was told."""
+        """Send body data. On a closed stream this does nothing, because the receiver has already been notified."""
         connection, size = self._connection, len(data)
         if (
             size <= self.window
@@ -192,24 +193,24 @@ class Http2Stream:
             connection.send_later(self)
 
     def finish(self, trailers: bytes) -> None:
-        """End with these fields, see `fields_block`."""
+        """End the stream with trailers, which are encoded by `fields_block`."""
         if self._waiting:
             self._trailers = trailers
         else:
             self.send_head(trailers, end=True)
 
     def send_piece(self) -> bool:
-        """Of what waits. False: no more of it can go now."""
+        """Send one frame of the buffered data. Return False if no more can be sent now."""
         connection, waiting = self._connection, self._waiting
         if not waiting:
             return False
         piece = waiting[0]
         size = len(piece)
-        room = min(self.window, connection.piece_bytes_max, connection.window)
-        if size > max(room, 0):
-            if room <= 0:
+        limit = min(self.window, connection.piece_bytes_max, connection.window)
+        if size > max(limit, 0):
+            if limit <= 0:
                 return False
-            waiting[0], piece, size = piece[room:], piece[:room], room
+            waiting[0], piece, size = piece[limit:], piece[:limit], limit
         else:
             waiting.popleft()
         end = self._ends and not waiting
@@ -228,35 +229,35 @@ class Http2Stream:
 
     def _end(self) -> None:
         self.closed = True
-        self.window = -1  # `send` needs to look at nothing else
+        self.window = -1  # This disables the fast path of `send` without another check.
         if self._peer_ended:
             self._connection.forget(self)
 
     # ------------------------------------------------------------ receiving
 
     def consumed(self, size: int) -> None:
-        """So many bytes of the body are dealt with: the peer may send as many more."""
-        self._due += size
-        if 2 * self._due >= self._connection.settings.stream_window_bytes and not self._peer_ended:
-            self._connection.put(number_frame(frames.WINDOW_UPDATE, self.id, self._due))
-            self._allowance += self._due
-            self._due = 0
+        """Record that ``size`` body bytes are processed, so that the peer may send as many more."""
+        self._consumed += size
+        if 2 * self._consumed >= self._connection.settings.stream_window_bytes and not self._peer_ended:
+            self._connection.put(number_frame(frames.WINDOW_UPDATE, self.id, self._consumed))
+            self._allowance += self._consumed
+            self._consumed = 0
 
     def take_head(self, head: Head, ended: bool) -> None:
-        on_request = self._connection.on_request  # None: this is a client
+        on_request = self._connection.on_request  # None on a client.
         if self._peer_ended:
             self.fail(ErrorCode.STREAM_CLOSED, "headers came after the end")
         elif head.problem:
             self.fail(ErrorCode.PROTOCOL_ERROR, head.problem)
-        elif self._headed:
+        elif self._has_headers:
             if not ended or not head.is_trailer:
                 self.fail(ErrorCode.PROTOCOL_ERROR, "there are headers within the body")
             elif self._take_end():
                 self.receiver.on_trailers(head)
         elif not (head.is_request if on_request else head.status):
-            self.fail(ErrorCode.PROTOCOL_ERROR, "the headers lack what begins a message")
-        elif on_request or head.status >= 200:  # below that another one follows
-            self._headed = True
+            self.fail(ErrorCode.PROTOCOL_ERROR, "required pseudo-headers are missing")
+        elif on_request or head.status >= 200:  # A 1xx response is followed by another one.
+            self._has_headers = True
             self._expected = head.content_length
             if ended and not self._take_end():
                 return
@@ -269,8 +270,8 @@ class Http2Stream:
         size = len(data)
         self.received_bytes += size
         self._allowance -= size
-        if self._peer_ended or not self._headed:
-            self.fail(ErrorCode.STREAM_CLOSED, "there is a body where none can be")
+        if self._peer_ended or not self._has_headers:
+            self.fail(ErrorCode.STREAM_CLOSED, "DATA arrived before the headers or after the end")
         elif self._allowance < 0:
             self.fail(ErrorCode.FLOW_CONTROL_ERROR, "more was sent than flow control allows")
         elif self.received_bytes > self.body_bytes_max:
@@ -281,16 +282,20 @@ class Http2Stream:
             self.receiver.on_data(data, ended)
 
     def skip(self, size: int) -> None:
-        """Padding, which counts as if it were something."""
+        """Account for padding, which counts towards flow control."""
         self._allowance -= size
         self.consumed(size)
 
     def _take_end(self) -> bool:
-        """Whether all is there that was announced. An answer without any body may announce one: to HEAD, or 304."""
+        """Handle the end of the peer's message. Fail the stream and return False if the body differs from
+        content-length.
+
+        A response without any body may still have that header, as for HEAD or with status 304.
+        """
         if self._expected not in (-1, self.received_bytes) and (self.received_bytes or not self._connection.client):
             self.fail(
                 ErrorCode.PROTOCOL_ERROR,
-                f"{self.received_bytes} bytes came of a body of {self._expected} (content-length)",
+                f"received {self.received_bytes} bytes of a body of {self._expected} (content-length)",
             )
             return False
         self._peer_ended = True
@@ -301,18 +306,19 @@ class Http2Stream:
     # ------------------------------------------------------------ ending
 
     def reset(self, code: int = ErrorCode.CANCEL) -> None:
-        """End it at once, both ways. The receiver hears nothing more."""
+        """End the stream immediately in both directions, without notifying the receiver."""
         if not (self.closed and self._peer_ended):
             self._connection.put(number_frame(frames.RST_STREAM, self.id, code))
             self._abandon()
 
     def fail(self, code: int, message: str) -> None:
-        """`reset`, and say so to the receiver."""
+        """Reset the stream and notify the receiver."""
         self.reset(code)
         self.receiver.on_lost(StreamLost(message, code))
 
     def lost(self, error: StreamLost) -> None:
-        """The peer has ended it, or the connection is over. An answer that was complete by then stays one."""
+        """Handle a reset by the peer or the end of the connection. A response that was already complete
+        remains valid."""
         answered = self._peer_ended and self._connection.client
         self._abandon()
         if not answered:
@@ -327,8 +333,11 @@ class Http2Stream:
 
 
 class Connection:
-    """See the module. ``on_request`` makes it a server's: it is handed each new stream with its head, and whether that
-    is all of the request, and sets the stream's `receiver`."""
+    """One end of an HTTP/2 connection; it is a server if ``on_request`` is given.
+
+    ``on_request`` receives each new stream, its headers, and whether the request has ended. It sets the stream's
+    `receiver`.
+    """
 
     def __init__(
         self,
@@ -340,36 +349,39 @@ class Connection:
         self.client = on_request is None
         self.closed = False
         self.leaving = False
-        """One side takes no new streams: when those there are have ended, the connection is closed."""
+        """Whether either side has stopped accepting new streams. The connection closes when the open ones have ended.
+        """
         self.ready = False
-        """The peer has said what it imposes on us."""
+        """Whether the peer's SETTINGS have arrived."""
         self.streams: dict[int, Http2Stream] = {}
         self.window = self.peer_window = DEFAULT_WINDOW
-        self.piece_bytes_max = self.frame_bytes_max = DEFAULT_FRAME_BYTES_MAX  # of what we send; 0 while not `writable`
+        # For sent frames; `piece_bytes_max` is 0 while not `writable`.
+        self.piece_bytes_max = self.frame_bytes_max = DEFAULT_FRAME_BYTES_MAX
         self.on_room: Callable[[], None] = lambda: None
-        """A client may open a stream again, or never again: see `has_room`."""
+        """Called when a client may open a stream again, or never again; see `has_room`."""
         self.on_pong: Callable[[], None] = lambda: None
         self._on_outgoing = on_outgoing
         self.on_request = on_request
         self._streams_max = STREAMS_BEFORE_SETTINGS
-        self._next_id = 1  # of a client's streams
+        self._next_id = 1  # The id of a client's next stream.
         self._peer_last_id = 0
         self._out: list[bytes | memoryview] = []
-        self._woken = False  # `on_outgoing` was called since the last `take`
-        self._line: deque[Http2Stream] = deque()  # streams with something to send, as far as they themselves go
-        self._parts: list[bytes] = []  # of a frame that is not complete
+        self._woken = False  # Whether `on_outgoing` was called since the last `take`.
+        self._send_queue: deque[Http2Stream] = deque()  # Streams that have buffered data and may have stream credit.
+        self._parts: list[bytes] = []  # The received parts of an incomplete frame.
         self._missing = 0
-        self._data_of = 0  # a stream of whose DATA frame this is missing: large ones are not put together here
+        # The stream of a partly received DATA frame. Such frames are delivered in pieces, not reassembled.
+        self._data_of = 0
         self._data_left = 0
         self._data_ends = False
         self._preface_due = not self.client
         self._heads = HeadReader(settings.header_bytes_max)
         self._table_bytes = DEFAULT_TABLE_BYTES  # size of our (unused) HPACK table, as the peer's decoder has it
         self._table_update_due = False  # the next header block must start with a size update
-        self._block = b""  # headers that go on in a frames.CONTINUATION
-        self._block_of = 0  # their stream, 0: there are none
+        self._block = b""  # A header block that a CONTINUATION frame will extend.
+        self._block_of = 0  # The stream of `_block`, or 0.
         self._block_ends = False
-        self._uncredited = 0  # bytes of bodies since the peer was given credit
+        self._uncredited = 0  # Body bytes received since the connection's last WINDOW_UPDATE.
         self._controls = 0  # see CONTROL_FRAMES_MAX
         if self.client:
             self.put(PREFACE)
@@ -387,7 +399,7 @@ class Connection:
         if settings.connection_window_bytes > DEFAULT_WINDOW:
             self.put(number_frame(frames.WINDOW_UPDATE, 0, settings.connection_window_bytes - DEFAULT_WINDOW))
 
-    # ------------------------------------------------------------ for its user
+    # ------------------------------------------------------------ for the owner
 
     @property
     def has_room(self) -> bool:
@@ -395,8 +407,8 @@ class Connection:
         return self.client and not self.leaving and not self.closed and len(self.streams) < self._streams_max
 
     def open(self, head: bytes, receiver: Receiver, end: bool = False) -> Http2Stream:
-        """Begin a request, see `request_block`."""
-        assert self.has_room, "look at has_room before"
+        """Start a request with a header block from `request_block`."""
+        assert self.has_room, "the caller checks has_room first"
         stream = self.streams[self._next_id] = Http2Stream(self, self._next_id, receiver)
         self._next_id += 2
         self.leaving = self._next_id > STREAM_MAX
@@ -410,36 +422,36 @@ class Connection:
     @writable.setter
     def writable(self, writable: bool) -> None:
         self.piece_bytes_max = self.frame_bytes_max if writable else 0
-        self._go_on()
+        self._wake_if_sendable()
 
     def take(self) -> list[bytes | memoryview]:
-        """What is to be sent now."""
-        line, left = self._line, OUTGOING_BYTES_MAX
-        while line and left > 0 and self.piece_bytes_max and self.window > 0:
-            stream = line.popleft()
+        """Return the bytes to send now."""
+        queue, left = self._send_queue, OUTGOING_BYTES_MAX
+        while queue and left > 0 and self.piece_bytes_max and self.window > 0:
+            stream = queue.popleft()
             left -= self.frame_bytes_max
             if stream.send_piece():
-                line.append(stream)
+                queue.append(stream)
             else:
-                stream.in_line = False
+                stream.is_queued = False
         out, self._out = self._out, []
         self._woken = False
-        self._go_on()
+        self._wake_if_sendable()
         return out
 
     def ping(self) -> None:
-        """`on_pong` is called when the peer has answered."""
+        """Send a PING. `on_pong` is called when the peer has answered."""
         self.put(frame(frames.PING, 0, 0, b"holdfast"))
 
     def leave(self) -> None:
-        """Begin no more streams, and close when there is none."""
+        """Shut down gracefully: send GOAWAY, and close when the open streams have ended."""
         if not self.leaving and not self.closed:
             self.put(_goaway(self._peer_last_id, ErrorCode.NO_ERROR, ""))
             self.leaving = True
             self._close_if_idle()
 
     def close(self, message: str, code: int = ErrorCode.NO_ERROR) -> None:
-        """End all streams. Call it also when the transport is gone."""
+        """Close the connection and fail all its streams. Call it also when the transport is lost."""
         if self.closed:
             return
         self.put(_goaway(self._peer_last_id, code, message))
@@ -467,13 +479,13 @@ class Connection:
         self.put(frame(kind, flags | END_HEADERS, number, block))
 
     def send_later(self, stream: Http2Stream) -> None:
-        if not stream.in_line:
-            stream.in_line = True
-            self._line.append(stream)
-        self._go_on()
+        if not stream.is_queued:
+            stream.is_queued = True
+            self._send_queue.append(stream)
+        self._wake_if_sendable()
 
-    def _go_on(self) -> None:
-        if self._line and not self._woken and self.piece_bytes_max and self.window > 0:
+    def _wake_if_sendable(self) -> None:
+        if self._send_queue and not self._woken and self.piece_bytes_max and self.window > 0:
             self._woken = True
             self._on_outgoing()
 
@@ -487,7 +499,7 @@ class Connection:
     def _close_if_idle(self) -> None:
         if self.leaving and not self.streams and not self.closed:
             self.closed = True
-            self.put(b"")  # so that its user looks
+            self.put(b"")  # Wake the owner, so that it notices `closed`.
 
     # ------------------------------------------------------------ frames
 
@@ -508,7 +520,7 @@ class Connection:
             data = b"".join(self._parts)
             self._parts.clear()
             self._missing = 0
-        if self._controls and self.piece_bytes_max:  # a peer that reads no answers is forgiven nothing
+        if self._controls and self.piece_bytes_max:  # A peer that does not read our replies is not forgiven.
             self._controls = max(0, self._controls - CONTROL_FRAMES_FORGIVEN)
         try:
             self._read(data, position)
@@ -521,7 +533,7 @@ class Connection:
         size = len(data)
         if self._preface_due:
             if not PREFACE.startswith(data[: len(PREFACE)]):
-                raise _ConnectionError(ErrorCode.PROTOCOL_ERROR, "this is not how HTTP/2 begins")
+                raise _ConnectionError(ErrorCode.PROTOCOL_ERROR, "the HTTP/2 connection preface is missing")
             if size < len(PREFACE):
                 self._wait(data, len(PREFACE) - size)
                 return
@@ -530,11 +542,11 @@ class Connection:
         while size - position >= HEAD_BYTES and not self.closed:
             high, low, kind, flags, number = HEAD.unpack_from(data, position)
             if not self.ready and kind != frames.SETTINGS:
-                raise _ConnectionError(ErrorCode.PROTOCOL_ERROR, "what answers does not speak HTTP/2")
+                raise _ConnectionError(ErrorCode.PROTOCOL_ERROR, "the peer does not speak HTTP/2")
             length = high << 8 | low
             if length > frame_bytes_max:
                 raise _ConnectionError(
-                    ErrorCode.FRAME_SIZE_ERROR, f"a frame of {length} bytes, allowed are {frame_bytes_max}"
+                    ErrorCode.FRAME_SIZE_ERROR, f"a frame of {length} bytes, the limit is {frame_bytes_max}"
                 )
             start = position + HEAD_BYTES
             end = start + length
@@ -572,7 +584,7 @@ class Connection:
             stream.take_data(data, ended)
         except _ConnectionError:
             raise
-        except Exception:  # a mistake of one stream's user: what follows belongs to others
+        except Exception:  # A bug in one stream's receiver must not affect the frames of other streams.
             logger.exception("reading stream %d failed", number)
             stream.fail(ErrorCode.INTERNAL_ERROR, "reading it failed")
 
@@ -594,7 +606,7 @@ class Connection:
                 self._headers(number, flags, body[5:] if flags & frames.PRIORITIZED else body)
             case frames.CONTINUATION:
                 if not self._block_of:
-                    raise _ConnectionError(ErrorCode.PROTOCOL_ERROR, "headers go on that never began")
+                    raise _ConnectionError(ErrorCode.PROTOCOL_ERROR, "CONTINUATION without HEADERS")
                 self.count_control()
                 self._headers(number, flags, body)
             case frames.RST_STREAM:
@@ -624,7 +636,7 @@ class Connection:
                 self._check_size(body, 4)
                 self._take_credit(number, stream, int.from_bytes(body, "big") & WINDOW_MAX)
             case frames.PUSH_PROMISE:
-                raise _ConnectionError(ErrorCode.PROTOCOL_ERROR, "nobody wants a push")
+                raise _ConnectionError(ErrorCode.PROTOCOL_ERROR, "PUSH_PROMISE is not allowed")
             case frames.PRIORITY:  # deprecated, but its form is still checked
                 if not number:
                     raise _ConnectionError(ErrorCode.PROTOCOL_ERROR, "PRIORITY came on stream 0")
@@ -645,10 +657,10 @@ class Connection:
             self._block, self._block_of = block, number
             return
         self._block_of = 0
-        head = self._heads.read(block)  # always, as it may change what later ones mean
+        head = self._heads.read(block)  # Always decode, because a block may change the table for later ones.
         stream = self.streams.get(number)
         if stream is None and not self.client and number > self._peer_last_id:
-            self._begin(number, head)
+            self._accept_stream(number, head)
         elif stream is None and not self.client and not head.is_trailer:  # trailers may have crossed our reset
             problem = f"a new stream must have an id above {self._peer_last_id}, got {number}"
             raise _ConnectionError(ErrorCode.PROTOCOL_ERROR, problem)
@@ -660,21 +672,21 @@ class Connection:
     def _take_head(self, stream: Http2Stream, head: Head) -> None:
         try:
             stream.take_head(head, self._block_ends)
-        except Exception:  # as with data
+        except Exception:  # A bug in one stream's receiver must not affect other streams.
             logger.exception("reading stream %d failed", stream.id)
             stream.fail(ErrorCode.INTERNAL_ERROR, "reading it failed")
 
-    def _begin(self, number: int, head: Head) -> None:
+    def _accept_stream(self, number: int, head: Head) -> None:
         if not number & 1:
             raise _ConnectionError(ErrorCode.PROTOCOL_ERROR, f"a client can't open stream {number}")
         if self.leaving:
-            return  # the peer is told that nothing is done with it
+            return  # Our GOAWAY has already marked this stream as unprocessed.
         self._peer_last_id = number
         if len(self.streams) >= self.settings.streams_max:
             self.count_control()
             self.put(number_frame(frames.RST_STREAM, number, ErrorCode.REFUSED_STREAM))
             return
-        stream = self.streams[number] = Http2Stream(self, number, _NOBODY)
+        stream = self.streams[number] = Http2Stream(self, number, _NULL_RECEIVER)
         self._take_head(stream, head)
 
     def _take_settings(self, flags: int, number: int, body: bytes) -> None:
@@ -685,7 +697,7 @@ class Connection:
         if len(body) % frames.SETTING.size:
             raise _ConnectionError(ErrorCode.FRAME_SIZE_ERROR, "settings are not complete")
         if not self.ready:
-            self._streams_max = STREAM_MAX  # unless it says otherwise
+            self._streams_max = STREAM_MAX  # Unlimited, unless a setting below limits it.
         for code, value in frames.SETTING.iter_unpack(body):
             if code == frames.INITIAL_WINDOW_SIZE:
                 if value > WINDOW_MAX:
@@ -713,7 +725,7 @@ class Connection:
             self.window += size
             if not size or self.window > WINDOW_MAX:
                 raise _ConnectionError(ErrorCode.FLOW_CONTROL_ERROR, f"credit of {size} bytes for the connection")
-            self._go_on()
+            self._wake_if_sendable()
         elif stream is None:
             self._check_known(number)
         elif not size or stream.window + size > WINDOW_MAX:
@@ -731,8 +743,8 @@ class Connection:
         if len(body) < 8:
             raise _ConnectionError(ErrorCode.FRAME_SIZE_ERROR, "GOAWAY is not complete")
         last, code = int.from_bytes(body[:4], "big") & STREAM_MAX, int.from_bytes(body[4:8], "big")
-        words = "".join(c for c in body[8 : 8 + GOAWAY_TEXT_BYTES_MAX].decode(errors="replace") if c.isprintable())
-        message = f"the peer takes no more requests: {error_name(code)} {words}".rstrip()
+        debug_text = "".join(c for c in body[8 : 8 + GOAWAY_TEXT_BYTES_MAX].decode(errors="replace") if c.isprintable())
+        message = f"the peer takes no more requests: {error_name(code)} {debug_text}".rstrip()
         self.leaving = True
         if self.client:
             for stream in [stream for number, stream in self.streams.items() if number > last]:
@@ -745,10 +757,10 @@ class Connection:
     def count_control(self) -> None:
         self._controls += 1
         if self._controls > CONTROL_FRAMES_MAX:
-            raise _ConnectionError(ErrorCode.ENHANCE_YOUR_CALM, "too many frames that carry nothing")
+            raise _ConnectionError(ErrorCode.ENHANCE_YOUR_CALM, "too many frames that carry no data")
 
     def _check_known(self, number: int) -> None:
-        """It was open once: what comes for it was under way."""
+        """Raise unless the stream was open once, in which case its frames were merely in flight when it closed."""
         last = self._next_id - 2 if self.client else self._peer_last_id
         if not number & 1 or (number > last and not self.leaving):
             raise _ConnectionError(ErrorCode.PROTOCOL_ERROR, f"stream {number} was never opened")
@@ -756,19 +768,19 @@ class Connection:
     @staticmethod
     def _check_connection(number: int) -> None:
         if number:
-            raise _ConnectionError(ErrorCode.PROTOCOL_ERROR, "what is said to the connection came on a stream")
+            raise _ConnectionError(ErrorCode.PROTOCOL_ERROR, "a connection-level frame arrived on a stream")
 
     @staticmethod
     def _check_size(body: bytes, size: int) -> None:
         if len(body) != size:
-            raise _ConnectionError(ErrorCode.FRAME_SIZE_ERROR, f"{len(body)} bytes where there must be {size}")
+            raise _ConnectionError(ErrorCode.FRAME_SIZE_ERROR, f"expected a payload of {size} bytes, got {len(body)}")
 
 
 def _unpadded(flags: int, body: bytes) -> bytes:
     if not flags & PADDED:
         return body
     if not body or body[0] >= len(body):
-        raise _ConnectionError(ErrorCode.PROTOCOL_ERROR, "there is more padding than frame")
+        raise _ConnectionError(ErrorCode.PROTOCOL_ERROR, "the padding is longer than the frame")
     return body[1 : len(body) - body[0]]
 
 

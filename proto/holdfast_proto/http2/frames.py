@@ -1,4 +1,4 @@
-"""What HTTP/2 looks like on the wire (RFC 9113, sections 4 and 6): nine bytes, then a payload.
+"""The encoding of HTTP/2 frames (RFC 9113, sections 4 and 6): a header of nine bytes, then the payload.
 
 ::
 
@@ -13,7 +13,7 @@ import struct
 from enum import IntEnum
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-"""The first bytes of every client."""
+"""The bytes with which a client starts every connection."""
 HEAD_BYTES = 9
 HEAD = struct.Struct(">HBBBI")  # the length in two parts, type, flags, stream
 SETTING = struct.Struct(">HI")
@@ -55,7 +55,7 @@ class ErrorCode(IntEnum):
 
 
 def error_name(code: int) -> str:
-    """As people know it, also for a number that the RFC has none for."""
+    """Return the RFC's name for an error code, or "error N" for an unknown one."""
     try:
         return ErrorCode(code).name
     except ValueError:
@@ -72,5 +72,5 @@ def settings_frame(settings: dict[int, int]) -> bytes:
 
 
 def number_frame(kind: int, stream: int, number: int) -> bytes:
-    """WINDOW_UPDATE with an increment, or RST_STREAM with an error code."""
+    """Encode a WINDOW_UPDATE with an increment, or an RST_STREAM with an error code."""
     return frame(kind, 0, stream, number.to_bytes(4, "big"))

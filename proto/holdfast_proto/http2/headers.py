@@ -1,8 +1,8 @@
-"""Header blocks (HPACK, RFC 7541): written without a table, and read once for each that differs.
+"""Header blocks (HPACK, RFC 7541): encoded without a dynamic table, and decoded with a cache.
 
-Peers say the same again and again: the same request line and headers, the same 200. So a block that we write is plain
-bytes that its user may keep and send many times, and a block that was read is remembered by its bytes, with all that
-was checked about it. That is right only while nothing depends on what came before: see `HeadReader`.
+Peers repeat the same request headers and the same 200 response. An encoded block is therefore plain bytes that can be
+stored and sent many times, and a decoded block is cached by its bytes, together with its validation. The cache is
+correct only while a block does not depend on earlier ones; see `HeadReader`.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ DEFAULT_TABLE_BYTES = 4_096
 """Size of the dynamic table with which every connection starts."""
 EMPTY_TABLE = b"\x20"
 """A dynamic table size update to zero, which satisfies any limit that a peer may announce."""
-HEADS_REMEMBERED_MAX = 256
-LINES_REMEMBERED_MAX = 256
-"""Of those that we write: most are the same again."""
-BLOCK_REMEMBERED_BYTES_MAX = 2_048
+CACHED_HEADS_MAX = 256
+CACHED_FIELDS_MAX = 256
+"""Maximum number of cached encodings of request lines, and of fields. Most of them repeat."""
+CACHED_BLOCK_BYTES_MAX = 2_048
 _SECRET = frozenset({b"authorization", b"cookie", b"proxy-authorization", b"set-cookie"})
-_OF_HTTP_1 = frozenset({b"connection", b"proxy-connection", b"keep-alive", b"transfer-encoding", b"upgrade"})
+_HTTP1_ONLY = frozenset({b"connection", b"proxy-connection", b"keep-alive", b"transfer-encoding", b"upgrade"})
 _PSEUDO = frozenset({b":method", b":scheme", b":authority", b":path", b":status"})
 _NAME: Final = re.compile(rb"[!#$%&'*+.^_`|~0-9a-z-]+")
 _BAD_VALUE: Final = re.compile(rb"[\0\r\n]|^[ \t]|[ \t]$")
@@ -33,13 +33,13 @@ _STATUS: Final = re.compile(rb"[1-5][0-9][0-9]")
 _INDEX_OF_STATUS = {200: b"\x88", 204: b"\x89", 206: b"\x8a", 304: b"\x8b", 400: b"\x8c", 404: b"\x8d", 500: b"\x8e"}
 
 BETWEEN = {b"cookie": b"; ", b"idempotency-key": b"\n"}
-"""What stands between the values of a header that comes several times, where that is no comma. A line end is in no
-value, so one key that has a comma is told from two.
+"""The separators for the values of a repeated header, where the default comma is wrong. No value can contain a newline,
+so one idempotency key with a comma can be distinguished from two keys.
 """
 
 
 class Head:
-    """What stands before a body, or behind it (trailers). Shared by all that said the same: never changed."""
+    """Decoded headers or trailers. An instance is shared by all messages with the same block, so do not change it."""
 
     __slots__ = (
         "authority",
@@ -58,11 +58,11 @@ class Head:
         pseudo: dict[bytes, bytes] = {}
         self.fields = plain = list[tuple[bytes, bytes]]()
         self.headers: dict[bytes, bytes] = {}
-        """A repeated name is joined with a comma, as RFC 9110 allows."""
+        """The regular headers by name. The values of a repeated name are joined, as RFC 9110 allows."""
         self.problem = ""
-        """What makes it malformed; the stream is then refused."""
+        """The reason why the headers are malformed, if they are; the stream is then refused."""
         self.prepared: object = None
-        """What its user made of it, for his own use."""
+        """A slot in which the receiver may cache what it derives from these headers."""
         for name, value in fields:
             if name[:1] == b":":
                 if plain or name in pseudo or name not in _PSEUDO:
@@ -78,7 +78,7 @@ class Head:
         status = pseudo.get(b":status", b"")
         self.status = int(status) if _STATUS.fullmatch(status) else 0
         length = self.headers.get(b"content-length")
-        self.content_length = -1  # nothing is said
+        self.content_length = -1  # The header is absent.
         if length is not None:
             if length.isdigit() and len(length) < 20:
                 self.content_length = int(length)
@@ -89,11 +89,11 @@ class Head:
 
     def _add(self, name: bytes, value: bytes) -> None:
         if not _NAME.fullmatch(name):
-            self.problem = f"{name!r} is no name of a header"
+            self.problem = f"{name!r} is not a valid header name"
         elif _BAD_VALUE.search(value):
             self.problem = f"the header {name.decode()} has a line end or space around it"
-        elif name in _OF_HTTP_1 or (name == b"te" and value.lower() != b"trailers"):
-            self.problem = f"the header {name.decode()} has no place in HTTP/2"
+        elif name in _HTTP1_ONLY or (name == b"te" and value.lower() != b"trailers"):
+            self.problem = f"the header {name.decode()} is not allowed in HTTP/2"
         earlier = self.headers.get(name)
         self.headers[name] = value if earlier is None else earlier + BETWEEN.get(name, b", ") + value
 
@@ -107,60 +107,62 @@ class Head:
 
 
 class HeadReader:
-    """Blocks of one connection, in their order: each may change a table that later ones refer to. A block is looked up
-    by its bytes only while that table is empty and was empty, with the same size, when it was first read: then it
-    means the same. As we ask peers to keep none, that is nearly always so."""
+    """Decodes the header blocks of one connection, in order, because each may change the dynamic table.
+
+    A cached result is used only if the table is empty, and was empty with the same size when the block was first
+    decoded. That is nearly always the case, because our settings ask peers not to use the table.
+    """
 
     def __init__(self, list_bytes_max: int) -> None:
         self._decoder = Decoder(list_bytes_max)
-        self._known: dict[bytes, Head] = {}
-        self._known_size = 0  # of the empty table, when they were read
+        self._cache: dict[bytes, Head] = {}
+        self._cache_table_size = 0  # The table's maximum size when the cached blocks were decoded.
 
     def read(self, block: bytes) -> Head:
-        """Raises HPACKError: nothing that follows on the connection can be understood."""
+        """Decode a block. Raises HPACKError, after which no later block of the connection can be decoded."""
         table = self._decoder.header_table
         before = -1 if table.dynamic_entries else table.maxsize
-        if before == self._known_size:
-            known = self._known.get(block)
+        if before == self._cache_table_size:
+            known = self._cache.get(block)
             if known is not None:
                 return known
         head = Head([(bytes(name), bytes(value)) for name, value in self._decoder.decode(block, raw=True)])
-        if table.maxsize == before and not table.dynamic_entries and len(block) <= BLOCK_REMEMBERED_BYTES_MAX:
-            if before != self._known_size or len(self._known) >= HEADS_REMEMBERED_MAX:
-                self._known.clear()
-                self._known_size = before
-            self._known[block] = head
+        if table.maxsize == before and not table.dynamic_entries and len(block) <= CACHED_BLOCK_BYTES_MAX:
+            if before != self._cache_table_size or len(self._cache) >= CACHED_HEADS_MAX:
+                self._cache.clear()
+                self._cache_table_size = before
+            self._cache[block] = head
         return head
 
 
 def request_block(method: bytes, scheme: bytes, authority: bytes, path: bytes, fields: Fields = ()) -> bytes:
-    """The block that begins a request. Names are lower case."""
+    """Encode the headers of a request. Field names must be lower case."""
     return _request_line(method, scheme, authority, path) + fields_block(fields)
 
 
-@lru_cache(maxsize=LINES_REMEMBERED_MAX)
+@lru_cache(maxsize=CACHED_FIELDS_MAX)
 def _request_line(method: bytes, scheme: bytes, authority: bytes, path: bytes) -> bytes:
-    start = b"\x83" if method == b"POST" else b"\x82" if method == b"GET" else b"\x02" + _text(method)
-    start += b"\x87" if scheme == b"https" else b"\x86" if scheme == b"http" else b"\x06" + _text(scheme)
-    return start + b"\x01" + _text(authority) + b"\x04" + _text(path)
+    start = b"\x83" if method == b"POST" else b"\x82" if method == b"GET" else b"\x02" + _string_literal(method)
+    start += b"\x87" if scheme == b"https" else b"\x86" if scheme == b"http" else b"\x06" + _string_literal(scheme)
+    return start + b"\x01" + _string_literal(authority) + b"\x04" + _string_literal(path)
 
 
 def response_block(status: int, fields: Fields = ()) -> bytes:
-    return (_INDEX_OF_STATUS.get(status) or b"\x08" + _text(b"%d" % status)) + fields_block(fields)
+    return (_INDEX_OF_STATUS.get(status) or b"\x08" + _string_literal(b"%d" % status)) + fields_block(fields)
 
 
 def fields_block(fields: Fields) -> bytes:
-    """Of trailers, or to be put behind one of the others."""
+    """Encode regular fields, as trailers or to append to a request or response block."""
     return b"".join([_field(name, value) for name, value in fields])
 
 
-@lru_cache(maxsize=LINES_REMEMBERED_MAX)
+@lru_cache(maxsize=CACHED_FIELDS_MAX)
 def _field(name: bytes, value: bytes) -> bytes:
-    return (b"\x10" if name in _SECRET else b"\x00") + _text(name) + _text(value)
+    return (b"\x10" if name in _SECRET else b"\x00") + _string_literal(name) + _string_literal(value)
 
 
-def _text(text: bytes) -> bytes:
-    """A string, not compressed: that costs more than it saves between neighbours."""
+def _string_literal(text: bytes) -> bytes:
+    """Encode a string literal. Huffman coding would cost more than it saves on a local network."""
     size = len(text)
     if size < 127:
         return bytes((size,)) + text

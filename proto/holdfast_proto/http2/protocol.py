@@ -1,4 +1,4 @@
-"""An HTTP/2 connection on asyncio: all that one turn of the event loop has for the peer leaves in one write."""
+"""An HTTP/2 connection on asyncio. The output of one loop iteration is sent in one write."""
 
 from __future__ import annotations
 
@@ -13,13 +13,15 @@ from holdfast_proto.http2.headers import Head
 
 ALPN = "h2"
 JOINED_BYTES_MAX = 64 * 1024
-"""What is smaller is copied into one buffer, which costs less than handing over many."""
-READ_AT_ONCE = 128 * 1024
-"""After so much others have their turn: uvloop goes on reading for as long as a peer has more, some 8 MB."""
+"""Output up to this size is joined into one buffer, which is cheaper than passing many to the transport."""
+READ_YIELD_BYTES = 128 * 1024
+"""After a read of this size, reading pauses for one loop iteration. Otherwise uvloop reads up to about 8 MB from one
+peer before it runs anything else.
+"""
 
 
 class Http2Protocol(asyncio.Protocol):
-    """Either end. ``on_request`` makes it a server's, see `Connection`."""
+    """An asyncio protocol around a `Connection`; it is a server if ``on_request`` is given."""
 
     def __init__(
         self,
@@ -29,19 +31,20 @@ class Http2Protocol(asyncio.Protocol):
         keepalive_s: float = 0.0,
         keepalive_timeout_s: float = 20.0,
     ) -> None:
-        """A peer that is silent for ``keepalive_s`` is asked whether it is there, and given up when it says nothing for
-        ``keepalive_timeout_s`` more. 0: never."""
+        """A peer that is silent for ``keepalive_s`` is pinged, and the connection is aborted if it stays silent for
+        another ``keepalive_timeout_s``. A ``keepalive_s`` of 0 disables this.
+        """
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport | None = None
-        self._due = False  # a flush, in this turn of the loop
+        self._flush_scheduled = False  # Whether a flush is scheduled.
         self.before_flush: tuple[Callable[[], None], ...] = ()
-        """Users who have something to add by then."""
+        """Callbacks that may add output just before each flush."""
         self.connection = Connection(self.wake, on_request, settings)
         self.on_closed: Callable[[], None] = lambda: None
-        """The transport is gone; the streams were told before."""
+        """Called when the transport is lost, after the streams have been notified."""
         self._keepalive_s = keepalive_s
         self._keepalive_timeout_s = keepalive_timeout_s
-        self._heard_at = self._loop.time()  # anything at all, the last time
+        self._last_received_at = self._loop.time()  # The time of the last received bytes.
         self._timer: asyncio.TimerHandle | None = None
 
     # ------------------------------------------------------------ transport
@@ -49,28 +52,28 @@ class Http2Protocol(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = transport = cast("asyncio.Transport", transport)
         if transport.get_extra_info("ssl_object") is None:
-            # uvloop then sends at once, not after all that is ready has run. With TLS an empty buffer counts as beyond
-            # a limit of 0: every other write would stop the connection for good.
+            # With this limit uvloop sends immediately, not after all ready callbacks have run. With TLS an empty buffer
+            # counts as exceeding a limit of 0, so every second write would pause the connection forever.
             transport.set_write_buffer_limits(high=0)
         plain = transport.get_extra_info("socket")
         if plain is not None and plain.family != socket.AF_UNIX:
             plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.flush()
         if self._keepalive_s:
-            self._look()
+            self._check_keepalive()
 
     @property
     def socket(self) -> socket.socket | None:
         return None if self._transport is None else self._transport.get_extra_info("socket")
 
     def data_received(self, data: bytes) -> None:
-        self._heard_at = self._loop.time()
-        if len(data) >= READ_AT_ONCE and self._transport is not None:
+        self._last_received_at = self._loop.time()
+        if len(data) >= READ_YIELD_BYTES and self._transport is not None:
             self._transport.pause_reading()
-            self._loop.call_soon(self._read_on)
+            self._loop.call_soon(self._resume_reading)
         self.connection.receive(data)
 
-    def _read_on(self) -> None:
+    def _resume_reading(self) -> None:
         if self._transport is not None and not self._transport.is_closing():
             self._transport.resume_reading()
 
@@ -90,18 +93,18 @@ class Http2Protocol(asyncio.Protocol):
     # ------------------------------------------------------------ writing
 
     def wake(self) -> None:
-        """Flush when all that is ready now has run."""
-        if not self._due:
-            self._due = True
+        """Schedule a flush after the callbacks that are ready now."""
+        if not self._flush_scheduled:
+            self._flush_scheduled = True
             self._loop.call_soon(self.flush)
 
     def flush(self) -> None:
-        """Now, instead of at the end of the turn."""
+        """Write the pending output now, instead of at the end of the loop iteration."""
         if self._transport is None or self._transport.is_closing():
             return
         for fill in self.before_flush:
             fill()
-        self._due = False
+        self._flush_scheduled = False
         pieces = self.connection.take()
         if not pieces:
             return
@@ -120,23 +123,23 @@ class Http2Protocol(asyncio.Protocol):
         self.flush()
 
     def abort(self, message: str) -> None:
-        """The same with a peer that doesn't listen."""
+        """Close the connection without flushing, for a peer that does not read."""
         self.connection.close(message)
         if self._transport is not None:
             self._transport.abort()
 
     # ------------------------------------------------------------ keepalive
 
-    def _look(self, asked_at: float = 0.0) -> None:
-        if self._heard_at < asked_at:
+    def _check_keepalive(self, pinged_at: float = 0.0) -> None:
+        if self._last_received_at < pinged_at:
             self.abort(f"the peer was silent for {self._keepalive_s + self._keepalive_timeout_s:g} s")
             return
-        now, due = self._loop.time(), self._heard_at + self._keepalive_s
+        now, due = self._loop.time(), self._last_received_at + self._keepalive_s
         if now < due:
-            self._timer = self._loop.call_at(due, self._look)
+            self._timer = self._loop.call_at(due, self._check_keepalive)
         else:
             self.connection.ping()
-            self._timer = self._loop.call_at(now + self._keepalive_timeout_s, self._look, now)
+            self._timer = self._loop.call_at(now + self._keepalive_timeout_s, self._check_keepalive, now)
 
 
 async def connect(
@@ -150,8 +153,10 @@ async def connect(
     keepalive_s: float = 0.0,
     keepalive_timeout_s: float = 20.0,
 ) -> Http2Protocol:
-    """A client's connection with a host, or with the socket at the path ``unix``. When there is a context for TLS it is
-    made to offer HTTP/2, and the certificate must name ``server_name``. Raises OSError. Set a time limit around it."""
+    """Connect to a host, or to the Unix socket at the path ``unix``. Raises OSError. The caller must set a timeout.
+
+    A ``tls`` context is changed to offer HTTP/2, and the server's certificate must name ``server_name``.
+    """
     if tls is not None:
         tls.set_alpn_protocols([ALPN])
 

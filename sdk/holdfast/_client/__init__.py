@@ -1,1 +1,1 @@
-"""What clients stand on: connections to nodes, and what is tried again."""
+"""The internals of the clients: connections to nodes, batching and retries."""

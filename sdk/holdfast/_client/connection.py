@@ -1,5 +1,7 @@
-"""What a client needs of its way to a node: gRPC (`ingress`), or a node in the same process (`testing`). The user's
-codec stands at its end."""
+"""The interface between a client and a node, and a wrapper that applies the user's codec.
+
+`holdfast._client.ingress` implements it over gRPC, and `holdfast.testing` for a node in the same process.
+"""
 
 from __future__ import annotations
 
@@ -13,14 +15,16 @@ from holdfast_proto import ingress_pb2 as pb
 
 
 class Connection(Protocol):
-    """Each method raises IngressError for what the node refuses, Unavailable when there is none."""
+    """A client's connection to a node. Methods raise IngressError if the node refuses, and Unavailable if none
+    responds.
+    """
 
     async def invoke(self, request: pb.InvokeRequest) -> pb.InvokeResponse: ...
     async def send(self, request: pb.SendRequest) -> pb.SendResponse: ...
     async def attach(self, request: pb.AttachRequest) -> pb.InvokeResponse: ...
     async def output(self, request: pb.AttachRequest) -> pb.OutputResponse: ...
     def stream(self, request: pb.StreamRequest) -> AsyncGenerator[pb.StreamBatch]:
-        """Up to the one with the result, whatever becomes of connections."""
+        """Yield an invocation's stream up to the batch with its result, reconnecting as needed."""
         ...
 
     async def resolve_awakeable(self, request: pb.ResolveAwakeableRequest) -> None: ...
@@ -31,20 +35,22 @@ class Connection(Protocol):
     async def put_schedule(self, request: admin.PutScheduleRequest) -> admin.ScheduleState: ...
     async def delete_schedule(self, request: admin.ScheduleRequest) -> None: ...
     def prepared(self, record: pb.IngestRecord) -> pb.IngestRecord:
-        """As it goes over the wire, however often."""
+        """Return the record in its final wire form. It is called once per record, even if the record is resent."""
         ...
 
     async def ingest(
         self, batches: Callable[[], AsyncIterator[pb.IngestBatch]], acknowledged: Callable[[int], None]
     ) -> None:
-        """Until all is durable. ``batches`` is called again, for what is not acknowledged, when a stream broke."""
+        """Send records until all are durable. After a broken stream, ``batches`` is called again for the unacknowledged
+        ones.
+        """
         ...
 
     async def close(self) -> None: ...
 
 
 def next_offset(batch: pb.StreamBatch, offset: int) -> int:
-    """The offset to go on with after ``batch``, or ``offset`` if it holds nothing."""
+    """Return the offset at which to continue after ``batch``, or ``offset`` if the batch is empty."""
     if not batch.parts:
         return offset
     last = batch.parts[-1]
@@ -55,25 +61,25 @@ Request = TypeVar("Request", pb.InvokeRequest, pb.IngestRecord)
 
 
 class CodedConnection(Connection):
-    """Each method raises CodecFailed as well."""
+    """A connection that encodes and decodes payloads with a codec. Its methods can also raise CodecFailed."""
 
     def __init__(self, connection: Connection, codec: Codec) -> None:
         self._connection = connection
         self._codec = codec
 
     async def invoke(self, request: pb.InvokeRequest) -> pb.InvokeResponse:
-        return self._plain(await self._connection.invoke(self._coded(request)))
+        return self._decode(await self._connection.invoke(self._encode(request)))
 
     async def send(self, request: pb.SendRequest) -> pb.SendResponse:
-        self._coded(request.request)
+        self._encode(request.request)
         return await self._connection.send(request)
 
     async def attach(self, request: pb.AttachRequest) -> pb.InvokeResponse:
-        return self._plain(await self._connection.attach(request))
+        return self._decode(await self._connection.attach(request))
 
     async def output(self, request: pb.AttachRequest) -> pb.OutputResponse:
         answer = await self._connection.output(request)
-        self._plain(answer.response)
+        self._decode(answer.response)
         return answer
 
     async def stream(self, request: pb.StreamRequest) -> AsyncGenerator[pb.StreamBatch]:
@@ -81,7 +87,7 @@ class CodedConnection(Connection):
             async for batch in batches:
                 for part in batch.parts:
                     part.items[:] = [decode(self._codec, item) for item in part.items]
-                self._plain(batch.result)
+                self._decode(batch.result)
                 yield batch
 
     async def resolve_awakeable(self, request: pb.ResolveAwakeableRequest) -> None:
@@ -110,7 +116,7 @@ class CodedConnection(Connection):
         await self._connection.delete_schedule(request)
 
     def prepared(self, record: pb.IngestRecord) -> pb.IngestRecord:
-        return self._connection.prepared(self._coded(record))
+        return self._connection.prepared(self._encode(record))
 
     async def ingest(
         self, batches: Callable[[], AsyncIterator[pb.IngestBatch]], acknowledged: Callable[[int], None]
@@ -120,12 +126,12 @@ class CodedConnection(Connection):
     async def close(self) -> None:
         await self._connection.close()
 
-    def _coded(self, request: Request) -> Request:
+    def _encode(self, request: Request) -> Request:
         request.body = encode(self._codec, request.body)
         request.headers[CODED_HEADER] = "1"
         return request
 
-    def _plain(self, response: pb.InvokeResponse) -> pb.InvokeResponse:
+    def _decode(self, response: pb.InvokeResponse) -> pb.InvokeResponse:
         if response.value:
             response.value = decode(self._codec, response.value)
         return response

@@ -1,4 +1,4 @@
-"""How a client makes sure that it talks to the right cluster, and proves that it may."""
+"""Client credentials, and gRPC channels that use them to verify the cluster and to authenticate."""
 
 from __future__ import annotations
 
@@ -21,18 +21,20 @@ SYSTEM = "system"
 
 @dataclass(frozen=True, slots=True)
 class Credentials:
-    """Clients that are given none read them from the environment: HOLDFAST_CA, and HOLDFAST_TOKEN or
-    HOLDFAST_TOKEN_FILE."""
+    """The CA and token of a client. By default, clients read them from the environment: HOLDFAST_CA, and HOLDFAST_TOKEN
+    or HOLDFAST_TOKEN_FILE.
+    """
 
     ca: str | None = None
-    """PEM file with the CAs that sign the nodes' certificates, or "system" for the system's trust store. None: no
-    TLS."""
+    """A PEM file with the CAs that sign the nodes' certificates, or "system" for the system's trust store. None
+    disables TLS.
+    """
     token: str | None = field(default=None, repr=False)
-    """From `holdfast token`."""
+    """An access token created by `holdfast token`."""
 
     @classmethod
     def from_environment(cls, environment: Mapping[str, str] | None = None) -> Credentials:
-        """Raises OSError when the token's file can't be read."""
+        """Read the credentials from the environment. Raises OSError if the token file can't be read."""
         given = os.environ if environment is None else environment
         token, file = given.get("HOLDFAST_TOKEN"), given.get("HOLDFAST_TOKEN_FILE")
         if not token and file:
@@ -41,7 +43,7 @@ class Credentials:
 
 
 class AuthorizedChannel:
-    """A channel whose stubs send the token along. gRPC's own way needs TLS, which a proxy may have taken off."""
+    """A channel that adds the token to every call. gRPC's call credentials need TLS, which a proxy may be handling."""
 
     def __init__(self, channel: grpc.aio.Channel, token: str) -> None:
         self._channel = channel
@@ -58,24 +60,24 @@ class AuthorizedChannel:
 
 
 def open_channel(address: str, options: Sequence[tuple[str, int]], credentials: Credentials) -> grpc.aio.Channel:
-    """Raises OSError when the authorities can't be read, ValueError for what is no address."""
+    """Open a channel. Raises OSError if the CA file can't be read, and ValueError for a malformed address."""
     return prepared_channel(address, options, credentials)()
 
 
 def prepared_channel(
     address: str, options: Sequence[tuple[str, int]], credentials: Credentials
 ) -> Callable[[], grpc.aio.Channel]:
-    """What opens a channel, to be called where an event loop runs. Raises as `open_channel` does."""
+    """Validate the arguments as `open_channel` does, and return a function that opens the channel in an event loop."""
     if not isinstance(address, str):  # pyright: ignore[reportUnnecessaryIsInstance]
-        raise TypeError(f"the address of a node is a text, as '127.0.0.1:8081', not {address!r}")
+        raise TypeError(f"address must be a string such as '127.0.0.1:8081', got {address!r}")
     try:
         target, secure = text.grpc_target(address, HTTPS_PORT)
     except text.Unreadable as error:
         raise ValueError(f"address {address!r} {error}") from None
     ca = credentials.ca or (SYSTEM if secure else None)
     if ca is None and target.endswith(f":{HTTPS_PORT}") and f":{HTTPS_PORT}" not in address:
-        words = f"address {address!r} has no port, so {HTTPS_PORT} is tried, without TLS; a node's gRPC port is 8081"
-        warnings.warn(words, stacklevel=1)
+        message = f"address {address!r} has no port, so {HTTPS_PORT} is tried, without TLS; a node's gRPC port is 8081"
+        warnings.warn(message, stacklevel=1)
     roots = None if ca in (None, SYSTEM) else text.read(text.file_path(ca))
 
     def opened() -> grpc.aio.Channel:
@@ -90,7 +92,7 @@ def prepared_channel(
 
 
 def authorized(channel: grpc.aio.Channel, credentials: Credentials) -> grpc.aio.Channel:
-    """What stubs are made of: they ask for nothing that an `AuthorizedChannel` does not have."""
+    """Return a channel for stubs that sends the token, if any. `AuthorizedChannel` has all methods that stubs use."""
     if credentials.token is None:
         return channel
     return cast("grpc.aio.Channel", AuthorizedChannel(channel, credentials.token))

@@ -1,11 +1,11 @@
-"""A gRPC channel for processes in which grpcio can't work: those forked from one that had used it.
+"""A gRPC channel for processes in which grpcio can't work: those forked from a process that had used it.
 
-What is inherited of grpcio is half of its threads and locks, and no way to begin anew. So there the calls travel over
-our own HTTP/2, which is an event loop's and nothing else's. Stubs and clients notice no difference: `ForkedChannel` has
-of `grpc.aio.Channel` what they ask for, and its calls end with the same errors.
+A fork leaves grpcio's threads and locks in an inconsistent state, and they cannot be reinitialised. Such processes use
+our own HTTP/2 implementation, which needs only an event loop. Stubs and clients see no difference: `ForkedChannel`
+implements the part of `grpc.aio.Channel` that they use, and its calls raise the same errors.
 
-Other processes stay with grpcio: it knows proxies of names (``xds:``), balancing and settings from the environment that
-programs may rely on.
+Other processes use grpcio, because programs may rely on its name resolvers (``xds:``), load balancing and environment
+variables.
 """
 
 from __future__ import annotations
@@ -26,16 +26,16 @@ from holdfast_proto.grpc_wire import CallFailed, Code, GrpcCall, start_call
 from holdfast_proto.http2 import Head, Http2Protocol, Settings
 
 HTTPS_PORT = 443
-"""Which gRPC takes for an address without a port."""
+"""gRPC's default port for an address that has none."""
 CONNECT_SECONDS_MAX = 5.0
-GOODBYE_SECONDS_MAX = 1.0
-"""For a node to take the last words before the connection is cut."""
+CLOSE_SECONDS_MAX = 1.0
+"""How long a graceful close may take before the connection is aborted."""
 PAUSE_SECONDS_MIN = 0.1
 PAUSE_SECONDS_MAX = 1.0
 TIMEOUT_MS_MAX = 99_999_999
-"""gRPC has eight digits for it."""
+"""The largest value of the grpc-timeout header, which has eight digits."""
 SETTINGS = Settings(
-    stream_window_bytes=4 * 1024 * 1024,  # what may come of a call whose messages nobody reads yet
+    stream_window_bytes=4 * 1024 * 1024,  # This bounds the unread messages of a call.
     connection_window_bytes=2 * FRAME_BYTES_MAX,
     frame_bytes_max=256 * 1024,
 )
@@ -43,12 +43,12 @@ _STATUS = {status.value[0]: status for status in grpc.StatusCode}
 _SCHEMES = ("unix-abstract:", "unix:", "dns:", "ipv4:", "ipv6:")
 
 Metadata = Sequence[tuple[str, str]]
-Place = tuple[str, int, str]
-"""Host and port, or the path of a socket."""
+Address = tuple[str, int, str]
+"""A host and port, or the path of a Unix socket."""
 
 
-def parse_target(target: str) -> list[Place]:
-    """What a target of gRPC stands for. Raises ValueError for what only grpcio can find."""
+def parse_target(target: str) -> list[Address]:
+    """Return the addresses in a gRPC target. Raises ValueError for a target that only grpcio can resolve."""
     scheme = next((each for each in _SCHEMES if target.startswith(each)), "")
     rest = target.removeprefix(scheme)
     if scheme == "unix:":
@@ -56,7 +56,7 @@ def parse_target(target: str) -> list[Place]:
     if scheme == "unix-abstract:":
         return [("", 0, f"\0{rest}")]
     if scheme == "dns:" and rest.startswith("//"):
-        rest = rest[2:].partition("/")[2]  # before it stands which server to ask for the name
+        rest = rest[2:].partition("/")[2]  # Skip the authority, which names the DNS server.
     if target.startswith("xds:"):
         raise ValueError(f"address {target!r} works only where no client was used before the process was forked")
     found = [text.host_port(each, HTTPS_PORT).rpartition(":") for each in rest.split(",")]
@@ -64,18 +64,18 @@ def parse_target(target: str) -> list[Place]:
 
 
 class ForkedChannel:
-    """One connection, made when it is needed, and again when it is lost."""
+    """A channel with one connection, which is opened on demand and reopened when it is lost."""
 
     def __init__(self, target: str, tls: ssl.SSLContext | None, keepalive_s: float, keepalive_timeout_s: float) -> None:
-        self._places = parse_target(target)
+        self._addresses = parse_target(target)
         self._tls = tls
         self._keepalive_s = keepalive_s
         self._keepalive_timeout_s = keepalive_timeout_s
         self._protocol: Http2Protocol | None = None
         self._connecting: asyncio.Task[Http2Protocol] | None = None
-        self._room = asyncio.Event()  # set when the connection may take a call that it did not take before
+        self._capacity = asyncio.Event()  # Set when the connection may have become able to accept another call.
         self._calls: set[ForkedCall] = set()
-        host, port, path = self._places[0]
+        host, port, path = self._addresses[0]
         self.authority = "localhost" if path else f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
         self.secure = tls is not None
 
@@ -93,50 +93,50 @@ class ForkedChannel:
         protocol = self._protocol
         if protocol is None or protocol.socket is None:
             return
-        gone = asyncio.Event()
-        protocol.on_closed = gone.set
+        closed = asyncio.Event()
+        protocol.on_closed = closed.set
         protocol.close("the client was closed")
         try:
-            async with asyncio.timeout(GOODBYE_SECONDS_MAX):
-                await gone.wait()
+            async with asyncio.timeout(CLOSE_SECONDS_MAX):
+                await closed.wait()
         except TimeoutError:
             protocol.abort("the client was closed")
 
     def unary_unary(
         self, path: str, request_serializer: Any, response_deserializer: Any, _registered_method: bool = False
     ) -> Any:
-        async def ask(request: Any, *, timeout: float | None = None, metadata: Metadata = ()) -> Any:
+        async def call_method(request: Any, *, timeout: float | None = None, metadata: Metadata = ()) -> Any:
             call = ForkedCall(self, path, request_serializer, response_deserializer, [request], timeout, metadata)
             try:
                 answers = [answer async for answer in call]
             finally:
                 call.cancel()
             if len(answers) != 1:
-                raise _error(Code.INTERNAL, f"{len(answers)} answers where there must be one")
+                raise _error(Code.INTERNAL, f"expected one response, got {len(answers)}")
             return answers[0]
 
-        return ask
+        return call_method
 
     def unary_stream(
         self, path: str, request_serializer: Any, response_deserializer: Any, _registered_method: bool = False
     ) -> Any:
-        def ask(request: Any, *, timeout: float | None = None, metadata: Metadata = ()) -> ForkedCall:
+        def call_method(request: Any, *, timeout: float | None = None, metadata: Metadata = ()) -> ForkedCall:
             return ForkedCall(self, path, request_serializer, response_deserializer, [request], timeout, metadata)
 
-        return ask
+        return call_method
 
     def stream_stream(
         self, path: str, request_serializer: Any, response_deserializer: Any, _registered_method: bool = False
     ) -> Any:
-        def ask(requests: Any = None, *, timeout: float | None = None, metadata: Metadata = ()) -> ForkedCall:
+        def call_method(requests: Any = None, *, timeout: float | None = None, metadata: Metadata = ()) -> ForkedCall:
             return ForkedCall(self, path, request_serializer, response_deserializer, requests, timeout, metadata)
 
-        return ask
+        return call_method
 
     # ------------------------------------------------------------ connection
 
     def get_state(self, try_to_connect: bool = False) -> grpc.ChannelConnectivity:
-        """`channel_ready` and calls connect, whatever is asked for here."""
+        """Return the connection state. ``try_to_connect`` is ignored, because `channel_ready` and calls connect."""
         return grpc.ChannelConnectivity.IDLE if self._usable() is None else grpc.ChannelConnectivity.READY
 
     async def channel_ready(self) -> None:
@@ -150,41 +150,41 @@ class ForkedChannel:
             else:
                 return
 
-    async def with_room(self) -> Http2Protocol:
-        """A connection that takes a call now. Raises OSError."""
+    async def available_connection(self) -> Http2Protocol:
+        """Wait for a connection that can accept a call. Raises OSError."""
         while True:
             protocol = await self._connected()
             if protocol.connection.has_room:
                 return protocol
-            self._room.clear()
-            await self._room.wait()
+            self._capacity.clear()
+            await self._capacity.wait()
 
     def _usable(self) -> Http2Protocol | None:
         protocol = self._protocol
         return None if protocol is None or protocol.connection.leaving or protocol.connection.closed else protocol
 
     async def _connected(self) -> Http2Protocol:
-        """Raises OSError."""
+        """Return a usable connection, connecting if necessary. Raises OSError."""
         protocol = self._usable()
         if protocol is not None:
             return protocol
         if self._connecting is None or self._connecting.done():
             self._connecting = asyncio.create_task(self._connect(), name="holdfast connecting")
             self._connecting.add_done_callback(lambda task: task.cancelled() or task.exception())
-        return await asyncio.shield(self._connecting)  # others may wait for it too
+        return await asyncio.shield(self._connecting)  # Other callers may be waiting for the same task.
 
     async def _connect(self) -> Http2Protocol:
         error: OSError = ConnectionError("there is no address")
-        for host, port, path in self._places:
+        for host, port, path in self._addresses:
             try:
                 async with asyncio.timeout(CONNECT_SECONDS_MAX):
-                    self._protocol = await self._greeted(host, port, path)
+                    self._protocol = await self._handshake(host, port, path)
                     return self._protocol
-            except OSError as failed:  # TimeoutError is one
+            except OSError as failed:  # This includes TimeoutError.
                 error = failed
         raise error
 
-    async def _greeted(self, host: str, port: int, path: str) -> Http2Protocol:
+    async def _handshake(self, host: str, port: int, path: str) -> Http2Protocol:
         protocol = await http2.connect(
             host,
             port,
@@ -195,31 +195,33 @@ class ForkedChannel:
             keepalive_s=self._keepalive_s,
             keepalive_timeout_s=self._keepalive_timeout_s,
         )
-        connection, greeted = protocol.connection, asyncio.Event()
-        connection.on_room = greeted.set
+        connection, changed = protocol.connection, asyncio.Event()
+        connection.on_room = changed.set
         try:
             while not connection.ready and not connection.closed:
-                greeted.clear()
-                await greeted.wait()
+                changed.clear()
+                await changed.wait()
         except BaseException:
-            protocol.abort("it says nothing")
+            protocol.abort("the peer sent no settings")
             raise
         if connection.closed:
-            raise ConnectionError("what answers there closed the connection, or does not speak HTTP/2")
-        connection.on_room = self._room.set
+            raise ConnectionError("the peer closed the connection, or does not speak HTTP/2")
+        connection.on_room = self._capacity.set
         return protocol
 
     # ------------------------------------------------------------ for calls
 
-    def began(self, call: ForkedCall) -> None:
+    def add_call(self, call: ForkedCall) -> None:
         self._calls.add(call)
 
-    def ended(self, call: ForkedCall) -> None:
+    def remove_call(self, call: ForkedCall) -> None:
         self._calls.discard(call)
 
 
 class _Incoming(GrpcCall):
-    """What the peer says. It may say more as that is read: a slow reader is not drowned, and holds up no other."""
+    """The receiving side of a `ForkedCall`. It grants flow-control credit only as messages are read, so a slow reader
+    uses bounded memory and delays no other call.
+    """
 
     __slots__ = ("owner",)
 
@@ -228,8 +230,8 @@ class _Incoming(GrpcCall):
         self.owner = owner
 
     def on_head(self, head: Head, ended: bool) -> None:
-        self.owner.headed = True
-        self.owner.tell()
+        self.owner.has_headers = True
+        self.owner.notify()
         super().on_head(head, ended)
 
     def on_trailers(self, head: Head) -> None:
@@ -238,7 +240,7 @@ class _Incoming(GrpcCall):
 
     def on_writable(self) -> None:
         super().on_writable()
-        self.owner.tell()
+        self.owner.notify()
 
     def received(self, size: int) -> None:
         self.owner.uncredited += size
@@ -246,7 +248,9 @@ class _Incoming(GrpcCall):
 
 
 class ForkedCall:
-    """One call, as grpcio's: an iterator of answers that can be cancelled, and written to if no requests were given."""
+    """A call with the interface of grpcio's: a cancellable iterator of responses, with `write` if no requests were
+    given.
+    """
 
     def __init__(
         self,
@@ -258,52 +262,52 @@ class ForkedCall:
         timeout: float | None,
         metadata: Metadata,
     ) -> None:
-        self.headed = False
+        self.has_headers = False
         self.trailers: list[tuple[bytes, bytes]] = []
-        self.uncredited = 0  # bytes that came, and that the peer was not given credit for
+        self.uncredited = 0  # Received bytes for which the peer has not been granted credit yet.
         self._channel = channel
         self._path = path
-        self._serialized, self._parsed = write, read
+        self._serialize, self._parse = write, read
         self._fields = [(name.encode(), value.encode()) for name, value in metadata]
         self._wire: _Incoming | None = None
         self._messages: deque[bytes] = deque()
         self._status: tuple[Code, str] | None = None
         self._cancelled = False
-        self._news = asyncio.Event()  # replaced by another with each: several tasks may wait
+        self._changed = asyncio.Event()  # Replaced after each change, because several tasks may wait.
         self._timer: asyncio.TimerHandle | None = None
         if timeout is not None:
             self._fields.append((b"grpc-timeout", b"%dm" % min(max(int(timeout * 1000), 1), TIMEOUT_MS_MAX)))
             loop = asyncio.get_running_loop()
             self._timer = loop.call_later(timeout, self._stop, Code.DEADLINE_EXCEEDED, "Deadline Exceeded")
-        channel.began(self)
+        channel.add_call(self)
         self._task = asyncio.create_task(self._run(requests), name=f"holdfast call of {path}")
 
-    # ------------------------------------------------------------ for its user
+    # ------------------------------------------------------------ grpcio's interface
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> Any:
-        """Raises AioRpcError, behind all that came before the failure."""
+        """Return the next response. Raises AioRpcError after all responses that preceded the failure."""
         await self._until(lambda: bool(self._messages))
         if self._messages:
             message = self._messages.popleft()
             self.give_credit()
-            return self._parsed(message)
+            return self._parse(message)
         self._check()
         raise StopAsyncIteration
 
     async def initial_metadata(self) -> None:
-        """Until the node has taken the call, or ended it."""
-        await self._until(lambda: self.headed)
+        """Wait until the node has accepted or ended the call."""
+        await self._until(lambda: self.has_headers)
 
     async def write(self, request: Any) -> None:
-        """Raises AioRpcError or InvalidStateError when the call has ended."""
+        """Send a request. Raises AioRpcError or InvalidStateError if the call has ended."""
         await self._until(lambda: self._wire is not None)
         if self._status is None and self._wire is not None:
             wire = self._wire
-            wire.send(self._serialized(request))
-            await asyncio.sleep(0)  # it leaves, and what is asked for meanwhile gathers
+            wire.send(self._serialize(request))
+            await asyncio.sleep(0)  # Let the message be flushed, and further requests accumulate.
             await self._until(lambda: wire.writable)
         if self._status is not None:
             self._check()
@@ -324,48 +328,50 @@ class ForkedCall:
         self._stop(Code.CANCELLED, "Locally cancelled by application!")
         return True
 
-    # ------------------------------------------------------------ for what comes
+    # ------------------------------------------------------------ events from the connection
 
-    def tell(self) -> None:
-        self._news.set()
-        self._news = asyncio.Event()
+    def notify(self) -> None:
+        self._changed.set()
+        self._changed = asyncio.Event()
 
     def give_credit(self) -> None:
-        """As long as no message waits to be read: the next one may be larger than the window."""
+        """Grant credit if no message is waiting to be read. It cannot wait for the next read, because the next message
+        may be larger than the window.
+        """
         if self.uncredited and not self._messages and self._wire is not None:
             self._wire.stream.consumed(self.uncredited)
             self.uncredited = 0
 
     def _take(self, message: bytes) -> None:
         self._messages.append(message)
-        self.tell()
+        self.notify()
 
-    def _end(self, code: Code, words: str) -> None:
-        """Once."""
+    def _end(self, code: Code, details: str) -> None:
+        """Record the final status. Only the first call has an effect."""
         if self._status is None:
-            self._status = code, words
+            self._status = code, details
             if self._timer is not None:
                 self._timer.cancel()
-            self._task.cancel()  # there is nobody to write to
-            self._channel.ended(self)
-            self.tell()
+            self._task.cancel()  # No more requests can be written.
+            self._channel.remove_call(self)
+            self.notify()
 
-    # ------------------------------------------------------------
+    # ------------------------------------------------------------ internals
 
     async def _run(self, requests: AsyncIterable[Any] | Sequence[Any] | None) -> None:
         try:
-            protocol = await self._channel.with_room()
+            protocol = await self._channel.available_connection()
             wire = _Incoming(protocol, self)
             wire.on_message, wire.on_end = self._take, self._end
             start_call(protocol, self._path, self._channel.authority, self._channel.secure, self._fields, wire)
             self._wire = wire
-            self.tell()
+            self.notify()
             if isinstance(requests, AsyncIterable):
                 async for request in requests:
                     await self.write(request)
             elif requests is not None:
                 for request in requests:
-                    wire.send(self._serialized(request))
+                    wire.send(self._serialize(request))
             if requests is not None:
                 await self.done_writing()
         except OSError as error:
@@ -373,31 +379,31 @@ class ForkedCall:
         except CallFailed as error:
             self._end(error.code, error.words)
         except Exception as error:
-            self._stop(Code.UNKNOWN, f"the requests could not be made: {error!r}")
+            self._stop(Code.UNKNOWN, f"the request iterator failed: {error!r}")
             raise
 
-    def _stop(self, code: Code, words: str) -> None:
-        """From this side."""
-        self._end(code, words)
+    def _stop(self, code: Code, details: str) -> None:
+        """End the call from the client's side."""
+        self._end(code, details)
         if self._wire is not None:
             self._wire.cancel()
 
-    async def _until(self, holds: Callable[[], bool]) -> None:
-        """Or until the call has ended."""
-        while not holds() and self._status is None:
-            await self._news.wait()
+    async def _until(self, condition: Callable[[], bool]) -> None:
+        """Wait until the condition holds or the call has ended."""
+        while not condition() and self._status is None:
+            await self._changed.wait()
 
     def _check(self) -> None:
-        """Raises what a call that has ended so raises."""
+        """Raise the error that grpcio would raise for the call's status, if any."""
         if self._cancelled:
             raise asyncio.CancelledError
         if self._status is not None and self._status[0] is not Code.OK:
             raise _error(*self._status, self.trailers)
 
 
-def _error(code: Code, words: str, trailers: Sequence[tuple[bytes, bytes]] = ()) -> grpc.aio.AioRpcError:
+def _error(code: Code, details: str, trailers: Sequence[tuple[bytes, bytes]] = ()) -> grpc.aio.AioRpcError:
     metadata = grpc.aio.Metadata(*((name.decode(), _value(name, value)) for name, value in trailers))
-    return grpc.aio.AioRpcError(_STATUS[code], grpc.aio.Metadata(), metadata, words)
+    return grpc.aio.AioRpcError(_STATUS[code], grpc.aio.Metadata(), metadata, details)
 
 
 def _value(name: bytes, value: bytes) -> str | bytes:
@@ -405,10 +411,11 @@ def _value(name: bytes, value: bytes) -> str | bytes:
 
 
 def forked_channel(target: str, options: Sequence[tuple[str, int]], roots: str | None, secure: bool) -> ForkedChannel:
-    """``roots``: PEM of the authorities, None for those that this machine trusts."""
+    """Create a channel from grpcio-style options. ``roots`` holds the CAs as PEM; None uses the system's
+    trust store."""
     given = dict(options)
     tls = ssl.create_default_context(cadata=roots) if secure else None
     if tls is not None:
-        tls.verify_flags &= ~ssl.VERIFY_X509_STRICT  # as grpcio, which wants less of an authority's certificate
+        tls.verify_flags &= ~ssl.VERIFY_X509_STRICT  # Like grpcio, accept CA certificates that fail the strict checks.
     keepalive_s = given.get("grpc.keepalive_time_ms", 0) / 1000
     return ForkedChannel(target, tls, keepalive_s, given.get("grpc.keepalive_timeout_ms", 20_000) / 1000)

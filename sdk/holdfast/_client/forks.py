@@ -1,12 +1,12 @@
-"""Processes that a program forks: a pool in a step, gunicorn with ``--preload``, Celery's workers.
+"""Support for programs that fork: a process pool in a step, gunicorn with ``--preload``, Celery's workers.
 
-A child inherits what belongs to its parent's event loop: the descriptor that signals wake it by, and their handlers. A
-signal that ends the child would then stop the parent's app. So children begin without both, as they would if they were
-started by themselves.
+A child inherits the signal handlers and the wakeup descriptor of its parent's event loop. A signal sent to the child
+would then stop the parent's app, so both are reset in the child.
 
-It inherits connections too, but none of the threads that serve them. gRPC offers to mend that in the child, for its
-older interface only, and aborts programs that use the newer one: that offer is declined. So what was connected before a
-fork can't be used after it, and says so; see `Origin`. What is connected after it does without grpcio.
+A child also inherits connections, but not the threads that serve them. gRPC's fork support works only for its
+synchronous API and aborts programs that use the asyncio one, so it is disabled. A client that connected before a fork
+therefore raises an error when it is used in the child; see `Origin`. A client that connects in the child does not use
+grpcio.
 """
 
 from __future__ import annotations
@@ -17,43 +17,43 @@ from threading import get_ident
 
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
 _HANDLERS = ("_sighandler_noop", "_Loop__sighandler")
-"""What asyncio and uvloop give to signals that their event loop watches."""
+"""The names of the signal handlers that asyncio and uvloop install."""
 
 
 _masks: dict[int, set[signal.Signals | int]] = {}
-"""Of threads that fork just now: what comes for the child waits until it has begun anew."""
+"""The saved signal masks of threads that are forking. Signals are blocked until the child has reset its handlers."""
 
 
-def _before() -> None:
+def _block_signals() -> None:
     _masks[get_ident()] = set(signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals()))
 
 
-def _after() -> None:
+def _restore_signals() -> None:
     signal.pthread_sigmask(signal.SIG_SETMASK, _masks.pop(get_ident()))
 
 
-def _begin_anew() -> None:
-    """In a child, before anything else runs there."""
+def _reset_signals() -> None:
+    """Reset the inherited signal handling. This runs in the child before any other code."""
     signal.set_wakeup_fd(-1)
     for number in signal.valid_signals():
         if getattr(signal.getsignal(number), "__name__", "") in _HANDLERS:
             signal.signal(number, signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL)
-    _after()
+    _restore_signals()
 
 
-_watched = False
+_hooks_installed = False
 
 
 def reset_signals_in_children() -> None:
-    """To be called where an event loop begins that is to outlive its children."""
-    global _watched
-    if not _watched and hasattr(os, "register_at_fork"):
-        _watched = True
-        os.register_at_fork(before=_before, after_in_parent=_after, after_in_child=_begin_anew)
+    """Install the fork hooks, once. Call it when starting an event loop that should outlive forked children."""
+    global _hooks_installed
+    if not _hooks_installed and hasattr(os, "register_at_fork"):
+        _hooks_installed = True
+        os.register_at_fork(before=_block_signals, after_in_parent=_restore_signals, after_in_child=_reset_signals)
 
 
 class Origin:
-    """The process that something was connected in."""
+    """Records the process in which a connection was made, to detect its use after a fork."""
 
     __slots__ = ("_pid",)
 
@@ -65,11 +65,11 @@ class Origin:
         return self._pid == os.getpid()
 
     def check(self, what: str) -> None:
-        """Raises RuntimeError in a process that was forked from it."""
+        """Raise RuntimeError if the current process is a fork of the original one."""
         if not self.is_here:
             raise RuntimeError(
-                f"{what} was connected in another process (pid {self._pid}), from which this one was forked: no "
-                "connection survives that. Make a client of its own in this process, or use it only after the fork"
+                f"{what} was connected in another process (pid {self._pid}), from which this one was forked, and "
+                "connections do not survive a fork. Create a new client in this process, or use it only after the fork"
             )
 
 
@@ -77,8 +77,11 @@ _first: Origin | None = None
 
 
 def grpc_works_here() -> bool:
-    """To be asked before each use of grpcio. It has threads and locks that all connections of a process share, and a
-    child inherits half of them: so it works in the process that used it first, and in none that is forked from it."""
+    """Return whether grpcio can be used in this process. Call it before each use.
+
+    grpcio has process-wide threads and locks, which a fork leaves in an inconsistent state. So it works only in the
+    process that used it first.
+    """
     global _first
     if _first is None:
         _first = Origin()

@@ -1,12 +1,12 @@
-"""A producer's records on their way to a node.
+"""Buffers a producer's records and streams them to a node until they are durable.
 
 ::
 
-    send ─▶ unsent ─▶ sent ─▶ durable, and forgotten here
+    send ─▶ unsent ─▶ sent ─▶ durable, and removed from the buffer
                ▲        │
-               └────────┘ the stream broke: they go again, to whichever node answers
+               └────────┘ the stream broke: they are resent to whichever node responds
 
-Nodes drop what they have already, so to send again is always safe.
+Nodes drop duplicates, so resending is always safe.
 """
 
 from __future__ import annotations
@@ -21,19 +21,20 @@ from holdfast_proto import ingress_pb2 as pb
 
 WINDOW_RECORDS_MAX = 8_192
 WINDOW_BYTES_MAX = 32 * 1024 * 1024
-"""Not known to be durable; those who send wait above it. Twice what a node has under way for one stream, so that it
-always has the next."""
+"""Maximum size of the unacknowledged records; above it, senders wait. The window is twice what a node processes at once
+for one stream, so the node never runs dry.
+"""
 BATCH_RECORDS_MAX = 512
 BATCH_BYTES_MAX = 1024 * 1024
-"""In one message. A larger record goes alone."""
+"""Maximum size of the records in one message. A larger record is sent alone."""
 
 
 class Window:
-    """Records that are not known to be durable, with their sizes, offsets ascending."""
+    """The unacknowledged records with their sizes, in ascending order of offset."""
 
     def __init__(self) -> None:
-        self.durable = -1  # all up to this offset are
-        self._sent: deque[tuple[int, pb.IngestRecord]] = deque()  # over the stream that there is now
+        self.durable = -1  # All records up to this offset are durable.
+        self._sent: deque[tuple[int, pb.IngestRecord]] = deque()  # Sent on the current stream.
         self._unsent: deque[tuple[int, pb.IngestRecord]] = deque()
         self.bytes = 0
 
@@ -46,7 +47,7 @@ class Window:
 
     @property
     def first(self) -> pb.IngestRecord | None:
-        """The oldest."""
+        """The oldest unacknowledged record, if any."""
         oldest = self._sent or self._unsent
         return oldest[0][1] if oldest else None
 
@@ -61,12 +62,12 @@ class Window:
 
     def next_batch(self) -> list[pb.IngestRecord]:
         batch: list[pb.IngestRecord] = []
-        room = BATCH_BYTES_MAX
-        while self._unsent and len(batch) < BATCH_RECORDS_MAX and (not batch or self._unsent[0][0] <= room):
+        bytes_left = BATCH_BYTES_MAX
+        while self._unsent and len(batch) < BATCH_RECORDS_MAX and (not batch or self._unsent[0][0] <= bytes_left):
             size, record = self._unsent.popleft()
             self._sent.append((size, record))
             batch.append(record)
-            room -= size
+            bytes_left -= size
         return batch
 
     def acknowledged(self, offset: int) -> None:
@@ -75,14 +76,14 @@ class Window:
             self.bytes -= size
             self.durable = record.offset
 
-    def begin_again(self) -> None:
-        """The stream is lost, and with it, perhaps, what was sent."""
+    def rewind(self) -> None:
+        """Mark all records as unsent, because the stream was lost."""
         self._unsent.extendleft(reversed(self._sent))
         self._sent.clear()
 
     def replace_first(self, record: pb.IngestRecord | None) -> None:
-        """It was refused, which ended the stream. None: nothing goes in its place."""
-        self.begin_again()
+        """Replace the oldest record after its refusal has ended the stream. None removes it."""
+        self.rewind()
         self.bytes -= self._unsent.popleft()[0]
         if record is not None:
             size = record.ByteSize()
@@ -91,17 +92,18 @@ class Window:
 
 
 class RecordStream:
-    """Has a task of its own from `begin` to `close`, which ends early when a record is refused or no node answers."""
+    """Sends a producer's records in a background task. The task ends early if a record is refused or no
+    node responds."""
 
     def __init__(self, connection: Connection, producer: str, seconds_max: float | None) -> None:
         self._connection = connection
         self._producer = producer
         self._seconds_max = seconds_max
         self._window = Window()
-        self._last = -1  # offset that was added
-        self._turn = asyncio.Lock()  # those who send at once do so in the order in which they came
-        self._wake = asyncio.Event()  # there is something to send, or nothing will follow
-        self._changed = asyncio.Event()  # there may be room
+        self._last = -1  # The offset of the last added record.
+        self._send_lock = asyncio.Lock()  # Concurrent senders proceed in order of arrival.
+        self._wake = asyncio.Event()  # Set when there are records to send, or the producer is finishing.
+        self._changed = asyncio.Event()  # Set when the window may have free space.
         self._finishing = False
         self._task: asyncio.Task[None] | None = None
 
@@ -109,80 +111,80 @@ class RecordStream:
     def durable(self) -> int:
         return self._window.durable
 
-    def begin(self) -> None:
+    def start(self) -> None:
         if self._task is not None:
-            raise RuntimeError("a producer is used once; client.ingest(...) makes another")
+            raise RuntimeError("a producer can be used only once; call client.ingest(...) for another")
         sending = self._connection.ingest(self._batches, self._acknowledged)
         self._task = asyncio.get_running_loop().create_task(sending, name="holdfast producer")
         self._task.add_done_callback(lambda _: self._changed.set())
 
     async def add(self, record: pb.IngestRecord) -> None:
-        """Waits while the window is full. Raises IngressError, CallTimeout, ValueError."""
-        async with self._turn:
+        """Add a record, waiting while the window is full. Raises IngressError, CallTimeout, ValueError."""
+        async with self._send_lock:
             if self._window.has_batch:
-                await asyncio.sleep(0)  # who never has to wait would keep the event loop to himself
+                await asyncio.sleep(0)  # A sender that never waits would starve the event loop.
             if self._window.is_full:
-                await self._room()
+                await self._wait_for_space()
             self._check_open()
             if record.offset <= self._last:
-                raise ValueError(f"offset {record.offset} comes after {self._last}: they must ascend")
+                raise ValueError(f"offset {record.offset} comes after {self._last}; offsets must increase")
             self._window.add(self._connection.prepared(record))
             self._last = record.offset
             self._wake.set()
 
     async def finish(self) -> None:
-        """Until all is durable. Raises IngressError, CallTimeout."""
-        assert self._task is not None, "it has begun"
+        """Wait until all records are durable. Raises IngressError, CallTimeout."""
+        assert self._task is not None, "the stream was started"
         self._finishing = True
         self._wake.set()
         done, _ = await asyncio.wait([self._task], timeout=self._seconds_max)
         if not done:
-            raise self._late()
+            raise self._timeout_error()
         if self._task.cancelled():
-            raise RuntimeError(f"the client was closed; {self._open_records()}")
+            raise RuntimeError(f"the client was closed; {self._unacknowledged_advice()}")
         self._task.result()
         if self._window:
-            raise Unavailable(f"the node ended the stream; {self._open_records()}")
+            raise Unavailable(f"the node ended the stream; {self._unacknowledged_advice()}")
 
     async def close(self) -> None:
-        """What is not durable may become so, or not."""
-        assert self._task is not None, "it has begun"
+        """Stop sending. Unacknowledged records may or may not become durable."""
+        assert self._task is not None, "the stream was started"
         self._finishing = True
         self._task.cancel()
         await asyncio.wait([self._task])
         if not self._task.cancelled():
-            self._task.exception()  # told to who sent, or of no interest beside the error that ended the block
+            self._task.exception()  # Mark it as retrieved: a sender has seen it, or another error ended the block.
 
-    # ------------------------------------------------------------
+    # ------------------------------------------------------------ internals
 
-    async def _room(self) -> None:
+    async def _wait_for_space(self) -> None:
         try:
             async with asyncio.timeout(self._seconds_max):
                 while self._window.is_full and self._task is not None and not self._task.done():
                     self._changed.clear()
                     await self._changed.wait()
         except TimeoutError:
-            raise self._late() from None
+            raise self._timeout_error() from None
 
     def _check_open(self) -> None:
-        """Raises what ended the stream."""
+        """Raise the error that ended the stream, or RuntimeError if the producer is not open."""
         if self._task is not None and self._task.done() and not self._task.cancelled():
             self._task.result()
         if self._task is None or self._task.done() or self._finishing:
-            raise RuntimeError("a producer takes records within its `with` block, while its client is open")
+            raise RuntimeError("a producer accepts records only inside its `with` block, while its client is open")
 
-    def _late(self) -> CallTimeout:
-        return CallTimeout(f"too late after {self._seconds_max:g} s: {self._open_records()}")
+    def _timeout_error(self) -> CallTimeout:
+        return CallTimeout(f"timed out after {self._seconds_max:g} s: {self._unacknowledged_advice()}")
 
-    def _open_records(self) -> str:
+    def _unacknowledged_advice(self) -> str:
         return (
-            f"what producer {self._producer!r} sent behind offset {self.durable} is not known to be durable; "
-            "it is safe to send it again"
+            f"the records of producer {self._producer!r} after offset {self.durable} are not known to be durable; "
+            "it is safe to send them again"
         )
 
     async def _batches(self) -> AsyncIterator[pb.IngestBatch]:
-        """All that one stream is to carry."""
-        self._window.begin_again()
+        """Yield the batches for one gRPC stream, starting with all unacknowledged records."""
+        self._window.rewind()
         while True:
             while records := self._window.next_batch():
                 yield pb.IngestBatch(producer=self._producer, records=records)

@@ -1,4 +1,4 @@
-"""An app registers itself when it starts, so that its node knows at once what it runs now."""
+"""Self-registration: a starting app registers its address with a node, which then discovers its current services."""
 
 from __future__ import annotations
 
@@ -20,12 +20,14 @@ logger = SdkLogger()
 ANSWER_SECONDS_MAX = 15.0
 PAUSE_SECONDS_MIN = 0.2
 PAUSE_SECONDS_MAX = 5.0
-_LATER = frozenset((grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.RESOURCE_EXHAUSTED))
-_ANY = ("0.0.0.0", "[::]", "::", "*", "")
+_RETRYABLE = frozenset(
+    (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.RESOURCE_EXHAUSTED)
+)
+_WILDCARD_HOSTS = ("0.0.0.0", "[::]", "::", "*", "")
 
 
 def parse_nodes(given: str) -> list[str]:
-    """``host:port`` of gRPC, with commas between. Raises Unreadable."""
+    """Split a comma-separated list of gRPC addresses and validate each. Raises Unreadable."""
     names = [text.strip_input(name) for name in re.split(r"[,;\s]+", text.strip_input(given)) if name]
     for name in names:
         try:
@@ -36,8 +38,10 @@ def parse_nodes(given: str) -> list[str]:
 
 
 async def register(nodes: list[str], bind: str, *, tls: bool, credentials: Credentials | None = None) -> None:
-    """Until one of ``nodes`` has taken it, or refused it for good, which is logged: an app that can't be registered
-    still runs what was registered before."""
+    """Register the app, trying ``nodes`` in rotation until one accepts it or refuses it permanently.
+
+    A refusal is only logged, because the app can still serve its earlier registration.
+    """
     names = cycle(nodes)
     pause = PAUSE_SECONDS_MIN
     credentials = credentials or Credentials.from_environment()
@@ -51,11 +55,11 @@ async def register(nodes: list[str], bind: str, *, tls: bool, credentials: Crede
                     pb.RegisterDeploymentRequest(address=address), timeout=ANSWER_SECONDS_MAX
                 )
         except grpc.aio.AioRpcError as error:
-            if error.code() not in _LATER:
-                logger.error("%s does not register %s: %s", node, address, error.details())
+            if error.code() not in _RETRYABLE:
+                logger.error("%s refused to register %s: %s", node, address, error.details())
                 return
             if pause == PAUSE_SECONDS_MIN:
-                logger.warning("can't register at %s yet: %s; it is tried again", node, error.details())
+                logger.warning("can't register at %s yet: %s; retrying", node, error.details())
             await asyncio.sleep(pause)
             pause = min(2 * pause, PAUSE_SECONDS_MAX)
             continue
@@ -67,23 +71,25 @@ async def register(nodes: list[str], bind: str, *, tls: bool, credentials: Crede
 
 
 def advertised_address(bind: str, node: str, tls: bool) -> str:
-    """Where the node dials an app that listens on ``bind``. One that listens on all addresses of its machine is reached
-    at the one that leads to the node."""
+    """Return the address at which ``node`` can reach an app that listens on ``bind``. For a wildcard address, that is
+    the local address on the route to the node.
+    """
     if bind.startswith("unix:"):
         return bind
     host, _, port = bind.rpartition(":")
-    if host in _ANY:
+    if host in _WILDCARD_HOSTS:
         host = _own_address(text.grpc_target(node)[0])
     return f"{'grpcs://' if tls else ''}{host}:{port}"
 
 
 def _own_address(node: str) -> str:
-    """Nothing is sent: the system only says by which of its addresses it would."""
+    """Return the local address on the route to ``node``. Connecting a UDP socket selects it without
+    sending anything."""
     host, _, port = node.rpartition(":")
     try:
-        family, kind, _, _, place = socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_DGRAM)[0]
+        family, kind, _, _, address = socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_DGRAM)[0]
         with socket.socket(family, kind) as probe:
-            probe.connect(place)
+            probe.connect(address)
             found = str(probe.getsockname()[0])
     except (OSError, ValueError):
         return socket.gethostname()

@@ -1,4 +1,4 @@
-"""The nodes that have a log: connections to them, which of them leads, and what their refusals mean."""
+"""A log client's connections to nodes: finding the leader, retrying, and interpreting refusals."""
 
 from __future__ import annotations
 
@@ -32,20 +32,21 @@ T = TypeVar("T")
 
 DETAILS_METADATA = "grpc-status-details-bin"
 MESSAGE_BYTES_MAX = 80 * 1024 * 1024
-"""Over twice the largest append: the node is the one to say what is too large, and names its limit."""
+"""gRPC's message limit. It is over twice the largest append, so that the node reports oversized ones, with its limit.
+"""
 PAUSE_SECONDS_MIN = 0.01
 PAUSE_SECONDS_MAX = 0.25
-"""Between two attempts, after a few: long enough for a node to be asked in vain, short against an election."""
+"""The longest backoff between attempts. It spares the nodes, but is short compared with an election."""
 ATTEMPT_SECONDS_MAX = 3.0
-"""A node that does not answer for so long, though it should, is not waited for: it may be paused, or cut off."""
-TRY_AGAIN = {
+"""How long to wait for a response before trying another node; this one may be paused or cut off."""
+RETRYABLE_CODES = {
     grpc.StatusCode.UNAVAILABLE,
     grpc.StatusCode.DEADLINE_EXCEEDED,
-    grpc.StatusCode.CANCELLED,  # by the node: one's own cancellation is raised as such
+    grpc.StatusCode.CANCELLED,  # Cancelled by the node; a local cancellation raises CancelledError.
     grpc.StatusCode.RESOURCE_EXHAUSTED,
 }
-MAYBE_TRY_AGAIN = {grpc.StatusCode.INTERNAL, grpc.StatusCode.UNKNOWN}
-"""gRPC's own words for a write into a stream that just broke, unless a node explains itself."""
+BROKEN_STREAM_CODES = {grpc.StatusCode.INTERNAL, grpc.StatusCode.UNKNOWN}
+"""The codes that gRPC reports for a write to a broken stream. They are retried unless a node attached details."""
 CHANNEL_OPTIONS: tuple[tuple[str, int], ...] = (
     ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
     ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
@@ -58,14 +59,14 @@ CHANNEL_OPTIONS: tuple[tuple[str, int], ...] = (
     ("grpc.use_local_subchannel_pool", 1),
     ("grpc.keepalive_time_ms", 10_000),
     ("grpc.keepalive_timeout_ms", 5_000),
-    ("grpc.http2.ping_timeout_ms", 5_000),  # else gRPC waits a minute for the answer to a ping
+    ("grpc.http2.ping_timeout_ms", 5_000),  # By default gRPC waits a minute for the response to a ping.
     ("grpc.http2.max_pings_without_data", 0),
 )
 
 
 @dataclass(frozen=True, slots=True)
 class Refusal:
-    """What a node said. ``details`` says which kind it is, if the node did."""
+    """A failed request. ``details`` holds the kind of error if a node reported one."""
 
     message: str
     details: pb.LogError
@@ -76,7 +77,7 @@ class Refusal:
         return self.details.WhichOneof("kind") or ""
 
     @property
-    def worth_trying_again(self) -> bool:
+    def is_retryable(self) -> bool:
         return self.unavailable or self.kind in ("not_leader", "unavailable", "overloaded", "log_full")
 
     def error(self) -> LogError:
@@ -93,7 +94,7 @@ class Refusal:
             case "sequence_gap" | "unknown_producer" | "producer_taken":
                 return ProducerConflict(message)
             case _:
-                return LogUnavailable(message) if self.worth_trying_again else LogError(message)
+                return LogUnavailable(message) if self.is_retryable else LogError(message)
 
 
 def refusal_of(error: grpc.aio.AioRpcError, address: str) -> Refusal:
@@ -105,16 +106,16 @@ def refusal_of(error: grpc.aio.AioRpcError, address: str) -> Refusal:
     code = error.code()
     if code is grpc.StatusCode.UNIMPLEMENTED:
         message = f"{address} is a gRPC server, but has no public logs: {message}"
-    unavailable = code in TRY_AGAIN or (code in MAYBE_TRY_AGAIN and not explained)
+    unavailable = code in RETRYABLE_CODES or (code in BROKEN_STREAM_CODES and not explained)
     return Refusal(f"{message} ({address})" if unavailable else message, details, unavailable)
 
 
-def silence(address: str) -> Refusal:
+def timeout_refusal(address: str) -> Refusal:
     return Refusal(f"{address} does not answer", pb.LogError(), unavailable=True)
 
 
-class Pause:
-    """Before the next attempt: a little longer each time."""
+class Backoff:
+    """Exponential backoff with jitter. The first retry is immediate."""
 
     def __init__(self) -> None:
         self._seconds = 0.0
@@ -129,8 +130,10 @@ class Pause:
 
 
 class LogNodes:
-    """Belongs to the event loop, and the process, that it is first used in. ``address`` is the node that is asked next:
-    the leader, if it is known."""
+    """The channels to a log's nodes. ``address`` is the node to try next, which is the leader if that is known.
+
+    The object belongs to the event loop and the process that first use it.
+    """
 
     def __init__(self, addresses: Sequence[str], seconds_max: float, credentials: Credentials | None = None) -> None:
         if not addresses:
@@ -141,10 +144,10 @@ class LogNodes:
         self._credentials = credentials or Credentials.from_environment()
         self._channels: dict[str, grpc.aio.Channel] = {}
         self._closed = False
-        self._origin: Origin | None = None  # since its first use
+        self._origin: Origin | None = None  # Set on first use.
 
     def check_process(self) -> None:
-        """Raises RuntimeError in one that was forked from where it was used first."""
+        """Raise RuntimeError if this process is a fork of the one that first used the client."""
         if self._origin is None:
             self._origin = Origin()
         self._origin.check(f"this client of {self.address}")
@@ -168,8 +171,8 @@ class LogNodes:
         stub: LogAsyncStub = LogStub(authorized(channel, self._credentials))
         return stub
 
-    def move_on(self, refusal: Refusal | None) -> None:
-        """After a refusal by the node at `address`, or none at all: ask the leader it names, or the next node."""
+    def select_next(self, refusal: Refusal | None) -> None:
+        """Select the next node after a refusal or a timeout: the leader that the refusal names, or the next address."""
         hint = "" if refusal is None else refusal.details.not_leader.address
         if hint and hint != self.address:
             self.address = hint
@@ -178,16 +181,17 @@ class LogNodes:
             at = known.index(self.address) if self.address in known else -1
             self.address = known[(at + 1) % len(known)]
 
-    async def ask(self, call: Callable[[LogAsyncStub, float], Awaitable[T]]) -> T:
-        """The answer of one rpc that is safe to repeat; ``call`` is given the seconds it may take. Raises LogError."""
+    async def request(self, call: Callable[[LogAsyncStub, float], Awaitable[T]]) -> T:
+        """Run an idempotent RPC with retries. ``call`` receives the stub and its timeout in seconds.
+        Raises LogError."""
         loop = asyncio.get_running_loop()
-        give_up, pause = loop.time() + self.seconds_max, Pause()
+        give_up, backoff = loop.time() + self.seconds_max, Backoff()
         while True:
             try:
                 return await call(self.stub(), min(ATTEMPT_SECONDS_MAX, self.seconds_max))
             except grpc.aio.AioRpcError as error:
                 refusal = refusal_of(error, self.address)
-                if not refusal.worth_trying_again or loop.time() >= give_up:
+                if not refusal.is_retryable or loop.time() >= give_up:
                     raise refusal.error() from error
-            self.move_on(refusal)
-            await pause.wait()
+            self.select_next(refusal)
+            await backoff.wait()

@@ -1,14 +1,14 @@
-"""What a producer has appended and not been told about: numbered, in batches, sent again from the oldest on.
+"""The queue of a log producer's unacknowledged records. It numbers them, batches them, and resends from the oldest.
 
 ::
 
-    add ─▶ unsent ─▶ next_batch ─▶ sent ─▶ acknowledged ─▶ each group is told its offset
+    add ─▶ unsent ─▶ next_batch ─▶ sent ─▶ acknowledged ─▶ each group receives its offset
               ▲                      │
-              └──── begin_again ─────┘   the connection broke, or another node leads
+              └─────── rewind ───────┘   the connection broke, or the leader changed
 
-A group is what was appended with one call: its records go in one request, also when they are sent again, so they are
-next to each other in the log, all of them or none. A sequence that is once given out belongs to its record until the
-log has it, or has surely not: so whatever is repeated, the log has each record once.
+A group holds the records of one append call. They always travel in one request, also when resent, so the log stores all
+of them contiguously, or none. A record retains its sequence number until it is known whether the log has it, so
+resending never stores a record twice.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from collections.abc import Callable, Sequence
 from typing import Protocol
 
 BATCH_BYTES = 1024 * 1024
-"""Of records in one request, unless one group is larger: what is behind it would wait too long otherwise."""
+"""Maximum size of the records in one request, unless a single group is larger. It bounds the delay of later groups."""
 BATCH_RECORDS = 16_384
 
 
-class Answer(Protocol):
-    """A future."""
+class OffsetFuture(Protocol):
+    """The part of a future's interface that a group uses to deliver its offset."""
 
     def done(self) -> bool: ...
     def set_result(self, result: int, /) -> None: ...
@@ -31,11 +31,13 @@ class Answer(Protocol):
 
 
 class Group:
-    """``attempts``: on how many connections it was sent. ``since``: when it was added, on the loop's clock."""
+    """The records of one append call. ``attempts`` counts the connections on which they were sent, and ``since`` is the
+    loop time at which they were added.
+    """
 
     __slots__ = ("answer", "attempts", "count", "first_sequence", "records", "since", "size")
 
-    def __init__(self, records: Sequence[bytes], size: int, answer: Answer, since: float) -> None:
+    def __init__(self, records: Sequence[bytes], size: int, answer: OffsetFuture, since: float) -> None:
         self.records = records
         self.count = len(records)
         self.size = size
@@ -44,8 +46,8 @@ class Group:
         self.first_sequence = 0
         self.attempts = 0
 
-    def tell(self, offset: int) -> None:
-        if not self.answer.done():  # who asked may have given up
+    def complete(self, offset: int) -> None:
+        if not self.answer.done():  # The caller may have cancelled.
             self.answer.set_result(offset)
 
     def fail(self, error: BaseException) -> None:
@@ -54,15 +56,14 @@ class Group:
 
 
 class AppendQueue:
-    """``next_sequence``: that of the next record to be added. Groups are in the order of their sequences, those that
-    were sent before those that were not."""
+    """Groups in sequence order, the sent ones before the unsent. ``next_sequence`` is for the next added record."""
 
     def __init__(self) -> None:
         self.next_sequence = 0
         self.bytes = 0
         self._sent: deque[Group] = deque()
         self._unsent: deque[Group] = deque()
-        self._requests: deque[int] = deque()  # unanswered ones: behind which sequence each ends
+        self._requests: deque[int] = deque()  # The end sequence (exclusive) of each unacknowledged request.
 
     def __bool__(self) -> bool:
         return bool(self._sent or self._unsent)
@@ -72,7 +73,7 @@ class AppendQueue:
         return bool(self._unsent)
 
     @property
-    def requests_under_way(self) -> int:
+    def requests_in_flight(self) -> int:
         return len(self._requests)
 
     @property
@@ -82,7 +83,7 @@ class AppendQueue:
         return self._unsent[0] if self._unsent else None
 
     def groups(self) -> list[Group]:
-        """In their order."""
+        """Return all groups in sequence order."""
         return [*self._sent, *self._unsent]
 
     def add(self, group: Group) -> None:
@@ -92,7 +93,7 @@ class AppendQueue:
         self._unsent.append(group)
 
     def next_batch(self) -> tuple[int, list[bytes]]:
-        """The first sequence and the records of the next request. There is something unsent."""
+        """Return the first sequence and the records of the next request. Requires `has_unsent`."""
         first, records, size = self._unsent[0].first_sequence, list[bytes](), 0
         while self._unsent:
             group = self._unsent[0]
@@ -106,7 +107,9 @@ class AppendQueue:
         return first, records
 
     def acknowledged(self, first_sequence: int, count: int, first_offset: int) -> bool:
-        """The log has these records; False: they are not the oldest that were sent, in whole groups."""
+        """Complete the groups that the log has stored. Return False unless the range covers the oldest sent groups
+        exactly.
+        """
         end = first_sequence + count
         while self._sent and self._sent[0].first_sequence < end:
             group = self._sent[0]
@@ -114,21 +117,23 @@ class AppendQueue:
                 return False
             self._sent.popleft()
             self.bytes -= group.size
-            group.tell(first_offset + group.first_sequence - first_sequence)
+            group.complete(first_offset + group.first_sequence - first_sequence)
         while self._requests and self._requests[0] <= end:
             self._requests.popleft()
         return True
 
-    def begin_again(self) -> None:
-        """Nothing more is heard about what was sent."""
+    def rewind(self) -> None:
+        """Mark all groups as unsent, because no more responses will arrive on the old stream."""
         self._sent.extend(self._unsent)
         self._sent, self._unsent = deque(), self._sent
         self._requests.clear()
 
     def remove(self, unwanted: Callable[[Group], bool], error: BaseException) -> None:
-        """These groups fail, and those behind them move up. Either none of both is in the log, or the caller goes on
-        with `renumber`. After `begin_again`."""
-        assert not self._sent, "begin_again comes first"
+        """Fail the matching groups with ``error`` and renumber those behind them. Call `rewind` first.
+
+        Unless it is certain that none of these groups is in the log, the caller must then call `renumber`.
+        """
+        assert not self._sent, "rewind comes first"
         if not self._unsent:
             return
         removed = [group for group in self._unsent if unwanted(group)]
@@ -139,8 +144,8 @@ class AppendQueue:
             group.fail(error)
 
     def renumber(self, first_sequence: int) -> None:
-        """The first unsent record, or the next one, gets this sequence."""
-        assert not self._sent, "begin_again comes first"
+        """Renumber the queued records, starting at ``first_sequence``."""
+        assert not self._sent, "rewind comes first"
         groups, self._unsent = self._unsent, deque()
         self.next_sequence, self.bytes = first_sequence, 0
         for group in groups:

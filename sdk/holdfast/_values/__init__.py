@@ -1,1 +1,1 @@
-"""How values, errors and names become bytes, and bytes become values again: what handlers and clients share."""
+"""The conversion of values, errors and names to and from bytes, shared by handlers and clients."""

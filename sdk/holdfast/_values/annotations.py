@@ -1,7 +1,7 @@
-"""What a function says about its parameters and result, also where Python evaluates that only when asked.
+"""Reads a function's annotations and signature, including those that Python evaluates lazily.
 
-From Python 3.14 on, an annotation may name what is defined further down, or for type checkers only: to look at it
-raises NameError then. Here it is a text instead, as `from __future__ import annotations` makes of all.
+From Python 3.14 on, an annotation may name a type that is defined later or imported only for type checkers, and reading
+it raises NameError. These functions return strings in that case, as `from __future__ import annotations` does.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Any
 
 
 def annotations_of(function: Any) -> Mapping[str, Any] | None:
-    """None: it can have none."""
+    """Return the function's annotations, or None for a callable that cannot have any."""
     try:
         found: Mapping[str, Any] | None = getattr(function, "__annotations__", None)
     except NameError:
@@ -23,7 +23,7 @@ def annotations_of(function: Any) -> Mapping[str, Any] | None:
 
 
 def signature_of(function: Callable[..., Any]) -> inspect.Signature:
-    """Raises TypeError, ValueError as `inspect.signature`."""
+    """Return the function's signature. Raises TypeError and ValueError like `inspect.signature`."""
     try:
         return inspect.signature(function)
     except NameError:

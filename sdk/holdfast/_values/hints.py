@@ -1,7 +1,7 @@
-"""The type of a step's result, from the function's type hints.
+"""Derives the serde for a step's result from the function's return type hint.
 
-A function without a hint, such as a lambda, may return what JSON gives back as it was. Anything else would come back as
-something else, bytes as a text, say, whatever the type checker believes; so that is refused.
+A function without a hint, such as a lambda, may return only the types that JSON restores unchanged. Other types are
+refused, because they would come back as a different type (bytes as a string, for example).
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from holdfast.serde import ANY, JsonSerde, Serde, is_scalar, serde_for
 
 _AWAITABLES = (collections.abc.Awaitable, collections.abc.Coroutine)
 _resolved: WeakKeyDictionary[Callable[..., Any], Serde[Any]] = WeakKeyDictionary()
-"""Of functions whose hints are strings: to resolve them takes longer than everything else that a step costs."""
+"""The cached serdes of functions with string hints. Resolving a hint takes longer than the rest of a step."""
 
 
 class _Undeclared(JsonSerde[Any]):
-    """Values of functions that do not say what they return."""
+    """The serde for functions without a return type hint, which accepts plain JSON types only."""
 
     def serialize(self, value: Any) -> bytes:
         if value is not None and not (isinstance(value, str | int | float | list | tuple | dict) or is_scalar(value)):
@@ -39,7 +39,9 @@ _NO_HINT = object()
 
 
 def result_serde(function: Callable[..., Any]) -> Serde[Any]:
-    """Raises DefinitionError for a hint that means nothing, InvalidValue for a type that can't travel."""
+    """Return the serde for the function's result. Raises DefinitionError for an unresolvable hint, and InvalidValue for
+    a type that can't be serialised.
+    """
     function = plain_function(function)
     if isinstance(function, type):
         return serde_for(function)
@@ -55,18 +57,18 @@ def result_serde(function: Callable[..., Any]) -> Serde[Any]:
         try:
             hint = hints_of(function, ("return",))["return"]
         except NameError as error:
-            raise DefinitionError(f"result of {function.__qualname__}: {error}; say ctx.step(type=...)") from None
+            raise DefinitionError(f"result of {function.__qualname__}: {error}; pass ctx.step(type=...)") from None
         serde = _resolved[function] = serde_for(_awaited(hint))
     return serde
 
 
 def plain_function(function: Any) -> Any:
-    """What carries the hints and defaults of something that can be called."""
+    """Unwrap a partial, method or callable object to the function that has its hints and defaults."""
     while isinstance(function, functools.partial):
         function = function.func
     if isinstance(function, type):
         return function
-    if annotations_of(function) is None:  # an object that can be called, or something built in
+    if annotations_of(function) is None:  # A callable object or a builtin.
         function = type(function).__call__
     return getattr(function, "__func__", function)
 

@@ -1,13 +1,12 @@
-"""JSON and the types that go with it: their names, the numbers that it does not have, and one schema of several.
+"""JSON helpers: type names and hints, detection of non-finite numbers, and merging of JSON schemas.
 
-Serialisers write `null` for nan and infinity without a word, and a sum of money would turn into nothing: see
-`check_finite`.
+Serialisers silently write `null` for nan and infinity, so an amount of money could disappear; see `check_finite`.
 
-The schema of a pydantic model is a document of its own: its definitions are inside, and its references count from its
-root. Where it stands within another one they would lead nowhere, so `hoist_definitions` brings them to the root::
+The schema of a pydantic model is a self-contained document, whose references are relative to its root. When it is
+nested in another schema they would dangle, so `hoist_definitions` moves the definitions to the outer root::
 
     {"items": {"$defs": {"Line": ...}, ... {"$ref": "#/$defs/Line"}}}
-                                                    └─▶ of the whole, which has no such definition
+                                                    └─▶ resolved against the outer root, which lacks it
 """
 
 from __future__ import annotations
@@ -34,8 +33,10 @@ def format_type(type_hint: Any) -> str:
 def hints_of(
     function: Callable[..., Any], names: Container[str], local_names: Mapping[str, Any] | None = None
 ) -> dict[str, Any]:
-    """The type hints of these parameters (or "return"). Others are not looked at: what they name may be imported for
-    type checkers only. Raises NameError."""
+    """Resolve the type hints of the named parameters (or "return"). Raises NameError.
+
+    Other hints are skipped, because their types may be imported for type checkers only.
+    """
     hints = {name: hint for name, hint in (annotations_of(function) or {}).items() if name in names}
     generic = getattr(function, "__type_params__", ())
     needed = SimpleNamespace(__annotations__=hints, __wrapped__=function, __type_params__=generic)
@@ -43,25 +44,24 @@ def hints_of(
 
 
 _NOT_FINITE = re.compile(rb"\xcb[\x7f\xff][\xf0-\xff]")
-"""How such a number begins in MessagePack, which has them. Other values may look so by chance."""
+"""Matches the start of a non-finite float in MessagePack, which can represent them. False positives are possible."""
 
 
 def check_finite(value: Any, to_plain: Callable[[Any], Any] | None = None) -> None:
-    """For a value in whose JSON there is a `null`, which may stand for None as well. Raises InvalidValue, which names
-    the number and its place. ``to_plain`` is msgspec's ``enc_hook``.
+    """Raise InvalidValue, with the path, if ``value`` contains nan or infinity. ``to_plain`` is msgspec's ``enc_hook``.
 
-    Writing it once more, in another format, takes as long as the first time; a look at each of its members would take
-    five times as long.
+    Call it when the value's JSON contains `null`. Encoding it again as MessagePack takes as long as the JSON did;
+    walking its members would take five times as long, so that is done only after a match.
     """
     try:
         packed = msgspec.msgpack.encode(value, enc_hook=to_plain)
-    except OverflowError:  # a whole number of more than 64 bits
+    except OverflowError:  # An integer of more than 64 bits.
         packed = None
     if packed is not None and _NOT_FINITE.search(packed) is None:
         return
     plain = msgspec.to_builtins(value, str_keys=True, enc_hook=to_plain)
     for number, place in _not_finite(plain, "$"):
-        raise InvalidValue(f"JSON has no {number} - at `{place}`")
+        raise InvalidValue(f"JSON cannot represent {number} - at `{place}`")
 
 
 def _not_finite(value: Any, place: str) -> Iterator[tuple[float, str]]:
@@ -82,27 +82,30 @@ POINTER = f"#/{DEFINITIONS}/"
 
 
 def hoist_definitions(schema: dict[str, Any]) -> dict[str, Any]:
-    """The same with all definitions at its root."""
+    """Return a copy of the schema with all nested definitions moved to its root."""
     definitions: dict[str, Any] = {}
-    moved: dict[str, Any] = _moved(schema, {}, definitions, {})
+    moved: dict[str, Any] = _hoist(schema, {}, definitions, {})
     return {**moved, DEFINITIONS: definitions} if definitions else moved
 
 
-def _moved(node: Any, names: Mapping[str, str], definitions: dict[str, Any], sources: dict[str, Any]) -> Any:
-    """``names`` are those that definitions have at the root, by the names that ``node`` calls them; ``sources`` are the
-    definitions as they came."""
+def _hoist(node: Any, names: Mapping[str, str], definitions: dict[str, Any], sources: dict[str, Any]) -> Any:
+    """Copy ``node``, moving its definitions into ``definitions`` and rewriting its references.
+
+    ``names`` maps the definition names used in ``node`` to their names at the root. ``sources`` holds the original
+    definitions by root name.
+    """
     if isinstance(node, list):
         items: list[Any] = node  # pyright: ignore[reportUnknownVariableType]
-        return [_moved(item, names, definitions, sources) for item in items]
+        return [_hoist(item, names, definitions, sources) for item in items]
     if not isinstance(node, dict):
         return node
     members: dict[str, Any] = {**node}
     own: dict[str, Any] = members.pop(DEFINITIONS, {})
-    names = {**names, **{name: _name(name, definition, sources) for name, definition in own.items()}}
+    names = {**names, **{name: _unique_name(name, definition, sources) for name, definition in own.items()}}
     for name, definition in own.items():
         if names[name] not in definitions:
-            definitions[names[name]] = _moved(definition, names, definitions, sources)
-    moved = {key: _moved(value, names, definitions, sources) for key, value in members.items()}
+            definitions[names[name]] = _hoist(definition, names, definitions, sources)
+    moved = {key: _hoist(value, names, definitions, sources) for key, value in members.items()}
     reference = members.get(REFERENCE)
     if isinstance(reference, str) and reference.startswith(POINTER):
         name = reference.removeprefix(POINTER)
@@ -110,8 +113,8 @@ def _moved(node: Any, names: Mapping[str, str], definitions: dict[str, Any], sou
     return moved
 
 
-def _name(wanted: str, definition: Any, sources: dict[str, Any]) -> str:
-    """Types that have only the name in common are told apart."""
+def _unique_name(wanted: str, definition: Any, sources: dict[str, Any]) -> str:
+    """Return a root name for a definition, with a number appended if a different type has the same name."""
     name, number = wanted, 1
     while sources.setdefault(name, definition) != definition:
         number += 1

@@ -1,10 +1,10 @@
-"""What a handler takes, as the body of a request.
+"""Maps a handler's parameters to and from the body of a request.
 
     no parameter        empty body
     one parameter       the body is the value
     several parameters  the body is a JSON object with a member for each
 
-A parameter with a default may be left out; so may the whole body when all have one.
+A parameter with a default may be omitted, and so may the whole body if all parameters have one.
 """
 
 from __future__ import annotations
@@ -38,93 +38,97 @@ _SIMPLE = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KE
 class Parameters:
     """The parameters of one handler, without the context."""
 
-    __slots__ = ("_names", "_plain", "_serdes", "_single", "_takes", "signature")
+    __slots__ = ("_names", "_parameters", "_plain", "_serdes", "_single", "signature")
 
     def __init__(
         self, signature: inspect.Signature, hints: Mapping[str, Any], single: Serde[Any] | None = None
     ) -> None:
         """``single`` replaces the serde of the only parameter."""
         self.signature = signature
-        self._takes = list(signature.parameters.values())
-        if single is not None and len(self._takes) != 1:
-            raise DefinitionError(f"input_serde needs a handler with one parameter, this one has {len(self._takes)}")
-        self._names = {parameter.name for parameter in self._takes}
+        self._parameters = list(signature.parameters.values())
+        if single is not None and len(self._parameters) != 1:
+            raise DefinitionError(
+                f"input_serde needs a handler with one parameter, this one has {len(self._parameters)}"
+            )
+        self._names = {parameter.name for parameter in self._parameters}
         self._serdes = {
             parameter.name: single if single is not None else serde_for(hints.get(parameter.name, Any))
-            for parameter in self._takes
+            for parameter in self._parameters
         }
-        self._single = self._serdes[self._takes[0].name] if len(self._takes) == 1 else None
-        by_name = self._single is None or self._takes[0].kind is inspect.Parameter.KEYWORD_ONLY
+        self._single = self._serdes[self._parameters[0].name] if len(self._parameters) == 1 else None
+        by_name = self._single is None or self._parameters[0].kind is inspect.Parameter.KEYWORD_ONLY
         self._plain = None if by_name or self._single is None else self._single.deserialize
 
     @property
     def content_type(self) -> str:
-        """Empty when there is no body."""
+        """The content type of the body; empty if the handler takes no body."""
         if self._single is not None:
             return self._single.content_type
-        return JSON if self._takes else ""
+        return JSON if self._parameters else ""
 
     @property
     def accepts(self) -> str:
-        """The content types that a request may have. Who takes bytes takes all: a form, as webhooks send it, too."""
+        """The content types that a request may have. A ``bytes`` parameter accepts any, including a webhook's form
+        data.
+        """
         return "*/*" if isinstance(self._single, BytesSerde) else self.content_type
 
     @property
     def required(self) -> bool:
         """Whether there must be a body."""
-        return self.content_type == JSON and any(p.default is inspect.Parameter.empty for p in self._takes)
+        return self.content_type == JSON and any(p.default is inspect.Parameter.empty for p in self._parameters)
 
     def schema(self) -> str:
-        """JSON schema of the body as text; empty when unknown."""
+        """Return the JSON schema of the body as a string, which is empty if it is unknown."""
         if self._single is not None:
             return schema_text(self._single)
-        if not self._takes:
+        if not self._parameters:
             return ""
         members = {name: json.loads(schema_text(serde) or "{}") for name, serde in self._serdes.items()}
-        needed = [p.name for p in self._takes if p.default is inspect.Parameter.empty]
+        needed = [p.name for p in self._parameters if p.default is inspect.Parameter.empty]
         schema = hoist_definitions({"type": "object", "properties": members, "required": needed})
         return json.dumps(schema, separators=(",", ":"))
 
     def encode(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> bytes:
-        """The body of a call with these arguments. Raises InvalidValue; TypeError like a function call does."""
+        """Return the body for these arguments. Raises InvalidValue, or TypeError if they do not match the signature."""
         if self._single is not None and len(args) == 1 and not kwargs:
-            return bytes(_named(self._takes[0].name, self._single.serialize, args[0]))
+            return bytes(_convert(self._parameters[0].name, self._single.serialize, args[0]))
         given = self.signature.bind(*args, **kwargs).arguments
         if self._single is not None:
-            name = self._takes[0].name
-            return bytes(_named(name, self._single.serialize, given[name])) if name in given else b""
-        if not self._takes:
+            name = self._parameters[0].name
+            return bytes(_convert(name, self._single.serialize, given[name])) if name in given else b""
+        if not self._parameters:
             return b""
-        members = {name: msgspec.Raw(_named(name, self._serdes[name].serialize, given[name])) for name in given}
+        members = {name: msgspec.Raw(_convert(name, self._serdes[name].serialize, given[name])) for name in given}
         return msgspec.json.encode(members)
 
     def in_query(self, url: str) -> str | None:
-        """The name of a parameter that stands behind the ``?`` of ``url``, where nobody reads it."""
+        """Return the name of a parameter that was mistakenly passed in the query string of ``url``, if any."""
         query = parse_qsl(url.partition("?")[2], keep_blank_values=True)
         return next((name for name, _ in query if name in self._names and name != "delay"), None)
 
     def decode(self, body: bytes) -> tuple[list[Any], dict[str, Any]]:
-        """The arguments in a body, positional and by keyword. Raises InvalidValue, which names the parameter."""
+        """Return the positional and keyword arguments in a body. Raises InvalidValue, which names the parameter."""
         if self._plain is not None and body:
             try:
                 return [self._plain(body)], {}
             except (ValueError, TypeError):
-                pass  # said below
+                pass  # The slow path below reports the error.
         if self._single is not None:
             return self._decode_single(self._single, body)
-        if not self._takes:
+        if not self._parameters:
             if body not in (b"", b"null"):
                 raise InvalidValue(f"expected no body, got {len(body)} bytes")
             return [], {}
         return self._bound(self._decode_members(body))
 
     def _decode_single(self, serde: Serde[Any], body: bytes) -> tuple[list[Any], dict[str, Any]]:
-        parameter = self._takes[0]
+        parameter = self._parameters[0]
         if not body and serde.content_type == JSON:
             if parameter.default is inspect.Parameter.empty:
                 raise InvalidValue(f"a body is needed: the value of `{parameter.name}`")
             return [], {}
-        value = _named(parameter.name, serde.deserialize, body)
+        value = _convert(parameter.name, serde.deserialize, body)
         if parameter.kind is inspect.Parameter.KEYWORD_ONLY:
             return [], {parameter.name: value}
         return [value], {}
@@ -133,20 +137,20 @@ class Parameters:
         try:
             members = _OBJECT.decode(body or b"{}")
         except msgspec.DecodeError as error:
-            raise InvalidValue(f"a JSON object with {', '.join(sorted(self._names))} is needed: {error}") from None
+            raise InvalidValue(f"expected a JSON object with {', '.join(sorted(self._names))}: {error}") from None
         except RecursionError:
             raise InvalidValue(TOO_DEEP) from None
         unknown = members.keys() - self._names
         if unknown:
-            raise InvalidValue(f"unknown `{min(unknown)}`; known are {', '.join(sorted(self._names))}")
-        missing = [p.name for p in self._takes if p.default is inspect.Parameter.empty and p.name not in members]
+            raise InvalidValue(f"unknown `{min(unknown)}`; the parameters are {', '.join(sorted(self._names))}")
+        missing = [p.name for p in self._parameters if p.default is inspect.Parameter.empty and p.name not in members]
         if missing:
             raise InvalidValue(f"`{missing[0]}` is missing")
-        return {name: _named(name, self._serdes[name].deserialize, bytes(raw)) for name, raw in members.items()}
+        return {name: _convert(name, self._serdes[name].deserialize, bytes(raw)) for name, raw in members.items()}
 
     def _bound(self, values: dict[str, Any]) -> tuple[list[Any], dict[str, Any]]:
         bound = inspect.BoundArguments(self.signature, OrderedDict())
-        for parameter in self._takes:
+        for parameter in self._parameters:
             if parameter.name in values:
                 bound.arguments[parameter.name] = values[parameter.name]
         bound.apply_defaults()
@@ -154,14 +158,14 @@ class Parameters:
 
 
 def handler_signature(function: Callable[..., Any]) -> inspect.Signature:
-    """The parameters after the context. Raises DefinitionError for what a body can't fill."""
+    """Return a handler's signature without the context. Raises DefinitionError if a request could not fill it."""
     name = getattr(function, "__qualname__", repr(function))
     parameters = list(signature_of(function).parameters.values())
     if not parameters or parameters[0].kind not in _SIMPLE[:2]:
         raise DefinitionError(f"handler {name} must take the context as its first parameter")
     if _is_data(function, parameters[0].name):
         raise DefinitionError(
-            f"handler {name} takes {parameters[0].name!r} where the context comes: write `{name}(ctx: Context, "
+            f"handler {name} takes {parameters[0].name!r} in place of the context: write `{name}(ctx: Context, "
             f"{parameters[0].name}: ...)`"
         )
     for parameter in parameters[1:]:
@@ -172,13 +176,15 @@ def handler_signature(function: Callable[..., Any]) -> inspect.Signature:
         if isinstance(parameter.default, Needed):
             raise DefinitionError(
                 f"handler {name}: {parameter.name} is a resource, which a handler must not use: it would be used again "
-                "in each replay. Let the step that uses it need it"
+                "in each replay. Declare it as a parameter of the step that uses it"
             )
     return inspect.Signature(parameters[1:])
 
 
 def _is_data(function: Callable[..., Any], parameter: str) -> bool:
-    """Whether its hint is that of a value, which no context is. One that means nothing here is a type checker's."""
+    """Return whether the parameter is annotated with a data type, and so cannot be the context. An unresolvable hint is
+    assumed to be imported for type checkers only.
+    """
     try:
         hint = hints_of(function, (parameter,)).get(parameter)
     except (NameError, TypeError, AttributeError):
@@ -187,7 +193,7 @@ def _is_data(function: Callable[..., Any], parameter: str) -> bool:
     return inspect.isclass(kind) and (issubclass(kind, _DATA) or is_dataclass(kind) or is_pydantic(kind))
 
 
-def _named(name: str, convert: Callable[[Any], Any], value: Any) -> Any:
+def _convert(name: str, convert: Callable[[Any], Any], value: Any) -> Any:
     try:
         return convert(value)
     except (ValueError, TypeError) as error:

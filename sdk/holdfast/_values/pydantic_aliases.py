@@ -1,11 +1,11 @@
-"""Reading back what pydantic writes under other names than it reads.
+"""Reads back pydantic models whose fields are written under different names than they are read.
 
-A field may have one name for those who send it (``validation_alias``) and another for those who get it
-(``serialization_alias``). Here the same model is on both ends: the result of a step is read by the handler that wrote
-it. So the fields of such models are also found under the name that they are written with. All else, checks and types,
-is the model's own: it is pydantic's schema of it, with more names in it.
+A field may have one name for input (``validation_alias``) and another for output (``serialization_alias``). Here the
+same model is on both ends, because a handler reads the step results that it wrote. So such models are validated with a
+copy of their core schema that also accepts the output names. All types and validators remain the model's own.
 
-Computed fields are written too, and no model reads them. One with ``extra="forbid"`` would refuse what it wrote itself.
+Computed fields are written but never read, so a model with ``extra="forbid"`` would refuse its own output. They are
+removed before validation.
 """
 
 from __future__ import annotations
@@ -23,52 +23,55 @@ _NO_SCHEMAS = frozenset({"metadata", "config", "cls", "default", "expected", "me
 
 
 class Reader:
-    """Reads what `TypeAdapter` would, and what it writes. ``mixes_up``: one field is written with the name under which
-    another is read. ``computed``: names of computed fields that are refused."""
+    """A validator that accepts both a type's normal input and its own output.
 
-    def __init__(self, schema: Any, mixes_up: bool, computed: set[str]) -> None:
+    ``has_alias_clash`` is true if one field is written under the name by which another is read. ``computed`` holds the
+    names of the computed fields that the model would refuse.
+    """
+
+    def __init__(self, schema: Any, has_alias_clash: bool, computed: set[str]) -> None:
         import pydantic_core
 
-        try:  # without the validators that nested models have already: those know their own names only
+        try:  # The prebuilt validators of nested models would accept only their original names.
             self._validator: Any = cast("Any", pydantic_core.SchemaValidator)(schema, None, _use_prebuilt=False)
-        except TypeError:  # of an older release
+        except TypeError:  # Older releases of pydantic lack the option.
             self._validator = pydantic_core.SchemaValidator(schema)
-        self.mixes_up = mixes_up
+        self.has_alias_clash = has_alias_clash
         self._computed = computed
 
     def read_json(self, data: bytes) -> Any:
-        """Raises ValueError."""
+        """Validate JSON. Raises ValueError."""
         try:
             return self._validator.validate_json(data)
         except ValueError as error:
-            places = self._refused(error)
-            if not places:
+            paths = self._computed_paths(error)
+            if not paths:
                 raise
-        return self._validator.validate_json(json.dumps(_without(json.loads(data), places)))
+        return self._validator.validate_json(json.dumps(_without(json.loads(data), paths)))
 
     def read(self, value: Any) -> Any:
-        """Raises ValueError."""
+        """Validate plain Python data. Raises ValueError."""
         try:
             return self._validator.validate_python(value)
         except ValueError as error:
-            places = self._refused(error)
-            if not places:
+            paths = self._computed_paths(error)
+            if not paths:
                 raise
-        return self._validator.validate_python(_without(deepcopy(value), places))
+        return self._validator.validate_python(_without(deepcopy(value), paths))
 
-    def _refused(self, error: Any) -> list[Sequence[Any]]:
-        """Where there are computed fields."""
+    def _computed_paths(self, error: Any) -> list[Sequence[Any]]:
+        """Return the paths of the computed fields that a validation error complains about."""
         if not (self._computed and hasattr(error, "errors")):
             return []
         problems = error.errors(include_url=False, include_context=False)
         return [each["loc"] for each in problems if each["type"] in _EXTRA and each["loc"][-1] in self._computed]
 
 
-def _without(value: Any, places: list[Sequence[Any]]) -> Any:
-    for *way, name in places:
+def _without(value: Any, paths: list[Sequence[Any]]) -> Any:
+    for *parents, name in paths:
         holder = value
-        for part in way:
-            with suppress(LookupError, TypeError):  # it is the name of a member of a union
+        for part in parents:
+            with suppress(LookupError, TypeError):  # This part of the path names a union member.
                 holder = holder[part]
         if isinstance(holder, dict):
             cast("dict[str, Any]", holder).pop(name, None)
@@ -76,7 +79,7 @@ def _without(value: Any, places: list[Sequence[Any]]) -> Any:
 
 
 def reader_for(type_hint: Any) -> Reader | None:
-    """None: all is read under the names that it is written with, as it nearly always is."""
+    """Return a `Reader` for the type, or None in the usual case that the type can read its own output."""
     try:
         return _cached(type_hint)
     except TypeError:  # unhashable, such as Annotated with a list in it
@@ -84,22 +87,22 @@ def reader_for(type_hint: Any) -> Reader | None:
 
 
 def _reader_for(type_hint: Any) -> Reader | None:
-    import pydantic  # whoever has such a type has it
+    import pydantic  # pydantic is optional, but installed if such a type exists.
 
-    schema = dict(pydantic.TypeAdapter(type_hint).core_schema)  # which builds one that was deferred
-    names = _Names()
+    schema = dict(pydantic.TypeAdapter(type_hint).core_schema)  # This also builds a deferred schema.
+    names = _AliasAdder()
     found = names.added_to(schema, {})
-    return Reader(found, names.mixed_up, names.computed) if found is not schema or names.computed else None
+    return Reader(found, names.has_alias_clash, names.computed) if found is not schema or names.computed else None
 
 
 _cached = lru_cache(maxsize=4096)(_reader_for)
 
 
 def holds_sets(type_hint: Any) -> bool:
-    """Whether there may be a set in such a value."""
+    """Return whether a value of this type may contain a set."""
     try:
         return _holds_sets_cached(type_hint)
-    except TypeError:  # as above
+    except TypeError:  # The hint is unhashable.
         return _holds_sets(type_hint)
 
 
@@ -123,13 +126,15 @@ def _has_sets(node: Any) -> bool:
     return any(_has_sets(part) for name, part in schema.items() if name not in _NO_SCHEMAS)
 
 
-class _Names:
+class _AliasAdder:
+    """Walks a core schema and adds each field's output name to its validation aliases."""
+
     def __init__(self) -> None:
-        self.mixed_up = False
+        self.has_alias_clash = False
         self.computed: set[str] = set()
 
     def added_to(self, node: Any, config: dict[str, Any]) -> Any:
-        """``node`` itself if there is nothing to add."""
+        """Return ``node`` with the aliases added, or ``node`` itself if there are none to add."""
         if isinstance(node, list | tuple):
             items = cast("Sequence[Any]", node)
             parts = [self.added_to(item, config) for item in items]
@@ -159,7 +164,7 @@ class _Names:
         return {**schema, **changed} if changed else schema
 
     def _fields(self, fields: Any, config: dict[str, Any]) -> Any:
-        """Of a dataclass they are a list, else they stand under their names."""
+        """Add the aliases to a schema's fields, which are a list for a dataclass and a dict by name otherwise."""
         of_dataclass = isinstance(fields, list)
         listed = cast("Iterable[dict[str, Any]]", fields if of_dataclass else ())
         named = (
@@ -171,7 +176,7 @@ class _Names:
         if not added:
             return fields
         keys = [path[0] for paths in read.values() for path in paths]
-        self.mixed_up |= any(written[name] in keys for name in added)
+        self.has_alias_clash |= any(written[name] in keys for name in added)
         made = {
             name: {**field, "validation_alias": [*read[name], [written[name]]]} if name in added else field
             for name, field in named.items()
@@ -180,7 +185,7 @@ class _Names:
 
 
 def _read_as(name: str, field: dict[str, Any], config: dict[str, Any]) -> list[list[Any]]:
-    """The ways to it in the data."""
+    """Return the paths under which pydantic looks for a field in the input."""
     alias: Any = field.get("validation_alias")
     by_name = config.get("validate_by_name") or config.get("populate_by_name")
     if alias is None or config.get("validate_by_alias") is False:

@@ -1,6 +1,6 @@
-"""Sets in one order. That in which Python has their members may be another in each process, and replay compares bytes.
+"""Sorts serialised sets. Their iteration order can differ between processes, and replay compares bytes.
 
-Serialisers turn a set into a list as it comes, so a value and what they made of it are gone through side by side.
+Serialisers turn a set into a list in iteration order, so the value and its serialised form are walked side by side.
 """
 
 from __future__ import annotations
@@ -18,8 +18,11 @@ _NUMBERS = int | float | Decimal | UUID
 
 
 def sort_sets(value: Any, plain: Any) -> Any:
-    """``plain`` is what a serialiser made of ``value``: texts, numbers, lists and dicts. What has the same order
-    everywhere is left as it is, for journals hold it so: sets of numbers, and what the user's own serialiser wrote."""
+    """Return ``plain``, the serialised form of ``value`` as builtin types, with the lists that came from sets sorted.
+
+    Parts whose order is already deterministic stay unchanged, because existing journals contain them in that order:
+    sets of numbers, and the output of the user's own serialisers.
+    """
     own = _own_serialisers(cast("Any", type(value)))
     if own is None:
         return plain
@@ -45,7 +48,7 @@ def sort_sets(value: Any, plain: Any) -> Any:
 def _list_in_order(value: Any, plain: list[Any]) -> list[Any]:
     if getattr(value, "__pydantic_root_model__", False):
         value = value.root
-    if isinstance(value, msgspec.Struct):  # one that is written as an array, perhaps behind its tag
+    if isinstance(value, msgspec.Struct):  # An array-like struct, whose tag may come first.
         names = value.__struct_fields__
         value = [None] * (len(plain) - len(names)) + [getattr(value, name) for name in names]
     is_set = isinstance(value, set | frozenset)
@@ -57,7 +60,7 @@ def _list_in_order(value: Any, plain: list[Any]) -> list[Any]:
 
 
 def _is_numbers(member: Any) -> bool:
-    """Then its hash is the same in every process."""
+    """Return whether a set member consists of numbers only, so that its hash is the same in every process."""
     if isinstance(member, tuple | frozenset):
         return all(map(_is_numbers, cast("Iterable[Any]", member)))
     fields = getattr(member.__class__, "__pydantic_fields__", None) or getattr(member, "__dataclass_fields__", None)
@@ -66,7 +69,7 @@ def _is_numbers(member: Any) -> bool:
 
 @lru_cache(maxsize=4_096)
 def _own_serialisers(kind: Any) -> frozenset[str] | None:
-    """Fields of a pydantic model that have one. None: there is one for all of it."""
+    """Return the fields of a pydantic model that have a custom serialiser, or None if the whole model has one."""
     decorators = getattr(kind, "__pydantic_decorators__", None)
     if decorators is None:
         return frozenset()
@@ -84,7 +87,7 @@ def _text(plain: Any) -> bytes:
 
 
 def _attributes_of(kind: Any) -> dict[str, str]:
-    """By the names that they are written with, where those are others."""
+    """Return a map from the serialised names of a class's fields to their attribute names."""
     if issubclass(kind, msgspec.Struct):
         return dict(zip(kind.__struct_encode_fields__, kind.__struct_fields__, strict=True))
     fields = cast("dict[str, Any]", getattr(kind, "__pydantic_fields__", {}))

@@ -1,4 +1,4 @@
-"""Whose result is wanted: handlers and clients name an invocation by its id, its workflow, or its idempotency key."""
+"""The targets of calls and attaches. An invocation is named by its id, its workflow run, or its idempotency key."""
 
 from __future__ import annotations
 
@@ -9,20 +9,21 @@ from holdfast.serde import Serde, as_serde
 from holdfast_proto import protocol_pb2 as pb
 
 ResultTarget = str | pb.WorkflowTarget | pb.IdempotentRequestTarget
-"""An invocation id, or what stands for one."""
+"""An invocation id, or the coordinates from which a node derives one."""
 
 
 def result_target(invocation: Any, type: Any, idempotency_key: str | None) -> tuple[ResultTarget, Serde[Any]]:
-    """Which invocation is meant, and how its result travels. Raises TypeError when that can't be told."""
+    """Return the invocation that the arguments name, and the serde of its result. Raises TypeError if it
+    is ambiguous."""
     if isinstance(invocation, str):
         if idempotency_key is not None:
-            raise TypeError("an invocation id says all; the idempotency key goes with a handler")
+            raise TypeError("pass either an invocation id, or a handler with an idempotency key")
         return invocation, as_serde(type)
     definition = checked_handler(invocation)
     if definition.type is HandlerType.WORKFLOW_RUN:
         return pb.WorkflowTarget(workflow_name=definition.service, workflow_key=invocation.key), definition.output
     if not idempotency_key:
-        raise TypeError(f"which call of {definition.path} is meant? Give its idempotency_key, or an invocation id")
+        raise TypeError(f"to identify a call of {definition.path}, pass its idempotency_key, or an invocation id")
     request = pb.IdempotentRequestTarget(
         service_name=definition.service,
         service_key=invocation.key,
@@ -33,7 +34,7 @@ def result_target(invocation: Any, type: Any, idempotency_key: str | None) -> tu
 
 
 def describe(target: ResultTarget) -> str:
-    """For people."""
+    """Describe a target for error messages."""
     match target:
         case str():
             return f"invocation {target}"
@@ -47,7 +48,8 @@ SEND_OPTION_NAMES = frozenset(("delay", "headers", "idempotency_key"))
 
 
 def split_options(handler: Any, kwargs: dict[str, Any], names: frozenset[str]) -> dict[str, Any]:
-    """Take the options out of a call's keywords: those that the handler has no parameter for."""
+    """Remove the options from ``kwargs`` and return them. A handler's parameter wins over an option of the
+    same name."""
     given = names & kwargs.keys()
     if not given or not isinstance(handler, Handler):
         return {}
@@ -56,10 +58,10 @@ def split_options(handler: Any, kwargs: dict[str, Any], names: frozenset[str]) -
 
 
 def checked_handler(handler: Any) -> HandlerDefinition:
-    """The definition of something that can be called. Raises TypeError, which says what is missing."""
+    """Return the definition of a call target. Raises TypeError, with the remedy, if ``handler`` is not one."""
     if isinstance(handler, Keyed):
-        raise TypeError(f"{handler.definition.path} has a key: say which, as in {handler.definition.name}['key']")
+        raise TypeError(f"{handler.definition.path} needs a key, as in {handler.definition.name}['key']")
     if not isinstance(handler, Handler):
-        cure = "; put @service.handler above its other decorators" if hasattr(handler, "__wrapped__") else ""
-        raise TypeError(f"a handler made by @service.handler is needed, not {handler!r}{cure}")
+        advice = "; put @service.handler above its other decorators" if hasattr(handler, "__wrapped__") else ""
+        raise TypeError(f"expected a handler made by @service.handler, got {handler!r}{advice}")
     return handler.definition

@@ -1,7 +1,7 @@
-"""Errors, values and names on the wire.
+"""Converts errors, values and names to and from their protocol messages.
 
-Names have limits, in UTF-8 bytes. A node refuses what is longer; said here, it is an error of the handler's own line,
-which the caller gets, instead of an attempt that fails again and again.
+Names have limits in UTF-8 bytes, which nodes enforce. They are also checked here, so that a long name raises an error
+at the handler's own line, which the caller receives, instead of failing attempt after attempt.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ T = TypeVar("T")
 Decode = Callable[[pb.Notification], T]
 
 _HTTP_EXCEPTION = ("starlette.exceptions", "HTTPException")
-_PASSES = {408, 425, 429}
-"""Statuses from 400 to 499 that say "later": timeout, too early, too many requests."""
+_TRANSIENT_STATUSES = {408, 425, 429}
+"""The 4xx statuses that are transient: timeout, too early, too many requests."""
 
 
 def format_error(error: BaseException) -> str:
-    words = text_of(error)
-    return f"{type(error).__name__}: {words}" if words else type(error).__name__
+    message = text_of(error)
+    return f"{type(error).__name__}: {message}" if message else type(error).__name__
 
 
 def to_failure(error: TerminalError) -> pb.Failure:
@@ -37,26 +37,28 @@ def to_failure(error: TerminalError) -> pb.Failure:
 
 
 def utf8_safe(text: str) -> str:
-    """The words about an error must not be what fails: with escapes for what UTF-8 can't hold, the halves of surrogate
-    pairs that names of files may have."""
+    """Truncate an error text and escape what UTF-8 cannot encode, such as the lone surrogates in some file names.
+    Reporting an error must not itself fail.
+    """
     text = text[:TEXT_CHARACTERS_MAX]
     return text if text.isascii() else text.encode(errors="backslashreplace").decode()
 
 
 def from_failure(failure: pb.Failure) -> TerminalError:
-    # By position, because a peer's metadata may be called `code`.
+    # The metadata is not passed as keywords, because it may have a key named `code`.
     error = TerminalError(failure.message, code=failure.code)
     error.metadata = {item.key: item.value for item in failure.metadata}
     return error
 
 
 def terminal_cause(error: BaseException) -> TerminalError | None:
-    """The TerminalError that ``error`` is, or consists of: an exception group of nothing else. A cancellation goes
-    before the others."""
+    """Return the TerminalError that ``error`` amounts to, or None. An exception group counts if all its members do, and
+    a cancellation takes precedence among them.
+    """
     if isinstance(error, TerminalError):
         return error
     if not isinstance(error, BaseExceptionGroup):
-        return _refusal(error)
+        return _from_http_exception(error)
     group = cast("BaseExceptionGroup[BaseException]", error)
     causes = [terminal_cause(member) for member in group.exceptions]
     if not all(causes):
@@ -64,12 +66,14 @@ def terminal_cause(error: BaseException) -> TerminalError | None:
     return next((cause for cause in causes if isinstance(cause, Cancelled)), causes[0])
 
 
-def _refusal(error: Any) -> TerminalError | None:
-    """An HTTPException of FastAPI's, or Starlette's, that says what is wrong with the request: there as here an answer,
-    and no trouble that passes. Code shared with a web application raises it. It is known by its name, so that a program
-    without it never imports it."""
+def _from_http_exception(error: Any) -> TerminalError | None:
+    """Convert a permanent 4xx HTTPException of FastAPI or Starlette to a TerminalError; return None for other errors.
+
+    Code shared with a web application raises it to refuse a request, so a retry would not help. The class is recognised
+    by name, so that Starlette is never imported.
+    """
     known = any((kind.__module__, kind.__name__) == _HTTP_EXCEPTION for kind in type(error).__mro__)
-    if not known or not 400 <= error.status_code < 500 or error.status_code in _PASSES:
+    if not known or not 400 <= error.status_code < 500 or error.status_code in _TRANSIENT_STATUSES:
         return None
     return TerminalError(text_of(error.detail), code=error.status_code)
 
@@ -82,21 +86,25 @@ def value_decoder(serde: Serde[Any], what: str) -> Decode[Any]:
 
 
 def sent_decoder(serde: Serde[Any], what: str) -> Decode[Any]:
-    """Of what others send to a handler that runs. What does not fit is their mistake, which no new code cures: a
-    TerminalError (400) is raised where it is awaited, and the handler may ask again."""
+    """Return a decoder for a value that was sent to a running handler, such as a signal.
+
+    A value of the wrong type is the sender's mistake, which no new deployment fixes. It raises TerminalError (400) at
+    the await, and the handler may wait for another value.
+    """
 
     def decode(notification: pb.Notification) -> Any:
         try:
             return serde.deserialize(notification.value.content)
         except (ValueError, TypeError) as error:
-            words = f"{what} does not fit the type that the handler asks for, {type_name(serde)}: {error}"
-            raise TerminalError(words, code=400) from error
+            message = f"{what} does not fit the type that the handler asks for, {type_name(serde)}: {error}"
+            raise TerminalError(message, code=400) from error
 
     return decode
 
 
 def optional_decoder(serde: Serde[Any], what: str, default: Any) -> Decode[Any]:
-    """A stored None of a type that has no None is like nothing stored."""
+    """Return a decoder that yields ``default`` for a missing value, or for a stored None that the type does
+    not allow."""
 
     def decode(notification: pb.Notification) -> Any:
         if not notification.HasField("value"):
@@ -117,20 +125,23 @@ def decode_state_keys(notification: pb.Notification) -> list[str]:
 
 
 def read_value(serde: Serde[Any], data: bytes, what: str) -> Any:
-    """Raises InvalidValue, so that the invocation is tried again, and paused, until the code is mended: a TerminalError
-    would end all that are under way, and undo what they did, for a type in a new deployment. The value itself is not
-    in the words: a codec may keep it from those who read them."""
+    """Decode a recorded value. Raises InvalidValue, so that the invocation is retried and paused until the code is
+    fixed.
+
+    A TerminalError would end and compensate all running invocations just because a new deployment changed a type. The
+    message omits the value, which a codec may be hiding from the message's readers.
+    """
     try:
         return serde.deserialize(data)
     except (ValueError, TypeError) as error:
         raise InvalidValue(
             f"{what} is recorded, but does not fit the type that the code asks for, {type_name(serde)}: {error}. The "
-            "invocation goes on when the code takes what is recorded"
+            "invocation continues once the code accepts the recorded value"
         ) from error
 
 
 def write_value(serde: Serde[Any], value: Any, what: str) -> bytes:
-    """Raises TerminalError (500) with words that name the value."""
+    """Serialise a value. Raises TerminalError (500), whose message names ``what``."""
     try:
         return serde.serialize(value)
     except (ValueError, TypeError) as error:
@@ -144,8 +155,9 @@ def unserialisable(what: str, error: Exception) -> TerminalError:
 
 
 def read_back(serde: Serde[Any], content: bytes) -> tuple[Any, str]:
-    """Decode what ``serde`` has just written. Return the value and "", or None and the reason why it can't be read:
-    serialisers write what they get, whatever the type says."""
+    """Decode what ``serde`` has just written. Return the value and "", or None and the reason why it can't be read.
+    Serialisers do not check values against the declared type.
+    """
     try:
         return serde.deserialize(content), ""
     except (ValueError, TypeError) as error:
@@ -171,7 +183,7 @@ ATTRIBUTE_BYTES_MAX = 1_024
 
 
 def to_attributes(attributes: Mapping[str, object]) -> list[pb.Attribute]:
-    """Raises TerminalError (400), UsageError."""
+    """Validate search attributes and convert them to messages. Raises TerminalError (400), UsageError."""
     if len(attributes) > ATTRIBUTES_MAX:
         raise TerminalError(f"{len(attributes)} attributes, the limit is {ATTRIBUTES_MAX}", code=400)
     return [
@@ -197,10 +209,10 @@ def _to_attribute(name: str, value: object) -> pb.Attribute:
             return pb.Attribute(name=name, text=validate_name(str(value), what, ATTRIBUTE_BYTES_MAX))
         case int() | float():
             raise TerminalError(
-                f"{what} is {str(value)[:SHOWN_CHARACTERS_MAX]}, which is no number of 64 bits", code=400
+                f"{what} is {str(value)[:SHOWN_CHARACTERS_MAX]}, which is not a finite 64-bit number", code=400
             )
         case _:
-            raise UsageError(f"{what} is of type {type(value).__name__}: make it a text, a number, True or False")
+            raise UsageError(f"{what} is of type {type(value).__name__}; it must be a string, a number, True or False")
 
 
 OBJECT_KEY_BYTES_MAX = 1_024
@@ -213,16 +225,18 @@ SHOWN_CHARACTERS_MAX = 60
 
 
 def require_str(value: str | bytes, what: str) -> str:
-    """``value``, which some keep as bytes. Raises TypeError for a number or a UUID, say."""
+    """Return ``value`` as a string, decoding bytes. Raises TypeError for other types, such as a number or a UUID."""
     if isinstance(value, bytes):
         return value.decode()
     if not isinstance(value, str):  # pyright: ignore[reportUnnecessaryIsInstance]
-        raise TypeError(f"{what} is a text, not {value!r}: write str(...)")
+        raise TypeError(f"{what} must be a string, got {value!r}; convert it with str(...)")
     return value
 
 
 def validate_name(text: str, what: str, bytes_max: int) -> str:
-    """``text``. Raises TerminalError (400) when it is too long, or no UTF-8; TypeError for what is none."""
+    """Return ``text`` as a string. Raises TerminalError (400) if it is too long or not valid UTF-8, and TypeError if it
+    is not a string.
+    """
     if type(text) is not str:
         text = require_str(text, what)
     try:

@@ -1,6 +1,6 @@
-"""The app of an engine: what a process that serves handlers is in production, without the process.
+"""The app of a test engine: it serves handlers like an endpoint process, but inside the test's process.
 
-Node and app speak the endpoint protocol with each other as ever, flush by flush; only that nothing carries the flushes.
+Node and app use the ordinary session protocol. Their flushes are passed directly instead of over a socket.
 """
 
 from __future__ import annotations
@@ -32,13 +32,13 @@ from holdfast_proto.session import Limits, StreamUser
 from holdfast_proto.session import Session as NodeSession
 
 HOST, FIRST_PORT = "127.0.0.1", 9080
-"""Nobody listens there: addresses are what deployments are known by."""
+"""The fictitious addresses that identify deployments. No socket listens on them."""
 THREADS_MAX = 64
 UNAVAILABLE = 503
 
 
 class _Served:
-    """What the app serves at one address, and the session for it."""
+    """The handlers served at one address, and both ends of their session."""
 
     __slots__ = ("handlers", "node", "session")
 
@@ -49,7 +49,7 @@ class _Served:
 
 
 class EngineApp:
-    """Implements `invoker.Sessions`."""
+    """The in-process app. It implements `Sessions`, through which the node's invoker opens streams."""
 
     def __init__(
         self,
@@ -64,13 +64,13 @@ class EngineApp:
         codec: Codec | None,
         on_failure: Callable[[Invocation, BaseException, Step | None], None],
     ) -> None:
-        """Nothing is served before there is a node."""
+        """Create the app. Call `connect` before `serve`."""
         self._served: dict[str, _Served] = {}  # by address
         self._replays = replays
         self._interceptors = tuple(interceptors)
         loop = asyncio.get_running_loop()
         self._threads = [EngineThreads(loop, f"holdfast-{what}", wake) for what in ("handler", "step")]
-        self.steps = EngineSteps(loop, self._threads[1], clock, lambda step: self._dies(step), resources, wake)
+        self.steps = EngineSteps(loop, self._threads[1], clock, lambda step: self._maybe_crash(step), resources, wake)
         telemetry = self.steps.watch = Telemetry.installed()
         self._surroundings = Surroundings(
             loop,
@@ -85,42 +85,42 @@ class EngineApp:
         )
         self._wake = wake
         self._crash_rate = crash_rate
-        self._dice = dice
-        self._died_at: set[tuple[str, int]] = set()
+        self._random = dice
+        self._crashed_steps: set[tuple[str, int]] = set()
 
     def serve(self, services: Iterable[ServiceBase]) -> tuple[ep.DiscoverResponse, str]:
-        """Serve them beside what is served already. What a node would discover, and where. Raises DefinitionError."""
+        """Serve ``services`` at a new address, and return their manifest and that address. Raises DefinitionError."""
         checked = check_services(services)
         answer = with_encoded_inputs(manifest(checked), self._surroundings.codec)
         if self._replays:
-            _leave_at_every_await(answer)
+            _suspend_at_every_await(answer)
         address = f"{HOST}:{FIRST_PORT + len(self._served)}"
         self._served[address] = served = _Served(handlers_of(checked, self._interceptors))
-        self._begin_session(served)
+        self._start_session(served)
         return answer, address
 
     def take_over(self, address: str) -> None:
-        """Serve what is served at ``address`` everywhere, as if all that was older had been replaced."""
+        """Serve the handlers of ``address`` at all addresses, as if every older deployment had been replaced."""
         for served in self._served.values():
             served.handlers = self._served[address].handlers
         self.crash()
 
     def connect(self, process: Process) -> None:
-        """Work for the node that ``process`` is."""
+        """Start sessions with the node that runs in ``process``."""
         self._process = process
         for served in self._served.values():
-            self._begin_session(served)
+            self._start_session(served)
 
-    def _begin_session(self, served: _Served) -> None:
+    def _start_session(self, served: _Served) -> None:
         served.session = session = Session(served.handlers, self._surroundings, sdk_name(), self._wake)
         served.node = node = NodeSession(Limits(log_level=logging.INFO), self._process.name, self._wake)
         for one, other in ((session, node), (node, session)):
             hello = one.take()
-            assert hello is not None, "each side says hello first"
+            assert hello is not None, "each side starts with a hello"
             other.receive(hello)
 
     def exchange(self) -> bool:
-        """Carry what node and app have for each other; False when there was nothing."""
+        """Deliver the pending flushes in both directions. Return False if there were none."""
         moved = False
         for served in list(self._served.values()):
             node, session = served.node, served.session
@@ -133,22 +133,23 @@ class EngineApp:
         return moved
 
     def show_life(self) -> None:
-        """For steps that wait to be tried again, before time goes on; while one runs, it doesn't."""
+        """Send heartbeats for steps that wait for a retry, before time advances. Time stands still while a
+        step runs."""
         for served in self._served.values():
             served.session.show_life()
 
     @property
     def rests(self) -> bool:
-        """No step runs, and no handler's thread."""
+        """Whether no step and no handler thread is running."""
         return not self.steps.running and all(served.session.resting for served in self._served.values())
 
     def disconnect(self) -> None:
-        """Leave what was begun for the node: handlers unwind, and running steps wait for the next attempt."""
+        """Close the sessions. Handlers unwind, and running steps are detached to wait for the next attempt."""
         for served in self._served.values():
             served.session.close()
 
     def crash(self) -> None:
-        """What handlers and steps were doing is lost, and the node notices."""
+        """Simulate a crash: running handlers and steps are lost, and the node sees its sessions fail."""
         self.disconnect()
         self._surroundings.steps.detached.stop_all()
         self.cut_sessions()
@@ -168,12 +169,14 @@ class EngineApp:
         for threads in self._threads:
             threads.close()
 
-    def _dies(self, step: Step) -> bool:
-        """Whether the app crashes now that ``step`` has run, before anybody knows; at most once for each."""
+    def _maybe_crash(self, step: Step) -> bool:
+        """Crash at random after ``step`` has run and before its result is reported, at most once per step. Return
+        whether the app crashed.
+        """
         which = (step.invocation.id, step.completion_id)
-        if which in self._died_at or self._dice.random() >= self._crash_rate:
+        if which in self._crashed_steps or self._random.random() >= self._crash_rate:
             return False
-        self._died_at.add(which)
+        self._crashed_steps.add(which)
         self.crash()
         return True
 
@@ -187,31 +190,32 @@ class EngineApp:
             call(self._served[address].node)
 
     def withdraw(self, address: str, user: StreamUser) -> None:
-        """Nobody waits here."""
+        """Do nothing, because streams are opened immediately and never wait."""
 
 
 class EngineThreads(WorkerThreads):
-    """Says when a thread has something to tell. A handler's may just have come to rest, with nothing to send: then time
-    may go on now."""
+    """Worker threads that wake the driver after each completion. A handler's thread may become idle without sending
+    anything, and then time may advance.
+    """
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, name: str, told: Callable[[], None]) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, name: str, on_drained: Callable[[], None]) -> None:
         super().__init__(loop, name, THREADS_MAX)
-        self._told = told
+        self._on_drained = on_drained
 
     def _drain(self) -> None:
         super()._drain()
-        self._told()
+        self._on_drained()
 
 
 class EngineSteps(StepExecutor):
-    """Knows which steps run, and lets those that failed wait on the engine's clock."""
+    """A step executor that tracks the running steps, and times their retries on the engine's clock."""
 
     def __init__(
         self,
         loop: asyncio.AbstractEventLoop,
         threads: WorkerThreads,
         clock: EngineClock,
-        dies: Callable[[Step], bool],
+        maybe_crash: Callable[[Step], bool],
         resources: Mapping[Provider, Provider],
         wake: Callable[[], None],
     ) -> None:
@@ -219,7 +223,7 @@ class EngineSteps(StepExecutor):
         self._wake = wake
         self.running: dict[Step, None] = {}
         self._clock = clock
-        self._dies = dies
+        self._maybe_crash = maybe_crash
 
     def now_ms(self) -> int:
         return self._clock.now_ms()
@@ -227,9 +231,9 @@ class EngineSteps(StepExecutor):
     def start(self, step: Step, done: StepDone) -> None:
         def finished(step: Step, value: Any, error: BaseException | None) -> None:
             self.running.pop(step, None)
-            if not self._dies(step):
+            if not self._maybe_crash(step):
                 done(step, value, error)
-            self._wake()  # also when nobody is told, as when the step is to be tried again: time may go on now
+            self._wake()  # Time may advance now, even if no frame is sent, as when the step will be retried.
 
         self.running[step] = None
         super().start(step, finished)
@@ -242,8 +246,8 @@ class EngineSteps(StepExecutor):
         super().cancel(step)
 
 
-def _leave_at_every_await(answer: ep.DiscoverResponse) -> None:
-    """A handler that may stay in memory for no time is replayed whenever it goes on."""
+def _suspend_at_every_await(answer: ep.DiscoverResponse) -> None:
+    """Set all inactivity timeouts to zero, so that handlers are suspended and replayed at every await."""
     for service in answer.services:
         service.options.inactivity_timeout_ms = 0
         for handler in service.handlers:

@@ -1,8 +1,8 @@
-"""The time of an engine: it stands still until the test moves it, or waits for something that only time brings.
+"""The virtual clock of a test engine. It advances only when the test moves it, or waits for a result that needs time.
 
-Two clocks go together. The wall clock is what handlers see, and what timers are due by; it can leap, as that of a
-machine that slept does. The scheduler's clock, by which a node looks at this and that every second, goes on only for
-the last seconds before something is due: so three days cost a few events and not a quarter of a million.
+It combines two clocks. The wall clock, which handlers see and timers use, can jump like that of a machine that slept.
+The scheduler's clock, which drives the node's periodic checks, runs only for the last seconds before something is due.
+So three days cost a few events instead of a quarter of a million.
 """
 
 from __future__ import annotations
@@ -13,12 +13,12 @@ from collections.abc import Callable
 from holdfast_log.runtime.virtual_time import VirtualTime
 from holdfast_partition_processor.leader.timers import SLEEP_SECONDS_MAX
 
-LOOK_MS = int(SLEEP_SECONDS_MAX * 1000) + 100
-"""Within this time a node notices that its wall clock has leapt."""
+CLOCK_JUMP_DETECTION_MS = int(SLEEP_SECONDS_MAX * 1000) + 100
+"""The time within which a node notices a jump of its wall clock."""
 
 
 class AppTimer:
-    """A call that the app has asked for; also the handle to cancel it by."""
+    """A callback scheduled by the app, and the handle to cancel it."""
 
     __slots__ = ("_number", "callback", "due_ms")
 
@@ -37,38 +37,38 @@ class AppTimer:
 class EngineClock:
     def __init__(self, started_ms: int) -> None:
         self.scheduler = VirtualTime()
-        self._wall_ms = started_ms  # when the scheduler's clock was at 0, as the wall clock sees it now
+        self._wall_ms = started_ms  # The wall time that corresponds to time 0 on the scheduler's clock.
         self._timers: list[AppTimer] = []
-        self._asked = 0
+        self._timer_count = 0
 
     def now_ms(self) -> int:
         return self._wall_ms + int(self.scheduler.now() * 1000)
 
     def go_to(self, at_ms: int) -> None:
-        """Everything up to then happens in the node. ``at_ms`` must not be after what is due next."""
+        """Advance to ``at_ms`` and run the node's events until then. It must not be later than the next due timer."""
         ahead_ms = at_ms - self.now_ms()
-        if ahead_ms > 2 * LOOK_MS:
-            self._wall_ms += ahead_ms - LOOK_MS
-            ahead_ms = LOOK_MS
-        self.scheduler.run(max(1, ahead_ms) / 1000)  # a millisecond at least, as what is due now may be due a bit later
+        if ahead_ms > 2 * CLOCK_JUMP_DETECTION_MS:
+            self._wall_ms += ahead_ms - CLOCK_JUMP_DETECTION_MS
+            ahead_ms = CLOCK_JUMP_DETECTION_MS
+        self.scheduler.run(max(1, ahead_ms) / 1000)  # At least 1 ms, because a timer due now may fire slightly later.
 
     # ------------------------------------------------------------ timers of the app
 
     def call_later(self, delay_ms: int, callback: Callable[[], object]) -> AppTimer:
-        self._asked += 1
-        timer = AppTimer(self.now_ms() + delay_ms, self._asked, callback)
+        self._timer_count += 1
+        timer = AppTimer(self.now_ms() + delay_ms, self._timer_count, callback)
         heapq.heappush(self._timers, timer)
         return timer
 
     def next_ms(self) -> int | None:
-        """When the app's next timer is due."""
+        """Return the due time of the app's next timer, if any."""
         while self._timers and self._timers[0].callback is None:
             heapq.heappop(self._timers)
         return self._timers[0].due_ms if self._timers else None
 
     def fire(self) -> None:
-        """Call what is due in the app."""
+        """Run the app's due timers."""
         while (due_ms := self.next_ms()) is not None and due_ms <= self.now_ms():
             callback = heapq.heappop(self._timers).callback
-            assert callback is not None, "next_ms takes away those that were cancelled"
+            assert callback is not None, "next_ms removes cancelled timers"
             callback()

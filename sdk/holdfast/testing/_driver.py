@@ -1,11 +1,11 @@
-"""What drives node and app: turn by turn on the test's event loop, until nothing is left to do but wait.
+"""Drives the node and the app of a test engine on the test's event loop, and advances time when both are idle.
 
 ::
 
-    something is asked ─▶ turn: node ⇄ app, until neither has anything to say
-                            │
-                            ├─ a step or a handler's thread runs ─▶ it wakes us when it is through
-                            └─ all rests ─▶ tell who waits for that; or let time go on, if the test waits for a result
+    a request ─▶ _pump: exchange flushes between node and app until neither has any
+                   │
+                   ├─ a step or handler thread is running ─▶ it wakes the driver when it finishes
+                   └─ all is idle ─▶ complete `settle`; or advance time, if the test waits for a result
 """
 
 from __future__ import annotations
@@ -36,19 +36,22 @@ from holdfast_proto import ingress_pb2 as pb
 T = TypeVar("T")
 
 ROUNDS_MAX = 100
-"""Of node and app in one turn: other tasks of the test must have theirs, whatever the two have to say to each other."""
-QUIET_TURNS = 5
-"""Of the event loop, before time goes on by itself: another task of the test may be about to do something."""
+"""Maximum number of exchanges between node and app per loop iteration, so that the test's other tasks can run."""
+IDLE_ITERATIONS = 5
+"""Number of idle loop iterations before time advances by itself, as another task of the test may be about to act."""
 TIMERS_MAX = 10_000
-"""That go off while a test waits for one result; then it is taken for one that never comes."""
+"""Maximum number of timers that fire while a test waits for one result. After that, the result is assumed never to
+come.
+"""
 SETTLE_SECONDS_MAX = 30.0
-"""Of real time, for steps to finish before time may go on."""
+"""Real time that running steps get to finish before the virtual time may advance."""
 
 IDLE_SECONDS_MAX = 10.0
-"""Of real time, without anything to do while a test waits for a result: another task of the test may be about to do
-something that takes a while, such as a request over the network."""
+"""Real time for which an idle engine lets a test wait for a result. Another task of the test may be doing something
+slow, such as a network request.
+"""
 
-ADVICE = "Does it wait for something that the test has to do? Then send the call, do it, and ask for the result after"
+ADVICE = "If the handler waits for the test to act, start it with send(), act, and then await its result"
 
 
 class EngineFailed(Exception):
@@ -60,7 +63,7 @@ class HandlerFailed(AssertionError):
 
 
 class EngineDriver:
-    """Made and used on the test's event loop."""
+    """Owns an engine's node, app and clock. Create and use it on the test's event loop."""
 
     def __init__(
         self,
@@ -88,13 +91,13 @@ class EngineDriver:
             codec=codec,
             on_failure=self._attempt_failed,
         )
-        self._last_errors: dict[str, BaseException] = {}  # of attempts, by invocation
+        self._last_errors: dict[str, BaseException] = {}  # The error of the last attempt, by invocation id.
         self._reported: set[str] = set()
         self._failure: BaseException | None = None
         self._woken = False
-        self._quiet_turns = 0
-        self._idle: asyncio.TimerHandle | None = None  # since there was nothing left to do
-        self._awaited: dict[asyncio.Future[Any], None] = {}  # results
+        self._idle_iterations = 0
+        self._idle: asyncio.TimerHandle | None = None  # The timeout that runs while the engine is idle.
+        self._awaited: dict[asyncio.Future[Any], None] = {}  # The results that the test is waiting for.
         self._timers_left = TIMERS_MAX
         self._settling: list[asyncio.Future[None]] = []
         self._open = True
@@ -108,56 +111,56 @@ class EngineDriver:
         self._check()
 
     def deploy(self, services: Iterable[ServiceBase], take_over: bool = False) -> None:
-        """Raises DefinitionError, IncompatibleDeployment."""
+        """Serve ``services`` and register them with the node. Raises DefinitionError, IncompatibleDeployment."""
         manifest, address = self.app.serve(services)
         self.node.register(manifest, address)
         if take_over:
             self.app.take_over(address)
         self.wake()
 
-    # ------------------------------------------------------------ turns
+    # ------------------------------------------------------------ pumping
 
     def wake(self) -> None:
-        """There may be something to do."""
-        self._quiet_turns = 0
-        self._not_idle()
-        self._turn_soon()
+        """Schedule an exchange, because there may be new work."""
+        self._idle_iterations = 0
+        self._cancel_idle_timeout()
+        self._schedule_pump()
 
-    def _turn_soon(self) -> None:
+    def _schedule_pump(self) -> None:
         if not self._woken and self._open:
             self._woken = True
-            self._loop.call_soon(self._turn)
+            self._loop.call_soon(self._pump)
 
-    def _turn(self) -> None:
+    def _pump(self) -> None:
         self._woken = False
         if not self._open:
             return
         try:
             if not self._exchange():
-                self._turn_soon()
+                self._schedule_pump()
             elif self.app.rests and not self._woken:
-                self._rested()
-        except Exception as error:  # noqa: BLE001 - a test that waits must be told, and not wait for ever
+                self._on_idle()
+        except Exception as error:  # noqa: BLE001 - a waiting test must receive the error instead of hanging
             self._failed(error)
 
     def _exchange(self) -> bool:
-        """Let node and app say what they have to say to each other; False when they are not through."""
+        """Exchange flushes between node and app. Return False if some remain after `ROUNDS_MAX` rounds."""
         for _ in range(ROUNDS_MAX):
             self.clock.scheduler.run(0.0)
             if not self.app.exchange():
                 return True
         return False
 
-    def _rested(self) -> None:
+    def _on_idle(self) -> None:
         settling, self._settling = self._settling, []
         for waiting in settling:
             if not waiting.done():
                 waiting.set_result(None)
         if settling or not self._awaited:
             return
-        if self._quiet_turns < QUIET_TURNS:
-            self._quiet_turns += 1
-            self._turn_soon()
+        if self._idle_iterations < IDLE_ITERATIONS:
+            self._idle_iterations += 1
+            self._schedule_pump()
             return
         due_ms = self._next_ms()
         if due_ms is not None and self._timers_left:
@@ -165,11 +168,11 @@ class EngineDriver:
             self._go_to(due_ms)
         elif due_ms is None:
             self._report_paused()
-            self._not_idle()
+            self._cancel_idle_timeout()
             self._idle = self._loop.call_later(IDLE_SECONDS_MAX, self._give_up)
-        else:  # as a schedule's do without end
+        else:  # The timers never end, as with a schedule.
             self._report_paused()
-            self._end_waiting(CallTimeout(f"{TIMERS_MAX:,} timers went off, and there is still no result. {ADVICE}"))
+            self._fail_waiters(CallTimeout(f"{TIMERS_MAX:,} timers fired, and there is still no result. {ADVICE}"))
 
     # ------------------------------------------------------------ time
 
@@ -185,7 +188,7 @@ class EngineDriver:
         self.wake()
 
     async def advance(self, duration_ms: int) -> None:
-        """Let everything happen that happens within that time."""
+        """Advance time by ``duration_ms``, running everything that becomes due."""
         end_ms = self.clock.now_ms() + duration_ms
         await self.settle()
         while (due_ms := self._next_ms()) is not None and due_ms <= end_ms:
@@ -195,7 +198,7 @@ class EngineDriver:
         await self.settle()
 
     async def settle(self) -> None:
-        """Until all that can be done without time going on is done."""
+        """Wait until all work that needs no passage of time is done."""
         self._check()
         waiting = self._loop.create_future()
         self._settling.append(waiting)
@@ -206,21 +209,22 @@ class EngineDriver:
         except TimeoutError:
             names = ", ".join(step.name for step in self.app.steps.running) or "a handler's thread"
             raise TimeoutError(
-                f"time can't go on: {names} still runs after {SETTLE_SECONDS_MAX:g} s of real time"
+                f"time can't advance: {names} still runs after {SETTLE_SECONDS_MAX:g} s of real time"
             ) from None
         self._check()
 
     # ------------------------------------------------------------ requests
 
     async def ask(self, method: str, request: object) -> Any:
-        """A method of the ingress that answers at once. Raises IngressError."""
+        """Call an ingress method that responds without time advancing. Raises IngressError."""
         self._check()
         answer = self.node.ask(method, request)
         self.wake()
         return await answer
 
     async def wait(self, method: str, request: object) -> Any:
-        """One that answers when there is a result: time goes on meanwhile. Raises IngressError, CallTimeout."""
+        """Call an ingress method that waits for a result, advancing time as needed. Raises
+        IngressError, CallTimeout."""
         self._check()
         if not self._awaited:
             self._timers_left = TIMERS_MAX
@@ -232,24 +236,27 @@ class EngineDriver:
         finally:
             del self._awaited[answer]
 
-    def _not_idle(self) -> None:
+    def _cancel_idle_timeout(self) -> None:
         if self._idle is not None:
             self._idle.cancel()
             self._idle = None
 
     def _give_up(self) -> None:
-        words = f"nothing has happened for {IDLE_SECONDS_MAX:g} s, and nothing will by itself. {ADVICE}"
-        self._end_waiting(CallTimeout(words))
+        message = f"nothing has happened for {IDLE_SECONDS_MAX:g} s, and no timer is pending. {ADVICE}"
+        self._fail_waiters(CallTimeout(message))
 
     def _report_paused(self) -> None:
-        """Whoever waits now may wait for one of those."""
+        """Fail the pending waits if any invocation is paused, because they may depend on it."""
         paused = self.node.paused()
         if paused:
-            self._end_waiting(HandlerFailed(f"paused: {'; '.join(paused)}"))
+            self._fail_waiters(HandlerFailed(f"paused: {'; '.join(paused)}"))
 
     def _attempt_failed(self, invocation: Invocation, error: BaseException, step: Step | None) -> None:
-        """The test is told at once, and once, of what another attempt can't cure: what is not durable, and what the
-        handler itself raises twice, as its steps have given it the same both times."""
+        """Fail the pending waits, once per invocation, on an error that a retry cannot fix.
+
+        These are non-durable code and an error that the handler itself raises twice, as its steps replayed the same
+        results.
+        """
         if invocation.id in self._reported:
             return
         before, self._last_errors[invocation.id] = self._last_errors.get(invocation.id), error
@@ -258,9 +265,9 @@ class EngineDriver:
             self._reported.add(invocation.id)
             failed = HandlerFailed(f"{invocation.path}: {in_words(error)}")
             failed.__cause__ = error
-            self._end_waiting(failed)
+            self._fail_waiters(failed)
 
-    def _end_waiting(self, error: Exception) -> None:
+    def _fail_waiters(self, error: Exception) -> None:
         for answer in self._awaited:
             if not answer.done():
                 answer.set_exception(error)
@@ -276,30 +283,30 @@ class EngineDriver:
     def close(self) -> None:
         if self._open:
             self._open = False
-            self._not_idle()
-            self._end_waiting(Unavailable("the engine was closed"))
+            self._cancel_idle_timeout()
+            self._fail_waiters(Unavailable("the engine was closed"))
             self.app.close()
             self.node.process.end()
 
     def _failed(self, error: BaseException) -> None:
         if self._failure is None:
             self._failure = error
-            failed = EngineFailed(f"the engine met an error: {error!r}")
+            failed = EngineFailed(f"the engine failed: {error!r}")
             failed.__cause__ = error
-            self._end_waiting(failed)
+            self._fail_waiters(failed)
             for waiting in self._settling:
                 if not waiting.done():
                     waiting.set_exception(failed)
 
     def _check(self) -> None:
         if self._failure is not None:
-            raise EngineFailed(f"the engine met an error: {self._failure}") from self._failure
+            raise EngineFailed(f"the engine failed: {self._failure}") from self._failure
         if not self._open:
             raise RuntimeError("this engine is closed; use it inside of its `async with` block")
 
 
 class EngineConnection(Connection):
-    """The way of a `Client` to the engine."""
+    """The `Connection` from a `Client` to the in-process node."""
 
     def __init__(self, driver: EngineDriver) -> None:
         self._driver = driver
@@ -331,7 +338,7 @@ class EngineConnection(Connection):
         return response
 
     async def stream(self, request: pb.StreamRequest) -> AsyncGenerator[pb.StreamBatch]:
-        """Time goes on while somebody waits for the next item, and not between."""
+        """Yield an invocation's stream. Time advances only while the reader waits for the next item."""
         while True:
             try:
                 batch: pb.StreamBatch = await self._driver.wait("Stream", request)

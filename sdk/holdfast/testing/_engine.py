@@ -1,4 +1,4 @@
-"""The engine as a test sees it."""
+"""`Engine`, the public interface of `holdfast.testing`."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from holdfast.resources import Provider
 from holdfast.retry_policy import Duration, to_ms
 from holdfast.testing._driver import EngineConnection, EngineDriver
 
-UNWINDING_TURNS = 3
-"""Of the event loop, for steps that were cancelled to end."""
+UNWINDING_ITERATIONS = 3
+"""Number of loop iterations that cancelled steps get to finish."""
 
 
 class EngineOptions(TypedDict, total=False):
-    """What an `Engine` takes besides the services."""
+    """The options of an `Engine`."""
 
     replay: Literal["always", "never"]
     """Whether a handler starts again from its journal after each await. Default: always."""
@@ -30,27 +30,27 @@ class EngineOptions(TypedDict, total=False):
     seed: int
     """Random seed for ``crash_rate``. Default: 0."""
     resources: Mapping[Provider, Provider]
-    """What to call instead of the functions given to `needs`: ``{database: fake_database}``."""
+    """Replacements for the providers passed to `needs`, as in ``{database: fake_database}``."""
     interceptors: Iterable[Interceptor]
-    """As for `serve`."""
+    """Interceptors for all handlers and steps, as for `serve`."""
     codec: Codec | None
-    """As for `serve` and `Client`."""
+    """The codec of both the app and the client."""
     start: datetime
     """The initial time of the engine's clock. Default: the real time."""
     timeout: Duration | None
-    """As in `Client`: real time."""
+    """The default timeout of calls, as for `Client`. It counts real time."""
 
 
 class Engine(Client):
-    """A node and an app in this process, and their client: it can do everything that a `Client` can."""
+    """A `Client` that is connected to its own node and app, which run in this process on a virtual clock."""
 
     def __init__(self, services: Iterable[ServiceBase], **options: Unpack[EngineOptions]) -> None:
-        """Create it inside a running event loop. Raises DefinitionError for services that can't be served."""
+        """Start the engine, inside a running event loop. Raises DefinitionError for services that can't be served."""
         replay, crash_rate = options.get("replay", "always"), options.get("crash_rate", 0.0)
         if replay not in ("always", "never"):
             raise ValueError(f'replay must be "always" or "never", not {replay!r}')
         if not 0.0 <= crash_rate <= 1.0:
-            raise ValueError(f"crash_rate must be a share, from 0 to 1, not {crash_rate!r}")
+            raise ValueError(f"crash_rate must be from 0 to 1, not {crash_rate!r}")
         start = options.get("start")
         self._driver = EngineDriver(
             services,
@@ -90,8 +90,9 @@ class Engine(Client):
         await self._unwind()
 
     async def crash(self, part: Literal["app", "node"] = "app") -> None:
-        """Kill the app or the node as kill -9 does, and restart it. Running steps are lost with the app and run again,
-        but they outlive the node. What was recorded stays."""
+        """Kill the app or the node as kill -9 does, and restart it. An app's crash loses the running steps, which run
+        again; they survive a node's crash. Recorded data is preserved.
+        """
         if part == "app":
             self._driver.app.crash()
         else:
@@ -99,9 +100,9 @@ class Engine(Client):
         await self._unwind()
 
     async def _unwind(self) -> None:
-        for _ in range(UNWINDING_TURNS):
+        for _ in range(UNWINDING_ITERATIONS):
             await asyncio.sleep(0)
 
     def end(self) -> None:
-        """What leaving the ``async with`` block does, for fixtures that can't await."""
+        """Close the engine synchronously, for fixtures that can't await."""
         self._driver.close()

@@ -1,7 +1,7 @@
-"""The node of an engine: the parts that run in production, put together without ports, threads and files.
+"""The node of a test engine: the production components, assembled without ports, threads and files.
 
-What is different from `holdfast_cluster.node.node` is the ground on which they stand: time that is virtual, a disk in
-memory, tables that are rebuilt from the log at each start, and an app that is reached without a network.
+It differs from `holdfast_cluster.node.node` only in its environment: virtual time, a disk in memory, tables that are
+rebuilt from the log at each start, and an app that is reached without a network.
 """
 
 from __future__ import annotations
@@ -46,15 +46,17 @@ from holdfast_proto import endpoint_pb2 as ep
 NAME = "test"
 DIRECTORY = "/data"
 SEGMENT_BYTES = 1024 * 1024
-"""Each is filled with zeros beforehand, which is what takes the longest of a start."""
+"""Segments are small, because zero-filling them is the slowest part of a start."""
 PARTITION = 0
-"""One is enough: there is nobody to share the work with."""
+"""The only partition; a single node needs no more."""
 ATTEMPTS_MAX = 10
-"""By default, instead of 70: a mistake in a handler should not fill the screen."""
+"""The default number of attempts. It is lower than production's 70, so that a bug in a handler does not flood the
+output.
+"""
 
 
 class EngineNode:
-    """One life of the node, from its start on what the disk holds. Raises what the start raises."""
+    """One run of the node, from its recovery from ``disk`` until `end`. Errors during the start propagate."""
 
     def __init__(
         self, clock: EngineClock, disk: SimulatedDisk, sessions: Sessions, failed: Callable[[BaseException], None]
@@ -123,7 +125,7 @@ class EngineNode:
         self._catalog = Catalog.of(rows.deployments, self._catalog.defaults, rows.overrides, rows.limits, version)
         self._processor.catalog_changed()
 
-    # ------------------------------------------------------------ what the engine asks
+    # ------------------------------------------------------------ the interface for the driver
 
     @property
     def leads(self) -> bool:
@@ -131,16 +133,16 @@ class EngineNode:
 
     @property
     def storage(self) -> t.Storage:
-        """All that the node knows."""
+        """The tables of the partition."""
         return self._processor.storage
 
     def next_ms(self) -> int | None:
-        """When the next durable timer, or the next retry of a step, is due."""
+        """Return the due time of the next durable timer or step retry, if any."""
         due = [int.from_bytes(key[:DUE_BYTES], "big") for key, _ in self.storage.scan(t.TIMERS, b"", limit=1)]
         return min(due + ([] if self._invoker is None else self._invoker.retries_due_ms()), default=None)
 
     def paused(self) -> list[str]:
-        """Invocations that used up their attempts, each with its last error."""
+        """Describe each invocation that has used up its attempts, with its last error."""
         rows = [row for _, row in self.storage.scan(t.INVOCATIONS, b"") if row.status is Status.PAUSED]
         return [
             f"{row.target.service}/{row.target.handler} after {row.attempt} attempts, the last of which failed with "
@@ -150,7 +152,7 @@ class EngineNode:
         ]
 
     def register(self, manifest: ep.DiscoverResponse, address: str) -> None:
-        """Raises DiscoveryError, IncompatibleDeployment."""
+        """Register a deployment. Raises DiscoveryError, IncompatibleDeployment."""
         number = len(self._catalog.deployments) + 1
         planned = plan_registration(self._catalog, validate(manifest), address, f"dp_{number}", self._clock.now_ms())
         if planned.outcome is not RegistrationOutcome.UNCHANGED:
@@ -158,7 +160,8 @@ class EngineNode:
             self._clock.scheduler.run(0.0)
 
     def ask(self, method: str, request: object) -> asyncio.Future[Any]:
-        """Call a method of the ingress, or list invocations, as a client does over gRPC. The future is the test's."""
+        """Call an ingress or admin method as a gRPC client would. The returned future belongs to the test's
+        event loop."""
         answer: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
 
         def done(task: asyncio.Task[Any]) -> None:
@@ -178,7 +181,7 @@ class EngineNode:
             elif method == "Stream":
                 work = self._read_stream(request)
             else:
-                work = getattr(self._servicer, method)(request, _Caller(request))
+                work = getattr(self._servicer, method)(request, _ServicerContext(request))
             task = self.process.loop.create_task(work)
             task.add_done_callback(done)
             answer.add_done_callback(lambda _: self.process.run(task.cancel))
@@ -187,11 +190,11 @@ class EngineNode:
         return answer
 
     async def _read_stream(self, request: Any) -> object:
-        """What it says first."""
+        """Return the first response of a Stream call."""
         try:
-            await self._servicer.Stream(request, cast("Any", _Listener(request)))
-        except _Said as said:
-            return said.answer
+            await self._servicer.Stream(request, cast("Any", _FirstResponseContext(request)))
+        except _FirstResponse as first:
+            return first.answer
         raise AssertionError("a stream ends with a result")
 
     async def _change_schedule(self, request: admin.PutScheduleRequest | admin.ScheduleRequest) -> object:
@@ -205,23 +208,23 @@ class EngineNode:
             raise ingress_error(404 if isinstance(error, NotFound) else 400, error.message, None) from None
 
     def end(self) -> None:
-        """As if it were killed; but those who wait are told which invocation they waited for."""
+        """Stop the node as if it were killed, except that waiting callers receive their invocation's id."""
         self.process.run(self._ingress.close)
         self._clock.scheduler.run(0.0)
         self.process.end()
         self._disk.crash()
 
 
-class _Said(Exception):
-    """The first answer of a stream."""
+class _FirstResponse(Exception):
+    """Raised to leave a streaming call with its first response."""
 
     def __init__(self, answer: object) -> None:
         super().__init__()
         self.answer = answer
 
 
-class _Caller:
-    """What the servicer has in place of a gRPC context. A stream of requests has one."""
+class _ServicerContext:
+    """A stand-in for the gRPC servicer context. As a request stream, it yields a single request."""
 
     def __init__(self, request: object) -> None:
         self._requests = [request]
@@ -233,15 +236,15 @@ class _Caller:
         return self._requests.pop() if self._requests else grpc.aio.EOF
 
     async def write(self, answer: object) -> None:
-        """Of a stream that ends well once everything is done; that it ended says all."""
+        """Discard an acknowledgement; the normal end of the stream implies it."""
 
     async def abort(self, status: object, message: str, metadata: tuple[tuple[str, str], ...]) -> None:
         details = dict(metadata)
         raise ingress_error(int(details[CODE_METADATA]), message, details.get(INVOCATION_ID_METADATA))
 
 
-class _Listener(_Caller):
-    """One that leaves when it was told something."""
+class _FirstResponseContext(_ServicerContext):
+    """A servicer context that ends the call at its first response."""
 
     async def write(self, answer: object) -> None:
-        raise _Said(answer)
+        raise _FirstResponse(answer)

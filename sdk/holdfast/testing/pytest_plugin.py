@@ -30,7 +30,7 @@ class EngineFactory(Protocol):
 
 @pytest.fixture
 def holdfast_engine() -> Iterator[EngineFactory]:
-    """Creates any number of `Engine` instances, with the given services and options."""
+    """Provide a factory for `Engine` instances, which are closed when the test ends."""
     engines: list[Engine] = []
 
     def make(services: Iterable[ServiceBase], **options: Unpack[EngineOptions]) -> Engine:

@@ -74,7 +74,7 @@ async def test_clients_find_it(real, key, sold):
             {"customer": key, "amount": "12.5"},
         )
         assert await client.find(customer=f"{key}x") == []
-        with pytest.raises(TypeError, match="Name an attribute"):
+        with pytest.raises(TypeError, match="at least one attribute"):
             await client.find()
 
 

@@ -84,7 +84,7 @@ def test_backfill_of_a_paused_schedule_explains_that_runs_are_queued(real: RealN
         (("greeter/greet", '"x"', "--every", "5 minuets"), 2, "every: '5 minuets' is not a duration"),
         (("greeter/greet", '"x"', "--cron", "@daily", "--time-zone", "Berlin"), 2, "did you mean Europe/Berlin?"),
         (("greeter/greet", '"x"', "--every", "1d", "--time-zone", "Asia/Tokyo"), 2, "cannot follow the time zone"),
-        (("greeter/greet", '"x"', "--cron", "0 0 */45 * *"), 2, "say every 45 d instead"),
+        (("greeter/greet", '"x"', "--cron", "0 0 */45 * *"), 2, "use every 45 d instead"),
         (("greeter/greet", '"x"'), 2, "needs a cron line"),
         (("greeter/greet", '"x"', "--every", "0s"), 2, "an interval above zero"),
         (("greeter/greet", "--cron", "@daily"), 2, "needs a JSON body"),

@@ -199,9 +199,9 @@ def test_a_setting_may_be_typed_as_people_do(key: str, value: object, meant: obj
 AMBIGUOUS = [
     ("node.data_dir", "$HOME/data", "variables are not replaced here"),
     ("node.data_dir", "/data # on the fast disk", "a comment needs its own line"),
-    ("node.data_dir", "~nobody-here/data", "no such home directory"),
-    ("listen.host", "127.0.0.1:8080", "has a port: it takes the host alone, 127.0.0.1"),
-    ("listen.host", "two hosts", "is no host name"),
+    ("node.data_dir", "~nobody-here/data", "home directory does not exist"),
+    ("listen.host", "127.0.0.1:8080", "has a port: give only the host, 127.0.0.1"),
+    ("listen.host", "two hosts", "is not a host name"),
     ("cluster.nodes", "node-1=::1:5122", "an IPv6 address needs brackets"),
     ("cluster.nodes", "node-1=10.0.0.1", "'10.0.0.1' is not of the form host:port"),
     ("listen.http_port", "8080.5", "an integer from 0 to 65535"),

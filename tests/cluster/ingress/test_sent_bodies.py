@@ -59,7 +59,7 @@ async def test_a_handler_that_takes_bytes_receives_them_unchanged(real):
             "unpacked, the body has more",
         ),
         (b'"\xeb"', {"content_type": f"{JSON}; charset=utf-8"}, 400, "the body is not UTF-8"),
-        (b'"\xeb"', {"content_type": f"{JSON}; charset=klingon"}, 400, "which is no known character set"),
+        (b'"\xeb"', {"content_type": f"{JSON}; charset=klingon"}, 400, "unknown character set 'klingon'"),
     ],
 )
 async def test_an_undecodable_body_is_refused_with_the_reason(real, body, headers, status, expected_text):

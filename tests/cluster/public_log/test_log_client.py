@@ -68,7 +68,7 @@ class TestAppending:
     async def test_an_invalid_record_fails_without_affecting_others(self, client: LogClient) -> None:
         appends = [client.append(record) for record in (b"a", "text", b"b")]  # type: ignore[arg-type]
         first, wrong, last = await asyncio.gather(*appends, return_exceptions=True)
-        assert (first, str(wrong), last) == (0, "a record is bytes, not str", 1)
+        assert (first, str(wrong), last) == (0, "a record must be bytes, not str", 1)
         with pytest.raises(TypeError, match="not list"):
             await client.append_many([b"c", [4]])  # type: ignore[list-item]
         assert await client.append(b"c") == 2
@@ -254,7 +254,7 @@ class TestProducers:
             assert await contents(first) == [b"a", b"b"] * 3
 
     async def test_next_sequence_requires_a_named_producer(self, client: LogClient) -> None:
-        with pytest.raises(ValueError, match="producer_id of its own"):
+        with pytest.raises(ValueError, match="created with a producer_id"):
             await client.next_sequence()
 
 

@@ -24,7 +24,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
 
 @pytest.fixture
 def address(site: Site) -> str:
-    """Of the node's gRPC port."""
+    """The address of the node's gRPC port."""
     return f"127.0.0.1:{site.port + 1}"
 
 

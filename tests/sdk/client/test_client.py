@@ -1,4 +1,4 @@
-"""`Client` against a real node: what it sends, what it gives back, and which error says what."""
+"""`Client` against a real node: its requests, results and errors."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ from tests import app
 from tests.app import Line, add, approve, asks, echo, greet, hears, nap, ping, price, run, slow_step, value
 from tests.system.site import Site
 
-NOBODY = "inv_1000000000000000000000000000000000"
+UNKNOWN_ID = "inv_1000000000000000000000000000000000"
 
 
-async def test_arguments_and_results_are_those_of_the_handler(client: Client, unique: str) -> None:
+async def test_typed_calls_pass_arguments_and_results(client: Client, unique: str) -> None:
     assert await client.call(greet, "Ada") == "Hello Ada"
     assert await client.call(ping) is None  # type: ignore[func-returns-value]
     assert await client.call(price, [Line("tea", 2), Line("cup", 1)]) == 300
@@ -31,12 +31,12 @@ async def test_arguments_and_results_are_those_of_the_handler(client: Client, un
     assert await client.call(value[unique]) == 5
 
 
-async def test_a_parameter_goes_before_an_option_of_the_same_name(client: Client) -> None:
+async def test_handler_parameter_wins_over_an_option_of_the_same_name(client: Client) -> None:
     assert await client.call(app.schedule, delay=3, timeout="soon") == "3 soon"
     assert await client.options(timeout=20).call(app.schedule, 3, "soon") == "3 soon"
 
 
-async def test_a_handler_may_be_named_by_people_who_do_not_have_it(client: Client, unique: str) -> None:
+async def test_handlers_can_be_called_by_name(client: Client, unique: str) -> None:
     assert await client.call_by_name("greeter", "greet", "Ada", type=str) == "Hello Ada"
     assert await client.call_by_name("counter", "add", 2, key=unique) == 2
     assert await client.call_by_name("greeter", "echo", b"ab", type=bytes) == b"ab"
@@ -51,7 +51,7 @@ async def test_headers_reach_the_handler(client: Client) -> None:
     assert await client.call(app.headers) == {}
 
 
-async def test_many_calls_at_once_are_answered_each_with_its_own(client: Client) -> None:
+async def test_concurrent_calls_each_get_their_own_result(client: Client) -> None:
     names = [f"n{number}" for number in range(1500)]
     assert await asyncio.gather(*(client.call(greet, name) for name in names)) == [f"Hello {n}" for n in names]
 
@@ -59,7 +59,7 @@ async def test_many_calls_at_once_are_answered_each_with_its_own(client: Client)
 # ---------------------------------------------------------------- without waiting
 
 
-async def test_what_was_sent_is_found_again(client: Client) -> None:
+async def test_sent_invocation_can_be_attached_by_id(client: Client) -> None:
     handle = await client.send(hears)
     assert handle.id.startswith("inv_1")
     assert not handle.previously_accepted
@@ -74,18 +74,18 @@ async def test_what_was_sent_is_found_again(client: Client) -> None:
     assert await client.output(handle.id, str) == "good"
 
 
-async def test_a_delay_is_kept(client: Client, unique: str) -> None:
-    began = time.time()
+async def test_delayed_send_starts_after_the_delay(client: Client, unique: str) -> None:
+    started = time.time()
     later = await client.send(add[unique], 10, delay=timedelta(hours=1))
     handle = await client.send(add[unique], 1, delay=timedelta(seconds=0.3))
-    assert handle.execution_time_ms >= (began + 0.29) * 1000
+    assert handle.execution_time_ms >= (started + 0.29) * 1000
     assert await handle.result() == 1
-    assert time.time() - began >= 0.3
+    assert time.time() - started >= 0.3
     await client.cancel(later.id)
 
 
-async def test_a_time_that_is_over_is_no_mistake(client: Client, unique: str) -> None:
-    """Code says "until then" by a difference."""
+async def test_negative_delay_and_timeout_count_as_zero(client: Client, unique: str) -> None:
+    """Code often computes a wait as a difference of times."""
     assert await (await client.send(add[unique], 1, delay=-1)).result() == 1
     with pytest.raises(CallTimeout):
         await client.call(add[unique], 1, timeout=timedelta(seconds=-1))
@@ -130,10 +130,10 @@ async def test_awakeables_are_completed(client: Client, site: Site, unique: str)
                 await handle.result()
 
 
-# ---------------------------------------------------------------- what goes wrong
+# ---------------------------------------------------------------- errors
 
 
-async def test_an_invocations_failure_is_raised_as_it_was(client: Client) -> None:
+async def test_terminal_error_keeps_its_code_and_metadata(client: Client) -> None:
     for attempt in (client.call(app.refuse, "no money"), (await client.send(app.refuse, "no money")).result()):
         with pytest.raises(TerminalError, match="no money") as failed:
             await attempt
@@ -141,7 +141,7 @@ async def test_an_invocations_failure_is_raised_as_it_was(client: Client) -> Non
 
 
 Attempt = Callable[[Any], Awaitable[Any]]
-"""What is done with a client. It is not typed, as half of it is what the type checker would refuse."""
+"""An operation on a client. It is untyped, because many cases are deliberate type errors."""
 
 REFUSED: dict[str, tuple[Attempt, int, str]] = {
     "unknown service": (lambda c: c.call_by_name("nothing", "greet"), 404, "nothing"),
@@ -154,8 +154,8 @@ REFUSED: dict[str, tuple[Attempt, int, str]] = {
     "too large": (lambda c: c.call(echo, bytes(33 << 20)), 413, "33554432|33,554,432"),
     "too large, sent": (lambda c: c.send(echo, bytes(33 << 20)), 413, "33554432|33,554,432"),
     "no invocation id": (lambda c: c.attach("inv_nonsense", str), 400, "inv_nonsense"),
-    "unknown invocation": (lambda c: c.attach(NOBODY, str), 404, NOBODY),
-    "output of unknown invocation": (lambda c: c.output(NOBODY, str), 404, NOBODY),
+    "unknown invocation": (lambda c: c.attach(UNKNOWN_ID, str), 404, UNKNOWN_ID),
+    "output of unknown invocation": (lambda c: c.output(UNKNOWN_ID, str), 404, UNKNOWN_ID),
     "unknown workflow": (lambda c: c.attach(run["never"]), 404, "inv_1"),
     "no awakeable id": (lambda c: c.resolve_awakeable("sign_nonsense", 1), 400, "sign_nonsense"),
     "idempotency key on a workflow": (
@@ -167,12 +167,12 @@ REFUSED: dict[str, tuple[Attempt, int, str]] = {
 
 
 @pytest.mark.parametrize("name", REFUSED)
-async def test_what_the_node_refuses_is_an_ingress_error_with_the_status_of_http(client: Client, name: str) -> None:
-    refused, code, words = REFUSED[name]
-    with pytest.raises(IngressError, match=words) as error:
+async def test_refusal_is_an_ingress_error_with_the_http_status(client: Client, name: str) -> None:
+    refused, code, expected = REFUSED[name]
+    with pytest.raises(IngressError, match=expected) as error:
         await refused(client)
     assert error.value.code == code
-    assert await client.call(greet, "others") == "Hello others", "the connection goes on"
+    assert await client.call(greet, "others") == "Hello others", "the connection still works"
 
 
 async def test_an_idempotency_key_with_another_body_is_refused(client: Client, unique: str) -> None:
@@ -189,26 +189,26 @@ async def test_an_idempotency_key_with_another_body_is_refused(client: Client, u
 
 
 WRONG: dict[str, tuple[Attempt, type[Exception], str]] = {
-    "no key": (lambda c: c.call(add, 1), TypeError, r"counter/add has a key: say which, as in add\['key'\]"),
-    "a function": (lambda c: c.call(print, 1), TypeError, "a handler made by @service.handler is needed"),
+    "no key": (lambda c: c.call(add, 1), TypeError, r"counter/add needs a key, as in add\['key'\]"),
+    "a function": (lambda c: c.call(print, 1), TypeError, "expected a handler made by @service.handler"),
     "too few arguments": (lambda c: c.call(greet), TypeError, "missing a required argument: 'name'"),
     "too many arguments": (lambda c: c.call(greet, "a", "b"), TypeError, "too many positional arguments"),
     "not serialisable": (lambda c: c.call_by_name("greeter", "greet", object()), InvalidValue, "object"),
-    "delay of a call": (lambda c: c.options(delay=1).call(greet, "Ada"), ValueError, "a call has no delay"),
+    "delay of a call": (lambda c: c.options(delay=1).call(greet, "Ada"), ValueError, "takes no delay"),
     "no option": (
         lambda c: c.options(idempotence="k").call(greet, "Ada"),
         TypeError,
-        "calls have no option idempotence",
+        "unknown call option idempotence",
     ),
-    "which call": (lambda c: c.attach(greet), TypeError, "which call of greeter/greet is meant"),
-    "id and key": (lambda c: c.attach(NOBODY, str, idempotency_key="k"), TypeError, "an invocation id says all"),
+    "which call": (lambda c: c.attach(greet), TypeError, "greeter/greet, pass its idempotency_key"),
+    "id and key": (lambda c: c.attach(UNKNOWN_ID, str, idempotency_key="k"), TypeError, "either an invocation id, or"),
 }
 
 
 @pytest.mark.parametrize("name", WRONG)
-async def test_what_the_program_does_wrong_is_said_without_asking_the_node(client: Client, name: str) -> None:
-    wrong, kind, words = WRONG[name]
-    with pytest.raises(kind, match=words):
+async def test_usage_errors_are_raised_locally(client: Client, name: str) -> None:
+    wrong, kind, expected = WRONG[name]
+    with pytest.raises(kind, match=expected):
         await wrong(client)
 
 
@@ -235,13 +235,13 @@ async def test_a_cancelled_call_leaves_the_connection_to_others(client: Client) 
     assert await client.call(greet, "Ada") == "Hello Ada"
 
 
-async def test_a_client_that_is_closed_says_so(address: str) -> None:
+async def test_close_cancels_pending_calls_and_refuses_new_ones(address: str) -> None:
     client = Client(address)
     waiting = asyncio.ensure_future(client.call(nap, 3600))
     assert await client.call(greet, "Ada") == "Hello Ada"
     await client.close()
     await asyncio.wait([waiting], timeout=5)
-    assert waiting.cancelled(), "nobody waits for ever"
+    assert waiting.cancelled(), "a pending call must not hang"
     with pytest.raises(RuntimeError, match="this client is closed"):
         await client.call(greet, "Ada")
     with pytest.raises(RuntimeError, match="this client is closed"):
@@ -249,7 +249,7 @@ async def test_a_client_that_is_closed_says_so(address: str) -> None:
 
 
 def test_a_client_outlives_its_event_loop(address: str) -> None:
-    """A task of a queue, or a view of a web site, often has one of its own."""
+    """Task queues and web frameworks often run each task or view on a new event loop."""
     client = Client(address)
     for name in ("Ada", "Bob"):
         assert asyncio.run(client.call(greet, name)) == f"Hello {name}"
@@ -259,7 +259,7 @@ def test_a_client_outlives_its_event_loop(address: str) -> None:
 
 async def test_a_client_is_for_one_event_loop_at_a_time(client: Client) -> None:
     assert await client.call(greet, "Ada") == "Hello Ada"
-    with pytest.raises(RuntimeError, match="in use on another event loop: make one for each, or a SyncClient"):
+    with pytest.raises(RuntimeError, match=r"in use on another event loop: .* SyncClient"):
         await asyncio.to_thread(lambda: asyncio.run(client.call(greet, "Bob")))
 
 
@@ -268,13 +268,13 @@ def test_an_address_without_a_port_is_warned_of() -> None:
         Client("localhost")
 
 
-@pytest.mark.parametrize(("address", "words"), [("localhost:http", "port"), (8081, "is a text")])
-def test_what_is_no_address_is_refused_at_once(address: Any, words: str) -> None:
-    with pytest.raises((ValueError, TypeError), match=words):
+@pytest.mark.parametrize(("address", "expected"), [("localhost:http", "port"), (8081, "must be a string")])
+def test_malformed_address_is_refused_immediately(address: Any, expected: str) -> None:
+    with pytest.raises((ValueError, TypeError), match=expected):
         Client(address)
 
 
-async def test_an_address_where_no_node_answers_is_named(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unreachable_address_raises_unavailable(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("holdfast._client.ingress.CONNECT_SECONDS_MAX", 0.3)
     monkeypatch.setattr("holdfast._client.ingress.RETRY_SECONDS_MAX", 0.5)
     attempts: list[Attempt] = [lambda c: c.call(greet, "Ada"), lambda c: c.send(greet, "Ada")]
@@ -285,7 +285,7 @@ async def test_an_address_where_no_node_answers_is_named(site: Site, monkeypatch
             assert error.value.code == 503
 
 
-async def test_the_http_port_of_a_node_says_that_it_is_the_wrong_one(site: Site) -> None:
+async def test_connecting_to_the_http_port_gives_a_clear_error(site: Site) -> None:
     attempts: list[Attempt] = [lambda c: c.call(greet, "Ada"), lambda c: c.send(greet, "Ada")]
     async with Client(f"127.0.0.1:{site.port}") as lost:
         for attempt in attempts:
@@ -294,10 +294,10 @@ async def test_the_http_port_of_a_node_says_that_it_is_the_wrong_one(site: Site)
             assert error.value.code == 404
 
 
-async def test_the_reason_is_asked_for_when_grpc_tells_only_that_writing_failed(
+async def test_client_probes_for_the_reason_of_an_internal_stream_error(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As it does now and then of a stream that is refused while it is written to."""
+    """gRPC sometimes reports only this error for a stream that is refused during a write."""
 
     async def lost(*_: object) -> None:
         error = AioRpcError(StatusCode.INTERNAL, Metadata(), Metadata(), "Internal error from Core")
@@ -309,7 +309,7 @@ async def test_the_reason_is_asked_for_when_grpc_tells_only_that_writing_failed(
             await client.call(greet, "Ada")
 
 
-async def test_a_server_that_is_no_node_is_named(site: Site) -> None:
+async def test_connecting_to_another_grpc_server_gives_a_clear_error(site: Site) -> None:
     attempts: list[Attempt] = [lambda c: c.call(greet, "Ada"), lambda c: c.send(greet, "Ada")]
     async with Client(site.endpoints[0].environment["HOLDFAST_BIND"]) as lost:
         for attempt in attempts:

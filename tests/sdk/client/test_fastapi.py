@@ -1,4 +1,4 @@
-"""The application of docs/fastapi.md, as it is: it serves handlers and calls them, through a real node."""
+"""Runs the application in docs/fastapi.md unchanged: it serves handlers and calls them through a real node."""
 
 from __future__ import annotations
 
@@ -39,8 +39,8 @@ async def test_a_web_application_serves_and_calls_handlers(
             assert (await http.get(f"/orders/{order}")).json() == "reservation for shoe"
 
 
-async def test_refusals_of_shared_code_are_final_and_troubles_are_not() -> None:
-    """FastAPI's HTTPException, in a handler and in a step."""
+async def test_http_exception_is_terminal_unless_its_status_is_transient() -> None:
+    """This holds for FastAPI's HTTPException both in a handler and in a step."""
     orders = Service("orders")
     statuses = iter([503, 429, 404])
 

@@ -1,4 +1,4 @@
-"""The channel of forked processes against grpcio's server, where it must do as grpcio's own does."""
+"""`ForkedChannel` against a grpcio server, where it must behave like grpcio's own channel."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ MIB = 1024 * 1024
 
 
 class Server(grpc.GenericRpcHandler):
-    """Answers bytes with bytes."""
+    """A test service whose messages are raw bytes."""
 
     def __init__(self) -> None:
         self.sent = 0
@@ -42,9 +42,9 @@ class Server(grpc.GenericRpcHandler):
         return b""
 
     async def refuse(self, request: bytes, context: Any) -> bytes:
-        said = dict(context.invocation_metadata())
+        metadata = dict(context.invocation_metadata())
         await context.abort(
-            grpc.StatusCode.NOT_FOUND, "nichts für dich\n100 %", (("x-who", said["who"]), ("x-raw-bin", b"\0\xff"))
+            grpc.StatusCode.NOT_FOUND, "nichts für dich\n100 %", (("x-who", metadata["who"]), ("x-raw-bin", b"\0\xff"))
         )
         return b""
 
@@ -66,13 +66,13 @@ async def server() -> Server:
 @pytest.fixture
 async def channel(server: Server, tmp_path: Path) -> AsyncIterator[ForkedChannel]:
     options = [("grpc.max_receive_message_length", -1), ("grpc.max_send_message_length", -1)]
-    playing = grpc.aio.server(options=options)
-    playing.add_generic_rpc_handlers((server,))
-    playing.add_insecure_port(f"unix:{tmp_path}/socket")
-    await playing.start()
+    grpc_server = grpc.aio.server(options=options)
+    grpc_server.add_generic_rpc_handlers((server,))
+    grpc_server.add_insecure_port(f"unix:{tmp_path}/socket")
+    await grpc_server.start()
     async with ForkedChannel(f"unix:{tmp_path}/socket", None, 0, 20) as made:
         yield made
-    await playing.stop(0)
+    await grpc_server.stop(0)
 
 
 async def test_messages_may_be_larger_than_the_window(channel: ForkedChannel) -> None:
@@ -80,7 +80,7 @@ async def test_messages_may_be_larger_than_the_window(channel: ForkedChannel) ->
     assert await channel.unary_unary("/test/large", bytes, bytes)(message) == message * 2
 
 
-async def test_a_refusal_comes_with_all_that_it_says(channel: ForkedChannel) -> None:
+async def test_error_carries_code_details_and_trailing_metadata(channel: ForkedChannel) -> None:
     with pytest.raises(grpc.aio.AioRpcError) as refused:
         await channel.unary_unary("/test/refuse", bytes, bytes)(b"", metadata=(("who", "Ada"),))
     error = refused.value
@@ -103,10 +103,12 @@ async def test_a_call_ends_at_its_deadline_or_with_its_caller(channel: ForkedCha
     await asyncio.wait_for(server.cancelled.wait(), 5)
 
 
-async def test_a_slow_reader_is_not_drowned_and_holds_up_nobody(channel: ForkedChannel, server: Server) -> None:
+async def test_slow_reader_applies_backpressure_without_blocking_other_calls(
+    channel: ForkedChannel, server: Server
+) -> None:
     call = channel.unary_stream("/test/flood", bytes, bytes)(b"")
     first = await anext(call)
-    for _ in range(20):  # meanwhile others are answered
+    for _ in range(20):  # Other calls complete in the meantime.
         assert await channel.unary_unary("/test/large", bytes, bytes)(bytes(MIB)) == bytes(2 * MIB)
     assert server.sent < 32
     assert [first[0], *[message[0] async for message in call]] == list(range(64))
@@ -123,7 +125,7 @@ async def test_a_stream_is_written_to_and_ended(channel: ForkedChannel) -> None:
         await call.write(b"late")
 
 
-async def test_nobody_there(tmp_path: Path) -> None:
+async def test_failed_connection_is_unavailable(tmp_path: Path) -> None:
     async with ForkedChannel(f"unix:{tmp_path}/nobody", None, 0, 20) as channel:
         with pytest.raises(grpc.aio.AioRpcError, match="failed to connect") as error:
             await channel.unary_unary("/test/large", bytes, bytes)(b"")
@@ -145,10 +147,10 @@ async def test_nobody_there(tmp_path: Path) -> None:
         ("unix-abstract:name", [("", 0, "\0name")]),
     ],
 )
-def test_addresses_as_grpcio_takes_them(target: str, expected: list[Any]) -> None:
+def test_targets_are_parsed_like_grpcio(target: str, expected: list[Any]) -> None:
     assert parse_target(target) == expected
 
 
-def test_what_only_grpcio_finds_is_refused() -> None:
+def test_xds_target_is_refused() -> None:
     with pytest.raises(ValueError, match="xds:///node"):
         parse_target("xds:///node")

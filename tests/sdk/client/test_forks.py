@@ -12,7 +12,7 @@ from holdfast import Client, SyncClient
 address = sys.argv[1]
 
 def in_child(work):
-    """Ends as a server's worker does: with all that Python does at its end."""
+    """Run ``work`` in a child that exits like a server's worker, with Python's full shutdown."""
     sys.stdout.flush()
     child = os.fork()
     if child == 0:
@@ -86,17 +86,17 @@ with SyncClient(address) as used, SyncClient(address) as unused:
     assert outcome(main, address) == ["Hello parent", "Hello child", "Hello parent again"]
 
 
-def test_an_inherited_client_says_what_happened(address: str) -> None:
+def test_inherited_client_raises_an_explanatory_error(address: str) -> None:
     main = """
 with SyncClient(address) as used:
     ask(used, "parent")
     in_child(lambda: inherits(used))
     ask(used, "parent again")
 """
-    first, said, last = outcome(main, address)
+    first, message, last = outcome(main, address)
     assert (first, last) == ("Hello parent", "Hello parent again")
-    assert "was connected in another process" in said
-    assert "Make a client of its own in this process" in said
+    assert "was connected in another process" in message
+    assert "Create a new client in this process" in message
 
 
 def test_children_of_multiprocessing_while_an_event_loop_runs(address: str) -> None:

@@ -1,4 +1,4 @@
-"""The producer's queue: sequences belong to records until the log surely has them or surely has not."""
+"""The log producer's queue: batching, acknowledgement, resending and renumbering."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from holdfast._log.queue import AppendQueue, Group
 
 
-class Answer:
+class OffsetFuture:
     def __init__(self) -> None:
         self.offset: int | None = None
         self.error: BaseException | None = None
@@ -27,8 +27,8 @@ class Answer:
         self.error = error
 
 
-def add(queue: AppendQueue, *records: bytes) -> Answer:
-    answer = Answer()
+def add(queue: AppendQueue, *records: bytes) -> OffsetFuture:
+    answer = OffsetFuture()
     queue.add(Group(records, sum(map(len, records)), answer, since=0.0))
     return answer
 
@@ -37,18 +37,18 @@ def sequences(queue: AppendQueue) -> list[tuple[int, Sequence[bytes]]]:
     return [(group.first_sequence, group.records) for group in queue.groups()]
 
 
-def test_what_gathered_goes_in_one_request_and_each_is_told_its_offset() -> None:
+def test_queued_groups_share_a_request_and_each_gets_its_offset() -> None:
     queue = AppendQueue()
     one, two, three = add(queue, b"a"), add(queue, b"b", b"c"), add(queue, b"d")
     assert queue.next_batch() == (0, [b"a", b"b", b"c", b"d"])
-    assert queue.requests_under_way == 1
+    assert queue.requests_in_flight == 1
     assert queue.acknowledged(0, 3, 100)
     assert (one.offset, two.offset, three.offset) == (100, 101, None)
     assert queue.acknowledged(3, 1, 250)
     assert three.offset == 250
     assert not queue
     assert queue.bytes == 0
-    assert queue.requests_under_way == 0
+    assert queue.requests_in_flight == 0
 
 
 def test_a_request_is_bounded_but_a_group_stays_together(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -63,7 +63,7 @@ def test_a_request_is_bounded_but_a_group_stays_together(monkeypatch: pytest.Mon
     assert [(first, len(records)) for first, records in batches] == [(0, 1), (1, 2), (3, 3), (6, 1)]
 
 
-def test_what_was_not_answered_is_sent_again_from_the_oldest_on() -> None:
+def test_unacknowledged_groups_are_resent_from_the_oldest() -> None:
     queue = AppendQueue()
     first = add(queue, b"a")
     queue.next_batch()
@@ -71,13 +71,13 @@ def test_what_was_not_answered_is_sent_again_from_the_oldest_on() -> None:
     queue.next_batch()
     assert queue.acknowledged(0, 1, 7)
     add(queue, b"c")
-    queue.begin_again()
+    queue.rewind()
     assert first.offset == 7
     assert queue.next_batch() == (1, [b"b", b"c"])
     assert [group.attempts for group in queue.groups()] == [2, 1]
 
 
-def test_an_answer_to_what_was_not_asked_is_found_out() -> None:
+def test_mismatched_acknowledgement_is_detected() -> None:
     queue = AppendQueue()
     add(queue, b"a", b"b")
     queue.next_batch()
@@ -94,7 +94,7 @@ def test_a_refused_group_fails_and_those_behind_it_move_up() -> None:
     bad = add(queue, b"too large", b"c")
     add(queue, b"d")
     queue.next_batch()
-    queue.begin_again()
+    queue.rewind()
     queue.remove(lambda group: group.count == 2, ValueError("no"))
     assert isinstance(bad.error, ValueError)
     assert sequences(queue) == [(1, (b"b",)), (2, (b"d",))]
@@ -102,7 +102,7 @@ def test_a_refused_group_fails_and_those_behind_it_move_up() -> None:
     assert queue.bytes == 2
 
 
-def test_a_producer_that_is_told_where_it_stands_numbers_from_there() -> None:
+def test_renumber_continues_from_the_given_sequence() -> None:
     queue = AppendQueue()
     add(queue, b"a")
     add(queue, b"b")
@@ -114,7 +114,7 @@ def test_a_producer_that_is_told_where_it_stands_numbers_from_there() -> None:
     assert queue.next_sequence == 40
 
 
-def test_whoever_gave_up_is_not_told_but_its_record_is_sent_all_the_same() -> None:
+def test_record_of_a_cancelled_append_is_still_sent() -> None:
     queue = AppendQueue()
     gone, other = add(queue, b"a"), add(queue, b"b")
     gone.cancelled = True

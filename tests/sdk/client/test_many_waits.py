@@ -1,4 +1,4 @@
-"""One client that waits for many results: what is answered at once does not stand behind them."""
+"""A client's short requests do not queue behind its many waits for results."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ STREAMS_MAX = 4
 
 
 class Node(IngressServicer):
-    """Knows no result before it has the signal for it."""
+    """A fake node that withholds all results until it receives a signal."""
 
     def __init__(self) -> None:
         self.signalled = asyncio.Event()
@@ -32,7 +32,7 @@ class Node(IngressServicer):
         return pb.CompletionResponse()
 
 
-async def test_a_signal_reaches_those_who_are_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_signal_is_not_blocked_by_pending_attaches(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ingress, "WAITING_MAX", STREAMS_MAX - 1)
     server = grpc.aio.server(options=[("grpc.max_concurrent_streams", STREAMS_MAX)])
     add_IngressServicer_to_server(Node(), server)

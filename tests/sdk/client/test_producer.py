@@ -1,4 +1,4 @@
-"""`client.ingest` on a real node, on nodes that the test plays, and in the engine for tests."""
+"""`Client.ingest` against a real node, fake nodes, and the test engine."""
 
 from __future__ import annotations
 
@@ -31,11 +31,11 @@ from tests.app import Line, add, greet, ping, price, value
 from tests.system.site import Site, create
 
 KEYS = 50
-"""For many records: those of one key are handled one after the other, which takes as long as its disk makes it."""
+"""Large tests spread their records over this many keys, because the records of one key run one at a time."""
 
 
 async def counted(client: Client, key: str, expected: int) -> None:
-    """The invocations have begun when the records are durable; the last may still run."""
+    """Wait for a counter to reach ``expected``. A durable record's invocation may still be running."""
     async with asyncio.timeout(30):
         while await client.call(value[key]) < expected:  # noqa: ASYNC110 - another process counts
             await asyncio.sleep(0.02)
@@ -61,7 +61,7 @@ async def test_each_record_counts_once_however_often_it_is_sent(client: Client, 
     await counted(client, unique, 1_200)
 
 
-async def test_targets_are_named_as_for_send(client: Client, site: Site, unique: str) -> None:
+async def test_producer_accepts_the_same_targets_as_send(client: Client, site: Site, unique: str) -> None:
     async with client.options(headers={"X-Why": "test"}).ingest(unique) as producer:
         await producer.send(ping, offset=0)
         await producer.options(offset=3).send(price, [Line("tea", 2)], cents=7)
@@ -72,20 +72,20 @@ async def test_targets_are_named_as_for_send(client: Client, site: Site, unique:
             await producer.send(greet, "Ada")  # type: ignore[call-overload]
         with pytest.raises(InvalidValue, match="object"):
             await producer.send_by_name("greeter", "greet", object(), offset=7)
-        for offset, words in (
-            (6, "offset 6 comes after 6: they must ascend"),
+        for offset, expected in (
+            (6, "offset 6 comes after 6; offsets must increase"),
             (-1, "offset must be 0 or more, not -1"),
         ):
-            with pytest.raises(ValueError, match=words):
+            with pytest.raises(ValueError, match=expected):
                 await producer.send(ping, offset=offset)
     assert producer.durable == 6
     await counted(client, unique, 5)
-    for which, words in (("all", "test"), ("own", "own")):
+    for which, expected in (("all", "test"), ("own", "own")):
         file = site.directory / f"{unique}-{which}"
         async with asyncio.timeout(20):
             while not (file.exists() and file.read_text()):  # noqa: ASYNC110 - another process writes it
                 await asyncio.sleep(0.02)
-        assert file.read_text() == words
+        assert file.read_text() == expected
 
 
 async def test_a_refused_record_is_named_and_those_before_it_are_durable(client: Client, unique: str) -> None:
@@ -101,7 +101,7 @@ async def test_a_refused_record_is_named_and_those_before_it_are_durable(client:
         await send()
     assert (refused.value.code, producer.durable) == (404, 1)
     await counted(client, unique, 1)
-    with pytest.raises(RuntimeError, match=r"used once; client\.ingest"):
+    with pytest.raises(RuntimeError, match=r"only once; call client\.ingest"):
         await produce(producer, [4])
 
 
@@ -109,13 +109,13 @@ async def test_an_error_in_the_block_is_raised_at_once_and_ends_the_producer(cli
     producer = client.ingest(unique)
     with pytest.raises(ValueError, match="offset 0 comes after 1"):
         await produce(producer, [1, 0])
-    with pytest.raises(RuntimeError, match="within its `with` block"):
+    with pytest.raises(RuntimeError, match="inside its `with` block"):
         await producer.send(ping, offset=1)
     with pytest.raises(ValueError, match="no delay"):
         client.options(delay=1).ingest(unique)
 
 
-def test_threads_produce_too(sync_client: SyncClient, unique: str) -> None:
+def test_sync_client_can_ingest(sync_client: SyncClient, unique: str) -> None:
     with sync_client.ingest(unique) as producer:
         producer.send(add[unique], 1, offset=0)
         producer.options(offset=1).send(add[unique], n=2)
@@ -125,7 +125,7 @@ def test_threads_produce_too(sync_client: SyncClient, unique: str) -> None:
 
 
 @pytest.mark.slow
-async def test_a_node_that_is_killed_in_the_middle_changes_nothing(tmp_path_factory: pytest.TempPathFactory) -> None:
+async def test_records_count_once_across_node_crashes(tmp_path_factory: pytest.TempPathFactory) -> None:
     with create(tmp_path_factory.mktemp("producer")) as site:
         await asyncio.to_thread(site.start_node)
         await asyncio.to_thread(site.start_endpoint, "tests.app")
@@ -133,7 +133,7 @@ async def test_a_node_that_is_killed_in_the_middle_changes_nothing(tmp_path_fact
             async with client.ingest("orders") as producer:
                 for offset in range(6_000):
                     if offset in (2_000, 4_000):
-                        assert producer.durable < offset - 1, "something is under way"
+                        assert producer.durable < offset - 1, "records are in flight"
                         site.node.kill()
                         await asyncio.to_thread(site.start_node)
                     await producer.send(add[f"all-{offset % KEYS}"], 1, offset=offset)
@@ -142,11 +142,11 @@ async def test_a_node_that_is_killed_in_the_middle_changes_nothing(tmp_path_fact
                 await counted(client, f"all-{key}", 6_000 // KEYS)
 
 
-# ---------------------------------------------------------------- on nodes that the test plays
+# ---------------------------------------------------------------- on fake nodes
 
 
 class Node:
-    """Acknowledges what ``answers`` says, and ends the stream when that is None."""
+    """A fake node. It acknowledges an offset if ``answers`` returns True, and aborts the stream if it returns None."""
 
     def __init__(self, answers: Callable[[int], bool | None], ends_early: bool = False) -> None:
         self.answers = answers
@@ -180,7 +180,7 @@ class Node:
 
 
 @asynccontextmanager
-async def played(*nodes: Node) -> AsyncGenerator[tuple[str, list[grpc.aio.Server]]]:
+async def fake_nodes(*nodes: Node) -> AsyncGenerator[tuple[str, list[grpc.aio.Server]]]:
     servers = []
     async with AsyncExitStack() as stack:
         ports = []
@@ -194,10 +194,10 @@ async def played(*nodes: Node) -> AsyncGenerator[tuple[str, list[grpc.aio.Server
         yield "ipv4:" + ",".join(f"127.0.0.1:{port}" for port in ports), servers
 
 
-async def test_what_was_not_acknowledged_goes_again_and_nothing_else() -> None:
+async def test_only_unacknowledged_records_are_resent() -> None:
     lost = iter([None])
     node = Node(lambda offset: next(lost, True) if offset == 5 else offset < 3 or len(node.offsets) > 6)
-    async with played(node) as (address, _), Client(address) as client, client.ingest("orders") as producer:
+    async with fake_nodes(node) as (address, _), Client(address) as client, client.ingest("orders") as producer:
         for offset in range(8):
             await producer.send(greet, "Ada", offset=offset)
     assert node.offsets == [0, 1, 2, 3, 4, 5, 3, 4, 5, 6, 7]
@@ -207,13 +207,13 @@ async def test_what_was_not_acknowledged_goes_again_and_nothing_else() -> None:
 async def test_another_node_takes_over_when_one_is_gone() -> None:
     one_is_gone = asyncio.Event()
     nodes = [Node(lambda offset: offset < 3 or one_is_gone.is_set()) for _ in range(2)]
-    async with played(*nodes) as (address, servers), Client(address) as client:
+    async with fake_nodes(*nodes) as (address, servers), Client(address) as client:
         producer = client.ingest("orders")
         producing = asyncio.create_task(produce(producer, range(5)))
         async with asyncio.timeout(10):
             while producer.durable < 2 or not any(len(node.offsets) == 5 for node in nodes):  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
-        # The one that it talks to: when the first address is slow to answer, gRPC tries the second one beside it.
+        # Find the node in use: gRPC also tries the second address if the first is slow to respond.
         first = 0 if nodes[0].offsets else 1
         one_is_gone.set()
         await servers[first].stop(0)
@@ -221,48 +221,50 @@ async def test_another_node_takes_over_when_one_is_gone() -> None:
     assert (nodes[first].offsets, nodes[1 - first].offsets, producer.durable) == ([0, 1, 2, 3, 4], [3, 4], 4)
 
 
-async def test_it_goes_on_for_as_long_as_it_gets_on(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_retries_continue_as_long_as_there_is_progress(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ingress, "RETRY_SECONDS_MAX", 0.3)
     answers = cycle([True, None])
-    node, lame = Node(lambda offset: next(answers)), Node(lambda offset: None)
-    async with played(node) as (address, _), Client(address) as client:
-        began = time.monotonic()
+    node, stuck = Node(lambda offset: next(answers)), Node(lambda offset: None)
+    async with fake_nodes(node) as (address, _), Client(address) as client:
+        started = time.monotonic()
         await produce(client.ingest("orders"), range(20))
-        assert time.monotonic() - began > 0.3, "it took longer than a node without progress is given"
-    async with played(lame) as (address, _), Client(address) as client:
+        assert time.monotonic() - started > 0.3, "it outlasted the retry period"
+    async with fake_nodes(stuck) as (address, _), Client(address) as client:
         with pytest.raises(Unavailable, match="the node is stopping"):
             await produce(client.ingest("orders"), range(20))
 
 
-async def test_who_sends_waits_while_the_window_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_send_waits_while_the_window_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(records, "WINDOW_RECORDS_MAX", 4)
     node = Node(lambda offset: False)
-    async with played(node) as (address, _), Client(address, timeout=0.3) as client:
-        for number in (4, 5):  # too late is the end of the block, or the record that has no room
+    async with fake_nodes(node) as (address, _), Client(address, timeout=0.3) as client:
+        for number in (4, 5):  # With 4 records the block's exit times out; with 5, the last send does.
             with pytest.raises(
-                CallTimeout, match=r"too late after 0\.3 s: what producer 'orders' sent behind offset -1"
+                CallTimeout, match=r"timed out after 0\.3 s: the records of producer 'orders' after offset -1"
             ):
                 await produce(client.ingest("orders"), range(number))
         assert 4 not in node.offsets
 
 
-async def test_only_what_was_acknowledged_is_taken_for_durable() -> None:
+async def test_only_acknowledged_records_count_as_durable() -> None:
     node = Node(lambda offset: offset < 1, ends_early=True)
-    async with played(node) as (address, _), Client(address) as client:
-        with pytest.raises(Unavailable, match="ended the stream; what producer 'orders' sent behind offset 0"):
+    async with fake_nodes(node) as (address, _), Client(address) as client:
+        with pytest.raises(Unavailable, match="ended the stream; the records of producer 'orders' after offset 0"):
             await produce(client.ingest("orders"), range(2))
 
 
-async def test_a_client_that_is_closed_says_so() -> None:
+async def test_closing_the_client_fails_its_producer() -> None:
     node = Node(lambda offset: False)
-    async with played(node) as (address, _):
+    async with fake_nodes(node) as (address, _):
         client = Client(address)
         producing = asyncio.create_task(produce(client.ingest("orders"), [0]))
         async with asyncio.timeout(10):
-            while not node.offsets:  # noqa: ASYNC110 - a node of its own
+            while not node.offsets:  # noqa: ASYNC110 - the fake node has no event for this
                 await asyncio.sleep(0.01)
         await client.close()
-        with pytest.raises(RuntimeError, match="the client was closed; what producer 'orders' sent behind offset -1"):
+        with pytest.raises(
+            RuntimeError, match="the client was closed; the records of producer 'orders' after offset -1"
+        ):
             await producing
 
 
@@ -276,7 +278,7 @@ class Reversed:
 async def test_a_codec_encodes_each_record_once() -> None:
     lost = iter([None])
     node = Node(lambda offset: next(lost, True))
-    async with played(node) as (address, _), Client(address, codec=Reversed()) as client:
+    async with fake_nodes(node) as (address, _), Client(address, codec=Reversed()) as client:
         await produce(client.ingest("orders"), [0])
     assert [body[-5:] for body in node.bodies] == [b'"adA"'] * 2
 
@@ -303,18 +305,18 @@ def test_batches_are_limited_in_records_and_bytes() -> None:
     assert [offsets(window.next_batch()) for _ in range(4)] == [[BATCH_RECORDS_MAX], [1_000], [1_001, 1_002], []]
 
 
-def test_the_window_is_limited_in_bytes_and_has_room_again() -> None:
+def test_window_is_limited_in_bytes_and_freed_by_acknowledgements() -> None:
     window = Window()
     window.add(record(7, records.WINDOW_BYTES_MAX))
     assert window.is_full
     window.acknowledged(7)
-    assert window.is_full, "it was not sent: whoever acknowledged it means another"
+    assert window.is_full, "an acknowledgement does not apply to an unsent record"
     window.next_batch()
     window.acknowledged(9)
     assert (window.is_full, len(window), window.durable) == (False, 0, 7)
 
 
-# ---------------------------------------------------------------- in the engine for tests
+# ---------------------------------------------------------------- in the test engine
 
 
 async def test_the_engine_takes_records_and_keeps_them_when_its_node_crashes() -> None:
@@ -325,9 +327,9 @@ async def test_the_engine_takes_records_and_keeps_them_when_its_node_crashes() -
                     await producer.send(add["tea"], 1, offset=offset)
             await engine.crash("node")
         assert await engine.call(add["tea"], 0) == 3
-        for turns in range(6):
-            producing = asyncio.create_task(produce(engine.ingest(f"orders-{turns}"), range(3)))
-            for _ in range(turns):
+        for iterations in range(6):
+            producing = asyncio.create_task(produce(engine.ingest(f"orders-{iterations}"), range(3)))
+            for _ in range(iterations):
                 await asyncio.sleep(0)
             await engine.crash("node")
             await producing

@@ -1,4 +1,4 @@
-"""What a client asks again for when a node refuses: a test plays the node, which is cut off at first."""
+"""Which refusals a client retries, tested against a fake node that refuses the first request."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ Context = grpc.aio.ServicerContext[Any, Any]
 
 
 class CutOffAtFirst(IngressServicer):
-    """It does not know whether a call was started; in truth it was not."""
+    """A fake node that answers its first request with 503, without having started the invocation."""
 
     def __init__(self) -> None:
         self.asked = 0
@@ -60,10 +60,10 @@ async def client() -> AsyncIterator[Client]:
     await server.stop(None)
 
 
-async def test_what_is_no_text_is_named(client: Client) -> None:
-    with pytest.raises(TypeError, match="the idempotency key is a text, not 7"):
+async def test_non_string_idempotency_key_or_header_is_refused(client: Client) -> None:
+    with pytest.raises(TypeError, match="the idempotency key must be a string, got 7"):
         await client.call(greet, "Ada", idempotency_key=7)  # type: ignore[call-overload]
-    with pytest.raises(TypeError, match="the header x-tenant is a text, not 7"):
+    with pytest.raises(TypeError, match="the header x-tenant must be a string, got 7"):
         await client.options(headers={"x-tenant": 7}).call(greet, "Ada")  # type: ignore[dict-item]
 
 
@@ -71,5 +71,5 @@ async def test_a_call_with_an_idempotency_key_is_sent_again_when_it_may_have_bee
     assert await client.options(idempotency_key="k").call(greet, "Ada") == "Hello Ada"
 
 
-async def test_what_was_surely_not_taken_is_sent_again_without_a_key_too(client: Client) -> None:
+async def test_request_that_certainly_did_not_start_is_retried_without_a_key(client: Client) -> None:
     assert (await client.send(greet, "Ada")).id == ID

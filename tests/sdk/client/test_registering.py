@@ -1,4 +1,4 @@
-"""Where an app registers itself, as people write it into an environment variable."""
+"""Parsing of the node addresses in HOLDFAST_REGISTER."""
 
 from __future__ import annotations
 
@@ -14,6 +14,6 @@ def test_several_nodes(given: str) -> None:
 
 
 @pytest.mark.parametrize("given", ["node", "a:99999", "a 8081", "yes"])
-def test_what_is_no_address_is_refused(given: str) -> None:
+def test_malformed_address_is_refused(given: str) -> None:
     with pytest.raises(Unreadable, match=given.split()[0]):
         parse_nodes(given)

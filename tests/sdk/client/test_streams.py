@@ -27,7 +27,7 @@ async def test_items_come_one_by_one_and_end_with_the_result(client: Client):
     assert await handle.result() == len(WORDS)
 
 
-def test_the_plain_client_reads_them_too(sync_client: SyncClient):
+def test_sync_client_reads_streams_and_resumes_at_an_offset(sync_client: SyncClient):
     handle = sync_client.send(tells, WORDS)
     stream = handle.stream(str)
     assert next(stream) == WORDS[0]
@@ -35,7 +35,7 @@ def test_the_plain_client_reads_them_too(sync_client: SyncClient):
     assert list(stream) == WORDS[1:]
 
 
-async def test_there_is_no_stream_of_an_invocation_that_is_not_known(client: Client):
+async def test_stream_of_an_unknown_invocation_is_not_found(client: Client):
     stream = client.invocation("inv_1000000000000000000000000000000000").stream()
     with pytest.raises(IngressError, match="not found"):
         await anext(stream)
@@ -62,7 +62,7 @@ def read_events(site: Site, path: str, **headers: str) -> tuple[int, list[dict[s
     return response.status, events
 
 
-def test_browsers_read_events_and_go_on_where_they_were(site: Site, sync_client: SyncClient):
+def test_server_sent_events_resume_from_last_event_id(site: Site, sync_client: SyncClient):
     path = f"/holdfast/invocation/{sync_client.send(tells, WORDS, 0.02).id}/stream"
     status, events = read_events(site, path)
     assert status == 200
@@ -82,5 +82,5 @@ def test_browsers_read_events_and_go_on_where_they_were(site: Site, sync_client:
         ("/holdfast/stream/inv_1000000000000000000000000000000000?offset=x", 400),
     ],
 )
-def test_what_can_not_be_read_is_refused(site: Site, path: str, status: int):
+def test_invalid_stream_requests_are_refused(site: Site, path: str, status: int):
     assert read_events(site, path) == (status, [])

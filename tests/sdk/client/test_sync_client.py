@@ -1,4 +1,4 @@
-"""`SyncClient`: the same client for programs with threads instead of asyncio."""
+"""`SyncClient`, the blocking client for programs without asyncio."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.system.site import Site
 from tests.waiting import eventually
 
 
-def test_arguments_and_results_are_those_of_the_handler(sync_client: SyncClient, unique: str) -> None:
+def test_typed_calls_pass_arguments_and_results(sync_client: SyncClient, unique: str) -> None:
     client = sync_client
     assert client.call(greet, "Ada") == "Hello Ada"
     assert client.call(ping) is None
@@ -31,7 +31,7 @@ def test_arguments_and_results_are_those_of_the_handler(sync_client: SyncClient,
     assert client.options(headers={"X-Why": "test"}).call(app.headers) == {"x-why": "test"}
 
 
-def test_what_was_sent_is_found_again(sync_client: SyncClient) -> None:
+def test_sent_invocation_can_be_attached_by_id(sync_client: SyncClient) -> None:
     handle = sync_client.send(hears, delay=0.01)
     assert handle.id in repr(handle)
     assert handle.execution_time_ms > 0
@@ -84,8 +84,8 @@ def test_failures_and_refusals_are_raised(sync_client: SyncClient) -> None:
         sync_client.call(greet)  # type: ignore[arg-type]
 
 
-def test_what_it_says_goes_through_the_codec(address: str) -> None:
-    """Else a program without asyncio would leave in plain text what the others encrypt."""
+def test_payloads_go_through_the_codec(address: str) -> None:
+    """Otherwise a program without asyncio would send in plain text what the others encrypt."""
 
     class Starred:
         def encode(self, data: bytes) -> bytes:
@@ -94,7 +94,7 @@ def test_what_it_says_goes_through_the_codec(address: str) -> None:
         decode = encode
 
     with SyncClient(address, codec=Starred()) as client:
-        assert client.call(echo, b"secret") == b"******"  # of an app that has no codec
+        assert client.call(echo, b"secret") == b"******"  # The app has no codec, so it echoes the encoded bytes.
 
 
 def test_threads_share_one_client(sync_client: SyncClient, unique: str) -> None:
@@ -103,7 +103,7 @@ def test_threads_share_one_client(sync_client: SyncClient, unique: str) -> None:
     assert sorted(totals) == list(range(1, 201))
 
 
-def test_a_thread_that_waits_is_told_when_another_closes_the_client(address: str, site: Site, unique: str) -> None:
+def test_close_fails_a_call_that_waits_in_another_thread(address: str, site: Site, unique: str) -> None:
     client = SyncClient(address)
     seen: list[BaseException] = []
 
@@ -119,22 +119,22 @@ def test_a_thread_that_waits_is_told_when_another_closes_the_client(address: str
     client.close()
     waiting.join(timeout=10)
     assert [str(error) for error in seen] == ["this client was closed by another thread"]
-    client.close()  # once more changes nothing
+    client.close()  # Closing again has no effect.
     attempts: list[Callable[[], str]] = [lambda: client.call(greet, "Ada"), lambda: client.attach("inv_1", str)]
     for attempt in attempts:
         with pytest.raises(RuntimeError, match="this client is closed"):
             attempt()
 
 
-def test_threads_that_begin_something_while_the_client_is_closed_are_told_too() -> None:
-    told: list[str] = []
+def test_calls_that_race_with_close_raise_instead_of_hanging() -> None:
+    outcomes: list[str] = []
 
     def work(loop: LoopThread) -> None:
         try:
             while True:
                 loop.run(asyncio.sleep(0))
         except RuntimeError as error:
-            told.append(str(error))
+            outcomes.append(str(error))
 
     for _ in range(50):
         loop = LoopThread()
@@ -144,8 +144,8 @@ def test_threads_that_begin_something_while_the_client_is_closed_are_told_too() 
         loop.stop()
         for thread in threads:
             thread.join(timeout=10)
-    assert len(told) == 200, "the others wait for ever"
-    assert set(told) <= {"this client is closed", "this client was closed by another thread"}
+    assert len(outcomes) == 200, "some threads hang"
+    assert set(outcomes) <= {"this client is closed", "this client was closed by another thread"}
 
 
 async def test_it_works_beside_an_event_loop(address: str) -> None:
@@ -162,19 +162,19 @@ def test_a_client_leaves_no_thread_behind(address: str) -> None:
     assert {thread.name for thread in set(threading.enumerate()) - before} <= {"ThreadPoolExecutor-0_0"}
 
 
-def test_what_runs_is_told_and_cancelled(sync_client: SyncClient) -> None:
-    told, rejected, cancelled = (sync_client.send(hears) for _ in range(3))
-    sync_client.signal(told.id, "news", "good")
+def test_signal_reject_signal_and_cancel(sync_client: SyncClient) -> None:
+    signalled, rejected, cancelled = (sync_client.send(hears) for _ in range(3))
+    sync_client.signal(signalled.id, "news", "good")
     sync_client.reject_signal(rejected.id, "news", "none")
     sync_client.cancel(cancelled.id)
-    assert told.result() == "good"
-    for handle, words in ((rejected, "none"), (cancelled, "cancelled")):
-        with pytest.raises(TerminalError, match=words):
+    assert signalled.result() == "good"
+    for handle, expected in ((rejected, "none"), (cancelled, "cancelled")):
+        with pytest.raises(TerminalError, match=expected):
             handle.result()
 
 
-def test_a_client_that_found_nobody_leaves_nothing_behind(address: str) -> None:
-    """gRPC told the next client's event loop of the connection that the first one had waited for, with a traceback."""
+def test_client_that_never_connected_does_not_disturb_the_next_one(address: str) -> None:
+    """gRPC must not report the first client's pending connection to the second one's event loop, with a traceback."""
     program = f"""
 from holdfast import CallTimeout, SyncClient
 

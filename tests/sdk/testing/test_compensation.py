@@ -133,7 +133,7 @@ async def test_nothing_is_undone_while_there_are_more_attempts() -> None:
 
 async def test_what_could_not_be_undone_is_said_and_the_rest_is_undone() -> None:
     async with Engine([travel]) as engine:
-        with pytest.raises(TerminalError, match="no car left; and this could not be undone: fail") as failed:
+        with pytest.raises(TerminalError, match="no car left; these steps could not be undone: fail") as failed:
             await engine.call(half_undone)
         assert failed.value.code == 410
         assert world == ["undone first, after the other failed"]

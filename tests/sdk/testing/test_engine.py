@@ -269,7 +269,7 @@ async def test_a_sum_that_json_does_not_have_is_not_stored_as_nothing() -> None:
         ctx.set("balance", await ctx.get("balance", float, 0.0) + cents * math.inf)
 
     async with Engine([account]) as engine:
-        with pytest.raises(TerminalError, match="state 'balance' can't be serialised: JSON has no inf"):
+        with pytest.raises(TerminalError, match="state 'balance' can't be serialised: JSON cannot represent inf"):
             await engine.call(add["ada"], 1.0)
 
 
@@ -295,7 +295,7 @@ async def test_wide_fan_out_in_bounded_time() -> None:
 async def test_a_result_that_never_comes_ends_the_test(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_driver, "TIMERS_MAX", 50)
     async with Engine(SERVICES) as engine:
-        with pytest.raises(CallTimeout, match="50 timers went off"):
+        with pytest.raises(CallTimeout, match="50 timers fired"):
             await engine.call(app.ask["nobody decides"], "Ada")
         assert Counter(effects)["remind Ada"] > 10
 
@@ -309,7 +309,7 @@ async def test_a_test_that_waits_for_itself_is_told(monkeypatch: pytest.MonkeyPa
         return await ctx.signal("open", str)
 
     async with Engine([door]) as engine:
-        with pytest.raises(CallTimeout, match="something that the test has to do"):
+        with pytest.raises(CallTimeout, match="waits for the test to act"):
             await engine.call(knock)
         monkeypatch.setattr(_driver, "IDLE_SECONDS_MAX", 10)  # on a busy machine a moment takes longer
         run = await engine.send(knock)
@@ -351,7 +351,7 @@ def test_a_start_takes_a_moment() -> None:
 
 
 async def test_bad_options_are_named() -> None:
-    with pytest.raises(ValueError, match="crash_rate must be a share, from 0 to 1, not 2"):
+    with pytest.raises(ValueError, match="crash_rate must be from 0 to 1, not 2"):
         Engine(SERVICES, crash_rate=2.0)
     with pytest.raises(ValueError, match="replay must be"):
         Engine(SERVICES, replay="sometimes")  # type: ignore[arg-type]
@@ -416,8 +416,8 @@ async def test_attributes_find_an_invocation_and_its_logs_come_once(
         ({"customer": "é" * 513}, "the attribute customer has 1026 bytes, the limit is 1024"),
         ({f"n{number}": 1 for number in range(33)}, "33 attributes, the limit is 32"),
         ({"a=b": 1}, "'a=b' can't be the name"),
-        ({"amount": math.inf}, "no number of 64 bits"),
-        ({"amount": 2**63}, "no number of 64 bits"),
+        ({"amount": math.inf}, "not a finite 64-bit number"),
+        ({"amount": 2**63}, "not a finite 64-bit number"),
     ],
 )
 async def test_attributes_have_limits(attributes: dict[str, Any], words: str) -> None:

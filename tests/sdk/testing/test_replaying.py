@@ -172,7 +172,7 @@ def test_a_journal_that_was_encoded_needs_its_codec() -> None:
     assert replay([app(before)], encoded, codec=Reversed()).end == "ended"
     without = replay([app(before)], encoded)
     assert (without.end, without.lines) == ("failed", [])
-    assert "was encoded by a codec, and there is none here" in without.message
+    assert "was encoded by a codec, but the replay has none" in without.message
     assert "wrong key" in replay([app(before)], encoded, codec=OtherKey()).message
 
 

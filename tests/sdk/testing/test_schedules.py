@@ -214,16 +214,16 @@ def test_mistakes_are_named_where_they_are_made() -> None:
         (lambda: service.schedule(take, "0 7 * *", name="a"), "service/a: the cron line '0 7 \\* \\*' has 4 fields"),
         (lambda: service.schedule(take, "@daily", name="a", time_zone="Berlin"), "did you mean Europe/Berlin"),
         (lambda: service.schedule(take, every="5 minuets", name="a"), "not a duration"),
-        (lambda: service.schedule(take, "@daily", name="a", overlap="wait"), "overlap is one of skip, queue"),  # type: ignore[arg-type]
-        (lambda: service.schedule(take, timedelta(hours=1), name="a"), "an interval is every="),  # type: ignore[arg-type]
-        (lambda: service.schedule(take, "@daily", name=7), "the name of a schedule is a text, not 7"),  # type: ignore[arg-type]
+        (lambda: service.schedule(take, "@daily", name="a", overlap="wait"), "overlap must be one of skip, queue"),  # type: ignore[arg-type]
+        (lambda: service.schedule(take, timedelta(hours=1), name="a"), "for an interval, pass every="),  # type: ignore[arg-type]
+        (lambda: service.schedule(take, "@daily", name=7), "the name of a schedule must be a string, got 7"),  # type: ignore[arg-type]
         (
             lambda: service.schedule(take, "@daily", name="a", start="2026-12-24"),
             "a datetime with a time zone, not '20",
         ),  # type: ignore[arg-type]
-        (lambda: service.schedule(other, "@daily"), "a handler made by @service.handler is needed"),  # type: ignore[arg-type]
-        (lambda: service.schedule(keyed, "@daily"), "of another service"),
-        (lambda: other.schedule(keyed, "@daily"), "say for which key, as in keyed\\['key'\\]"),
+        (lambda: service.schedule(other, "@daily"), "expected a handler made by @service.handler"),  # type: ignore[arg-type]
+        (lambda: service.schedule(keyed, "@daily"), "belongs to another service"),
+        (lambda: other.schedule(keyed, "@daily"), "needs a key, as in keyed\\['key'\\]"),
     ]:
         with pytest.raises(DefinitionError, match=words):
             wrong()

@@ -1,4 +1,4 @@
-"""Annotations that name what is not there yet when they are looked at: Python 3.14 evaluates them no earlier."""
+"""Annotations with forward references, which Python 3.14 evaluates lazily."""
 
 import sys
 from types import SimpleNamespace
@@ -13,7 +13,7 @@ late = Service("late")
 if sys.version_info >= (3, 14):
 
     @late.handler
-    async def greet(ctx: Context, name: Name) -> Name:  # noqa: F821 - by then it is there
+    async def greet(ctx: Context, name: Name) -> Name:  # noqa: F821 - it is defined below
         return name
 
     Name = str
@@ -24,7 +24,7 @@ def test_a_handler_may_name_types_that_are_defined_below_it():
     assert list(late.handlers) == ["greet"]
 
 
-def test_what_can_not_be_evaluated_yet_is_a_text(monkeypatch):
+def test_unresolvable_annotation_is_returned_as_a_string(monkeypatch):
     class Lazy:
         @property
         def __annotations__(self):

@@ -1,4 +1,4 @@
-"""Type hints that name what only type checkers import: they hold up nothing that does without them."""
+"""Type hints that are imported only for type checkers are an error only where the type is needed at run time."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ async def test_context_and_arguments_of_steps_need_no_type_at_run_time() -> None
         driver.close()
 
 
-def test_what_comes_from_a_request_does() -> None:
+def test_handler_parameters_need_their_type_at_run_time() -> None:
     async def read(ctx: Context, text: Sized) -> None: ...
 
     with pytest.raises(DefinitionError, match="name 'Sized' is not defined"):

@@ -1,4 +1,4 @@
-"""The schemas that an app publishes stand for themselves: clients are generated from them, and calls suggested."""
+"""Published JSON schemas must be self-contained, because clients and example calls are generated from them."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def references(schema: Any) -> Iterator[str]:
 
 
 @pytest.mark.parametrize("function", [one, many, two])
-def test_what_a_schema_refers_to_is_in_it(function: Any) -> None:
+def test_schema_contains_every_definition_that_it_references(function: Any) -> None:
     shop = Service("shop")
     shop.handler(function)
     [handler] = manifest([shop]).services[0].handlers
@@ -64,7 +64,7 @@ def test_what_a_schema_refers_to_is_in_it(function: Any) -> None:
         assert {f"#/$defs/{name}" for name in schema["$defs"]} == set(references(schema)) >= {"#/$defs/Product"}
 
 
-def test_types_that_have_only_the_name_in_common_are_told_apart() -> None:
+def test_different_types_with_the_same_name_get_distinct_definitions() -> None:
     def model(member: str) -> dict[str, Any]:
         return {"$defs": {"Line": {"required": [member]}}, "$ref": "#/$defs/Line"}
 

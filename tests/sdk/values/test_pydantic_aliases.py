@@ -1,4 +1,4 @@
-"""Models whose fields have other names in JSON: what one end writes, the other end reads."""
+"""Pydantic models with aliases can read their own output."""
 
 from __future__ import annotations
 
@@ -93,14 +93,14 @@ BOTH = Both.model_validate({"in": 7})
         ),
     ],
 )
-def test_a_model_is_read_under_the_names_that_it_is_written_with(type_hint: Any, value: Any, written: Any) -> None:
+def test_model_reads_back_its_serialisation_aliases(type_hint: Any, value: Any, written: Any) -> None:
     serde = serde_for(type_hint)
     data = serde.serialize(value)
     assert json.loads(data) == written
     assert serde.deserialize(data) == value
 
 
-def test_a_model_that_is_built_late_is_read_the_same() -> None:
+def test_deferred_model_reads_back_its_output() -> None:
     class Late(BaseModel):
         model_config = ConfigDict(defer_build=True)
         user_id: int = Field(0, validation_alias="userId")
@@ -108,19 +108,19 @@ def test_a_model_that_is_built_late_is_read_the_same() -> None:
     assert serde_for(Late).deserialize(b'{"user_id": 7}').user_id == 7
 
 
-def test_what_clients_send_is_read_under_the_model_s_own_names() -> None:
+def test_client_input_is_still_read_by_validation_alias() -> None:
     assert serde_for(Both).deserialize(b'{"in": 7}') == BOTH
     assert serde_for(Choices).deserialize(b'{"user": {"id": 7}}').user_id == 7
     with pytest.raises(InvalidValue, match="userId"):
         serde_for(Sent).deserialize(b"{}")
 
 
-def test_a_model_that_mixes_up_its_fields_is_refused_by_name() -> None:
+def test_model_with_clashing_aliases_is_refused() -> None:
     with pytest.raises(InvalidValue, match=r"\$\.first"):
         serde_for(Swapped).serialize(Swapped(first=1, second=2))
 
 
-def test_the_schema_of_an_output_says_the_names_that_are_written() -> None:
+def test_output_schema_uses_the_serialisation_aliases() -> None:
     assert list(json.loads(schema_text(serde_for(Both)))["properties"]) == ["in"]
     assert list(json.loads(schema_text(serde_for(Both), of_output=True))["properties"]) == ["out"]
 

@@ -28,7 +28,7 @@ T = TypeVar("T")
 
 
 class Thing:
-    """Nobody knows how to write it."""
+    """A class that no serde supports."""
 
 
 class Size(enum.Enum):
@@ -166,13 +166,15 @@ def test_values_make_the_round_trip(type_hint: Any, value: Any, body: bytes) -> 
         (Node, b'{"name":"a","children":[{"name":"b"}]}', b'{"name":"a","children":[{"name":"b","children":[]}]}'),
     ],
 )
-def test_defaults_that_were_left_out_are_there_where_the_value_goes(type_hint: Any, body: bytes, full: bytes) -> None:
+def test_omitted_defaults_are_written_when_the_value_is_serialised_again(
+    type_hint: Any, body: bytes, full: bytes
+) -> None:
     serde = serde_for(type_hint)
     assert serde.serialize(serde.deserialize(body)) == full
 
 
 def test_a_set_is_written_in_the_same_order_in_every_process() -> None:
-    """Or a replay after a restart finds another argument than the one that is recorded."""
+    """Otherwise a replay after a restart would produce a different argument than the recorded one."""
     letters = {chr(number) for number in range(ord("a"), ord("z"))}
     tagged = Tagged(tags=letters, by_name={"x": frozenset(letters)}, costs=1e20)
     written = serde_for(Tagged).serialize(tagged)
@@ -185,7 +187,7 @@ def test_a_set_is_written_in_the_same_order_in_every_process() -> None:
 
 
 @pytest.mark.parametrize(
-    ("type_hint", "body", "words"),
+    ("type_hint", "body", "expected"),
     [
         (int, b'"x"', "Expected `int`, got `str`"),
         (Line, b'{"points":[{"x":"1"}]}', r"Expected `int`, got `str` - at `\$.points\[0\].x`"),
@@ -198,15 +200,15 @@ def test_a_set_is_written_in_the_same_order_in_every_process() -> None:
         (Checked, b'{"n":"x"}', r"valid integer.* - at `\$.n`"),
     ],
 )
-def test_what_does_not_fit_is_named(type_hint: Any, body: bytes, words: str) -> None:
-    with pytest.raises(InvalidValue, match=words):
+def test_invalid_data_is_refused_with_its_path(type_hint: Any, body: bytes, expected: str) -> None:
+    with pytest.raises(InvalidValue, match=expected):
         serde_for(type_hint).deserialize(body)
 
 
 @pytest.mark.parametrize(
     ("type_hint", "value"), [(bytes, "x"), (None, 1), (Order, {"id": "1"}), (Any, object()), (Checked, 1)]
 )
-def test_what_can_not_be_serialised_is_named(type_hint: Any, value: Any) -> None:
+def test_unserialisable_values_are_refused(type_hint: Any, value: Any) -> None:
     with pytest.raises(InvalidValue):
         serde_for(type_hint).serialize(value)
 
@@ -221,12 +223,12 @@ def test_what_can_not_be_serialised_is_named(type_hint: Any, value: Any) -> None
         (dict[str, int | float], b'{"a":2.0,"b":2.5}', {"a": 2, "b": 2.5}),
     ],
 )
-def test_a_whole_number_with_a_point_is_one(type_hint: Any, body: bytes, value: Any) -> None:
-    """As spreadsheets and JavaScript write it."""
+def test_whole_float_is_accepted_as_an_int(type_hint: Any, body: bytes, value: Any) -> None:
+    """Spreadsheets and JavaScript may write 12 as 12.0."""
     assert serde_for(type_hint).deserialize(body) == value
 
 
-def test_numbers_beside_a_whole_one_with_a_point_keep_their_digits_and_their_order() -> None:
+def test_whole_float_conversion_preserves_the_other_numbers() -> None:
     body = b'[2.0,{"z":1.234567890123456789012,"a":10.50,"m":1.00000000000000000001,"n":1e-400}]'
     count, amounts = serde_for(tuple[int, dict[str, Decimal]]).deserialize(body)
     assert count == 2
@@ -243,26 +245,25 @@ class Ranked(BaseModel):
         return sorted(tags, key=len)
 
 
-def test_sets_that_had_one_order_everywhere_keep_it() -> None:
-    """Journals of earlier releases have them as pydantic writes them."""
+def test_sets_with_a_deterministic_order_are_not_reordered() -> None:
+    """The journals of earlier releases contain them in pydantic's order."""
     ranked = Ranked(cells={(1, 2), (3, 4), (10, 0), (2, 2)}, tags={"new", "new york"}, marks={"a", "b"})
     assert serde_for(Ranked).serialize(ranked) == ranked.model_dump_json().encode()
 
 
 @pytest.mark.parametrize("body", [b"1.5", b"1e300", b"9007199254740993.0", b'{"x":1.5}'])
-def test_other_numbers_are_not_made_whole(body: bytes) -> None:
+def test_fractional_or_inexact_floats_are_not_accepted_as_ints(body: bytes) -> None:
     with pytest.raises(InvalidValue, match=r"Expected `int`, got `float`"):
         serde_for(Point if body.startswith(b"{") else int).deserialize(body)
 
 
-def test_half_a_character_is_named_both_ways() -> None:
-    with pytest.raises(InvalidValue, match=r"\\ud83d is half of a character: a text was cut there"):
+def test_unpaired_surrogate_is_refused_when_serialising() -> None:
+    with pytest.raises(InvalidValue, match=r"\\ud83d is half of a character"):
         serde_for(str).serialize("tea \ud83d")
 
 
 @pytest.mark.parametrize("type_hint", [Thing, list[Thing], Iterable[int], list[Iterable[int]], Point | Thing])
-def test_a_type_that_can_not_travel_is_refused_when_it_is_declared(type_hint: Any) -> None:
-    """And not when the first value comes."""
+def test_unsupported_type_is_refused_when_the_handler_is_declared(type_hint: Any) -> None:
     service = Service("made")
 
     async def handler(ctx: Context, value: Any) -> None: ...
@@ -276,33 +277,31 @@ NAN, INFINITY = float("nan"), float("inf")
 
 
 @pytest.mark.parametrize(
-    ("type_hint", "value", "words"),
+    ("type_hint", "value", "expected"),
     [
-        (float, NAN, "no nan - at `$`"),
-        (Any, -INFINITY, "no -inf - at `$`"),
-        (Any, {"note": None, "large": 2**70, "sums": [1.5, NAN]}, "no nan - at `$.sums[1]`"),
-        (dict[int, float], {7: INFINITY}, "no inf - at `$.7`"),
-        (Any, [Price(amount=NAN)], "no nan - at `$[0].amount`"),
-        (Price, Price(amount=INFINITY), "no inf - at `$.amount`"),
-        (Price | None, Price(amount=NAN), "no nan - at `$.amount`"),
-        (Rate, Rate(NAN), "no nan - at `$.value`"),
+        (float, NAN, "represent nan - at `$`"),
+        (Any, -INFINITY, "represent -inf - at `$`"),
+        (Any, {"note": None, "large": 2**70, "sums": [1.5, NAN]}, "represent nan - at `$.sums[1]`"),
+        (dict[int, float], {7: INFINITY}, "represent inf - at `$.7`"),
+        (Any, [Price(amount=NAN)], "represent nan - at `$[0].amount`"),
+        (Price, Price(amount=INFINITY), "represent inf - at `$.amount`"),
+        (Price | None, Price(amount=NAN), "represent nan - at `$.amount`"),
+        (Rate, Rate(NAN), "represent nan - at `$.value`"),
     ],
 )
-def test_numbers_that_json_does_not_have_are_refused_instead_of_becoming_null(
-    type_hint: Any, value: Any, words: str
-) -> None:
+def test_nan_and_infinity_are_refused_instead_of_becoming_null(type_hint: Any, value: Any, expected: str) -> None:
     with pytest.raises(InvalidValue) as refused:
         serde_for(type_hint).serialize(value)
-    assert words in str(refused.value)
+    assert expected in str(refused.value)
 
 
-def test_a_null_that_stands_for_none_is_fine() -> None:
+def test_null_for_none_is_accepted() -> None:
     looks_like_nan = int.from_bytes(b"\xcb\x7f\xf8\0\0\0\0\0")
     assert ANY.serialize([None, "null", looks_like_nan]) == b'[null,"null",%d]' % looks_like_nan
     assert serde_for(Spelled).serialize(Spelled(amount=NAN)) == b'{"amount":"NaN","note":null}'
 
 
-def test_a_stored_none_is_like_nothing_stored_where_the_type_has_no_none() -> None:
+def test_stored_none_yields_the_default_if_the_type_excludes_none() -> None:
     null = pb.Notification(value=pb.Value(content=b"null"))
     assert optional_decoder(serde_for(int), "state 'x'", 7)(null) == 7
     assert optional_decoder(serde_for(int | None), "state 'x'", 7)(null) is None
@@ -310,7 +309,7 @@ def test_a_stored_none_is_like_nothing_stored_where_the_type_has_no_none() -> No
         optional_decoder(serde_for(int), "state 'x'", 7)(pb.Notification(value=pb.Value(content=b'"y"')))
 
 
-def test_state_values_choose_their_serde_themselves() -> None:
+def test_serde_of_an_undeclared_value_follows_its_type() -> None:
     assert serde_of(b"\x01").serialize(b"\x01") == b"\x01"
     assert serde_of(Order(id="1", cents=2)).serialize(Order(id="1", cents=2)) == b'{"cents":2,"id":"1"}'
 
@@ -354,7 +353,7 @@ async def raw(ctx: Context, data: bytes) -> bytes:
     return data
 
 
-def test_bodies_are_made_from_arguments_and_back() -> None:
+def test_arguments_round_trip_through_the_body() -> None:
     order = Order(id="1", cents=2)
     body = several.encode_input("Ada", order, loud=True)
     assert body == b'{"name":"Ada","order":{"id":"1","cents":2},"loud":true}'
@@ -369,7 +368,7 @@ def test_bodies_are_made_from_arguments_and_back() -> None:
 
 
 @pytest.mark.parametrize(
-    ("handler", "body", "words"),
+    ("handler", "body", "expected"),
     [
         (none, b"1", "expected no body"),
         (one, b"", "a body is needed: the value of `point`"),
@@ -381,13 +380,13 @@ def test_bodies_are_made_from_arguments_and_back() -> None:
         (several, b"[]", "a JSON object with"),
     ],
 )
-def test_bodies_that_do_not_fit_name_the_parameter(handler: Any, body: bytes, words: str) -> None:
-    with pytest.raises(InvalidValue, match=words):
+def test_bodies_that_do_not_fit_name_the_parameter(handler: Any, body: bytes, expected: str) -> None:
+    with pytest.raises(InvalidValue, match=expected):
         handler.definition.parameters.decode(body)
 
 
 class Upper:
-    """A serde of the user's own."""
+    """A custom serde."""
 
     content_type = "text/plain"
 
@@ -398,7 +397,7 @@ class Upper:
         return data.decode().lower()
 
 
-def test_a_serde_of_ones_own_replaces_the_type_hints() -> None:
+def test_custom_serde_replaces_the_type_hints() -> None:
     own = Service("own")
 
     @own.handler(input_serde=Upper(), output_serde=Upper())
@@ -441,7 +440,7 @@ async def test_a_handler_is_still_a_function() -> None:
     assert await raw(None, b"x") == b"x"
 
 
-def test_no_bytes_are_none_where_the_type_is_not_known() -> None:
+def test_empty_body_is_none_for_an_undeclared_type() -> None:
     assert ANY.deserialize(b"") is None
     with pytest.raises(InvalidValue):
         serde_for(int).deserialize(b"")
@@ -497,14 +496,14 @@ class Shown(BaseModel):
         (Shown, Shown(password=SecretStr("hunter2"))),
     ],
 )
-def test_what_pydantic_reads_arrives_as_it_was(type_hint: Any, value: Any) -> None:
+def test_pydantic_types_round_trip(type_hint: Any, value: Any) -> None:
     serde = serde_for(type_hint)
     read = serde.deserialize(serde.serialize(value))
     assert (type(read), read) == (type(value), value)
 
 
 @pytest.mark.parametrize(
-    ("type_hint", "value", "words"),
+    ("type_hint", "value", "expected"),
     [
         (Login, Login(password=SecretStr("hunter2")), "`$.password`"),
         (Login, Login(password=SecretStr(""), session=7), "`$.session`"),
@@ -515,10 +514,10 @@ def test_what_pydantic_reads_arrives_as_it_was(type_hint: Any, value: Any) -> No
         (Colour | str, Colour.RED, "is of type Colour, and would be read as str"),
     ],
 )
-def test_what_would_be_lost_is_refused_by_name(type_hint: Any, value: Any, words: str) -> None:
+def test_lossy_value_is_refused_with_its_path(type_hint: Any, value: Any, expected: str) -> None:
     with pytest.raises(InvalidValue) as refused:
         serde_for(type_hint).serialize(value)
-    assert words in str(refused.value)
+    assert expected in str(refused.value)
     assert "hunter2" not in str(refused.value)
 
 
@@ -527,24 +526,24 @@ class Strict(BaseModel):
     at: datetime
 
 
-def test_a_strict_model_is_read_within_others_as_by_itself() -> None:
+def test_strict_model_can_be_nested() -> None:
     whole = {"a": [Strict(at=datetime(2030, 1, 1, tzinfo=UTC))]}
     serde = serde_for(dict[str, list[Strict]])
     assert serde.deserialize(serde.serialize(whole)) == whole
 
 
-def test_what_attrs_calls_private_is_not_left_out_without_a_word() -> None:
+def test_private_attrs_field_is_not_dropped_silently() -> None:
     attrs = pytest.importorskip("attrs")
     account = attrs.make_class("Account", {"name": attrs.field(type=str), "_limit": attrs.field(type=int, default=0)})
     serde = serde_for(account)
     assert serde.deserialize(serde.serialize(account("ada"))) == account("ada")
-    with pytest.raises(InvalidValue, match=r"leaves out Account\._limit"):
+    with pytest.raises(InvalidValue, match=r"private field Account\._limit"):
         serde.serialize(account("ada", 500))
-    with pytest.raises(InvalidValue, match=r"leaves out Account\._limit"):
+    with pytest.raises(InvalidValue, match=r"private field Account\._limit"):
         serde_for(dict[str, list[account]]).serialize({"all": [account("ada"), account("bob", 500)]})  # type: ignore[valid-type]
 
 
-def test_what_attrs_calls_private_may_stand_beside_values_that_do_not_equal_what_is_read() -> None:
+def test_private_attrs_check_ignores_other_differences() -> None:
     attrs = pytest.importorskip("attrs")
     fields = {"pairs": attrs.field(type=list), "_cache": attrs.field(type=dict | None, default=None)}
     for options in ({}, {"eq": False}):
@@ -563,7 +562,7 @@ def test_a_handler_that_takes_bytes_takes_every_content_type() -> None:
 
 
 class SafeText(str):
-    """As templates have, which says something else of itself."""
+    """A string subclass with its own ``__str__``, like the safe strings of template engines."""
 
     __slots__ = ()
 
@@ -576,7 +575,7 @@ class Count(int):
 
 
 class Scalar:
-    """A single value as numpy has them."""
+    """A stand-in for a numpy scalar."""
 
     shape = ()
 
@@ -603,21 +602,23 @@ class Planet(enum.Enum):
         (Any, {"any": Scalar(True)}, b'{"any":true}'),
     ],
 )
-def test_what_python_takes_for_a_number_or_a_text_is_written_as_one(type_hint: Any, value: Any, written: bytes) -> None:
+def test_number_like_and_string_like_values_are_written_as_plain_ones(
+    type_hint: Any, value: Any, written: bytes
+) -> None:
     data = serde_for(type_hint).serialize(value)
     assert data == written
     serde_for(type_hint).deserialize(data)
 
 
 @pytest.mark.parametrize(
-    ("type_hint", "value", "words"),
-    [(Planet, Planet.EARTH, "would not arrive"), (Any, Scalar(float("nan")), "no nan")],
+    ("type_hint", "value", "expected"),
+    [(Planet, Planet.EARTH, "would not arrive"), (Any, Scalar(float("nan")), "represent nan")],
 )
-def test_what_would_arrive_as_something_else_is_refused(type_hint: Any, value: Any, words: str) -> None:
-    with pytest.raises(InvalidValue, match=words):
+def test_value_that_would_change_in_transit_is_refused(type_hint: Any, value: Any, expected: str) -> None:
+    with pytest.raises(InvalidValue, match=expected):
         serde_for(type_hint).serialize(value)
 
 
-def test_bytes_for_a_text_arrive_as_they_always_did_and_python_warns() -> None:
+def test_bytes_for_a_str_are_sent_as_base64_with_a_warning() -> None:
     with pytest.warns(UserWarning, match="got bytes"):
         assert serde_for(str).serialize(b"abc") == b'"YWJj"'

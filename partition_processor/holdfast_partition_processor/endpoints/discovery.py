@@ -133,7 +133,7 @@ def _words(target: str, error: CallFailed | OSError, timeout_s: float) -> str:
         return f"{target} did not answer within {timeout_s:g} s"
     others = "" if "/" in target else f" An app with one of Restate's SDKs is registered as http://{target}"
     if isinstance(error, OSError) or error.code is Code.UNAVAILABLE:
-        reason = error.words if isinstance(error, CallFailed) else why_not(error)
+        reason = error.details if isinstance(error, CallFailed) else why_not(error)
         more = others if "does not speak HTTP/2" in reason else ""
         return f"{target} can't be reached: {reason}; is the endpoint running, and is that its gRPC port?{more}"
     if error.code is Code.UNIMPLEMENTED:

@@ -377,7 +377,7 @@ class ForkedCall:
         except OSError as error:
             self._end(Code.UNAVAILABLE, f"failed to connect: {error or 'no answer'}")
         except CallFailed as error:
-            self._end(error.code, error.words)
+            self._end(error.code, error.details)
         except Exception as error:
             self._stop(Code.UNKNOWN, f"the request iterator failed: {error!r}")
             raise

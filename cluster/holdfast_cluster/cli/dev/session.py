@@ -77,6 +77,8 @@ Event = FilesChanged | AppExited | RestartDue | Stop | NodeFailed
 
 
 class DevSession:
+    """Supervises the app: starts it, registers it with the node, and restarts it when it changes or exits."""
+
     def __init__(self, node: Node, target: AppTarget, socket_path: Path, report: Callable[[str], None]) -> None:
         self._node = node
         self._target = target

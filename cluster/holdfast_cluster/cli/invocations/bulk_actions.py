@@ -32,9 +32,12 @@ QUERY_IDS_MAX = 1_000
 
 @dataclass(frozen=True)
 class Operation:
+    """An operation on invocations: its RPC, its verb for messages, and the statuses that it applies to."""
+
     rpc: str
     verb: str
     done: str
+    """The past tense of `verb`."""
     statuses: tuple[str, ...]
     """The statuses that a filter without --status selects."""
     statuses_by_id: tuple[str, ...] = ()

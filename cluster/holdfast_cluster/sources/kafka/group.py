@@ -111,7 +111,7 @@ class _PartitionState(msgspec.Struct):
 
 
 class GroupMember:
-    """Belongs to one thread, except where a method says otherwise. Its methods raise KafkaException and Unreadable."""
+    """Belongs to one thread, except where noted. Its methods raise KafkaException and Unreadable."""
 
     def __init__(
         self, subscription: Subscription, cluster: Mapping[str, str], position: DurablePosition, blocker: Blocker

@@ -288,7 +288,7 @@ PROCESSOR_MUTANTS = (
         "snapshot-keeps-old-changes",
         "after a snapshot is installed, changes in memory from before it still count",
         f"{PROCESSOR}.tables.store",
-        "        self._frozen = None\n        self._begin_overlay(self._file",
+        "        self._frozen = None\n        self._start_overlay(self._file",
         "        self._frozen = None\n        (lambda _: None)(self._file",
         SNAPSHOTS,
     ),

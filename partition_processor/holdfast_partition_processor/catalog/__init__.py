@@ -1,1 +1,1 @@
-"""What is deployed: services, handlers and their options."""
+"""The catalog of deployments: services, handlers, their options and their limits."""

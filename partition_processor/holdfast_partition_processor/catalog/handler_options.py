@@ -1,4 +1,4 @@
-"""Options of services and handlers as an endpoint declares them or an operator sets them, held against their limits."""
+"""Reads and validates the options of services and handlers, as declared by endpoints or set by operators."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ OPTION_LIMITS: dict[str, tuple[float, float]] = {
     "retry_max_attempts": (1, 1_000_000_000),
 }
 EAGER_STATE_NAMES_MAX = 100
-"""Names that one service or handler may have sent: each is read for every attempt."""
+"""Maximum number of keys in `eager_state`. Each one is read for every attempt."""
 HANDLER_TYPES = {
     ServiceType.SERVICE: frozenset({HandlerType.SERVICE}),
     ServiceType.VIRTUAL_OBJECT: frozenset({HandlerType.EXCLUSIVE, HandlerType.SHARED}),
     ServiceType.WORKFLOW: frozenset({HandlerType.WORKFLOW_RUN, HandlerType.WORKFLOW_SHARED}),
 }
-"""Those that a service of each type can have."""
+"""The handler types that each type of service can have."""
 _HAVE_STATE = frozenset(HandlerType) - {HandlerType.SERVICE}
 _PURPOSES: dict[str, tuple[frozenset[HandlerType], str]] = {
     "enable_lazy_state": (_HAVE_STATE, "the state of virtual objects and workflows"),
@@ -43,24 +43,24 @@ _PURPOSES: dict[str, tuple[frozenset[HandlerType], str]] = {
         "calls with an idempotency key; a workflow's main handler has workflow_completion_retention",
     ),
 }
-"""Options that count for some types of handlers only: which, and in words what for."""
+"""The options that affect only some handler types: those types, and the option's purpose for messages."""
 _ON_MAX_ATTEMPTS = {ep.ON_MAX_ATTEMPTS_UNSPECIFIED: None, ep.PAUSE: "pause", ep.KILL: "kill"}
 
 
 class OptionRefused(Exception):
-    """A value is out of its limits; the message names option, value and limits."""
+    """An option is out of range. The message names the option, its value and the allowed range."""
 
 
 def read_options(where: str, options: ep.Options) -> HandlerOptions:
-    """``where`` is the service or handler, for the message. Raises OptionRefused."""
+    """Validate and convert options, or raise OptionRefused. ``where`` names the service or handler in messages."""
     given: dict[str, Any] = {field.name: value for field, value in options.ListFields()}
     for name, (least, most) in OPTION_LIMITS.items():
         value = given.get(name)
-        if isinstance(value, int | float) and not least <= value <= most:  # NaN fails this too
-            raise OptionRefused(f"{name} {value} of {where}: allowed are {least:.0f} to {most:.0f}")
+        if isinstance(value, int | float) and not least <= value <= most:  # NaN fails this check too.
+            raise OptionRefused(f"{name} of {where} must be between {least:.0f} and {most:.0f}, got {value}")
     if options.retry_on_max_attempts not in _ON_MAX_ATTEMPTS:
         raise OptionRefused(
-            f"retry_on_max_attempts {options.retry_on_max_attempts} of {where}: allowed are 1 PAUSE, 2 KILL"
+            f"retry_on_max_attempts of {where} must be 1 (PAUSE) or 2 (KILL), got {options.retry_on_max_attempts}"
         )
     given["retry_on_max_attempts"] = _ON_MAX_ATTEMPTS[options.retry_on_max_attempts]
     if options.eager_state:
@@ -68,15 +68,15 @@ def read_options(where: str, options: ep.Options) -> HandlerOptions:
     return HandlerOptions(**given)
 
 
-def counts(option: str, types: Collection[HandlerType]) -> bool:
-    """Whether it changes anything for a handler of one of these types."""
+def affects(option: str, types: Collection[HandlerType]) -> bool:
+    """Return whether ``option`` affects a handler of any of these types."""
     return option not in _PURPOSES or not _PURPOSES[option][0].isdisjoint(types)
 
 
 def ineffective_options(where: str, options: HandlerOptions, types: Collection[HandlerType]) -> Iterator[str]:
-    """Says which of the options that are set count for no handler of these types."""
+    """Yield a warning for each option that is set but affects no handler of these types."""
     for name, (_, purpose) in _PURPOSES.items():
-        if getattr(options, name) is not None and not counts(name, types):
+        if getattr(options, name) is not None and not affects(name, types):
             shown = name.removeprefix("enable_").removesuffix("_ms")
             yield f"{where}: {shown} does nothing here, it is for {purpose}"
 

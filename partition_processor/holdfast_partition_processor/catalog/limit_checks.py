@@ -9,7 +9,7 @@ import msgspec
 
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.catalog.flow_rules import (
-    UNREAD,
+    DECODE_ERRORS,
     BadFlow,
     Declaration,
     declarations_of,
@@ -74,7 +74,7 @@ def _why_never_found(path: tuple[str, ...], handler: Handler) -> str:
         return ""
     try:
         root = schema = msgspec.json.decode(handler.input.json_schema)
-    except UNREAD:
+    except DECODE_ERRORS:
         return ""  # Without a schema, each call is checked when it arrives.
     for depth, name in enumerate(path[1:], 1):
         schema = _resolved(schema, root)

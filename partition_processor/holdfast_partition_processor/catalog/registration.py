@@ -1,15 +1,15 @@
-"""Registering a deployment: what a discovered endpoint becomes, decided before anything is proposed.
+"""Plans the registration of a discovered endpoint, before any command is proposed.
 
 ====================  =======================  =====================================================
-address known         runs what it ran before  outcome
+address known         same services as before  outcome
 ====================  =======================  =====================================================
 no                                             CREATED: new id, next revision of each service
 yes                   yes, and no force        UNCHANGED
-yes                   no, or force             OVERWRITTEN: id kept, next revision of each service,
-                                               services that the endpoint no longer offers are gone
+yes                   no, or force             OVERWRITTEN: same id, next revision of each service;
+                                               services that it no longer offers are removed
 ====================  =======================  =====================================================
 
-`number_revisions` is what apply uses as well: two registrations that were planned side by side still get different
+`apply` calls `number_revisions` again, so two registrations that were planned concurrently still get different
 revisions, in the order of the log.
 """
 
@@ -28,8 +28,8 @@ from holdfast_partition_processor.catalog.limit_checks import check_limits, conf
 from holdfast_partition_processor.catalog.schedule_options import (
     ScheduleRefused,
     colliding,
-    collision_words,
-    succeed_in_code,
+    collision_message,
+    replace_declared_schedules,
 )
 from holdfast_partition_processor.model.command import Deployment, HttpEndpoint, ScheduleSpec, Service
 from holdfast_partition_processor.model.schedule import recurrence_of
@@ -38,7 +38,7 @@ from holdfast_proto.recurrence import misleading
 
 
 class Manifest(Protocol):
-    """What an endpoint answered when it was discovered, already checked by itself (names, types, limits)."""
+    """An endpoint's discovery response, with its names, types and limits already validated."""
 
     @property
     def sdk(self) -> str: ...
@@ -59,7 +59,7 @@ class RegistrationOutcome(Enum):
 
 
 class Registration(msgspec.Struct, frozen=True):
-    """``notes`` is what an operator should know, in words. Nothing is to be proposed when it is UNCHANGED."""
+    """A planned registration, with ``notes`` for the operator. If it is UNCHANGED, nothing needs to be proposed."""
 
     outcome: RegistrationOutcome
     deployment: Deployment
@@ -67,7 +67,7 @@ class Registration(msgspec.Struct, frozen=True):
 
 
 def protocol_versions(http: HttpEndpoint | None) -> range:
-    """Of the service protocol, that a node speaks with such an endpoint."""
+    """Return the versions of the service protocol that a node supports for this kind of endpoint."""
     return (
         range(PROTOCOL_VERSION, PROTOCOL_VERSION + 1)
         if http is None
@@ -93,7 +93,7 @@ def plan_registration(
     breaking: bool = False,
     metadata: tuple[tuple[str, str], ...] = (),
 ) -> Registration:
-    """``id`` is the one for a new deployment. Raises IncompatibleDeployment."""
+    """Plan a registration, or raise IncompatibleDeployment. ``id`` is used if the deployment is new."""
     known = catalog.by_address(address)
     services = _services(catalog, known, manifest)
     if known is not None and not force and _is_same(known, services, manifest.http):
@@ -124,8 +124,10 @@ def plan_registration(
 def plan_move(
     catalog: Catalog, moved: Deployment, manifest: Manifest, address: str, force: bool = False
 ) -> Registration:
-    """``moved`` answers at ``address`` from now on. Its invocations replay there, so all that it offered must be
-    offered there too, unless ``force``. Raises IncompatibleDeployment."""
+    """Plan the move of a deployment to ``address``, or raise IncompatibleDeployment.
+
+    Its invocations will replay there, so the endpoint must offer all its handlers, unless ``force`` is set.
+    """
     other = catalog.by_address(address)
     if other is not None and other.id != moved.id:
         raise IncompatibleDeployment(f"{address} is registered as {other.id}; remove that one first")
@@ -164,8 +166,10 @@ def _missing(moved: Deployment, manifest: Manifest) -> Iterable[str]:
 
 
 def number_revisions(deployment: Deployment, registered: Iterable[Deployment], *, keep: bool = False) -> Deployment:
-    """Give each of its services the revision after the highest one that is registered. ``keep``: those that it has
-    already keep theirs."""
+    """Assign each service the revision after its highest registered one.
+
+    With ``keep``, the services that the deployment already has retain their revisions.
+    """
     highest: dict[str, int] = {}
     kept: dict[str, int] = {}
     for other in registered:
@@ -183,13 +187,13 @@ def _services(catalog: Catalog, known: Deployment | None, manifest: Manifest) ->
     registered = [*(each.service for each in catalog.services.values()), *(known.services if known else ())]
     previous = {spec.name: spec for service in registered for spec in service.schedules}
     try:
-        return tuple(succeed_in_code(previous, service) for service in manifest.services)
+        return tuple(replace_declared_schedules(previous, service) for service in manifest.services)
     except ScheduleRefused as error:
         raise IncompatibleDeployment(str(error)) from None
 
 
 def _is_same(known: Deployment, services: tuple[Service, ...], http: HttpEndpoint | None) -> bool:
-    """Another release of the SDK is no change."""
+    """Return whether the deployment is unchanged. Another version of the SDK does not count as a change."""
     return (known.services, known.http) == (services, http)
 
 
@@ -211,7 +215,7 @@ def _check_types(catalog: Catalog, manifest: Manifest) -> None:
             raise IncompatibleDeployment(
                 f"service {service.name!r} is registered as {registered.service.type.words} "
                 f"(revision {registered.revision}, {registered.deployment.id}) and would become "
-                f"{service.type.words}: its state would be out of reach; use breaking to accept that"
+                f"{service.type.words}, which makes its state unreachable; use breaking to accept that"
             )
 
 
@@ -228,13 +232,13 @@ def _notes(catalog: Catalog, known: Deployment | None, planned: Deployment) -> I
         before, after = ({item.name: item for item in each.handlers} for each in (registered.service, service))
         if known is not None and registered.deployment.id == known.id:
             if new := after.keys() - before.keys():
-                yield f"service {service.name!r} has now: {', '.join(sorted(new))}"
+                yield f"service {service.name!r} now has: {', '.join(sorted(new))}"
             if changed := [name for name, item in after.items() if name in before and before[name] != item]:
                 what = "types, settings or documentation of"
                 yield f"service {service.name!r} changes {what}: {', '.join(sorted(changed))}"
-        gone = before.keys() - after.keys()
-        if gone:
-            yield f"service {service.name!r} no longer has: {', '.join(sorted(gone))}"
+        removed = before.keys() - after.keys()
+        if removed:
+            yield f"service {service.name!r} no longer has: {', '.join(sorted(removed))}"
     yield from conflict_notes(catalog, planned)
     yield from expiry_notes(planned)
     offered = {service.name for service in planned.services}
@@ -244,7 +248,7 @@ def _notes(catalog: Catalog, known: Deployment | None, planned: Deployment) -> I
 
 
 def _schedule_notes(before: Iterable[ScheduleSpec], after: tuple[ScheduleSpec, ...]) -> Iterable[str]:
-    yield from (collision_words(*pair) for pair in colliding(after))
+    yield from (collision_message(*pair) for pair in colliding(after))
     known = {schedule.name: schedule for schedule in before}
     for schedule in after:
         when = recurrence_of(schedule)

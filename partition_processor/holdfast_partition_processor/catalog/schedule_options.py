@@ -16,7 +16,7 @@ from holdfast_proto.quantity import DURATION_MS_MAX, format_size
 from holdfast_proto.recurrence import BadRecurrence, misleading, parse_recurrence
 
 INPUT_BYTES_MAX = 1024 * 1024
-"""It is kept in the schedule's row, and written anew with it after each run."""
+"""Maximum size of a schedule's input. It is in the schedule's row, which is rewritten for each run."""
 TIME_MS_MAX = 253_402_300_799_999
 """The end of the year 9999."""
 _NAME = re.compile(r"[^\s/](?:[^/\x00-\x1f\x7f]*[^\s/])?")
@@ -24,18 +24,18 @@ _JSON = "application/json"
 
 
 class ScheduleRefused(Exception):
-    """The message names the schedule, the field and what would be right."""
+    """A schedule is invalid. The message names the schedule, the field and the remedy."""
 
 
 def read_schedule(given: ep.Schedule, service: str, type: HandlerType, in_code: bool) -> ScheduleSpec:
     """Read a schedule for a handler of the given type. Raises ScheduleRefused.
 
-    The result does not depend on the schedule that it replaces; `succeed` applies the rules that do.
+    The result does not depend on the schedule that it replaces; `replace_schedule` applies the rules that do.
     """
     where = f"schedule {given.name[:80]!r}"
     if not _NAME.fullmatch(given.name) or len(given.name.encode()) > SCHEDULE_NAME_BYTES_MAX:
         raise ScheduleRefused(
-            f"{where}: a name has 1 to {SCHEDULE_NAME_BYTES_MAX} bytes without a slash, and no blank at its ends"
+            f"{where}: a name must have 1 to {SCHEDULE_NAME_BYTES_MAX} bytes, no slash, and no space at either end"
         )
     if len(given.input) > INPUT_BYTES_MAX:
         raise ScheduleRefused(
@@ -64,7 +64,7 @@ def read_schedule(given: ep.Schedule, service: str, type: HandlerType, in_code: 
     )
 
 
-def succeed(previous: ScheduleSpec | None, spec: ScheduleSpec, is_only: bool = False) -> ScheduleSpec:
+def replace_schedule(previous: ScheduleSpec | None, spec: ScheduleSpec, is_only: bool = False) -> ScheduleSpec:
     """Return ``spec`` as it is stored in place of ``previous``, the schedule of that name. Raises ScheduleRefused.
 
     A misleading recurrence is refused unless the schedule already has it, so an app that declares one can restart.
@@ -84,13 +84,13 @@ def succeed(previous: ScheduleSpec | None, spec: ScheduleSpec, is_only: bool = F
     return by_due_time if previous.target == by_due_time.target else spec
 
 
-def succeed_in_code(previous: dict[str, ScheduleSpec], service: Service) -> Service:
-    """Apply `succeed` to the schedules of a service; ``previous`` has the registered ones by name."""
+def replace_declared_schedules(previous: dict[str, ScheduleSpec], service: Service) -> Service:
+    """Apply `replace_schedule` to the schedules of a service; ``previous`` has the registered ones by name."""
     is_only = len(service.schedules) == 1
-    schedules = tuple(succeed(previous.get(spec.name), spec, is_only) for spec in service.schedules)
+    schedules = tuple(replace_schedule(previous.get(spec.name), spec, is_only) for spec in service.schedules)
     for pair in colliding(schedules):
         if any(_runs(spec) != _runs(previous.get(spec.name)) for spec in pair):
-            raise ScheduleRefused(collision_words(*pair))
+            raise ScheduleRefused(collision_message(*pair))
     return replace(service, schedules=schedules)
 
 
@@ -102,7 +102,7 @@ def colliding(schedules: Iterable[ScheduleSpec]) -> Iterator[tuple[ScheduleSpec,
             yield other, spec
 
 
-def collision_words(first: ScheduleSpec, second: ScheduleSpec) -> str:
+def collision_message(first: ScheduleSpec, second: ScheduleSpec) -> str:
     return (
         f"schedules {first.name!r} and {second.name!r} have the same due times and the same key {first.target.key!r}, "
         "but a workflow runs once per key; give each a key of its own"
@@ -147,17 +147,17 @@ def _key(where: str, given: ep.Schedule, handler: str, type: HandlerType, workfl
         if DUE not in key:
             raise ScheduleRefused(
                 f"{where}: a workflow runs once per key, so {handler} could run only once with the key {key[:80]!r}; "
-                f"write {DUE} into it, where the due time will stand"
+                f"add the placeholder {DUE}, which is replaced by the due time"
             )
     if not key:
         raise ScheduleRefused(f"{where}: {handler} needs a key")
-    if len(key.encode()) > KEY_BYTES_MAX // 2:  # the due time takes some room, too
+    if len(key.encode()) > KEY_BYTES_MAX // 2:  # The rest is reserved for the due time.
         raise ScheduleRefused(f"{where}: its key has {len(key.encode())} bytes, the limit is {KEY_BYTES_MAX // 2}")
     return key
 
 
 def _input(given: ep.Schedule) -> bytes:
-    """The body of the Input command."""
+    """Return the body of the Input command for the schedule's runs."""
     if not given.input:
         return pb.InputCommandMessage(value=pb.Value()).SerializeToString()
     header = pb.Header(key="content-type", value=given.content_type or _JSON)
@@ -165,15 +165,15 @@ def _input(given: ep.Schedule) -> bytes:
 
 
 def schedule_message(spec: ScheduleSpec) -> ep.Schedule:
-    """As `read_schedule` read it."""
-    told = pb.InputCommandMessage.FromString(spec.input)
+    """Convert a spec to its protobuf form; the inverse of `read_schedule`."""
+    command = pb.InputCommandMessage.FromString(spec.input)
     return ep.Schedule(
         name=spec.name,
         service=spec.target.service,
         handler=spec.target.handler,
         key=spec.target.key,
-        input=told.value.content,
-        content_type=told.headers[0].value if told.headers else "",
+        input=command.value.content,
+        content_type=command.headers[0].value if command.headers else "",
         cron=spec.cron,
         every_ms=spec.every_ms,
         time_zone=spec.time_zone if spec.cron else "",

@@ -1,1 +1,1 @@
-"""Reading what earlier releases wrote. Nothing here runs for data of the current format."""
+"""Reads the commands and rows of earlier formats. Nothing here runs for data of the current format."""

@@ -19,7 +19,7 @@ Frames: TypeAlias = tuple[c.StoredFrame, ...]
 
 
 def _ids_of(command: c.Many) -> list[bytes]:
-    """Empty when its columns are not equally long: then it means nothing."""
+    """Return the command's invocation ids, or none if its columns are inconsistent, so that it is ignored."""
     match command:
         case c.InvokeMany(heads=heads, head_of=head_of, inputs=inputs):
             count = len(inputs)
@@ -40,22 +40,22 @@ def _ids_of(command: c.Many) -> list[bytes]:
 
 
 def expand(command: c.Many) -> Iterator[c.Command]:
-    for place, invocation_id in enumerate(_ids_of(command)):
-        yield _single(command, place, invocation_id)
+    for position, invocation_id in enumerate(_ids_of(command)):
+        yield _single(command, position, invocation_id)
 
 
-def _single(command: c.Many, place: int, invocation_id: bytes) -> c.Command:
-    """What it stands for, of the invocation at this place."""
+def _single(command: c.Many, position: int, invocation_id: bytes) -> c.Command:
+    """Return the single command for the invocation at ``position``."""
     if isinstance(command, c.InvokeMany):
-        return _invoke(command.heads[command.head_of[place]], invocation_id, command.inputs[place])
-    preceding = command.preceding[place] if command.preceding else ()
+        return _invoke(command.heads[command.head_of[position]], invocation_id, command.inputs[position])
+    preceding = command.preceding[position] if command.preceding else ()
     if isinstance(command, c.StepMany):
-        frames = _step_frames(command.numbers[place], command.runs[place], command.outcomes[place], preceding)
+        frames = _step_frames(command.numbers[position], command.runs[position], command.outcomes[position], preceding)
     elif isinstance(command, c.EndMany):
-        frames = _end_frames(command.values[place], preceding)
+        frames = _end_frames(command.values[position], preceding)
     else:
         frames = preceding
-    return c.Effects(invocation_id, 1, frames, command.deployment, command.incarnations[place])
+    return c.Effects(invocation_id, 1, frames, command.deployment, command.incarnations[position])
 
 
 def _invoke(head: c.CallHead, invocation_id: bytes, body: bytes) -> c.Invoke:

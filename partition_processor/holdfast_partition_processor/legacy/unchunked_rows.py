@@ -1,8 +1,8 @@
 """Journals, completions and results as formats 1 and 2 stored them, row by row, and their migration into chunks.
 
 While a partition's log has format 1 or 2, its file keeps that layout: nodes of the earlier release can install its
-snapshots, and the node can be rolled back. From the checkpoint that records format 3 on, each checkpoint moves some
-invocations into chunks, and also those that it writes to. A move is part of the checkpoint's transaction, and all rows
+snapshots, and the node can be rolled back. From the write-back that records format 3 on, each write-back moves some
+invocations into chunks, and also those that it writes to. A move is part of the write-back's transaction, and all rows
 that an invocation has in a table move together, so a crash leaves each group whole in one of the two layouts. The
 partition serves throughout.
 """
@@ -17,13 +17,13 @@ from holdfast_partition_processor.model.file_table import FileTable
 
 MOVED_ROWS_MAX = 4_000
 MOVED_BYTES_MAX = 4 * 1024 * 1024
-"""These two limits end what one checkpoint moves of one table, so that the checkpoint is not held up for long."""
+"""These two limits end what one write-back moves of one table, so that the write-back is not held up for long."""
 
 Groups = Mapping[bytes, dict[bytes, Any]]
 
 
 class UnchunkedTable(FileTable, Protocol):
-    def twin(self) -> UnchunkedTable: ...
+    def for_thread(self) -> UnchunkedTable: ...
     def write(self, writer: Any, groups: Groups, dropped: Iterable[bytes]) -> None: ...
 
 
@@ -34,8 +34,8 @@ class UnchunkedResults:
         self._table = table
         self._tombstone = tombstone
 
-    def twin(self) -> UnchunkedResults:
-        return UnchunkedResults(self._table.twin(), self._tombstone)
+    def for_thread(self) -> UnchunkedResults:
+        return UnchunkedResults(self._table.for_thread(), self._tombstone)
 
     def get(self, reader: Any, group: bytes, sub: bytes) -> Any | None:
         return None if sub else self._table.get(reader, b"", group)
@@ -67,8 +67,8 @@ class MigratingTable:
         self._old = old
         self._new = new
 
-    def twin(self) -> MigratingTable:
-        return MigratingTable(self._old.twin(), self._new.twin())
+    def for_thread(self) -> MigratingTable:
+        return MigratingTable(self._old.for_thread(), self._new.for_thread())
 
     def get(self, reader: Any, group: bytes, sub: bytes) -> Any | None:
         row = self._old.get(reader, group, sub)
@@ -85,7 +85,7 @@ class MigratingTable:
         yield from self._new.rows(reader, group, start)
 
     def groups(self, reader: Callable[[], Any], prefix: bytes, start: bytes) -> Iterator[bytes]:
-        """A checkpoint between two steps may move a group, so both layouts are searched again after a checkpoint."""
+        """A write-back between two steps may move a group, so both layouts are searched again after a write-back."""
         transaction = reader()
         while True:
             for group in heapq.merge(self._old.groups(reader, prefix, start), self._new.groups(reader, prefix, start)):
@@ -97,8 +97,8 @@ class MigratingTable:
                 return
 
 
-def take_out(old: UnchunkedTable, writer: Any, changed: Groups, dropped: Collection[bytes]) -> Groups:
-    """Delete from ``old`` the groups that a checkpoint changes, and some more. Return all that is to be chunked."""
+def extract_for_chunking(old: UnchunkedTable, writer: Any, changed: Groups, dropped: Collection[bytes]) -> Groups:
+    """Delete from ``old`` the groups that a write-back changes, and some more. Return all that is to be chunked."""
     moved = {group: {} if group in dropped else dict(old.rows(writer, group, b"")) for group in changed}
     count = size = 0
     for group in old.groups(lambda: writer, b"", b""):

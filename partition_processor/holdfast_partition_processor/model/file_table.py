@@ -25,5 +25,5 @@ class FileTable(Protocol):
     def groups(self, reader: Callable[[], Any], prefix: bytes, start: bytes) -> Iterator[bytes]:
         """Yield the groups that begin with ``prefix`` and have rows, ascending, from ``start`` on."""
 
-    def twin(self) -> FileTable:
+    def for_thread(self) -> FileTable:
         """Return a copy of this table object for use in another thread."""

@@ -89,7 +89,7 @@ class TablesFile:
     def renew_reader(self) -> None:
         self.reader = self._image.content
 
-    def let_go(self) -> None:
+    def unmap_pages(self) -> None:
         self.renew_reader()
 
     def unused_bytes(self) -> int:

@@ -1,1 +1,1 @@
-"""The tables of a partition: an overlay in memory, written to LMDB behind the log."""
+"""The tables of a partition: overlays in memory, which are periodically written back to LMDB."""

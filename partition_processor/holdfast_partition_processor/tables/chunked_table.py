@@ -5,13 +5,13 @@
     group = sortable invocation id      key  | created_ms u64 | sortable id | last sub in the chunk |
                                         row  {sub: row, ...}
 
-A checkpoint writes all that an invocation added to the table as one chunk. The ids of workflows and of calls with an
+A write-back writes all that an invocation added to the table as one chunk. The ids of workflows and of calls with an
 idempotency key are hashes; with the creation time in front, their chunks are appended side by side instead of touching
 a page of their own each. The invocation's row holds that time, so INVOCATIONS is the index by id, and a group exists
 only while its invocation does.
 
 The chunks of a group hold disjoint ranges of subs, so a look-up reads one chunk. Where a chunk ends depends on when a
-replica wrote its checkpoints; what is read, and what is hashed to compare replicas, does not.
+replica wrote its write-backs; what is read, and what is hashed to compare replicas, does not.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ def chunks_of(table: Table[Any]) -> Table[Rows]:
 
 
 class Owners:
-    """Finds, for one checkpoint, the groups under which the chunks of invocations lie.
+    """Finds, for one write-back, the groups under which the chunks of invocations lie.
 
     Use it before the ``changed`` rows of INVOCATIONS are written. ``since`` is the last log entry in the file."""
 
@@ -81,8 +81,8 @@ class ChunkedTable:
         self._invocations = invocations
         self._encode = msgspec.msgpack.Encoder().encode
 
-    def twin(self) -> ChunkedTable:
-        return ChunkedTable(self._chunks.twin(), self._invocations.twin())
+    def for_thread(self) -> ChunkedTable:
+        return ChunkedTable(self._chunks.for_thread(), self._invocations.for_thread())
 
     # ------------------------------------------------------------ reading
 
@@ -128,7 +128,7 @@ class ChunkedTable:
         return None if row is None else _dated(group, row)
 
     def _chunk_at(self, reader: Any, dated: bytes, sub: bytes) -> tuple[bytes | None, Rows]:
-        """Return the key and rows of the chunk whose range has ``sub``; None and no rows behind the last chunk."""
+        """Return the key and rows of the chunk whose range has ``sub``, or None and no rows after the last chunk."""
         found, _ = self._chunks.page(lambda: reader, dated, sub[:SUB_BYTES_IN_KEY], 1)
         return (found[0][0], found[0][1].decode()) if found else (None, {})
 
@@ -141,16 +141,16 @@ class ChunkedTable:
 
     def write(self, writer: Any, groups: Mapping[bytes, Rows], dropped: Collection[bytes], owners: Owners) -> None:
         """Delete the groups that were ``dropped``, then add the rows of ``groups``."""
-        gone = [dated for group in dropped if (dated := owners.stored(group)) is not None]
+        deleted = [dated for group in dropped if (dated := owners.stored(group)) is not None]
         chunks: dict[bytes, Rows] = {}
         for group, rows in groups.items():
             if rows:
                 dated, is_new = owners.current(group)
                 chunks[dated] = self._split(rows) if is_new or group in dropped else self._merge(writer, dated, rows)
-        self._chunks.write(writer, chunks, gone)
+        self._chunks.write(writer, chunks, deleted)
 
     def _merge(self, writer: Any, dated: bytes, rows: Rows) -> Rows:
-        """Return the chunks to write so that a stored group also has ``rows``. Most lie behind all that it has."""
+        """Return the chunks to write so that a stored group also has ``rows``. These usually follow all its rows."""
         if not self._chunks.has_rows(writer, dated, min(rows)[:SUB_BYTES_IN_KEY]):
             return self._split(rows)
         chunks: Rows = {}

@@ -1,12 +1,12 @@
-"""How many rows of which kind there are in each part of a table, kept until something is written there.
+"""Caches the number of rows of each kind in key ranges of a table, until a write touches the range.
 
-Who looks at a million invocations every few seconds counts only what is new. Readers see the file as it was at their
-transaction, in threads of their own, and the writer is ahead of them::
+A query that counts a million invocations every few seconds then reads only the changed ranges. Readers run in their own
+threads and see the file as of their transaction, so the writer may be ahead of them::
 
     transactions     5 ────────── 6 ────────── 7
-    reader of 5           counts a part
-    writer                     7 is about to write into it: forgotten, or not kept when that reader is ready
-    reader of 6                        takes what is kept if it was counted at 6 or before
+    reader of 5           counts a range
+    writer                     7 is about to write to it: the count is evicted, or not stored when it arrives
+    reader of 6                        uses a cached count only if it was made at 6 or before
 """
 
 from __future__ import annotations
@@ -19,52 +19,55 @@ from threading import Lock
 from typing import Any, NamedTuple
 
 KindCounts = list[tuple[Any, int]]
-"""Kinds of rows, each by one of them, and how many there are of it. A kind may come several times."""
+"""Pairs of a representative row and the number of rows of its kind. A kind may occur several times."""
 
 KINDS_MAX = 32
-"""Of a part. Where nearly each row is of a kind of its own, it would be the table once more."""
-QUESTIONS_MAX = 4
+"""A range with more kinds is not cached, or the cache would be a second copy of the table."""
+QUERIES_MAX = 4
 WRITES_MAX = 16
-"""No reader lives longer than these take."""
-FORGOTTEN_SECONDS = 60.0
-"""After the last question. From then on a write costs nothing more."""
+"""Number of write transactions whose keys are remembered. The counts of an older reader are not cached."""
+IDLE_SECONDS = 60.0
+"""The cache is cleared this long after the last query, so that writes no longer have to maintain it."""
 
 
-class Part(NamedTuple):
-    """It begins where the key says under which it is kept."""
+class CountedRange(NamedTuple):
+    """The counts of a key range. The range starts at the key under which it is cached."""
 
     end: bytes
     seen: int
-    """By a reader of this transaction."""
+    """The id of the transaction in which the range was counted."""
     found: KindCounts
 
 
 class CountCache:
+    """A thread-safe cache of counts for one table."""
+
     def __init__(self) -> None:
         self._lock = Lock()
-        self._parts: dict[object, dict[bytes, Part]] = {}
-        """By question, the latest last. Parts of a question never overlap."""
+        self._parts: dict[object, dict[bytes, CountedRange]] = {}
+        """The ranges of each query, which never overlap. The most recently used query is last."""
         self._written: deque[tuple[int, list[bytes]]] = deque(maxlen=WRITES_MAX)
-        """What each of the last transactions wrote, in order."""
+        """The sorted keys that each recent transaction wrote, oldest transaction first."""
         self._written_since = 0
-        """No earlier transaction is in there."""
-        self._asked_at = 0.0
+        """`_written` covers all transactions after this one."""
+        self._queried_at = 0.0
 
-    def of(self, question: object, seen: int) -> dict[bytes, Part]:
-        """What a reader of the transaction ``seen`` may use."""
+    def lookup(self, query: object, seen: int) -> dict[bytes, CountedRange]:
+        """Return the cached ranges that are valid for a reader of transaction ``seen``."""
         with self._lock:
-            self._asked_at = time.monotonic()
-            parts = self._parts[question] = self._parts.pop(question, {})
-            if len(self._parts) > QUESTIONS_MAX:
+            self._queried_at = time.monotonic()
+            parts = self._parts[query] = self._parts.pop(query, {})
+            if len(self._parts) > QUERIES_MAX:
                 del self._parts[next(iter(self._parts))]
             return {begin: part for begin, part in parts.items() if part.seen <= seen}
 
-    def keep(self, question: object, counted: Mapping[bytes, Part]) -> None:
+    def store(self, query: object, counted: Mapping[bytes, CountedRange]) -> None:
+        """Cache the counted ranges that no later transaction has written to."""
         with self._lock:
-            parts = self._parts.get(question)
+            parts = self._parts.get(query)
             if parts is None:
                 return
-            parts.update((begin, part) for begin, part in counted.items() if self._is_as_it_was(begin, part))
+            parts.update((begin, part) for begin, part in counted.items() if self._is_unchanged(begin, part))
             end = b""
             for begin in sorted(parts):
                 if begin < end:
@@ -72,15 +75,15 @@ class CountCache:
                 else:
                     end = parts[begin].end
 
-    def _is_as_it_was(self, begin: bytes, part: Part) -> bool:
+    def _is_unchanged(self, begin: bytes, part: CountedRange) -> bool:
         return part.seen >= self._written_since and not any(
             transaction > part.seen and is_between(keys, begin, part.end) for transaction, keys in self._written
         )
 
-    def writes(self, transaction: int, keys: Iterable[bytes]) -> None:
-        """To be told before it is committed."""
+    def invalidate(self, transaction: int, keys: Iterable[bytes]) -> None:
+        """Evict the ranges that contain ``keys``. It must be called before ``transaction`` commits."""
         with self._lock:
-            if not self._parts or time.monotonic() > self._asked_at + FORGOTTEN_SECONDS:
+            if not self._parts or time.monotonic() > self._queried_at + IDLE_SECONDS:
                 self._parts.clear()
                 self._written.clear()
                 self._written_since = transaction
@@ -91,14 +94,14 @@ class CountCache:
             self._written.append((transaction, written))
             for parts in self._parts.values():
                 begins = sorted(parts)
-                behind = parts[begins[-1]].end if begins else b""
-                for key in written[: bisect_left(written, behind)]:  # most are new, and lie behind all parts
-                    place = bisect_right(begins, key) - 1
-                    if place >= 0 and begins[place] in parts and key < parts[begins[place]].end:
-                        del parts[begins[place]]
+                last_end = parts[begins[-1]].end if begins else b""
+                for key in written[: bisect_left(written, last_end)]:  # Most keys are new, and follow all ranges.
+                    position = bisect_right(begins, key) - 1
+                    if position >= 0 and begins[position] in parts and key < parts[begins[position]].end:
+                        del parts[begins[position]]
 
 
 def is_between(keys: list[bytes], begin: bytes, end: bytes) -> bool:
-    """Whether one of these, which are in order, is."""
-    place = bisect_left(keys, begin)
-    return place < len(keys) and keys[place] < end
+    """Return whether any of the sorted ``keys`` is in the range from ``begin`` to before ``end``."""
+    position = bisect_left(keys, begin)
+    return position < len(keys) and keys[position] < end

@@ -1,10 +1,10 @@
-"""What can be wrong with the tables of a partition. The messages are for people."""
+"""Errors of a partition's tables. Their messages are meant for operators."""
 
 from __future__ import annotations
 
 
 class StoreError(Exception):
-    """The tables of a partition can't be used as asked."""
+    """An operation on a partition's tables failed."""
 
 
 class WrongStore(StoreError):
@@ -12,7 +12,7 @@ class WrongStore(StoreError):
 
 
 class StoreCorrupted(StoreError):
-    """What was read is not what was written. ``table`` and ``key`` are empty when it is the file as a whole."""
+    """Stored data is damaged. ``table`` and ``key`` are empty if the damage affects the whole file."""
 
     def __init__(self, path: str, what: str, table: str = "", key: bytes = b"") -> None:
         where = f"table {table}, key {key.hex()}: " if table else ""
@@ -22,8 +22,8 @@ class StoreCorrupted(StoreError):
 
 
 class StoreFull(StoreError):
-    """The disk has no room for a checkpoint; it is tried again until there is."""
+    """The disk is too full for a write-back, which is retried until it succeeds."""
 
 
 class StoreFailed(StoreError):
-    """The disk failed. Nothing more is written; the process must end, and the log brings back what is missing."""
+    """The disk failed. Nothing more is written, and the process must exit; a restart replays the log."""

@@ -1,5 +1,8 @@
-"""Tables in memory, for tests and simulation: `MemoryStorage` is what `apply` works on, `MemoryStore` the twin of
-`LmdbStore`. Nothing in it is ever durable, so a restart replays the whole log."""
+"""Tables in memory, for tests and simulation.
+
+`MemoryStorage` is enough for `apply`. `MemoryStore` replaces `LmdbStore`; it is never durable, so a restart replays the
+whole log.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ V = TypeVar("V")
 
 
 class MemoryStorage:
-    """Implements `tables.Storage`."""
+    """Implements `Storage` with dictionaries."""
 
     def __init__(self) -> None:
         self._tables: dict[str, dict[bytes, _Group]] = {table.name: {} for table in ALL_TABLES}
@@ -62,7 +65,7 @@ class MemoryStorage:
 
 
 class _Group:
-    """Rows of one group. Their order is kept from the first scan on: most groups are never scanned."""
+    """The rows of one group. They are kept sorted only after the first scan, since most groups are never scanned."""
 
     __slots__ = ("_subs", "rows")
 
@@ -80,7 +83,7 @@ class _Group:
             del self._subs[bisect_left(self._subs, sub)]
 
     def scan(self, start: bytes, limit: int | None) -> Iterator[tuple[bytes, Any]]:
-        """As of now: the pairs are taken before the first is handed out."""
+        """Return an iterator over a copy of the rows, which later changes don't affect."""
         if self._subs is None:
             self._subs = sorted(self.rows)
         first = bisect_left(self._subs, start)
@@ -90,7 +93,7 @@ class _Group:
 
 
 def digest(storage: TableReader) -> str:
-    """A hash over all rows of all tables: equal for replicas that applied the same log, whatever stores them."""
+    """Hash all rows of all tables. Replicas that applied the same log have the same hash, in any storage."""
     state = hashlib.sha256()
     for table in ALL_TABLES:
         encode = table.encoder().encode
@@ -122,7 +125,7 @@ def encode_tables(storage: Storage, applied_index: int) -> bytes:
 
 
 def decode_tables(data: bytes, storage: Storage) -> int:
-    """Into an empty ``storage``; returns the index of the last entry in the copy. Raises msgspec.DecodeError."""
+    """Load a snapshot into an empty ``storage``, and return its last entry's index. Raises msgspec.DecodeError."""
     copy = msgspec.msgpack.decode(data, type=_Copy)
     for table in ALL_TABLES:
         decode = table.decoder().decode
@@ -132,14 +135,14 @@ def decode_tables(data: bytes, storage: Storage) -> int:
 
 
 class SnapshotFiles(Protocol):
-    """Where the snapshots of a store without files of its own lie."""
+    """The file system in which a `MemoryStore` stores its snapshots."""
 
     def write(self, path: str, data: bytes) -> None: ...
     def read(self, path: str) -> bytes: ...
 
 
 class _MemoryView(MemoryStorage):
-    """A copy: whoever reads it is in another thread."""
+    """A copy of all rows, which another thread can read safely."""
 
     def __init__(self, storage: MemoryStorage) -> None:
         super().__init__()
@@ -159,11 +162,11 @@ class _MemoryView(MemoryStorage):
             yield pairs[-1][0] + b"\x00", [found for _, found in pairs]
 
     def counted(self, table: Table[Any], start: bytes, kinds: Kinds) -> Iterator[tuple[bytes, KindCounts]]:
-        for behind, rows in self.bulk(table, b"", start, None):
-            yield behind, kinds.count(rows)
+        for end, rows in self.bulk(table, b"", start, None):
+            yield end, kinds.count(rows)
 
     def close(self) -> None:
-        """Nothing to let go of."""
+        """Do nothing; a copy holds no resources."""
 
 
 class MemoryStore(MemoryStorage):
@@ -182,10 +185,10 @@ class MemoryStore(MemoryStorage):
         self._files = files
 
     def write_back(self, applied_index: int) -> None:
-        """Nothing to write to."""
+        """Do nothing; there is no file."""
 
     async def flush(self, applied_index: int) -> None:
-        """Nothing to write to."""
+        """Do nothing; there is no file."""
 
     async def view(self) -> View:
         return _MemoryView(self)
@@ -212,4 +215,4 @@ class MemoryStore(MemoryStorage):
         return TablesDigest(self.durable_index, 0, digest(self))
 
     async def close(self) -> None:
-        """Nothing to let go of."""
+        """Do nothing; there is no file."""

@@ -1,14 +1,14 @@
-"""What changed since the last checkpoint: row objects in memory, not encoded, over what the store holds on disk.
+"""Overlays: the rows that changed since the last write-back, held in memory as objects on top of the file.
 
 ::
 
-    active    what is being applied            a read looks here first,
-    frozen    what a checkpoint is writing     then here,
-    LMDB      the last durable checkpoint      then there
+    active    changes that are being applied       a read checks this first,
+    frozen    changes that are being written       then this,
+    LMDB      the last finished write-back         then the file
 
-A row that is there hides the one below, and so does a tombstone. A group that was deleted as a whole hides everything
-below it (`dropped`); rows that were put into it afterwards stand above that. Rows are immutable, so a frozen overlay
-may be read by the thread that writes it while the event loop reads it too.
+A row or a tombstone hides the row with the same key in lower layers. A deleted group (`dropped`) hides all its rows in
+lower layers, but not those that were put afterwards. Rows are immutable, so the writing thread and the event loop may
+read a frozen overlay at the same time.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ from holdfast_partition_processor.model.stream import EmittedItems, size_of
 from holdfast_partition_processor.model.tables import Expiring, Frame, Lock, Promise, Table
 
 ROW_BYTES = 200
-"""What a row costs beside its payload: key, dictionary entry, object headers."""
+"""The estimated memory of a row besides its payload: key, dictionary entry and object headers."""
 FRAME_BYTES = ROW_BYTES + 100
 INVOCATION_BYTES = ROW_BYTES + 800
 
-FEW = 32
-"""So few keys are sorted anew for each scan, or inserted one by one into a long sorted list."""
+SMALL_GROUP_ROWS = 32
+"""Up to this many keys are sorted for each scan, or inserted one by one into a long sorted list."""
 
 
 class _Tombstone:
@@ -41,7 +41,7 @@ TOMBSTONE: Final[Any] = _Tombstone()
 MISSING: Final[Any] = object()
 
 Rows = dict[bytes, Any]
-"""Of one group: by sub, a row or TOMBSTONE."""
+"""The rows of one group by sub key. A deleted row is TOMBSTONE."""
 
 
 class Overlay:
@@ -52,15 +52,14 @@ class Overlay:
     def __init__(self, tables: tuple[str, ...], last_invocation: bytes) -> None:
         self.tables: dict[str, dict[bytes, Rows]] = {name: {} for name in tables}
         self.dropped: dict[str, set[bytes]] = {name: set() for name in tables}
-        """Groups of which nothing below counts."""
+        """The deleted groups of each table, whose rows in lower layers are hidden."""
         self.bytes = 0
         self.last_invocation = last_invocation
-        """No row of INVOCATIONS stands behind it, here or below. Ids begin with their time, so a new one is not
-        looked for in vain."""
-        self._orders: dict[tuple[str, bytes], _Order] = {}  # of long groups that were scanned
+        """The highest sub of INVOCATIONS in this or a lower layer. New ids mostly sort higher, so need no lookup."""
+        self._orders: dict[tuple[str, bytes], _Order] = {}  # For large groups that have been scanned.
 
     def put(self, table: Table[Any], group: bytes, sub: bytes, row: Any) -> None:
-        """Each invocation comes here a dozen times: so there are no calls in it for the rows that all have."""
+        """Store a row. Each invocation calls this a dozen times, so the common row types are sized inline."""
         groups = self.tables[table.name]
         rows = groups.get(group)
         if rows is None:
@@ -79,7 +78,7 @@ class Overlay:
                     self.last_invocation = sub
             elif kind is bytes:
                 self.bytes += len(row) - len(before)
-            elif kind not in _STEADY:
+            elif kind not in _FIXED_SIZE:
                 self.bytes += approximate_bytes(row) - approximate_bytes(before)
         elif kind is Frame:
             self.bytes += FRAME_BYTES + len(row.raw)
@@ -112,17 +111,17 @@ class Overlay:
         return not any(self.tables.values())
 
     def changes(self) -> Iterator[tuple[str, Mapping[bytes, Rows], set[bytes]]]:
-        """To be written in this order: table, rows by group, and the groups of which nothing older counts."""
+        """Yield each changed table's name, rows by group, and deleted groups, in the order of writing."""
         for name, groups in self.tables.items():
             if groups:
                 yield name, groups, self.dropped[name]
 
     def page(self, table: str, group: bytes, start: bytes, count: int) -> tuple[list[bytes], bool]:
-        """So many subs from ``start`` on, those of tombstones too, and whether there are more behind them."""
+        """Return up to ``count`` subs from ``start`` on, including tombstones, and whether more follow."""
         rows = self.tables[table].get(group)
         if rows is None:
             return [], False
-        if len(rows) <= FEW:
+        if len(rows) <= SMALL_GROUP_ROWS:
             keys, first = sorted([sub for sub in rows if sub >= start]), 0
         else:
             order = self._orders.get((table, group))
@@ -132,55 +131,54 @@ class Overlay:
             first = bisect_left(keys, start)
         return keys[first : first + count], first + count < len(keys)
 
-    def first_alive(self, table: str, group: bytes) -> bytes:
-        """No row that is alive, here or below, has a smaller sub."""
+    def live_floor(self, table: str, group: bytes) -> bytes:
+        """Return a lower bound for the subs of the group's live rows, in this and all lower layers."""
         order = self._orders.get((table, group))
         return b"" if order is None else order.floor
 
-    def none_alive_before(self, table: str, group: bytes, sub: bytes) -> None:
-        """Whoever scanned found it so."""
+    def raise_live_floor(self, table: str, group: bytes, sub: bytes) -> None:
+        """Raise the bound of `live_floor`, after a scan found no live row before ``sub``."""
         order = self._orders.get((table, group))
         if order is not None:
             order.floor = sub
 
 
 class _Order:
-    """The subs of a group, sorted."""
+    """The sorted subs of a large group."""
 
-    __slots__ = ("_keys", "_late", "floor")
+    __slots__ = ("_keys", "_unsorted", "floor")
 
     def __init__(self, rows: Rows) -> None:
         self.floor = b""
-        """See `Overlay.first_alive`. Without it, taking the first of a long queue again and again would walk over the
-        tombstones of all that were taken before."""
+        """See `Overlay.live_floor`. Without it, each read of a queue's head would pass all earlier tombstones."""
         self._keys = sorted(rows)
-        self._late: list[bytes] = []  # not sorted in yet
+        self._unsorted: list[bytes] = []  # New subs that are not in `_keys` yet.
 
     def put(self, sub: bytes, row: Any, is_new: bool) -> None:
         if row is TOMBSTONE:
             if sub == self.floor:
-                self.floor = sub + b"\x00"  # the next possible one
+                self.floor = sub + b"\x00"  # The next possible sub.
         elif sub < self.floor:
             self.floor = sub
         if is_new:
-            if not self._late and sub > self._keys[-1]:
+            if not self._unsorted and sub > self._keys[-1]:
                 self._keys.append(sub)
             else:
-                self._late.append(sub)
+                self._unsorted.append(sub)
 
     def sorted(self) -> list[bytes]:
-        if len(self._late) <= FEW:
-            for sub in self._late:
+        if len(self._unsorted) <= SMALL_GROUP_ROWS:
+            for sub in self._unsorted:
                 insort(self._keys, sub)
         else:
-            self._keys += self._late
-            self._keys.sort()  # a sorted list and a short tail: merged, not sorted anew
-        self._late = []
+            self._keys += self._unsorted
+            self._keys.sort()  # Timsort merges the short tail into the sorted run.
+        self._unsorted = []
         return self._keys
 
 
 def approximate_bytes(row: Any) -> int:
-    """Memory of a row's payload, roughly: what grows with what users send is counted, the rest is a constant."""
+    """Estimate the memory of a row's payload. Parts that users can enlarge are measured; the rest is a constant."""
     size = _SIZE.get(type(row), 100)
     return size if isinstance(size, int) else size(row)
 
@@ -203,5 +201,5 @@ _SIZE: dict[type, int | Callable[[Any], int]] = {
     Lock: 0,
 }
 
-_STEADY = frozenset({Invocation, LimitState, Lock, FairShare, int})
-"""Rows that are replaced again and again, and stay as large as they are."""
+_FIXED_SIZE = frozenset({Invocation, LimitState, Lock, FairShare, int})
+"""Row types that are replaced often and whose estimated size is constant."""

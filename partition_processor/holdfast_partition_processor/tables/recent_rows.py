@@ -1,6 +1,6 @@
-"""Rows that a checkpoint has written and that the next commands are likely to read, kept in memory.
+"""Rows that a write-back has written and that the next commands are likely to read, kept in memory.
 
-Reading a row from the file costs as much as applying a command. A cached row is the row as of the latest checkpoint
+Reading a row from the file costs as much as applying a command. A cached row is the row as of the latest write-back
 that has begun, so it counts only where no overlay has the key.
 """
 
@@ -20,8 +20,8 @@ class RecentRows:
         self.tables: dict[str, Rows] = {name: {} for name in ROWS_MAX}
         """By table and sub, a row or TOMBSTONE."""
 
-    def take_in(self, frozen: Overlay) -> None:
-        """Update the cache from an overlay whose checkpoint begins."""
+    def merge(self, frozen: Overlay) -> None:
+        """Update the cache from an overlay whose write-back begins."""
         for name, cached in self.tables.items():
             rows = frozen.tables[name].get(b"", {})
             if name == INVOCATIONS.name:

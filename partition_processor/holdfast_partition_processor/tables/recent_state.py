@@ -1,7 +1,7 @@
-"""The whole state of small objects that were read lately: each call of an object brings it to its handler.
+"""Caches the whole state of small, recently read objects, since each call sends that state to its handler.
 
-Without this it is a scan of the file and two overlays for each call. What is kept is the state at some moment since the
-last checkpoint began, so the active overlay has all that happened since, and saying that again does no harm.
+Without the cache, each call scans the file and two overlays. A cached state is from some moment since the last
+write-back started. The active overlay has every change since then, and applying one of them twice is harmless.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from holdfast_partition_processor.tables.stored_table import StoredRow
 OBJECT_ROWS_MAX = 16
 OBJECT_BYTES_MAX = 8 * 1024
 BYTES_MAX = 4 * 1024 * 1024
-"""Of one partition, roughly; all is forgotten when there is more."""
+"""Approximate maximum size of one partition's cache, which is cleared when it is full."""
 
 
 class RecentState:
@@ -23,8 +23,8 @@ class RecentState:
         self._objects: dict[bytes, Rows] = {}
         self._bytes = 0
 
-    def of(self, group: bytes, active: Overlay) -> list[tuple[bytes, Any]] | None:
-        """As a scan gives it. None: it is not known here."""
+    def get(self, group: bytes, active: Overlay) -> list[tuple[bytes, Any]] | None:
+        """Return the object's current rows in scan order, or None if they are not cached."""
         rows = self._objects.get(group)
         if rows is None:
             return None
@@ -35,20 +35,20 @@ class RecentState:
             rows = changed if group in active.dropped[STATE.name] else rows | changed
         return sorted([pair for pair in rows.items() if pair[1] is not TOMBSTONE])
 
-    def keep(self, group: bytes, found: list[tuple[bytes, Any]]) -> list[tuple[bytes, Any]]:
-        """These are all its rows now. Returns them, decoded if they are kept. Raises StoreCorrupted."""
+    def store(self, group: bytes, found: list[tuple[bytes, Any]]) -> list[tuple[bytes, Any]]:
+        """Cache all rows of an object if it is small. Return them, possibly decoded. Raises StoreCorrupted."""
         if sum([row.size for _, row in found if type(row) is StoredRow]) > OBJECT_BYTES_MAX:
             return found
         found = [(sub, row.decode() if type(row) is StoredRow else row) for sub, row in found]
-        self._forget(group)
+        self._evict(group)
         self._add(group, dict(found))
         return found
 
-    def take_in(self, frozen: Overlay) -> None:
-        """It is the active overlay no longer."""
+    def merge(self, frozen: Overlay) -> None:
+        """Apply the changes of an overlay that has just been frozen."""
         changes, dropped = frozen.tables[STATE.name], frozen.dropped[STATE.name]
         for group in self._objects.keys() & changes.keys():
-            rows, changed = self._forget(group), changes[group]
+            rows, changed = self._evict(group), changes[group]
             if rows is not None and len(changed) <= OBJECT_ROWS_MAX:
                 rows = changed if group in dropped else rows | changed
                 self._add(group, {sub: row for sub, row in rows.items() if row is not TOMBSTONE})
@@ -63,7 +63,7 @@ class RecentState:
         self._objects[group] = rows
         self._bytes += size
 
-    def _forget(self, group: bytes) -> Rows | None:
+    def _evict(self, group: bytes) -> Rows | None:
         rows = self._objects.pop(group, None)
         if rows is not None:
             self._bytes -= _size(group, rows)

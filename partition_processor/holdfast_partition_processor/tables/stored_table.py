@@ -1,7 +1,7 @@
-"""One table as it lies in the store: look-ups, ordered scans, and the writing of an overlay.
+"""One table in the store's file: lookups, ordered scans, and the writing of an overlay.
 
-Every method is handed the transaction, so this module knows nothing of environments, threads or durability. Scans read
-chunk by chunk and look for their place again at each, so that they outlive the transaction they began with.
+Every method takes the transaction, so this module does not deal with environments, threads or durability. Scans read in
+batches and seek again for each batch, so they can outlive the transaction in which they started.
 """
 
 from __future__ import annotations
@@ -17,43 +17,45 @@ import msgspec
 
 from holdfast_partition_processor.model.tables import Table
 from holdfast_partition_processor.tables import row_format as rf
-from holdfast_partition_processor.tables.count_cache import KINDS_MAX, CountCache, KindCounts, Part, is_between
+from holdfast_partition_processor.tables.count_cache import KINDS_MAX, CountCache, CountedRange, KindCounts, is_between
 from holdfast_partition_processor.tables.errors import StoreCorrupted
 from holdfast_partition_processor.tables.overlay import TOMBSTONE, Rows
 
-CHUNK_ROWS = 64
-CHUNK_BYTES_MAX = 1024 * 1024
-"""A chunk ends with the row that passes this, so that rows of 32 MiB aren't gathered."""
+BATCH_ROWS = 64
+BATCH_BYTES_MAX = 1024 * 1024
+"""A batch ends with the row that exceeds this size, so that rows of 32 MiB don't accumulate."""
 
 BULK_ROWS = 256
-"""The event loop waits as long as these take."""
+"""Number of rows decoded in one call, during which the event loop can't get the GIL."""
 _LIST = b"\xdd"
-"""A list in MessagePack, before its length in 32 bits."""
+"""The MessagePack prefix of an array with a 32-bit length."""
 _NUMBER = b"\xce"
-"""An unsigned number of 32 bits, as a checksum is."""
+"""The MessagePack prefix of a 32-bit unsigned integer, which turns a row's checksum into an array element."""
 
 HASHED_ROWS = 200
 PAUSE_SECONDS = 0.0002
-"""After so many rows that are hashed in a thread beside the event loop, which would wait for the interpreter else."""
+"""A hashing thread sleeps this long after every HASHED_ROWS rows, so that the event loop gets the GIL."""
 
 
 class Kinds(Protocol):
-    """Tells which rows are alike in what somebody asks."""
+    """Groups rows into kinds, which are equivalent for one counting query."""
 
     @property
     def question(self) -> object:
-        """The same for those who ask for the same."""
+        """The cache key of the query; it is equal for queries that group rows alike."""
 
     @property
     def type(self) -> Any:
-        """Of the rows, when they are decoded."""
+        """The type as which the rows are decoded."""
 
     def recognise(self, stored: list[tuple[bytes, bytes]]) -> tuple[KindCounts, list[tuple[bytes, bytes]]]:
-        """Rows that are known by a part of them that was seen before: the rest is neither read nor checked. And the
-        others as they are stored."""
+        """Count the encoded rows whose relevant part was seen before, without decoding or checking them.
+
+        Return those counts and the remaining rows.
+        """
 
     def learn(self, rows: list[Any]) -> None:
-        """Those others, checked and decoded."""
+        """Remember the rows that `recognise` did not know, which are now checked and decoded."""
 
     def count(self, rows: list[Any]) -> KindCounts: ...
 
@@ -72,16 +74,16 @@ class StoredTable:
         self.name = table.name
         self._db = db
         self._path = path
-        self._library_error = library_error  # what LMDB raises when it meets a damaged page
+        self._library_error = library_error  # The exception that LMDB raises for a damaged page.
         self._table = table
         self._encode = table.encoder().encode
         self._decode = table.decoder().decode
         self._counts = counts or CountCache()
-        self._reader: Any = None  # the transaction that `_cursor` belongs to
+        self._reader: Any = None  # The transaction that `_cursor` belongs to.
         self._cursor: Any = None
 
     def get(self, reader: Any, group: bytes, sub: bytes) -> Any | None:
-        """Raises StoreCorrupted."""
+        """Return a decoded row, or None if it does not exist. Raises StoreCorrupted."""
         key = rf.group_prefix(group) + rf.sub_in_key(sub)
         try:
             value = reader.get(key, db=self._db)
@@ -107,30 +109,29 @@ class StoredTable:
     def page(
         self, reader: Callable[[], Any], group: bytes, start: bytes, rows_max: int
     ) -> tuple[list[tuple[bytes, StoredRow]], bool]:
-        """(sub, row still encoded) of one group, ascending, from ``start`` on, and whether there may be more of them.
-        ``reader`` gives the transaction of the moment."""
+        """Return a group's next (sub, encoded row) pairs from ``start`` on, and whether more may follow."""
         prefix = rf.group_prefix(group)
         begin = len(prefix)
         if len(start) < rf.SUB_BEGIN_BYTES:
-            chunk, more = self._read_chunk(reader(), prefix, prefix + start, rows_max)
-            if max([len(key) for key, _ in chunk], default=0) < begin + rf.SUB_BEGIN_BYTES:
+            batch, more = self._read_batch(reader(), prefix, prefix + start, rows_max)
+            if max([len(key) for key, _ in batch], default=0) < begin + rf.SUB_BEGIN_BYTES:
                 hashed = rf.group_is_hashed(group)
-                return [(key[begin:], StoredRow(self, key, value, hashed)) for key, value in chunk], more
+                return [(key[begin:], StoredRow(self, key, value, hashed)) for key, value in batch], more
         rows: list[tuple[bytes, StoredRow]] = []
         size = 0
         for sub, row in self._scan(reader, group, start):
             rows.append((sub, row))
             size += row.size
-            if len(rows) == rows_max or size >= CHUNK_BYTES_MAX:
+            if len(rows) == rows_max or size >= BATCH_BYTES_MAX:
                 return rows, True
         return rows, False
 
     def _scan(self, reader: Callable[[], Any], group: bytes, start: bytes) -> Iterator[tuple[bytes, StoredRow]]:
-        """The same, for any length: subs that share a beginning too long for a key are put in order here."""
+        """Yield a group's rows in order. Long subs with a common prefix are stored by hash, so they are sorted here."""
         prefix = rf.group_prefix(group)
         hashed = rf.group_is_hashed(group)
         cluster: list[tuple[bytes, StoredRow]] = []
-        for key, value in self._chunks(reader, prefix, prefix + start[: rf.SUB_BEGIN_BYTES]):
+        for key, value in self._batches(reader, prefix, prefix + start[: rf.SUB_BEGIN_BYTES]):
             sub = key[len(prefix) :]
             row = StoredRow(self, key, value, hashed)
             if len(sub) < rf.SUB_BEGIN_BYTES:
@@ -150,8 +151,10 @@ class StoredTable:
         yield from sorted(cluster, key=_first)
 
     def rows(self, reader: Any, group: bytes, start: bytes, type: Any = None) -> Iterator[tuple[bytes, Any]]:
-        """All rows of a group from ``start`` on, decoded, for those who read a lot; ``reader`` stays open meanwhile. A
-        ``type`` with only the first fields of the table's rows skips the others. Raises StoreCorrupted."""
+        """Yield a group's decoded rows from ``start`` on. ``reader`` must stay open. Raises StoreCorrupted.
+
+        If ``type`` has only the first fields of the table's rows, the other fields are skipped.
+        """
         prefix = rf.group_prefix(group)
         begin = len(prefix)
         decode = self._decode if type is None else msgspec.msgpack.Decoder(type).decode
@@ -162,12 +165,12 @@ class StoredTable:
             return
         seek, more = prefix + start, True
         while more:
-            chunk, more = self._read_chunk(reader, prefix, seek, CHUNK_ROWS)
-            if max([len(key) for key, _ in chunk], default=0) >= begin + rf.SUB_BEGIN_BYTES:
+            batch, more = self._read_batch(reader, prefix, seek, BATCH_ROWS)
+            if max([len(key) for key, _ in batch], default=0) >= begin + rf.SUB_BEGIN_BYTES:
                 for sub, row in self._scan(lambda: reader, group, seek[begin:]):
                     yield sub, row.decode()
                 return
-            for key, value in chunk:
+            for key, value in batch:
                 body = value[rf.CHECKSUM_BYTES :]
                 if crc32c(key + body) != from_bytes(value[: rf.CHECKSUM_BYTES], "big"):
                     raise StoreCorrupted(self._path, "checksum mismatch", self.name, key)
@@ -176,13 +179,15 @@ class StoredTable:
                 except msgspec.DecodeError as error:
                     raise StoreCorrupted(self._path, f"not a row of this release: {error}", self.name, key) from error
             if more:
-                seek = chunk[-1][0] + b"\x00"
+                seek = batch[-1][0] + b"\x00"
 
     def bulk(
         self, reader: Any, group: bytes, start: bytes, type: Any, changed: Mapping[bytes, Any]
     ) -> Iterator[tuple[bytes, list[Any]]]:
-        """As `rows`, many at once, but for those that have ``changed``; each time with the sub where to go on. For
-        tables of small rows under short names, whose number is what costs time. Raises StoreCorrupted."""
+        """Like `rows`, but yield batches, each with the sub at which to continue, and skip the ``changed`` rows.
+
+        This is meant for tables of many small rows with short subs. Raises StoreCorrupted.
+        """
         prefix = rf.group_prefix(group)
         begin = len(prefix)
         decode = msgspec.msgpack.Decoder(list[int | type]).decode
@@ -190,58 +195,60 @@ class StoredTable:
         try:
             with reader.cursor(self._db) as cursor:
                 following = cursor.iternext() if cursor.set_range(prefix + start) else iter(())
-                while chunk := list(islice(following, BULK_ROWS)):
-                    if not chunk[-1][0].startswith(prefix):
+                while batch := list(islice(following, BULK_ROWS)):
+                    if not batch[-1][0].startswith(prefix):
                         following = iter(())
-                        chunk = [pair for pair in chunk if pair[0].startswith(prefix)]
-                        if not chunk:
+                        batch = [pair for pair in batch if pair[0].startswith(prefix)]
+                        if not batch:
                             return
-                    last = chunk[-1][0]
+                    last = batch[-1][0]
                     if first_changed is not None and first_changed <= last:
-                        chunk = [pair for pair in chunk if pair[0][begin:] not in changed]
-                    rows = self._decoded(chunk, decode)
-                    if sum([len(value) for _, value in chunk]) < CHUNK_BYTES_MAX:
+                        batch = [pair for pair in batch if pair[0][begin:] not in changed]
+                    rows = self._decoded(batch, decode)
+                    if sum([len(value) for _, value in batch]) < BATCH_BYTES_MAX:
                         yield last[begin:] + b"\x00", rows
-                    else:  # one by one: whoever reads them may have enough after any of them
-                        yield from ((key[begin:] + b"\x00", [row]) for (key, _), row in zip(chunk, rows, strict=True))
+                    else:  # Yield large rows singly, since the caller may stop after any of them.
+                        yield from ((key[begin:] + b"\x00", [row]) for (key, _), row in zip(batch, rows, strict=True))
         except self._library_error as error:
             raise StoreCorrupted(self._path, str(error), self.name, prefix) from error
 
     def counted(
         self, reader: Any, start: bytes, kinds: Kinds, changed: Mapping[bytes, Any]
     ) -> Iterator[tuple[bytes, KindCounts]]:
-        """How many rows there are of each kind, part by part, but for those that have ``changed``; each time with the
-        sub where to go on. For tables with one group, as `bulk`. Raises StoreCorrupted."""
+        """Yield the counts by kind of consecutive key ranges, each with the sub at which to continue.
+
+        The ``changed`` rows are left out. The table must have one group, of small rows. Raises StoreCorrupted.
+        """
         prefix = rf.group_prefix(b"")
         row: Any = kinds.type
         decode = msgspec.msgpack.Decoder(list[int | row]).decode
-        seen, behind = reader.id(), b""
-        known = self._counts.of(kinds.question, seen)
+        seen, end = reader.id(), b""
+        known = self._counts.lookup(kinds.question, seen)
         begins, touched = sorted(known), sorted([prefix + sub for sub in changed])
-        counted: dict[bytes, Part] = {}
+        counted: dict[bytes, CountedRange] = {}
         begin = prefix + start
         try:
             with reader.cursor(self._db) as cursor:
                 while True:
                     part = known.get(begin)
                     if part is None or is_between(touched, begin, part.end):
-                        chunk = list(islice(cursor.iternext(), BULK_ROWS)) if cursor.set_range(begin) else []
-                        if not chunk:
+                        batch = list(islice(cursor.iternext(), BULK_ROWS)) if cursor.set_range(begin) else []
+                        if not batch:
                             return
-                        is_whole, behind = len(chunk) == BULK_ROWS, chunk[-1][0] + b"\x00"
-                        place = bisect_left(begins, behind) - 1
-                        if place >= 0 and begins[place] > begin:  # from there on it is known
-                            is_whole, behind = True, begins[place]
-                            chunk = chunk[: bisect_left(chunk, (behind,))]
-                        if is_between(touched, begin, behind):
+                        is_whole, end = len(batch) == BULK_ROWS, batch[-1][0] + b"\x00"
+                        position = bisect_left(begins, end) - 1
+                        if position >= 0 and begins[position] > begin:  # A cached range starts there.
+                            is_whole, end = True, begins[position]
+                            batch = batch[: bisect_left(batch, (end,))]
+                        if is_between(touched, begin, end):
                             is_whole = False
-                            chunk = [pair for pair in chunk if pair[0][len(prefix) :] not in changed]
-                        found, chunk = kinds.recognise(chunk)
-                        if chunk:
-                            rows = self._decoded(chunk, decode)
+                            batch = [pair for pair in batch if pair[0][len(prefix) :] not in changed]
+                        found, batch = kinds.recognise(batch)
+                        if batch:
+                            rows = self._decoded(batch, decode)
                             kinds.learn(rows)
                             found += kinds.count(rows)
-                        part = Part(behind, seen, found)
+                        part = CountedRange(end, seen, found)
                         if is_whole and len(found) <= KINDS_MAX:
                             counted[begin] = part
                     begin = part.end
@@ -249,10 +256,10 @@ class StoredTable:
         except self._library_error as error:
             raise StoreCorrupted(self._path, str(error), self.name, prefix) from error
         finally:
-            self._counts.keep(kinds.question, counted)
+            self._counts.store(kinds.question, counted)
 
     def _decoded(self, stored: list[tuple[bytes, bytes]], decode: Callable[[bytes], list[Any]]) -> list[Any]:
-        """All as one list, in one call, in which each row stands behind its checksum."""
+        """Check and decode rows in one call, as one array in which each row follows its checksum."""
         crc32c = google_crc32c.value
         length = _LIST + (2 * len(stored)).to_bytes(4, "big")
         try:
@@ -263,15 +270,15 @@ class StoredTable:
         except msgspec.DecodeError as error:
             message = str(error)
         for key, value in stored:
-            self._checked(key, value)  # says which
+            self._checked(key, value)  # Raises an error that names the damaged row.
         raise StoreCorrupted(self._path, message, self.name, stored[0][0])
 
-    def twin(self) -> StoredTable:
-        """The same table for another thread: cursors and decoders are not shared."""
+    def for_thread(self) -> StoredTable:
+        """Return a copy of this object for another thread, since cursors and decoders can't be shared."""
         return StoredTable(self._table, self._db, self._path, self._library_error, self._counts)
 
     def groups(self, reader: Callable[[], Any], prefix: bytes, start: bytes) -> Iterator[bytes]:
-        """Groups that begin with ``prefix``, ascending, from ``start`` on."""
+        """Yield the groups that start with ``prefix``, in ascending order from ``start``."""
         first, fence = max(prefix, start), rf.group_seek(prefix)
         seek = rf.group_seek(first)
         cluster: list[bytes] = []
@@ -299,39 +306,42 @@ class StoredTable:
         yield from sorted(cluster)
 
     def stat(self, reader: Any) -> dict[str, int]:
-        """How many pages it has, by kind."""
+        """Return LMDB's statistics: the numbers of entries and of pages of each type."""
         found: dict[str, int] = reader.stat(self._db)
         return found
 
     def last_sub(self, reader: Any) -> bytes:
-        """Of the last row, of a table with one group."""
+        """Return the highest sub of a table with one group, or b"" if it is empty."""
         with reader.cursor(self._db) as cursor:
             return bytes(cursor.key())[len(rf.group_prefix(b"")) :] if cursor.last() else b""
 
     def write(self, writer: Any, groups: Mapping[bytes, Rows], dropped: Iterable[bytes]) -> None:
-        """Delete what there is of the groups that were ``dropped``, then bring the rows of ``groups`` to what they say,
-        inside a write transaction. All rows go in one call: the library lets go of the interpreter at each, and the
-        event loop wants it."""
-        gone: list[bytes] = []
+        """Delete the ``dropped`` groups, and then write the rows and tombstones of ``groups``.
+
+        All rows are put in one call, because each call to the library releases the GIL and must then wait for it.
+        """
+        deleted: list[bytes] = []
         prefix = rf.group_prefix(b"")
-        self._counts.writes(writer.id(), (prefix + sub for sub in groups.get(b"", ())))
+        self._counts.invalidate(writer.id(), (prefix + sub for sub in groups.get(b"", ())))
         with writer.cursor(self._db) as cursor:
             for group in dropped:
                 begin = rf.group_prefix(group)
                 found = cursor.set_range(begin)
                 while found and cursor.key().startswith(begin):
-                    found = cursor.delete()  # and stands on the next one
-            cursor.putmulti(self._encoded(groups, gone))
-        if len(gone) > writer.stat(self._db)["entries"]:
-            # Rows that come and go within one checkpoint were never written: to look for each would take longer.
+                    found = cursor.delete()  # This moves the cursor to the next row.
+            cursor.putmulti(self._encoded(groups, deleted))
+        if len(deleted) > writer.stat(self._db)["entries"]:
+            # Rows that were put and deleted within one write-back are not in the file. One scan beats a lookup of each.
             with writer.cursor(self._db) as cursor:
-                gone = list(set(gone).intersection(cursor.iternext(values=False))) if cursor.first() else []
-        for key in gone:
+                deleted = list(set(deleted).intersection(cursor.iternext(values=False))) if cursor.first() else []
+        for key in deleted:
             writer.delete(key, db=self._db)
 
     def hash_rows(self, reader: Any, update: Callable[[bytes], object]) -> int:
-        """All rows as this release writes them: an earlier one may have left out fields that are new. Returns how many.
-        The event loop gets the interpreter now and then. Raises StoreCorrupted."""
+        """Hash all rows, and return their number. Raises StoreCorrupted.
+
+        Each row is encoded again, because an earlier release may have written it without the newer fields.
+        """
         count = 0
         try:
             with reader.cursor(self._db) as cursor:
@@ -345,8 +355,8 @@ class StoredTable:
             raise StoreCorrupted(self._path, str(error), self.name, b"") from error
         return count
 
-    def _encoded(self, groups: Mapping[bytes, Rows], gone: list[bytes]) -> Iterator[tuple[bytes, bytes]]:
-        """Keys and values of the rows; the keys of tombstones go to ``gone``."""
+    def _encoded(self, groups: Mapping[bytes, Rows], deleted: list[bytes]) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the keys and values of the rows, and append the keys of tombstones to ``deleted``."""
         encode, encode_value = self._encode, rf.encode_value
         for group, rows in groups.items():
             prefix = rf.group_prefix(group)
@@ -355,40 +365,40 @@ class StoredTable:
                 is_long = len(sub) > rf.SUB_BYTES_MAX
                 key = prefix + (rf.sub_in_key(sub) if is_long else sub)
                 if row is TOMBSTONE:
-                    gone.append(key)
+                    deleted.append(key)
                 elif is_long or hashed:
                     yield key, encode_value(key, rf.join_long(group, sub, encode(row)))
                 else:
                     yield key, encode_value(key, encode(row))
 
-    def _chunks(self, reader: Callable[[], Any], prefix: bytes, seek: bytes) -> Iterator[tuple[bytes, bytes]]:
+    def _batches(self, reader: Callable[[], Any], prefix: bytes, seek: bytes) -> Iterator[tuple[bytes, bytes]]:
         more = True
         while more:
-            chunk, more = self._read_chunk(reader(), prefix, seek, CHUNK_ROWS)
-            yield from chunk
+            batch, more = self._read_batch(reader(), prefix, seek, BATCH_ROWS)
+            yield from batch
             if more:
-                seek = chunk[-1][0] + b"\x00"
+                seek = batch[-1][0] + b"\x00"
 
-    def _read_chunk(
+    def _read_batch(
         self, reader: Any, prefix: bytes, seek: bytes, rows_max: int
     ) -> tuple[list[tuple[bytes, bytes]], bool]:
-        """Rows from ``seek`` on, and whether there may be more behind them."""
+        """Return the encoded rows from ``seek`` on, and whether more may follow."""
         if reader is not self._reader:
             self._reader, self._cursor = reader, reader.cursor(self._db)
-        chunk: list[tuple[bytes, bytes]] = []
+        batch: list[tuple[bytes, bytes]] = []
         size = 0
         try:
             if self._cursor.set_range(seek):
                 for key, value in self._cursor.iternext():
                     if not key.startswith(prefix):
                         break
-                    chunk.append((key, value))
+                    batch.append((key, value))
                     size += len(value)
-                    if len(chunk) == rows_max or size >= CHUNK_BYTES_MAX:
-                        return chunk, True
+                    if len(batch) == rows_max or size >= BATCH_BYTES_MAX:
+                        return batch, True
         except self._library_error as error:
             raise StoreCorrupted(self._path, str(error), self.name, seek) from error
-        return chunk, False
+        return batch, False
 
     def _checked(self, key: bytes, value: bytes) -> bytes:
         try:
@@ -404,7 +414,7 @@ class StoredTable:
 
 
 class StoredRow:
-    """A row as it was read, decoded when somebody wants it: most rows under an overlay are hidden by it."""
+    """An encoded row that is decoded on demand, since an overlay often hides it."""
 
     __slots__ = ("_key", "_table", "_value", "is_long")
 
@@ -419,7 +429,7 @@ class StoredRow:
         return len(self._value)
 
     def decode(self) -> Any:
-        """Raises StoreCorrupted."""
+        """Check and decode the row, or raise StoreCorrupted."""
         body = self._table._checked(self._key, self._value)
         return self._table._row(self._key, rf.split_long(body)[2] if self.is_long else body)
 

@@ -1,5 +1,4 @@
-"""When the tables of a partition are written to disk, what may be trimmed from the log after it, and when the disk is
-so far behind that new work must be refused."""
+"""Schedules the write-backs of a partition's tables, trims the log after each, and applies backpressure."""
 
 from __future__ import annotations
 
@@ -20,25 +19,24 @@ logger = logging.getLogger(__name__)
 
 class WriteBackOptions(msgspec.Struct, frozen=True):
     seconds: float = 2.0
-    """How long a change may be only in memory and in the log: what a restart has to replay."""
+    """Longest time that a change stays only in memory and in the log. It bounds the replay after a restart."""
     pending_bytes: int = 16 * 1024 * 1024
-    """Of changes in memory: then a checkpoint begins at once."""
+    """The size of unwritten changes at which a write-back starts immediately."""
     entries: int = 4_096
-    """Entries that changed nothing are also worth a checkpoint, so that the log can be trimmed."""
+    """The number of applied entries that justifies a write-back without changes, so that the log can be trimmed."""
     log_tail_entries: int = 0
-    """Left in the log behind the checkpoint. Whatever late followers may need the log keeps by itself, limited in
-    bytes."""
+    """Entries left in the log before the durable index. The log itself retains a tail for lagging followers."""
 
 
 TICKS = 4
 TICK_SECONDS_MIN = 0.5
-"""Within `WriteBackOptions.seconds` there are so many chances for an earlier checkpoint, at least this far apart."""
+"""Within `WriteBackOptions.seconds`, an early write-back is considered TICKS times, at least this far apart."""
 EXACT_SECONDS_MAX = 2.0
-"""For an entry at which the tables of all replicas are to be compared: so long they are written no further."""
+"""Longest time that write-backs are held up while `digest` waits for its entry."""
 
 
 class Store(t.Storage, Protocol):
-    """Tables that are made durable behind; `LmdbStore`, and `MemoryStore` as its twin."""
+    """Tables with deferred durability. `LmdbStore` and `MemoryStore` implement it."""
 
     on_durable: Callable[[int], None] | None
     on_error: Callable[[StoreFull | StoreFailed], None] | None
@@ -67,6 +65,8 @@ class Store(t.Storage, Protocol):
 
 
 class WriteBackScheduler:
+    """Starts the write-backs of one store, by time and by size, and reports when the disk falls behind."""
+
     def __init__(
         self, store: Store, log: PartitionLog, options: WriteBackOptions, on_failed: Callable[[StoreFailed], None]
     ) -> None:
@@ -77,16 +77,16 @@ class WriteBackScheduler:
         self._applied_index = store.durable_index
         self._timer: asyncio.TimerHandle | None = None
         self._tick_seconds = max(TICK_SECONDS_MIN, options.seconds / TICKS)
-        self._due_at = self._applied_at = 0.0  # in the loop's time
-        self._ended = False
-        self._too_much: str | None = None
+        self._due_at = self._applied_at = 0.0  # In the event loop's time.
+        self._stopped = False
+        self._refusal_reason: str | None = None
         self.is_behind = False
-        """New work is to be refused, see `refusal`."""
+        """Whether new work must be refused; see `refusal`."""
         self._unsaved_since: float | None = None
         self._writing_since: float | None = None
-        self._wanted: list[tuple[int, asyncio.Future[None]]] = []  # who waits until which entry is durable
+        self._waiters: list[tuple[int, asyncio.Future[None]]] = []  # Callers of `save`, with the index that each needs.
         self.exact_index = 0
-        """Tell `reached` when this entry is applied, before the next one is; 0: none."""
+        """The caller must call `reached` right after applying this entry; 0 if there is none."""
         self._exact: asyncio.Future[Awaitable[t.TablesDigest]] | None = None
         store.on_durable = self._durable
         store.on_error = self._failed
@@ -97,45 +97,49 @@ class WriteBackScheduler:
         return 0.0 if since is None else asyncio.get_running_loop().time() - since
 
     def refusal(self) -> LogError:
-        assert self._too_much is not None
-        return Overloaded(self._too_much) if self._store.failure is None else LogFull(self._too_much)
+        assert self._refusal_reason is not None
+        return Overloaded(self._refusal_reason) if self._store.failure is None else LogFull(self._refusal_reason)
 
     def applied(self, index: int) -> None:
-        """The tables are those after entry ``index``, and no entry is half applied."""
+        """Note that all entries up to ``index`` are applied. It must be called between two entries."""
         now = asyncio.get_running_loop().time()
         if index != self._applied_index:
             self._applied_index, self._applied_at = index, now
         pending = self._store.pending_bytes
         if self._unsaved_since is None and pending:
             self._unsaved_since = now
-        self._gauge(pending)
+        self._check_backlog(pending)
         if pending >= self._options.pending_bytes:
-            self._begin()
+            self._start()
         elif self._timer is None:
             self._due_at = now + self._options.seconds
             self._tick_later(self._options.seconds)
 
     def replaced(self, index: int) -> None:
-        """The tables are those of a snapshot, the state after entry ``index``."""
+        """Note that the tables were replaced by a snapshot of entry ``index``."""
         self._applied_index = index
-        self._gauge(self._store.pending_bytes)
-        self._tell_saved(index)
+        self._check_backlog(self._store.pending_bytes)
+        self._resolve_waiters(index)
 
     async def save(self) -> int:
-        """Have all that is applied by now in a durable checkpoint; returns the last entry that it holds. Raises
-        StoreError when that fails, also for want of room: then it is tried again all the same."""
+        """Write back everything that is applied, and return the durable index.
+
+        Raises StoreError if the write fails. If the disk is full, the write is nevertheless retried.
+        """
         if isinstance(self._store.failure, StoreFailed):
             raise self._store.failure
         if self._store.durable_index < self._applied_index:
             saved: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-            self._wanted.append((self._applied_index, saved))
+            self._waiters.append((self._applied_index, saved))
             self._store.write_back(self._applied_index)
             await saved
         return self._store.durable_index
 
     async def digest(self, index: int) -> t.TablesDigest | None:
-        """Of the tables after entry ``index``, exactly; None: they were past it, or it did not come. For as long as it
-        is waited for no other checkpoint begins. Raises StoreError."""
+        """Hash the tables as of exactly entry ``index``. No other write-back starts while the entry is awaited.
+
+        Return None if the entry has passed or does not arrive in time. Raises StoreError.
+        """
         if index < self._applied_index or self._exact is not None:
             return None
         self._exact, self.exact_index = asyncio.get_running_loop().create_future(), index
@@ -151,44 +155,45 @@ class WriteBackScheduler:
         return await hashing
 
     def reached(self) -> None:
-        """The tables are those after `exact_index`. While an earlier checkpoint is being written nothing happens."""
+        """Write back the state after `exact_index`, unless an earlier write-back is still in progress."""
         self._store.write_back(self.exact_index)
 
     def stop(self) -> None:
-        """No more checkpoints: what is in memory must not reach the disk."""
-        self._ended = True
-        self._tell_unsaved(StoreError(f"partition {self._log.partition} stops on this node"))
+        """Stop all write-backs, because the changes in memory must not reach the disk."""
+        self._stopped = True
+        self._fail_waiters(StoreError(f"partition {self._log.partition} stops on this node"))
         if self._timer is not None:
             self._timer.cancel()
 
     async def finish(self) -> None:
-        """A last checkpoint, unless they were stopped; then the store is closed."""
-        if not self._ended:
+        """Do a final write-back, unless `stop` was called, and close the store."""
+        if not self._stopped:
             self.stop()
             try:
                 await self._store.flush(self._applied_index)
             except StoreError as error:
-                logger.warning("partition %d: no last checkpoint, the log has the rest: %s", self._log.partition, error,
-                               extra={"partition": self._log.partition})  # fmt: skip
+                logger.warning("partition %d: the final write of its tables failed, the log will be replayed: %s",
+                               self._log.partition, error, extra={"partition": self._log.partition})  # fmt: skip
         await self._store.close()
 
     def _tick_later(self, seconds_left: float) -> None:
-        then = self._tick if seconds_left > self._tick_seconds else self._begin
+        then = self._tick if seconds_left > self._tick_seconds else self._start
         self._timer = asyncio.get_running_loop().call_later(min(self._tick_seconds, seconds_left), then)
 
     def _tick(self) -> None:
-        """Begin the checkpoint before it is due, unless the partition is busy and little memory is at stake.
+        """Start the write-back before it is due, unless the partition is busy and its changes are small.
 
-        A busy partition would mostly write rows of running invocations, which the next checkpoint writes again."""
+        A busy partition would mostly write rows of running invocations, which the next write-back writes again.
+        """
         now, store = asyncio.get_running_loop().time(), self._store
         is_busy = now - self._applied_at < self._tick_seconds / 2
         is_small = TICKS * store.pending_bytes < min(self._options.pending_bytes, store.pending_bytes_max)
         if is_busy and is_small and now < self._due_at:
             self._tick_later(self._due_at - now)
         else:
-            self._begin()
+            self._start()
 
-    def _begin(self) -> None:
+    def _start(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -204,43 +209,44 @@ class WriteBackScheduler:
         if self._exact is not None and index == self.exact_index and not self._exact.done():
             self._exact.set_result(self._store.digest())
         elif self._exact is not None and self._applied_index == self.exact_index:
-            self.reached()  # now that the one before it is written
-        if not self._ended:
+            self.reached()  # The earlier write-back has finished.
+        if not self._stopped:
             self._unsaved_since = self._writing_since if self._store.is_dirty else None
             self._writing_since = None
             self._log.trim(max(0, index - self._options.log_tail_entries))
             self.applied(self._applied_index)
-            self._tell_saved(index)
-            if self._wanted:  # what came while this one was written
+            self._resolve_waiters(index)
+            if self._waiters:  # They wait for entries that were applied during this write-back.
                 self._store.write_back(self._applied_index)
 
-    def _tell_saved(self, index: int) -> None:
-        told, self._wanted = self._wanted, [each for each in self._wanted if each[0] > index]
-        for wanted, saved in told:
+    def _resolve_waiters(self, index: int) -> None:
+        waiters, self._waiters = self._waiters, [each for each in self._waiters if each[0] > index]
+        for wanted, saved in waiters:
             if wanted <= index and not saved.done():
                 saved.set_result(None)
 
-    def _tell_unsaved(self, error: StoreError) -> None:
-        told, self._wanted = self._wanted, []
-        for _, saved in told:
+    def _fail_waiters(self, error: StoreError) -> None:
+        waiters, self._waiters = self._waiters, []
+        for _, saved in waiters:
             if not saved.done():
                 saved.set_exception(error)
 
     def _failed(self, failure: StoreFull | StoreFailed) -> None:
         logger.error("partition %d: %s", self._log.partition, failure, extra={"partition": self._log.partition})
-        self._gauge(self._store.pending_bytes)
-        self._tell_unsaved(failure)
+        self._check_backlog(self._store.pending_bytes)
+        self._fail_waiters(failure)
         if isinstance(failure, StoreFailed):
             self._on_failed(failure)
 
-    def _gauge(self, pending: int) -> None:
+    def _check_backlog(self, pending: int) -> None:
+        """Update `is_behind` and its reason from the size of the unwritten changes."""
         limit = self._store.pending_bytes_max
         self.is_behind = pending > limit
         if not self.is_behind:
-            self._too_much = None
+            self._refusal_reason = None
         elif self._store.failure is None:
-            self._too_much = (
+            self._refusal_reason = (
                 f"partition {self._log.partition}: the tables' disk is {pending} bytes behind, limit {limit}"
             )
         else:
-            self._too_much = f"partition {self._log.partition}: {self._store.failure}"
+            self._refusal_reason = f"partition {self._log.partition}: {self._store.failure}"

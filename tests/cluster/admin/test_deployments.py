@@ -189,7 +189,7 @@ async def test_a_moved_deployment_keeps_id_and_revisions_and_must_offer_what_it_
     [
         (("greter", "", Options(), []), NotFound, "'greter' is not registered"),
         (("greeter", "walk", Options(), []), NotFound, "no handler 'walk'"),
-        (("greeter", "", Options(retry_factor=0.5), []), InvalidRequest, "retry_factor 0.5 of greeter: allowed are 1"),
+        (("greeter", "", Options(retry_factor=0.5), []), InvalidRequest, "retry_factor of greeter must be between 1"),
         (("greeter", "", Options(eager_state=["a"]), []), InvalidRequest, "greeter: eager_state does nothing here"),
         (
             ("signup", "run", Options(idempotency_retention_ms=5), []),

@@ -281,7 +281,7 @@ def test_services_are_listed_and_described(real: RealNode) -> None:
             2,
             "greeter: lazy_state does nothing here, it is for",
         ),
-        (("services", "configure", "greeter", "retry_factor=0.1"), 2, "retry_factor 0.1 of greeter: allowed are 1"),
+        (("services", "configure", "greeter", "retry_factor=0.1"), 2, "retry_factor of greeter must be between 1"),
     ],
     ids=lambda value: " ".join(value) if isinstance(value, tuple) else "",
 )

@@ -1,4 +1,4 @@
-"""What callers and operators are told about services, handlers, keys and deployments."""
+"""The catalog resolves handlers, settings and keys, and plans registrations."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def test_a_new_call_goes_to_the_highest_revision_and_a_pinned_one_stays() -> Non
         assert catalog.services["greeter"].revision == 2
 
 
-def test_a_handler_that_the_latest_revision_dropped_is_unknown_though_an_older_one_has_it() -> None:
+def test_a_handler_removed_by_the_latest_revision_is_unknown_except_to_pinned_invocations() -> None:
     catalog = cat.Catalog.of(
         [deployed("dp_1", COUNTER), deployed("dp_2", Service("counter", COUNTER.type, ()), revisions=(2,))]
     )
@@ -67,7 +67,7 @@ def test_a_handler_that_the_latest_revision_dropped_is_unknown_though_an_older_o
     assert catalog.resolve_at("dp_1", "counter", "add").revision == 1
 
 
-def test_settings_narrow_from_node_to_service_to_handler() -> None:
+def test_handler_options_override_service_options_and_node_defaults() -> None:
     service = Service(
         "s",
         ServiceType.SERVICE,
@@ -85,7 +85,7 @@ def test_settings_narrow_from_node_to_service_to_handler() -> None:
     assert b.retry_max_attempts == 5
 
 
-def test_what_operators_set_goes_before_the_code_and_for_a_handler_before_its_service() -> None:
+def test_operator_overrides_take_precedence_over_options_in_code() -> None:
     service = Service(
         "s", ServiceType.SERVICE, tuple(handler(name, HandlerType.SERVICE, retry_max_attempts=3) for name in "ab")
     )
@@ -98,10 +98,10 @@ def test_what_operators_set_goes_before_the_code_and_for_a_handler_before_its_se
     assert (a.retry_max_attempts, b.retry_max_attempts, a.abort_timeout_ms) == (5, 4, 9)
 
 
-def test_who_says_last_which_state_is_sent_says_all_of_it() -> None:
+def test_the_most_specific_state_option_replaces_the_inherited_eager_keys() -> None:
     def sent(of_service: HandlerOptions, of_handler: HandlerOptions, by_operator: HandlerOptions) -> Any:
-        made = handler("add", HandlerType.EXCLUSIVE, **cat.options_set(of_handler))
-        service = Service("cart", ServiceType.VIRTUAL_OBJECT, (made,), of_service)
+        built = handler("add", HandlerType.EXCLUSIVE, **cat.options_set(of_handler))
+        service = Service("cart", ServiceType.VIRTUAL_OBJECT, (built,), of_service)
         catalog = cat.Catalog.of([deployed("dp_1", service)], overrides={"cart": by_operator})
         return catalog.resolve("cart", "add").settings.state_sent
 
@@ -115,7 +115,7 @@ def test_who_says_last_which_state_is_sent_says_all_of_it() -> None:
     assert sent(eager, nothing, HandlerOptions(eager_state=("total",))) == ("total",)
 
 
-def test_nothing_is_kept_for_longer_than_the_node_allows_whoever_asks() -> None:
+def test_retention_from_any_source_is_capped_by_the_node() -> None:
     longer = HandlerOptions(journal_retention_ms=60, idempotency_retention_ms=60, workflow_completion_retention_ms=60)
     by_code = Service("code", ServiceType.SERVICE, (handler("a", HandlerType.SERVICE),), longer)
     by_operator = Service("operator", ServiceType.SERVICE, (handler("a", HandlerType.SERVICE),))
@@ -133,7 +133,7 @@ def test_nothing_is_kept_for_longer_than_the_node_allows_whoever_asks() -> None:
 
 
 @pytest.mark.parametrize(
-    ("ask", "error", "words"),
+    ("arguments", "error", "message"),
     [
         (("greter", "greet"), cat.UnknownService, "service 'greter' is not registered; did you mean 'greeter'?"),
         (("zzz", "greet"), cat.UnknownService, "service 'zzz' is not registered"),
@@ -141,12 +141,12 @@ def test_nothing_is_kept_for_longer_than_the_node_allows_whoever_asks() -> None:
         (("x" * 1000, "y"), cat.UnknownService, f"service '{'x' * 80}' is not registered"),
     ],
 )
-def test_unknown_names_are_named_and_close_ones_offered(
-    ask: tuple[str, str], error: type[cat.CatalogError], words: str
+def test_errors_for_unknown_names_suggest_a_close_match(
+    arguments: tuple[str, str], error: type[cat.CatalogError], message: str
 ) -> None:
     with pytest.raises(error) as caught:
-        CATALOG.resolve(*ask)
-    assert caught.value.message == words
+        CATALOG.resolve(*arguments)
+    assert caught.value.message == message
 
 
 @pytest.mark.parametrize(
@@ -157,7 +157,7 @@ def test_unknown_names_are_named_and_close_ones_offered(
         ("dp_1", "greeter", "gone", cat.UnknownHandler),
     ],
 )
-def test_what_a_pinned_invocation_misses_is_said(
+def test_errors_for_a_pinned_invocation_name_its_deployment(
     deployment: str, service: str, name: str, error: type[cat.CatalogError]
 ) -> None:
     with pytest.raises(error, match=deployment):
@@ -183,7 +183,7 @@ def test_targets_have_a_key_exactly_when_their_handler_is_keyed() -> None:
         CATALOG.target(add, "ü" * 513)
 
 
-def test_how_long_a_result_answers_depends_on_how_it_can_be_asked_for_again() -> None:
+def test_only_idempotent_calls_and_workflows_have_a_completion_retention() -> None:
     day = cat.DAY_MS
     plain = ResolvedCall(Target("greeter", "greet", None, HandlerType.SERVICE), 0, day)
     assert CATALOG.call("greeter", "greet", None, None) == plain
@@ -192,23 +192,23 @@ def test_how_long_a_result_answers_depends_on_how_it_can_be_asked_for_again() ->
 
 
 @pytest.mark.parametrize(
-    ("ask", "words"),
+    ("arguments", "message"),
     [
         (("greeter", "greet", None, ""), "the idempotency key of the call to greeter/greet is empty"),
         (("publish", "run", "w", "k"), "publish/run runs once per workflow key, a call to it takes no idempotency key"),
         (("greeter", "greet", None, "k" * 1025), "has 1025 bytes, the limit is 1024"),
     ],
 )
-def test_idempotency_keys_that_make_no_sense_are_refused(ask: tuple[str, str, str | None, str], words: str) -> None:
-    with pytest.raises(cat.IdempotencyKeyRefused, match=words):
-        CATALOG.call(*ask)
+def test_invalid_idempotency_keys_are_refused(arguments: tuple[str, str, str | None, str], message: str) -> None:
+    with pytest.raises(cat.IdempotencyKeyRefused, match=message):
+        CATALOG.call(*arguments)
 
 
 # ---------------------------------------------------------------- registration
 
 
 @dataclass(frozen=True)
-class Found:
+class FakeManifest:
     services: tuple[Service, ...]
     sdk: str = "holdfast-python/0.1.0"
     min_protocol_version: int = 6
@@ -217,28 +217,30 @@ class Found:
 
 
 def test_a_new_address_is_created_with_the_next_revision_of_each_service() -> None:
-    planned = plan_registration(CATALOG, Found((GREETER, Service("new", ServiceType.SERVICE, ()))), "h:1", "dp_2", 77)
+    planned = plan_registration(
+        CATALOG, FakeManifest((GREETER, Service("new", ServiceType.SERVICE, ()))), "h:1", "dp_2", 77
+    )
     assert planned.outcome is RegistrationOutcome.CREATED
     assert (planned.deployment.id, planned.deployment.created_at_ms) == ("dp_2", 77)
     assert planned.deployment.revisions == (2, 1)
 
 
-def test_a_known_address_is_unchanged_when_it_runs_the_same_and_keeps_its_id_else() -> None:
+def test_a_known_address_is_unchanged_or_overwritten_under_the_same_id() -> None:
     known = CATALOG.deployments["dp_1"]
-    same = plan_registration(CATALOG, Found(known.services, sdk="newer"), known.address, "dp_2", 77)
+    same = plan_registration(CATALOG, FakeManifest(known.services, sdk="newer"), known.address, "dp_2", 77)
     assert (same.outcome, same.deployment) == (RegistrationOutcome.UNCHANGED, known)
     more = (*known.services, Service("new", ServiceType.SERVICE, ()))
-    changed = plan_registration(CATALOG, Found(more), known.address, "dp_2", 77)
+    changed = plan_registration(CATALOG, FakeManifest(more), known.address, "dp_2", 77)
     assert (changed.outcome, changed.deployment.id) == (RegistrationOutcome.OVERWRITTEN, "dp_1")
     assert changed.notes == ("service 'new' is new",)
-    again = plan_registration(CATALOG, Found((GREETER,)), known.address, "dp_2", 77, force=True)
+    again = plan_registration(CATALOG, FakeManifest((GREETER,)), known.address, "dp_2", 77, force=True)
     assert again.outcome is RegistrationOutcome.OVERWRITTEN
     assert (again.deployment.id, again.deployment.created_at_ms, again.deployment.revisions) == ("dp_1", 5, (2,))
     assert "service 'counter' is no longer offered by dp_1" in again.notes
 
 
 def test_a_changed_service_type_needs_breaking() -> None:
-    changed = Found((Service("counter", ServiceType.WORKFLOW, ()),))
+    changed = FakeManifest((Service("counter", ServiceType.WORKFLOW, ()),))
     with pytest.raises(
         IncompatibleDeployment, match=r"'counter' is registered as virtual object .* would become workflow"
     ):
@@ -249,14 +251,14 @@ def test_a_changed_service_type_needs_breaking() -> None:
 
 
 @pytest.mark.parametrize(("low", "high"), [(1, 5), (7, 9)])
-def test_an_endpoint_that_does_not_speak_our_protocol_is_refused(low: int, high: int) -> None:
-    found = Found((GREETER,), min_protocol_version=low, max_protocol_version=high)
+def test_an_endpoint_without_a_supported_protocol_version_is_refused(low: int, high: int) -> None:
+    found = FakeManifest((GREETER,), min_protocol_version=low, max_protocol_version=high)
     with pytest.raises(IncompatibleDeployment, match=f"speaks service protocol {low} to {high}, this node speaks 6"):
         plan_registration(CATALOG, found, "h:1", "dp_2", 77)
 
 
-def test_settings_that_many_deployments_share_are_worked_out_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """At each registration every node looks at all deployments again, while everybody else waits."""
+def test_settings_shared_by_many_deployments_are_computed_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each registration rebuilds the catalog on every node, and blocks the event loop meanwhile."""
     merged: list[HandlerOptions] = []
     options_set = cat.options_set
 

@@ -1,4 +1,4 @@
-"""Which limits a call comes under, and that a rate holds in any stretch of its period."""
+"""The limits that apply to a call, and the accuracy of rate limits."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from holdfast_partition_processor.catalog.catalog import Catalog, FlowRefused
 from holdfast_partition_processor.catalog.flow_rules import (
-    UNREAD,
+    DECODE_ERRORS,
     BadFlow,
     CallFlowOptions,
     FlowRules,
@@ -33,13 +33,13 @@ def rules(**limits: int) -> dict[str, LimitRule]:
 
 
 def flow_of(catalog: Catalog, body: object = "Ada", **headers: str) -> Flow | None:
-    said = {f"x-holdfast-{name}": value for name, value in headers.items()}
-    brings = CallFlowOptions(None, json.dumps(body).encode(), lambda: said)
-    return catalog.flow(catalog.resolve("greeter", "greet").flow, brings, bool(said))
+    values = {f"x-holdfast-{name}": value for name, value in headers.items()}
+    options = CallFlowOptions(None, json.dumps(body).encode(), lambda: values)
+    return catalog.flow(catalog.resolve("greeter", "greet").flow, options, bool(values))
 
 
-def catalog(limits: list[object] | None = None, rules: dict[str, LimitRule] | None = None, **said: str) -> Catalog:
-    metadata = tuple((f"holdfast.{name}", value) for name, value in said.items())
+def catalog(limits: list[object] | None = None, rules: dict[str, LimitRule] | None = None, **values: str) -> Catalog:
+    metadata = tuple((f"holdfast.{name}", value) for name, value in values.items())
     if limits is not None:
         metadata += (("holdfast.limits", json.dumps(limits)),)
     handler = c.Handler("greet", c.HandlerType.SERVICE, c.PayloadRule(), c.PayloadRule(), metadata=metadata)
@@ -47,7 +47,7 @@ def catalog(limits: list[object] | None = None, rules: dict[str, LimitRule] | No
     return Catalog.of([c.Deployment("dp_1", "x:1", 0, "sdk", 6, 6, (service,), (1,))], limits=rules, version=7)
 
 
-def test_the_narrow_ones_come_first_whoever_names_them() -> None:
+def test_narrow_limits_are_acquired_first() -> None:
     limits = [{"at_once": 9}, {"name": "bank", "rate": "300/m"}, {"name": "tenant:{input.tenant}", "at_once": 2}]
     flow = flow_of(catalog(limits, {"greeter": LimitRule(Limit(99))}), {"tenant": 42})
     assert flow is not None
@@ -68,10 +68,10 @@ TEMPLATES = st.sampled_from(
 
 
 @given(TEMPLATES, st.sampled_from([None, "{input.b}", "{input.x}"]), VALUES | MEMBERS, st.booleans())
-def test_calls_whose_inputs_say_the_same_are_limited_alike(
+def test_templates_are_filled_in_like_a_reference_implementation(
     template: str, fair: str | None, value: object, spaced: bool
 ) -> None:
-    """Beside a slow and simple way to fill in a template. A list of members may have the same name twice."""
+    """A generated list of members becomes a JSON object, which may repeat a name."""
     known = catalog([{"name": template, "at_once": 3}], **({} if fair is None else {"fair": fair}))
     plan = known.resolve("greeter", "greet").flow
     body = json.dumps(value, ensure_ascii=spaced).encode()
@@ -104,24 +104,24 @@ def test_calls_whose_inputs_say_the_same_are_limited_alike(
 
 
 @pytest.mark.parametrize("odd", [b'"\xff"', b"1e999", b"9" * 5_000, b"[" * 5_000 + b"]" * 5_000, b"tru", b'"\\ud800"'])
-def test_what_else_an_input_has_changes_nothing_for_those_that_say_the_same(odd: bytes) -> None:
-    """Else calls of a tenant would come under the limit of whoever sent the odd one."""
+def test_an_unparsable_unrelated_member_does_not_affect_other_calls(odd: bytes) -> None:
+    """A cached flow must not put a tenant's calls under the limit of the caller that sent the unusual input."""
     known = catalog([{"name": "tenant:{input.tenant}", "at_once": 2}])
     plan = known.resolve("greeter", "greet").flow
-    plain, with_it = b'{"tenant": "a"}', b'{"tenant": "a", "x": ' + odd + b"}"
+    plain, unusual = b'{"tenant": "a"}', b'{"tenant": "a", "x": ' + odd + b"}"
     try:
-        says_the_same = plan.read(with_it) == plan.read(plain)
-    except UNREAD:
-        says_the_same = False
-    if says_the_same:
-        assert known.flow(plan, CallFlowOptions(None, with_it, dict), False).uses[0].name == "tenant:a"
+        has_same_values = plan.read(unusual) == plan.read(plain)
+    except DECODE_ERRORS:
+        has_same_values = False
+    if has_same_values:
+        assert known.flow(plan, CallFlowOptions(None, unusual, dict), False).uses[0].name == "tenant:a"
     else:
         with pytest.raises(FlowRefused):
-            known.flow(plan, CallFlowOptions(None, with_it, dict), False)
+            known.flow(plan, CallFlowOptions(None, unusual, dict), False)
     assert known.flow(plan, CallFlowOptions(None, plain, dict), False).uses[0].name == "tenant:a"
 
 
-def test_the_most_exact_rule_goes_before_the_code_and_before_patterns() -> None:
+def test_the_most_specific_rule_overrides_patterns_and_code() -> None:
     found = FlowRules(
         rules(**{"tenant:42": 1, "tenant:*": 2, "*": 3, "@acme_*": 4}) | {"x": LimitRule(Limit(1), disabled=True)}, 1
     )
@@ -131,14 +131,14 @@ def test_the_most_exact_rule_goes_before_the_code_and_before_patterns() -> None:
     assert [use.limit.at_once for use in flow_of(limited).uses] == [0]
 
 
-def test_nothing_limits_what_nobody_limits() -> None:
+def test_a_limit_without_numbers_is_unlimited_until_a_rule_sets_some() -> None:
     assert catalog().resolve("greeter", "greet").flow is None
     for named in (flow_of(catalog([{"name": "bank"}])), flow_of(catalog(), limit="bank")):
         assert [(use.name, use.limit) for use in named.uses] == [("bank", Limit())], "a rule may come later"
     assert flow_of(catalog(rules={"bank": LimitRule(Limit(3))}), limit="bank").uses[0].limit == Limit(3)
 
 
-def test_a_call_in_a_scope_is_another_one() -> None:
+def test_a_scoped_call_has_the_limits_and_keys_of_its_scope() -> None:
     known = catalog(rules={"@acme": LimitRule(Limit(5)), "@acme/*": LimitRule(Limit(1))})
     message = pb.CallCommandMessage(service_name="greeter", handler_name="greet", scope="acme", limit_key="ada/x")
     flow = known.call_of(message, None).flow
@@ -159,12 +159,12 @@ def test_a_call_in_a_scope_is_another_one() -> None:
         ({"holdfast.expires": "soon"}, "not a duration"),
     ],
 )
-def test_what_can_not_be_read_is_refused_with_words(metadata: dict[str, str], words: str) -> None:
+def test_invalid_declarations_are_refused_with_a_reason(metadata: dict[str, str], words: str) -> None:
     with pytest.raises(BadFlow, match=words):
         read_declared(metadata.items())
 
 
-def test_rates_as_people_write_them() -> None:
+def test_common_spellings_of_rates_are_parsed() -> None:
     written = ("300/m", "5/10s", "10 per second", "1/2h")
     assert [parse_rate(text) for text in written] == [(300, 60_000), (5, 10_000), (10, 1_000), (1, 7_200_000)]
 
@@ -175,27 +175,27 @@ def test_rates_as_people_write_them() -> None:
     st.integers(0, 5),
     st.lists(st.integers(0, 400), min_size=1, max_size=300),
 )
-def test_a_rate_holds_in_any_stretch(rate: int, period_ms: int, burst: int, pauses: list[int]) -> None:
-    """Beside a dumb twin, which remembers each beginning."""
+def test_a_rate_holds_in_every_window(rate: int, period_ms: int, burst: int, pauses: list[int]) -> None:
+    """The reference is a list of all start times."""
     limit = Limit(None, rate, period_ms, burst)
-    state, now, begun = LimitState("x", limit, None, 0), 1_000_000, list[int]()
+    state, now, starts_ms = LimitState("x", limit, None, 0), 1_000_000, list[int]()
     for pause in pauses:
         now += pause
         due = due_ms(state, limit, now)
         if due:
-            assert now < due <= now + period_ms + period_ms // SLOTS + 1, "it is not longer than that"
+            assert now < due <= now + period_ms + period_ms // SLOTS + 1, "a wait is at most a period and a slot"
             now = due if pause % 2 else now
             if due_ms(state, limit, now):
                 continue
         starts, paced_us = started(state, limit, now)
         state = LimitState("x", limit, None, 0, starts=starts, paced_us=paced_us)
-        begun.append(now)
-        assert sum(now - period_ms < moment for moment in begun) <= rate
+        starts_ms.append(now)
+        assert sum(now - period_ms < moment for moment in starts_ms) <= rate
         if burst:
-            assert begun[-burst - 1 : -burst] != [now], "more than a burst in one go"
+            assert starts_ms[-burst - 1 : -burst] != [now], "more simultaneous starts than the burst size"
 
 
-def test_a_row_can_hold_whatever_time_the_log_has() -> None:
+def test_the_pacing_time_is_storable_for_the_latest_log_time() -> None:
     _, paced_us = started(LimitState("x", Limit(), None, 0), Limit(None, 1, 17, 1), TIME_MS_MAX)
     assert msgspec.msgpack.encode(paced_us)
 
@@ -203,7 +203,7 @@ def test_a_row_can_hold_whatever_time_the_log_has() -> None:
 def test_nearly_all_of_a_rate_can_be_used() -> None:
     for rate, period_ms in ((1, 1_000), (7, 1_000), (300, 60_000), (10_000, 60_000)):
         limit = Limit(None, rate, period_ms)
-        state, now, begun = LimitState("x", limit, None, 0), 0, 0
+        state, now, count = LimitState("x", limit, None, 0), 0, 0
         while now < 20 * period_ms:
             due = due_ms(state, limit, now)
             if due:
@@ -211,8 +211,8 @@ def test_nearly_all_of_a_rate_can_be_used() -> None:
                 continue
             starts, _ = started(state, limit, now)
             state = LimitState("x", limit, None, 0, starts=starts)
-            begun += 1
-        assert begun >= 0.95 * rate * 20
+            count += 1
+        assert count >= 0.95 * rate * 20
 
 
 @pytest.mark.parametrize("text", ["0", "0s", "0.0004s", "PT0S"])

@@ -1,4 +1,4 @@
-"""What a registration keeps of the schedules that are already registered: their keys, and misleading recurrences."""
+"""A registration preserves the keys and the misleading recurrences of schedules that are already registered."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from holdfast_partition_processor.catalog.registration import (
     plan_move,
     plan_registration,
 )
-from holdfast_partition_processor.catalog.schedule_options import read_schedule, succeed
+from holdfast_partition_processor.catalog.schedule_options import read_schedule, replace_schedule
 from holdfast_partition_processor.endpoints.discovery import validate
 from holdfast_partition_processor.model.command import Deployment, HandlerType
 from holdfast_proto import endpoint_pb2 as ep
@@ -55,8 +55,8 @@ def test_a_replaced_schedule_of_an_operator_keeps_its_key() -> None:
         given = ep.Schedule(name="ada", handler="run", cron="@daily", **options)
         return read_schedule(given, "bill", HandlerType.WORKFLOW_RUN, in_code=False)
 
-    assert succeed(None, spec()).target.key == "ada@{due}"
-    assert succeed(spec(key="{due}"), spec()).target.key == "{due}"
+    assert replace_schedule(None, spec()).target.key == "ada@{due}"
+    assert replace_schedule(spec(key="{due}"), spec()).target.key == "{due}"
 
 
 @pytest.mark.parametrize("options", [{"cron": "0 0 */45 * *"}, {"time_zone": "EST"}, {"cron": "0 0 * * SUN-7"}])

@@ -1,6 +1,7 @@
-"""Frames of endpoints in words, as the transcripts write them, and back.
+"""Builds frames from the notation of the transcripts, and formats frames as text.
 
-``set value 5`` is a SetState, ``call 1/2 counter/k/add 7`` a Call with its two completion ids, and so on: see `FRAMES`.
+For example, ``set value 5`` is a SetState, and ``call 1/2 counter/k/add 7`` is a Call with its two completion ids.
+`FRAMES` lists all verbs.
 """
 
 from __future__ import annotations
@@ -16,9 +17,10 @@ from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import HEADER, HEADER_BYTES, is_notification
 from holdfast_proto.framing import MessageType as M
+from holdfast_proto.journal_commands import COMMAND_MESSAGES
 
 Names = Callable[[str], str]
-"""From a name in the script to the id that a handler would pass."""
+"""Maps a name in the script to the id that a handler would pass."""
 
 HANDLERS: Mapping[tuple[str, str], HandlerType] = {
     ("greeter", "greet"): HandlerType.SERVICE,
@@ -28,33 +30,9 @@ HANDLERS: Mapping[tuple[str, str], HandlerType] = {
     ("publish", "approve"): HandlerType.WORKFLOW_SHARED,
 }
 
-MESSAGES: Mapping[int, type[Message]] = {
-    M.INPUT: pb.InputCommandMessage,
-    M.OUTPUT: pb.OutputCommandMessage,
-    M.GET_LAZY_STATE: pb.GetLazyStateCommandMessage,
-    M.SET_STATE: pb.SetStateCommandMessage,
-    M.CLEAR_STATE: pb.ClearStateCommandMessage,
-    M.CLEAR_ALL_STATE: pb.ClearAllStateCommandMessage,
-    M.GET_LAZY_STATE_KEYS: pb.GetLazyStateKeysCommandMessage,
-    M.GET_EAGER_STATE: pb.GetEagerStateCommandMessage,
-    M.GET_EAGER_STATE_KEYS: pb.GetEagerStateKeysCommandMessage,
-    M.GET_PROMISE: pb.GetPromiseCommandMessage,
-    M.PEEK_PROMISE: pb.PeekPromiseCommandMessage,
-    M.COMPLETE_PROMISE: pb.CompletePromiseCommandMessage,
-    M.SLEEP: pb.SleepCommandMessage,
-    M.CALL: pb.CallCommandMessage,
-    M.ONE_WAY_CALL: pb.OneWayCallCommandMessage,
-    M.SEND_SIGNAL: pb.SendSignalCommandMessage,
-    M.RUN: pb.RunCommandMessage,
-    M.ATTACH_INVOCATION: pb.AttachInvocationCommandMessage,
-    M.GET_INVOCATION_OUTPUT: pb.GetInvocationOutputCommandMessage,
-    M.COMPLETE_AWAKEABLE: pb.CompleteAwakeableCommandMessage,
-    M.SET_ATTRIBUTES: pb.SetAttributesCommandMessage,
-}
-
 
 def target_of(path: str) -> Target:
-    """``greeter/greet``, ``counter/KEY/add``."""
+    """Parse ``greeter/greet`` or ``counter/KEY/add`` into a target."""
     service, *key, handler = path.split("/")
     kind = HANDLERS[service, handler]
     assert (kind is HandlerType.SERVICE) == (not key), path
@@ -62,7 +40,7 @@ def target_of(path: str) -> Target:
 
 
 def options_of(words: list[str]) -> tuple[list[str], dict[str, str]]:
-    """Plain words, and those of the form name=value."""
+    """Split words into positional arguments and name=value options."""
     plain = [word for word in words if "=" not in word]
     return plain, dict(word.split("=", 1) for word in words if "=" in word)
 
@@ -98,7 +76,7 @@ def _fail(a: Arguments, o: Options, names: Names) -> Message:
 
 
 def _eager(a: Arguments, o: Options, names: Names) -> Message:
-    """Without a value: there is none under that key."""
+    """Build an eager read. Without a value argument, the key is absent."""
     if len(a) == 1:
         return pb.GetEagerStateCommandMessage(key=a[0].encode(), void=pb.Void())
     return pb.GetEagerStateCommandMessage(key=a[0].encode(), value=_value(a[1]))
@@ -159,7 +137,7 @@ def _reject(a: Arguments, o: Options, names: Names) -> Message:
 
 
 def _suspend(a: Arguments, o: Options, names: Names) -> Message:
-    """Numbers are completions, ``s17`` is a signal, ``nNAME`` a named one."""
+    """Build a Suspension: numbers are completions, ``s17`` is a signal, and ``nNAME`` is a named signal."""
     return pb.SuspensionMessage(
         waiting_completions=[int(word) for word in a if word.isdigit()],
         waiting_signals=[int(word[1:]) for word in a if word[0] == "s"],
@@ -185,7 +163,7 @@ def _attach_target(
     o: Options,
     names: Names,
 ) -> None:
-    """An invocation's name, ``workflow/KEY``, or a path with ``key=`` for its idempotency key."""
+    """Set the target from an invocation's name, ``workflow/KEY``, or a path with an idempotency key in ``key=``."""
     if "key" in o:
         target = target_of(who)
         request = message.idempotent_request_target
@@ -199,7 +177,7 @@ def _attach_target(
 
 
 def _attributes(a: Arguments, o: Options, names: Names) -> Message:
-    """``customer=c-7 amount=12``; a name without a value is taken away."""
+    """Build SetAttributes from ``customer=c-7 amount=12``. A name without a value is removed."""
     return pb.SetAttributesCommandMessage(attributes=to_attributes({**dict.fromkeys(a), **o}))
 
 
@@ -258,7 +236,7 @@ FRAMES: Mapping[str, tuple[int, Build]] = {
 
 def show_frame(raw: bytes) -> str:
     code, _, _ = HEADER.unpack_from(raw)
-    kind = pb.Notification if is_notification(code) else MESSAGES[code]
+    kind = pb.Notification if is_notification(code) else COMMAND_MESSAGES[code]
     message = kind.FromString(raw[HEADER_BYTES:])
     text = text_format.MessageToString(message, as_one_line=True)
     return f"{M(code).name} {text}".rstrip()

@@ -1,15 +1,15 @@
-"""Runs a transcript: lines of commands in, actions and changed rows out.
+"""Runs a transcript: it applies the script's commands, and prints the resulting actions and changed rows.
 
 ::
 
     # comment
-    now 1000                             the leader's clock, also `now +500`
-    invoke a greeter/greet "Ada"         one line is one entry of the log
-    and effects a#1 output "Hi" | end    ... with `and` one more command in the same entry
-        completed a: 'Hi'                what came of it, indented
+    now 1000                             sets the leader's clock; `now +500` advances it
+    invoke a greeter/greet "Ada"         each line is one entry of the log
+    and effects a#1 output "Hi" | end    `and` adds a command to the same entry
+        completed a: 'Hi'                the results are indented
         + journal a 1: ...
 
-Invocations have names; those that a call makes are named after their caller, ``a.1``. ``b@1`` is in partition 1.
+Invocations have names, and a callee is named after its caller: ``a.1``. ``b@1`` is in partition 1.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import HEADER, HEADER_BYTES, MessageType
 from holdfast_proto.identifiers import decode_invocation_id, encode_awakeable_id, encode_invocation_id
 from tests.partition_processor.machine.frames import frame_of, options_of, target_of
-from tests.partition_processor.machine.show import Rows, Shower, read_all
+from tests.partition_processor.machine.show import Formatter, Rows, read_all
 
 INDENT = "    "
 
@@ -51,7 +51,7 @@ def _pairs(words: list[str]) -> list[tuple[str, str]]:
 
 
 def rewrite(script: str) -> str:
-    """The script with what comes of it now."""
+    """Return the script with its results replaced by those of the current code."""
     world = World()
     lines: list[str] = []
     entry: list[str] = []
@@ -71,7 +71,7 @@ class World:
         self._index = 0
         self._ids: dict[str, bytes] = {}
         self._names: dict[bytes, str] = {}
-        self._shower = Shower(lambda raw: self._names.get(raw, raw.hex()))
+        self._formatter = Formatter(lambda raw: self._names.get(raw, raw.hex()))
         self._place(0, 1)
 
     def _place(self, partition: int, partitions: int) -> None:
@@ -99,24 +99,24 @@ class World:
         after = read_all(self._storage)
         self._name_callees(after)
         self._name_runs(after)
-        told = (
+        visible = (
             action
             for action in actions
             if not isinstance(action, StallChanged | ScheduleChanged | InvocationTimed | LimitServed | LimitWaited)
-        )  # for people, changes nothing
-        shown = [self._shower.action(action) for action in told] + list(self._shower.changes(before, after))
+        )  # These actions only feed metrics and status.
+        shown = [self._formatter.action(action) for action in visible] + list(self._formatter.changes(before, after))
         return shown or ["(nothing)"]
 
     def _name_callees(self, rows: Rows) -> None:
         for (table, group, _), row in rows.items():
             if table == t.JOURNAL.name and HEADER.unpack_from(row.raw)[0] == MessageType.CALL_INVOCATION_ID_COMPLETION:
-                told = pb.Notification.FromString(row.raw[HEADER_BYTES:])
-                callee = decode_invocation_id(told.invocation_id)
+                notification = pb.Notification.FromString(row.raw[HEADER_BYTES:])
+                callee = decode_invocation_id(notification.invocation_id)
                 if callee not in self._names:
-                    self._name(f"{self._names[t.from_sortable_id(group)]}.{told.completion_id}", callee)
+                    self._name(f"{self._names[t.from_sortable_id(group)]}.{notification.completion_id}", callee)
 
     def _name_runs(self, rows: Rows) -> None:
-        """Those that a schedule began: ``nightly.1``."""
+        """Name the runs that schedules have started, as in ``nightly.1``."""
         for (table, _, _), row in rows.items():
             if table == t.SCHEDULES.name and row.last_id and row.last_id not in self._names:
                 self._name(f"{row.spec.name}.{row.started}", row.last_id)
@@ -125,8 +125,8 @@ class World:
         self._ids[name] = invocation_id
         self._names.setdefault(invocation_id, name)
 
-    def _passed_id(self, name: str) -> str:
-        """As handlers pass it: ``a`` an invocation id, ``a/17`` an awakeable id; anything else is left as it is."""
+    def _encoded_id(self, name: str) -> str:
+        """Return the invocation id for ``a``, or the awakeable id for ``a/17``. Other names are returned as is."""
         who, _, signal = name.partition("/")
         if who not in self._ids:
             return name
@@ -165,32 +165,32 @@ class World:
             flow=self._flow(options) if "limits" in options else None,
         )
 
-    def together(self, words: list[str]) -> c.InvokeMany:
-        """``together greeter/greet a Ada b Bob``"""
+    def invoke_many(self, words: list[str]) -> c.InvokeMany:
+        """``invoke-many greeter/greet a Ada b Bob``"""
         singles = [self.invoke([name, words[0], body]) for name, body in _pairs(words[1:])]
         ids, inputs = b"".join(each.id for each in singles), tuple(each.input for each in singles)
         return c.InvokeMany((c.CallHead(singles[0].target),), (0,) * len(singles), ids, inputs)
 
-    def steps(self, words: list[str]) -> c.StepMany:
-        """``steps 1 a outcome b outcome``"""
+    def step_many(self, words: list[str]) -> c.StepMany:
+        """``step-many 1 a outcome b outcome``"""
         number, pairs = int(words[0]), _pairs(words[1:])
         run = pb.RunCommandMessage(result_completion_id=number, name="step").SerializeToString()
         ids, outcomes = b"".join(self._ids[name] for name, _ in pairs), tuple(body.encode() for _, body in pairs)
         return c.StepMany(ids, (0,) * len(pairs), "dp_1", (number,) * len(pairs), (run,) * len(pairs), outcomes)
 
-    def results(self, words: list[str]) -> c.EndMany:
-        """``results a value b value``"""
+    def end_many(self, words: list[str]) -> c.EndMany:
+        """``end-many a value b value``"""
         pairs = _pairs(words)
         ids = b"".join(self._ids[name] for name, _ in pairs)
         return c.EndMany(ids, (0,) * len(pairs), "dp_1", tuple(value.encode() for _, value in pairs))
 
-    def did(self, words: list[str]) -> c.DoMany:
-        """As ``effects``, by one that goes together with others."""
+    def do_many(self, words: list[str]) -> c.DoMany:
+        """``do-many`` takes the arguments of ``effects``, and builds its columnar form."""
         single = self.effects(words)
         return c.DoMany(single.id, (0,), "dp_1", (single.frames,))
 
     def _flow(self, options: dict[str, str]) -> Flow:
-        """``limits=acme/api:1,acme:2``: so many at once under each."""
+        """Build a flow from ``limits=acme/api:1,acme:2``, which gives the concurrency of each limit."""
         uses = tuple(self._use(text) for text in options["limits"].split(","))
         expires_ms = int(options.get("expires", 0))
         return Flow(uses, int(options.get("priority", PRIORITY_DEFAULT)), options.get("fair", ""), expires_ms)
@@ -212,7 +212,7 @@ class World:
         return self._ids[name], int(attempt), 0 if row is None else row.incarnation
 
     def take_limit(self, words: list[str]) -> c.TakeLimit:
-        """``take-limit a acme:1``: invocation a, which is in the last partition, wants to run under it."""
+        """``take-limit a acme:1``: invocation a, which is in the last partition, requests a permit."""
         who, text = words
         use = self._use(text)
         self._name(who, b"\xff" * 8 + hashlib.sha256(who.encode()).digest()[:16])
@@ -232,7 +232,7 @@ class World:
                 frames.append([])
             else:
                 frames[-1].append(word)
-        stored = tuple(frame_of(frame, self._passed_id) for frame in frames)
+        stored = tuple(frame_of(frame, self._encoded_id) for frame in frames)
         return c.Effects(self._ids[name], int(attempt), stored, deployment)
 
     def failed(self, words: list[str]) -> c.AttemptFailed:
@@ -312,9 +312,8 @@ class World:
         (name,), options = options_of(words)
         return c.DropSchedule(self._ids[name], options.get("service", ""), int(options.get("request", 0)))
 
-    def woke(self, words: list[str]) -> c.ScheduleFired:
-        """What the leader finds in the calendar when the schedule's timer goes off; ``version``: it looked before that
-        change."""
+    def schedule_fired(self, words: list[str]) -> c.ScheduleFired:
+        """Build the leader's command for a schedule's timer. ``version`` simulates a read before a later change."""
         (name,), options = options_of(words)
         row = self._storage.get(t.SCHEDULES, b"", self._ids[name])
         assert row is not None
@@ -343,7 +342,7 @@ class World:
         return self._ids[name]
 
     def identified(self, words: list[str]) -> tuple[bytes, int]:
-        """The invocation and the request number of an operator's command."""
+        """Return the invocation id and the request number of an operator's command."""
         (name,), options = options_of(words)
         return self._ids[name], int(options.get("request", 0))
 
@@ -358,7 +357,7 @@ def _resume(world: World, words: list[str]) -> c.ResumeInvocation:
 
 
 def _configure(world: World, words: list[str]) -> c.ConfigureService:
-    """Values are numbers: ``configure counter/add retry_max_attempts=3``."""
+    """``configure counter/add retry_max_attempts=3``; all values are numbers."""
     (name,), options = options_of(words)
     request = int(options.pop("request", 0))
     changed = {name: int(value) for name, value in options.items()}
@@ -370,18 +369,18 @@ def _remove(world: World, words: list[str]) -> c.RemoveDeployment:
     return c.RemoveDeployment(name, int(options.get("request", 0)))
 
 
-def _keep(world: World, words: list[str]) -> c.PutDocument:
-    """``keep name content``; without content it goes."""
+def _put_document(world: World, words: list[str]) -> c.PutDocument:
+    """``put-document name content``; without content, the document is deleted."""
     (name, *content), options = options_of(words)
     return c.PutDocument(name, content[0].encode() if content else None, int(options.get("request", 0)))
 
 
 _VERBS: dict[str, Callable[[World, list[str]], c.Command]] = {
     "invoke": World.invoke,
-    "together": World.together,
-    "steps": World.steps,
-    "results": World.results,
-    "did": World.did,
+    "invoke-many": World.invoke_many,
+    "step-many": World.step_many,
+    "end-many": World.end_many,
+    "do-many": World.do_many,
     "effects": World.effects,
     "failed": World.failed,
     "timer": World.timer,
@@ -397,16 +396,16 @@ _VERBS: dict[str, Callable[[World, list[str]], c.Command]] = {
     "register": World.register,
     "remove": _remove,
     "configure": _configure,
-    "keep": _keep,
+    "put-document": _put_document,
     "pause": lambda world, words: c.PauseInvocation(*world.identified(words)),
     "resume": _resume,
     "restart": World.restart,
     "schedule": World.schedule,
     "unschedule": World.unschedule,
-    "woke": World.woke,
+    "schedule-fired": World.schedule_fired,
     "run": World.run_schedule,
-    "rest": lambda world, words: c.PauseSchedule(world.id_of(words[0]), True),
-    "go-on": lambda world, words: c.PauseSchedule(world.id_of(words[0]), False),
+    "pause-schedule": lambda world, words: c.PauseSchedule(world.id_of(words[0]), True),
+    "resume-schedule": lambda world, words: c.PauseSchedule(world.id_of(words[0]), False),
     "set-limit": lambda _, words: c.SetLimitRule(words[0], LimitRule(Limit(int(words[1]))), 1),
     "take-limit": World.take_limit,
     "limit-taken": lambda world, words: c.LimitTaken(world.id_of(words[0]), limit_id(words[1])),

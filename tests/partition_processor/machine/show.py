@@ -1,4 +1,4 @@
-"""Actions and changed rows as lines that people can review."""
+"""Formats actions and changed rows as the lines of a transcript."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ from holdfast_proto.identifiers import decode_invocation_id
 from tests.partition_processor.machine.frames import show_frame
 
 Name = Callable[[bytes], str]
-"""From an invocation id to its name in the script."""
+"""Maps an invocation id to its name in the script."""
 
 Rows = dict[tuple[str, bytes, bytes], Any]
-_DULL = {
+_HIDDEN_FIELDS = {
     "id",
     "target",
     "created_ms",
@@ -39,7 +39,7 @@ _DULL = {
     "events",
     "completed_max",
 }
-"""Fields of an invocation that say little: they follow from what the script says."""
+"""The fields of an invocation that are not shown, because they follow directly from the script."""
 
 
 def read_all(storage: Storage) -> Rows:
@@ -51,7 +51,7 @@ def read_all(storage: Storage) -> Rows:
     }
 
 
-class Shower:
+class Formatter:
     def __init__(self, name: Name) -> None:
         self._name = name
 
@@ -84,7 +84,7 @@ class Shower:
                 texts = "; ".join(self._text(show_frame(raw)) for raw in shown)
                 return f"forward {self._name(who)}#{attempt} from {first}: {texts}"
             case a.StepAdmitted(id=who, attempt=attempt, step=step):
-                return f"step {step} of {self._name(who)}#{attempt} has room"
+                return f"step {step} of {self._name(who)}#{attempt} has a permit"
             case a.EffectsStored(id=who, attempt=attempt, size=size):
                 return f"stored {self._name(who)}#{attempt}: {size} bytes"
             case a.InvocationCompleted(id=who, value=value, failure=failure):
@@ -157,7 +157,8 @@ class Shower:
             shown = [
                 f"{field}={self._value(getattr(row, field))}"
                 for field in row.__struct_fields__
-                if field not in _DULL and (getattr(row, field) if before is None else _differ(row, before, field))
+                if field not in _HIDDEN_FIELDS
+                and (getattr(row, field) if before is None else _differ(row, before, field))
             ]
             path = f"{self._value(row.target)} " if before is None else ""
             return path + " ".join(shown)

@@ -1,4 +1,4 @@
-"""What an endpoint may send: everything that a handler of its kind can do, and nothing else."""
+"""Validation accepts exactly the frames that each type of handler may send."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from holdfast_proto.framing import MessageType as M
 from holdfast_proto.identifiers import encode_awakeable_id, encode_invocation_id
 from tests.partition_processor.machine.frames import FRAMES, frame_of
 
-SOMEBODY = encode_invocation_id(bytes(24))
+INVOCATION_ID = encode_invocation_id(bytes(24))
 AWAKEABLE = encode_awakeable_id(bytes(24), 17)
 
 GOOD = {
@@ -36,12 +36,12 @@ GOOD = {
     "sleep": ["sleep", "5", "1"],
     "call": ["call", "1/2", "greeter/greet", "x"],
     "send": ["send", "1", "greeter/greet", "x"],
-    "signal": ["signal", SOMEBODY, "17", "v"],
+    "signal": ["signal", INVOCATION_ID, "17", "v"],
     "run": ["run", "1"],
     "propose": ["propose", "1", "v"],
     "propose-failure": ["propose-failure", "1", "500", "no"],
-    "attach": ["attach", SOMEBODY, "1"],
-    "get-output": ["get-output", SOMEBODY, "1"],
+    "attach": ["attach", INVOCATION_ID, "1"],
+    "get-output": ["get-output", INVOCATION_ID, "1"],
     "complete": ["complete", AWAKEABLE, "v"],
     "attributes": ["attributes", "customer=c-7"],
     "suspend": ["suspend", "1"],
@@ -59,20 +59,20 @@ FORBIDDEN = {
 }
 
 
-def test_every_frame_is_tried() -> None:
-    assert set(FRAMES) - {"fail", "log"} == set(GOOD) - {"failure"}  # nobody looks into what is logged
+def test_every_frame_has_a_valid_example() -> None:
+    assert set(FRAMES) - {"fail", "log"} == set(GOOD) - {"failure"}  # Log frames are not validated.
 
 
 @pytest.mark.parametrize("kind", HandlerType, ids=lambda kind: kind.name)
 @pytest.mark.parametrize("name", GOOD)
-def test_each_kind_of_handler_may_do_what_the_model_gives_it(name: str, kind: HandlerType) -> None:
+def test_each_handler_type_may_send_only_its_own_frames(name: str, kind: HandlerType) -> None:
     frame = frame_of(GOOD[name], lambda text: text)
     if name in FORBIDDEN[kind]:
         with pytest.raises(InvalidFrame, match=M(frame.type).name):
             validate(frame.type, frame.body, kind)
     else:
-        said = validate(frame.type, frame.body, kind)
-        assert said == Waiting((1,)) if isinstance(said, Waiting) else said.SerializeToString() == frame.body
+        parsed = validate(frame.type, frame.body, kind)
+        assert parsed == Waiting((1,)) if isinstance(parsed, Waiting) else parsed.SerializeToString() == frame.body
 
 
 def call(**fields: object) -> Message:
@@ -81,17 +81,21 @@ def call(**fields: object) -> Message:
 
 BAD: dict[str, tuple[int, Message | bytes, str]] = {
     "undecodable": (M.OUTPUT, b"\xff\xff\xff", "Output: the body of 3 bytes can't be decoded"),
-    "text that is no text": (M.PEEK_PROMISE, b"\x0a\x01\xff", "PeekPromise: the body of 3 bytes can't be decoded"),
+    "invalid UTF-8": (M.PEEK_PROMISE, b"\x0a\x01\xff", "PeekPromise: the body of 3 bytes can't be decoded"),
     "unknown type": (0x0499, b"", "0x0499 is not one that an endpoint may send"),
     "input": (M.INPUT, b"", "0x0400 is not one that an endpoint may send"),
     "notification": (M.SLEEP_COMPLETION, b"", "0x800c is not one that an endpoint may send"),
     "error is not stored": (M.ERROR, b"", "0x0002 is not one that an endpoint may send"),
-    "suspension for nothing": (M.SUSPENSION, b"", "Suspension: it names nothing"),
+    "empty suspension": (M.SUSPENSION, b"", "Suspension: it names nothing"),
     "suspension of V7": (M.SUSPENSION, pb.SuspensionMessage(awaiting_on=pb.Future()), "Suspension: it names nothing"),
-    "output of nothing": (M.OUTPUT, b"", "Output: neither value nor failure is set"),
-    "outcome of nothing": (M.PROPOSE_RUN_COMPLETION, b"", "ProposeRunCompletion: neither value nor failure is set"),
-    "promise of nothing": (M.COMPLETE_PROMISE, b"", "CompletePromise: neither value nor failure is set"),
-    "awakeable of nothing": (
+    "output without a result": (M.OUTPUT, b"", "Output: neither value nor failure is set"),
+    "empty proposal": (
+        M.PROPOSE_RUN_COMPLETION,
+        b"",
+        "ProposeRunCompletion: neither value nor failure is set",
+    ),
+    "promise without a result": (M.COMPLETE_PROMISE, b"", "CompletePromise: neither value nor failure is set"),
+    "awakeable without a result": (
         M.COMPLETE_AWAKEABLE,
         pb.CompleteAwakeableCommandMessage(awakeable_id=AWAKEABLE),
         "CompleteAwakeable: neither value nor failure is set",
@@ -106,20 +110,20 @@ BAD: dict[str, tuple[int, Message | bytes, str]] = {
         pb.CompleteAwakeableCommandMessage(awakeable_id=encode_awakeable_id(bytes(24), 1), value=pb.Value()),
         "signal 1 is reserved",
     ),
-    "signal to nobody": (
+    "signal to a malformed id": (
         M.SEND_SIGNAL,
         pb.SendSignalCommandMessage(target_invocation_id="inv_1x", idx=1),
         "SendSignal: not an invocation id",
     ),
     "signal without a name": (
         M.SEND_SIGNAL,
-        pb.SendSignalCommandMessage(target_invocation_id=SOMEBODY),
+        pb.SendSignalCommandMessage(target_invocation_id=INVOCATION_ID),
         "SendSignal: neither number nor name",
     ),
-    "call of nobody": (M.CALL, call(service_name=""), "Call: service and handler must be named"),
+    "call without a service": (M.CALL, call(service_name=""), "Call: service and handler must be named"),
     "call with an empty idempotency key": (M.CALL, call(idempotency_key=""), "Call: the idempotency key is empty"),
-    "attach to nothing": (M.ATTACH_INVOCATION, b"", "AttachInvocation: no target is set"),
-    "attach to nobody": (
+    "attach without a target": (M.ATTACH_INVOCATION, b"", "AttachInvocation: no target is set"),
+    "attach to a malformed id": (
         M.ATTACH_INVOCATION,
         pb.AttachInvocationCommandMessage(invocation_id="x"),
         "AttachInvocation: not an invocation id",
@@ -156,27 +160,27 @@ BAD: dict[str, tuple[int, Message | bytes, str]] = {
     ),
     "long signal name": (
         M.SEND_SIGNAL,
-        pb.SendSignalCommandMessage(target_invocation_id=SOMEBODY, name="n" * 1025),
+        pb.SendSignalCommandMessage(target_invocation_id=INVOCATION_ID, name="n" * 1025),
         "SendSignal: the signal's name has 1025 bytes, the limit is 1024",
     ),
 }
 
 
 @pytest.mark.parametrize("name", BAD)
-def test_what_makes_no_sense_is_refused_with_words_that_name_it(name: str) -> None:
-    code, body, words = BAD[name]
+def test_an_invalid_frame_is_refused_with_its_name_and_problem(name: str) -> None:
+    code, body, expected = BAD[name]
     raw = body if isinstance(body, bytes) else body.SerializeToString()
     with pytest.raises(InvalidFrame) as caught:
         validate(code, raw, HandlerType.WORKFLOW_RUN)
-    assert words in str(caught.value)
+    assert expected in str(caught.value)
 
 
-def test_scopes_and_limit_keys_have_a_form() -> None:
+def test_malformed_scopes_and_limit_keys_are_refused() -> None:
     assert validate(M.CALL, call(scope="a", limit_key="l/m", key="k").SerializeToString(), HandlerType.SERVICE)
-    for fields, words in (
+    for fields, expected in (
         ({"scope": "a b"}, "the scope 'a b' must have"),
         ({"limit_key": "l"}, "a limit key needs a scope"),
         ({"scope": "a", "limit_key": "l/m/n"}, "more than two parts"),
     ):
-        with pytest.raises(InvalidFrame, match=words):
+        with pytest.raises(InvalidFrame, match=expected):
             validate(M.CALL, call(**fields).SerializeToString(), HandlerType.SERVICE)

@@ -1,4 +1,4 @@
-"""Large state that a handler reads: in its journal while it runs, and only named there afterwards."""
+"""Large state values stay in a journal while its invocation runs, and are replaced by their size afterwards."""
 
 import pytest
 
@@ -47,7 +47,7 @@ def eager(value):
 LAZY = MessageType.GET_LAZY_STATE, pb.GetLazyStateCommandMessage(key=b"items", result_completion_id=1)
 
 
-def test_a_large_value_stays_for_replays_and_goes_with_the_end():
+def test_a_large_eager_read_is_dropped_when_the_invocation_completes():
     partition = Partition()
     partition.run(eager(LARGE), eager(SMALL))
     assert LARGE in partition.journal()[1]
@@ -57,17 +57,21 @@ def test_a_large_value_stays_for_replays_and_goes_with_the_end():
     assert (small.dropped_bytes, small.value.content) == (0, SMALL)
 
 
-def test_the_same_for_a_value_that_was_asked_for():
+def test_a_large_lazy_read_is_dropped_when_the_invocation_completes():
     partition = Partition()
     partition.apply(c.EditState("Cart", "k", ((b"items", LARGE),), (), False))
     partition.run(LAZY)
     assert LARGE in partition.journal()[2]
     partition.end()
-    told = pb.Notification.FromString(partition.journal()[2][HEADER_BYTES:])
-    assert (told.completion_id, told.dropped_bytes, told.HasField("value")) == (1, len(LARGE), False)
+    notification = pb.Notification.FromString(partition.journal()[2][HEADER_BYTES:])
+    assert (notification.completion_id, notification.dropped_bytes, notification.HasField("value")) == (
+        1,
+        len(LARGE),
+        False,
+    )
 
 
-def test_nothing_is_dropped_while_some_node_would_not():
+def test_nothing_is_dropped_in_format_1():
     partition = Partition(version=c.FIRST_FORMAT)
     partition.run(eager(LARGE))
     partition.end()
@@ -75,7 +79,7 @@ def test_nothing_is_dropped_while_some_node_would_not():
 
 
 @pytest.mark.parametrize(("keep_through", "outcome"), [(1, Outcome.DONE), (2, Outcome.INVALID)])
-def test_a_restart_can_keep_what_came_before_it(keep_through, outcome):
+def test_a_restart_can_copy_only_the_entries_before_a_dropped_value(keep_through, outcome):
     partition = Partition()
     partition.run(eager(b"1"), eager(LARGE))
     partition.end()
@@ -85,7 +89,7 @@ def test_a_restart_can_keep_what_came_before_it(keep_through, outcome):
     assert ("entry 2" in reply.detail) is (outcome is Outcome.INVALID)
 
 
-def test_a_purge_leaves_nothing():
+def test_a_purge_deletes_the_index_of_large_reads():
     partition = Partition()
     partition.run(eager(LARGE))
     partition.end()

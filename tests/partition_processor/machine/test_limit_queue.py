@@ -1,4 +1,4 @@
-"""Who waits under a limit may be sent to the head of its queue at any moment, also when that is known too late."""
+"""A waiter can be moved to the head of a limit's queue at any time, even if it has stopped waiting meanwhile."""
 
 from __future__ import annotations
 
@@ -26,54 +26,58 @@ CALLS = 60
 
 
 class World:
-    """Two partitions, and messages between them that take their time but stay in order."""
+    """Two partitions, whose messages are delayed but stay in order."""
 
     def __init__(self) -> None:
         self.tables = [MemoryStorage(), MemoryStorage()]
         self.machines = [StateMachine(tables, number, 2) for number, tables in enumerate(self.tables)]
-        self.under_way: list[list[c.Command]] = [[], []]
+        self.in_flight: list[list[c.Command]] = [[], []]
         self.index = 0
 
     def apply(self, where: int, *commands: c.Command) -> None:
         self.index += 1
         for action in self.machines[where].apply(self.index, c.Batch(c.FORMAT_VERSION, 1_000 + self.index, commands)):
             if type(action) is a.Ship:
-                self.under_way[action.target].append(c.Ingest(where, action.sequence, action.message))
+                self.in_flight[action.target].append(c.Ingest(where, action.sequence, action.message))
             elif type(action) is a.SetTimer and action.timer[0] == t.TimerKind.LIMIT:
-                self.under_way[where].append(c.TimerFired(action.due_ms, action.timer))
+                self.in_flight[where].append(c.TimerFired(action.due_ms, action.timer))
 
     def deliver(self, where: int) -> None:
-        if self.under_way[where]:
-            self.apply(where, self.under_way[where].pop(0))
+        if self.in_flight[where]:
+            self.apply(where, self.in_flight[where].pop(0))
 
-    def those(self, status: Status) -> list[bytes]:
+    def ids_with_status(self, status: Status) -> list[bytes]:
         return [row.id for tables in self.tables for _, row in tables.scan(t.INVOCATIONS, b"") if row.status is status]
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_no_more_run_than_may_and_nobody_is_forgotten(seed: int) -> None:
+def test_promoting_waiters_never_exceeds_the_limit_or_loses_a_call(seed: int) -> None:
     rng, world, home = random.Random(seed), World(), partition_of_id(LIMIT, 2)
     ids = [rng.randbytes(8) + number.to_bytes(16, "big") for number in range(CALLS)]
-    begun: list[bytes] = []
+    started: list[bytes] = []
     for step in range(3_000):
         match rng.randrange(6):
-            case 0 if len(begun) < CALLS:
-                begun.append(ids[len(begun)])
+            case 0 if len(started) < CALLS:
+                started.append(ids[len(started)])
                 flow = Flow((USE,), priority=rng.choice((2, 3, 4)))
-                world.apply(partition_of_id(begun[-1], 2), c.Invoke(begun[-1], TARGET, b"", flow=flow))
-            case 1 if begun and step < 1_000:
-                who = rng.choice(begun)  # it may wait, run, be on its way between both, or have ended
-                world.apply(home, c.LeaveLimit(LIMIT, who), c.TakeLimit(LIMIT, who, USE, PRIORITY_RESUMED))
-            case 2 if running := world.those(Status.INVOKED):
-                who = rng.choice(running)
-                world.apply(partition_of_id(who, 2), c.Effects(who, 1, ENDED))
-            case 3 if begun and rng.random() < 0.1:
-                who = rng.choice(begun)
-                world.apply(partition_of_id(who, 2), c.Kill(who))
-                world.under_way[partition_of_id(who, 2)].append(c.ReleasePermits(who, ALL_STEPS))  # no thread runs
+                world.apply(partition_of_id(started[-1], 2), c.Invoke(started[-1], TARGET, b"", flow=flow))
+            case 1 if started and step < 1_000:
+                invocation_id = rng.choice(started)  # It may be waiting, running, between the two, or completed.
+                world.apply(
+                    home, c.LeaveLimit(LIMIT, invocation_id), c.TakeLimit(LIMIT, invocation_id, USE, PRIORITY_RESUMED)
+                )
+            case 2 if running := world.ids_with_status(Status.INVOKED):
+                invocation_id = rng.choice(running)
+                world.apply(partition_of_id(invocation_id, 2), c.Effects(invocation_id, 1, ENDED))
+            case 3 if started and rng.random() < 0.1:
+                invocation_id = rng.choice(started)
+                world.apply(partition_of_id(invocation_id, 2), c.Kill(invocation_id))
+                world.in_flight[partition_of_id(invocation_id, 2)].append(
+                    c.ReleasePermits(invocation_id, ALL_STEPS)
+                )  # No thread runs.
             case _:
                 world.deliver(rng.randrange(2))
-        assert len(world.those(Status.INVOKED)) <= 3
-    assert len(begun) == CALLS
-    assert not [row for tables in world.tables for row in tables.scan(t.INVOCATIONS, b"")], "nobody waits for ever"
-    assert not list(world.tables[home].scan(t.LIMITS, b"")), "all room was given back"
+        assert len(world.ids_with_status(Status.INVOKED)) <= 3
+    assert len(started) == CALLS
+    assert not [row for tables in world.tables for row in tables.scan(t.INVOCATIONS, b"")], "every call completed"
+    assert not list(world.tables[home].scan(t.LIMITS, b"")), "every permit was released"

@@ -48,9 +48,9 @@ def test_no_permit_is_lost_or_granted_beyond_the_current_rule(seed: int) -> None
         running = [row for row in rows(world, t.INVOCATIONS) if row.status is Status.INVOKED]
         is_busy, choice = step < 1_000, rng.randrange(12)
         if choice == 0 and is_busy:
-            who = rng.randbytes(24)
+            invocation_id = rng.randbytes(24)
             stale = Flow((Use(rng.choice(NAMES), Limit(rng.choice((0, 99)))),))
-            world.apply(partition_of_id(who, 2), c.Invoke(who, TARGET, b"", flow=stale))
+            world.apply(partition_of_id(invocation_id, 2), c.Invoke(invocation_id, TARGET, b"", flow=stale))
         elif (choice == 1 and is_busy and rng.random() < 0.3) or step == 1_000:
             version, sizes = version + 1, {name: rng.randint(not is_busy, 3) for name in NAMES}
             publish(world, rules(version, sizes, tuple(rng.sample(NAMES, rng.randint(0, 3)))))
@@ -70,11 +70,11 @@ def test_no_permit_is_lost_or_granted_beyond_the_current_rule(seed: int) -> None
                     killed.append(row.id)
             continue  # A retained permit may exceed the limit until the original is released.
         elif choice == 3 and killed:
-            who = killed.pop(0)
-            world.apply(partition_of_id(who, 2), c.ReleasePermits(who, ALL_STEPS))
+            invocation_id = killed.pop(0)
+            world.apply(partition_of_id(invocation_id, 2), c.ReleasePermits(invocation_id, ALL_STEPS))
         else:
             where = rng.randrange(2)
-            next_up = world.under_way[where][:1]
+            next_up = world.in_flight[where][:1]
             world.deliver(where)
             if next_up and isinstance(getattr(next_up[0], "message", None), c.RetainPermit):
                 continue
@@ -105,7 +105,7 @@ def test_declarations_of_steps_do_not_pile_up() -> None:
         use = Use(f"user:{number}", Limit(1), None, 1)
         limit = limit_id(use.name)
         home = partition_of_id(limit, 2)
-        who = (b"\x00" if home else b"\xff") * 24
-        commands = c.TakeLimit(limit, who, use, 3, step=1), c.LeaveLimit(limit)
+        invocation_id = (b"\x00" if home else b"\xff") * 24
+        commands = c.TakeLimit(limit, invocation_id, use, 3, step=1), c.LeaveLimit(limit)
         world.machines[home].apply(10 + number, c.Batch(3, number * DECLARATION_RETENTION_MS // 10, commands))
     assert 10 <= len(rows(world, t.STEP_DECLARATIONS)) < 40

@@ -1,7 +1,8 @@
-"""Random worlds: several partitions, clients, operators, endpoints that do anything, messages delivered late and twice.
+"""Random histories of several partitions, with arbitrary clients, operators and endpoints, and late or repeated
+messages.
 
-Each run prints the seed that replays it. What must hold at every step is in `World.check`, what must hold when
-everybody came to rest in `World.check_at_rest`.
+`World.check` holds the invariants of every step, and `World.check_drained` those after all work has ended. Each test
+prints its seed.
 """
 
 from __future__ import annotations
@@ -35,12 +36,12 @@ WORKFLOWS = ["publish/w1/run", "publish/w2/run", "publish/w1/approve"]
 HOLDING = (Status.INVOKED, Status.BACKING_OFF, Status.SUSPENDED, Status.PAUSED, Status.LIMITED)
 LIMITS = {"acme/one": Limit(1), "acme": Limit(2), "zoo": Limit(2, rate=3, period_ms=400)}
 CHANGING = "often"
-"""A limit that operators change: it may be exceeded by those that began before."""
+"""A limit whose size changes during a test, so earlier holders may exceed it."""
 Frame = list[str]
 
 
 class Partition:
-    """A leader, and a follower that is handed the same log through its encoding."""
+    """A leader, and a follower that applies the same encoded log."""
 
     def __init__(self, number: int) -> None:
         self.number = number
@@ -68,7 +69,7 @@ class World:
         self.attempts: dict[bytes, int] = {}
         self.old_effects: list[c.Effects] = []
         self.known: list[bytes] = []
-        self.courier: list[tuple[int, c.Ingest]] = []
+        self.in_flight: list[tuple[int, c.Ingest]] = []
         self.shipped_to: dict[tuple[int, int], int] = {}
         self.number = 0
         self.version = 0
@@ -76,13 +77,13 @@ class World:
     # ------------------------------------------------------------ one step
 
     def step(self) -> None:
-        doing: list[Callable[[], tuple[int, c.Command] | None]] = [
-            self.invoke, self.invoke, self.act, self.act, self.act, self.act, self.act, self.fail, self.old,
+        events: list[Callable[[], tuple[int, c.Command] | None]] = [
+            self.invoke, self.invoke, self.act, self.act, self.act, self.act, self.act, self.fail, self.replay,
             self.deliver, self.deliver, self.confirm, self.fire, self.fire, self.operate, self.signal,
             self.change_limit,
         ]  # fmt: skip
         self.now_ms += self.rng.randrange(200)
-        chosen = [self.rng.choice(doing)() for _ in range(self.rng.randrange(1, 4))]
+        chosen = [self.rng.choice(events)() for _ in range(self.rng.randrange(1, 4))]
         for number in range(PARTITIONS):
             commands = [
                 command for found in chosen if found is not None and found[0] == number for command in found[1:]
@@ -99,19 +100,19 @@ class World:
                     self.attempts[row.id] = row.attempt
                     if row.id not in self.known:
                         self.known.append(row.id)
-                case a.AbortAttempt(id=who):
-                    self.attempts.pop(who, None)
-                case a.InvocationCompleted(id=who):
-                    self.attempts.pop(who, None)
+                case a.AbortAttempt(id=invocation_id):
+                    self.attempts.pop(invocation_id, None)
+                case a.InvocationCompleted(id=invocation_id):
+                    self.attempts.pop(invocation_id, None)
                 case a.Ship(target=target, sequence=sequence, message=message):
-                    self.courier.append((target, c.Ingest(number, sequence, message)))
+                    self.in_flight.append((target, c.Ingest(number, sequence, message)))
                 case _:
                     pass
         self.check(number)
         self.check_limits()
 
     def check_limits(self) -> None:
-        """Whatever the partitions of those that run, and of those that still wait for their messages."""
+        """Check that no limit is exceeded, counting the running invocations and steps of all partitions."""
         used: Counter[str] = Counter()
         for partition in self.partitions:
             for _, row in partition.storage.scan(t.INVOCATIONS, b""):
@@ -149,7 +150,7 @@ class World:
         mine = [timer for timer in timers if t.parts_of_timer(timer)[:2] == (TimerKind.SLEEP, row.id)]
         assert len(mine) == row.sleeps
 
-    # ------------------------------------------------------------ what may happen
+    # ------------------------------------------------------------ random events
 
     def invoke(self) -> tuple[int, c.Command]:
         rng = self.rng
@@ -189,24 +190,26 @@ class World:
     def act(self) -> tuple[int, c.Command] | None:
         if not self.attempts:
             return None
-        who = self.rng.choice(sorted(self.attempts))
-        row = self.row(who)
+        invocation_id = self.rng.choice(sorted(self.attempts))
+        row = self.row(invocation_id)
         assert row is not None
         words = [self.frame(row.target.type) for _ in range(self.rng.randrange(4))]
         if self.rng.random() < 0.5:
             words += [["output", "x"], ["end"]] if self.rng.random() < 0.6 else [self.suspension()]
         if not words:
             return None
-        frames = tuple(frame_of(frame, self.passed) for frame in words)
+        frames = tuple(frame_of(frame, self.encoded_id) for frame in words)
         if self.rng.random() < 0.3:
             frames = (self.limited_step(row), *frames)
         if self.rng.random() < 0.2:
             frames = (self.step_report(), *frames)
-        command = c.Effects(who, self.attempts[who], frames, "dp_1" if self.rng.random() < 0.5 else "")
+        command = c.Effects(
+            invocation_id, self.attempts[invocation_id], frames, "dp_1" if self.rng.random() < 0.5 else ""
+        )
         self.old_effects.append(command)
         if words[-1][0] in ("end", "suspend"):
-            self.attempts.pop(who)  # the endpoint has closed the stream; a new attempt is a new start
-        return partition_of_id(who, PARTITIONS), command
+            self.attempts.pop(invocation_id)  # The endpoint has closed the stream.
+        return partition_of_id(invocation_id, PARTITIONS), command
 
     def step_report(self) -> c.StoredFrame:
         error = self.rng.choice([b"", pb.ErrorMessage(code=500, message="down").SerializeToString()])
@@ -215,7 +218,7 @@ class World:
         return c.StoredFrame(MessageType.STEP_REPORT, report.SerializeToString())
 
     def limited_step(self, row: Invocation) -> c.StoredFrame:
-        """One asks for room, or gives it back."""
+        """Return a frame in which a step requests or releases a permit."""
         name, step = self.rng.choice([*LIMITS, ""]), self.rng.randrange(1, 4)
         flow = Flow((Use(name, LIMITS[name]),)) if name else None
         body = ep.StepLimit(step=step, limit=name).SerializeToString()
@@ -231,8 +234,8 @@ class World:
             ["call", f"{n}/{m}", rng.choice(WORKFLOWS), "x"],
             ["send", n, rng.choice(PATHS), "x", f"at={self.now_ms + rng.randrange(-100, 400)}"],
             ["call", f"{n}/{m}", "greeter/greet", "x", f"key=i{rng.randrange(3)}", "completion=400"],
-            ["signal", self.someone(), rng.choice(["1", "17", "news"])], ["complete", f"{self.someone()}/17", "v"],
-            ["attach", self.someone(), n], ["get-output", self.someone(), n], ["attach", "publish/w1", n],
+            ["signal", self.any_id(), rng.choice(["1", "17", "news"])], ["complete", f"{self.any_id()}/17", "v"],
+            ["attach", self.any_id(), n], ["get-output", self.any_id(), n], ["attach", "publish/w1", n],
         ]  # fmt: skip
         keyed: list[Frame] = [["get", "a", n], ["keys", n], ["eager", "a", "1"]]
         writes: list[Frame] = [["set", rng.choice("ab"), n], ["clear", "a"], ["clear-all"]]
@@ -264,20 +267,22 @@ class World:
     def fail(self) -> tuple[int, c.Command] | None:
         if not self.attempts:
             return None
-        who = self.rng.choice(sorted(self.attempts))
+        invocation_id = self.rng.choice(sorted(self.attempts))
         decisions: list[c.Retry | c.Pause | c.GiveUp] = [c.Retry(self.now_ms + 100), c.Retry(0), c.Pause(), c.GiveUp()]
         then = self.rng.choice(decisions)
         how = self.rng.choice([{}, {"reached": False}, {"detached": True}, {"detached": True}])
-        failed = c.AttemptFailed(who, self.attempts.pop(who), c.Failure(500, "broken"), then, "dp_1", **how)
-        return partition_of_id(who, PARTITIONS), failed
+        failed = c.AttemptFailed(
+            invocation_id, self.attempts.pop(invocation_id), c.Failure(500, "broken"), then, "dp_1", **how
+        )
+        return partition_of_id(invocation_id, PARTITIONS), failed
 
-    def old(self) -> tuple[int, c.Command] | None:
-        """What an earlier attempt sent arrives once more, and changes nothing."""
+    def replay(self) -> tuple[int, c.Command] | None:
+        """Apply an earlier attempt's effects again, and check that they change nothing."""
         if not self.old_effects:
             return None
         command = self.rng.choice(self.old_effects[-50:])
         if self.attempts.get(command.id) == command.attempt:
-            return None  # that attempt is still under way: it sends nothing twice
+            return None  # A running attempt sends nothing twice.
         row = self.row(command.id)
         if row is not None and row.status is Status.INVOKED and row.attempt == command.attempt:
             return None
@@ -289,13 +294,13 @@ class World:
         return None
 
     def deliver(self) -> tuple[int, c.Command] | None:
-        """The oldest message per source and target, perhaps not for the last time."""
-        if not self.courier:
+        """Deliver the oldest message of one source and target. It may stay queued, to be delivered again."""
+        if not self.in_flight:
             return None
-        target, ingest = self.rng.choice(self.courier)
-        first = next(i for i in self.courier if (i[0], i[1].source) == (target, ingest.source))
+        target, ingest = self.rng.choice(self.in_flight)
+        first = next(i for i in self.in_flight if (i[0], i[1].source) == (target, ingest.source))
         if self.rng.random() < 0.7:
-            self.courier.remove(first)
+            self.in_flight.remove(first)
             assert isinstance(first[1].source, int)
             self.shipped_to[first[1].source, first[0]] = first[1].sequence
         return first
@@ -317,42 +322,46 @@ class World:
     def operate(self) -> tuple[int, c.Command] | None:
         if not self.known or self.rng.random() < 0.5:
             return None
-        who = self.rng.choice(self.known)
+        invocation_id = self.rng.choice(self.known)
         request = self.rng.randrange(2)
         commands: list[c.Command] = [
-            c.Cancel(who, request),
-            c.Kill(who, request),
-            c.Purge(who, request),
-            c.PauseInvocation(who, request),
-            c.ResumeInvocation(who, self.rng.choice(["", "dp_2"]), request),
-            c.RestartInvocation(who, who[:8] + self.rng.randbytes(16), self.rng.randrange(8), "", request),
+            c.Cancel(invocation_id, request),
+            c.Kill(invocation_id, request),
+            c.Purge(invocation_id, request),
+            c.PauseInvocation(invocation_id, request),
+            c.ResumeInvocation(invocation_id, self.rng.choice(["", "dp_2"]), request),
+            c.RestartInvocation(
+                invocation_id, invocation_id[:8] + self.rng.randbytes(16), self.rng.randrange(8), "", request
+            ),
         ]
-        return partition_of_id(who, PARTITIONS), self.rng.choice(commands)
+        return partition_of_id(invocation_id, PARTITIONS), self.rng.choice(commands)
 
     def signal(self) -> tuple[int, c.Command] | None:
         if not self.known:
             return None
-        who = self.rng.choice(self.known)
+        invocation_id = self.rng.choice(self.known)
         body = self.rng.choice([b"\x10\x11\x22\x00", b"\x1a\x04news\x22\x00", b"\x10\x01\x22\x00", b"\xff", b""])
-        return partition_of_id(who, PARTITIONS), c.NotifySignal(who, body, 1)
+        return partition_of_id(invocation_id, PARTITIONS), c.NotifySignal(invocation_id, body, 1)
 
-    def someone(self) -> str:
-        return self.rng.choice(self.known).hex() if self.known else "nobody"
+    def any_id(self) -> str:
+        return self.rng.choice(self.known).hex() if self.known else "unknown"
 
-    def passed(self, name: str) -> str:
-        who, _, signal = name.partition("/")
-        if who == "nobody":
+    def encoded_id(self, name: str) -> str:
+        invocation_id, _, signal = name.partition("/")
+        if invocation_id == "unknown":
             return name
-        raw = bytes.fromhex(who)
+        raw = bytes.fromhex(invocation_id)
         return encode_awakeable_id(raw, int(signal)) if signal else encode_invocation_id(raw)
 
-    def row(self, who: bytes) -> Invocation | None:
-        return self.partitions[partition_of_id(who, PARTITIONS)].storage.get(t.INVOCATIONS, b"", t.sortable_id(who))
+    def row(self, invocation_id: bytes) -> Invocation | None:
+        return self.partitions[partition_of_id(invocation_id, PARTITIONS)].storage.get(
+            t.INVOCATIONS, b"", t.sortable_id(invocation_id)
+        )
 
-    # ------------------------------------------------------------ coming to rest
+    # ------------------------------------------------------------ draining
 
-    def rest(self) -> None:
-        """Everything is delivered, every attempt ends, every timer fires, what is stuck is killed."""
+    def drain(self) -> None:
+        """Deliver all messages, end all attempts, fire all timers, and kill the invocations that remain."""
         limit = limit_id(CHANGING)
         self.apply(partition_of_id(limit, PARTITIONS), [c.ChangeLimit(limit, self.version + 1, Limit(1))])
         for (source, target), sequence in self.shipped_to.items():
@@ -360,11 +369,11 @@ class World:
         for _ in range(2_000):
             if not (self.settle_one() or self.fire_one() or self.kill_one()):
                 return
-        raise AssertionError("the world does not come to rest")
+        raise AssertionError("the partitions still have work after 2,000 rounds")
 
     def settle_one(self) -> bool:
-        if self.courier:
-            target, ingest = self.courier.pop(0)
+        if self.in_flight:
+            target, ingest = self.in_flight.pop(0)
             self.apply(target, [ingest])
             assert isinstance(ingest.source, int)
             self.apply(ingest.source, [c.OutboxShipped(target, ingest.sequence)])
@@ -373,11 +382,11 @@ class World:
             if releases := all_releases(partition.storage):  # No thread of a killed invocation runs any more.
                 self.apply(number, [*releases])
                 return True
-            for who, _ in partition.storage.scan(t.RUNNING, b"", limit=1):
-                row = self.row(who)
+            for invocation_id, _ in partition.storage.scan(t.RUNNING, b"", limit=1):
+                row = self.row(invocation_id)
                 assert row is not None
-                frames = (frame_of(["output", "x"], self.passed), frame_of(["end"], self.passed))
-                self.apply(number, [c.Effects(who, row.attempt, frames)])
+                frames = (frame_of(["output", "x"], self.encoded_id), frame_of(["end"], self.encoded_id))
+                self.apply(number, [c.Effects(invocation_id, row.attempt, frames)])
                 return True
         return False
 
@@ -393,13 +402,13 @@ class World:
     def kill_one(self) -> bool:
         for number, partition in enumerate(self.partitions):
             for _, row in partition.storage.scan(t.INVOCATIONS, b"", limit=1):
-                assert row.status is not Status.LIMITED, "nobody runs, and it waits for room"
+                assert row.status is not Status.LIMITED, "an invocation waits for a permit although none is running"
                 self.apply(number, [c.Kill(row.id)])
                 return True
         return False
 
-    def check_at_rest(self) -> None:
-        """Nothing is left behind but what is meant to stay."""
+    def check_drained(self) -> None:
+        """Check that only the permanent tables have rows, and that leader and follower agree."""
         stays = {t.STATE.name, t.PROMISES.name, t.DEDUP.name, t.META.name}
         for partition in self.partitions:
             for table in t.ALL_TABLES:
@@ -409,23 +418,23 @@ class World:
 
 
 @pytest.mark.parametrize("seed", range(60))
-def test_random_worlds_keep_their_promises(seed: int) -> None:
+def test_random_histories_preserve_the_invariants(seed: int) -> None:
     print(f"seed {seed}")
     world = World(seed)
     for _ in range(150):
         world.step()
-    world.rest()
-    world.check_at_rest()
+    world.drain()
+    world.check_drained()
 
 
 @pytest.mark.parametrize("seed", range(100, 120))
-def test_messages_that_come_again_change_nothing(seed: int) -> None:
-    """Whatever another partition sent before is delivered again, in any order, at any later time."""
+def test_duplicate_messages_change_nothing(seed: int) -> None:
+    """Earlier messages from other partitions are delivered again, in any order and at any later time."""
     print(f"seed {seed}")
     world, rng = World(seed), random.Random(seed)
     for _ in range(120):
         world.step()
-    world.rest()
+    world.drain()
     for partition in world.partitions:
         storage = MemoryStorage()
         machine = StateMachine(storage, partition.number, PARTITIONS)

@@ -15,7 +15,7 @@ WORK = c.Target("jobs", "work", None, c.HandlerType.SERVICE)
 
 
 class Partitions:
-    """What one sends another arrives at once."""
+    """Partitions whose messages are delivered immediately."""
 
     def __init__(self) -> None:
         self.storages = [MemoryStorage() for _ in range(PARTITIONS)]
@@ -61,7 +61,7 @@ def test_schedules_are_those_of_the_latest_deployment() -> None:
     assert not any(list(storage.scan(t.TIMERS, b"")) for storage in world.storages)
 
 
-def test_what_stays_the_same_is_not_touched_by_a_deployment() -> None:
+def test_a_deployment_does_not_touch_unchanged_schedules() -> None:
     world = Partitions()
     world.apply(deployed(1, [("s0", 1_000)]))
     before = [list(storage.scan(t.SCHEDULES, b"")) for storage in world.storages]

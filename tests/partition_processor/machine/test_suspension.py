@@ -1,4 +1,4 @@
-"""Trees of futures: a dumb judge that looks at everything says the same as the machine, which keeps what is missing."""
+"""The incremental evaluation of trees of futures agrees with a reference that evaluates the whole tree each time."""
 
 from __future__ import annotations
 
@@ -14,35 +14,35 @@ from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType, encode_frame
 
 
-def result(number: int, good: bool) -> bytes:
+def result(number: int, succeeded: bool) -> bytes:
     notification = pb.Notification(completion_id=number)
-    if good:
+    if succeeded:
         notification.value.content = b"x"
     else:
         notification.failure.code = 500
     return encode_frame(MessageType.CALL_COMPLETION, notification.SerializeToString())
 
 
-def drawn(dice: random.Random, numbers: list[int], depth: int = 0) -> pb.Future:
-    future = pb.Future(combinator_type=pb.CombinatorType.ValueType(dice.randrange(5)))
+def random_tree(rng: random.Random, numbers: list[int], depth: int = 0) -> pb.Future:
+    future = pb.Future(combinator_type=pb.CombinatorType.ValueType(rng.randrange(5)))
     mine, rest = numbers[: len(numbers) // 2 + 1], numbers[len(numbers) // 2 + 1 :]
     future.waiting_completions.extend(mine)
     if rest and depth < 6:
-        half = dice.randrange(len(rest) + 1)
+        half = rng.randrange(len(rest) + 1)
         for part in filter(None, (rest[:half], rest[half:])):
-            future.nested_futures.append(drawn(dice, part, depth + 1))
+            future.nested_futures.append(random_tree(rng, part, depth + 1))
     return future
 
 
-def judged(future: pb.Future, there: dict[int, bool]) -> bool | None:
-    """Whether it succeeded; None: it is open. ``there`` holds what came, in its order."""
-    if future.combinator_type in (pb.COMBINATOR_TYPE_UNKNOWN, pb.FIRST_COMPLETED) and len(there) > 1:
-        *earlier, _ = there.items()
-        before = judged(future, dict(earlier))
+def evaluate(future: pb.Future, arrived: dict[int, bool]) -> bool | None:
+    """Return whether a future succeeded, or None if it is pending. ``arrived`` has the results in arrival order."""
+    if future.combinator_type in (pb.COMBINATOR_TYPE_UNKNOWN, pb.FIRST_COMPLETED) and len(arrived) > 1:
+        *earlier, _ = arrived.items()
+        before = evaluate(future, dict(earlier))
         if before is not None:
             return before
-    results = [there.get(number) for number in future.waiting_completions]
-    results += [judged(nested, there) for nested in future.nested_futures]
+    results = [arrived.get(number) for number in future.waiting_completions]
+    results += [evaluate(nested, arrived) for nested in future.nested_futures]
     done = [each for each in results if each is not None]
     match future.combinator_type:
         case pb.ALL_COMPLETED:
@@ -56,38 +56,40 @@ def judged(future: pb.Future, there: dict[int, bool]) -> bool | None:
 
 
 @pytest.mark.parametrize("seed", range(300))
-def test_a_tree_is_over_when_all_that_came_says_so(seed: int) -> None:
-    dice = random.Random(seed)
-    numbers = list(range(1, dice.randrange(2, 12)))
-    tree = drawn(dice, numbers)
+def test_a_tree_completes_exactly_when_the_reference_does(seed: int) -> None:
+    rng = random.Random(seed)
+    numbers = list(range(1, rng.randrange(2, 12)))
+    tree = random_tree(rng, numbers)
     waiting = suspension.parse(pb.SuspensionMessage(awaiting_on=tree).SerializeToString())
-    there: dict[int, bool] = {}
-    dice.shuffle(numbers)
+    arrived: dict[int, bool] = {}
+    rng.shuffle(numbers)
     for number in numbers:
-        there[number] = dice.random() < 0.6
-        left = suspension.remaining_after(waiting, [completion_key(number)], [result(number, there[number])])
-        assert (left is None) == (judged(tree, there) is not None), (seed, there)
+        arrived[number] = rng.random() < 0.6
+        left = suspension.remaining_after(waiting, [completion_key(number)], [result(number, arrived[number])])
+        assert (left is None) == (evaluate(tree, arrived) is not None), (seed, arrived)
         if left is None:
             return
         waiting = left
-    raise AssertionError("everything came, and it still waits")
+    raise AssertionError("all notifications have arrived, but the tree is still pending")
 
 
 @pytest.mark.parametrize("seed", range(300))
-def test_what_comes_at_once_counts_as_in_its_order(seed: int) -> None:
-    dice = random.Random(seed)
-    numbers = list(range(1, dice.randrange(3, 12)))
-    waiting = suspension.parse(pb.SuspensionMessage(awaiting_on=drawn(dice, numbers)).SerializeToString())
-    came = [(completion_key(number), result(number, dice.random() < 0.6)) for number in dice.sample(numbers, 2)]
-    at_once = suspension.remaining_after(waiting, [key for key, _ in came], [frame for _, frame in came])
+def test_notifications_have_the_same_effect_together_and_one_by_one(seed: int) -> None:
+    rng = random.Random(seed)
+    numbers = list(range(1, rng.randrange(3, 12)))
+    waiting = suspension.parse(pb.SuspensionMessage(awaiting_on=random_tree(rng, numbers)).SerializeToString())
+    notifications = [(completion_key(number), result(number, rng.random() < 0.6)) for number in rng.sample(numbers, 2)]
+    at_once = suspension.remaining_after(
+        waiting, [key for key, _ in notifications], [frame for _, frame in notifications]
+    )
     one_by_one: Waiting | None = waiting
-    for key, frame in came:
+    for key, frame in notifications:
         if one_by_one is not None:
             one_by_one = suspension.remaining_after(one_by_one, [key], [frame])
     assert at_once == one_by_one
 
 
-def test_what_races_needs_no_tree() -> None:
+def test_a_plain_race_is_stored_without_a_tree() -> None:
     race = pb.Future(combinator_type=pb.FIRST_COMPLETED, waiting_signals=[1], nested_futures=[pb.Future()])
     race.nested_futures[0].waiting_completions.extend([2, 3])
     waiting = suspension.parse(pb.SuspensionMessage(awaiting_on=race).SerializeToString())
@@ -101,7 +103,7 @@ def nested(depth: int) -> bytes:
     return body
 
 
-def test_a_tree_may_be_deep_but_not_endless() -> None:
+def test_the_depth_of_a_tree_is_limited() -> None:
     assert suspension.parse(nested(suspension.DEPTH_MAX)).completions == (1,)
     with pytest.raises(suspension.TooDeep, match="1000 deep"):
         suspension.parse(nested(suspension.DEPTH_MAX + 1))

@@ -1,4 +1,4 @@
-"""Apply is total: any batch that can be decoded ends with rows that can be stored, the same ones on every replica."""
+"""`apply` is total: any decodable batch results in storable rows, which are the same on every replica."""
 
 from __future__ import annotations
 
@@ -206,25 +206,25 @@ effects = st.builds(
 )
 failed = st.builds(c.AttemptFailed, st.sampled_from(IDS), st.integers(1, 2), failures, decisions)
 put = st.builds(c.PutSchedule, st.sampled_from(IDS), specs)
-woke = st.builds(
+schedule_fired = st.builds(
     c.ScheduleFired, st.sampled_from(IDS), st.just(1), st.just(1), times, st.booleans(), numbers, numbers, numbers
 )
-beginnings = st.lists(invoked | put, min_size=2, max_size=5)
+first_batches = st.lists(invoked | put, min_size=2, max_size=5)
 batches = st.builds(
     lambda before, sent, after: [*before, *sent, *after],
     st.lists(commands, max_size=2),
     st.lists(effects, min_size=1, max_size=3),
-    st.lists(failed | woke, max_size=2),
+    st.lists(failed | schedule_fired, max_size=2),
 )
 logs = st.lists(st.tuples(numbers, batches), min_size=1, max_size=8)
 
 
 @settings(max_examples=150, suppress_health_check=[HealthCheck.too_slow])
-@given(beginnings, logs)
-def test_any_log_is_applied_and_alike_everywhere(
-    beginning: list[c.Command], rest: list[tuple[int, list[c.Command]]]
+@given(first_batches, logs)
+def test_any_log_applies_without_error_and_identically_on_two_replicas(
+    first_batch: list[c.Command], rest: list[tuple[int, list[c.Command]]]
 ) -> None:
-    log = [(1, beginning), *rest]
+    log = [(1, first_batch), *rest]
     replicas = [MemoryStorage(), MemoryStorage()]
     machines = [StateMachine(storage, 0, 2) for storage in replicas]
     for index, (now_ms, batch) in enumerate(log, 1):
@@ -236,7 +236,7 @@ def test_any_log_is_applied_and_alike_everywhere(
         decode, encode = table.decoder().decode, table.encoder().encode
         for group in replicas[0].scan_groups(table, b""):
             for _, row in replicas[0].scan(table, group):
-                assert decode(encode(row)) == row, "what is stored is what will be read"
+                assert decode(encode(row)) == row, "a row survives encoding"
 
 
 def test_an_id_of_another_length_is_refused() -> None:

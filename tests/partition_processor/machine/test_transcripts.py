@@ -1,6 +1,6 @@
-"""Golden transcripts of the state machine: what a script of log entries leads to, reviewed as a diff.
+"""Golden transcripts of the state machine: scripts of log entries with their results, reviewed as a diff.
 
-``HOLDFAST_REWRITE_TRANSCRIPTS=1 pytest tests/partition_processor/core`` writes them anew.
+``HOLDFAST_REWRITE_TRANSCRIPTS=1 pytest tests/partition_processor/machine/test_transcripts.py`` regenerates them.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ TRANSCRIPTS = sorted(DIRECTORY.glob("*.txt"))
 
 
 @pytest.mark.parametrize("path", TRANSCRIPTS, ids=lambda path: path.stem)
-def test_the_state_machine_does_what_its_transcript_says(path: Path) -> None:
+def test_the_state_machine_matches_its_transcript(path: Path) -> None:
     written = path.read_text()
     now = rewrite(written)
     if os.environ.get("HOLDFAST_REWRITE_TRANSCRIPTS"):
@@ -28,7 +28,7 @@ def test_the_state_machine_does_what_its_transcript_says(path: Path) -> None:
         assert now == written
 
 
-def test_every_command_stands_in_a_transcript() -> None:
+def test_every_command_occurs_in_a_transcript() -> None:
     verbs = {
         c.Invoke: "invoke ",
         c.Effects: "effects ",
@@ -51,14 +51,14 @@ def test_every_command_stands_in_a_transcript() -> None:
         c.RestartInvocation: "restart ",
         c.PutSchedule: "schedule ",
         c.DropSchedule: "unschedule ",
-        c.ScheduleFired: "woke ",
+        c.ScheduleFired: "schedule-fired ",
         c.RunSchedule: "run ",
-        c.PauseSchedule: "rest ",
-        c.InvokeMany: "together ",
-        c.StepMany: "steps ",
-        c.EndMany: "results ",
-        c.DoMany: "did ",
-        c.PutDocument: "keep ",
+        c.PauseSchedule: "pause-schedule ",
+        c.InvokeMany: "invoke-many ",
+        c.StepMany: "step-many ",
+        c.EndMany: "end-many ",
+        c.DoMany: "do-many ",
+        c.PutDocument: "put-document ",
         c.SetLimitRule: "set-limit ",
         c.TakeLimit: "take-limit ",
         c.LimitTaken: "limit-taken ",
@@ -77,7 +77,7 @@ def test_every_command_stands_in_a_transcript() -> None:
     assert not missing
 
 
-def test_every_frame_that_endpoints_send_stands_in_a_transcript() -> None:
+def test_every_frame_of_an_endpoint_occurs_in_a_transcript() -> None:
     effects = [line for path in TRANSCRIPTS for line in path.read_text().splitlines() if line.startswith("effects ")]
     used = {word for line in effects for part in line.split("|") for word in part.split()}
     assert FRAMES.keys() - used == set()
@@ -86,5 +86,5 @@ def test_every_frame_that_endpoints_send_stands_in_a_transcript() -> None:
 def test_a_changed_row_changes_the_transcript() -> None:
     script = 'invoke a greeter/greet "Ada"\n'
     written = rewrite(script)
-    assert rewrite(written) == written, "running it again gives the same"
+    assert rewrite(written) == written, "a second run has the same results"
     assert rewrite(written.replace("Ada", "Bob")) != written

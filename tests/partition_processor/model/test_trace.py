@@ -1,4 +1,4 @@
-"""The trace that an invocation belongs to: what is one, where it lies, and how it reaches those that are called."""
+"""Trace contexts are parsed, stored in an invocation's input, and propagated to callees."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ PLAIN = c.Target("shop", "order", None, c.HandlerType.SERVICE)
     [
         (f"00-{TRACE}-{SPAN}-01", True),
         (f" 00-{TRACE}-{SPAN}-00 ", False),
-        (f"00-{TRACE}-{SPAN}-03", True),  # its id is random, too
+        (f"00-{TRACE}-{SPAN}-03", True),  # The flag for a random trace id is set too.
         (f"cc-{TRACE}-{SPAN}-01-what-comes-later", True),
         (f"00-{TRACE}-{SPAN}-01-more", None),
         (f"ff-{TRACE}-{SPAN}-01", None),
@@ -40,13 +40,13 @@ PLAIN = c.Target("shop", "order", None, c.HandlerType.SERVICE)
         ("", None),
     ],
 )
-def test_what_is_a_trace_context(traceparent: str, sampled: bool | None) -> None:
+def test_traceparent_headers_are_validated_by_the_w3c_rules(traceparent: str, sampled: bool | None) -> None:
     found = parse_context(traceparent)
     assert sampled == (None if found is None else found.sampled)
 
 
 @pytest.mark.parametrize("state", ["", "vendor=x", "v=" + "y" * 500])
-def test_it_is_read_back_from_an_input(state: str) -> None:
+def test_a_context_is_read_back_from_an_input(state: str) -> None:
     context = TraceContext(CONTEXT.trace_id, CONTEXT.span_id, 1, state)
     others = pb.InputCommandMessage(headers=[pb.Header(key="x", value="1")], value=pb.Value(content=b"tracestate"))
     journal = encode_frame(MessageType.INPUT, context_headers(context) + others.SerializeToString())
@@ -55,7 +55,7 @@ def test_it_is_read_back_from_an_input(state: str) -> None:
     assert context_of(encode_frame(MessageType.INPUT, b"")) is None
 
 
-def test_what_a_client_sends_is_taken_out_of_its_headers() -> None:
+def test_a_clients_context_is_split_from_its_other_headers() -> None:
     sent = {"a": "1", "tracestate": "vendor=x", "traceparent": CONTEXT.traceparent, "b": "2"}
     headers = pb.InputCommandMessage(headers=[pb.Header(key=k, value=v) for k, v in sent.items()]).SerializeToString()
     found, others = split_context(headers)
@@ -72,7 +72,7 @@ def headers_of(storage: MemoryStorage, target: str) -> dict[str, str]:
     return {header.key: header.value for header in headers}
 
 
-def begun() -> tuple[StateMachine, MemoryStorage]:
+def start_traced_invocation() -> tuple[StateMachine, MemoryStorage]:
     storage = MemoryStorage()
     machine = StateMachine(storage, 0, 1)
     machine.apply(1, c.Batch(1, 1_000, (c.Invoke(b"i" * 24, PLAIN, context_headers(CONTEXT)),)))
@@ -80,8 +80,8 @@ def begun() -> tuple[StateMachine, MemoryStorage]:
 
 
 def test_a_callee_gets_the_trace_and_the_journal_stays_as_its_sdk_wrote_it() -> None:
-    """Else the SDK would not know its own command in the next attempt."""
-    machine, storage = begun()
+    """If the journal entry changed, the SDK would report a mismatch in the next attempt."""
+    machine, storage = start_traced_invocation()
     sent = [pb.Header(key="traceparent", value=f"00-{'9' * 32}-{SPAN}-01"), pb.Header(key="mine", value="1")]
     call = pb.CallCommandMessage(
         service_name="stock",
@@ -98,7 +98,7 @@ def test_a_callee_gets_the_trace_and_the_journal_stays_as_its_sdk_wrote_it() -> 
     assert stored.raw[HEADER_BYTES:] == call
 
 
-def test_who_ends_a_traced_invocation_from_outside_says_so() -> None:
-    machine, _ = begun()
+def test_killing_a_traced_invocation_is_reported_for_its_trace() -> None:
+    machine, _ = start_traced_invocation()
     (stopped,) = [a for a in machine.apply(2, c.Batch(1, 1_000, (c.Kill(b"i" * 24),))) if type(a) is InvocationStopped]
     assert context_of(stopped.input) == CONTEXT

@@ -1,4 +1,4 @@
-"""Chunked tables hold the same rows as tables in memory, whenever checkpoints are written and whatever the format."""
+"""Chunked tables hold the same rows as tables in memory, whenever write-backs are written and whatever the format."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def stored_rows(store):
 
 
 @pytest.mark.parametrize("seed", range(6))
-async def test_replicas_that_checkpoint_at_different_entries_have_the_same_digest(tmp_path, seed):
+async def test_replicas_that_write_back_at_different_entries_have_the_same_digest(tmp_path, seed):
     world, rng = World(seed), random.Random(seed)
     for _ in range(200):
         world.step()
@@ -103,7 +103,7 @@ async def test_random_rows_read_back_while_ids_are_reused_and_the_file_is_migrat
     await store.close()
 
 
-async def test_a_scan_of_groups_misses_none_that_a_checkpoint_migrates_meanwhile(tmp_path):
+async def test_a_scan_of_groups_misses_none_that_are_migrated_meanwhile(tmp_path):
     store, ids = LmdbStore.open(tmp_path, partition=0), [bytes((number,)) * 24 for number in range(6)]
     for id in ids:
         store.put(t.INVOCATIONS, b"", id, invocation(id, 1, 1))
@@ -115,7 +115,7 @@ async def test_a_scan_of_groups_misses_none_that_a_checkpoint_migrates_meanwhile
     for index in range(2, 6):
         await store.flush(index)
     assert store._file.rows_to_migrate == 2
-    assert store.is_dirty, "so that an idle partition goes on writing checkpoints"
+    assert store.is_dirty, "an idle partition must continue its write-backs"
     assert [*found, *groups] == ids
     await store.close()
 
@@ -128,9 +128,9 @@ async def test_an_idle_partition_migrates_by_itself_and_drops_rows_without_an_in
         store.put(t.INVOCATIONS, b"", id, invocation(id, 1, 1))
     await store.flush(1)
     log = SimpleNamespace(partition=0, trim=lambda index: None)
-    checkpoints = WriteBackScheduler(store, log, WriteBackOptions(seconds=0.001), on_failed=pytest.fail)
+    scheduler = WriteBackScheduler(store, log, WriteBackOptions(seconds=0.001), on_failed=pytest.fail)
     store.put(t.META, b"", t.FORMAT, 3)
-    checkpoints.applied(2)
+    scheduler.applied(2)
     await until(lambda: stored_rows(store)["journal"] == 0)
     assert list(store.scan_groups(t.JOURNAL, b"")) == ids[::2]
-    await checkpoints.finish()
+    await scheduler.finish()

@@ -1,4 +1,4 @@
-"""Counts of parts in which nothing was written are used again, and are those of a scan whoever reads, and when."""
+"""Cached counts of unchanged key ranges are reused, and always agree with a scan."""
 
 from __future__ import annotations
 
@@ -30,9 +30,9 @@ class LastDigit:
 
 def counted(view, kinds, start=b""):
     found = Counter()
-    for place, some in view.counted(META, start, kinds):
-        assert place > start
-        start = place
+    for position, some in view.counted(META, start, kinds):
+        assert position > start
+        start = position
         for kind, count in some:
             found[kind] += count
     return found
@@ -46,43 +46,43 @@ def sub(number):
     return number.to_bytes(4, "big")
 
 
-async def test_they_are_those_of_a_scan(tmp_path, monkeypatch):
-    """Also while rows come at the end, in between and go, by readers of different age, from any place on."""
+async def test_counts_agree_with_a_scan(tmp_path, monkeypatch):
+    """Rows are appended, inserted and deleted, while views of different ages count from random positions."""
     monkeypatch.setattr(stored_table, "BULK_ROWS", 16)
-    store, drawn, views = LmdbStore.open(tmp_path, partition=0), random.Random(3), []
+    store, rng, views = LmdbStore.open(tmp_path, partition=0), random.Random(3), []
     last, written = 0, asyncio.Event()
     store.on_durable = lambda _: written.set()
     for step in range(1, 120):
-        for _ in range(drawn.choice((1, 10, 90))):
+        for _ in range(rng.choice((1, 10, 90))):
             last += 1
-            store.put(META, b"", sub(last), drawn.randrange(1_000))
-        for _ in range(drawn.choice((0, 0, 2, 9))):
-            number = sub(drawn.randrange(last + 1))
-            if drawn.random() < 0.5:
-                store.put(META, b"", number, drawn.randrange(1_000))
+            store.put(META, b"", sub(last), rng.randrange(1_000))
+        for _ in range(rng.choice((0, 0, 2, 9))):
+            number = sub(rng.randrange(last + 1))
+            if rng.random() < 0.5:
+                store.put(META, b"", number, rng.randrange(1_000))
             else:
                 store.delete(META, b"", number)
-        if drawn.random() < 0.1:
-            begin = drawn.randrange(last)
+        if rng.random() < 0.1:
+            begin = rng.randrange(last)
             for number in range(begin, begin + 70):
                 store.delete(META, b"", sub(number))
-        if drawn.random() < 0.7:
+        if rng.random() < 0.7:
             written.clear()
             store.write_back(step)
-            await written.wait()  # to flush would mean to wait for the views
+            await written.wait()  # `flush` would wait for the open views.
         views.append(await store.view())
-        for view in drawn.sample(views, len(views)):
-            if drawn.random() < 0.6:
-                start = drawn.choice((b"", b"", sub(drawn.randrange(last))))
+        for view in rng.sample(views, len(views)):
+            if rng.random() < 0.6:
+                start = rng.choice((b"", b"", sub(rng.randrange(last))))
                 assert counted(view, LastDigit(), start) == scanned(view, start), step
-        while len(views) > drawn.randrange(1, 4):
+        while len(views) > rng.randrange(1, 4):
             views.pop(0).close()
     for view in views:
         view.close()
     await store.close()
 
 
-async def test_only_what_was_written_is_read_again(tmp_path):
+async def test_only_changed_ranges_are_read_again(tmp_path):
     store = LmdbStore.open(tmp_path, partition=0)
 
     async def read():

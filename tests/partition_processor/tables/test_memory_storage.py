@@ -1,4 +1,4 @@
-"""The tables in memory against a twin that is too simple to be wrong."""
+"""`MemoryStorage` agrees with a trivial reference implementation."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from holdfast_partition_processor.model.tables import INBOX, STATE, Table
 from holdfast_partition_processor.tables.memory_store import MemoryStorage, digest
 
 
-class Twin:
+class Reference:
     """One flat dict, sorted at each scan."""
 
     def __init__(self) -> None:
@@ -28,9 +28,9 @@ class Twin:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_it_behaves_as_one_sorted_dict(seed: int) -> None:
+def test_random_operations_match_one_sorted_dict(seed: int) -> None:
     print(f"seed {seed}")
-    rng, storage, twin = random.Random(seed), MemoryStorage(), Twin()
+    rng, storage, reference = random.Random(seed), MemoryStorage(), Reference()
     names = [b"", b"\0", b"a", b"a\0", b"ab", b"b", b"\xff"]
     for _ in range(400):
         table, group, sub = rng.choice([STATE, INBOX]), rng.choice(names), rng.choice(names)
@@ -38,22 +38,22 @@ def test_it_behaves_as_one_sorted_dict(seed: int) -> None:
             case 0 | 1 | 2:
                 row = rng.randbytes(2)
                 storage.put(table, group, sub, row)
-                twin.rows[table.name, group, sub] = row
+                reference.rows[table.name, group, sub] = row
             case 3 | 4:
                 storage.delete(table, group, sub)
-                twin.rows.pop((table.name, group, sub), None)
+                reference.rows.pop((table.name, group, sub), None)
             case 5 if rng.random() < 0.2:
                 storage.delete_group(table, group)
-                twin.rows = {key: row for key, row in twin.rows.items() if key[:2] != (table.name, group)}
+                reference.rows = {key: row for key, row in reference.rows.items() if key[:2] != (table.name, group)}
             case 6:
                 limit = rng.choice([None, 0, 1, 2])
-                assert list(storage.scan(table, group, sub, limit)) == twin.scan(table, group, sub, limit)
+                assert list(storage.scan(table, group, sub, limit)) == reference.scan(table, group, sub, limit)
             case _:
-                assert list(storage.scan_groups(table, group, sub)) == twin.groups(table, group, sub)
-        assert storage.get(table, group, sub) == twin.rows.get((table.name, group, sub))
+                assert list(storage.scan_groups(table, group, sub)) == reference.groups(table, group, sub)
+        assert storage.get(table, group, sub) == reference.rows.get((table.name, group, sub))
 
 
-def test_a_scan_outlives_changes() -> None:
+def test_a_scan_is_not_affected_by_later_changes() -> None:
     storage = MemoryStorage()
     for number in range(5):
         storage.put(STATE, b"g", bytes([number]), b"x")
@@ -65,7 +65,7 @@ def test_a_scan_outlives_changes() -> None:
     assert list(storage.scan_groups(STATE, b"")) == []
 
 
-def test_the_digest_tells_rows_groups_and_tables_apart() -> None:
+def test_the_digest_distinguishes_rows_groups_and_tables() -> None:
     seen = set()
     for table, group, sub, row in [
         (STATE, b"a", b"b", b"c"), (STATE, b"ab", b"", b"c"), (STATE, b"a", b"b", b"d"), (INBOX, b"a", b"b", b"c"),

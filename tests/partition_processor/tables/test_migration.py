@@ -54,7 +54,7 @@ unchunked_rows.MOVED_ROWS_MAX = 50
 async def main():
     store.put(t.META, b"", t.FORMAT, 3)
     await store.flush(2)
-    # The next checkpoint is killed after it has deleted rows of the earlier layout, and before it writes their chunks.
+    # The next write-back is killed after it has deleted rows of the earlier layout, and before it writes their chunks.
     ChunkedTable.write = lambda *_: os.kill(os.getpid(), signal.SIGKILL)
     await store.flush(3)
 asyncio.run(main())

@@ -1,4 +1,4 @@
-"""LmdbStore behaves as the tables in memory do, whatever is checkpointed, reopened, damaged or full meanwhile."""
+"""`LmdbStore` agrees with `MemoryStorage` across write-backs and restarts, and handles damaged or full disks."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ LONG = b"k" * 300
 
 
 def names(rng: random.Random) -> list[bytes]:
-    """Few names, so that they meet again; with what is hard to put in order: zero bytes, prefixes, long ones."""
+    """Return a small set of names that are hard to sort: with zero bytes, common prefixes, or too long for a key."""
     hard = [
         b"",
         b"\x00",
@@ -81,27 +81,27 @@ def change(rng: random.Random, storages: list[Storage], groups: list[bytes], sub
 
 
 def compare(
-    rng: random.Random, store: TableReader, twin: MemoryStorage, groups: list[bytes], subs: list[bytes]
+    rng: random.Random, store: TableReader, reference: MemoryStorage, groups: list[bytes], subs: list[bytes]
 ) -> None:
     table = rng.choice((STATE, INBOX, DOCUMENTS))
     group, sub, prefix = rng.choice(groups), rng.choice(subs), rng.choice([*groups, b""])
-    assert store.get(table, group, sub) == twin.get(table, group, sub)
+    assert store.get(table, group, sub) == reference.get(table, group, sub)
     limit = rng.choice((None, 0, 1, 1, 1, 3))
     start = rng.choice((b"", sub))
-    assert list(store.scan(table, group, start, limit)) == list(twin.scan(table, group, start, limit))
+    assert list(store.scan(table, group, start, limit)) == list(reference.scan(table, group, start, limit))
     prefix = prefix[: rng.randrange(len(prefix) + 1)]
-    assert list(store.scan_groups(table, prefix, group)) == list(twin.scan_groups(table, prefix, group))
+    assert list(store.scan_groups(table, prefix, group)) == list(reference.scan_groups(table, prefix, group))
 
 
 @pytest.mark.parametrize("seed", range(12))
-async def test_behaves_as_the_twin_under_random_changes_checkpoints_and_reopens(seed: int, tmp_path: Path) -> None:
+async def test_random_changes_write_backs_and_reopens_match_the_reference(seed: int, tmp_path: Path) -> None:
     rng = random.Random(seed)
     groups, subs = names(rng), names(rng)
-    twin = MemoryStorage()
+    reference = MemoryStorage()
     store = LmdbStore.open(tmp_path, partition=0)
     for step in range(1, 1500):
-        change(rng, [store, twin], groups, subs)
-        compare(rng, store, twin, groups, subs)
+        change(rng, [store, reference], groups, subs)
+        compare(rng, store, reference, groups, subs)
         happens = rng.random()
         if happens < 0.04:
             store.write_back(step)
@@ -109,7 +109,7 @@ async def test_behaves_as_the_twin_under_random_changes_checkpoints_and_reopens(
             await asyncio.sleep(rng.choice((0, 0.002)))
         elif happens < 0.13:
             view = await store.view()
-            compare(rng, view, twin, groups, subs)
+            compare(rng, view, reference, groups, subs)
             view.close()
         elif happens < 0.14:
             await store.flush(step)
@@ -117,27 +117,25 @@ async def test_behaves_as_the_twin_under_random_changes_checkpoints_and_reopens(
             await store.close()
             store = LmdbStore.open(tmp_path, partition=0)
             assert store.durable_index == step
-    assert digest(store) == digest(twin)
+    assert digest(store) == digest(reference)
     view = await store.view()
-    assert await asyncio.to_thread(digest, view) == digest(twin)
+    assert await asyncio.to_thread(digest, view) == digest(reference)
     view.close()
     await store.flush(2000)
-    assert digest(store) == digest(twin)
+    assert digest(store) == digest(reference)
     await store.close()
 
 
 @pytest.mark.parametrize("seed", range(4))
-async def test_state_that_is_at_hand_is_never_stale(
-    seed: int, store: LmdbStore, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Objects grow beyond what is kept of one, and of all, and shrink again."""
+async def test_cached_object_state_is_never_stale(seed: int, store: LmdbStore, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Objects grow beyond the cache's limits for one object and for all, and shrink again."""
     monkeypatch.setattr(recent_state, "BYTES_MAX", 12_000)
-    rng, twin = random.Random(seed), MemoryStorage()
+    rng, reference = random.Random(seed), MemoryStorage()
     for step in range(1, 3_000):
         group, kind = b"%d" % rng.randrange(5), rng.random()
         sub = b"%d" % rng.randrange(3 if step % 1_000 < 700 else 25)
         value = rng.randbytes(rng.choice((0, 5, 5, 5, 5, 3_000)))
-        for storage in (store, twin):
+        for storage in (store, reference):
             if kind < 0.6:
                 storage.put(STATE, group, sub, value)
             elif kind < 0.95:
@@ -148,19 +146,19 @@ async def test_state_that_is_at_hand_is_never_stale(
             store.write_back(step)
             await asyncio.sleep(0)
         group = b"%d" % rng.randrange(5)
-        assert list(store.scan(STATE, group)) == list(twin.scan(STATE, group))
-    kept = store._state
-    assert 0 < kept._bytes == sum(recent_state._size(*each) for each in kept._objects.items()) <= 12_000
+        assert list(store.scan(STATE, group)) == list(reference.scan(STATE, group))
+    cache = store._state
+    assert 0 < cache._bytes == sum(recent_state._size(*each) for each in cache._objects.items()) <= 12_000
 
 
 async def test_a_crash_leaves_exactly_the_state_of_the_durable_index(tmp_path: Path) -> None:
     rng = random.Random(7)
     groups, subs = names(rng), names(rng)
-    twin, states = MemoryStorage(), {0: digest(MemoryStorage())}
+    reference, states = MemoryStorage(), {0: digest(MemoryStorage())}
     store = LmdbStore.open(tmp_path / "live", partition=0)
     for step in range(1, 400):
-        change(rng, [store, twin], groups, subs)
-        states[step] = digest(twin)
+        change(rng, [store, reference], groups, subs)
+        states[step] = digest(reference)
         if rng.random() < 0.1:
             store.write_back(step)
         await asyncio.sleep(rng.choice((0, 0, 0.001)))
@@ -182,7 +180,7 @@ async def store(tmp_path: Path) -> AsyncIterator[LmdbStore]:
     await store.close()
 
 
-async def test_every_kind_of_row_comes_back_as_it_was(store: LmdbStore) -> None:
+async def test_rows_of_several_types_survive_a_write_back(store: LmdbStore) -> None:
     id = bytes(range(24))
     row = Invocation(
         id,
@@ -209,7 +207,7 @@ async def test_every_kind_of_row_comes_back_as_it_was(store: LmdbStore) -> None:
     assert store.pending_bytes == 0
 
 
-async def test_a_scan_survives_a_checkpoint_and_changes_in_its_midst(store: LmdbStore) -> None:
+async def test_a_scan_survives_concurrent_write_backs_and_changes(store: LmdbStore) -> None:
     for number in range(2000):
         store.put(TIMERS, b"", number.to_bytes(8, "big"), b"")
     await store.flush(1)
@@ -225,24 +223,24 @@ async def test_a_scan_survives_a_checkpoint_and_changes_in_its_midst(store: Lmdb
     assert list(store.scan(TIMERS, b"")) == []
 
 
-async def test_keys_that_come_in_any_order_between_scans_are_seen_in_order(store: LmdbStore) -> None:
+async def test_keys_added_between_scans_are_returned_in_order(store: LmdbStore) -> None:
     rng = random.Random(3)
-    twin = MemoryStorage()
-    for count in (1, 5, 40, 3, 200, 33):  # few are inserted, many are merged
+    reference = MemoryStorage()
+    for count in (1, 5, 40, 3, 200, 33):  # A few new keys are inserted; many are merged.
         for _ in range(count):
             sub = rng.randbytes(3)
             store.put(TIMERS, b"", sub, b"")
-            twin.put(TIMERS, b"", sub, b"")
-        assert list(store.scan(TIMERS, b"")) == list(twin.scan(TIMERS, b""))
+            reference.put(TIMERS, b"", sub, b"")
+        assert list(store.scan(TIMERS, b"")) == list(reference.scan(TIMERS, b""))
 
 
 async def test_a_long_group_is_read_in_order_from_all_layers(store: LmdbStore) -> None:
     rng = random.Random(5)
-    twin = MemoryStorage()
-    for layer in range(3):  # in the file; being written; new
+    reference = MemoryStorage()
+    for layer in range(3):  # The file, the frozen overlay, and the active overlay.
         for _ in range(1500):
             sub = rng.randrange(2000).to_bytes(2, "big")
-            for storage in (store, twin):
+            for storage in (store, reference):
                 if sub[1] % 3 == layer:
                     storage.delete(STATE, b"o", sub)
                 else:
@@ -253,10 +251,10 @@ async def test_a_long_group_is_read_in_order_from_all_layers(store: LmdbStore) -
             store.write_back(2)
     for start, limit in ((0, None), (0, 1), (0, 300), (777, None), (777, 9), (1999, None), (2000, 5)):
         sub = start.to_bytes(2, "big")
-        assert list(store.scan(STATE, b"o", sub, limit)) == list(twin.scan(STATE, b"o", sub, limit))
+        assert list(store.scan(STATE, b"o", sub, limit)) == list(reference.scan(STATE, b"o", sub, limit))
 
 
-async def test_rows_that_come_and_go_between_checkpoints_take_none_of_the_others_along(store: LmdbStore) -> None:
+async def test_short_lived_rows_do_not_affect_the_stored_ones(store: LmdbStore) -> None:
     store.put(DOCUMENTS, b"", b"old", b"stays")
     store.put(DOCUMENTS, b"", b"old too", b"goes")
     await store.flush(1)
@@ -268,7 +266,7 @@ async def test_rows_that_come_and_go_between_checkpoints_take_none_of_the_others
     assert list(store.scan(DOCUMENTS, b"")) == [(b"old", b"stays")]
 
 
-async def test_pages_of_the_file_do_not_pile_up_in_the_memory_of_the_process(tmp_path: Path) -> None:
+async def test_a_write_back_unmaps_the_pages_that_were_read(tmp_path: Path) -> None:
     store = LmdbStore.open(tmp_path, partition=0)
     for number in range(30):
         store.put(STATE, b"o", bytes((number,)), bytes(1_000_000))
@@ -283,7 +281,7 @@ async def test_pages_of_the_file_do_not_pile_up_in_the_memory_of_the_process(tmp
 
 
 def mapped_kib(path: Path) -> int:
-    """Pages of the file that count as memory of this process."""
+    """Return the resident memory of this process that maps the file."""
     parts = Path("/proc/self/smaps").read_text().split(f"{path}\n")[1:]
     return sum(int(part.split("Rss:")[1].split()[0]) for part in parts)
 
@@ -302,7 +300,7 @@ async def test_a_deleted_group_is_written_although_no_row_is_left_in_memory(stor
     assert list(store.scan(STATE, b"o")) == []
 
 
-async def test_memory_is_given_back_for_rows_that_come_and_go(store: LmdbStore) -> None:
+async def test_pending_bytes_shrink_when_rows_are_replaced_or_deleted(store: LmdbStore) -> None:
     store.put(STATE, b"o", b"k", bytes(1_000_000))
     assert store.pending_bytes > 1_000_000
     store.put(STATE, b"o", b"k", b"small")
@@ -315,24 +313,24 @@ async def test_memory_is_given_back_for_rows_that_come_and_go(store: LmdbStore) 
     assert store.pending_bytes < 1_000
 
 
-async def test_taking_the_first_of_a_long_queue_does_not_slow_down_with_what_was_taken(store: LmdbStore) -> None:
+async def test_draining_a_long_queue_takes_linear_time(store: LmdbStore) -> None:
     for number in range(20_000):
         store.put(INBOX, b"o", number.to_bytes(8, "big"), b"id")
     await store.flush(1)
     loop = asyncio.get_running_loop()
-    began = loop.time()
+    started_at = loop.time()
     for number in range(20_000):
         sub, _ = next(store.scan(INBOX, b"o", limit=1))
         assert sub == number.to_bytes(8, "big")
         store.delete(INBOX, b"o", sub)
     assert next(store.scan(INBOX, b"o", limit=1), None) is None
-    assert loop.time() - began < 20  # 0.3 s; minutes if each look walked over the tombstones
+    assert loop.time() - started_at < 20  # It takes 0.3 s, or minutes if each scan passes all tombstones.
     store.put(INBOX, b"o", (5).to_bytes(8, "big"), b"late")
     assert list(store.scan(INBOX, b"o")) == [((5).to_bytes(8, "big"), b"late")]
 
 
-async def test_many_rows_at_once_are_those_of_a_scan(store: LmdbStore) -> None:
-    """From any place on, whatever has changed since the last checkpoint."""
+async def test_a_bulk_read_returns_the_same_rows_as_a_scan(store: LmdbStore) -> None:
+    """This holds from any start, and with any changes since the last write-back."""
     rng = random.Random(11)
     groups = [b"", b"a"]
     for step in range(1, 6):
@@ -347,17 +345,17 @@ async def test_many_rows_at_once_are_those_of_a_scan(store: LmdbStore) -> None:
             start = rng.choice((b"", rng.randrange(20_000).to_bytes(4, "big")))
             wanted = sorted(row for _, row in view.scan(META, group, start))
             found = []
-            for place, rows in view.bulk(META, group, start, int):
-                assert place > start
-                start = place
+            for position, rows in view.bulk(META, group, start, int):
+                assert position > start
+                start = position
                 found += rows
             assert sorted(found) == wanted
         view.close()
         await store.flush(step)
 
 
-async def test_rows_that_are_not_in_the_file_yet_come_in_pieces_too(store: LmdbStore) -> None:
-    """Else the first page of a question would hold all that a busy node has done since its last checkpoint."""
+async def test_a_bulk_read_also_batches_the_unwritten_rows(store: LmdbStore) -> None:
+    """Otherwise a query's first page would hold all changes of a busy node since its last write-back."""
     for number in range(1_000):
         store.put(META, b"", number.to_bytes(4, "big"), number)
     view = await store.view()
@@ -387,7 +385,7 @@ async def test_the_map_does_not_move_under_a_view_and_grows_when_it_is_closed(tm
     store.write_back(2)
     await until(lambda: store._grow_waits)
     assert view.get(STATE, b"g", b"before") == b"x"
-    later = asyncio.ensure_future(store.view())  # must not hold the growth up any longer
+    later = asyncio.ensure_future(store.view())  # A new view must not delay the growth further.
     await asyncio.sleep(0)
     assert not later.done()
     view.close()
@@ -399,27 +397,27 @@ async def test_the_map_does_not_move_under_a_view_and_grows_when_it_is_closed(tm
     await store.close()
 
 
-async def test_a_view_stays_open_until_its_reader_is_done_although_nobody_waits_any_more(store: LmdbStore) -> None:
+async def test_a_view_stays_open_for_its_thread_after_the_caller_is_cancelled(store: LmdbStore) -> None:
     store.put(STATE, b"g", b"name", b"value")
     await store.flush(1)
     view = await store.view()
-    begun, may_read, found = threading.Event(), threading.Event(), []
+    started, may_read, found = threading.Event(), threading.Event(), []
 
     def read() -> None:
-        begun.set()
+        started.set()
         may_read.wait(10)
         found.append(view.get(STATE, b"g", b"name"))
 
     waiting = asyncio.create_task(read_in_thread(view, read))
-    await asyncio.to_thread(begun.wait, 10)
+    await asyncio.to_thread(started.wait, 10)
     waiting.cancel()
     await asyncio.wait([waiting])
     may_read.set()
-    await store.close()  # waits for views
+    await store.close()  # This waits for open views.
     assert found == [b"value"]
 
 
-async def test_a_row_that_rotted_is_named_and_never_returned(tmp_path: Path) -> None:
+async def test_a_damaged_row_is_reported_and_never_returned(tmp_path: Path) -> None:
     store = LmdbStore.open(tmp_path, partition=0)
     store.put(STATE, b"object", b"balance", b"one million")
     await store.flush(1)
@@ -463,7 +461,7 @@ async def test_a_newer_format_is_refused(tmp_path: Path) -> None:
         LmdbStore.open(tmp_path, partition=1)
 
 
-async def test_a_full_disk_delays_the_checkpoint_and_loses_nothing(tmp_path: Path) -> None:
+async def test_a_full_disk_delays_the_write_back_and_loses_nothing(tmp_path: Path) -> None:
     options = StoreOptions(retry_seconds_min=0.01, retry_seconds_max=0.02)
     store = LmdbStore.open(tmp_path, partition=0, options=options)
     errors: list[StoreFull | StoreFailed] = []
@@ -495,7 +493,7 @@ async def test_a_full_disk_delays_the_checkpoint_and_loses_nothing(tmp_path: Pat
     await reopened.close()
 
 
-async def test_an_error_of_the_disk_is_final(store: LmdbStore, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_disk_error_is_final(store: LmdbStore, monkeypatch: pytest.MonkeyPatch) -> None:
     errors: list[StoreFull | StoreFailed] = []
     store.on_error = errors.append
 
@@ -513,10 +511,10 @@ async def test_an_error_of_the_disk_is_final(store: LmdbStore, monkeypatch: pyte
     assert store.durable_index == 0
 
 
-async def test_after_a_large_clean_up_the_disk_gets_its_room_back(tmp_path: Path) -> None:
-    """While changes go on, in memory and in the file."""
+async def test_the_file_is_compacted_after_a_large_deletion(tmp_path: Path) -> None:
+    """Changes and write-backs continue during the compaction."""
     options = StoreOptions(unused_bytes_max=1_000_000, unused_seconds=0.0)
-    store, twin = LmdbStore.open(tmp_path, partition=0, options=options), MemoryStorage()
+    store, reference = LmdbStore.open(tmp_path, partition=0, options=options), MemoryStorage()
     for number in range(500):
         store.put(STATE, b"gone", b"%d" % number, bytes(20_000))
     store.put(STATE, b"kept", b"a", b"1")
@@ -526,29 +524,29 @@ async def test_after_a_large_clean_up_the_disk_gets_its_room_back(tmp_path: Path
     index = 1
     while store.file_bytes > largest // 10:
         index += 1
-        for storage in (store, twin):
+        for storage in (store, reference):
             storage.put(STATE, b"kept", b"%d" % index, b"2")
         store.write_back(index)
         assert next(iter(store.scan(STATE, b"kept"))) == (b"2", b"2")
         await asyncio.sleep(0.01)
-    twin.put(STATE, b"kept", b"a", b"1")
-    assert digest(store) == digest(twin)
+    reference.put(STATE, b"kept", b"a", b"1")
+    assert digest(store) == digest(reference)
     await store.flush(index)
     await store.close()
     assert "compact.mdb" not in os.listdir(tmp_path)
     reopened = LmdbStore.open(tmp_path, partition=0)
-    assert (digest(reopened), reopened.durable_index) == (digest(twin), index)
+    assert (digest(reopened), reopened.durable_index) == (digest(reference), index)
     await reopened.close()
 
 
-async def test_large_rows_come_one_by_one(store: LmdbStore) -> None:
-    """So that a page of them ends when it is full."""
+async def test_a_bulk_read_yields_large_rows_one_by_one(store: LmdbStore) -> None:
+    """The caller can then end a page as soon as it is full."""
     for number in range(20):
         store.put(DOCUMENTS, b"", bytes((number,)), bytes((number,)) * 100_000)
     await store.flush(1)
     view = await store.view()
     found = list(view.bulk(DOCUMENTS, b"", b"\x02", bytes))
-    assert [(place, [row[:1] for row in rows]) for place, rows in found] == [
+    assert [(position, [row[:1] for row in rows]) for position, rows in found] == [
         (bytes((number, 0)), [bytes((number,))]) for number in range(2, 20)
     ]
     view.close()
@@ -557,13 +555,13 @@ async def test_large_rows_come_one_by_one(store: LmdbStore) -> None:
 @pytest.mark.parametrize("seed", range(3))
 async def test_cached_invocations_are_never_stale(seed: int, store: LmdbStore, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(recent_rows.ROWS_MAX, INVOCATIONS.name, 6)
-    rng, twin = random.Random(seed), MemoryStorage()
+    rng, reference = random.Random(seed), MemoryStorage()
     ids = [bytes([number]) * 24 for number in range(20)]
     target = Target("s", "h", None, HandlerType.SERVICE)
     cached = 0
     for step in range(1, 400):
         id, status = rng.choice(ids), rng.choice((Status.INVOKED, Status.INVOKED, Status.COMPLETED, None))
-        for storage in (store, twin):
+        for storage in (store, reference):
             if status is None:
                 storage.delete(INVOCATIONS, b"", id)
             else:
@@ -573,6 +571,6 @@ async def test_cached_invocations_are_never_stale(seed: int, store: LmdbStore, m
             await store.flush(step)
         elif rng.random() < 0.1:
             store.write_back(step)
-        assert [store.get(INVOCATIONS, b"", id) for id in ids] == [twin.get(INVOCATIONS, b"", id) for id in ids]
+        assert [store.get(INVOCATIONS, b"", id) for id in ids] == [reference.get(INVOCATIONS, b"", id) for id in ids]
         cached = max(cached, len(store._recent.tables[INVOCATIONS.name]))
     assert 0 < cached <= 6

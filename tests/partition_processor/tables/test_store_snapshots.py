@@ -1,4 +1,4 @@
-"""The tables of a partition copied while they are in use, and replaced as a whole by such a copy."""
+"""Snapshots copy a partition's tables while they are in use, and replace the tables of another replica."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ SMALL_MAP = StoreOptions(map_bytes_initial=256 * 1024)
 
 
 class Pair:
-    """The tables of one replica, which is ahead, and of another."""
+    """The stores of two replicas: ``source`` is ahead, and ``target`` installs its snapshots."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -72,7 +72,7 @@ def cut(path: str) -> None:
     Path(path).write_bytes(Path(path).read_bytes()[:3000])
 
 
-async def test_a_copy_makes_another_replica_the_same(pair: Pair) -> None:
+async def test_an_installed_snapshot_makes_two_replicas_equal(pair: Pair) -> None:
     await fill(pair.source, 70)
     await fill(pair.target, 5, mark=b"old")
     path, index = await pair.copy()
@@ -83,7 +83,7 @@ async def test_a_copy_makes_another_replica_the_same(pair: Pair) -> None:
     assert "copy" not in names(pair.directory), "it was moved, not copied again"
 
 
-async def test_nothing_is_remembered_of_tables_that_were_replaced(pair: Pair) -> None:
+async def test_installing_a_snapshot_clears_the_caches(pair: Pair) -> None:
     await fill(pair.source, 70)
     pair.target.put(LOCKS, b"", b"counter", Lock(b"invocation"))
     await pair.target.flush(5)
@@ -92,7 +92,7 @@ async def test_nothing_is_remembered_of_tables_that_were_replaced(pair: Pair) ->
     assert pair.target.get(LOCKS, b"", b"counter") is None
 
 
-async def test_what_was_installed_is_there_after_a_restart_and_takes_more(pair: Pair) -> None:
+async def test_an_installed_snapshot_survives_later_writes_and_a_restart(pair: Pair) -> None:
     await fill(pair.source, 70)
     path, _ = await pair.copy()
     await pair.target.install_snapshot(path, 70)
@@ -127,23 +127,23 @@ async def test_a_digest_is_that_of_one_entry_while_others_are_applied(pair: Pair
     options = WriteBackOptions(seconds=0.001)
     digests = []
     for store in (pair.source, pair.target):
-        checkpoints = WriteBackScheduler(store, FakeLog(), options, lambda failure: None)
-        looking = asyncio.create_task(checkpoints.digest(40))
+        scheduler = WriteBackScheduler(store, FakeLog(), options, lambda failure: None)
+        hashing = asyncio.create_task(scheduler.digest(40))
         for index in range(1, 80):
             store.put(STATE, b"group", b"%d" % (index % 7), b"after %d" % index)
-            if index == checkpoints.exact_index:
-                checkpoints.reached()
-            checkpoints.applied(index)
+            if index == scheduler.exact_index:
+                scheduler.reached()
+            scheduler.applied(index)
             await asyncio.sleep(0.002 if store is pair.source else 0)
-        digests.append(await looking)
-        assert await checkpoints.digest(40) is None, "it is past that"
-        checkpoints.stop()
+        digests.append(await hashing)
+        assert await scheduler.digest(40) is None, "entry 40 has passed"
+        scheduler.stop()
     assert digests[0] == digests[1]
     assert digests[0] is not None
     assert digests[0].index == 40
 
 
-async def test_a_copy_on_another_file_system_is_taken_over_too(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_snapshot_is_installed_from_another_file_system(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     await fill(pair.source, 70)
     path, _ = await pair.copy()
     replace = os.replace
@@ -159,7 +159,7 @@ async def test_a_copy_on_another_file_system_is_taken_over_too(pair: Pair, monke
     assert "copy" not in names(pair.directory)
 
 
-async def test_what_was_only_in_memory_is_replaced_too(pair: Pair) -> None:
+async def test_installing_a_snapshot_discards_unwritten_changes(pair: Pair) -> None:
     await fill(pair.source, 70)
     pair.target.put(STATE, b"object", b"only here", b"old")
     path, _ = await pair.copy()
@@ -168,8 +168,8 @@ async def test_what_was_only_in_memory_is_replaced_too(pair: Pair) -> None:
     assert not pair.target.is_dirty
 
 
-async def test_a_copy_is_consistent_while_checkpoints_go_on_and_the_file_grows(pair: Pair) -> None:
-    """The map doubles several times meanwhile; it can't move under a copy that reads through it."""
+async def test_a_snapshot_is_consistent_while_write_backs_grow_the_file(pair: Pair) -> None:
+    """The map doubles several times meanwhile, but must not move while a copy reads through it."""
     await fill(pair.source, 1, rows=2000)
     for number in range(2, 30):
         copying = asyncio.ensure_future(pair.copy(f"copy {number}"))
@@ -184,7 +184,7 @@ async def test_a_copy_is_consistent_while_checkpoints_go_on_and_the_file_grows(p
             assert found.endswith(b"%d of entry %d" % (row, index))
 
 
-async def test_a_snapshot_waits_for_a_checkpoint_that_is_being_written(pair: Pair) -> None:
+async def test_installing_a_snapshot_waits_for_a_running_write_back(pair: Pair) -> None:
     await fill(pair.source, 70)
     path, _ = await pair.copy()
     pair.target.put(STATE, b"object", b"1", b"old")
@@ -194,7 +194,7 @@ async def test_a_snapshot_waits_for_a_checkpoint_that_is_being_written(pair: Pai
 
 
 @pytest.mark.parametrize("damage", ["another partition", "another index", "no file", "cut"])
-async def test_a_wrong_copy_is_refused_and_everything_stays(pair: Pair, damage: str) -> None:
+async def test_a_wrong_snapshot_is_refused_and_changes_nothing(pair: Pair, damage: str) -> None:
     await fill(pair.source, 70)
     await fill(pair.target, 5, mark=b"old")
     before = digest(pair.target)
@@ -218,7 +218,7 @@ async def test_a_wrong_copy_is_refused_and_everything_stays(pair: Pair, damage: 
     await pair.target.flush(6)
 
 
-async def test_no_room_for_a_copy_is_an_error_of_that_copy(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_failed_snapshot_does_not_affect_the_store(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     await fill(pair.source, 70)
     with pytest.raises((StoreFull, OSError)):
         await pair.copy("no/such/directory")
@@ -252,7 +252,7 @@ async def installed(target: Fixture, path: str, index: int) -> BaseException | N
     return await done
 
 
-async def test_a_processor_goes_on_behind_an_installed_snapshot() -> None:
+async def test_a_processor_continues_after_an_installed_snapshot() -> None:
     files = Files()
     source = leading(MemoryStore(files))
     source.processor.submit(invoke(1))

@@ -1,4 +1,4 @@
-"""How a partition stops, and what its checkpoints keep, trim and refuse."""
+"""Stopping a partition, and the write-backs, trimming and backpressure of a running one."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ async def test_an_entry_of_a_newer_release_stops_the_partition_with_a_reason() -
     await f.processor.close()
 
 
-async def test_what_was_applied_before_a_stop_is_not_written_half(tmp_path: Path) -> None:
+async def test_a_partition_that_stops_on_an_error_writes_nothing_back(tmp_path: Path) -> None:
     store = LmdbStore.open(tmp_path, partition=0)
     f = leading(store)
     f.log.propose(b"not a batch")
@@ -49,7 +49,7 @@ async def test_what_was_applied_before_a_stop_is_not_written_half(tmp_path: Path
     await reopened.close()
 
 
-async def test_closing_takes_a_checkpoint_and_tells_who_waits(tmp_path: Path) -> None:
+async def test_closing_writes_the_tables_back_and_fails_the_waiters(tmp_path: Path) -> None:
     f = leading(LmdbStore.open(tmp_path, partition=0))
     waiter = FakeWaiter()
     f.processor.submit(invoke(1))
@@ -66,11 +66,11 @@ async def test_closing_takes_a_checkpoint_and_tells_who_waits(tmp_path: Path) ->
     await again.processor.close()
 
 
-# ---------------------------------------------------------------- checkpoints
+# ---------------------------------------------------------------- write-backs
 
 
-async def test_the_log_is_trimmed_up_to_the_durable_checkpoint_less_a_tail(tmp_path: Path) -> None:
-    options = ProcessorOptions(checkpoints=WriteBackOptions(seconds=0.01, log_tail_entries=3))
+async def test_the_log_is_trimmed_to_the_durable_index_minus_a_tail(tmp_path: Path) -> None:
+    options = ProcessorOptions(write_back=WriteBackOptions(seconds=0.01, log_tail_entries=3))
     f = leading(LmdbStore.open(tmp_path, partition=0), options)
     for number in range(10):
         f.processor.submit(invoke(number))
@@ -81,15 +81,15 @@ async def test_the_log_is_trimmed_up_to_the_durable_checkpoint_less_a_tail(tmp_p
 
 
 async def test_nothing_is_written_when_nothing_changed(tmp_path: Path) -> None:
-    options = ProcessorOptions(checkpoints=WriteBackOptions(seconds=0.02))
+    options = ProcessorOptions(write_back=WriteBackOptions(seconds=0.02))
     f = leading(LmdbStore.open(tmp_path, partition=0), options)
     await asyncio.sleep(0.1)
     assert f.processor.durable_index == 0
     await f.processor.close()
 
 
-async def test_much_that_changed_is_written_at_once(tmp_path: Path) -> None:
-    options = ProcessorOptions(checkpoints=WriteBackOptions(seconds=600, pending_bytes=1000))
+async def test_large_changes_are_written_back_immediately(tmp_path: Path) -> None:
+    options = ProcessorOptions(write_back=WriteBackOptions(seconds=600, pending_bytes=1000))
     f = leading(LmdbStore.open(tmp_path, partition=0), options)
     f.processor.submit(invoke(1))
     await f.commit()
@@ -97,12 +97,12 @@ async def test_much_that_changed_is_written_at_once(tmp_path: Path) -> None:
     await f.processor.close()
 
 
-async def test_a_snapshot_on_demand_holds_what_was_applied_before_also_while_more_is_coming(tmp_path: Path) -> None:
-    f = leading(LmdbStore.open(tmp_path, partition=0), ProcessorOptions(checkpoints=WriteBackOptions(seconds=600)))
+async def test_save_covers_all_earlier_entries_while_more_are_applied(tmp_path: Path) -> None:
+    f = leading(LmdbStore.open(tmp_path, partition=0), ProcessorOptions(write_back=WriteBackOptions(seconds=600)))
     f.processor.submit(invoke(1))
     await f.commit()
     first = asyncio.create_task(f.processor.save())
-    await asyncio.sleep(0)  # it has begun to write
+    await asyncio.sleep(0)  # Let the write-back start.
     f.processor.submit(invoke(2))
     await f.commit()
     async with asyncio.timeout(60):
@@ -112,9 +112,9 @@ async def test_a_snapshot_on_demand_holds_what_was_applied_before_also_while_mor
     await f.processor.close()
 
 
-async def test_a_snapshot_on_demand_says_why_there_is_none(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_save_reports_a_full_disk_and_a_closed_partition(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     store = LmdbStore.open(tmp_path, partition=0, options=StoreOptions(retry_seconds_min=0.01))
-    f = leading(store, ProcessorOptions(checkpoints=WriteBackOptions(seconds=600)))
+    f = leading(store, ProcessorOptions(write_back=WriteBackOptions(seconds=600)))
     write = store._file.write
 
     def full(*_: object) -> None:
@@ -154,7 +154,7 @@ async def test_a_disk_that_fails_is_fatal_and_nothing_is_acknowledged_after_it(
         raise OSError(5, "Input/output error")
 
     monkeypatch.setattr(store._file, "write", fail)
-    f = leading(store, ProcessorOptions(checkpoints=WriteBackOptions(seconds=0.01)))
+    f = leading(store, ProcessorOptions(write_back=WriteBackOptions(seconds=0.01)))
     waiter = FakeWaiter()
     f.processor.submit(invoke(1))
     await f.commit()

@@ -1,4 +1,4 @@
-"""When checkpoints begin, on virtual time."""
+"""The times at which write-backs start, on virtual time."""
 
 from __future__ import annotations
 
@@ -26,18 +26,18 @@ MIB = 1024 * 1024
         pytest.param(60.0, 0.0, 1_000, 64 * MIB, 15.0, id="long interval"),
     ],
 )
-def test_time_of_the_first_checkpoint(interval, busy_seconds, pending, limit, expected) -> None:
-    async def first_checkpoint() -> float:
+def test_time_of_the_first_write_back(interval, busy_seconds, pending, limit, expected) -> None:
+    async def first_write_back() -> float:
         loop = asyncio.get_running_loop()
         start, times = loop.time(), []
         store = Mock(durable_index=0, pending_bytes=pending, pending_bytes_max=limit, is_dirty=True)
         store.write_back = lambda index: times.append(loop.time() - start)
-        checkpoints = WriteBackScheduler(store, Mock(), WriteBackOptions(seconds=interval), on_failed=pytest.fail)
+        scheduler = WriteBackScheduler(store, Mock(), WriteBackOptions(seconds=interval), on_failed=pytest.fail)
         for index in range(1, int(busy_seconds / 0.03) + 2):
-            checkpoints.applied(index)
+            scheduler.applied(index)
             await asyncio.sleep(0.03)
         await asyncio.sleep(interval)
         return times[0]
 
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
-        assert runner.run(first_checkpoint()) == pytest.approx(expected, abs=0.01)
+        assert runner.run(first_write_back()) == pytest.approx(expected, abs=0.01)

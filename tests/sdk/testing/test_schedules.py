@@ -190,7 +190,7 @@ async def test_programs_make_schedules_from_data() -> None:
         await engine.advance("1 d")
         with pytest.raises(DefinitionError, match="did you mean Europe/Berlin"):
             await engine.schedule("cy", remind["cy"], "@daily", time_zone="Berlin", input="x")
-        with pytest.raises(IngressError, match="without a slash"):
+        with pytest.raises(IngressError, match="no slash"):
             await engine.schedule("a/b", remind["cy"], "@daily", input="x")
     assert ran == [
         "2026-03-27T22:00:00Z ada tea",

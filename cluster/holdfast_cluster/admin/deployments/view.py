@@ -7,7 +7,7 @@ import time
 from collections.abc import Iterable
 
 from holdfast_partition_processor.catalog.catalog import Catalog, RegisteredService, Settings, revisions_of
-from holdfast_partition_processor.catalog.handler_options import counts
+from holdfast_partition_processor.catalog.handler_options import affects
 from holdfast_partition_processor.catalog.schedule_options import schedule_message
 from holdfast_partition_processor.endpoints.endpoint_watch import EndpointWatch
 from holdfast_partition_processor.model.command import (
@@ -164,7 +164,7 @@ def options_message(options: HandlerOptions | Settings, type: HandlerType | None
     message = ep.Options()
     for name in HandlerOptions.__struct_fields__:
         value = getattr(options, name)
-        if value is None or (type is not None and not counts(name, {type})):
+        if value is None or (type is not None and not affects(name, {type})):
             continue
         if name == "retry_on_max_attempts":
             message.retry_on_max_attempts = _ON_MAX_ATTEMPTS[value]

@@ -19,8 +19,8 @@ from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError, 
 from holdfast_partition_processor.catalog.schedule_options import (
     ScheduleRefused,
     read_schedule,
+    replace_schedule,
     schedule_message,
-    succeed,
 )
 from holdfast_partition_processor.leader.calendar import call_of
 from holdfast_partition_processor.leader.outbox import IN_FLIGHT_MAX, REPORT_SECONDS
@@ -165,7 +165,7 @@ class ScheduleAdmin:
             check_input(resolved.handler.input, name, given.content_type or JSON, given.input)
             spec = read_schedule(given, given.service, resolved.handler.type, in_code=False)
             stored = self._partition(spec.name).storage.get(t.SCHEDULES, b"", schedule_id(spec.name))
-            return succeed(None if stored is None else stored.spec, spec)
+            return replace_schedule(None if stored is None else stored.spec, spec)
         except ScheduleRefused as error:
             raise InvalidRequest(str(error)) from None
         except IngressError as error:

@@ -101,7 +101,7 @@ class TestAppending:
         with pytest.raises(TooLarge, match="33,554,432"):
             await client.append_many([b"x" * (1 << 24)] * 3)
         for count in (0, 65_537):
-            with pytest.raises(ValueError, match="it takes 1 to 65,536"):
+            with pytest.raises(ValueError, match="takes 1 to 65,536"):
                 await client.append_many([b""] * count)
 
     async def test_an_unknown_log(self, site: Site) -> None:

@@ -219,7 +219,7 @@ def test_mistakes_are_named_where_they_are_made() -> None:
         (lambda: service.schedule(take, "@daily", name=7), "the name of a schedule must be a string, got 7"),  # type: ignore[arg-type]
         (
             lambda: service.schedule(take, "@daily", name="a", start="2026-12-24"),
-            "a datetime with a time zone, not '20",
+            "a datetime with a time zone, got '20",
         ),  # type: ignore[arg-type]
         (lambda: service.schedule(other, "@daily"), "expected a handler made by @service.handler"),  # type: ignore[arg-type]
         (lambda: service.schedule(keyed, "@daily"), "belongs to another service"),

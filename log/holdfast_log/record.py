@@ -1,4 +1,4 @@
-"""How one record lies in a segment, and how records are chained.
+"""The layout of one record in a WAL segment, and how records are chained.
 
 ::
 
@@ -8,11 +8,11 @@
     | u32  | the one | bytes  | u16       | u8   | u8    | u64  | u64   |         |
     |      | before  | u32    |           |      |       |      |       |         |
     +------+---------+--------+-----------+------+-------+------+-------+---------+
-      all little-endian; crc = CRC32C of everything behind it, seeded with the journal's nonce
+      all little-endian; crc = CRC32C of everything after it, seeded with the WAL's nonce
 
-The checksum of the record before is written down rather than only mixed in, so that one record can be checked by itself
-when it is read back, and a run of records proves that none is missing, stale or misplaced. The seed keeps a payload
-that holds a copy of some journal from being taken for part of this one.
+The previous record's checksum is stored, not just mixed in. A single record can therefore be verified when it is read
+back, and a run of records proves that none is missing, stale or misplaced. The seed prevents a payload that contains a
+copy of another WAL from being mistaken for part of this one.
 """
 
 from __future__ import annotations
@@ -26,32 +26,33 @@ import google_crc32c
 import msgspec
 
 _HEADER = struct.Struct("<IIIHBBQQ")
-_CHECKED = struct.Struct("<IIHBBQQ")  # the header behind its own checksum
+_CHECKED = struct.Struct("<IIHBBQQ")  # the header after its own checksum
 _BOUNDS = struct.Struct("<QI")
 _RUN = struct.Struct("<QQ")
 RECORD_HEADER_BYTES = _HEADER.size
 NO_PARTITION = 0xFFFF
-"""In records about the whole journal; so there are at most 65,535 partitions."""
+"""Partition number of records about the whole WAL. It limits a node to 65,535 partitions."""
 
 FLAG_MOVED = 1
-"""The record is a copy of a live entry of a segment that goes away: it says where the entry lies from now on, and
-unlike an entry that is appended again it does not cut what follows."""
+"""Marks a copy of a live entry from a segment that is to be deleted. The copy is the entry's new location; unlike an
+entry that is appended again, it does not truncate the entries after it.
+"""
 
 
 class RecordKind(IntEnum):
-    """The first three are `EntryKind`; the others are about a partition or the journal, not in any log."""
+    """The first three kinds equal `EntryKind`. The others describe a partition or the WAL, and are not log entries."""
 
     EMPTY = 0
     NORMAL = 1
     CONFIG = 2
     HARD_STATE = 16  # term; index = commit index; payload = name voted for
     TRIM = 17  # index = last trimmed index; term = its term; payload = membership as of it, empty if not known
-    BOUNDS = 18  # as TRIM; payload = `Bounds`: all of the log that it names was written before this record
-    CLOSED = 19  # the node stopped in an orderly way: all before it was durable
-    SNAPSHOT = 20  # as TRIM, but nothing that the log held before counts any more: it begins anew behind index
-    PEER = 21  # payload = `PeerNote`, replaces the one of the same node; one without incarnation is forgotten
-    FLAG = 22  # index = 1: this disk has lost something that was promised, see `trust`; 0: that is over
-    DROPPED = 23  # the group is not on this node any more, nothing that was said of it counts but its term and vote
+    BOUNDS = 18  # like TRIM, with `Bounds` as payload; all entries that it covers were written before this record
+    CLOSED = 19  # the node shut down cleanly, so all earlier records were durable
+    SNAPSHOT = 20  # like TRIM, but discards the whole log, which restarts after index
+    PEER = 21  # payload = `PeerNote`; replaces that node's earlier note, or deletes it if the incarnation is empty
+    FLAG = 22  # index = 1: this disk has lost acknowledged data (see `trust`); 0: the flag is cleared
+    DROPPED = 23  # the node no longer hosts the group; only its term and vote remain valid
 
 
 ENTRY_KIND_MAX = RecordKind.CONFIG
@@ -69,22 +70,21 @@ class Record(msgspec.Struct, frozen=True, gc=False):
 
 
 class ScannedRecord(Record, frozen=True, gc=False):
-    """A record in a segment, as the recovery scan sees it; the payload of an entry stays on the disk, unless it says
-    who the members are."""
+    """A record found by the recovery scan. The payload is left empty for entries other than CONFIG."""
 
     offset: int = 0
     size: int = 0  # header included
 
 
 class PeerNote(msgspec.Struct, array_like=True):
-    """What is remembered of another member of a group: which disk it had, and what it promised."""
+    """What this node remembers about another member of a group: its disk, its last start and its promises."""
 
     node: str
     incarnation: bytes
     boot: bytes
-    term: int = 0  # the highest that it named as its own
-    acked_index: int = 0  # the last entry that it acknowledged to this node
-    acked_term: int = 0  # and that entry's term
+    term: int = 0  # the highest term that the member reported as its own
+    acked_index: int = 0  # the last entry that the member acknowledged to this node
+    acked_term: int = 0  # the term of the entry at acked_index
 
 
 def peer_record(partition: int, note: PeerNote) -> Record:
@@ -92,15 +92,15 @@ def peer_record(partition: int, note: PeerNote) -> Record:
 
 
 class BadRecord(ValueError):
-    """Bytes that are not the record that should be there."""
+    """The bytes at ``offset`` are not the expected record."""
 
-    def __init__(self, offset: int, what: str) -> None:
-        super().__init__(what)
+    def __init__(self, offset: int, reason: str) -> None:
+        super().__init__(reason)
         self.offset = offset
 
 
 class Bounds(NamedTuple):
-    """Of a BOUNDS record: which entries a log has. What older segments hold besides is void.
+    """The payload of a BOUNDS record: which entries a log has. Any other entries in older segments are obsolete.
 
     ::
 
@@ -116,7 +116,7 @@ class Bounds(NamedTuple):
     runs: tuple[tuple[int, int], ...]
     """(index of the first entry, term) of each run of entries of one term."""
     membership: bytes
-    """As of the last trimmed entry; empty if not known."""
+    """The encoded membership as of the last trimmed entry; empty if unknown."""
 
     def encode(self) -> bytes:
         runs = b"".join([_RUN.pack(*run) for run in self.runs])
@@ -131,8 +131,10 @@ class Bounds(NamedTuple):
 
 
 def encode_records(records: Sequence[Record], chain: int, seed: int) -> tuple[list[bytes], list[int], int]:
-    """Buffers to write one behind the other, the size of each record, and the last record's checksum.
-    ``chain`` is the checksum of the record before the first."""
+    """Return the buffers to write, the size of each record, and the last record's checksum.
+
+    ``chain`` is the checksum of the record that precedes the first.
+    """
     parts: list[bytes] = []
     sizes: list[int] = []
     extend, pack = google_crc32c.extend, _CHECKED.pack
@@ -148,8 +150,11 @@ def encode_records(records: Sequence[Record], chain: int, seed: int) -> tuple[li
 
 
 def run_end(records: Sequence[Record], start: int) -> int:
-    """Behind the last of the entries from ``start`` on that follow each other in one log, in one term, and say nothing
-    about its members; ``start`` + 1 if it begins none. Most of what is written are such runs."""
+    """Return the position after the run of entries that starts at ``start``, or ``start`` + 1 if none does.
+
+    A run is a series of consecutive entries of one log and one term, without CONFIG or moved entries. Most of the WAL
+    consists of such runs.
+    """
     first = records[start]
     if first.kind > NORMAL or first.flags:
         return start + 1
@@ -165,21 +170,23 @@ def run_end(records: Sequence[Record], start: int) -> int:
 
 
 def decode_records(data: bytes, start: int, end: int, chain: int | None, seed: int) -> tuple[list[ScannedRecord], int]:
-    """The records between ``start`` and ``end`` and the last one's checksum. ``chain`` None: what came before is not
-    known (its segment was removed). Raises BadRecord."""
+    """Return the records between ``start`` and ``end``, and the last one's checksum. Raises BadRecord.
+
+    ``chain`` is None if the preceding checksum is unknown because its segment was removed.
+    """
     found: list[ScannedRecord] = []
     extend, unpack = google_crc32c.extend, _HEADER.unpack_from
     offset, last = start, 0
     while offset < end:
         body = offset + RECORD_HEADER_BYTES
         if body > end:
-            raise BadRecord(offset, f"a record header is cut at {end}")
+            raise BadRecord(offset, f"a record header is truncated at {end}")
         crc, previous, size, partition, kind, flags, term, index = unpack(data, offset)
         following = body + size
         if following > end:
             raise BadRecord(offset, f"a record of {size} bytes reaches beyond its flush, which ends at {end}")
         if extend(seed, data[offset + 4 : following]) != crc:
-            raise BadRecord(offset, "the checksum of a record does not hold")
+            raise BadRecord(offset, "the checksum of a record does not match")
         if chain is not None and previous != chain:
             raise BadRecord(offset, "a record does not follow the one before it")
         payload = b"" if kind < RecordKind.CONFIG else data[body:following]
@@ -190,14 +197,14 @@ def decode_records(data: bytes, start: int, end: int, chain: int | None, seed: i
 
 
 def decode_record(data: bytes, offset: int, seed: int) -> Record:
-    """The one record at ``offset`` with its payload. Raises BadRecord."""
+    """Return the record at ``offset``, with its payload. Raises BadRecord."""
     start = offset + RECORD_HEADER_BYTES
     if start > len(data):
-        raise BadRecord(offset, "the record header is cut")
+        raise BadRecord(offset, "the record header is truncated")
     crc, _, size, partition, kind, flags, term, index = _HEADER.unpack_from(data, offset)
     end = start + size
     if end > len(data):
-        raise BadRecord(offset, f"the record of {size} bytes is cut")
+        raise BadRecord(offset, f"the record of {size} bytes is truncated")
     if google_crc32c.extend(seed, data[offset + 4 : end]) != crc:
-        raise BadRecord(offset, "its checksum does not hold")
+        raise BadRecord(offset, "the record's checksum does not match")
     return Record(partition, kind, term, index, data[start:end], flags)

@@ -1,7 +1,7 @@
-"""An in-memory twin of `FileDisk` that forgets what a real disk may forget, and fails when it is told to.
+"""An in-memory counterpart of `FileDisk` that loses whatever a real disk may lose, and supports injected errors.
 
-Each file has what is on the platter, and writes on the way there until `fdatasync`; a name, rename or removal is on the
-way until `sync_directory`. `crash` loses what is on the way, except for what it is told to keep.
+Each file has its durable content (the *platter*) and the writes that await `fdatasync`. Creations, renames and removals
+await `sync_directory`. `crash` loses everything unsynced, except for what the caller chooses to retain.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ SECTOR_BYTES = 512
 
 Write = tuple[int, bytes]
 Survival = Callable[[list[Write]], list[Write]]
-"""Which part of a file's unsynced writes is on the platter after a crash."""
+"""Given a file's unsynced writes, returns those that are on the platter after a crash."""
 
 
 class Chance(Protocol):
@@ -33,7 +33,7 @@ def keep_everything(writes: list[Write]) -> list[Write]:
 
 
 def keep_first(count: int) -> Survival:
-    """The first ``count`` bytes, in the order in which they were written: the last write is torn there."""
+    """Return a Survival that retains the first ``count`` bytes written, tearing the write that crosses that point."""
 
     def survive(writes: list[Write]) -> list[Write]:
         kept, left = [], count
@@ -46,7 +46,7 @@ def keep_first(count: int) -> Survival:
 
 
 def keep_some_sectors(chance: Chance) -> Survival:
-    """Any subset of the sectors, as a drive that reorders leaves them, the last one perhaps torn at a byte."""
+    """Return a Survival that retains a random subset of sectors, like a reordering drive; the last may be torn."""
 
     def survive(writes: list[Write]) -> list[Write]:
         kept = []
@@ -65,12 +65,14 @@ def keep_some_sectors(chance: Chance) -> Survival:
 class _File:
     def __init__(self) -> None:
         self.platter = bytearray()
-        self.view = bytearray()  # what a read returns: the platter under the writes
+        self.view = bytearray()  # the content that a read returns: the platter plus unsynced writes
         self.unsynced: list[Write] = []
 
     def note(self, offset: int, data: bytes) -> None:
-        """A write that goes on in the middle of a sector is one with that before it: a sector may be torn at a byte,
-        but its end never arrives without its beginning."""
+        """Record an unsynced write, merging it with the previous one if it continues that in the middle of a sector.
+
+        A sector may be torn at any byte, but its end is never durable without its beginning.
+        """
         if self.unsynced and offset % SECTOR_BYTES:
             start, before = self.unsynced[-1]
             if start + len(before) == offset:
@@ -98,27 +100,27 @@ class SimulatedDisk:
         self.capacity_bytes = capacity_bytes
         self.calls: Counter[str] = Counter()
         self.short_writes = False
-        """Each `pwritev` writes only half of what it is given (but at least one byte)."""
+        """Whether each `pwritev` writes only half of its data (but at least one byte)."""
         self._names: dict[str, _File] = {}
         self._synced_names: dict[str, _File] = {}
-        self._renamed: list[tuple[str, str]] = []  # directories, not synced yet
+        self._renamed: list[tuple[str, str]] = []  # directory renames that are not synced yet
         self._handles: dict[int, _File] = {}
         self._locks: dict[int, str] = {}
         self._next_handle = 3
         self._faults: dict[str, list[int]] = {}
 
-    # ------------------------------------------------------------ what tests do to it
+    # ------------------------------------------------------------ fault injection and inspection
 
     def fail_next(self, call: str, error: int, times: int = 1) -> None:
-        """The next calls of this name raise OSError with the errno ``error``."""
+        """Make the next ``times`` calls of the method ``call`` raise OSError with the errno ``error``."""
         self._faults.setdefault(call, []).extend([error] * times)
 
     def heal(self) -> None:
-        """No call fails that was to fail."""
+        """Cancel all pending injected errors."""
         self._faults.clear()
 
     def crash(self, survive: Survival = keep_nothing, *, keep_names: bool = False) -> None:
-        """The power fails: locks and handles are gone, of what was not synced only what ``survive`` keeps is left."""
+        """Simulate a power failure: release locks and handles, and lose the unsynced writes that ``survive`` omits."""
         for file in {id(file): file for file in [*self._names.values(), *self._synced_names.values()]}.values():
             for offset, data in survive(file.unsynced):
                 _put(file.platter, offset, data)
@@ -140,7 +142,7 @@ class SimulatedDisk:
         return bytes(self._names[path].view)
 
     def platter(self, path: str) -> bytes:
-        """What would be left of a file if the power failed now and nothing on its way arrived."""
+        """Return the content that the file would have if the power failed now and no unsynced write survived."""
         return bytes(self._names[path].platter)
 
     def paths(self) -> list[str]:
@@ -152,16 +154,16 @@ class SimulatedDisk:
     # ------------------------------------------------------------ Disk
 
     def make_directory(self, path: str) -> None:
-        self._begin("make_directory")
+        self._enter("make_directory")
 
     def list_directory(self, path: str) -> list[str]:
-        self._begin("list_directory")
+        self._enter("list_directory")
         prefix = path.rstrip("/") + "/"
         names = {name[len(prefix) :].partition("/")[0] for name in self._names if name.startswith(prefix)}
         return sorted(names)
 
     def sync_directory(self, path: str) -> None:
-        self._begin("sync_directory")
+        self._enter("sync_directory")
         for old, new in [pair for pair in self._renamed if pair[1].rpartition("/")[0] == path]:
             self._synced_names = _renamed(self._synced_names, old, new)
             self._renamed.remove((old, new))
@@ -170,22 +172,22 @@ class SimulatedDisk:
         self._synced_names = {**others, **inside}
 
     def free_bytes(self, path: str) -> int:
-        self._begin("free_bytes")
+        self._enter("free_bytes")
         return max(0, self.capacity_bytes - self.used_bytes())
 
     def create(self, path: str) -> int:
-        self._begin("create")
+        self._enter("create")
         self._names[path] = _File()
         return self._handle(self._names[path])
 
     def open(self, path: str) -> int:
-        self._begin("open")
+        self._enter("open")
         if path not in self._names:
             raise FileNotFoundError(errno.ENOENT, "no such simulated file", path)
         return self._handle(self._names[path])
 
     def close(self, handle: int) -> None:
-        self._begin("close")
+        self._enter("close")
         if self._locks.pop(handle, None) is None:
             del self._handles[handle]
 
@@ -193,11 +195,11 @@ class SimulatedDisk:
         return len(self._handles[handle].view)
 
     def read(self, handle: int, size: int, offset: int) -> bytes:
-        self._begin("read")
+        self._enter("read")
         return bytes(self._handles[handle].view[offset : offset + size])
 
     def pwritev(self, handle: int, buffers: Sequence[bytes], offset: int) -> int:
-        self._begin("pwritev")
+        self._enter("pwritev")
         file = self._handles[handle]
         data = b"".join(buffers)
         if self.short_writes:
@@ -210,7 +212,7 @@ class SimulatedDisk:
         return len(data)
 
     def allocate(self, handle: int, size: int) -> None:
-        self._begin("allocate")
+        self._enter("allocate")
         file = self._handles[handle]
         growth = max(0, size - len(file.view))
         if self.used_bytes() + growth > self.capacity_bytes:
@@ -221,9 +223,9 @@ class SimulatedDisk:
     def fdatasync(self, handle: int) -> None:
         file = self._handles[handle]
         try:
-            self._begin("fdatasync")
+            self._enter("fdatasync")
         except OSError:
-            file.unsynced = []  # as Linux: reported once, then the pages count as clean though they never arrived
+            file.unsynced = []  # like Linux: the error is reported once, then the unwritten pages count as clean
             raise
         for offset, data in file.unsynced:
             _put(file.platter, offset, data)
@@ -237,7 +239,7 @@ class SimulatedDisk:
         self.fdatasync(handle)
 
     def rename(self, path: str, new_path: str) -> None:
-        self._begin("rename")
+        self._enter("rename")
         if path in self._names:
             self._names[new_path] = self._names.pop(path)
         else:
@@ -245,11 +247,11 @@ class SimulatedDisk:
             self._renamed.append((path, new_path))
 
     def unlink(self, path: str) -> None:
-        self._begin("unlink")
+        self._enter("unlink")
         del self._names[path]
 
     def lock(self, path: str) -> int:
-        self._begin("lock")
+        self._enter("lock")
         if path in self._locks.values():
             raise BlockingIOError(errno.EWOULDBLOCK, "locked", path)
         handle = self._next_handle
@@ -259,7 +261,7 @@ class SimulatedDisk:
 
     # ------------------------------------------------------------
 
-    def _begin(self, call: str) -> None:
+    def _enter(self, call: str) -> None:
         self.calls[call] += 1
         faults = self._faults.get(call)
         if faults:

@@ -1,14 +1,14 @@
-"""The nouns of the log, and the seam between a log group and whoever consumes it.
+"""The log's entries and errors, and the interfaces between a log group and its consumer.
 
 A *partition* of the log is one Raft group. Its log is a sequence of entries, each with the *term* of the leader
 that appended it and an *index* that counts from 1 without gaps::
 
       trimmed          first_index            commit_index      last_index
     ....................|=======================|----------------|
-                          handed to the consumer  not yet durable on a quorum
+                       delivered to the consumer  not yet durable on a quorum
 
-The consumer proposes payloads on the leader and is handed every committed entry, in order, exactly once per run
-of the process, on every replica. It says what may be trimmed once it has made the effects durable elsewhere.
+The consumer proposes payloads on the leader. On every replica it receives each committed entry in order, exactly once
+per run of the process. It allows entries to be trimmed once it has made their effects durable elsewhere.
 """
 
 from __future__ import annotations
@@ -20,17 +20,17 @@ from typing import Protocol
 import msgspec
 
 PAYLOAD_BYTES_MAX = 40 * 1024 * 1024
-"""Largest payload of one entry: a journal frame of 32 MiB with what surrounds it."""
+"""Largest payload of one entry: a 32 MiB frame of an invocation's journal, plus its envelope."""
 
 
 class EntryKind(IntEnum):
-    EMPTY = 0  # a new leader's first entry, no payload; by committing it the leader commits what came before
+    EMPTY = 0  # a new leader's first entry, without payload; committing it commits all earlier entries
     NORMAL = 1
     CONFIG = 2  # membership of the group
 
 
 class Entry(msgspec.Struct, frozen=True, gc=False):
-    """A struct of msgspec, as one is made for each proposal: a frozen dataclass takes five times as long to make."""
+    """One log entry. It is a msgspec struct because a frozen dataclass takes five times as long to create."""
 
     term: int
     index: int
@@ -38,28 +38,28 @@ class Entry(msgspec.Struct, frozen=True, gc=False):
     payload: bytes
 
 
-Fetched = Callable[[Sequence[Entry] | None, BaseException | None], None]
-"""Entries that were read back, or why they could not be."""
+FetchCallback = Callable[[Sequence[Entry] | None, BaseException | None], None]
+"""Callback that receives either the entries that were read or the error that prevented it."""
 
 
 PUBLIC_LOG_FIRST = 0x8000
-"""Groups from here on are public logs, below are the partitions of the processors."""
+"""First group number of the public logs. Lower numbers are the processors' partitions."""
 PUBLIC_LOGS_MAX = 4_096
 
 
 def public_log_group(log: int) -> int:
-    """The number of the group that public log ``log`` is made of."""
+    """Return the number of the Raft group that stores public log ``log``."""
     assert 0 <= log < PUBLIC_LOGS_MAX
     return PUBLIC_LOG_FIRST + log
 
 
 def group_name(group: int) -> str:
-    """For messages."""
+    """Return the group's name as shown in error and log messages."""
     return f"partition {group}" if group < PUBLIC_LOG_FIRST else f"log {group - PUBLIC_LOG_FIRST}"
 
 
 class LogError(Exception):
-    """A proposal or read that the log refuses. The message is for people; nothing was changed."""
+    """The log refused a proposal or read, and changed nothing. The message is suitable for users."""
 
 
 class NotLeader(LogError):
@@ -71,11 +71,11 @@ class NotLeader(LogError):
 
 
 class LogFull(LogError):
-    """The disk is (nearly) full: proposals are refused until space returns, reads go on."""
+    """The disk is full or nearly full. Proposals are refused until space is freed; reads still work."""
 
 
 class Overloaded(LogError):
-    """More uncommitted bytes than the group's limit; try again when the consumer is told so."""
+    """A queue of the group is at its limit. After a refused proposal, retry on `LogConsumer.on_writable`."""
 
 
 class PayloadTooLarge(LogError):
@@ -85,7 +85,7 @@ class PayloadTooLarge(LogError):
 
 class Trimmed(LogError):
     def __init__(self, index: int, first_index: int) -> None:
-        super().__init__(f"index {index} was trimmed, the log begins at {first_index}")
+        super().__init__(f"index {index} was trimmed, the log starts at {first_index}")
         self.first_index = first_index
 
 
@@ -95,19 +95,19 @@ class LogBehind(LogError):
     def __init__(self, partition: int, applied_index: int, last_index: int) -> None:
         super().__init__(
             f"the tables of partition {partition} have applied entry {applied_index}, but the log ends at "
-            f"{last_index}: the journal was removed or is an older copy"
+            f"{last_index}: the write-ahead log was removed or is an older copy"
         )
 
 
 class LogClosed(LogError):
-    """The log is closing or has failed; nothing is taken any more."""
+    """The log is closing or has failed, and accepts no more proposals."""
 
 
 class WalCorrupted(LogError):
-    """Something that was durable can't be read any more. Nothing was changed on the disk."""
+    """Durable data in the write-ahead log is unreadable. Nothing on the disk was changed."""
 
-    def __init__(self, path: str, offset: int, what: str) -> None:
-        super().__init__(f"journal segment {path} is damaged at offset {offset}: {what}")
+    def __init__(self, path: str, offset: int, reason: str) -> None:
+        super().__init__(f"WAL segment {path} is damaged at offset {offset}: {reason}")
         self.path = path
         self.offset = offset
 
@@ -121,38 +121,47 @@ class WrongDirectory(LogError):
 
 
 class DirectoryInUse(LogError):
-    """Another process works on the directory."""
+    """Another process holds the directory's lock."""
 
 
 class LogConsumer(Protocol):
-    """What a log group calls, always on the event loop's thread and never from inside `propose`."""
+    """Callbacks of a log group. They run on the event loop's thread, and never from inside `propose`."""
 
     def on_committed(self, entries: Sequence[Entry]) -> None:
-        """The next committed entries, in order. On the first call they follow the index given to `start`."""
+        """Receive the next committed entries, in order. The first call continues after the index passed to `start`."""
 
     def on_leader(self, term: int) -> None:
-        """This replica leads from now on. Its EMPTY entry of ``term`` is committed later: only when `on_committed`
-        has handed that over does the consumer know everything that earlier leaders acknowledged."""
+        """Handle this replica becoming the leader.
+
+        The consumer knows everything that earlier leaders acknowledged only once `on_committed` has delivered the EMPTY
+        entry of ``term``.
+        """
 
     def on_follower(self, term: int, leader: str | None) -> None:
-        """This replica does not lead (any more). What it proposed may or may not be committed by others."""
+        """Handle this replica being a follower. A later leader may or may not commit its pending proposals."""
 
     def on_writable(self) -> None:
-        """Proposals are taken again after `PartitionLog.writable` was False."""
+        """Handle `PartitionLog.writable` becoming True again."""
 
 
 class SnapshotHooks(Protocol):
-    """How a consumer copies all that its entries did, and takes such a copy over. Without them a member that lacks
-    what is trimmed can't be helped. Both report on the event loop's thread."""
+    """Copies and replaces a consumer's state, so that a member that needs trimmed entries can catch up.
+
+    Both methods call ``done`` on the event loop's thread.
+    """
 
     def take_snapshot(self, path: str, done: Callable[[int | None, BaseException | None], None]) -> None:
-        """Write a consistent copy into a new file at ``path``, and say up to which entry: one that may be trimmed, or
-        later. It need not be durable yet."""
+        """Write a consistent copy of the state to a new file at ``path``, and pass its applied index to ``done``.
+
+        That index must be at least the highest one that may be trimmed. The file need not be durable yet.
+        """
 
     def install_snapshot(self, path: str, index: int, done: Callable[[BaseException | None], None]) -> None:
-        """Replace everything by the copy at ``path``, which holds what the entries up to ``index`` did. Durable when
-        ``done`` is called, and atomic: after a crash either all of it is there or nothing. The file may be moved
-        away. No entry is handed over meanwhile; the next one is ``index`` + 1."""
+        """Replace the state with the copy at ``path``, which includes the entries up to ``index``.
+
+        The replacement must be atomic across crashes, and durable when ``done`` is called. The file may be moved. No
+        entry is delivered meanwhile; the next one is ``index`` + 1.
+        """
 
 
 class PartitionLog(Protocol):
@@ -173,42 +182,55 @@ class PartitionLog(Protocol):
 
     @property
     def alone(self) -> bool:
-        """The group has no other member."""
+        """Whether this replica is the group's only member."""
 
     @property
     def writable(self) -> bool:
-        """Back-pressure: False while two flushes are on their way to the disk or the uncommitted bytes are at
-        their limit. A consumer gathers what arrives meanwhile and proposes it as one payload when told
-        `on_writable`; proposing all the same is allowed up to the hard limit, then raises Overloaded."""
+        """Back-pressure: False while the maximum number of flushes is in flight or too many bytes are uncommitted.
+
+        A consumer collects new work meanwhile and proposes it as one payload in `on_writable`. Proposals are still
+        accepted up to a hard limit, above which they raise Overloaded.
+        """
 
     def start(self, consumer: LogConsumer, applied_index: int, snapshots: SnapshotHooks | None = None) -> None:
-        """Begin handing over committed entries after ``applied_index``. Raises Trimmed when they are gone. Raises
-        LogBehind when the log ends before that index, but not in a group with other members: they help."""
+        """Start delivering the committed entries after ``applied_index``.
+
+        Raises Trimmed if they were trimmed. Raises LogBehind if the log ends before that index and the group has no
+        other member to supply the missing entries.
+        """
 
     def propose(self, payload: bytes) -> tuple[int, int]:
-        """Append on the leader; returns (term, index) at once. It is acknowledged when `on_committed` hands over
-        that index with that term; another term at that index means that it was lost.
-        Raises NotLeader, LogFull, Overloaded, PayloadTooLarge, LogClosed; then nothing was taken."""
+        """Append an entry on the leader and return its (term, index) immediately.
+
+        The entry is acknowledged when `on_committed` delivers that index with that term; a different term at that index
+        means that it was lost. Raises NotLeader, LogFull, Overloaded, PayloadTooLarge or LogClosed without appending
+        anything.
+        """
 
     def confirm_read(self, done: Callable[[LogError | None], None]) -> None:
-        """``done`` when this replica has handed over everything that was acknowledged before this call: also on a
-        follower. Raises NotLeader when no leader is known, Overloaded."""
+        """Call ``done`` once this replica has delivered every entry that was acknowledged before this call.
+
+        Works on followers too. Raises NotLeader if no leader is known, and Overloaded.
+        """
 
     def stop(self, error: LogError) -> None:
-        """This replica takes no part any more; the group's others go on."""
+        """Stop this replica because of ``error``. The group's other members continue."""
 
     def trim(self, up_to_index: int) -> None:
-        """Entries up to and including this index are durable elsewhere and may be dropped (they need not be)."""
+        """Allow the entries up to and including this index to be dropped, as their effects are durable elsewhere."""
 
 
 class ReadableLog(PartitionLog, Protocol):
-    """A replica whose consumer also looks back."""
+    """A replica whose consumer can also read earlier entries back."""
 
     @property
     def leader(self) -> str | None:
         """The name of the node that leads the group, as far as this replica knows."""
 
-    def read(self, start: int, end: int, bytes_max: int, done: Fetched) -> None:
-        """Read committed entries ``start`` to ``end`` (exclusive) back, off the event loop: at least one, then as many
-        as fit ``bytes_max``. ``done`` is called later, also with an error that is the reader's own, such as damage.
-        Raises Trimmed at once, NotLeader when the node keeps the group no more. ``start`` was handed over before."""
+    def read(self, start: int, end: int, bytes_max: int, done: FetchCallback) -> None:
+        """Read the committed entries ``start`` to ``end`` (exclusive) in a worker thread.
+
+        ``start`` must have been delivered already. ``done`` later receives at least one entry and as many as fit
+        ``bytes_max``, or an error such as damage, which the reader must handle. Raises Trimmed immediately, and
+        NotLeader if the node no longer hosts the group.
+        """

@@ -106,7 +106,7 @@ def contents(wal: Wal, partition: int = 0) -> list[bytes]:
 
 async def crash(node: OpenNode, disk: SimulatedDisk) -> None:
     """The power fails when nothing is under way; what still runs of the node is stopped."""
-    await until(node.log._at_rest)
+    await until(node.log._is_idle)
     node.log._housekeeper.stopped = True
     node.log._flush_worker.stop()
     node.log._segment_worker.stop()

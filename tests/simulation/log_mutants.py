@@ -68,8 +68,8 @@ LOG_MUTANTS = (
         f"{LOG}.raft.following",
         (
             (
-                "log.commit_to(min(message.commit, self._accepted))  # beyond",
-                "log.commit_to(min(message.commit, log.last_index))  # beyond",
+                "log.commit_to(min(message.commit, self._accepted))  # entries",
+                "log.commit_to(min(message.commit, log.last_index))  # entries",
             ),
             (
                 "        log.commit_to(min(message.commit, self._accepted))\n        behind",
@@ -291,7 +291,7 @@ LOG_MUTANTS = (
         "head-repeats-nothing",
         "a new segment does not repeat the state that stands only in older ones",
         f"{LOG}.wal.wal",
-        "            records += index.standing_records(partition)\n",
+        "            records += index.state_records(partition)\n",
         "            pass\n",
         World(nodes=(1,)),
     ),

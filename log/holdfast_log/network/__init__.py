@@ -1,1 +1,1 @@
-"""What nodes say to each other, and the transports that carry it."""
+"""The messages that nodes exchange, and the transports that carry them."""

@@ -1,4 +1,4 @@
-"""How two nodes make sure whom they talk to, before anything else is read."""
+"""The handshake in which two nodes identify each other before any other message is read."""
 
 from __future__ import annotations
 
@@ -12,58 +12,71 @@ START_BYTES = 8
 
 
 class Hello(msgspec.Struct, frozen=True):
+    """The first message in each direction of a connection."""
+
     cluster: str
     node: str
     incarnation: bytes
-    """Random bytes that are as old as the sender's journal: another value is another disk."""
+    """The random identifier of the sender's WAL. A different value means a different disk."""
     address: str = ""
-    """Where the sender can be dialled."""
+    """The address at which the sender can be dialled."""
     boot: bytes = b""
-    """START_BYTES random bytes for each start of a process on the sender's disk, the latest first: the first ones are
-    as old as the sender's process, and the others show that the disk is no older copy."""
+    """START_BYTES random bytes for each process start on the sender's disk, latest first. The first identify the
+    running process; the others prove that the disk is not an older copy.
+    """
     protocol: int = FABRIC_PROTOCOL
     links: bool = False
-    """What the connection is for: LinkMessages, or what groups say."""
+    """True if the connection carries LinkMessages, False if it carries the messages of Raft groups."""
     checksums: bool = False
-    """The sender can check what follows the Hellos. Done when both can: earlier releases can't."""
+    """Whether the sender supports checksums after the handshake. They are used if both sides do; earlier releases
+    don't.
+    """
     format: int = 0
     """The newest format of entries that the sender's consumers read, see `NetworkTransport.format`."""
 
 
 class HelloRefused(LogError):
-    """The other side is none that this node may talk to."""
+    """The peer is not a node that this one may connect with."""
 
 
 def check_hello(own: Hello, theirs: Hello, *, expected: str | None = None) -> None:
-    """``expected``: the node that was dialled; None for one that dials. Raises HelloRefused."""
+    """Check the peer's Hello against this node's. Raises HelloRefused.
+
+    ``expected`` is the node that was dialled, or None on an incoming connection.
+    """
     if theirs.protocol != own.protocol:
-        what = f"protocol {theirs.protocol}, this node ({own.node}) speaks {own.protocol}"
-        raise HelloRefused(f"node {theirs.node!r} speaks {what}")
+        raise HelloRefused(
+            f"node {theirs.node!r} uses protocol {theirs.protocol}, this node ({own.node}) uses {own.protocol}"
+        )
     if theirs.cluster != own.cluster:
-        what = f"is of cluster {theirs.cluster!r}, this node ({own.node}) is of {own.cluster!r}"
-        raise HelloRefused(f"node {theirs.node!r} {what}")
+        raise HelloRefused(
+            f"node {theirs.node!r} belongs to cluster {theirs.cluster!r}, this node ({own.node}) to {own.cluster!r}"
+        )
     if theirs.node == own.node:
         raise HelloRefused(f"there are two nodes with the name {own.node!r}")
     if not theirs.node or not theirs.incarnation:
-        raise HelloRefused("the other side does not say which node it is")
+        raise HelloRefused("the peer did not identify itself")
     if expected is not None and theirs.node != expected:
-        raise HelloRefused(f"node {theirs.node!r} answers where {expected!r} was dialled")
+        raise HelloRefused(f"dialled node {expected!r} but reached node {theirs.node!r}")
     if expected is None and not dials(theirs.node, own.node):
         raise HelloRefused(wrong_direction(own.node, theirs.node))
 
 
 def wrong_direction(dialled: str, dialler: str) -> str:
-    """The refusal that a newcomer gets when it introduces itself to a node that will dial it."""
+    """Return the refusal that a newcomer receives when it introduces itself to a node that will dial it.
+
+    The newcomer recognises this exact text, also from other releases, so it must not change.
+    """
     return f"node {dialled!r} dials {dialler!r}, not the other way round"
 
 
 def check_certificate(theirs: Hello, names: frozenset[str]) -> None:
-    """A certificate may name several nodes. Raises HelloRefused."""
+    """Raise HelloRefused unless the peer is among ``names``, the nodes that its certificate was issued for."""
     if theirs.node not in names:
-        whose = ", ".join(sorted(names)) or "nobody"
-        raise HelloRefused(f"node {theirs.node!r} shows a certificate that is for {whose}")
+        subjects = ", ".join(sorted(names)) or "no node"
+        raise HelloRefused(f"node {theirs.node!r} presented a certificate for {subjects}")
 
 
 def dials(node: str, other: str) -> bool:
-    """Of each two nodes one dials, so that there is one connection."""
+    """Return whether ``node`` dials ``other``. Only one node of a pair dials, so that they share one connection."""
     return node < other

@@ -1,6 +1,4 @@
-"""What nodes say to each other beside what the consensus core has to say (`raft.message`), and the parcel in which all
-of it travels.
-"""
+"""Messages between nodes other than Raft's own (`raft.message`), and `Parcel`, which addresses one to a group."""
 
 from __future__ import annotations
 
@@ -9,30 +7,32 @@ from typing import NamedTuple
 from holdfast_log.raft.message import Envelope, Message
 
 LINK_TERM = 0
-"""These messages belong to no group, so there is no term."""
+"""The term of a LinkMessage, which belongs to no group."""
 
 
 class LinkMessage(Envelope, frozen=True, gc=False):
-    """The group of its `Parcel` is the channel."""
+    """Opaque payloads for the layers above the log. The ``group`` of its `Parcel` is the channel number."""
 
     payloads: tuple[bytes, ...]
 
 
 CHUNK_BYTES = 256 * 1024
-"""Large enough that asking costs little, small enough that heartbeats on the same stream are not held up."""
+"""Size of a snapshot chunk: large enough to amortise the request, small enough not to delay heartbeats."""
 
 
 class FetchSnapshot(Envelope, frozen=True, gc=False):
-    """Send the snapshot of entry ``index`` from ``offset`` on."""
+    """Requests the chunk at ``offset`` of the snapshot that ends with entry ``index``."""
 
     index: int
     offset: int
 
 
 class SnapshotChunk(Envelope, frozen=True, gc=False):
-    """``content`` lies at ``offset`` of the snapshot, which has ``size`` bytes; ``checksum`` is the CRC32C of all of it
-    from the start to the end of this chunk, so that a piece of another copy can't slip in. With ``refused`` there is
-    none: the snapshot is gone or can't be read."""
+    """The ``content`` at ``offset`` of a snapshot of ``size`` bytes.
+
+    ``checksum`` is the CRC32C of the snapshot from its start to the end of this chunk, so chunks of different copies
+    can't be mixed. If the snapshot is deleted or unreadable, ``refused`` holds the reason and there is no content.
+    """
 
     index: int
     offset: int
@@ -43,8 +43,10 @@ class SnapshotChunk(Envelope, frozen=True, gc=False):
 
 
 class Standing(Envelope, frozen=True, gc=False):
-    """What the sender's disk held of the group when its process started: ``term`` in the envelope, and the last entry.
-    ``flagged``: it is known there that the disk has lost something, and that this still matters."""
+    """Reports the term (in the envelope) and the last entry that the sender's disk held when its process started.
+
+    ``flagged`` means that the sender knows that its disk lost data which the group may still rely on.
+    """
 
     last_index: int
     last_term: int
@@ -52,21 +54,23 @@ class Standing(Envelope, frozen=True, gc=False):
 
 
 class Verdict(Envelope, frozen=True, gc=False):
-    """The answer to a `Standing`: whether that is no less than the sender remembers. ``stranger``: the group is at
-    work, and the receiver does not belong to it."""
+    """The reply to a `Standing`. ``trusted``: the receiver's disk holds everything that the sender remembers of it.
+
+    ``stranger`` means that the group is already running and the receiver is not a member.
+    """
 
     trusted: bool
     stranger: bool = False
 
 
 class AskDismissal(Envelope, frozen=True, gc=False):
-    """Is the sender still a member? ``context`` is its number for the question."""
+    """Asks whether the sender has been removed from the group. ``context`` identifies the request."""
 
     context: int
 
 
 class Dismissal(Envelope, frozen=True, gc=False):
-    """The answer of a leader: no, and that is committed. Who is a member is answered by the log itself."""
+    """A leader's reply to `AskDismissal`: the removal is committed. A node that is still a member gets no reply."""
 
     context: int
 
@@ -75,5 +79,7 @@ Content = Message | FetchSnapshot | SnapshotChunk | Standing | Verdict | AskDism
 
 
 class Parcel(NamedTuple):
+    """A message and the number of the group that it is for."""
+
     group: int
     message: Content

@@ -1,8 +1,9 @@
-"""The seam between a node and whatever carries its messages to others.
+"""The interface between a node and the transport that carries its messages.
 
-A transport promises little: what arrives from a peer arrives whole, and it comes from that node of this cluster. It may
-be lost, and after a reconnection overtaken; the groups repair that. What one side sends in one turn travels together.
-It never blocks and never grows: when a peer does not take what is sent, entries are dropped first (`on_dropped`).
+A transport guarantees only that a message arrives intact and comes from the named node of this cluster. Messages may be
+lost, and reordered across a reconnection; the groups recover from that. Messages sent in one loop iteration travel
+together. A transport never blocks and its queues are bounded: when a peer falls behind, entries are dropped first
+(`on_dropped`).
 """
 
 from __future__ import annotations
@@ -20,59 +21,62 @@ MIB = 1024 * 1024
 
 class TransportOptions(msgspec.Struct, frozen=True):
     queue_bytes_max: int = 64 * MIB
-    """Waiting for one peer. With more, messages with entries are dropped; the largest entry fits in."""
+    """Bytes queued for one peer, above which messages with entries are dropped. The largest entry fits."""
 
     queue_messages_max: int = 65_536
-    """Waiting for one peer, the small ones as well."""
+    """Messages of any size queued for one peer."""
 
     batch_bytes_max: int = 4 * MIB
-    """Sent as one; a single larger message goes by itself."""
+    """Largest Batch; a single larger message is sent alone."""
 
     redial_seconds_min: float = 0.05
     redial_seconds_max: float = 0.5
-    """How long to wait before a peer is dialled again: doubled each time, with jitter."""
+    """Bounds of the delay before a peer is dialled again. It doubles with each failure, with jitter."""
 
     hello_seconds_max: float = 5.0
-    """A connection on which no Hello came is closed."""
+    """A connection is closed if no Hello arrives within this time."""
 
     silence_seconds_max: float = 4.0
-    """A peer that does not even answer pings is gone. For broken networks: the end of a process is noticed at once."""
+    """A connection is closed if the peer sends nothing, not even pings, for this long. This detects network failures; a
+    process that exits is noticed immediately.
+    """
 
     links_silence_seconds_max: float = 1.5
-    """The same for what is not for the groups: clients wait meanwhile, though another node may reach the peer. To be
-    wrong costs little there, while idle groups elect when a connection ends."""
+    """The silence limit for node links. It is shorter because clients wait meanwhile, although another node may reach
+    the peer. A false alarm is cheap there, whereas a closed Raft connection makes idle groups hold elections.
+    """
 
 
 class TransportEvents(Protocol):
-    """What a node is told, on the thread of its loop, never from inside `send`."""
+    """Callbacks of a transport. They run on the event loop's thread, and never from inside `send`."""
 
     def on_connected(self, peer: Hello) -> None:
-        """Also after each reconnection; the Hello may say that the peer has another disk than before."""
+        """Handle a connection or reconnection. The Hello may show that the peer has a different disk than before."""
 
     def on_disconnected(self, peer: str) -> None:
-        """At once when the peer's process ends. What was sent last may be lost."""
+        """Handle a lost connection, immediately if the peer's process exited. The latest messages may be lost."""
 
     def on_messages(self, peer: str, parcels: Sequence[Parcel]) -> None: ...
 
     def on_dropped(self, peer: str, groups: Sequence[int]) -> None:
-        """Messages of these groups to ``peer`` were dropped: it does not keep up."""
+        """Handle messages of ``groups`` having been dropped because ``peer`` is too slow."""
 
 
 class Transport(Protocol):
     @property
     def damaged(self) -> int:
-        """How many connections were ended because a message was damaged on its way."""
+        """Number of connections that were closed because a message was damaged in transit."""
 
     def start(self, events: TransportEvents, incarnation: bytes, boot: bytes = b"") -> None:
-        """From here on ``events`` is told, and those that `connect` named are dialled."""
+        """Start reporting to ``events`` and dialling the peers that were passed to `connect`."""
 
     def connect(self, peer: str, address: str) -> None:
-        """Keep up a connection with ``peer``. Another address replaces the one before."""
+        """Maintain a connection with ``peer``. A new address replaces the previous one."""
 
     def forget(self, peer: str) -> None:
-        """Close the connection and don't make another."""
+        """Close the connection with ``peer`` and stop dialling it."""
 
     def send(self, peer: str, parcels: Sequence[Parcel]) -> bool:
-        """False: ``peer`` is not connected, or does not keep up, and something was dropped."""
+        """Queue ``parcels``. Return False if any was dropped because ``peer`` is disconnected or too slow."""
 
     async def close(self) -> None: ...

@@ -1,4 +1,4 @@
-"""Nodes connected by gRPC: one stream per pair of them."""
+"""The gRPC transport: one bidirectional RPC per pair of nodes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from holdfast_proto.text import format_address
 Accept = Callable[[grpc.aio.ServicerContext[Any, Any]], Awaitable[None]]
 """Handles one stream, by its context's `read` and `write`."""
 
-STREAMS_MAX = 1_024  # a connection each; far more nodes than a cluster has
+STREAMS_MAX = 1_024  # one per connection; far more than a cluster has nodes
 
 
 class FabricServicer(fabric_pb2_grpc.FabricServicer):
@@ -36,13 +36,13 @@ class FabricServicer(fabric_pb2_grpc.FabricServicer):
         except (HelloRefused, BadMessage) as refusal:
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, str(refusal))
         except TimeoutError:
-            await context.abort(grpc.StatusCode.DEADLINE_EXCEEDED, "no hello came")
+            await context.abort(grpc.StatusCode.DEADLINE_EXCEEDED, "no hello was received")
 
 
 async def serve_fabric(
     accept: Accept, host: str, port: int, options: Sequence[tuple[str, int]], tls: Tls | None = None
 ) -> tuple[grpc.aio.Server, int]:
-    """Returns the running server and its port. Raises OSError when the port is taken."""
+    """Start the server and return it with its port. Raises OSError if the port is in use."""
     server = grpc.aio.server(options=list(options), maximum_concurrent_rpcs=STREAMS_MAX)
     fabric_pb2_grpc.add_FabricServicer_to_server(FabricServicer(accept), server)
     try:
@@ -62,15 +62,15 @@ async def serve_fabric(
 
 
 def channel_options(options: TransportOptions) -> list[tuple[str, int]]:
-    """The same for both sides."""
-    message_bytes = options.queue_bytes_max + MIB  # one that is larger than all others may be as large as the queue
+    """Return the gRPC options for both client and server."""
+    message_bytes = options.queue_bytes_max + MIB  # a single message may be as large as the whole queue
     return [
         ("grpc.max_receive_message_length", message_bytes),
         ("grpc.max_send_message_length", message_bytes),
-        ("grpc.use_local_subchannel_pool", 1),  # else a new channel inherits the pauses of the one before
+        ("grpc.use_local_subchannel_pool", 1),  # otherwise a new channel inherits the previous one's back-off
         ("grpc.so_reuseport", 0),
-        ("grpc.enable_http_proxy", 0),  # nodes reach each other directly, whatever the environment says
-        ("grpc.dns_min_time_between_resolutions_ms", 1_000),  # a pod that moved has another address
+        ("grpc.enable_http_proxy", 0),  # nodes connect directly, regardless of proxy variables
+        ("grpc.dns_min_time_between_resolutions_ms", 1_000),  # a rescheduled pod has a new address
     ]
 
 
@@ -102,7 +102,7 @@ class GrpcTransport(NetworkTransport):
         options = channel_options(self._options)
         if self._tls is None:
             return grpc.aio.insecure_channel(address, options=options)
-        named = [*options, ("grpc.ssl_target_name_override", peer)]  # whose certificate it has to be
+        named = [*options, ("grpc.ssl_target_name_override", peer)]  # the name that the certificate must carry
         return grpc.aio.secure_channel(address, channel_credentials(self._tls), options=named)
 
     async def _serve(self, context: Any) -> None:
@@ -111,7 +111,7 @@ class GrpcTransport(NetworkTransport):
 
 
 class _GrpcBatchStream:
-    """A stream of gRPC, the same on both sides."""
+    """Implements `BatchStream` over either end of a gRPC stream."""
 
     def __init__(self, stream: Any) -> None:
         self.arrived = 0
@@ -123,11 +123,11 @@ class _GrpcBatchStream:
         batch = await self._stream.read()
         self.arrived += 1
         if not isinstance(batch, fabric_pb2.Batch):
-            return None  # it is the end of the stream
+            return None  # end of the stream
         if not self._checked:
             return batch
         if google_crc32c.value(batch.sealed) != batch.checksum:
-            raise DamagedMessage("the checksum of a message does not hold")
+            raise DamagedMessage("the checksum of a message does not match")
         return fabric_pb2.Batch.FromString(batch.sealed)
 
     def check(self) -> None:

@@ -1,7 +1,8 @@
-"""A network in memory, the twin of the real transport for tests and simulation, with whatever networks do wrong.
+"""An in-memory network with fault injection, which replaces the real transport in tests and simulation.
 
-Time is the scheduler's. Each message is handed to ``fate``, which says after how many seconds it arrives: never, once,
-or several times; so messages may be lost, overtaken and doubled, which a real connection does only when it is lost.
+It runs on the scheduler's time. For each message, ``fate`` returns the delays after which it arrives: none, one or
+several. Messages can thus be lost, reordered and duplicated, which happens on a real network only when a connection
+breaks.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from holdfast_log.network.transport import TransportEvents
 from holdfast_log.runtime.scheduler import Scheduler
 
 Fate = Callable[[str, str, Parcel], Sequence[float]]
-"""From whom, to whom, what: the delays after which it arrives."""
+"""Given sender, receiver and message, returns the delay of each copy that arrives."""
 
 Link = tuple[str, str]
 
@@ -26,49 +27,49 @@ def at_once(sender: str, to: str, parcel: Parcel) -> Sequence[float]:
 
 class MemoryNetwork:
     def __init__(self, scheduler: Scheduler, *, notice_seconds: float = 0.0) -> None:
-        """``notice_seconds``: until a node knows that a connection is there, or lost."""
+        """``notice_seconds`` is how long a node takes to notice a new or lost connection."""
         self.fate: Fate = at_once
         self.through_codec: Callable[[], bool] = lambda: False
-        """Whether the next message is encoded and decoded as on a real wire; tests of the codec itself say yes."""
+        """Returns whether to encode and decode the next message as a real transport would, to exercise the codec."""
         self.sent = 0
         self._scheduler = scheduler
         self._notice_seconds = notice_seconds
         self._nodes: dict[str, MemoryTransport] = {}
         self._silent: set[Link] = set()
         self._broken: set[frozenset[str]] = set()
-        self._connections: dict[frozenset[str], int] = {}  # with a number, so that none is taken for a later one
+        self._connections: dict[frozenset[str], int] = {}  # numbered, so that messages don't outlive their connection
         self._connected = 0
 
     def transport(self, cluster: str, node: str) -> MemoryTransport:
-        """For a node that starts, in place of the one that had this name before."""
+        """Return the transport for a starting node, which replaces any earlier node of that name."""
         return MemoryTransport(self, cluster, node)
 
-    # ------------------------------------------------------------ what tests do to it
+    # ------------------------------------------------------------ fault injection
 
     def cut(self, *links: Link) -> None:
-        """What is sent from the first to the second is lost, and nobody notices."""
+        """Silently drop all messages from the first node of each link to the second."""
         self._silent.update(links)
 
     def isolate(self, node: str) -> None:
-        """Cut from and to all others."""
+        """Cut all links from and to ``node``."""
         for other in self._nodes:
             self.cut((node, other), (other, node))
 
     def disconnect(self, one: str, other: str) -> None:
-        """Both notice, and can't connect until `heal`."""
+        """Close the connection, which both nodes notice, and prevent reconnection until `heal`."""
         pair = frozenset((one, other))
         self._broken.add(pair)
         self._end(pair)
 
     def heal(self) -> None:
-        """All links work, those that were closed are there again."""
+        """Restore all links and reopen the closed connections."""
         self._silent.clear()
         self._broken.clear()
         for node in list(self._nodes):
             self._connect_all(node)
 
     def crash(self, node: str, *, noticed: bool = True) -> None:
-        """The process ends; when the whole machine does (not ``noticed``), nobody closes its connections."""
+        """End the node's process. If not ``noticed``, its machine failed and the peers see no disconnection."""
         transport = self._nodes.pop(node, None)
         if transport is not None:
             transport.events = None
@@ -81,19 +82,19 @@ class MemoryNetwork:
     # ------------------------------------------------------------ for the transports
 
     def join(self, transport: MemoryTransport) -> None:
-        self.crash(transport.node)  # a process that starts again has closed the connections of the one before
+        self.crash(transport.node)  # a restart closes the previous process's connections
         self._nodes[transport.node] = transport
         self._connect_all(transport.node)
 
     def connect(self, one: str, other: str) -> None:
-        """Both have to want it."""
+        """Connect two nodes, provided that each has the other as a peer."""
         pair = frozenset((one, other))
         first, second = self._nodes.get(one), self._nodes.get(other)
         if first is None or second is None or pair in self._connections or pair in self._broken:
             return
         if other not in first.peers or one not in second.peers:
             return
-        if any([first.refuses(second), second.refuses(first)]):  # both notice
+        if any([first.refuses(second), second.refuses(first)]):  # a list, so that both sides record their refusal
             return
         self._connected += 1
         self._connections[pair] = self._connected
@@ -144,11 +145,11 @@ class MemoryNetwork:
                 self._notify(transport, lambda events, theirs=theirs: events.on_disconnected(theirs))  # type: ignore[misc]
 
     def _notify(self, transport: MemoryTransport, what: Callable[[TransportEvents], None]) -> None:
-        def tell() -> None:
+        def notify() -> None:
             if transport.events is not None:
                 what(transport.events)
 
-        self._scheduler.call_later(self._notice_seconds, tell)
+        self._scheduler.call_later(self._notice_seconds, notify)
 
 
 class MemoryTransport:
@@ -162,7 +163,7 @@ class MemoryTransport:
         self.peers: dict[str, str] = {}
         self.events: TransportEvents | None = None
         self.refusal = ""
-        """Why this node refused the last peer."""
+        """The reason for which this node last refused a peer."""
         self._network = network
 
     def refuses(self, other: MemoryTransport) -> bool:

@@ -1,1 +1,1 @@
-"""All groups of one node over one journal."""
+"""The groups that one node hosts, which share one write-ahead log."""

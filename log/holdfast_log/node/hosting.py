@@ -1,16 +1,16 @@
-"""Which groups a node hosts: those that its journal knows, those that it founds, and those that come and go.
+"""The set of groups that a node hosts: those in its WAL, those that it founds, and those added or dropped at run time.
 
 ::
 
-                    open              a leader of the group says
+                    open              the group's leader confirms
       (unknown) ───────────▶ hosted ──────────────────────────────▶ dismissed ───────▶ dropped
           ▲                    ▲       that this node is no member             drop       │
           │ a fresh disk       └──────────────────────────────────────────────────────────┘
-                                                       open, as nobody
+                                                 open, without members
 
-A node that is taken into a group that exists opens it *as nobody*: it knows no members, so it never stands, and as far
-as trust goes it is one that may have forgotten what it promised. The group's own log tells it who the members are, and
-when it may vote. That a group was dropped stays in the journal, so that no later start founds it once more.
+A node that joins an existing group opens it *without members*. It therefore never campaigns, and `trust` treats it as a
+node that may have forgotten its promises. It learns the membership, and when it may vote, from the group's log. The WAL
+records that a group was dropped, so that a later start does not found it again.
 """
 
 from __future__ import annotations
@@ -39,12 +39,12 @@ from holdfast_log.types import LogClosed, group_name
 from holdfast_log.wal.partition_index import PartitionIndex
 
 Founders = Callable[[int], Configuration]
-"""Who is in a group that is new everywhere, by its number; nobody: it exists, and this node is to be taken in."""
+"""Returns a group's initial membership by its number. An empty one means that this node joins an existing group."""
 
-LEAVE_SECONDS_MAX = 1.0
-"""For moving leadership away when a node stops."""
+TRANSFER_WAIT_SECONDS_MAX = 1.0
+"""Longest time that a stopping node waits for its leadership transfers."""
 
-NOBODY = Configuration.of(())
+NO_MEMBERS = Configuration.of(())
 
 
 class Hosting:
@@ -56,35 +56,35 @@ class Hosting:
         self._lost = directory.lost
         options = host.options
         self._raft = replace(options.raft, uncommitted_bytes_max=options.uncommitted_bytes_max)
-        self._leaving: dict[int, Callable[[], None]] = {}  # told when it is durable that the group is not here
+        self._leaving: dict[int, Callable[[], None]] = {}  # by group, the callback for when its drop is durable
 
-    def take_up(self, groups: Iterable[int], founders: Founders) -> None:
-        """At the start: those of ``groups`` that the journal knows, and those that this node founds."""
+    def restore(self, groups: Iterable[int], founders: Founders) -> None:
+        """At startup, create the replicas of those ``groups`` that are in the WAL or that this node founds."""
         for group in groups:
             index = self._wal.index(group)
             if index.memberships:
                 self.replicas[group] = self._replica(group, index, lost=self._lost)
             elif not index.dropped:
                 configuration = founders(group)
-                if self._node in configuration.members or configuration == NOBODY:
-                    lost = self._lost or configuration == NOBODY
-                    self.replicas[group] = self._found(group, index, configuration, lost=lost)
+                if self._node in configuration.members or configuration == NO_MEMBERS:
+                    lost = self._lost or configuration == NO_MEMBERS
+                    self.replicas[group] = self._found_group(group, index, configuration, lost=lost)
 
     def open(self, group: int, founders: Configuration | None) -> Replica:
-        """Raises LogClosed while the end of an earlier stay is on its way to the disk."""
-        assert group not in self.replicas, "it is here already"
+        """Host ``group``. Raises LogClosed while an earlier drop of the group is not durable yet."""
+        assert group not in self.replicas, "the group is already hosted"
         if group in self._leaving:
             raise LogClosed(f"{group_name(group)} is just being removed from node {self._node}; open it again later")
         index = self._wal.index(group)
         if index.memberships:
             replica = self._replica(group, index, lost=False)
         else:
-            replica = self._found(group, index, founders or NOBODY, lost=founders is None)
+            replica = self._found_group(group, index, founders or NO_MEMBERS, lost=founders is None)
         self.replicas[group] = replica
         return replica
 
     def drop(self, group: int, done: Callable[[], None]) -> Replica:
-        """Raises MembershipRefused."""
+        """Stop hosting ``group``, and call ``done`` when that is durable. Raises MembershipRefused unless dismissed."""
         replica = self.replicas[group]
         if not replica.dismissed:
             raise MembershipRefused(
@@ -97,20 +97,20 @@ class Hosting:
         return replica
 
     def flushed(self) -> None:
-        """Something is durable that was not before."""
+        """Complete the drops that the last flush made durable."""
         if self._leaving:
             for group in [group for group in self._leaving if self._wal.index(group).dropped]:
                 self._leaving.pop(group)()
 
     def hand_over_leadership(self) -> None:
-        """Of all groups that have others."""
+        """Start transferring the leadership of every group that has other members."""
         for replica in self.replicas.values():
             if replica.is_leader and not replica.alone and not replica.raft.transferring:
                 replica.hand_over_leadership()
 
-    async def take_leave(self, scheduler: Scheduler) -> None:
-        """Wait until others lead what was handed over: they should not have to wait for an election timeout."""
-        deadline = scheduler.now() + LEAVE_SECONDS_MAX
+    async def wait_for_transfers(self, scheduler: Scheduler) -> None:
+        """Wait for the leadership transfers to finish, so that no group has to wait for an election timeout."""
+        deadline = scheduler.now() + TRANSFER_WAIT_SECONDS_MAX
         while any(replica.raft.transferring for replica in self.replicas.values()):
             if scheduler.now() > deadline:
                 break
@@ -118,11 +118,11 @@ class Hosting:
 
     # ------------------------------------------------------------
 
-    def _found(self, group: int, index: PartitionIndex, configuration: Configuration, *, lost: bool) -> Replica:
-        """The first that the journal hears of it."""
+    def _found_group(self, group: int, index: PartitionIndex, configuration: Configuration, *, lost: bool) -> Replica:
+        """Write the first records of a group that is new to the WAL, and return its replica."""
         index.memberships.append((0, encode_configuration(configuration)))
         records = [Record(group, RecordKind.BOUNDS, 0, 0, index.bounds().encode())]
-        if lost:  # at once, so that no start in between takes this disk for one that remembers
+        if lost:  # in the same flush, so that no restart mistakes this disk for an intact one
             records.append(Record(group, RecordKind.FLAG, 0, 1))
         self._host.write(records)
         return self._replica(group, index, lost=lost)

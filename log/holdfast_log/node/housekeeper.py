@@ -1,7 +1,7 @@
-"""Keeps the journal in segments: prepares the next, removes dead ones, and empties old ones that are mostly dead.
+"""Manages the WAL's segments: prepares the next one, removes dead ones, and compacts old ones that are mostly dead.
 
-When no further segment can be made, because the disk is full or the process has no file handle left, it says so
-(`check_room`) while there is still room in those that are there, and tries again until there is.
+If no new segment can be created, because the disk is full or the process is out of file handles, `check_space` refuses
+proposals before the existing segments run out, and creation is retried until it succeeds.
 """
 
 from __future__ import annotations
@@ -17,21 +17,22 @@ from holdfast_log.runtime.scheduler import Submit
 from holdfast_log.types import Entry, LogFull
 
 if TYPE_CHECKING:
-    from holdfast_log.wal.segment import Place, Segment
+    from holdfast_log.wal.segment import EntryLocation, Segment
     from holdfast_log.wal.wal import Wal
 
 logger = logging.getLogger(__name__)
 
 DISK_IS_FULL = frozenset({errno.ENOSPC, errno.EDQUOT})
 NO_MORE_FILES = frozenset({errno.EMFILE, errno.ENFILE})
-"""Either way there is no further segment now, but nothing is broken."""
+"""Like DISK_IS_FULL, these errors prevent a new segment for now but damage nothing."""
 
-ROOM_BYTES_MAX = 256 * 1024
-"""Kept free in the last segment of a full disk, for elections and trim points of later starts; an eighth at most."""
+RESERVED_BYTES_MAX = 256 * 1024
+"""Space reserved in the last segment of a full disk for elections and trims after a restart; at most an eighth of it.
+"""
 
 
-SOFT_ROOM_SHARE = 4
-"""With less than this part of a segment left, new work is to be refused: to finish what was accepted takes room too."""
+SOFT_RESERVE_DIVISOR = 4
+"""New work is refused when less than 1/4 of a segment is left, because finishing accepted work needs space too."""
 
 
 class Housekeeper:
@@ -46,12 +47,15 @@ class Housekeeper:
         on_moved: Callable[[list[Record]], None],
         on_failure: Callable[[BaseException], None],
     ) -> None:
-        """``submit`` runs jobs in a thread of its own, in order; so what is read there is read before it is removed.
-        ``on_segment``: a segment was prepared. ``on_moved``: records to write."""
+        """``submit`` runs jobs in order in one thread, so a read finishes before its segment is removed.
+
+        ``on_segment`` is called when a segment was prepared, and ``on_moved`` with the records that compaction needs
+        written.
+        """
         self.full: str | None = None
-        """Why the disk has no room for a segment, if so."""
+        """The error message if the disk has no space for a new segment, otherwise None."""
         self.shortage: str | None = None
-        """Why there is no further segment for now, in words."""
+        """Why no new segment can be created at the moment, or None if one can."""
         self.stopped = False
         self._wal = wal
         self._submit = submit
@@ -62,11 +66,11 @@ class Housekeeper:
         self._on_failure = on_failure
         self._preparing = False
         self._rewriting: Segment | None = None
-        self._room_bytes = min(ROOM_BYTES_MAX, options.segment_bytes // 8)
+        self._reserved_bytes = min(RESERVED_BYTES_MAX, options.segment_bytes // 8)
 
-    def look(self) -> None:
-        """See what is to be done; after each flush."""
-        if self.stopped or self._wal.at_ease:
+    def check(self) -> None:
+        """Start any segment maintenance that is due. Called after each flush."""
+        if self.stopped or self._wal.housekeeping_idle:
             return
         if self._wal.needs_segment() and self.shortage is None:
             self._prepare()
@@ -78,20 +82,20 @@ class Housekeeper:
         if self._rewriting is None:
             self._rewrite()
 
-    def check_room(self, payload_bytes: int, gathered_bytes: int) -> None:
-        """Raises LogFull when there is no further segment and those that are there run out."""
+    def check_space(self, payload_bytes: int, gathered_bytes: int) -> None:
+        """Raise LogFull if no new segment can be created and the existing ones are running out."""
         shortage = self.shortage
         if shortage is None:
             return
-        if self._wal.room() - gathered_bytes < payload_bytes + RECORD_HEADER_BYTES + self._room_bytes:
-            raise LogFull(f"{shortage}; nothing new is taken until that is over")
+        if self._wal.available_bytes() - gathered_bytes < payload_bytes + RECORD_HEADER_BYTES + self._reserved_bytes:
+            raise LogFull(f"{shortage}; new work is refused until this is resolved")
 
     def nearly_full(self) -> LogFull | None:
-        """What is left is for work that was accepted before: less than a part of a segment, and no further one."""
+        """Return the error for new work if the remaining space is needed to finish accepted work, otherwise None."""
         shortage = self.shortage
-        if shortage is None or self._wal.room() >= self._options.segment_bytes // SOFT_ROOM_SHARE:
+        if shortage is None or self._wal.available_bytes() >= self._options.segment_bytes // SOFT_RESERVE_DIVISOR:
             return None
-        return LogFull(f"{shortage}; what was accepted is finished, no more is taken")
+        return LogFull(f"{shortage}; accepted work will finish, new work is refused")
 
     # ------------------------------------------------------------ the next segment
 
@@ -105,7 +109,7 @@ class Housekeeper:
         self._preparing = False
         if segment is not None:
             if self.shortage is not None:
-                logger.warning("the log has a further segment again: proposals are taken")
+                logger.warning("the log could create a new segment; proposals are accepted again")
             self.full = self.shortage = None
             self._wal.adopt(segment)
             self._on_segment()
@@ -115,10 +119,10 @@ class Housekeeper:
             self.shortage = (
                 f"the disk of the log is full: {error}"
                 if self.full is not None
-                else f"the log can't open a further file: {error}"
+                else f"the log can't open another file: {error}"
             )
             if not known:
-                logger.error("%s; proposals are refused soon", self.shortage)
+                logger.error("%s; proposals will be refused soon", self.shortage)
             self._later(self._options.full_retry_seconds, self._prepare)
         elif error is not None:
             self._on_failure(error)
@@ -135,10 +139,12 @@ class Housekeeper:
         if segment is None or self.shortage is not None:
             return
         self._rewriting = segment
-        places = self._wal.places_in(segment)
-        self._submit(lambda: self._wal.fetch(places), lambda entries, error: self._moved(places, entries, error))
+        locations = self._wal.locations_in(segment)
+        self._submit(lambda: self._wal.fetch(locations), lambda entries, error: self._moved(locations, entries, error))
 
-    def _moved(self, places: Sequence[Place], entries: list[Entry] | None, error: BaseException | None) -> None:
+    def _moved(
+        self, locations: Sequence[EntryLocation], entries: list[Entry] | None, error: BaseException | None
+    ) -> None:
         if entries is None:
             assert error is not None
             self._on_failure(error)
@@ -147,7 +153,7 @@ class Housekeeper:
             return
         self._on_moved(
             [
-                Record(place.partition, entry.kind, entry.term, entry.index, entry.payload, FLAG_MOVED)
-                for place, entry in zip(places, entries, strict=True)
+                Record(location.partition, entry.kind, entry.term, entry.index, entry.payload, FLAG_MOVED)
+                for location, entry in zip(locations, entries, strict=True)
             ]
         )

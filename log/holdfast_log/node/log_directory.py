@@ -1,5 +1,4 @@
-"""A node's data directory: whose it is, that only one process works on it, which ones did before, and the journal in
-it."""
+"""Opens a node's data directory: its lock, its identity, its record of process starts, and its WAL."""
 
 from __future__ import annotations
 
@@ -14,7 +13,7 @@ import msgspec
 from holdfast_log.network.hello import START_BYTES
 from holdfast_log.node.options import LogOptions
 from holdfast_log.raft.membership import decode_configuration
-from holdfast_log.runtime.files import Disk, naming, read_file, write_all, write_file
+from holdfast_log.runtime.files import Disk, read_file, with_filename, write_all, write_file
 from holdfast_log.types import WalCorrupted, WrongDirectory
 from holdfast_log.wal.identity import NodeIdentity, claim_directory, lock_directory, mark_grown
 from holdfast_log.wal.wal import Wal
@@ -29,9 +28,9 @@ class LogDirectory(msgspec.Struct, frozen=True):
     lock: int
     wal: Wal
     lost: bool
-    """The node was here before, but its journal is gone or was set aside."""
+    """Whether the node used this directory before, but its WAL is missing or was set aside."""
     starts: bytes
-    """See `note_start`; nothing when there are no others to be told."""
+    """The result of `record_start`; empty if the node has no transport."""
 
     def close(self) -> None:
         self.wal.close()
@@ -45,30 +44,34 @@ def open_log_directory(
     options: LogOptions,
     disk: Disk,
     *,
-    meets: bool,
-    rebuilds: bool,
+    has_peers: bool,
+    can_rebuild: bool,
 ) -> LogDirectory:
-    """Lock the directory, check whose it is, scan the journal; blocks. ``meets``: there may be other nodes.
-    ``rebuilds``: they have all that is in the journal, so a damaged one is set aside and comes again from them. Raises
-    DirectoryInUse, WrongDirectory, WalCorrupted, FormatTooNew, OSError."""
+    """Lock the directory, check its identity and scan the WAL. Blocks.
+
+    ``has_peers`` is whether there may be peers. ``can_rebuild`` is whether they hold everything in the WAL, so that a
+    damaged one can be set aside and rebuilt from them. Raises DirectoryInUse, WrongDirectory, WalCorrupted,
+    FormatTooNew, OSError.
+    """
     lock = lock_directory(disk, path)
     try:
         claim = claim_directory(disk, path, identity, partitions)
         try:
             wal = _open_wal(path, identity, options, disk)
         except WalCorrupted as damage:
-            if not rebuilds or (claim.founded_alone and identity.others):  # only its journal shows that it grew
+            # only the WAL can prove that the cluster grew
+            if not can_rebuild or (claim.founded_alone and identity.others):
                 raise
             aside = _set_aside(path, disk)
-            logger.critical("%s. The journal is kept in %s; what it held comes again from other nodes", damage, aside)
+            logger.critical("%s. The WAL was moved to %s and will be rebuilt from the other nodes", damage, aside)
             wal = _open_wal(path, identity, options, disk)
         try:
             if claim.founded_alone and identity.others:
                 _require_growth(path, identity, partitions, wal)
                 mark_grown(disk, path, identity, partitions)
-            if not meets:
+            if not has_peers:
                 _require_no_others(path, identity, partitions, wal)
-            starts = note_start(disk, path) if meets else b""
+            starts = record_start(disk, path) if has_peers else b""
         except BaseException:
             wal.close()
             raise
@@ -76,12 +79,12 @@ def open_log_directory(
         disk.close(lock)
         raise
     if wal.torn_bytes:
-        logger.warning("cut %d bytes of a flush that a crash had interrupted", wal.torn_bytes)
+        logger.warning("discarded %d bytes of a flush that a crash had interrupted", wal.torn_bytes)
     return LogDirectory(path, identity, disk, lock, wal, wal.is_new and not claim.fresh, starts)
 
 
 def _is_shared(identity: NodeIdentity, partitions: int, wal: Wal) -> bool:
-    """Return whether the journal shows that another node holds, or has taken over, one of the partitions."""
+    """Return whether the WAL shows that another node holds, or has taken over, one of the partitions."""
     indexes = [wal.index(partition) for partition in range(partitions)]
     return any(index.dropped for index in indexes) or any(
         decode_configuration(index.memberships[-1][1]).members - {identity.node}
@@ -91,7 +94,7 @@ def _is_shared(identity: NodeIdentity, partitions: int, wal: Wal) -> bool:
 
 
 def _require_growth(path: str, identity: NodeIdentity, partitions: int, wal: Wal) -> None:
-    """A cluster of one must not meet another cluster: both would lead partitions with the same numbers."""
+    """Refuse to join a single-node cluster to another cluster: both would lead partitions with the same numbers."""
     if not _is_shared(identity, partitions, wal):
         raise WrongDirectory(
             f"{path} holds a cluster that node {identity.node!r} has founded alone, and this node is configured "
@@ -102,7 +105,7 @@ def _require_growth(path: str, identity: NodeIdentity, partitions: int, wal: Wal
 
 
 def _require_no_others(path: str, identity: NodeIdentity, partitions: int, wal: Wal) -> None:
-    """Without connections to the other members, the node would wait for a majority for ever."""
+    """Refuse to run a cluster's member alone: without connections it would wait for a majority forever."""
     if _is_shared(identity, partitions, wal):
         raise WrongDirectory(
             f"{path} belongs to a cluster of several nodes, and this node is configured to run alone; "
@@ -121,7 +124,7 @@ def _open_wal(path: str, identity: NodeIdentity, options: LogOptions, disk: Disk
 
 
 def _set_aside(path: str, disk: Disk) -> str:
-    """As a whole, so that a crash leaves either all of it or nothing in its place."""
+    """Rename the WAL's directory, which is atomic across crashes, and return its new path."""
     names = set(disk.list_directory(path))
     name = next(name for number in itertools.count(1) if (name := f"journal.damaged-{number}") not in names)
     disk.rename(f"{path}/journal", f"{path}/{name}")
@@ -133,25 +136,23 @@ STARTS = "starts"
 SLOT_BYTES = 512
 _HEAD = struct.Struct("<IQ")
 STARTS_MAX = (SLOT_BYTES - _HEAD.size) // START_BYTES
-"""Remembered. Whoever missed so many in a row takes the disk for an older one; its node is taken in anew then."""
+"""Number of starts retained. A peer that missed this many treats the disk as an older copy and readmits the node."""
 
 
 # ---------------------------------------------------------------- starts
 
 
-def note_start(disk: Disk, directory: str) -> bytes:
-    """Note that this process runs on the disk; returns a random number for each start, joined, the latest first.
+def record_start(disk: Disk, directory: str) -> bytes:
+    """Record a random identifier for this process start, and return all retained identifiers, latest first.
+
+    This lets peers detect that a disk was replaced by an older copy. The identifier is durable before the node contacts
+    any peer, each peer remembers the last one that it saw, and a copy made before that start lacks it.
+
+    The file has two slots of 512 bytes that are overwritten alternately, in place. A full disk therefore can't prevent
+    a start, and a crash loses at most the start that it interrupts. A slot holds the CRC32C of its remainder (u32), the
+    number of the start (u64), and the identifiers (8 bytes each).
+
     Blocks. Raises OSError.
-
-    By that others notice when a disk is an older copy of itself: the numbers are written before the node speaks to
-    anybody, its peers remember the last one that they heard, and a copy that is older than some start lacks its number.
-
-    ::
-
-        0        512      1024        two slots, written in turn, each by itself and where it lies: so a full disk keeps
-        +--------+--------+           no node from starting, and a crash loses no more than the start it interrupts |
-        slot 0 | slot 1 | +--------+--------+           slot: crc u32 of the rest, number of the start u64, the random
-        numbers, 8 bytes each
     """
     path = f"{directory}/{STARTS}"
     if STARTS not in disk.list_directory(directory):
@@ -161,7 +162,7 @@ def note_start(disk: Disk, directory: str) -> bytes:
     starts = (os.urandom(START_BYTES) + before)[: START_BYTES * STARTS_MAX]
     handle = disk.open(path)
     try:
-        with naming(path):
+        with with_filename(path):
             write_all(disk, handle, [_encode(number + 1, starts)], SLOT_BYTES * ((number + 1) % 2))
             disk.fdatasync(handle)
     finally:
@@ -175,7 +176,7 @@ def _encode(number: int, starts: bytes) -> bytes:
 
 
 def _decode(slot: bytes) -> tuple[int, bytes]:
-    """Number and starts; nothing of a slot that was never written, or not to its end."""
+    """Return a slot's start number and identifiers, or (0, b"") if it was never written completely."""
     if len(slot) < SLOT_BYTES:
         return 0, b""
     crc, number = _HEAD.unpack_from(slot)

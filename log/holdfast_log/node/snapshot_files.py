@@ -1,13 +1,13 @@
-"""The files of snapshots: one that is handed out in pieces, and one that is on its way here.
+"""Snapshot files: `SnapshotCopy` is served to peers in chunks, and `SnapshotFetch` downloads one.
 
 ::
 
-    ask ──▶ peer ──▶ take ──▶ worker: check, write, now and then sync ──▶ ask for more ... ──▶ sync ──▶ ended
-     └── a few chunks ahead of what is written, so that neither side waits for the other
+    request ──▶ peer ──▶ take ──▶ worker: check, write, sync periodically ──▶ request more ... ──▶ sync ──▶ ended
+     └── a few chunks ahead of the writes, so that neither side waits for the other
 
-It is complete only when all of it is durable. What a lost connection or a crash leaves of the file is checked again and
-gone on from. The checksum of a chunk covers all before it too: so a piece of another copy is noticed, and the fetch
-begins anew.
+A download is complete only when the whole file is durable. After a lost connection or a crash it resumes from the
+partial file. Each chunk's checksum also covers all earlier chunks, so data from a different copy is detected, and the
+download restarts.
 """
 
 from __future__ import annotations
@@ -20,16 +20,18 @@ import msgspec
 
 from holdfast_log.network.messages import CHUNK_BYTES, SnapshotChunk
 from holdfast_log.raft.membership import SnapshotMeta
-from holdfast_log.runtime.files import Disk, naming, write_all
+from holdfast_log.runtime.files import Disk, with_filename, write_all
 from holdfast_log.runtime.scheduler import Submit
 from holdfast_log.types import LogError
 
 
 class SnapshotDamaged(LogError):
-    """A piece of a snapshot is not what was copied."""
+    """A chunk of a snapshot has the wrong size or checksum."""
 
 
 class SnapshotCopy(msgspec.Struct, frozen=True):
+    """A durable snapshot file that peers can fetch."""
+
     meta: SnapshotMeta
     path: str
     handle: int
@@ -37,12 +39,12 @@ class SnapshotCopy(msgspec.Struct, frozen=True):
     """CRC32C of everything up to the end of each chunk."""
 
     def checksum_at(self, offset: int) -> int:
-        """Of everything up to the end of the chunk at ``offset``."""
+        """Return the checksum of the file up to the end of the chunk at ``offset``."""
         return self.checksums[offset // CHUNK_BYTES]
 
     def read(self, disk: Disk, offset: int) -> bytes:
-        """The chunk at ``offset``, a multiple of CHUNK_BYTES (any thread). Raises OSError, SnapshotDamaged."""
-        with naming(self.path):
+        """Return the chunk at ``offset``, a multiple of CHUNK_BYTES (any thread). Raises OSError, SnapshotDamaged."""
+        with with_filename(self.path):
             content = disk.read(self.handle, CHUNK_BYTES, offset)
         chunk = offset // CHUNK_BYTES
         before = self.checksums[chunk - 1] if chunk else 0
@@ -52,10 +54,10 @@ class SnapshotCopy(msgspec.Struct, frozen=True):
 
 
 def measure(disk: Disk, path: str) -> tuple[int, int, list[int]]:
-    """Make a written file durable and read it through: its handle, size and checksums (any thread). Raises OSError."""
+    """Sync a snapshot file and return its handle, size and chunk checksums (any thread). Raises OSError."""
     handle = disk.open(path)
     try:
-        with naming(path):
+        with with_filename(path):
             disk.fdatasync(handle)
             size = disk.size(handle)
             checksums, crc = [], 0
@@ -69,24 +71,24 @@ def measure(disk: Disk, path: str) -> tuple[int, int, list[int]]:
 
 
 WINDOW_CHUNKS = 4
-"""Asked for, but not written yet."""
+"""Maximum number of chunks that are requested but not yet written."""
 
 SYNC_CHUNKS = 16
-"""Written between two syncs: one big sync would hold up the flushes of the journal."""
+"""Chunks written between two syncs. One large sync would delay the WAL's flushes."""
 
-ASK_AGAIN_TICKS = 10
-"""Without an answer the same is asked for again; messages may be lost."""
+RETRY_TICKS = 10
+"""Ticks without a response after which a request is repeated, as messages may be lost."""
 
 GIVE_UP_TICKS = 100
-"""Without any progress; the snapshot is offered again if it is still needed."""
+"""Ticks without progress after which a download fails. The snapshot is offered again if it is still needed."""
 
 
 class SnapshotUnavailable(LogError):
-    """The peer does not (any longer) have the snapshot that it offered, or does not answer."""
+    """The peer no longer has the snapshot that it offered, or does not respond."""
 
 
 class SnapshotFetch:
-    """``ask`` requests the chunk at an offset. ``ended`` is called once, with None when the file is complete."""
+    """One download. ``ask`` requests the chunk at an offset. ``ended`` is called once, with an error or None."""
 
     def __init__(
         self,
@@ -101,25 +103,25 @@ class SnapshotFetch:
         self.meta = meta
         self.path = path
         self.resumed_at = 0
-        """So much was there already."""
+        """Bytes that an earlier download had already written."""
         self._disk = disk
         self._submit = submit
         self._ask = ask
         self._ended: Callable[[BaseException | None], None] | None = ended
         self._handle = -1
-        self._crc = 0  # of what is written; the worker's
+        self._crc = 0  # checksum of the written bytes; owned by the worker
         self._written = 0
-        self._taken = 0  # given to the worker
+        self._taken = 0  # bytes passed to the worker
         self._asked = 0
-        self._ticks = 0  # since anything came
+        self._ticks = 0  # ticks since the last chunk arrived
         self._is_open = False
         self._restarted = False
 
-    def begin(self) -> None:
+    def start(self) -> None:
         self._submit(self._open, self._opened)
 
     def take(self, chunk: SnapshotChunk) -> None:
-        """Chunks of other snapshots, doubled ones and those that come too early are ignored."""
+        """Write the next chunk. Duplicates, out-of-order chunks and chunks of other snapshots are ignored."""
         if self._ended is None or chunk.index != self.meta.index:
             return
         if chunk.refused:
@@ -135,20 +137,20 @@ class SnapshotFetch:
         self._submit(lambda: self._write(chunk), self._wrote)
 
     def tick(self) -> None:
-        """Time passes; see LogOptions.tick_seconds."""
+        """Advance the timeouts by one tick (`LogOptions.tick_seconds`)."""
         if self._ended is None or not self._is_open or self._taken == self.meta.size:
             return
         if self._taken > self._written:
-            return  # not the peer is waited for, but the worker, which may be busy with other groups for long
+            return  # the delay is the worker's, which may be busy with other groups, not the peer's
         self._ticks += 1
         if self._ticks >= GIVE_UP_TICKS:
-            self._end(SnapshotUnavailable(f"no part of snapshot {self.meta.index} came for {GIVE_UP_TICKS} ticks"))
-        elif self._ticks % ASK_AGAIN_TICKS == 0:
+            self._end(SnapshotUnavailable(f"no chunk of snapshot {self.meta.index} arrived for {GIVE_UP_TICKS} ticks"))
+        elif self._ticks % RETRY_TICKS == 0:
             self._asked = self._taken
             self._ask_ahead()
 
     def cancel(self) -> None:
-        """It is not wanted any more; ``ended`` is not called. What is there is left, to be gone on from."""
+        """Stop without calling ``ended``. The partial file remains, so that a later download can resume."""
         self._ended = None
         self._submit(self._close, lambda _, error: None)
 
@@ -160,19 +162,19 @@ class SnapshotFetch:
             return
         self._is_open = True
         self.resumed_at = self._taken = self._asked = self._written
-        self._go_on()
+        self._continue()
 
     def _wrote(self, _: object, error: BaseException | None) -> None:
         if isinstance(error, SnapshotDamaged) and self.resumed_at and not self._restarted:
             self._restarted = True
-            self._is_open = False  # chunks that are on their way are not for the new beginning
+            self._is_open = False  # ignore chunks that were requested before the restart
             self._submit(self._start_over, self._opened)
         elif error is not None:
             self._end(error)
         else:
-            self._go_on()
+            self._continue()
 
-    def _go_on(self) -> None:
+    def _continue(self) -> None:
         if self._ended is None:
             return
         if self._written == self.meta.size:
@@ -198,40 +200,40 @@ class SnapshotFetch:
         self._disk.make_directory(directory)
         is_there = name in self._disk.list_directory(directory)
         self._handle = self._disk.open(self.path) if is_there else self._disk.create(self.path)
-        with naming(self.path):
-            self._check_room(directory)
+        with with_filename(self.path):
+            self._check_space(directory)
             if is_there:
                 self._read_through()
 
-    def _check_room(self, directory: str) -> None:
-        """A part of what does not fit would take the room that all other groups of the node need."""
+    def _check_space(self, directory: str) -> None:
+        """Refuse a snapshot that does not fit, as a partial file would use up the space that other groups need."""
         missing, free = self.meta.size - self._disk.size(self._handle), self._disk.free_bytes(directory)
         if missing > free:
             raise OSError(errno.ENOSPC, f"{missing} more bytes are needed, {free} bytes are free")
 
     def _read_through(self) -> None:
-        """Whole chunks that are there count as written; the sender's checksums tell whether they are right."""
+        """Count the complete chunks in the file as written. The sender's next checksum verifies them."""
         size = min(self._disk.size(self._handle), self.meta.size)
         while self._written < size:
             content = self._disk.read(self._handle, min(CHUNK_BYTES, self.meta.size - self._written), self._written)
             if len(content) < min(CHUNK_BYTES, self.meta.size - self._written):
                 return
             if self._written + len(content) == self.meta.size:
-                return  # the last chunk is fetched again in any case: its checksum proves all of them
+                return  # always fetch the last chunk again: its checksum verifies the whole file
             self._crc = google_crc32c.extend(self._crc, content)
             self._written += len(content)
 
     def _start_over(self) -> None:
-        """What was there is of another copy."""
+        """Restart from offset 0, because the existing bytes belong to a different copy."""
         self._written = self._crc = 0
 
     def _write(self, chunk: SnapshotChunk) -> None:
         if chunk.offset != self._written:
-            return  # of the time before the fetch began anew
+            return  # queued before the download restarted
         crc = google_crc32c.extend(self._crc, chunk.content)
         if crc != chunk.checksum:
-            raise SnapshotDamaged(f"the chunk at {chunk.offset} of snapshot {chunk.index} is not what was sent")
-        with naming(self.path):
+            raise SnapshotDamaged(f"the chunk at {chunk.offset} of snapshot {chunk.index} has the wrong checksum")
+        with with_filename(self.path):
             write_all(self._disk, self._handle, [chunk.content], chunk.offset)
             if chunk.offset // CHUNK_BYTES % SYNC_CHUNKS == SYNC_CHUNKS - 1:
                 self._disk.fdatasync(self._handle)
@@ -239,7 +241,7 @@ class SnapshotFetch:
         self._written += len(chunk.content)
 
     def _finish(self) -> None:
-        with naming(self.path):
+        with with_filename(self.path):
             self._disk.fdatasync(self._handle)
         self._disk.sync_directory(self.path.rpartition("/")[0])
 

@@ -1,4 +1,4 @@
-"""How records, and a trim, lie in the payload of an entry.
+"""The layout of records, and of a trim, in the payload of an entry.
 
 ::
 
@@ -14,7 +14,7 @@
               | u8   | u64           | u64         |           |
               +------+---------------+-------------+-----------+        all little-endian
 
-Records are not parsed on their way: a request's bytes are joined here and sliced again for a reader.
+Records are never parsed: a request's bytes are joined here and sliced again for a reader.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class ProducerAppend(msgspec.Struct, frozen=True):
 
 
 class RecordsHeader(msgspec.Struct, frozen=True):
-    """Of an entry with records; ``lengths_at``: where their lengths begin in the payload."""
+    """The header of an entry with records. ``lengths_at`` is the position of their lengths in the payload."""
 
     first_offset: int
     count: int
@@ -58,8 +58,10 @@ class RecordsHeader(msgspec.Struct, frozen=True):
 
 
 class Trim(msgspec.Struct, frozen=True):
-    """Records before ``before_offset`` are forgotten; ``next_offset`` is where the log ends. ``producers``: see
-    `Producers.encode`."""
+    """Discards the records before ``before_offset``.
+
+    ``next_offset`` is the end of the log at this entry, and ``producers`` is the result of `Producers.encode`.
+    """
 
     before_offset: int
     next_offset: int
@@ -69,7 +71,7 @@ class Trim(msgspec.Struct, frozen=True):
 def encode_records(
     first_offset: int, appends: Sequence[ProducerAppend], records: Sequence[bytes]
 ) -> tuple[bytes, RecordsHeader]:
-    """The payload, and what `decode_header` would make of it."""
+    """Return the payload, and the header that `decode_header` would return for it."""
     parts = [_RECORDS.pack(EntryType.RECORDS, len(appends), len(records), first_offset)]
     for append in appends:
         parts.append(_APPEND.pack(len(append.producer_id), append.start, append.count, append.first_sequence))
@@ -81,7 +83,7 @@ def encode_records(
 
 
 def entry_bytes(records: Sequence[bytes]) -> int:
-    """What ``records`` take in an entry: also empty ones take something, there and in memory."""
+    """Return the bytes that ``records`` occupy in an entry. Empty records count too, as they use disk and memory."""
     return LENGTH_BYTES * len(records) + sum(map(len, records))
 
 
@@ -90,7 +92,7 @@ def encode_trim(trim: Trim) -> bytes:
 
 
 def decode_header(payload: bytes) -> RecordsHeader | Trim:
-    """What an entry says, its records left alone. Raises FormatTooNew."""
+    """Decode an entry without its records. Raises FormatTooNew."""
     kind = payload[0]
     if kind == EntryType.RECORDS:
         _, appends, records, first_offset = _RECORDS.unpack_from(payload)
@@ -107,7 +109,7 @@ def decode_header(payload: bytes) -> RecordsHeader | Trim:
 
 
 def decode_records(payload: bytes, header: RecordsHeader, start: int, count: int, bytes_max: int) -> list[bytes]:
-    """Records number ``start`` to ``start + count`` of an entry, as many as fit ``bytes_max``, but at least one."""
+    """Return up to ``count`` records from number ``start`` on: as many as fit ``bytes_max``, but at least one."""
     data_at = header.lengths_at + LENGTH_BYTES * header.count
     lengths = struct.unpack_from(f"<{header.count}I", payload, header.lengths_at)
     end = data_at + sum(lengths[:start])

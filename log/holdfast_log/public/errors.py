@@ -1,4 +1,4 @@
-"""What a public log refuses. The messages are for people, the attributes for programs."""
+"""The errors of public logs. The messages are for users, and the attributes for programs."""
 
 from __future__ import annotations
 
@@ -13,17 +13,19 @@ class UnknownLog(LogError):
 
 
 class LogNotLed(LogError):
-    """Appends, trims and linearizable questions go to the leader. ``leader`` is its name, if it is known. What was
-    under way may or may not be in the log."""
+    """This node does not lead the log, as appends, trims and linearizable queries require.
 
-    def __init__(self, log: int, leader: str | None, what: str = "") -> None:
+    ``leader`` is the leader's name, if known. Requests that were in flight may or may not be in the log.
+    """
+
+    def __init__(self, log: int, leader: str | None, detail: str = "") -> None:
         where = f"its leader is {leader}" if leader else "its leader is not known at the moment"
-        super().__init__(f"this node does not lead log {log}; {where}{what}")
+        super().__init__(f"this node does not lead log {log}; {where}{detail}")
         self.leader = leader
 
 
 class NotReady(LogError):
-    """The node has just begun to lead and does not know all of the log yet, or it is stopping."""
+    """The node has just become the leader and is still reading the log, or it is stopping."""
 
 
 class RecordsTooLarge(LogError):
@@ -36,7 +38,7 @@ class RecordsTooLarge(LogError):
 
 class OffsetTrimmed(LogError):
     def __init__(self, log: int, offset: int, first_offset: int) -> None:
-        super().__init__(f"offset {offset} of log {log} was trimmed, the log begins at {first_offset}")
+        super().__init__(f"offset {offset} of log {log} was trimmed, the log starts at {first_offset}")
         self.first_offset = first_offset
 
 
@@ -55,8 +57,8 @@ class SequenceGap(LogError):
 class UnknownProducer(LogError):
     def __init__(self, producer_id: str, sequence: int) -> None:
         super().__init__(
-            f"producer {producer_id!r} is not known (any more), so its sequence {sequence} can't be told from one that "
-            "was sent before; a producer begins with sequence 0"
+            f"producer {producer_id!r} is unknown or has expired, so its sequence {sequence} can't be checked for "
+            "duplicates; a new producer starts with sequence 0"
         )
 
 
@@ -66,4 +68,4 @@ class ProducerTaken(LogError):
 
 
 class InvalidRequest(LogError):
-    """The request makes no sense; the message names the field."""
+    """The request is invalid; the message names the field."""

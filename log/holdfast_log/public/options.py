@@ -8,9 +8,9 @@ MIB = 1024 * 1024
 
 PRODUCER_ID_BYTES_MAX = 64
 REQUEST_RECORDS_MAX = 65_536
-"""Records of one append: they are in one entry, and an entry is taken in at once."""
+"""Records per append. They share one entry, which is applied in a single loop iteration."""
 REQUEST_BYTES_MAX = 32 * MIB
-"""Of one append's records. With the entry's own fields it stays below an entry's limit, PAYLOAD_BYTES_MAX."""
+"""Bytes of records per append. With the entry's own fields this stays below PAYLOAD_BYTES_MAX."""
 
 
 class PublicLogOptions(msgspec.Struct, frozen=True):
@@ -18,19 +18,19 @@ class PublicLogOptions(msgspec.Struct, frozen=True):
     """A larger record is refused."""
 
     entry_bytes: int = MIB
-    """Requests are gathered into one entry up to this; a larger one has an entry of its own."""
+    """Requests are batched into one entry up to this size; a larger request gets an entry of its own."""
 
     waiting_bytes_soft: int = 8 * MIB
-    """While more waits to be proposed, streams of appends are not read on."""
+    """Append streams are not read while more than this many bytes wait to be proposed."""
 
     waiting_bytes_max: int = 64 * MIB
-    """Above it appends are refused (Overloaded)."""
+    """Appends are refused (Overloaded) while more than this many bytes wait to be proposed."""
 
     recent_bytes: int = 8 * MIB
-    """The last entries of a log that are kept in memory for its readers."""
+    """Bytes of a log's latest entries that are cached in memory for readers."""
 
     read_bytes: int = MIB
-    """Answered to a reader at once, unless one record is larger, and read from the journal at once."""
+    """Bytes per response to a reader, unless a single record is larger, and per read from the WAL."""
 
     def __post_init__(self) -> None:
         if not 1 <= self.record_bytes_max <= REQUEST_BYTES_MAX:

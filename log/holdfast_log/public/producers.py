@@ -1,8 +1,8 @@
-"""Who has appended what: each producer's next sequence, and where its last requests went.
+"""The deduplication state of a log: each producer's next sequence, and the offsets of its latest requests.
 
-A request that is sent again is recognised by producer and sequence. The memory is bounded, and what is forgotten
-follows from the log alone, never from a clock, so that all replicas forget the same: beyond `PRODUCERS_MAX` the
-producer whose last append is furthest back in the log; beyond `RANGES_MAX` the oldest place of a producer's requests.
+A repeated request is recognised by producer and sequence. The state is bounded, and eviction depends only on the log,
+never on a clock, so that all replicas agree. Beyond `PRODUCERS_MAX` the producer with the oldest last append is
+evicted; beyond `RANGES_MAX`, a producer's oldest range.
 """
 
 from __future__ import annotations
@@ -15,18 +15,18 @@ import msgspec
 from holdfast_log.public.entry_format import RecordsHeader
 
 PRODUCERS_MAX = 10_000
-"""Part of the format: replicas that forget differently would differ."""
+"""Producers remembered per log. This is part of the format: replicas with different limits would diverge."""
 RANGES_MAX = 16
-"""A client that keeps no more requests unanswered can always be told where they went."""
+"""Ranges remembered per producer. A client with at most this many requests in flight always gets their offsets."""
 RANGE_RECORDS_MAX = 2**32 - 1
-"""As many as a trim can say. A producer that has a log for itself gets there."""
+"""The largest range that a trim entry can encode. A log's only producer can reach it."""
 
 _PRODUCER = struct.Struct("<BBQ")
 _RANGE = struct.Struct("<QIQ")
 
 
 class Appended(msgspec.Struct, frozen=True):
-    """``count`` records from ``first_sequence`` on lie at ``first_offset``; None: that is not remembered."""
+    """``count`` records from ``first_sequence`` on are stored at ``first_offset``, which is None if forgotten."""
 
     first_sequence: int
     count: int
@@ -34,7 +34,7 @@ class Appended(msgspec.Struct, frozen=True):
 
 
 class Producer:
-    """``ranges``: (first sequence, count, first offset), oldest first. The last one ends at ``next_sequence``."""
+    """One producer. ``ranges`` holds (first sequence, count, first offset), oldest first, up to ``next_sequence``."""
 
     __slots__ = ("next_sequence", "ranges")
 
@@ -42,7 +42,7 @@ class Producer:
         self.next_sequence = next_sequence
         self.ranges = ranges
 
-    def take(self, first_sequence: int, count: int, first_offset: int) -> None:
+    def record_append(self, first_sequence: int, count: int, first_offset: int) -> None:
         if self.ranges:
             sequence, length, offset = self.ranges[-1]
             follows = sequence + length == first_sequence and offset + length == first_offset
@@ -56,9 +56,9 @@ class Producer:
         self.next_sequence = first_sequence + count
 
     def find(self, first_sequence: int, count: int) -> list[Appended]:
-        """Where these sequences went, in order; all of them were appended."""
+        """Return where these sequences were stored, in order. All of them must have been appended."""
         end = first_sequence + count
-        assert end <= self.next_sequence, "asked about what is not there yet"
+        assert end <= self.next_sequence, "the sequences must have been appended"
         found, at = [], first_sequence
         for sequence, length, offset in self.ranges:
             start, stop = max(at, sequence), min(end, sequence + length)
@@ -74,7 +74,7 @@ class Producer:
 
 
 class Producers:
-    """In the order of their last appends: the first is the next to be forgotten."""
+    """A log's producers in the order of their last appends, so that the first is the next to be evicted."""
 
     def __init__(self) -> None:
         self._producers: dict[bytes, Producer] = {}
@@ -85,22 +85,24 @@ class Producers:
     def get(self, producer_id: bytes) -> Producer | None:
         return self._producers.get(producer_id)
 
-    def take(self, producer_id: bytes, first_sequence: int, count: int, first_offset: int) -> None:
-        """The log holds this append."""
+    def record_append(self, producer_id: bytes, first_sequence: int, count: int, first_offset: int) -> None:
+        """Record one committed append."""
         producer = self._producers.pop(producer_id, None)
         if producer is not None:
-            assert first_sequence == producer.next_sequence, "the leader admits neither gaps nor what was sent before"
+            assert first_sequence == producer.next_sequence, "the leader admits neither gaps nor duplicates"
         else:
             producer = Producer(first_sequence, [])
             if len(self._producers) >= PRODUCERS_MAX:
                 del self._producers[next(iter(self._producers))]
         self._producers[producer_id] = producer
-        producer.take(first_sequence, count, first_offset)
+        producer.record_append(first_sequence, count, first_offset)
 
-    def take_all(self, header: RecordsHeader) -> None:
-        """The log holds this entry."""
+    def record_entry(self, header: RecordsHeader) -> None:
+        """Record all appends of one entry."""
         for append in header.appends:
-            self.take(append.producer_id, append.first_sequence, append.count, header.first_offset + append.start)
+            self.record_append(
+                append.producer_id, append.first_sequence, append.count, header.first_offset + append.start
+            )
 
     def copy(self) -> Producers:
         copied = Producers()

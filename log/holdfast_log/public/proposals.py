@@ -1,11 +1,11 @@
-"""Requests on their way into a log: gathered over one turn of the event loop, or for as long as the log takes no more,
-then proposed as one entry.
+"""Batches the requests of one loop iteration, or of a period of back-pressure, and proposes them as one entry.
 
 ::
 
     append ─▶ waiting ─▶ flush, one entry ─▶ propose ─▶ in flight ─▶ take, when it is committed
-                                               │ refused: all that wait are, or a producer's later request would
-                                               ▼ overtake the refused one, which then looked as if sent before
+
+If a proposal is refused, all waiting requests are refused too. Otherwise a producer's later request could overtake the
+refused one, whose retry would then look like a duplicate.
 """
 
 from __future__ import annotations
@@ -23,26 +23,28 @@ from holdfast_log.types import Entry, LogError, PartitionLog
 
 
 class Admission:
-    """Is it new? The leader's view of a log's end: what is committed, and what it has proposed or gathered itself.
+    """Detects duplicates and gaps, using the committed state plus the leader's own waiting and proposed appends.
 
-    Only a leader that has applied the first entry of its own term has one: from then on it knows every entry of the
-    log, those under way being its own. When it stops leading the view is dropped; what of it was committed is in the
-    state."""
+    It exists only on a leader that has applied the first entry of its term, and thus knows every entry of the log: all
+    uncommitted ones are its own. It is dropped when leadership ends; whatever was committed is then in `LogState`.
+    """
 
     def __init__(self, committed: Producers) -> None:
         self._committed = committed
-        self._under_way: dict[bytes, list[int]] = {}  # next sequence, and how many appends lead to it
+        self._pending: dict[bytes, list[int]] = {}  # by producer: [next sequence, number of uncommitted appends]
 
     def next_sequence(self, producer_id: bytes) -> int | None:
-        under_way = self._under_way.get(producer_id)
-        if under_way is not None:
-            return under_way[0]
+        pending = self._pending.get(producer_id)
+        if pending is not None:
+            return pending[0]
         known = self._committed.get(producer_id)
         return None if known is None else known.next_sequence
 
     def admit(self, producer_id: bytes, first_sequence: int, count: int) -> int:
-        """How many of the records were appended before, or are under way; the others are under way from now on.
-        Raises SequenceGap, UnknownProducer; then nothing is."""
+        """Return how many of the records are duplicates, and mark the others as pending.
+
+        Raises SequenceGap or UnknownProducer without changing anything.
+        """
         expected = self.next_sequence(producer_id)
         if expected is None:
             if first_sequence != 0:
@@ -52,37 +54,39 @@ class Admission:
             raise SequenceGap(producer_id.decode(), first_sequence, expected)
         known = min(count, expected - first_sequence)
         if known < count:
-            under_way = self._under_way.setdefault(producer_id, [expected, 0])
-            under_way[0] = first_sequence + count
-            under_way[1] += 1
+            pending = self._pending.setdefault(producer_id, [expected, 0])
+            pending[0] = first_sequence + count
+            pending[1] += 1
         return known
 
     def committed(self, producer_id: bytes) -> None:
-        """One append of this producer, the oldest under way, is in the committed state now."""
-        under_way = self._under_way[producer_id]
-        under_way[1] -= 1
-        if not under_way[1]:
-            del self._under_way[producer_id]
+        """Note that this producer's oldest pending append is now in the committed state."""
+        pending = self._pending[producer_id]
+        pending[1] -= 1
+        if not pending[1]:
+            del self._pending[producer_id]
 
-    def set_under_way(self, appends: Iterable[ProducerAppend]) -> None:
-        """These are under way, in this order, and no others."""
-        self._under_way.clear()
+    def set_pending(self, appends: Iterable[ProducerAppend]) -> None:
+        """Replace the pending appends with ``appends``, in this order."""
+        self._pending.clear()
         for append in appends:
-            under_way = self._under_way.setdefault(append.producer_id, [0, 0])
-            under_way[0] = append.first_sequence + append.count
-            under_way[1] += 1
+            pending = self._pending.setdefault(append.producer_id, [0, 0])
+            pending[0] = append.first_sequence + append.count
+            pending[1] += 1
 
 
 ENTRY_RECORDS_MAX = 65_536
-"""An entry is closed when it has so many: it is taken in in one turn of the event loop."""
+"""Records at which an entry is closed, because it is applied in a single loop iteration."""
 
 Done = Callable[[Sequence[Appended]], None]
 Failed = Callable[[LogError], None]
 
 
 class Append(msgspec.Struct, frozen=True):
-    """``records`` are those that were not sent before; of all ``count`` they are the last. Without any, it only waits
-    for what is ahead of it."""
+    """An append request. ``records`` are the last of its ``count`` records: those that are not duplicates.
+
+    Without any records, the request only waits for those ahead of it.
+    """
 
     producer_id: bytes
     first_sequence: int
@@ -103,7 +107,7 @@ Request = Append | TrimRequest
 
 
 class Proposal(msgspec.Struct, frozen=True):
-    """``starts``: for each request, which record of the entry is its first."""
+    """A proposed entry. ``starts`` holds, for each request, the number of its first record in the entry."""
 
     term: int
     index: int
@@ -113,19 +117,19 @@ class Proposal(msgspec.Struct, frozen=True):
 
 
 class Proposals:
-    """Of one leader in one term."""
+    """The waiting and in-flight requests of one leader in one term."""
 
     def __init__(
         self, log: PartitionLog, state: LogState, entry_bytes: int, explain: Callable[[LogError], LogError]
     ) -> None:
-        """``explain`` puts what the log says about a group into words about a public log."""
+        """``explain`` translates an error about the group into one about the public log."""
         self.waiting_bytes = 0
         self.admission = Admission(state.producers)
         self._log = log
         self._state = state
         self._entry_bytes = entry_bytes
         self._explain = explain
-        self._end_offset = state.next_offset  # of the log with all that is in flight
+        self._end_offset = state.next_offset  # the end of the log, including proposals in flight
         self._waiting: deque[Request] = deque()
         self._in_flight: deque[Proposal] = deque()
 
@@ -139,7 +143,7 @@ class Proposals:
             self.waiting_bytes += request.size
 
     def flush(self) -> None:
-        """Propose what waits, as far as the log takes it."""
+        """Propose the waiting requests for as long as the log is writable."""
         while self._waiting and self._log.writable:
             requests = self._next_requests()
             try:
@@ -149,7 +153,7 @@ class Proposals:
                 return
 
     def take(self, entry: Entry) -> Proposal | None:
-        """What was proposed here as ``entry``, if it was."""
+        """Remove and return the proposal that ``entry`` commits, or None if this leader did not propose it."""
         if not self._in_flight or self._in_flight[0].index != entry.index:
             return None
         proposal = self._in_flight.popleft()
@@ -160,7 +164,7 @@ class Proposals:
         return proposal
 
     def abandon(self, error: LogError) -> None:
-        """This replica does not lead any more: what waits is gone, what is in flight may be committed by others."""
+        """Fail all requests because leadership ended. A later leader may still commit those in flight."""
         requests = [request for proposal in self._in_flight for request in proposal.requests]
         requests += self._waiting
         self._in_flight.clear()
@@ -172,7 +176,7 @@ class Proposals:
     # ------------------------------------------------------------
 
     def _next_requests(self) -> list[Request]:
-        """A trim by itself, or as many appends as make one entry."""
+        """Take the requests for the next entry: one trim, or as many appends as fit."""
         if isinstance(self._waiting[0], TrimRequest):
             return [self._waiting.popleft()]
         taken: list[Request] = []
@@ -190,7 +194,7 @@ class Proposals:
         return taken
 
     def _propose(self, requests: list[Request]) -> Proposal:
-        """Raises LogError; then nothing was taken."""
+        """Propose ``requests`` as one entry. Raises LogError without appending anything."""
         content: RecordsHeader | Trim
         first, starts = requests[0], list[int]()
         if isinstance(first, TrimRequest):
@@ -217,11 +221,11 @@ class Proposals:
         return encode_records(self._end_offset, appends, records)
 
     def _producers_at_end(self) -> bytes:
-        """As the log will have them when all that is in flight is committed."""
+        """Return the encoded producers as they will be once all proposals in flight are committed."""
         producers = self._state.producers.copy()
         for proposal in self._in_flight:
             if isinstance(proposal.content, RecordsHeader):
-                producers.take_all(proposal.content)
+                producers.record_entry(proposal.content)
         return producers.encode()
 
     def _refuse(self, requests: list[Request], error: LogError) -> None:
@@ -229,6 +233,6 @@ class Proposals:
         self._waiting.clear()
         self.waiting_bytes = 0
         contents = [p.content for p in self._in_flight if isinstance(p.content, RecordsHeader)]
-        self.admission.set_under_way(append for content in contents for append in content.appends)
+        self.admission.set_pending(append for content in contents for append in content.appends)
         for request in refused:
             request.failed(error)

@@ -1,4 +1,4 @@
-"""One public log at this replica: the consumer of its group, and what clients ask for."""
+"""One public log on this replica: the consumer of its group, and the operations that clients request."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from holdfast_log.types import Entry, EntryKind, FormatTooNew, LogError, NotLead
 
 
 class PublicLog:
-    """Belongs to the event loop's thread. Those who ask are told by callbacks, in the order in which they asked."""
+    """A replica of a public log, owned by the event loop's thread. Callbacks run in the order of the requests."""
 
     def __init__(
         self,
@@ -35,7 +35,7 @@ class PublicLog:
         disk: Disk,
         call_soon: Callable[[Callable[[], object]], object],
     ) -> None:
-        """``disk`` is for snapshots."""
+        """``disk`` is used for snapshots."""
         self.number = number
         self.group = group
         self.options = options
@@ -45,54 +45,57 @@ class PublicLog:
         """The name of the node that leads, as far as this replica knows."""
         self.applied_index = 0
         self.grown = asyncio.Event()
-        """Wakes those that wait when there are new records, or the log is closed."""
+        """Wakes waiters when records are committed or the log is closed."""
         self.capacity_available = asyncio.Event()
-        """Wakes those that wait when `has_capacity` may have become true."""
+        """Wakes waiters when `has_capacity` may have become true."""
         self.closing = False
         self.readable = False
-        """It knows where the log begins and ends, or did at some time: since it started it has read all that it knew to
-        be committed. Who has no others to ask also leads: it may have written down late what was committed."""
-        self._commit_known = 0  # at the start, or by a snapshot
+        """Whether this replica has read every entry that it knew to be committed at its start, and so knows the log's
+        bounds. A single-member replica must also lead, because its stored commit index may lag.
+        """
+        self._commit_known = 0  # the commit index at the start, or of the last installed snapshot
         self._disk = disk
         self._call_soon = call_soon
         self._flush_scheduled = False
         self._led_term: int | None = None
-        self._proposals: Proposals | None = None  # while this replica leads and knows all of the log
+        self._proposals: Proposals | None = None  # set while this replica leads and has read the whole log
 
     def start(self) -> None:
-        """Before the node's own start."""
+        """Start consuming the group. Call this before the node's own start."""
         before = self.group.first_index - 1
-        self._begin_behind(before)
+        self._reset_after(before)
         self._commit_known = self.group.commit_index
         self.group.start(self, before, self)
-        self._look_whether_readable()
+        self._update_readable()
 
     def close(self) -> None:
-        """Nothing more is taken, and readers wait no longer. What was taken goes on, and is answered."""
+        """Refuse new requests and wake the waiting readers. Accepted requests still complete."""
         self.closing = True
         self.grown.set()
 
     @property
     def serves(self) -> bool:
-        """This replica leads and takes appends."""
+        """Whether this replica leads and accepts appends."""
         return self._proposals is not None
 
     @property
     def has_capacity(self) -> bool:
-        """Otherwise wait for `capacity_available` before reading more appends; one at a time may still be asked for."""
+        """Whether to read more appends from streams; if not, wait for `capacity_available`. Single ones are allowed."""
         return self._proposals is None or self._proposals.waiting_bytes <= self.options.waiting_bytes_soft
 
-    # ------------------------------------------------------------ what clients ask for
+    # ------------------------------------------------------------ client operations
 
     def append(
         self, producer_id: bytes, first_sequence: int, records: Sequence[bytes], done: Done, failed: Failed
     ) -> None:
-        """``done`` is told where the records went once they are committed; ``failed`` if that can't be known any more.
-        Raises LogError when the request is refused: then neither is called, and nothing was appended."""
+        """Append ``records``. ``done`` receives their offsets once committed, or ``failed`` an error.
+
+        Raises LogError if the request is refused; then neither is called and nothing was appended.
+        """
         size = self._check(producer_id, first_sequence, records)
         proposals = self._serving()
         if proposals.waiting_bytes and proposals.waiting_bytes + size > self.options.waiting_bytes_max:
-            have = f"log {self.number}: {proposals.waiting_bytes} bytes wait already"
+            have = f"log {self.number}: {proposals.waiting_bytes} bytes are already waiting"
             raise Overloaded(f"{have}, the limit is {self.options.waiting_bytes_max} (waiting_bytes_max)")
         known, count = 0, len(records)
         if producer_id:
@@ -107,14 +110,13 @@ class PublicLog:
             self._schedule_flush()
 
     def confirm(self, done: Callable[[], None], failed: Failed) -> None:
-        """``done`` when this replica has applied everything that had been acknowledged when it was asked.
-        Raises LogError."""
+        """Call ``done`` once this leader has applied everything acknowledged before this call. Raises LogError."""
         proposals = self._serving()
         proposals.add(Append(b"", 0, 0, (), 0, lambda _: done(), failed))
         self._schedule_flush()
 
     def confirm_read(self, done: Callable[[], None], failed: Failed) -> None:
-        """As `confirm`, at any replica, and without an entry in the log. Raises LogError."""
+        """Like `confirm`, but on any replica and without writing an entry. Raises LogError."""
 
         def confirmed(error: LogError | None) -> None:
             if error is None:
@@ -128,14 +130,14 @@ class PublicLog:
             raise self._explain(error) from error
 
     def next_sequence(self, producer_id: bytes) -> int | None:
-        """What a producer has to send next, as far as this replica knows; None: it is not known."""
+        """Return the producer's next sequence as far as this replica knows, or None for an unknown producer."""
         if self._proposals is not None:
             return self._proposals.admission.next_sequence(producer_id)
         known = self.state.producers.get(producer_id)
         return None if known is None else known.next_sequence
 
     def trim(self, before_offset: int, done: Callable[[], None], failed: Failed) -> None:
-        """Forget the records before ``before_offset``. Raises LogError."""
+        """Discard the records before ``before_offset``. Raises LogError."""
         proposals = self._serving()
         if before_offset > self.state.next_offset:
             raise BeyondTail(self.number, before_offset, self.state.next_offset)
@@ -154,20 +156,20 @@ class PublicLog:
                 self._take(entry)
             elif entry.kind is EntryKind.EMPTY and entry.term == self._led_term:
                 self._proposals = Proposals(self.group, self.state, self.options.entry_bytes, self._explain)
-        self._look_whether_readable()
+        self._update_readable()
         self.grown.set()
         self.grown.clear()
 
     def on_leader(self, term: int) -> None:
-        self._give_up(self._deposed())
+        self._abandon_proposals(self._deposed())
         self._led_term = term
         self.leader = None
 
     def on_follower(self, term: int, leader: str | None) -> None:
         self._led_term = None
         self.leader = leader
-        self._look_whether_readable()
-        self._give_up(self._deposed())
+        self._update_readable()
+        self._abandon_proposals(self._deposed())
 
     def on_writable(self) -> None:
         self._flush()
@@ -177,7 +179,7 @@ class PublicLog:
     def take_snapshot(self, path: str, done: Callable[[int | None, BaseException | None], None]) -> None:
         index = self.group.first_index - 1
         try:
-            write_snapshot(self._disk, path, self.number, index)  # so small that it is done here
+            write_snapshot(self._disk, path, self.number, index)  # small enough to write on the event loop
         except OSError as error:
             done(None, error)
             return
@@ -189,11 +191,11 @@ class PublicLog:
         except (LogError, OSError) as error:
             done(error)
             return
-        self._begin_behind(index)
+        self._reset_after(index)
         done(None)
 
-    def _begin_behind(self, index: int) -> None:
-        """Entries up to ``index`` are trimmed."""
+    def _reset_after(self, index: int) -> None:
+        """Reset the state to that of a log whose entries up to ``index`` are trimmed."""
         self.state = LogState(whole=index == 0)
         self.recent.clear()
         self.applied_index = self._commit_known = index
@@ -202,7 +204,7 @@ class PublicLog:
     # ------------------------------------------------------------
 
     def _check(self, producer_id: bytes, first_sequence: int, records: Sequence[bytes]) -> int:
-        """What the records take in an entry. Raises InvalidRequest, RecordsTooLarge."""
+        """Validate an append and return its size in an entry. Raises InvalidRequest, RecordsTooLarge."""
         if not records:
             raise InvalidRequest("records: an append needs at least one record")
         if len(records) > REQUEST_RECORDS_MAX:
@@ -221,38 +223,38 @@ class PublicLog:
         return entry_bytes(records)
 
     def _serving(self) -> Proposals:
-        """Raises LogError."""
+        """Return the leader's proposals. Raises LogError if this replica can't accept requests."""
         if self.closing:
             raise NotReady(f"log {self.number}: the node is stopping")
         if self._proposals is not None:
             return self._proposals
         if self._led_term is not None:
-            raise NotReady(f"this node has just begun to lead log {self.number} and is still reading it")
+            raise NotReady(f"this node has just become the leader of log {self.number} and is still reading it")
         raise LogNotLed(self.number, self.leader)
 
     def _deposed(self) -> LogNotLed:
-        return LogNotLed(self.number, self.leader, "; what was under way may or may not have been appended")
+        return LogNotLed(self.number, self.leader, "; requests in flight may or may not have been appended")
 
     def _explain(self, error: LogError) -> LogError:
         return LogNotLed(self.number, error.leader) if isinstance(error, NotLeader) else error
 
-    def _give_up(self, error: LogError) -> None:
+    def _abandon_proposals(self, error: LogError) -> None:
         proposals, self._proposals = self._proposals, None
         if proposals is not None:
             proposals.abandon(error)
         self.capacity_available.set()
         self.capacity_available.clear()
 
-    def _look_whether_readable(self) -> None:
+    def _update_readable(self) -> None:
         if not self.readable and self.state.whole and self.applied_index >= self._commit_known:
             self.readable = self._proposals is not None or not self.group.alone
 
     def _schedule_flush(self) -> None:
         if not self._flush_scheduled:
             self._flush_scheduled = True
-            self._call_soon(self._flush_turn)
+            self._call_soon(self._scheduled_flush)
 
-    def _flush_turn(self) -> None:
+    def _scheduled_flush(self) -> None:
         self._flush_scheduled = False
         self._flush()
 
@@ -268,16 +270,16 @@ class PublicLog:
         proposal = None if self._proposals is None else self._proposals.take(entry)
         content = decode_header(entry.payload) if proposal is None else proposal.content
         if isinstance(content, RecordsHeader):
-            self.state.take_records(entry.index, content, len(entry.payload))
+            self.state.apply_records(entry.index, content, len(entry.payload))
             if content.count:
                 self.recent.add(StoredRecords(entry.index, content, entry.payload))
         else:
-            self._take_trim(entry.index, content)
+            self._apply_trim(entry.index, content)
         if proposal is not None:
             self._answer(proposal)
 
-    def _take_trim(self, index: int, trim: Trim) -> None:
-        up_to = self.state.take_trim(index, trim)
+    def _apply_trim(self, index: int, trim: Trim) -> None:
+        up_to = self.state.apply_trim(index, trim)
         if up_to >= self.group.first_index:
             self.group.trim(up_to)
 
@@ -296,17 +298,17 @@ class PublicLog:
 
     def _find(self, producer_id: bytes, first_sequence: int, count: int) -> Sequence[Appended]:
         known = self.state.producers.get(producer_id)
-        if known is None:  # forgotten since it was recognised
+        if known is None:  # evicted since the request was admitted
             return (Appended(first_sequence, count, None),)
         return known.find(first_sequence, count)
 
 
 # ---------------------------------------------------------------- snapshots
 #
-# What a member gets that lacks trimmed entries is hardly anything, because the entries that are left say it all: the
-# records are in the log itself, and the first trim in what is left of it says what producers had done. So the
-# "snapshot" is the place where the log now begins, and what follows comes entry by entry, as for any follower. Until it
-# has read up to a trim, such a replica does not know where the log begins for readers, and none are let in.
+# A public log's snapshot holds almost nothing, because the remaining entries are self-contained: the records are in the
+# log itself, and the first remaining trim entry holds the producers' state. The snapshot is only the index at which the
+# log now starts; the entries after it are replicated as to any follower. Until the replica has applied a trim it does
+# not know the first readable offset, and refuses readers.
 
 SNAPSHOT_FORMAT = 1
 
@@ -318,7 +320,7 @@ class _Snapshot(msgspec.Struct):
 
 
 def write_snapshot(disk: Disk, path: str, log: int, index: int) -> None:
-    """Entries of ``log`` up to ``index`` are not needed. Raises OSError."""
+    """Write a snapshot which states that the entries of ``log`` up to ``index`` are not needed. Raises OSError."""
     handle = disk.create(path)
     try:
         write_all(disk, handle, [msgspec.json.encode(_Snapshot(SNAPSHOT_FORMAT, log, index))], 0)
@@ -327,13 +329,13 @@ def write_snapshot(disk: Disk, path: str, log: int, index: int) -> None:
 
 
 def check_snapshot(disk: Disk, path: str, log: int, index: int) -> None:
-    """Raises LogError when it is none of this log up to this entry; OSError."""
+    """Raise LogError unless ``path`` is the snapshot of ``log`` at ``index``. Raises OSError."""
     try:
         found = msgspec.json.decode(read_file(disk, path), type=_Snapshot)
     except msgspec.DecodeError as error:
-        raise LogError(f"{path} is no snapshot of a public log: {error}") from error
+        raise LogError(f"{path} is not a snapshot of a public log: {error}") from error
     if found.format > SNAPSHOT_FORMAT:
-        what = f"{path} has format {found.format}, this release knows up to {SNAPSHOT_FORMAT}"
-        raise FormatTooNew(f"{what}; use a newer release")
+        detail = f"{path} has format {found.format}, this release knows up to {SNAPSHOT_FORMAT}"
+        raise FormatTooNew(f"{detail}; use a newer release")
     if (found.log, found.index) != (log, index):
         raise LogError(f"{path} is of log {found.log} up to entry {found.index}, not of log {log} up to {index}")

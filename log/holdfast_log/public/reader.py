@@ -1,4 +1,4 @@
-"""Reading a log forward from an offset: from memory near its end, else from the journal, in bounded batches."""
+"""Reads a log forward from an offset in bounded batches: from memory near its end, otherwise from the WAL."""
 
 from __future__ import annotations
 
@@ -14,18 +14,23 @@ from holdfast_log.types import Entry, EntryKind, ReadableLog, Trimmed
 
 
 class LogReader:
-    """``offset`` is the next to be read. ``journal_turn`` is shared by all readers of a node: their reads of the
-    journal take turns, so that those who must have the disk (new segments, followers) never wait behind many."""
+    """A cursor in a public log; ``offset`` is the next record to read.
 
-    def __init__(self, log: PublicLog, offset: int, journal_turn: asyncio.Lock) -> None:
+    All readers of a node share ``wal_lock``, so that only one reads the WAL at a time. Segment creation and reads
+    for followers use the same worker, and must not queue behind many readers.
+    """
+
+    def __init__(self, log: PublicLog, offset: int, wal_lock: asyncio.Lock) -> None:
         self.offset = offset
         self._log = log
-        self._journal_turn = journal_turn
-        self._fetched: deque[StoredRecords] = deque()  # from the journal, with and behind `offset`
+        self._wal_lock = wal_lock
+        self._fetched: deque[StoredRecords] = deque()  # entries read from the WAL, from `offset` on
 
     async def next(self, records_max: int, bytes_max: int) -> list[bytes]:
-        """The next records: as many as there are and fit, but at least one; none at the end of the log.
-        Raises OffsetTrimmed, BeyondTail, and WalCorrupted or OSError when they can't be read."""
+        """Return the next records: as many as fit the limits but at least one, or none at the end of the log.
+
+        Raises OffsetTrimmed and BeyondTail, and WalCorrupted or OSError if the records can't be read.
+        """
         found: list[bytes] = []
         left = bytes_max
         while len(found) < records_max and self._has_next():
@@ -45,7 +50,7 @@ class LogReader:
         return found
 
     async def wait(self) -> None:
-        """Until there is a record at `offset`. Raises NotReady when the node stops."""
+        """Wait until there is a record at `offset`. Raises NotReady if the node stops."""
         while self.offset >= self._log.state.next_offset:
             if self._log.closing:
                 raise NotReady(f"log {self._log.number}: the node is stopping")
@@ -62,7 +67,7 @@ class LogReader:
         return self.offset < state.next_offset
 
     async def _entry(self) -> StoredRecords | None:
-        """The entry that holds `offset`; None when it was trimmed while it was looked for."""
+        """Return the entry that holds `offset`, or None if it was trimmed during the read."""
         recent = self._log.recent.find(self.offset)
         if recent is not None:
             self._fetched.clear()
@@ -75,18 +80,18 @@ class LogReader:
             return self._fetched[0]
         self._fetched.clear()
         index = self._log.state.offsets.seek(self.offset)
-        assert index is not None, "an offset that can be read lies in an entry"
+        assert index is not None, "a readable offset is in some entry"
         return await self._fetch(index)
 
     async def _fetch(self, index: int) -> StoredRecords | None:
         group = self._log.group
         while True:
             try:
-                async with self._journal_turn:
+                async with self._wal_lock:
                     entries = await fetch(group, index, self._log.applied_index + 1, self._log.options.read_bytes)
             except Trimmed:
                 return None
-            assert entries, "the entry that is looked for was applied"
+            assert entries, "the requested entry was applied"
             self._fetched.extend(stored for stored in map(stored_records, entries) if stored is not None)
             while self._fetched and self._fetched[0].end_offset <= self.offset:
                 self._fetched.popleft()
@@ -96,7 +101,7 @@ class LogReader:
 
 
 def stored_records(entry: Entry) -> StoredRecords | None:
-    """None when there are none in it."""
+    """Return the entry with its decoded header, or None if it holds no records."""
     if entry.kind is not EntryKind.NORMAL:
         return None
     header = decode_header(entry.payload)
@@ -106,12 +111,12 @@ def stored_records(entry: Entry) -> StoredRecords | None:
 
 
 async def fetch(group: ReadableLog, start: int, end: int, bytes_max: int) -> Sequence[Entry]:
-    """`ReadableLog.read`, awaited. Raises Trimmed, WalCorrupted, OSError."""
+    """Await `ReadableLog.read`. Raises Trimmed, WalCorrupted, OSError."""
     result: asyncio.Future[Sequence[Entry]] = asyncio.get_running_loop().create_future()
 
     def done(entries: Sequence[Entry] | None, error: BaseException | None) -> None:
         if result.done():
-            return  # who asked has gone
+            return  # the caller was cancelled
         if entries is None:
             assert error is not None
             result.set_exception(error)

@@ -1,4 +1,4 @@
-"""The last entries that were committed, in memory: whoever follows a log at its end costs the disk nothing."""
+"""A cache of the latest committed entries, so that readers at the end of a log need no disk reads."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ class StoredRecords(msgspec.Struct, frozen=True):
 
 
 class RecentEntries:
-    """Without gaps in offsets, and none of the newest is missing."""
+    """A contiguous range of entries that always ends with the newest."""
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
         self._bytes = 0
         self._entries: list[StoredRecords] = []
-        self._offsets: list[int] = []  # of their first records
-        self._start = 0  # those before it were dropped; cut off now and then
+        self._offsets: list[int] = []  # the first offset of each entry
+        self._start = 0  # entries before this position are evicted; the lists are compacted occasionally
 
     def add(self, entry: StoredRecords) -> None:
         self._entries.append(entry)
@@ -46,7 +46,7 @@ class RecentEntries:
             self._start = 0
 
     def find(self, offset: int) -> StoredRecords | None:
-        """The entry that holds ``offset``, if it is here."""
+        """Return the entry that holds ``offset``, or None if it is not cached."""
         position = bisect_right(self._offsets, offset, self._start) - 1
         if position < self._start:
             return None

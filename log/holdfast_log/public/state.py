@@ -1,8 +1,8 @@
-"""What a replica knows of a public log: the result of reading its entries from the beginning, or from a trim on.
+"""A replica's state of a public log, built by reading its entries from the first one or from a trim point.
 
-A log whose first entries are gone is read from what is left. Entries name their own offsets, and the trim that freed
-the first ones is still there, further on: it says what producers had done up to it. So when all entries that are
-committed have been read, the state is whole; before that nobody relies on it.
+A trimmed log is rebuilt from its remaining entries. Each entry carries its own offsets, and the trim entry that freed
+the earlier ones is still in the log, with the producers' state up to that point. The state is therefore complete once
+all committed entries have been read, and is not used before that.
 """
 
 from __future__ import annotations
@@ -18,27 +18,28 @@ STRIDE_ENTRIES = 64
 
 
 class OffsetTable:
-    """In which entry an offset lies: a sparse table, because it is kept in memory for the whole log.
+    """A sparse map from offsets to entries. It is sparse because it stays in memory for the whole log.
 
     ::
 
-        entries   | 7 | 8 | 9 |10 |11 |12 |13 |14 |      noted: 7 ▸ offset 0, 11 ▸ offset 90, 14 ▸ offset 131
-        offset 95 lies in 11 or behind it: begin there and read on
+        entries   | 7 | 8 | 9 |10 |11 |12 |13 |14 |      stored: 7 ▸ offset 0, 11 ▸ offset 90, 14 ▸ offset 131
+        offset 95 is in entry 11 or later: start there and read on
 
-    Entries without records (a leader's first, trims) are skipped. A place is noted every `STRIDE_BYTES` or
-    `STRIDE_ENTRIES`, so whoever seeks reads little more than it needs."""
+    Entries without records (a leader's first entry, trims) are skipped. One entry is stored every `STRIDE_BYTES` or
+    `STRIDE_ENTRIES`, so a seek reads little more than it needs.
+    """
 
     def __init__(self) -> None:
         self._indexes = array("Q")
         self._offsets = array("Q")
-        self._bytes = 0  # of entries since the last one that is noted
+        self._bytes = 0  # bytes of the entries since the last stored one
         self._entries = 0
 
     def __len__(self) -> int:
         return len(self._indexes)
 
     def note(self, index: int, first_offset: int, size: int) -> None:
-        """Entry ``index``, which follows all that were noted, holds ``first_offset`` and what follows it."""
+        """Add the next entry, ``index``, whose records start at ``first_offset``."""
         self._bytes += size
         self._entries += 1
         if self._indexes and self._bytes <= STRIDE_BYTES and self._entries <= STRIDE_ENTRIES:
@@ -49,56 +50,55 @@ class OffsetTable:
         self._bytes = self._entries = 0
 
     def seek(self, offset: int) -> int | None:
-        """The index of an entry in or before which ``offset`` does not begin later: read on from there. None when no
-        entry was noted."""
+        """Return the index of the entry from which to read on to find ``offset``, or None if the table is empty."""
         position = bisect_right(self._offsets, offset) - 1
         if position < 0:
             return self._indexes[0] if self._indexes else None
         return self._indexes[position]
 
     def trim(self, before_offset: int) -> None:
-        """Forget the places that only lead to records before ``before_offset``."""
+        """Drop the rows that lead only to records before ``before_offset``."""
         position = max(0, bisect_right(self._offsets, before_offset) - 1)
         del self._indexes[:position], self._offsets[:position]
 
     def clear(self) -> None:
-        """No record is left: the next one is noted wherever it lies."""
+        """Empty the table when no record is left, so that the next entry is always stored."""
         del self._indexes[:], self._offsets[:]
         self._bytes = self._entries = 0
 
 
 class LogState:
-    """Offsets from ``first_offset`` to ``next_offset`` (exclusive) can be read."""
+    """The bounds, offset table and producers of a log. ``first_offset`` to ``next_offset`` (exclusive) are readable."""
 
     def __init__(self, *, whole: bool) -> None:
-        """``whole``: it will be given every entry from the very first on."""
+        """``whole`` is whether the state will receive every entry from the log's very first one."""
         self.first_offset = 0
         self.next_offset = 0
         self.offsets = OffsetTable()
         self.producers = Producers()
         self.whole = whole
-        """It has been given every entry that counts."""
-        self._begun = whole  # the offset of the first entry is known
+        """Whether the state is complete: it has received the log's first entry, or a trim."""
+        self._first_offset_known = whole  # whether the first offset is known
 
-    def take_records(self, index: int, header: RecordsHeader, size: int) -> None:
-        """Entry ``index`` of ``size`` bytes."""
-        if not self._begun:
-            self._begun = True
+    def apply_records(self, index: int, header: RecordsHeader, size: int) -> None:
+        """Apply the records of entry ``index``, whose payload has ``size`` bytes."""
+        if not self._first_offset_known:
+            self._first_offset_known = True
             self.first_offset = self.next_offset = header.first_offset
-        assert header.first_offset == self.next_offset, f"entry {index} begins at {header.first_offset}, " + str(self)
+        assert header.first_offset == self.next_offset, f"entry {index} starts at {header.first_offset}, " + str(self)
         if header.count:
             self.offsets.note(index, header.first_offset, size)
-        self.producers.take_all(header)
+        self.producers.record_entry(header)
         self.next_offset += header.count
 
-    def take_trim(self, index: int, trim: Trim) -> int:
-        """Entry ``index``. Returns up to which index entries are not needed any more."""
-        if self._begun:
+    def apply_trim(self, index: int, trim: Trim) -> int:
+        """Apply the trim in entry ``index``, and return the index up to which entries are no longer needed."""
+        if self._first_offset_known:
             assert trim.next_offset == self.next_offset, f"the trim in entry {index} was for {trim.next_offset}, {self}"
-        else:  # no record is left, even if this trim spares some: one that went further came just before it
+        else:  # no record is left, even if this trim spares some: a trim that went further preceded it
             self.first_offset = trim.next_offset
         if not self.whole:
-            self._begun = self.whole = True
+            self._first_offset_known = self.whole = True
             self.next_offset = trim.next_offset
             self.producers = Producers.decode(trim.producers)
         self.first_offset = max(self.first_offset, min(trim.before_offset, self.next_offset))

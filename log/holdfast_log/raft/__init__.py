@@ -1,1 +1,1 @@
-"""Consensus of one group: values in, values out. No clock, no disk, no network."""
+"""The Raft consensus core of one group. It is pure: it uses no clock, disk or network."""

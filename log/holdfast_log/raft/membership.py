@@ -1,16 +1,16 @@
-"""Who belongs to a group, and how that changes (Raft dissertation, chapter 4).
+"""A group's membership and how it changes (Raft dissertation, chapter 4).
 
-A group's membership stands in its own log, as CONFIG entries. It counts from the moment in which an entry is
-*appended*, not only when it is committed (section 4.1), and is taken back when the entry is cut off again. It changes
-through joint consensus (section 4.3), whatever the change, when voters come or go::
+The membership is stored in the group's own log, as CONFIG entries. An entry takes effect when it is *appended*, not
+when it is committed (section 4.1), and is rolled back if the entry is truncated. Every change of voters goes through
+joint consensus (section 4.3)::
 
       {a b c}  ──────▶  {a b c} and {b c d}  ──────▶  {b c d}
-              proposed   a majority of each   by itself, once
-                         decides              the first is committed
+              proposed   a majority of each   automatically, once the
+                         decides              joint entry is committed
 
-So no two majorities that know nothing of each other can decide at any moment. *Learners* are sent everything and
-decide nothing. Those of them that are *returning* were voters and are to be that again: their disk has lost what they
-had promised (see `trust`).
+Two disjoint majorities can therefore never decide at the same time. *Learners* receive all entries but don't vote.
+*Returning* learners are former voters whose disks lost acknowledged data, and which will be promoted again (see
+`trust`).
 """
 
 from __future__ import annotations
@@ -27,20 +27,23 @@ CODING_VERSION = 1
 
 
 class BadConfiguration(LogError):
-    """A CONFIG entry whose payload this release can't read, or a membership that nobody may have."""
+    """A CONFIG entry that this release can't decode, or an invalid membership."""
 
 
 class MembershipRefused(LogError):
-    """The membership can't be changed in this way, or not now. Nothing was changed."""
+    """The membership can't be changed in this way, or not yet. Nothing was changed."""
 
 
 class MembershipChanging(MembershipRefused):
-    """A change is under way; the next one can be asked for when it is over."""
+    """Another change is in progress; retry when it is complete."""
 
 
 class Configuration(msgspec.Struct, frozen=True):
-    """``learners`` may name outgoing voters: those are learners as soon as the change is over. ``returning``: some of
-    them."""
+    """A group's voters and learners.
+
+    ``learners`` may include outgoing voters, which become learners when the change completes. ``returning`` is a subset
+    of ``learners``.
+    """
 
     voters: VoterSet
     learners: frozenset[str] = frozenset()
@@ -55,8 +58,11 @@ class Configuration(msgspec.Struct, frozen=True):
 
     @classmethod
     def of(cls, voters: Iterable[str], learners: Iterable[str] = ()) -> Configuration:
-        """A membership that is not being changed. Without any voters: what a node knows before it heard of a leader;
-        it takes entries, and votes when asked to, but never stands for election."""
+        """Return a membership that is not joint.
+
+        A node that has not heard from a leader yet has one without voters: it accepts entries and votes when asked, but
+        never campaigns.
+        """
         return cls(VoterSet(frozenset(voters)), frozenset(learners))
 
     @property
@@ -67,22 +73,24 @@ class Configuration(msgspec.Struct, frozen=True):
     def members(self) -> frozenset[str]:
         return self.voters.all() | self.learners
 
-    def leans_on(self, node: str) -> bool:
-        """Something may depend on what ``node`` remembers of its promises. Not when it decides nothing; and not when it
-        is one of two: whatever those decided the other one knows too, and nothing is decided without it. While the
-        membership changes that has to be so before and after, as the new voters may decide already."""
+    def relies_on(self, node: str) -> bool:
+        """Return whether safety may depend on ``node`` remembering its promises.
+
+        It does not if the node is not a voter, or if it is one of two voters: the other knows every decision, and none
+        is made without it. During a change this must hold for both voter sets, as the new voters may already decide.
+        """
         halves = [half for half in (self.voters.incoming, self.voters.outgoing) if node in half]
         return any(len(half) != 2 for half in halves)
 
     def entered(self, change: ConfigChange) -> Configuration:
-        """What the first entry of ``change`` says: joint, unless the voters stay the same."""
+        """Return the configuration of the first entry of ``change``, which is joint unless the voters stay the same."""
         assert not self.joint, "one change at a time"
         if change.voters == self.voters.incoming:
             return Configuration(self.voters, change.learners, change.returning)
         return Configuration(VoterSet(change.voters, self.voters.incoming), change.learners, change.returning)
 
     def left(self) -> Configuration:
-        """What the entry says that ends a joint configuration."""
+        """Return the configuration that ends this joint one."""
         assert self.joint
         return Configuration(VoterSet(self.voters.incoming), self.learners, self.returning)
 
@@ -93,8 +101,7 @@ class Configuration(msgspec.Struct, frozen=True):
 
 
 class ConfigChange(msgspec.Struct, frozen=True):
-    """The membership that is wanted afterwards, all of it: asking twice for the same is the same. Raises
-    BadConfiguration."""
+    """The complete desired membership, so that repeating a request is harmless. Raises BadConfiguration."""
 
     voters: frozenset[str]
     learners: frozenset[str] = frozenset()
@@ -110,8 +117,10 @@ class ConfigChange(msgspec.Struct, frozen=True):
 
 
 class SnapshotMeta(msgspec.Struct, frozen=True):
-    """A copy of everything that the entries up to ``index`` did. ``configuration`` is the membership as of that
-    entry (`Raft.configuration_at`), ``size`` the copy's bytes."""
+    """Describes a snapshot: the state after applying the entries up to ``index``.
+
+    ``configuration`` is the membership as of that entry (`Raft.configuration_at`), and ``size`` is in bytes.
+    """
 
     index: int
     term: int
@@ -120,31 +129,30 @@ class SnapshotMeta(msgspec.Struct, frozen=True):
 
 
 class Configurations:
-    """The memberships that a log says, by the index of their entries. The first one, at ``index``, is given from
-    outside: by the bootstrap, or by what was kept when the log was trimmed."""
+    """The memberships in a log, by entry index. The first, at ``index``, comes from the bootstrap or the last trim."""
 
     def __init__(self, first: Configuration, index: int = 0, later: Sequence[tuple[int, Configuration]] = ()) -> None:
         self._indexes = [index]
         self._values = [first]
         self.current = first
-        """What counts: of the last entry in the log that says one."""
+        """The membership in effect, which is that of the last CONFIG entry in the log."""
 
         for at, configuration in later:
             self.append(at, configuration)
 
     @property
     def index(self) -> int:
-        """Of the entry that says the current one."""
+        """The index of the entry that holds the current membership."""
         return self._indexes[-1]
 
     def at(self, index: int) -> Configuration:
-        """As of entry ``index``."""
+        """Return the membership as of entry ``index``."""
         position = bisect_right(self._indexes, index)
-        assert position, f"the membership at {index} is forgotten, the first known one is of {self._indexes[0]}"
+        assert position, f"the membership at {index} was trimmed, the first known one is at {self._indexes[0]}"
         return self._values[position - 1]
 
     def may_vote_since(self, index: int, node: str) -> bool:
-        """``node`` is a voter in the membership as of ``index``, or in a later one."""
+        """Return whether ``node`` is a voter in the membership as of ``index``, or in a later one."""
         position = max(0, bisect_right(self._indexes, index) - 1)
         return any(node in value.voters for value in self._values[position:])
 
@@ -155,10 +163,10 @@ class Configurations:
         self.current = configuration
 
     def truncate(self, start: int) -> bool:
-        """Entries from ``start`` on are cut off (section 4.1: back to the one before). Returns whether one was here."""
+        """Roll back the memberships from index ``start`` on (section 4.1). Return whether there were any."""
         changed = False
         while self._indexes[-1] >= start:
-            assert len(self._indexes) > 1, "what was given from outside is committed"
+            assert len(self._indexes) > 1, "the first membership is committed"
             self._indexes.pop()
             self._values.pop()
             changed = True
@@ -166,17 +174,17 @@ class Configurations:
         return changed
 
     def forget(self, trimmed_index: int) -> None:
-        """Entries up to ``trimmed_index`` are trimmed: only the last membership of those is still needed."""
+        """Drop the memberships up to ``trimmed_index``, except for the last of them."""
         keep = max(0, bisect_right(self._indexes, trimmed_index) - 1)
         del self._indexes[:keep], self._values[:keep]
 
     def reset(self, index: int, configuration: Configuration) -> None:
-        """The log begins anew behind ``index``."""
+        """Replace all memberships because the log restarts after ``index``."""
         self._indexes, self._values, self.current = [index], [configuration], configuration
 
 
 def encode_configuration(configuration: Configuration) -> bytes:
-    """The payload of a CONFIG entry: a MessagePack array that only grows at its end."""
+    """Return the payload of a CONFIG entry: a MessagePack array to which fields may only be appended."""
     voters = configuration.voters
     names = [sorted(voters.incoming), sorted(voters.outgoing), sorted(configuration.learners)]
     return msgspec.msgpack.encode([CODING_VERSION, *names, sorted(configuration.returning)])
@@ -191,7 +199,7 @@ class _Stored(msgspec.Struct, array_like=True):
 
 
 def decode_configuration(payload: bytes) -> Configuration:
-    """Raises BadConfiguration."""
+    """Decode the payload of a CONFIG entry. Raises BadConfiguration."""
     try:
         stored = msgspec.msgpack.decode(payload, type=_Stored)
     except msgspec.DecodeError as error:

@@ -1,10 +1,10 @@
-"""What the members of a group tell each other. Values; the transport carries them.
+"""The messages that the members of a Raft group exchange.
 
-Every message names its sender's term. Two of them name one in which nobody is (yet): a `PreVote`, and the
-`PreVoteReply` that grants it; these change nothing at whoever receives them.
+Every message carries its sender's term, with two exceptions: a `PreVote` and a granting `PreVoteReply` carry the
+proposed term, and never change the receiver's term.
 
-They are structs of msgspec rather than dataclasses because a busy group makes several per flush, and a frozen
-dataclass with seven fields takes ten times as long to make.
+They are msgspec structs because a busy group creates several per flush, and a frozen dataclass with seven fields takes
+ten times as long to create.
 """
 
 from __future__ import annotations
@@ -22,22 +22,25 @@ class Envelope(msgspec.Struct, frozen=True, gc=False):
 
 
 class PreVote(Envelope, frozen=True, gc=False):
-    """Would you vote for me in ``term``? The sender is not in it (dissertation, section 9.6)."""
+    """Asks whether the receiver would vote for the sender in ``term``, which it has not entered yet (section 9.6)."""
 
     last_index: int
     last_term: int
 
 
 class PreVoteReply(Envelope, frozen=True, gc=False):
-    """Granted: ``term`` is the one that was asked about. Refused: it is the sender's own. ``forgetful``: as below."""
+    """``term`` is the proposed term if granted, otherwise the sender's own. For ``forgetful`` see `VoteReply`."""
 
     granted: bool
     forgetful: bool = False
 
 
 class RequestVote(Envelope, frozen=True, gc=False):
-    """Leaves only when the sender has written down its own vote. ``transfer``: the leader itself asked for this
-    election, so that a voter that still hears from it need not protect it (section 4.2.3)."""
+    """Requests a vote. It is sent only after the sender's own vote is durable.
+
+    ``transfer`` means that the leader requested this election, so voters in contact with it need not refuse (section
+    4.2.3).
+    """
 
     last_index: int
     last_term: int
@@ -45,8 +48,10 @@ class RequestVote(Envelope, frozen=True, gc=False):
 
 
 class VoteReply(Envelope, frozen=True, gc=False):
-    """Granted: the sender has written down that it votes for the receiver in ``term``. ``forgetful``: its disk may have
-    lost an earlier vote, so this one counts only where the sender is one of two."""
+    """If ``granted``, the sender has durably voted for the receiver in ``term``.
+
+    ``forgetful`` means that its disk may have lost an earlier vote, so this one counts only among two voters.
+    """
 
     granted: bool
     forgetful: bool = False
@@ -62,9 +67,11 @@ class Append(Envelope, frozen=True, gc=False):
 
 
 class AppendReply(Envelope, frozen=True, gc=False):
-    """The sender has the log of the leader of ``term`` up to ``index``, on its disk. With ``reject``: it does not have
-    the entry ``index`` that an Append was to follow; the logs can't agree behind ``hint_index``, where its term
-    is ``hint_term``."""
+    """Acknowledges that the sender durably holds the leader's log up to ``index``.
+
+    With ``reject``, the sender lacks the entry ``index`` that an Append was to follow, and the logs can't match beyond
+    ``hint_index``, where the sender's entry has ``hint_term``.
+    """
 
     index: int
     reject: bool = False
@@ -73,9 +80,11 @@ class AppendReply(Envelope, frozen=True, gc=False):
 
 
 class Heartbeat(Envelope, frozen=True, gc=False):
-    """The sender leads. ``commit`` is at most what the receiver has acknowledged; ``round`` counts up, for reads.
-    ``quiesce``: nothing goes on; if that is true at the receiver as well, it may wait without an election timer.
-    ``durable``: how much of what is committed is on the sender's own disk; it is remembered, see `trust`."""
+    """Asserts leadership. ``commit`` is capped at what the receiver has acknowledged; ``round`` numbers read rounds.
+
+    ``quiesce`` means that the group is idle, and an up-to-date receiver may stop its election timer. ``durable`` is how
+    much of ``commit`` is on the sender's own disk, which the receiver remembers (see `trust`).
+    """
 
     commit: int
     round: int
@@ -84,8 +93,11 @@ class Heartbeat(Envelope, frozen=True, gc=False):
 
 
 class HeartbeatReply(Envelope, frozen=True, gc=False):
-    """``behind``: the sender can't tell that its log agrees with the leader's up to the commit index; it needs an
-    Append. ``quiesced``: it has stopped its election timer."""
+    """The reply to a `Heartbeat`.
+
+    ``behind`` means that the sender needs an Append to verify its log up to the commit index. ``quiesced`` means that
+    it has stopped its election timer.
+    """
 
     round: int
     behind: bool = False
@@ -93,27 +105,24 @@ class HeartbeatReply(Envelope, frozen=True, gc=False):
 
 
 class InstallSnapshot(Envelope, frozen=True, gc=False):
-    """The entries that the receiver needs are trimmed; it should fetch this snapshot from the sender. The snapshot's
-    bytes go another way."""
+    """Offers a snapshot, because the entries that the receiver needs are trimmed. The data is fetched separately."""
 
     meta: SnapshotMeta
 
 
 class SnapshotReply(Envelope, frozen=True, gc=False):
-    """``ok``: the sender has on its disk all that the entries up to ``index`` did. Otherwise fetching or installing
-    failed."""
+    """If ``ok``, the sender durably has the state up to ``index``. Otherwise fetching or installing failed."""
 
     index: int
     ok: bool
 
 
 class TimeoutNow(Envelope, frozen=True, gc=False):
-    """Stand for election at once: you are to lead (section 3.10)."""
+    """Asks the receiver to start an election immediately, to transfer leadership to it (section 3.10)."""
 
 
 class ReadIndex(Envelope, frozen=True, gc=False):
-    """Up to which entry must I have applied all before I may answer this read? ``context`` is the sender's number
-    for it."""
+    """Asks the leader for the index that must be applied before a read may be served. ``context`` identifies it."""
 
     context: int
 

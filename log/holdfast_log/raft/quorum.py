@@ -1,11 +1,11 @@
-"""Majorities: which index a group has acknowledged, and how a vote stands. Pure arithmetic.
+"""Quorum arithmetic: which index a group has acknowledged, and the outcome of a vote.
 
-A group's voters are one set, or two while its membership changes (joint consensus, Raft dissertation, section 4.3):
-then a majority of each is needed.
+A group has one set of voters, or two while its membership changes (joint consensus, Raft dissertation, section 4.3).
+With two sets, a majority of each is needed.
 
-A voter that has *forgotten* what it promised (see `trust`) doesn't count, unless it is one of two and the other one has
-forgotten nothing: nothing is decided without that one, which knows all that was. Whoever is to leave counts until it
-has left: it is asked only whether those who stay may go on without it.
+A *forgetful* voter, which has lost what it promised (see `trust`), does not count. The exception is a pair of voters of
+which the other is intact: that one knows every decision, and none is made without it. A forgetful voter that is being
+removed counts until it has left, since it only agrees that the remaining voters may continue without it.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from enum import Enum
 
 import msgspec
 
-NOBODY: frozenset[str] = frozenset()
+NO_NODES: frozenset[str] = frozenset()
 
 
 class Vote(Enum):
@@ -25,14 +25,16 @@ class Vote(Enum):
 
 
 class VoterSet(msgspec.Struct, frozen=True):
-    """``outgoing`` is empty unless the membership is being changed from it to ``incoming``. Without any voters nothing
-    is ever decided: so a member sees its group before it has heard of it."""
+    """A group's voters. ``outgoing`` is empty except during a change from it to ``incoming``.
+
+    A set without voters never reaches a decision; a node has one until it learns the membership.
+    """
 
     incoming: frozenset[str]
     outgoing: frozenset[str] = frozenset()
 
     def __post_init__(self) -> None:
-        assert self.incoming or not self.outgoing, "a change leads to some voters"
+        assert self.incoming or not self.outgoing, "a change must leave at least one voter"
 
     def all(self) -> frozenset[str]:
         return self.incoming | self.outgoing
@@ -40,15 +42,15 @@ class VoterSet(msgspec.Struct, frozen=True):
     def __contains__(self, name: str) -> bool:
         return name in self.incoming or name in self.outgoing
 
-    def committed(self, acknowledged: Callable[[str], int], forgetful: Set[str] = NOBODY) -> int:
-        """The highest index that is durable at a quorum."""
+    def committed(self, acknowledged: Callable[[str], int], forgetful: Set[str] = NO_NODES) -> int:
+        """Return the highest index that is durable on a quorum."""
         index = _majority_index(self.incoming, acknowledged, forgetful)
         if not self.outgoing:
             return index
         return min(index, _majority_index(self.outgoing, acknowledged, forgetful & self.incoming))
 
-    def result(self, votes: Mapping[str, bool], forgetful: Set[str] = NOBODY) -> Vote:
-        """``votes`` holds those who have answered."""
+    def result(self, votes: Mapping[str, bool], forgetful: Set[str] = NO_NODES) -> Vote:
+        """Return the outcome, given the ``votes`` of the voters that have replied."""
         result = _majority_vote(self.incoming, votes, forgetful)
         if not self.outgoing:
             return result
@@ -62,15 +64,15 @@ def _majority(voters: frozenset[str]) -> int:
     return len(voters) // 2 + 1
 
 
-def _that_count(voters: frozenset[str], forgetful: Set[str]) -> frozenset[str]:
+def _counting_voters(voters: frozenset[str], forgetful: Set[str]) -> frozenset[str]:
     remember = voters - forgetful
     return voters if len(voters) == 2 and remember else remember
 
 
 def _majority_index(voters: frozenset[str], acknowledged: Callable[[str], int], forgetful: Set[str]) -> int:
     if len(voters) == 1 and not forgetful:
-        return acknowledged(next(iter(voters)))  # a node alone asks this for every flush
-    counting = _that_count(voters, forgetful) if forgetful else voters
+        return acknowledged(next(iter(voters)))  # fast path: a single node gets here after every flush
+    counting = _counting_voters(voters, forgetful) if forgetful else voters
     if len(counting) < _majority(voters):
         return 0
     descending = sorted(map(acknowledged, counting), reverse=True)
@@ -78,7 +80,7 @@ def _majority_index(voters: frozenset[str], acknowledged: Callable[[str], int], 
 
 
 def _majority_vote(voters: frozenset[str], votes: Mapping[str, bool], forgetful: Set[str]) -> Vote:
-    counting = _that_count(voters, forgetful) if forgetful else voters
+    counting = _counting_voters(voters, forgetful) if forgetful else voters
     granted = sum(votes.get(voter, False) for voter in counting)
     refused = sum(not votes.get(voter, True) for voter in counting)
     if granted >= _majority(voters):

@@ -1,9 +1,9 @@
 """Linearizable reads without a lease (dissertation, section 6.4).
 
-A read may be answered from any state that holds everything committed before the read was asked for. The leader notes
-the commit index at that time and asks all voters, with a heartbeat of a new *round*, whether it still leads. When a
-quorum has answered that round or a later one, nobody else led when the read arrived. No clock is involved, so a leader
-that was paused can't answer from the past. One round serves all reads that arrived before it.
+A read may be served from any state that includes everything committed before the read was requested. The leader records
+its commit index and sends all voters a heartbeat of a new *round*. Once a quorum has replied to that round or a later
+one, no other leader existed when the read arrived. No clock is involved, so a paused leader can't serve stale data. One
+round serves all reads that arrived before it.
 """
 
 from __future__ import annotations
@@ -14,25 +14,25 @@ from collections.abc import Callable, Iterator, Set
 
 import msgspec
 
-from holdfast_log.raft.quorum import NOBODY, VoterSet
+from holdfast_log.raft.quorum import NO_NODES, VoterSet
 from holdfast_log.types import LogError
 
 
 class Read(msgspec.Struct, frozen=True):
-    """``context`` is the number that ``asker`` gave it."""
+    """A read that the node ``asker`` requested under the number ``context``."""
 
     asker: str
     context: int
 
 
 class ReadRounds:
-    """A leader's reads. ``node`` is the leader itself, which always agrees with itself."""
+    """The reads that a leader has yet to confirm. ``node`` is the leader, which implicitly replies to each round."""
 
     def __init__(self, node: str) -> None:
         self.round = 0
         self.round_due = False
         self._node = node
-        self._waiting: list[Read] = []  # for the next round
+        self._waiting: list[Read] = []  # reads for the next round
         self._asked: deque[tuple[int, int, list[Read]]] = deque()  # (round, commit index, reads)
         self._asked_count = 0
         self._answered: dict[str, int] = {}  # by voter, the latest round
@@ -44,8 +44,8 @@ class ReadRounds:
         self._waiting.append(read)
         self.round_due = True
 
-    def begin(self, commit_index: int) -> None:
-        """A new round, for all that wait."""
+    def start_round(self, commit_index: int) -> None:
+        """Start a new round for all waiting reads."""
         self.round += 1
         self._asked.append((self.round, commit_index, self._waiting))
         self._asked_count += len(self._waiting)
@@ -54,8 +54,8 @@ class ReadRounds:
     def answered(self, voter: str, number: int) -> None:
         self._answered[voter] = max(number, self._answered.get(voter, 0))
 
-    def confirmed(self, voters: VoterSet, distrusted: Set[str] = NOBODY) -> list[tuple[Read, int]]:
-        """Reads whose round a quorum has answered, each with the index that must be applied before."""
+    def confirmed(self, voters: VoterSet, distrusted: Set[str] = NO_NODES) -> list[tuple[Read, int]]:
+        """Remove and return the reads whose round a quorum has answered, each with the index that must be applied."""
         if not self._asked:
             return []
         answered = self._answered | {self._node: self.round}
@@ -72,27 +72,31 @@ class ReadRounds:
 
 
 ReadDone = Callable[[LogError | None], None]
-"""None: what was handed over by now holds all that was acknowledged before the read was asked for."""
+"""Receives an error, or None once every entry acknowledged before the read was requested has been delivered."""
 
 
-def question_numbers(start: bytes) -> Iterator[int]:
-    """What a process numbers the questions with that it asks other nodes. A leader may keep one over the asker's
-    restart, and answer when the next process waits for an answer of its own: so no two processes may use the same
-    numbers. ``start`` is random, 8 bytes of it are used, and drawn anew for each process; nothing when there is nobody
-    to ask."""
+def request_numbers(start: bytes) -> Iterator[int]:
+    """Return the numbers with which this process identifies its requests to other nodes.
+
+    A leader may hold a request across the sender's restart and reply to the next process, so no two processes may use
+    the same numbers. They start at the first 8 bytes of ``start``, which is random for each process, or empty without
+    peers.
+    """
     return itertools.count(int.from_bytes(start[:8], "big") >> 1)
 
 
 class PendingReads:
-    """A replica's own reads that wait: first for the leader's word up to which entry, then until that is applied
-    here."""
+    """A replica's own reads, each waiting first for the leader's read index and then for that index to be applied."""
 
     def __init__(self, ticks_max: int, numbers: Iterator[int]) -> None:
-        """A read that nobody answers for so many ticks is given up; its caller knows whether to ask again. ``numbers``:
-        see `question_numbers`; shared by all that this process asks, also about an earlier stay of the group."""
+        """A read fails after ``ticks_max`` ticks without a reply; its caller decides whether to retry.
+
+        ``numbers`` (see `request_numbers`) is shared by the whole process, including earlier replicas of the same
+        group.
+        """
         self._ticks_max = ticks_max
-        self._asked: dict[int, tuple[ReadDone, int]] = {}  # by context, in the order of asking, with the tick
-        self._confirmed: list[tuple[int, ReadDone]] = []  # by index
+        self._asked: dict[int, tuple[ReadDone, int]] = {}  # by context, oldest first, with the tick of the request
+        self._confirmed: list[tuple[int, ReadDone]] = []  # each with its read index
         self._numbers = numbers
         self._tick = 0
 
@@ -100,13 +104,13 @@ class PendingReads:
         return len(self._asked) + len(self._confirmed)
 
     def add(self, done: ReadDone) -> int:
-        """Returns the context to ask with."""
+        """Register a read and return its context."""
         context = next(self._numbers)
         self._asked[context] = (done, self._tick)
         return context
 
     def drop(self, context: int) -> None:
-        """It could not even be asked."""
+        """Forget a read whose request could not be sent."""
         del self._asked[context]
 
     def confirm(self, context: int, index: int) -> None:
@@ -120,7 +124,7 @@ class PendingReads:
             asked[0](why)
 
     def applied(self, index: int) -> None:
-        """Entries up to ``index`` are handed over."""
+        """Complete the reads whose index is at most ``index``, the last delivered entry."""
         ready = [done for at, done in self._confirmed if at <= index]
         if ready:
             self._confirmed = [waiting for waiting in self._confirmed if waiting[0] > index]

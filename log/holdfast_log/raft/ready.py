@@ -1,4 +1,4 @@
-"""What the consensus core wants done, as a value."""
+"""`Ready`, the value in which the consensus core returns the IO that its caller must perform."""
 
 from __future__ import annotations
 
@@ -10,8 +10,10 @@ from holdfast_log.types import Entry
 
 
 class HardState(msgspec.Struct, frozen=True):
-    """What a voter must not forget: without it it could vote twice in a term. ``commit`` only spares work after a
-    restart and may lag."""
+    """A member's durable term and vote, without which it could vote twice in a term.
+
+    ``commit`` only saves work after a restart, and may lag.
+    """
 
     term: int = 0
     vote: str = ""
@@ -19,8 +21,10 @@ class HardState(msgspec.Struct, frozen=True):
 
 
 class EntriesWanted(msgspec.Struct, frozen=True):
-    """``peer`` needs entries ``start`` to ``end`` (exclusive), which are no longer in memory. Read as many of them as
-    fit a batch, at least one, then call `Raft.entries_read`; with none, if they are trimmed meanwhile."""
+    """``peer`` needs the entries ``start`` to ``end`` (exclusive), which are no longer in memory.
+
+    Read one batch of at least one entry and pass it to `Raft.entries_read`; pass none if they were trimmed meanwhile.
+    """
 
     peer: str
     start: int
@@ -28,7 +32,7 @@ class EntriesWanted(msgspec.Struct, frozen=True):
 
 
 class SnapshotOffer(msgspec.Struct, frozen=True):
-    """``sender`` has a snapshot for this node. Fetch it, then `Raft.begin_install`. The same is offered repeatedly."""
+    """``sender`` has a snapshot for this node. Fetch it, then call `Raft.start_install`. Offers are repeated."""
 
     sender: str
     meta: SnapshotMeta
@@ -42,33 +46,36 @@ class ReadConfirmed(msgspec.Struct, frozen=True):
 
 
 class Ready(msgspec.Struct, frozen=True):
-    """See `raft` for the order in which this is to be done. A struct of msgspec: one is made for each turn of a group,
-    and a frozen dataclass of this size takes ten times as long to make."""
+    """Work for the caller of the core; the `raft` module describes the order in which to do it.
+
+    It is a msgspec struct because one is created each time a group is driven, and a frozen dataclass of this size takes
+    ten times as long to create.
+    """
 
     number: int = 0
-    """Counts those that have to be written; 0: there is nothing to write."""
+    """Sequence number among the Readys that have something to write; 0 if this one has nothing."""
 
     snapshot: SnapshotMeta | None = None
-    """Was installed. The log begins anew behind it: write that, with its configuration, before ``entries``."""
+    """An installed snapshot, after which the log restarts. Write it, with its configuration, before ``entries``."""
 
     hard_state: HardState | None = None
     entries: tuple[Entry, ...] = ()
     messages: tuple[Message, ...] = ()
-    """May leave at once, whatever is on its way to the disk: those that promise something wait in the core."""
+    """Messages to send immediately, regardless of pending writes. The core holds back those that need durability."""
 
     committed: tuple[Entry, ...] = ()
     catch_up: range | None = None
     configuration: Configuration | None = None
-    """Who the members are from now on; None: as before."""
+    """The new membership, or None if it is unchanged."""
 
     entries_wanted: tuple[EntriesWanted, ...] = ()
     snapshots_wanted: tuple[str, ...] = ()
-    """Peers that need what is trimmed: make a snapshot, then `Raft.offer_snapshot`. The same are named repeatedly."""
+    """Peers that need trimmed entries. Take a snapshot, then call `Raft.offer_snapshot`. Requests are repeated."""
 
     snapshot_offer: SnapshotOffer | None = None
     reads_confirmed: tuple[ReadConfirmed, ...] = ()
     reads_lost: tuple[int, ...] = ()
-    """Contexts of reads that nobody will confirm any more: leadership changed. Ask again."""
+    """Contexts of reads that will never be confirmed because leadership changed. They may be retried."""
 
     @property
     def must_sync(self) -> bool:

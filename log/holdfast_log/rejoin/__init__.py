@@ -1,1 +1,1 @@
-"""What a node must settle before it votes again: lost disks, older copies, groups that went on without it."""
+"""What a node must establish before it votes again: that its disk is intact, and that it is still a member."""

@@ -1,9 +1,9 @@
-"""How a node finds out that a group goes on without it, and may forget all about it.
+"""How a node learns that it was removed from a group, and may delete the group's data.
 
-A member that is taken out isn't sent the entry that says so: a leader replicates to members only. It may even have been
-away while all others were replaced. So it asks everybody it can reach, and only a leader answers, after a quorum has
-confirmed that it leads. Between question and answer no leader may have spoken to the asker: then it has been taken in
-again, and what it has acknowledged since must not be forgotten.
+A removed member is not sent the entry that removes it, because a leader replicates only to members. It may even have
+been down while all other members were replaced. So it asks every node that it can reach. Only a leader replies, and
+only after a quorum has confirmed its leadership. The reply is void if any leader has contacted the node since it asked:
+the node was then added again, and must retain what it has acknowledged since.
 """
 
 from __future__ import annotations
@@ -16,53 +16,55 @@ from holdfast_log.raft.reads import ReadDone
 from holdfast_log.types import LogError
 
 
-class Leaving:
+class DismissalProtocol:
+    """Both sides of the dismissal protocol for one replica."""
+
     def __init__(
         self,
         raft: Raft,
         send: Callable[[AskDismissal | Dismissal], None],
         confirm_read: Callable[[ReadDone], None],
-        questions: Iterator[int],
+        request_ids: Iterator[int],
     ) -> None:
-        """``questions``: see `question_numbers`."""
+        """``request_ids`` numbers the requests; see `request_numbers`."""
         self.asked = 0
-        """The question that is open, 0 if none is."""
+        """The number of the pending request, or 0 if there is none."""
         self.dismissed = False
         self._raft = raft
         self._send = send
         self._confirm_read = confirm_read
-        self._questions = questions
+        self._request_ids = request_ids
 
     def ask(self, peers: Iterable[str]) -> None:
-        """Messages may be lost, and nobody may lead just now: ask again now and then."""
+        """Ask ``peers`` whether this node was removed. Repeat periodically: messages get lost and leaders change."""
         raft = self._raft
-        self.asked = self.asked or next(self._questions)
+        self.asked = self.asked or next(self._request_ids)
         for peer in peers:
             self._send(AskDismissal(raft.node, peer, raft.term, self.asked))
 
-    def heard_leader(self) -> None:
-        """It speaks to members only."""
+    def leader_contacted(self) -> None:
+        """Void the pending request and any reply, because a leader contacts only members."""
         self.asked, self.dismissed = 0, False
 
-    def answered(self, answer: Dismissal) -> None:
+    def handle_dismissal(self, answer: Dismissal) -> None:
         if answer.context == self.asked:
             self.dismissed = True
 
-    def consider(self, question: AskDismissal) -> None:
-        """Somebody asks whether it is out."""
+    def handle_request(self, question: AskDismissal) -> None:
+        """As leader, confirm to the sender that it was removed, if it was."""
         raft, peer = self._raft, question.sender
 
         def confirmed(error: LogError | None) -> None:
-            if error is None and self._is_out(peer):
+            if error is None and self._is_removed(peer):
                 self._send(Dismissal(raft.node, peer, raft.term, question.context))
 
-        if self._is_out(peer):
+        if self._is_removed(peer):
             try:
                 self._confirm_read(confirmed)
             except LogError:
-                return  # it is asked again
+                return  # the sender will ask again
 
-    def _is_out(self, peer: str) -> bool:
-        """By a membership that is committed, and the last one."""
+    def _is_removed(self, peer: str) -> bool:
+        """Return whether the latest membership is committed and excludes ``peer``."""
         settled = self._raft.log.settled_configuration
         return self._raft.serves and settled is not None and peer not in settled.members

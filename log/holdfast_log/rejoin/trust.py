@@ -1,32 +1,32 @@
-"""Whether a node's disk still holds what the node promised to its group.
+"""Detects whether a node's disk still holds what the node promised to its group.
 
-Raft relies on it that a voter forgets neither its votes nor what it acknowledged. A node whose disk was replaced, or
-whose disk is an older copy (a backup, a snapshot of a virtual machine), has forgotten without knowing it. But its peers
-remember: which disk it had, the highest term in which it spoke, and the highest entry that it acknowledged to them.
+Raft assumes that a voter never forgets its votes or the entries that it acknowledged. A node whose disk was replaced,
+or restored from an older copy (a backup, a virtual machine snapshot), has forgotten them without knowing it. Its peers
+remember, however: which disk it had, the highest term that it used, and the highest entry that it acknowledged to them.
 
 ::
 
     node              peers
-    Standing ───────▶ compare with what they remember of it
-             ◀─────── Verdict: trusted, or not
+    Standing ───────▶ compare with what they remember about the node
+             ◀─────── Verdict: trusted or not
 
-* Until all other voters have answered it does not vote, nor stand. Some may be down: a node whose disk holds something
-  waits only for a while. An empty one waits for all of them, since it can't tell a new cluster from a lost disk; so all
-  first members of a cluster have to be there once.
-* One that is not trusted writes that down (it is *flagged*) and takes part as before, but does not stand; its votes and
-  acknowledgements don't count. The leader makes it a *returning* learner as soon as it can.
-* The flagged node asks, by a linearizable read, who belongs to the group. When it is no voter, nobody relies on what it
-  promised before: it is flagged no more, says so to the leader, and is made a voter again when it has caught up.
-* Of two voters each has all that is committed, and nothing is decided without both. So nothing depends on what one of
-  them remembers, and it counts: among the two, and not among three while a third one comes or goes (see `quorum`).
+* A node neither votes nor campaigns until all other voters have replied. Some may be down, so a node with data on its
+  disk waits only for a grace period. A node with an empty disk waits for all of them, because it can't distinguish a
+  new cluster from a lost disk. All initial members of a cluster must therefore be up at the same time once.
+* A node that is not trusted records that in its WAL (it is *flagged*). It continues to follow but does not campaign,
+  and its votes and acknowledgements don't count. The leader demotes it to a *returning* learner as soon as possible.
+* The flagged node learns the membership by a linearizable read. Once it is not a voter, nothing relies on its earlier
+  promises: it clears the flag, informs the leader, and is promoted again when it has caught up.
+* In a group of two voters, each has every committed entry and every decision needs both. Nothing then depends on what
+  just one of them remembers, so a flagged node still counts. That does not hold while a third voter joins or leaves
+  (see `quorum`).
 
-A peer also remembers the last start of the node that it heard of. An older copy of the disk, made before that start,
-does not know about it; so it is noticed even by a peer to which the node never promised anything.
+A peer also remembers the node's last start that it saw. A copy of the disk made before that start has no record of it,
+so even a peer that never received a promise from the node detects the copy.
 
-What peers remember of starts and disks is written to the journal at once, of promises now and then. So it is exact
-while the peer runs, and after a crash of the peer it may lack what was promised in the last second. And an older copy
-whose only witness can't be reached passes for the disk of a node that was down: to wait for all would mean that no node
-could start while another is away.
+A peer writes starts and disk identities to its WAL immediately, and promises periodically. Its knowledge is exact while
+it runs; after a crash it may lack the promises of the last second. An older copy goes undetected if its only witness is
+unreachable. The alternative, waiting for all peers, would keep any node from starting while another is down.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ from holdfast_log.raft.message import Append, AppendReply, Heartbeat, Message, R
 from holdfast_log.record import PeerNote
 
 GRACE_TICKS = 12
-"""For the verdicts of those who may be down; those who are not have dialled again within this time."""
+"""How long to wait for the verdicts of voters that may be down. Running nodes reconnect within this time."""
 
 
 class DiskAtStart(msgspec.Struct, frozen=True):
@@ -52,23 +52,27 @@ class DiskAtStart(msgspec.Struct, frozen=True):
     last_index: int
     last_term: int
     empty: bool
-    """It held nothing at all, but perhaps who is to found the group."""
+    """Whether the disk held nothing of the group, except perhaps its initial membership."""
 
 
 class Trust:
-    """Of one group. ``known``: what is remembered of its other members; ``flagged``: this node has lost something."""
+    """Which members of one group are trusted, this node included.
+
+    ``known`` holds the stored notes about the other members; ``flagged`` is whether this node has lost data.
+    """
 
     def __init__(self, disk: DiskAtStart, known: Iterable[PeerNote], *, flagged: bool) -> None:
         self.flagged = flagged
         self.distrusted: set[str] = set()
         """Voters whose promises don't count."""
         self.ready: set[str] = set()
-        """Others that have said that nothing of what they lost matters any more."""
+        """Peers that have reported that they are not flagged, and may therefore become voters."""
         self.unanswered: set[str] = set()
-        """Connected, and they have not said yet what they think of this disk: the question may be lost."""
+        """Connected peers that have sent no verdict yet. They are asked again, as the request may have been lost."""
         self.urgent = False
-        """What is unsaved says which process or disk of a peer this node has met, for which there will be no second
-        chance, or that its own disk has lost something."""
+        """Whether the unsaved changes must be written immediately: a peer's new start or disk, which can't be learned
+        again later, or a change of this node's flag.
+        """
         self._disk = disk
         self._known = {note.node: note for note in known}
         self._unsaved: dict[str, PeerNote] = {}
@@ -77,18 +81,18 @@ class Trust:
         self._awaited: set[str] = set()
         self._answered: set[str] = set()
         self._ticks = 0
-        self._acquitted = False
+        self._flag_cleared = False
 
     # ------------------------------------------------------------ this node
 
     @property
     def allowed(self) -> bool:
-        """To vote, and to stand."""
+        """Whether this node may vote and campaign."""
         return not self.flagged and not self._awaited
 
     @property
     def forgetful(self) -> bool:
-        """This node remembers nothing that it could hold against a candidate."""
+        """Whether this node's log is lost or empty, and therefore no basis for refusing a candidate."""
         return self.flagged or (bool(self._awaited) and self._disk.empty)
 
     @property
@@ -97,35 +101,36 @@ class Trust:
         return sorted(self._awaited)
 
     def await_verdicts(self, voters: Iterable[str]) -> None:
-        """Of the other voters, at the start."""
+        """At startup, suspend voting until the other ``voters`` have sent their verdicts."""
         self._awaited = set(voters)
 
     def standing(self, sender: str, to: str) -> Standing:
         disk = self._disk
         return Standing(sender, to, disk.term, disk.last_index, disk.last_term, self.flagged)
 
-    def verdict(self, verdict: Verdict, *, at_work: bool) -> bool:
-        """A peer answers. ``at_work``: something is committed here. Returns whether it is news that this node is not
-        trusted."""
+    def verdict(self, verdict: Verdict, *, has_committed: bool) -> bool:
+        """Record a peer's verdict, and return whether it newly flags this node.
+
+        ``has_committed`` is whether this node has any committed entry.
+        """
         self._awaited.discard(verdict.sender)
         self._answered.add(verdict.sender)
-        # Whoever names new founders for a group that exists. A group that is at work here was founded long ago, and a
-        # peer that doesn't know it has founded one of its own meanwhile, on a new disk and without the others.
-        founds_again = verdict.stranger and self._disk.empty and not at_work
-        if (verdict.trusted and not founds_again) or self.flagged or self._acquitted:
+        # An empty node that the group doesn't know was configured to found a group that already exists. If this node
+        # has committed entries, it is the peer that founded a group of its own, on a new disk and without the others.
+        founds_again = verdict.stranger and self._disk.empty and not has_committed
+        if (verdict.trusted and not founds_again) or self.flagged or self._flag_cleared:
             return False
         self._flag(flagged=True)
         return True
 
     def lost(self) -> None:
-        """This node knows by itself that its disk has lost something."""
+        """Flag this node, because it has found out by itself that its disk lost data."""
         self._flag(flagged=True)
 
-    def acquit(self) -> None:
-        """Nobody relies on what this node promised before the loss. Whoever still remembers some of it does not know
-        that yet."""
+    def clear_flag(self) -> None:
+        """Clear the flag, because nothing relies on this node's lost promises. Later negative verdicts are outdated."""
         self._flag(flagged=False)
-        self._acquitted = True
+        self._flag_cleared = True
         self._awaited.clear()
 
     def tick(self) -> None:
@@ -138,10 +143,10 @@ class Trust:
         if flagged != self.flagged:
             self.flagged, self._flag_unsaved, self.urgent = flagged, True, True
 
-    # ------------------------------------------------------------ the others
+    # ------------------------------------------------------------ the peers
 
     def connected(self, peer: Hello) -> None:
-        """Its `Standing` follows, perhaps behind other messages, or only when it is asked for again."""
+        """Note a new connection. The peer's `Standing` may follow other messages, or arrive only after a retry."""
         self._hellos[peer.node] = peer
         self.unanswered.add(peer.node)
 
@@ -149,7 +154,7 @@ class Trust:
         self.unanswered.discard(peer)
 
     def _holds_less(self, hello: Hello, standing: Standing) -> bool:
-        """The sender's disk lacks something that this node remembers of it."""
+        """Return whether the sender's disk lacks something that this node remembers about it."""
         known = self._known.get(hello.node)
         if known is None:
             return False
@@ -160,15 +165,15 @@ class Trust:
             return False
         return (bool(known.boot) and known.boot not in earlier) or self._is_less(standing, known)
 
-    def judge(self, hello: Hello, standing: Standing, settled: Configuration, configuration: Configuration) -> bool:
-        """Whether the sender's promises count. ``settled`` is the membership that is committed."""
+    def evaluate(self, hello: Hello, standing: Standing, settled: Configuration, configuration: Configuration) -> bool:
+        """Evaluate a peer's standing and return whether its promises count. ``settled`` is the committed membership."""
         peer, known = hello.node, self._known.get(hello.node)
         latest = configuration if peer in configuration.voters else settled
         self._hellos[peer] = hello
-        joined = peer in settled.members | configuration.members  # what it says before may change until then
+        joined = peer in settled.members | configuration.members  # a non-member's standing may change before it joins
         (self.ready.add if joined and not standing.flagged else self.ready.discard)(peer)
-        if not latest.leans_on(peer):
-            self._begin_anew(peer)  # nobody relies on what it promised, whatever it was
+        if not latest.relies_on(peer):
+            self._reset_note(peer)  # nothing relies on its earlier promises
             self.distrusted.discard(peer)
         elif self._holds_less(hello, standing) or standing.flagged:
             self.distrusted.add(peer)
@@ -180,14 +185,16 @@ class Trust:
                 self._remember(msgspec.structs.replace(note, boot=start, term=term))
         return peer not in self.distrusted
 
-    def heard(self, message: Message, index: int, entry_term: int | None) -> None:
-        """Promises are remembered. ``index``: what `durable_at_sender` says of ``message``; ``entry_term``: of that
-        entry."""
+    def record_promises(self, message: Message, index: int, entry_term: int | None) -> None:
+        """Remember the promises in ``message``.
+
+        ``index`` is `durable_at_sender` of the message, and ``entry_term`` is the term of that entry.
+        """
         note, hello = self._known.get(message.sender), self._hellos.get(message.sender)
         if note is None or hello is None or message.sender in self.distrusted:
             return
         if not hello.boot.startswith(note.boot):
-            return  # what its disk held when this process began has to be compared with earlier promises first
+            return  # the restarted peer's standing must first be compared with its earlier promises
         if message.term > note.term and _has_durable_term(message):
             note.term = message.term
             self._unsaved[note.node] = note
@@ -196,19 +203,21 @@ class Trust:
             self._unsaved[note.node] = note
 
     def settle(self, node: str, configuration: Configuration) -> None:
-        """That is the membership, as a committed entry says; told of each in order, as far as they are seen. ``node``
-        is this one. Who is no voter has no promises to keep, and what one of two has forgotten doesn't matter any
-        more."""
+        """Forget the promises that the committed ``configuration`` no longer relies on: those of non-voters, and the
+        lost ones of a voter in a pair.
+
+        Called in order for each committed membership that this node sees. ``node`` is this node's name.
+        """
         voters = configuration.voters
-        forgiven = {peer for peer in self.distrusted if not configuration.leans_on(peer)}
+        forgiven = {peer for peer in self.distrusted if not configuration.relies_on(peer)}
         for peer in [peer for peer in self._known if peer in forgiven or peer not in voters.all()]:
-            self._begin_anew(peer)
+            self._reset_note(peer)
         self.distrusted -= forgiven
-        self.ready &= configuration.members  # whoever comes back after it was out may have dropped all that it had
-        if self._awaited:  # an empty disk knows only the first members, who may be gone for good
+        self.ready &= configuration.members  # a removed node may have dropped all its data before it returns
+        if self._awaited:  # an empty disk knows only the initial members, which may be gone for good
             self._awaited = set(voters.all() - self._answered - {node})
 
-    def _begin_anew(self, peer: str) -> None:
+    def _reset_note(self, peer: str) -> None:
         hello = self._hellos.get(peer)
         if hello is None:
             del self._known[peer]
@@ -224,18 +233,18 @@ class Trust:
     def _is_less(standing: Standing, known: PeerNote) -> bool:
         if standing.term < known.term:
             return True  # it may have voted in a later term
-        # With a later term than that of the acknowledgement a leader may have replaced what was acknowledged.
+        # If the peer is in a later term, a leader may have replaced the entries that it acknowledged.
         acknowledged_since = standing.term == known.term
         return acknowledged_since and (standing.last_term, standing.last_index) < (known.acked_term, known.acked_index)
 
-    # ------------------------------------------------------------ what is to be written
+    # ------------------------------------------------------------ changes to write to the WAL
 
     @property
     def unsaved(self) -> bool:
         return self._flag_unsaved or bool(self._unsaved)
 
     def take_unsaved(self) -> tuple[list[PeerNote], bool | None]:
-        """Notes about peers, and the flag if it has changed."""
+        """Return the changed notes, and the flag if it changed, and mark them as saved."""
         notes, self._unsaved = [msgspec.structs.replace(note) for note in self._unsaved.values()], {}
         flag, self._flag_unsaved = self.flagged if self._flag_unsaved else None, False
         self.urgent = False
@@ -243,15 +252,17 @@ class Trust:
 
 
 def durable_at_sender(message: Message) -> int:
-    """The sender says that it has the log up to there on its disk; 0 if it says nothing. A leader counts itself like
-    anybody, so what it has is to be remembered too."""
+    """Return the index up to which ``message`` claims that its sender's log is durable, or 0.
+
+    A leader counts towards the quorum like any voter, so its heartbeats are promises too.
+    """
     if type(message) is AppendReply:
         return 0 if message.reject else message.index
     return message.durable if type(message) is Heartbeat else 0
 
 
 def _has_durable_term(message: Message) -> bool:
-    """What promises nothing leaves before the sender's disk has its term, which a crash may take back."""
+    """Return whether the sender's term was durable when it sent ``message``; other messages may precede the write."""
     match message:
         case AppendReply():
             return not message.reject
@@ -264,6 +275,6 @@ def _has_durable_term(message: Message) -> bool:
 
 
 def _starts(hello: Hello) -> list[bytes]:
-    """The latest first; one at least."""
+    """Return the start identifiers in ``hello``, latest first. There is always at least one, which may be empty."""
     boot = hello.boot
     return [boot[at : at + START_BYTES] for at in range(0, max(1, len(boot)), START_BYTES)]

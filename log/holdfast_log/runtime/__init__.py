@@ -1,1 +1,1 @@
-"""What a node stands on: time, threads, disk, connections, and their twins in memory."""
+"""A node's environment: time, threads, disk and connections, and their simulated counterparts."""

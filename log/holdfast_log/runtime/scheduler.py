@@ -1,7 +1,7 @@
-"""When and where the log's work runs: the event loop with threads for the disk, or a simulation's virtual time.
+"""Schedules the log's work, either on an event loop with disk threads or on a simulation's virtual time.
 
-Everything of a node that waits, sleeps or blocks asks its scheduler. So the very same node runs on an event loop, and
-on one heap of virtual events without threads, where a run can be repeated.
+Everything in a node that waits, sleeps or blocks goes through its scheduler. The same node can therefore run on an
+event loop, or deterministically on a single heap of virtual events without threads.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Any, Protocol
 
 Done = Callable[[Any, BaseException | None], None]
 Submit = Callable[[Callable[[], Any], Done], None]
-"""Run a job where it may block, then the second function, on the loop's thread, with its result or its error."""
+"""Runs a blocking job, then calls the second function on the loop's thread with the job's result or error."""
 
 
 class Timer(Protocol):
@@ -22,16 +22,16 @@ class Timer(Protocol):
 
 
 class Worker(Protocol):
-    """Runs jobs that block, one after the other, in the order in which they were submitted."""
+    """Runs blocking jobs one at a time, in the order of submission."""
 
     def submit(self, job: Callable[[], Any], done: Done) -> None: ...
     def stop(self) -> None:
-        """After the jobs that were submitted. Blocks."""
+        """Finish the submitted jobs, then stop. Blocks."""
 
 
 class Scheduler(Protocol):
     def now(self) -> float:
-        """Seconds of a clock that never goes back; only differences mean something."""
+        """Return the time of a monotonic clock in seconds."""
 
     def call_soon(self, callback: Callable[[], object]) -> object: ...
     def call_later(self, seconds: float, callback: Callable[[], object]) -> Timer: ...
@@ -49,7 +49,7 @@ class DiskThread:
         self._report = report
         self._jobs: SimpleQueue[tuple[Callable[[], Any], Callable[[Any, BaseException | None], None]] | None]
         self._jobs = SimpleQueue()
-        # A daemon: when the disk hangs, the process must still be able to end.
+        # A daemon thread, so that the process can exit even if the disk hangs.
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
         self._thread.start()
 
@@ -57,7 +57,7 @@ class DiskThread:
         self._jobs.put((job, done))
 
     def stop(self) -> None:
-        """After the jobs that were submitted. Blocks."""
+        """Finish the submitted jobs, then stop. Blocks."""
         self._jobs.put(None)
         self._thread.join()
 
@@ -67,13 +67,13 @@ class DiskThread:
             result, error = None, None
             try:
                 result = job()
-            except BaseException as failure:  # noqa: BLE001 - whatever it is, the loop's thread decides what it means
+            except BaseException as failure:  # noqa: BLE001 - passed to the callback on the loop's thread
                 error = failure
             self._report(done, result, error)
 
 
 class LoopScheduler:
-    """The real one, on the event loop that runs when it is made."""
+    """Implements `Scheduler` on the event loop that is running when it is created."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()

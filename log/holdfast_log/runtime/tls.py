@@ -1,4 +1,4 @@
-"""A node's certificates for whatever listens and dials: read again when their files change."""
+"""A node's TLS certificates for listening and dialling, reloaded when their files change."""
 
 from __future__ import annotations
 
@@ -20,12 +20,16 @@ EXPIRES_SOON_SECONDS = 7 * 86_400.0
 
 
 class TlsError(OSError):
-    """A file can't be used, or the other side is not whom we want to talk to. The message is for people."""
+    """A certificate file is unusable, or the peer is not the expected one. The message is suitable for users."""
 
 
 class TlsFiles(msgspec.Struct, frozen=True):
-    """Paths of PEM files. ``ca``: who signs the certificates that the other side must show; empty: it need not when it
-    dials, and is checked by the system's authorities when it is dialled. Who only dials may have no certificate."""
+    """Paths of PEM files.
+
+    ``ca`` is the authority that must have signed the peer's certificate. If it is empty, clients need no certificate,
+    and servers are verified against the system's authorities. A process that only dials may have no certificate of its
+    own.
+    """
 
     certificate: str = ""
     key: str = ""
@@ -33,48 +37,51 @@ class TlsFiles(msgspec.Struct, frozen=True):
 
 
 class TlsMaterial(msgspec.Struct, frozen=True, dict=True):
-    """What the files hold."""
+    """The contents of the TLS files, and the SSL contexts built from them."""
 
     certificate: bytes
     key: bytes
     ca: bytes
     expires_at: float
-    """In seconds since the epoch; 0: there is no certificate."""
+    """Expiry of the certificate in seconds since the epoch; 0 if there is none."""
     server: ssl.SSLContext
     dials: ssl.SSLContext
 
     @cached_property
     def client(self) -> ssl.SSLContext:
-        """For dialling. The system's authorities take a while to read, and few nodes ever need them."""
+        """The context for dialling. The system's authorities are loaded lazily, as that is slow and rarely needed."""
         if not self.ca:
             self.dials.load_default_certs()
         return self.dials
 
 
 class Tls:
-    """One identity. Any thread may ask for `material`."""
+    """One TLS identity. Any thread may read `material`."""
 
     def __init__(self, files: TlsFiles, *, protocols: tuple[str, ...] = ()) -> None:
-        """``protocols`` are offered to clients that ask (ALPN). Raises TlsError."""
+        """Load the files. ``protocols`` are offered to clients through ALPN. Raises TlsError."""
         self.files = files
         self._protocols = protocols
-        self._stamp = self._look()
+        self._stamp = self._file_stamps()
         self._material = self._read()
 
     @property
     def material(self) -> TlsMaterial:
-        """For the next connection. What can't be used, perhaps because only one of two files was replaced yet, is
-        reported, and the earlier material stays in use."""
+        """The material for the next connection, reloaded if the files have changed.
+
+        If the new files are unusable, perhaps because only one of two was replaced so far, the error is logged and the
+        previous material stays in use.
+        """
         try:
-            stamp = self._look()
+            stamp = self._file_stamps()
             if stamp != self._stamp:
                 self._stamp = stamp
                 self._material = self._read()
-                logger.info("%s were read again", ", ".join(self._paths()))
+                logger.info("reloaded %s", ", ".join(self._paths()))
         except TlsError as error:
             if self._problem != str(error):
                 self._problem = str(error)
-                logger.error("%s; the certificate from before stays in use", error)
+                logger.error("%s; the previous certificate stays in use", error)
         else:
             self._problem = ""
         return self._material
@@ -84,7 +91,7 @@ class Tls:
     def _paths(self) -> list[str]:
         return [path for path in (self.files.certificate, self.files.key, self.files.ca) if path]
 
-    def _look(self) -> list[tuple[int, int, int]]:
+    def _file_stamps(self) -> list[tuple[int, int, int]]:
         found = []
         for path in self._paths():
             try:
@@ -99,7 +106,7 @@ class Tls:
         contents = {path: _content(path) for path in self._paths()} | {"": b""}
         server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        client.check_hostname = False  # it is a node's name that counts, see `names`
+        client.check_hostname = False  # the node's name is checked instead, see `connections.dial`
         if self._protocols:
             server.set_alpn_protocols(list(self._protocols))
         for context in (server, client):
@@ -109,7 +116,7 @@ class Tls:
                     context.load_cert_chain(files.certificate, files.key, _no_password)
             except (ssl.SSLError, ValueError) as error:
                 raise TlsError(
-                    f"{files.certificate} and {files.key} are no certificate with its key: {error}"
+                    f"{files.certificate} and {files.key} are not a certificate and its key: {error}"
                 ) from error
             if files.ca:
                 try:
@@ -121,7 +128,7 @@ class Tls:
         certificate = contents[files.certificate]
         try:
             expires = expires_at(certificate) if certificate else 0.0
-        except ValueError as error:  # OpenSSL also takes some old forms
+        except ValueError as error:  # OpenSSL also accepts some obsolete formats
             raise TlsError(f"{files.certificate}: {error}") from error
         if certificate and expires < time.time() + EXPIRES_SOON_SECONDS:
             when = datetime.fromtimestamp(expires, UTC).isoformat(" ", "minutes")
@@ -140,7 +147,7 @@ def _content(path: str) -> bytes:
 
 
 def _no_password() -> str:
-    """Otherwise OpenSSL would ask for it on the terminal."""
+    """Refuse an encrypted key, for which OpenSSL would otherwise prompt on the terminal."""
     raise ValueError("the key is encrypted")
 
 
@@ -154,20 +161,21 @@ _NOT_TLS = (
 
 
 def why(error: BaseException) -> str:
-    """What is wrong between us and the other side."""
+    """Return a readable reason for a failed connection or handshake."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"its certificate is refused: {error.verify_message}"
     if isinstance(error, ssl.SSLError):
         reason = error.reason or ""
         if reason == "PEER_DID_NOT_RETURN_A_CERTIFICATE":
-            return "it shows no certificate"
+            return "it presented no certificate"
         if reason in _NOT_TLS:
             return "it does not speak TLS"
         if "ALERT" in reason:
             return f"it refuses our certificate or protocol: {reason.partition('ALERT_')[2].replace('_', ' ').lower()}"
         return f"TLS failed: {reason or error}"
-    if isinstance(error, ConnectionError) and not isinstance(error, ConnectionAbortedError):  # that is a timeout's
-        return "it went away during the TLS handshake"
+    # ConnectionAbortedError means a timeout
+    if isinstance(error, ConnectionError) and not isinstance(error, ConnectionAbortedError):
+        return "it disconnected during the TLS handshake"
     return str(error)
 
 
@@ -176,8 +184,9 @@ _VERSION, _UTC_TIME = 0xA0, 0x17
 
 
 def expires_at(pem: bytes) -> float:
-    """Until when the first certificate is valid, in seconds since the epoch: the one thing in it that Python's ssl does
-    not tell about one's own. Raises ValueError.
+    """Return the expiry of the first certificate in ``pem``, in seconds since the epoch. Raises ValueError.
+
+    Python's ssl module does not expose this for a process's own certificate.
 
     ::
 
@@ -196,21 +205,21 @@ def expires_at(pem: bytes) -> float:
         years = "%y" if tag == _UTC_TIME else "%Y"
         return datetime.strptime(text.decode(), f"{years}%m%d%H%M%SZ").replace(tzinfo=UTC).timestamp()
     except IndexError as error:
-        raise ValueError("the certificate is cut off") from error
+        raise ValueError("the certificate is truncated") from error
 
 
 def _parts(data: bytes) -> list[tuple[int, bytes]]:
-    """Tag and content of each element in a row."""
+    """Return the tag and content of each consecutive DER element in ``data``."""
     parts, at = [], 0
     while at < len(data):
         tag, length = data[at], data[at + 1]
         at += 2
-        if length & 0x80:  # the length of the length
+        if length & 0x80:  # long form: the low bits are the size of the length field
             size = length & 0x7F
             length = int.from_bytes(data[at : at + size], "big")
             at += size
         if at + length > len(data):
-            raise ValueError("the certificate is cut off")
+            raise ValueError("the certificate is truncated")
         parts.append((tag, data[at : at + length]))
         at += length
     return parts

@@ -1,4 +1,4 @@
-"""The same certificates for what gRPC listens on and dials."""
+"""Adapts a node's `Tls` identity to gRPC servers and channels."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from holdfast_log.runtime.tls import Tls, TlsMaterial
 
 
 def server_credentials(tls: Tls) -> grpc.ServerCredentials:
-    """Asked for with each handshake, so files that changed count from the next connection on."""
+    """Return credentials that are checked at each handshake, so changed files apply from the next connection on."""
     used = tls.material
 
     def changed() -> grpc.ServerCertificateConfiguration | None:
@@ -21,7 +21,7 @@ def server_credentials(tls: Tls) -> grpc.ServerCredentials:
         used = material
         return _configuration(material)
 
-    # Its stubs don't know that None means "as before".
+    # The type stubs don't allow None, which means "unchanged".
     return grpc.dynamic_ssl_server_credentials(_configuration(used), changed, bool(used.ca))  # type: ignore[arg-type]
 
 
@@ -36,7 +36,7 @@ def channel_credentials(tls: Tls) -> grpc.ChannelCredentials:
 
 
 def peer_names(auth_context: Mapping[str, object]) -> frozenset[str] | None:
-    """As `connections.names`, of `ServicerContext.auth_context`."""
+    """Return the names in the peer's certificate from `ServicerContext.auth_context`, like `connections.names`."""
     found = auth_context.get("x509_subject_alternative_name")
     if not isinstance(found, list | tuple):
         return None

@@ -1,8 +1,8 @@
-"""A scheduler without clock, event loop or threads: one heap of events in the order of their virtual time.
+"""A deterministic scheduler without clock, event loop or threads: one heap of events ordered by virtual time.
 
-What happens at the same time happens in the order in which it was asked for; so the same program does the same again.
-A worker's job takes the time that ``job_seconds`` says, runs at its end in one piece, and is reported in an event of
-its own, so that a crash may come in between: done, but nobody knows.
+Events with the same time run in the order in which they were scheduled, so every run of a program is identical. A
+worker's job takes ``job_seconds``, runs atomically at the end of that time, and reports its result in a separate event.
+A crash can therefore fall between a job's completion and its callback.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from holdfast_log.runtime.scheduler import Done, Scheduler
 
 
 class Event:
-    """Also the handle to cancel it by."""
+    """A scheduled callback, and the handle that cancels it."""
 
     __slots__ = ("callback",)
 
@@ -31,13 +31,13 @@ class VirtualTime:
     """Implements `Scheduler`."""
 
     def __init__(self, job_seconds: Callable[[str], float] = lambda worker: 0.0) -> None:
-        """``job_seconds`` is asked for each job how long it takes the worker of that name."""
-        self.events = 0  # that happened
+        """``job_seconds`` returns the duration of the next job of the worker with the given name."""
+        self.events = 0  # number of events that have run
         self.job_seconds = job_seconds
         self._now = 0.0
         self._asked = 0
         self._heap: list[tuple[float, int, Event]] = []
-        """When, and which came first; no two are equal, so events are never compared."""
+        """(time, sequence number, event). Sequence numbers are unique, so events are never compared."""
 
     def now(self) -> float:
         return self._now
@@ -55,24 +55,24 @@ class VirtualTime:
         return VirtualWorker(self, lambda: self.job_seconds(name))
 
     def step(self) -> bool:
-        """Let the next event happen; False when there is none."""
+        """Run the next event. Return False if there is none."""
         if self._next_at() is None:
             return False
         self._now, _, event = heapq.heappop(self._heap)
-        assert event.callback is not None, "_next_at takes away those that were cancelled"
+        assert event.callback is not None, "_next_at removes cancelled events"
         self.events += 1
         event.callback()
         return True
 
     def run(self, seconds: float) -> None:
-        """Everything that happens within the next ``seconds``."""
+        """Run all events within the next ``seconds``."""
         end = self._now + seconds
         while (at := self._next_at()) is not None and at <= end:
             self.step()
         self._now = end
 
     def run_until(self, condition: Callable[[], bool], seconds_max: float = 60.0) -> bool:
-        """Until ``condition`` holds, asked after each event; returns whether it does."""
+        """Run events until ``condition`` holds, checking after each one. Return whether it holds."""
         end = self._now + seconds_max
         while not condition():
             at = self._next_at()
@@ -82,7 +82,7 @@ class VirtualTime:
         return True
 
     def _next_at(self) -> float | None:
-        """When the next event happens."""
+        """Return the time of the next event, or None if there is none."""
         while self._heap and self._heap[0][2].callback is None:
             heapq.heappop(self._heap)
         return self._heap[0][0] if self._heap else None
@@ -94,12 +94,12 @@ class VirtualWorker:
     def __init__(self, time: Scheduler, job_seconds: Callable[[], float]) -> None:
         self._time = time
         self.job_seconds = job_seconds
-        self._free_at = 0.0  # when the jobs that were submitted are done
+        self._free_at = 0.0  # time at which all submitted jobs are finished
         self._jobs: deque[tuple[Callable[[], Any], Done]] = deque()
         self._stopped = False
 
     def submit(self, job: Callable[[], Any], done: Done) -> None:
-        assert not self._stopped, "no job comes after stop"
+        assert not self._stopped, "no job may be submitted after stop"
         self._jobs.append((job, done))
         now = self._time.now()
         self._free_at = max(self._free_at, now) + self.job_seconds()
@@ -111,17 +111,17 @@ class VirtualWorker:
         self._stopped = True
 
     def crash(self) -> None:
-        """The process ends: what was not done yet never is."""
+        """Discard the pending jobs, as the end of the process would."""
         self._jobs.clear()
         self._stopped = True
 
     def _run_next(self) -> None:
         if not self._jobs:
-            return  # it was stopped
+            return  # the worker was stopped
         job, done = self._jobs.popleft()
         result, error = None, None
         try:
             result = job()
-        except BaseException as failure:  # noqa: BLE001 - whoever submitted the job decides what it means
+        except BaseException as failure:  # noqa: BLE001 - passed to the submitter's callback
             error = failure
         self._time.call_soon(lambda: done(result, error))

@@ -1,7 +1,7 @@
-"""What a node's journal holds on the platter, read there independently of what the node believes.
+"""An independent model of what a node's WAL durably holds, read from the simulated disk.
 
-Whoever asks whether a promise is durable must not ask the one who promised. This reads each flush when it has arrived,
-with the journal's own decoding of flushes and records, and keeps one simple list per group.
+A check that a promise is durable must not rely on the node that made it. This module decodes each flush once it is
+synced, with the WAL's own decoders, into one plain list per group.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ class DurableGroup:
 
 
 Watch = Callable[[int, DurableGroup, ScannedRecord, int], None]
-"""Group number, the group before it takes in the record, the record, the checksum of its payload."""
+"""Receives the group's number, the group before the record is applied, the record, and its payload's checksum."""
 
 
 DurableState = tuple[dict[int, DurableGroup], list[tuple[str, int, int]], int, dict[str, int]]
@@ -69,13 +69,13 @@ class DurableLog:
     def __init__(self, disk: SimulatedDisk, directory: str, watch: Watch) -> None:
         self.groups: dict[int, DurableGroup] = {}
         self.flushes: list[tuple[str, int, int]] = []
-        """Where each flush lies: segment, begin and end of what its checksums cover."""
+        """For each flush, its segment and the start and end of the bytes that its checksums cover."""
 
         self._disk = disk
         self._prefix = f"{directory}/"
         self._watch = watch
         self._next_flush = 1
-        self._positions: dict[str, int] = {}  # behind what was read, by segment
+        self._positions: dict[str, int] = {}  # by segment, the offset after the last flush read
 
     def group(self, number: int) -> DurableGroup:
         found = self.groups.get(number)
@@ -84,24 +84,24 @@ class DurableLog:
         return found
 
     def synced(self, path: str) -> None:
-        """The content of ``path`` has arrived."""
+        """Read the flushes that have become durable in ``path``."""
         if path.startswith(self._prefix) and path.endswith(SEGMENT_SUFFIX):
             self._read(path)
 
     def power_lost(self) -> None:
-        """What was on its way may have arrived all the same."""
+        """Read all segments after a power failure, as unsynced writes may have survived it."""
         for path in self._disk.paths():
             self.synced(path)
 
     def copy(self) -> DurableState:
-        """What is known, to be kept for `replaced`."""
+        """Return a copy of the state, to pass to `replaced` later."""
         return copy.deepcopy((self.groups, self.flushes, self._next_flush, self._positions))
 
     def replaced(self, disk: SimulatedDisk, state: DurableState | None = None) -> None:
-        """The machine has another disk, with nothing on it, or with what ``state`` says."""
+        """Switch to another disk, which is empty or holds ``state``."""
         self._disk = disk
         groups, self.flushes, self._next_flush, self._positions = state or ({}, [], 1, {})
-        for number, group in self.groups.items():  # others look at these very objects
+        for number, group in self.groups.items():  # update in place, as the checks hold references to these objects
             now = groups.get(number, DurableGroup())
             group.term, group.vote, group.first = now.term, now.vote, now.first
             group.trimmed_term, group.entries = now.trimmed_term, now.entries
@@ -111,7 +111,7 @@ class DurableLog:
         try:
             seed = nonce_seed(decode_segment_header(data[:SECTOR_BYTES]).nonce)
         except BadHeader:
-            return  # a rotten one, which the node finds out by itself
+            return  # a damaged header, which the node detects by itself
         position = self._positions.get(path, SECTOR_BYTES)
         while (header := decode_flush_header(data, position, seed)) is not None:
             span = flush_span(header.body_bytes)

@@ -1,6 +1,4 @@
-"""What happened in a run: a hash over all of it, the last lines for people, the milestones that it reached, and the
-promise that it broke.
-"""
+"""The record of a run: a hash of all events, the latest events as text, milestones reached, and violations."""
 
 from __future__ import annotations
 
@@ -10,8 +8,7 @@ from collections.abc import Callable
 
 
 class Violation(Exception):
-    """An invariant does not hold. ``rule`` is its short name, the same whatever the run: a smaller run that breaks the
-    same rule shows the same mistake."""
+    """An invariant was violated. ``rule`` is its stable short name, by which shrinking recognises the same bug."""
 
     def __init__(self, rule: str, what: str) -> None:
         super().__init__(f"{rule}: {what}")
@@ -20,7 +17,7 @@ class Violation(Exception):
 
 
 def require(condition: object, rule: str, what: str) -> None:
-    """Raises Violation. ``what`` is made by the caller in any case: keep it cheap where this is asked often."""
+    """Raise Violation unless ``condition`` holds. ``what`` is always built, so keep it cheap on hot paths."""
     if not condition:
         raise Violation(rule, what)
 
@@ -43,7 +40,7 @@ class History:
 
     @property
     def digest(self) -> str:
-        """Equal for two runs in which the same happened at the same times."""
+        """A hash that is equal for two runs with the same events at the same times."""
         return self._hash.hexdigest()
 
     @property
@@ -52,7 +49,7 @@ class History:
 
 
 class Milestones:
-    """States that runs should reach now and then: a simulation that never does proves less than it seems to."""
+    """Counts the interesting states that a run reaches. A simulation that never reaches them proves little."""
 
     def __init__(self, note: Callable[[str], None]) -> None:
         self.reached: Counter[str] = Counter()

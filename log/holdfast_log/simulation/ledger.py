@@ -1,13 +1,12 @@
-"""What may never be true of a public log, held against a model that reads each committed entry once; and producers, who
-put it to the test.
+"""The invariants of a public log, checked against a model that reads each committed entry once, and a test producer.
 
 The rules:
 
 ==================  ====================================================================================================
-appended once       a producer's sequence is in the log once, behind the one before it
-where it was said   what was acknowledged lies at the offsets that were named, and nowhere else
-all readers alike   whoever reads an offset reads the record that was appended there
-nothing missed      who asks for the end of the log is told of all that was acknowledged before
+appended once       each sequence of a producer is in the log once, after its predecessor
+at its offset       acknowledged records are at the offsets that were reported, and nowhere else
+all readers alike   every reader of an offset reads the record that was appended there
+nothing missed      the reported end of the log covers everything acknowledged before the request
 ==================  ====================================================================================================
 """
 
@@ -25,21 +24,23 @@ from holdfast_log.types import Entry, EntryKind, LogError
 
 
 class Ledger:
+    """The model of one public log."""
+
     def __init__(self) -> None:
         self.records: list[bytes] = []
-        """By offset; trimmed ones as well."""
+        """All records by offset, including trimmed ones."""
 
         self.acknowledged = 0
-        """Somebody was told that there are so many."""
+        """The offset after the last record that was acknowledged to a producer."""
 
         self.applied = 0
         self._next_sequences: dict[bytes, int] = {}
 
     def on_entry(self, entry: Entry) -> None:
-        """``entry`` is handed over somewhere, perhaps not for the first time."""
+        """Apply an entry that some replica was delivered, unless it is already applied."""
         if entry.index <= self.applied:
             return
-        assert entry.index == self.applied + 1, "no entry is handed over before the one before it"
+        assert entry.index == self.applied + 1, "entries are delivered in order"
         self.applied = entry.index
         if entry.kind is not EntryKind.NORMAL:
             return
@@ -47,7 +48,7 @@ class Ledger:
         if not isinstance(header, RecordsHeader):
             return
         follows = header.first_offset == len(self.records)
-        require(follows, "appended once", f"entry {entry.index} begins at {header.first_offset}, {len(self.records)}")
+        require(follows, "appended once", f"entry {entry.index} starts at {header.first_offset}, {len(self.records)}")
         for append in header.appends:
             expected = self._next_sequences.get(append.producer_id, append.first_sequence)
             right = append.first_sequence == expected
@@ -56,25 +57,25 @@ class Ledger:
         self.records += decode_records(entry.payload, header, 0, header.count, len(entry.payload))
 
     def on_appended(self, records: Sequence[bytes], first_sequence: int, places: Sequence[Appended]) -> None:
-        """A producer was told where its ``records`` went."""
+        """Check the offsets that a producer received for ``records``."""
         for place in places:
             if place.first_offset is None:
                 continue
             start = place.first_sequence - first_sequence
             sent = list(records[start : start + place.count])
             end = place.first_offset + place.count
-            there = self.records[place.first_offset : end]
-            require(there == sent, "where it was said", f"{place}: {sent} was sent, there is {there}")
+            stored = self.records[place.first_offset : end]
+            require(stored == sent, "at its offset", f"{place}: sent {sent}, found {stored}")
             self.acknowledged = max(self.acknowledged, end)
 
     def on_tail(self, asked_at: int, next_offset: int) -> None:
-        """Somebody asked when ``asked_at`` records were acknowledged, and was told that the next is ``next_offset``."""
-        all_of_it = asked_at <= next_offset <= len(self.records)
-        require(all_of_it, "nothing missed", f"the log ends at {next_offset}, acknowledged were {asked_at}")
+        """Check the end of the log, ``next_offset``, reported to a request made when ``asked_at`` were acknowledged."""
+        complete = asked_at <= next_offset <= len(self.records)
+        require(complete, "nothing missed", f"the log ends at {next_offset}, but {asked_at} were acknowledged")
 
     def on_read(self, offset: int, records: Sequence[bytes]) -> None:
-        there = self.records[offset : offset + len(records)]
-        require(there == list(records), "all readers alike", f"at {offset} somebody reads {records}, there is {there}")
+        stored = self.records[offset : offset + len(records)]
+        require(stored == list(records), "all readers alike", f"read {records} at {offset}, expected {stored}")
 
 
 PATIENCE_SECONDS = 1.0
@@ -84,14 +85,14 @@ AskLog = Callable[[PublicLog], None]
 
 
 class Logs(Protocol):
-    """Where public logs can be reached."""
+    """Access to the public logs of a simulated cluster."""
 
     def ask_log(self, ask: AskLog) -> None:
-        """``ask`` runs in the process of a node, soon, or never; if possible of the one that leads."""
+        """Run ``ask`` in a node's process, preferably the leader's. It may run later, or never."""
 
 
 class Producer:
-    """Appends its records to a public log, in order, and sends again what it is not sure of."""
+    """Appends records to a public log in order, and retries each append until it is acknowledged."""
 
     def __init__(self, number: int, logs: Logs, ledger: Ledger, time: VirtualTime, history: History) -> None:
         self._name = b"producer-%d" % number
@@ -99,8 +100,8 @@ class Producer:
         self._ledger = ledger
         self._time = time
         self._history = history
-        self._waiting: list[list[bytes]] = []  # the first is under way
-        self._sequence = 0  # of the first record of that
+        self._waiting: list[list[bytes]] = []  # the first is in flight
+        self._sequence = 0  # the sequence of the first record in flight
         self._made = 0
         self._tries = 0
 
@@ -116,7 +117,7 @@ class Producer:
             self._try()
 
     def _try(self) -> None:
-        """Whatever came of earlier tries is not heard any more."""
+        """Start a new attempt. The outcomes of earlier ones are ignored from now on."""
         self._tries += 1
         attempt = self._tries
         self._logs.ask_log(lambda log: self._ask(log, attempt))

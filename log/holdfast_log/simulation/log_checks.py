@@ -1,16 +1,16 @@
-"""What may never be true of a replicated log, asked at every step against all that is known of all nodes.
+"""The safety invariants of a replicated log, checked at every step against the state of all nodes.
 
-The rules, by the names that a Violation carries:
+The rules, by the name that a Violation carries:
 
 ==================  ====================================================================================================
 one leader          at most one node leads a group in a term
-one vote            a node votes for one candidate in a term, over all its restarts
-promise             what a message or an answer claims is durable at whoever makes the claim, when it leaves
-log matching        an index and a term say which entry it is, and the term of the one before it
+one vote            a node votes for one candidate in a term, across all its restarts
+promise             whatever a message claims is durable on its sender when it is sent
+log matching        an index and a term determine the entry, and the term of its predecessor
 leader complete     a new leader has every entry that was committed in an earlier term
-same entries        everybody is handed the same entry at an index
-majority            what is committed is durable on a majority when that is first known; nobody ever cuts it off
-never back          term, vote and commit index never go back on a node, over its restarts neither
+same entries        every replica is delivered the same entry at an index
+majority            an entry is durable on a majority when it is first committed, and is never truncated
+never back          a node's term, vote and commit index never regress, even across restarts
 ==================  ====================================================================================================
 """
 
@@ -31,7 +31,7 @@ from holdfast_log.simulation.history import Milestones, require
 from holdfast_log.types import Entry
 
 State: TypeAlias = tuple[int, int, str, bool, int, str]
-"""Term, commit index, vote and whether it leads, as a node believes; term and vote on its disk."""
+"""A node's term, commit index, vote and leadership in memory, followed by the term and vote on its disk."""
 
 NOTHING_SEEN: State = (0, 0, "", False, 0, "")
 
@@ -42,25 +42,25 @@ def durable_form(entry: Entry) -> DurableEntry:
 
 @dataclass(slots=True)
 class GroupChecks:
-    """One group on all its nodes. ``disks`` says what each has on its platter."""
+    """The checks of one group across all its nodes. ``disks`` holds each node's durable log."""
 
     number: int
     disks: Mapping[str, DurableGroup]
     milestones: Milestones
     committed: list[DurableEntry] = field(default_factory=list)
-    """The one and only history, as far as any leader knows it."""
+    """The committed entries, as far as any leader knows them."""
 
-    _committed_in: list[int] = field(default_factory=list)  # the term in which it was, for each
+    _committed_in: list[int] = field(default_factory=list)  # for each entry, the term in which it was committed
     _leaders: dict[int, str] = field(default_factory=dict)
     _votes: dict[tuple[str, int], str] = field(default_factory=dict)
     _entries: dict[tuple[int, int], tuple[DurableEntry, int]] = field(default_factory=dict)
-    _lost_disks: dict[str, DurableGroup] = field(default_factory=dict)  # as they were
-    _seen: dict[str, State] = field(default_factory=dict)  # of the nodes that run
+    _lost_disks: dict[str, DurableGroup] = field(default_factory=dict)  # their content when they were lost
+    _seen: dict[str, State] = field(default_factory=dict)  # the last state of each running node
 
-    # ------------------------------------------------------------ what arrives on a disk
+    # ------------------------------------------------------------ durable records
 
     def on_record(self, node: str, group: DurableGroup, record: ScannedRecord, checksum: int) -> None:
-        """``group`` is as it was before."""
+        """Check a record that became durable. ``group`` is the state before the record."""
         if record.kind <= ENTRY_KIND_MAX:
             self._on_entry(node, group, DurableEntry(record.term, record.index, record.kind, checksum))
         elif record.kind == RecordKind.HARD_STATE:
@@ -79,16 +79,16 @@ class GroupChecks:
         if entry.index <= group.last:
             self._on_cut(node, group, entry.index)
         previous = group.term_at(entry.index - 1)
-        require(previous is not None, "log matching", f"{node} writes {entry} of {self} behind a gap")
+        require(previous is not None, "log matching", f"{node} writes {entry} of {self} after a gap")
         assert previous is not None
         known = self._entries.setdefault((entry.index, entry.term), (entry, previous))
         same = known == (entry, previous)
-        require(same, "log matching", f"{node} has {entry} of {self} behind term {previous}, others {known}")
+        require(same, "log matching", f"{node} has {entry} of {self} after term {previous}, others {known}")
 
     def _on_cut(self, node: str, group: DurableGroup, start: int) -> None:
         for index in range(max(start, group.first), group.last + 1):
             lost = index <= len(self.committed) and group.term_at(index) == self.committed[index - 1].term
-            require(not lost, "majority", f"{node} cuts off entry {index} of {self}, which is committed")
+            require(not lost, "majority", f"{node} truncates entry {index} of {self}, which is committed")
 
     def _on_state(self, node: str, group: DurableGroup, record: ScannedRecord) -> None:
         require(record.term >= group.term, "never back", f"the term of {node} in {self} goes back to {record.term}")
@@ -98,41 +98,44 @@ class GroupChecks:
             require(earlier == vote, "one vote", f"{node} votes for {earlier} and {vote} in term {record.term}")
 
     def lose_disk(self, node: str) -> None:
-        """What ``node`` has acknowledged still counts: the answer may be on its way. Not its votes: it may vote again,
-        which counts only among two."""
+        """Record that ``node`` lost its disk.
+
+        Its acknowledgements still count, as they may be in flight. Its votes are forgotten: it may vote again, which
+        counts only among two voters.
+        """
         disk = self.disks[node]
         self._lost_disks[node] = replace(disk, entries=list(disk.entries))
         self._votes = {(voter, term): vote for (voter, term), vote in self._votes.items() if voter != node}
 
-    # ------------------------------------------------------------ what a node says
+    # ------------------------------------------------------------ sent messages
 
     def on_sent(self, message: Content) -> None:
         disk, term = self.disks[message.sender], message.term
         match message:
             case VoteReply(granted=True):
                 mine = (disk.term, disk.vote)
-                require(mine == (term, message.to), "promise", f"{message} leaves while {mine} is durable")
+                require(mine == (term, message.to), "promise", f"{message} is sent while {mine} is durable")
             case RequestVote():
                 mine = (disk.term, disk.vote)
-                require(mine == (term, message.sender), "promise", f"{message} leaves while {mine} is durable")
+                require(mine == (term, message.sender), "promise", f"{message} is sent while {mine} is durable")
             case AppendReply(reject=False):
-                require(disk.term == term, "promise", f"{message} leaves while term {disk.term} is durable")
+                require(disk.term == term, "promise", f"{message} is sent while term {disk.term} is durable")
                 self._require_durable(disk, message.index, message)
             case SnapshotReply(ok=True):
                 self._require_durable(disk, message.index, message)
             case ReadIndexReply():
                 known = message.index <= len(self.committed)
-                require(known, "same entries", f"{message} of {self} names what is not committed")
+                require(known, "same entries", f"{message} of {self} has an uncommitted index")
             case _:
                 pass
 
     def _require_durable(self, disk: DurableGroup, index: int, message: Message) -> None:
-        require(disk.last >= index, "promise", f"{message} of {self} leaves while the log ends at {disk.last}")
+        require(disk.last >= index, "promise", f"{message} of {self} is sent while the log ends at {disk.last}")
 
-    # ------------------------------------------------------------ what a node believes
+    # ------------------------------------------------------------ in-memory state
 
     def on_step(self, node: str, raft: Raft) -> None:
-        """Something happened in ``node``, most often in another group."""
+        """Check the state of ``node`` after it ran some code, which usually concerned another group."""
         disk = self.disks[node]
         now = (raft.term, raft.commit_index, raft.vote, raft.is_leader, disk.term, disk.vote)
         before = self._seen.get(node, NOTHING_SEEN)
@@ -149,15 +152,15 @@ class GroupChecks:
             self._on_commit(node, raft)
 
     def on_started(self, node: str) -> None:
-        """The process of ``node`` begins: what was only in memory is forgotten."""
+        """Forget the in-memory state of ``node``, whose process has restarted."""
         self._seen.pop(node, None)
 
     def on_handed_over(self, node: str, entries: Iterable[Entry]) -> None:
         for entry in entries:
             known = entry.index <= len(self.committed)
-            require(known, "same entries", f"{node} is handed entry {entry.index} of {self}, which is not committed")
+            require(known, "same entries", f"{node} receives entry {entry.index} of {self}, which is not committed")
             same = self.committed[entry.index - 1] == durable_form(entry)
-            require(same, "same entries", f"{node} is handed {durable_form(entry)}, others another one")
+            require(same, "same entries", f"{node} receives {durable_form(entry)}, unlike the other nodes")
 
     def _on_election(self, node: str, raft: Raft) -> None:
         other = self._leaders.setdefault(raft.term, node)
@@ -168,16 +171,16 @@ class GroupChecks:
             if entry.index < raft.log.first_index:
                 break
             if self._committed_in[entry.index - 1] >= raft.term:
-                continue  # elected late: it was paused while it counted its votes, and others were elected since
+                continue  # a stale leader: it was paused while counting votes, and others were elected since
             has = raft.log.term_at(entry.index) == entry.term
             require(has, "leader complete", f"{node} leads {self} without the committed {entry}")
 
     def _on_commit(self, node: str, raft: Raft) -> None:
-        """It is the first to know that more is committed."""
+        """Check and record the entries that ``node`` is the first to commit."""
         for index in range(len(self.committed) + 1, raft.commit_index + 1):
             term = raft.log.term_at(index)
             known = self._entries.get((index, term or 0))
-            require(known, "majority", f"{node} commits entry {index} of {self}, which is on nobody's disk")
+            require(known, "majority", f"{node} commits entry {index} of {self}, which is not on any disk")
             assert known is not None
             self.committed.append(known[0])
             self._committed_in.append(raft.term)

@@ -1,8 +1,8 @@
-"""One process on one simulated machine, from its start to its end: when its code runs, and whether it still does.
+"""One process on a simulated machine, which can be paused or killed at any named point.
 
-Everything that runs in it is an event of the world's `VirtualTime` and passes `run`. A process that is dead runs
-nothing any more; one that is paused (SIGSTOP, a frozen virtual machine) runs it when it goes on. Code that is in the
-midst of something when the process dies is unwound by `ProcessEnded`; nothing that it does on its way has an effect.
+All its code runs as events of the world's `VirtualTime`, through `Process.run`. A dead process runs nothing. A paused
+one (SIGSTOP, a frozen virtual machine) runs its events when it resumes. Code that is running when the process dies is
+unwound by `ProcessEnded`, and nothing that it does while unwinding has any effect.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ class VirtualExecutor(Executor):
         self.worker = process.worker(name)
 
     def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
-        raise NotImplementedError("jobs are given to the loop")
+        raise NotImplementedError("submit jobs through the loop's run_in_executor")
 
 
 class _Handle(asyncio.TimerHandle):
-    """Exceptions go up to the process: `asyncio.Handle` would catch all of them."""
+    """A handle that lets exceptions propagate to the process; `asyncio.Handle` would catch them all."""
 
     def run_now(self) -> None:
         if not self._cancelled:
@@ -46,18 +46,20 @@ class _Handle(asyncio.TimerHandle):
 
 
 class VirtualLoop(asyncio.AbstractEventLoop):
-    """The event loop that a simulated process finds when it asks asyncio for one. It has what the product uses:
-    callbacks, timers, tasks, futures, and executors whose jobs take virtual time. Sockets and the like are not
-    implemented: whoever wants them in a simulation finds out at once."""
+    """The asyncio event loop of a simulated process.
+
+    It implements what the product uses: callbacks, timers, tasks, futures, and executors whose jobs take virtual time.
+    Sockets are deliberately missing, so code that uses them in a simulation fails immediately.
+    """
 
     def __init__(self, process: Process, report: Callable[[BaseException], None]) -> None:
         self._process = process
         self._report = report
         self._default_executor: VirtualExecutor | None = None
-        self._tasks: dict[asyncio.Task[Any], None] = {}  # that are not done
+        self._tasks: dict[asyncio.Task[Any], None] = {}  # unfinished tasks
 
     def abandon(self) -> None:
-        """The process has ended, and with it what its tasks were doing. Those that never began would complain."""
+        """Discard the tasks of a dead process. Coroutines that never started are closed, to avoid warnings."""
         for task in self._tasks:
             coroutine = task.get_coro()
             abandon_task(task)
@@ -102,7 +104,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         return self.call_later(when - self.time(), callback, *args, context=context)
 
     def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
-        """It stays on the heap, and does nothing when its time comes."""
+        """Leave a cancelled timer on the heap, where it does nothing when it is due."""
 
     # ------------------------------------------------------------ futures and tasks
 
@@ -136,18 +138,17 @@ class VirtualLoop(asyncio.AbstractEventLoop):
     # ------------------------------------------------------------ errors
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
-        """What the real loop would only log is a mistake here, unless the process is dead: then tasks that never end
-        are as they should be."""
+        """Report an error that the real loop would only log, unless the process is dead and its tasks abandoned."""
         if self._process.alive:
             self._report(context.get("exception") or RuntimeError(context["message"]))
 
 
 class ProcessEnded(BaseException):
-    """Unwinds what the process was doing. Not an Exception: the code under it must not take it for a failure."""
+    """Unwinds the code of a killed process. It is not an Exception, so that this code can't handle it as a failure."""
 
 
 class Process:
-    """Implements `Scheduler`; ``loop`` does the same for code that asks asyncio."""
+    """A simulated process. It implements `Scheduler`; ``loop`` provides the same for code that uses asyncio."""
 
     def __init__(
         self,
@@ -160,9 +161,12 @@ class Process:
         on_ran: Callable[[], None],
         clock_rate: float = 1.0,
     ) -> None:
-        """``job_seconds``: how long a worker of that name takes for its next job. ``on_point``: a named point is
-        reached; it may `end` the process. ``report``: an exception that nobody in the process took. ``on_ran``: some
-        code of the process has run, and it lives."""
+        """Create a running process.
+
+        ``job_seconds`` returns the duration of the named worker's next job. ``on_point`` is called at each named point,
+        and may `end` the process. ``report`` receives unhandled exceptions. ``on_ran`` is called after each callback
+        that the process survives.
+        """
         self.name = name
         self.alive = True
         self.loop = VirtualLoop(self, report)  # type: ignore[abstract]  # has no sockets and signals, see there
@@ -173,9 +177,9 @@ class Process:
         self._on_ran = on_ran
         self._clock_rate = clock_rate
         self._paused = False
-        self._waiting: deque[Callable[[], object]] = deque()  # while it is paused
+        self._waiting: deque[Callable[[], object]] = deque()  # callbacks that became due while paused
 
-    # ------------------------------------------------------------ its life
+    # ------------------------------------------------------------ life cycle
 
     def run(self, work: Callable[[], object]) -> None:
         """Run ``work`` in this process."""
@@ -191,20 +195,20 @@ class Process:
             if self.alive:
                 self._on_ran()
         except ProcessEnded:
-            assert not self.alive, "only an end ends it"
-        except Exception as error:  # noqa: BLE001 - a mistake in what is simulated, which the world reports
+            assert not self.alive, "only a dead process raises ProcessEnded"
+        except Exception as error:  # noqa: BLE001 - a bug in the simulated code, which the world reports
             self._report(error)
         finally:
             leave_loop(outside, interrupted)
 
     def end(self) -> None:
-        """Nothing of it runs from here on."""
+        """Kill the process, so that none of its code runs from now on."""
         self.alive = False
         self._waiting.clear()
         self.loop.abandon()
 
     def point(self, name: str) -> None:
-        """The code has come to a named point, at which the process may end. Raises ProcessEnded."""
+        """Pass a named point at which the process may be killed. Raises ProcessEnded."""
         if self.alive:
             self._on_point(name)
         self.check_alive()
@@ -217,7 +221,7 @@ class Process:
         self._paused = True
 
     def resume(self) -> None:
-        """What was due meanwhile runs now, in its order."""
+        """Resume the process, and run the callbacks that became due meanwhile, in order."""
         self._paused = False
         waiting, self._waiting = self._waiting, deque()
         for work in waiting:
@@ -232,7 +236,7 @@ class Process:
         return self.call_later(0.0, callback)
 
     def call_later(self, seconds: float, callback: Callable[[], object]) -> Event:
-        if not self.alive:  # what is cleared away of it, whenever that is, must not be seen in the world's events
+        if not self.alive:  # garbage collection of a dead process happens at any time, and must not create events
             return Event(None)
         return self.time.call_later(seconds / self._clock_rate, lambda: self.run(callback))
 

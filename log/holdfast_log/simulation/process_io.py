@@ -1,5 +1,6 @@
-"""A machine's disk and connections as one process has them: each call is a named point at which the process may end,
-and what comes in is heard only while it runs.
+"""One simulated process's view of its machine's disk and connections.
+
+Each call is a named point at which the process may die, and network events are delivered only while it runs.
 """
 
 from __future__ import annotations
@@ -16,23 +17,23 @@ from holdfast_log.simulation.process import Process
 
 
 class ProcessDisk:
-    """Implements `files.Disk`. ``on_synced`` is told of each file whose content has arrived on the platter."""
+    """Implements `files.Disk`. ``on_synced`` is called with the path of each file whose content became durable."""
 
     def __init__(self, disk: SimulatedDisk, process: Process, on_synced: Callable[[str], None]) -> None:
         self._disk = disk
         self._process = process
         self._on_synced = on_synced
-        self._paths: dict[int, str] = {}  # of the open files
+        self._paths: dict[int, str] = {}  # paths of the open files, by handle
         self._locks: set[int] = set()
 
     def release_handles(self) -> None:
-        """The process has ended, the machine goes on: handles and locks are free, what was written is in the cache."""
+        """Release handles and locks because the process ended. Its unsynced writes stay in the machine's cache."""
         for handle in [*self._paths, *self._locks]:
             self._disk.close(handle)
         self._paths.clear()
         self._locks.clear()
 
-    # ------------------------------------------------------------ what changes something
+    # ------------------------------------------------------------ operations that change the disk
 
     def create(self, path: str) -> int:
         self._before("create")
@@ -84,7 +85,7 @@ class ProcessDisk:
         self._process.check_alive()
         self._disk.make_directory(path)
 
-    # ------------------------------------------------------------ what does not
+    # ------------------------------------------------------------ other operations
 
     def list_directory(self, path: str) -> list[str]:
         self._process.check_alive()
@@ -128,7 +129,7 @@ class ProcessDisk:
 
 
 class ProcessTransport:
-    """Implements `Transport`. ``on_sent`` is told of each message before it leaves."""
+    """Implements `Transport`. ``on_sent`` is called with each message before it is sent."""
 
     damaged = 0
 

@@ -1,1 +1,1 @@
-"""The journal of a node: segments on disk that hold the logs of all its groups."""
+"""A node's write-ahead log (WAL): the segment files that hold the logs of all its groups."""

@@ -10,10 +10,10 @@
     +-------+-----+--------+------+---------+--------+--------+---------+-----+---------+------+
     |<- header, in the first sector ------------------------>|<- body --------->|<- to the sector's end
 
-Flushes begin at multiples of a sector, are numbered without gaps, and one is written only after the fdatasync of the
-one before. So a crash can damage only the last one, and it can do so in one way only: sectors, or the end of the last
-one that was kept, still hold the zeros that the file was filled with. Header and flush end with bytes that are never
-zero, so that such a gap shows. `recovery` builds on this.
+Flushes start at sector boundaries and are numbered without gaps, and each is written only after the fdatasync of the
+previous one. A crash can therefore damage only the last flush, and in only one way: some sectors, or the end of the
+last sector written, still hold the zeros that the file was filled with. The header and the flush both end with
+non-zero bytes, so that such a gap is detectable. `recovery` relies on this.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ SECTOR_BYTES = 512
 _MAGIC = 0x48_46_46_31  # HFF1
 _END_MARK = 0xA5A5A5A5
 _HEADER = struct.Struct("<IIQIIII")
-_CHECKED = struct.Struct("<QIIII")  # the header behind its own checksum
+_CHECKED = struct.Struct("<QIIII")  # the header after its own checksum
 FLUSH_HEADER_BYTES = _HEADER.size
 _PADDING = b"\0" * (SECTOR_BYTES - 1) + b"\xe5"
 
@@ -40,7 +40,7 @@ class FlushHeader(NamedTuple):
 
 
 def flush_span(body_bytes: int) -> int:
-    """Bytes that a flush takes in its segment, the header and at least one byte of padding included."""
+    """Return the bytes that a flush occupies in its segment, including the header and at least one byte of padding."""
     return (FLUSH_HEADER_BYTES + body_bytes + SECTOR_BYTES) // SECTOR_BYTES * SECTOR_BYTES
 
 
@@ -55,7 +55,7 @@ def flush_padding(body_bytes: int) -> bytes:
 
 
 def decode_flush_header(data: bytes, offset: int, seed: int) -> FlushHeader | None:
-    """None when there is no flush header at ``offset``."""
+    """Return the flush header at ``offset``, or None if there is no valid one."""
     if offset + FLUSH_HEADER_BYTES > len(data):
         return None
     magic, crc, number, body_bytes, records, last_crc, _ = _HEADER.unpack_from(data, offset)

@@ -1,4 +1,4 @@
-"""Whose data a directory holds, and that only one process works on it."""
+"""The identity file and the lock of a data directory: which node owns it, and that only one process uses it."""
 
 from __future__ import annotations
 
@@ -11,21 +11,21 @@ from holdfast_log.types import DirectoryInUse, FormatTooNew, WrongDirectory
 
 DIRECTORY_FORMAT = 1
 NAME_BYTES_MAX = 200
-"""Longest name of a cluster or node in UTF-8: both fit into the first sector of a segment."""
+"""Longest cluster or node name in UTF-8 bytes. Both names must fit into the first sector of a segment."""
 
 
 class NodeIdentity(msgspec.Struct, frozen=True):
-    """Raises ValueError when a name is empty or longer than NAME_BYTES_MAX."""
+    """The names of a node and its cluster. Raises ValueError if a name is empty or longer than NAME_BYTES_MAX."""
 
     cluster: str
     node: str
     others: tuple[str, ...] = ()
-    """The nodes with which it founds the cluster, or which it joins; none: it founds a cluster alone."""
+    """The nodes that this one founds the cluster with or joins; empty if it founds a cluster alone."""
 
     def __post_init__(self) -> None:
-        for what, name in (("cluster", self.cluster), ("node", self.node)):
+        for kind, name in (("cluster", self.cluster), ("node", self.node)):
             if not 0 < len(name.encode()) <= NAME_BYTES_MAX:
-                raise ValueError(f"the {what}'s name must have 1 to {NAME_BYTES_MAX} bytes, not {name!r}")
+                raise ValueError(f"the {kind}'s name must have 1 to {NAME_BYTES_MAX} bytes, not {name!r}")
 
 
 class _Format(msgspec.Struct):
@@ -57,7 +57,7 @@ class Claim(NamedTuple):
 
 
 def claim_directory(disk: Disk, directory: str, identity: NodeIdentity, partitions: int) -> Claim:
-    """Write the identity into a fresh directory, or check that it is the same. Raises WrongDirectory, FormatTooNew."""
+    """Write the identity into a fresh directory, or check the stored one. Raises WrongDirectory, FormatTooNew."""
     path = f"{directory}/identity.json"
     if "identity.json" not in disk.list_directory(directory):
         alone = not identity.others
@@ -91,8 +91,8 @@ def _decode(path: str, directory: str, data: bytes) -> _Stored:
     try:
         version = msgspec.json.decode(data, type=_Format).format
         if version > DIRECTORY_FORMAT:
-            what = f"{directory} has format {version}, this release knows up to {DIRECTORY_FORMAT}"
-            raise FormatTooNew(f"{what}; use a newer release")
+            detail = f"{directory} has format {version}, this release knows up to {DIRECTORY_FORMAT}"
+            raise FormatTooNew(f"{detail}; use a newer release")
         return msgspec.json.decode(data, type=_Stored)
     except msgspec.DecodeError as error:
         raise WrongDirectory(f"{path} can't be read as a node's identity: {error}") from error

@@ -1,4 +1,4 @@
-"""Where the entries of one partition lie, 20 bytes of memory each, and what else the journal knows about it.
+"""The in-memory index of one partition in the WAL: each entry's location (20 bytes each) and the partition's state.
 
 ::
 
@@ -19,21 +19,21 @@ import msgspec
 from holdfast_log.record import ENTRY_KIND_MAX, FLAG_MOVED, Bounds, PeerNote, Record, RecordKind, peer_record
 
 MISSING = 0
-"""Place of an entry that was written to some segment which the recovery scan has not come across (yet)."""
+"""Location of an entry that exists in a segment but that the recovery scan has not found yet."""
 
 _UNKNOWN_TERM = 0
-_SEGMENT_SHIFT = 32  # a place is segment << 32 | offset; segments are far smaller than 4 GiB
+_SEGMENT_SHIFT = 32  # a location is segment << 32 | offset; segments are far smaller than 4 GiB
 
 
 class LiveBytes(dict[int, int]):
-    """Of all partitions: per segment, the bytes of the entries in it that are still needed."""
+    """Bytes of entries that are still needed, by segment, summed over all partitions."""
 
     releases = 0
-    """Grows whenever some are needed no more."""
+    """Counter that increases whenever entries are released."""
 
 
 class PartitionIndex:
-    """What is durable of one partition. ``live_bytes`` is shared by all partitions."""
+    """The durable state of one partition. ``live_bytes`` is shared by all partitions."""
 
     def __init__(self, live_bytes: LiveBytes) -> None:
         self.first = 1
@@ -41,21 +41,21 @@ class PartitionIndex:
         self.term = 0
         self.vote = ""
         self.commit = 0
-        self.bytes = 0  # of all entries in the segments
+        self.bytes = 0  # total size of the partition's entries in the segments
         self.memberships: list[tuple[int, bytes]] = []
-        """By index, what CONFIG entries say, the last trimmed one included; see `membership`."""
+        """(index, payload) of the CONFIG entries in index order, including the last trimmed one; see `membership`."""
 
         self.peers: dict[str, PeerNote] = {}
         self.flagged = False
         self.dropped = False
-        """The group was here and is not any more."""
+        """Whether this node hosted the group and has dropped it."""
 
         self._live = live_bytes
         self._terms = array("Q")
         self._places = array("Q")
         self._lengths = array("I")
         self._runs: list[tuple[int, int]] = []
-        """(index, term) where a run of entries of one term begins; the first one perhaps before ``first``."""
+        """(index, term) at the start of each run of entries of one term. The first may start before ``first``."""
 
     @property
     def last(self) -> int:
@@ -70,7 +70,7 @@ class PartitionIndex:
         return self.first + len(self._places) - 1
 
     def term_at(self, index: int) -> int | None:
-        """Of an entry, or the last trimmed one; None where that is not known. The consensus core's `LogView`."""
+        """Return the term of an entry or of the last trimmed entry, or None if unknown. Implements `LogView`."""
         position = index - self.first
         if 0 <= position < len(self._terms):
             return self._terms[position]
@@ -81,20 +81,22 @@ class PartitionIndex:
         return self._terms[-1] if self._terms else self.trimmed_term
 
     def locate(self, index: int) -> tuple[int, int, int, int]:
-        """(term, segment, offset, length) of an entry between first and last."""
+        """Return (term, segment, offset, length) of an entry between ``first`` and ``last``."""
         position = index - self.first
         place = self._places[position]
         return self._terms[position], place >> _SEGMENT_SHIFT, place & 0xFFFFFFFF, self._lengths[position]
 
     def membership_at(self, index: int) -> bytes:
-        """As of entry ``index``; empty if not known."""
+        """Return the encoded membership as of entry ``index``; empty if unknown."""
         return next((payload for at, payload in reversed(self.memberships) if at <= index), b"")
 
     def tail_start(self, bytes_max: int, entries_max: int) -> int:
-        """From where on the entries, up to the last one, are within both limits. Looks at no more than ``entries_max``
-        of them: a public log may have kept many millions."""
+        """Return the first index of the longest tail of the log that is within both limits.
+
+        Examines at most ``entries_max`` entries, as a public log may retain many millions.
+        """
         position = max(0, len(self._lengths) - entries_max)
-        if position < entries_max:  # mostly, as what is over the limits goes each time
+        if position < entries_max:  # the usual case, as each trim removes the excess
             size = self.bytes - sum(self._lengths[:position])
         else:
             size = sum(self._lengths[position:])
@@ -104,13 +106,13 @@ class PartitionIndex:
         return self.first + position
 
     def bytes_up_to(self, index: int) -> int:
-        """Of the entries from the first one to this."""
+        """Return the total size of the entries from the first up to ``index``."""
         return sum(self._lengths[: index - self.first + 1])
 
     # ------------------------------------------------------------ records
 
-    def take(self, record: Record, segment: int, offset: int, length: int) -> None:
-        """``record`` is durable at this place."""
+    def apply_record(self, record: Record, segment: int, offset: int, length: int) -> None:
+        """Update the index with ``record``, which is durable at the given location."""
         kind = record.kind
         if kind <= ENTRY_KIND_MAX:
             put = self.move if record.flags & FLAG_MOVED else self.append
@@ -121,7 +123,7 @@ class PartitionIndex:
         elif kind == RecordKind.TRIM:
             self.trim(record.index, record.term, record.payload)
         elif kind == RecordKind.BOUNDS:
-            self._take_bounds(record)
+            self._apply_bounds(record)
         elif kind == RecordKind.SNAPSHOT:
             self.reset(record.index, record.term, record.payload)
         elif kind == RecordKind.PEER:
@@ -135,11 +137,13 @@ class PartitionIndex:
             self._drop(record)
 
     def append(self, term: int, index: int, segment: int, offset: int, length: int) -> bool:
-        """An entry that follows ``last``, or replaces an entry and all that follow it (section 3.5). Returns
-        whether it is there now."""
+        """Add an entry after ``last``, or replace an entry and all that follow it (section 3.5).
+
+        Returns False if the entry is already trimmed.
+        """
         position = index - self.first
         if position < 0:
-            return False  # trimmed while it was on its way to the disk
+            return False  # trimmed while its flush was in flight
         assert position <= len(self._places), f"entry {index} follows entry {self.last}"
         if position < len(self._places):
             self._cut(position)
@@ -153,7 +157,7 @@ class PartitionIndex:
         return True
 
     def append_run(self, term: int, index: int, segment: int, offset: int, lengths: list[int]) -> None:
-        """As `append`, for entries from ``index`` on that lie one behind the other."""
+        """Like `append`, for consecutive entries from ``index`` on that are adjacent in the segment."""
         position = index - self.first
         if position < 0:
             for number, length in enumerate(lengths):
@@ -173,10 +177,10 @@ class PartitionIndex:
         self.bytes += size
 
     def move(self, term: int, index: int, segment: int, offset: int, length: int) -> bool:
-        """The entry lies at another place from now on. Ignored when it is not there (any more); returns which."""
+        """Record an entry's new location. Return False, changing nothing, if the log no longer has the entry."""
         position = index - self.first
         if not 0 <= position < len(self._places) or self._terms[position] not in (term, _UNKNOWN_TERM):
-            return False  # perhaps replaced by another entry after the copy was made
+            return False  # trimmed, or replaced by another entry after the copy was made
         self._release(position, position + 1)
         self._terms[position] = term
         self._places[position] = segment << _SEGMENT_SHIFT | offset
@@ -198,10 +202,10 @@ class PartitionIndex:
             del self._runs[0]
         if not self._terms:
             self._runs.clear()
-        self._begin_memberships(index, membership or self.membership_at(index))
+        self._rebase_memberships(index, membership or self.membership_at(index))
 
     def reset(self, index: int, term: int, membership: bytes) -> None:
-        """The log begins anew behind ``index``: a snapshot holds all that came before."""
+        """Discard the log and restart it after ``index``; a snapshot covers the entries up to there."""
         self._cut(0)
         self.first = index + 1
         self.trimmed_term = term
@@ -209,16 +213,16 @@ class PartitionIndex:
         self.memberships = [(index, membership)]
 
     def _drop(self, record: Record) -> None:
-        """Term and vote stay: whoever comes back to a group must not vote twice in a term either."""
+        """Forget the group except for its term and vote: a node that rejoins must not vote twice in a term."""
         self._cut(0)
         self.first, self.trimmed_term, self.commit = 1, 0, 0
         self.term, self.vote = record.term, record.payload.decode()
         self.memberships, self.peers, self.flagged, self.dropped = [], {}, False, True
 
-    # ------------------------------------------------------------ what a segment's head repeats
+    # ------------------------------------------------------------ state repeated at the head of each segment
 
-    def standing_records(self, partition: int) -> list[Record]:
-        """All that there is to know but the entries themselves."""
+    def state_records(self, partition: int) -> list[Record]:
+        """Return the records that describe the partition's whole state except for the entries themselves."""
         if self.dropped:
             return [self.drop_record(partition, self.term, self.vote)]
         return [
@@ -236,15 +240,18 @@ class PartitionIndex:
         runs = [(max(start, self.first), term) for start, term in self._runs]
         return Bounds(self.last, tuple(runs), self.membership_at(self.first - 1))
 
-    def _take_bounds(self, record: Record) -> None:
-        """All of the log was written before; the scan may not have come across it (segments were removed), or may have
-        come across what was void already. What counts of flag and peers follows."""
+    def _apply_bounds(self, record: Record) -> None:
+        """Make the index agree with a BOUNDS record.
+
+        All entries in the bounds were written before the record, but the scan may have missed some (their segments were
+        removed) or found obsolete ones. The flag and the peer notes are reset; their current records follow this one.
+        """
         bounds = Bounds.decode(record.payload)
-        self.dropped = False  # it was opened again
+        self.dropped = False  # a dropped group was opened again
         self.peers, self.flagged = {}, False
         self.trim(record.index, record.term)
         self.trimmed_term = record.term
-        self._begin_memberships(record.index, bounds.membership)
+        self._rebase_memberships(record.index, bounds.membership)
         if bounds == self.bounds():
             return
         self._cut(max(0, bounds.last_index + 1 - self.first))
@@ -253,7 +260,7 @@ class PartitionIndex:
             self._places.append(MISSING)
             self._lengths.append(0)
         ends = [*(start for start, _ in bounds.runs[1:]), bounds.last_index + 1]
-        for (start, term), end in zip(bounds.runs, ends, strict=False):  # there is no run in an empty log
+        for (start, term), end in zip(bounds.runs, ends, strict=False):  # an empty log has no runs
             for position in range(start - self.first, end - self.first):
                 if self._terms[position] != term:
                     self._expect(position, term)
@@ -266,7 +273,7 @@ class PartitionIndex:
             return None
 
     def entries_in(self, segment: int) -> Iterator[int]:
-        """Indexes of the entries that lie in ``segment``."""
+        """Yield the indexes of the entries that are stored in ``segment``."""
         low, high = segment << _SEGMENT_SHIFT, (segment + 1) << _SEGMENT_SHIFT
         for position, place in enumerate(self._places):
             if low <= place < high:
@@ -275,7 +282,9 @@ class PartitionIndex:
     # ------------------------------------------------------------
 
     def _expect(self, position: int, term: int) -> None:
-        """What the scan found there was void already; the right entry is still to come."""
+        """Mark the entry at ``position`` as missing: the one that the scan found is obsolete, and the right one
+        follows.
+        """
         self._release(position, position + 1)
         self._terms[position], self._places[position], self._lengths[position] = term, MISSING, 0
         self.memberships = [known for known in self.memberships if known[0] != self.first + position]
@@ -284,14 +293,14 @@ class PartitionIndex:
         self.memberships = [known for known in self.memberships if known[0] != index]
         insort(self.memberships, (index, payload))
 
-    def _begin_memberships(self, index: int, payload: bytes) -> None:
-        """What was said up to ``index`` comes down to ``payload``, if that is known."""
+    def _rebase_memberships(self, index: int, payload: bytes) -> None:
+        """Replace all memberships up to ``index`` with ``payload``, unless that is empty."""
         if payload:
             later = [known for known in self.memberships if known[0] > index]
             self.memberships = [(index, payload), *later]
 
     def _cut(self, position: int) -> None:
-        """Forget the entries from there on."""
+        """Forget the entries from ``position`` on."""
         index = self.first + position
         self._release(position, len(self._places))
         del self._terms[position:], self._places[position:], self._lengths[position:]

@@ -1,15 +1,15 @@
-"""The recovery scan: from the bytes of the segments to what is durable. Pure; `wal` reads the files.
+"""The recovery scan, which derives the durable state from the bytes of the segments. Pure; `wal` reads the files.
 
-The question that matters is what to do where a flush can't be read. A crash in the middle of a write leaves a *torn
-tail*, which nobody was promised and which is cut. *Damage* of something that was durable must never be cut. They are
-told apart by what `flush` guarantees: flush n + 1 is begun only after flush n is durable, on space that holds zeros.
+The hard question is what an unreadable flush means. A crash during a write leaves a *torn tail*, which was never
+acknowledged and is discarded. *Damage* to durable data must never be discarded. The scan distinguishes them by a
+guarantee of `flush`: flush n + 1 starts only after flush n is durable, in space that holds zeros.
 
-* Anything but zeros behind flush n, in its segment or in a later one: flush n was durable, so this is damage.
-* Otherwise flush n is the last one. If a sector of it is all zeros, or its very end is: the write did not get there, so
-  it is torn. If every sector arrived and it still does not check: damage.
+* If anything but zeros follows flush n, in its segment or a later one, then flush n was durable: this is damage.
+* Otherwise flush n is the last one. If one of its sectors is all zeros, or its last byte is zero, the write did not
+  complete and the flush is torn. If every sector was written and the checksum still fails, this is damage.
 
-A flush that happens to hold a sector of zeros of its own, is the last one and is then damaged counts as torn; `close`
-writes a last empty flush for this reason, so that it can happen only after a crash.
+A damaged last flush that happens to contain a sector of zeros counts as torn. A node therefore writes one last empty
+flush when it closes, so that this can happen only after a crash.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _ZEROS = bytes(64 * 1024)
 
 
 class TornTail(msgspec.Struct, frozen=True):
-    """What an unfinished flush left: not zeros from ``start`` to ``end``."""
+    """The non-zero bytes, from ``start`` to ``end``, that an unfinished flush left behind."""
 
     path: str
     sequence: int
@@ -44,7 +44,7 @@ class TornTail(msgspec.Struct, frozen=True):
 
 
 class LastFlush(msgspec.Struct, frozen=True):
-    """Where the last whole one lies."""
+    """The location of the last complete flush."""
 
     sequence: int
     start: int
@@ -52,7 +52,7 @@ class LastFlush(msgspec.Struct, frozen=True):
 
 
 class Recovery:
-    """Give `scan` the segments in their order, then call `finish`."""
+    """One recovery scan. Pass the segments to `scan` in order, then call `finish`."""
 
     def __init__(self, seed: int) -> None:
         self.indexes: dict[int, PartitionIndex] = {}
@@ -66,8 +66,10 @@ class Recovery:
         self._last_sequence = 0
 
     def scan(self, path: str, sequence: int, data: bytes, size: int) -> int:
-        """Take in one segment of ``size`` bytes, of which those behind ``data`` are zeros; returns where its last whole
-        flush ends. Raises WalCorrupted."""
+        """Index one segment and return the offset where its last complete flush ends. Raises WalCorrupted.
+
+        The segment has ``size`` bytes; those after ``data`` are zeros.
+        """
         follows = sequence == self._last_sequence + 1
         position = SECTOR_BYTES
         while True:
@@ -76,12 +78,12 @@ class Recovery:
             except BadRecord as error:
                 end = _end_of_content(data, position)
                 if end > position:
-                    if len(data) < size:  # only a torn flush ends with zeros, which were left out
+                    if len(data) < size:  # only a torn flush can end with zeros, which `data` omits
                         data = data.ljust(size, b"\0")
                         continue
-                    self._judge(path, sequence, data, position, end, error, follows)
+                    self._classify_unreadable(path, sequence, data, position, end, error, follows)
                 break
-            self._take_in(path, sequence, found)
+            self._index_records(path, sequence, found)
             self.last_flush = LastFlush(sequence, position, position + span)
             position += span
             follows = True
@@ -93,21 +95,21 @@ class Recovery:
         for partition, index in sorted(self.indexes.items()):
             missing = index.first_missing()
             if missing is not None:
-                what = f"entry {missing} of partition {partition} is in no segment; was one removed?"
-                raise WalCorrupted("(all)", 0, what)
+                detail = f"entry {missing} of partition {partition} is in no segment; was one removed?"
+                raise WalCorrupted("(all)", 0, detail)
             if index.commit > index.last:
-                what = f"partition {partition} has committed entry {index.commit}, but ends at {index.last}"
-                raise WalCorrupted("(all)", 0, what)
+                detail = f"partition {partition} has committed entry {index.commit}, but ends at {index.last}"
+                raise WalCorrupted("(all)", 0, detail)
 
     # ------------------------------------------------------------ one flush
 
     def _read_flush(self, data: bytes, position: int, follows: bool) -> tuple[list[ScannedRecord], int]:
-        """The records of the flush at ``position`` and the bytes it takes. Raises BadRecord."""
+        """Return the records of the flush at ``position`` and the bytes that it occupies. Raises BadRecord."""
         header = decode_flush_header(data, position, self._seed)
         if header is None:
             raise BadRecord(position, "there is no flush header")
         if not self._is_next(header, follows):
-            raise BadRecord(position, f"this is flush {header.number}, expected was {self.next_flush}")
+            raise BadRecord(position, f"found flush {header.number}, expected flush {self.next_flush}")
         span = flush_span(header.body_bytes)
         if position + span > len(data):
             raise BadRecord(position, "the flush reaches beyond the end of the file")
@@ -115,14 +117,14 @@ class Recovery:
         chain = self.chain if follows else None
         found, last_crc = decode_records(data, start, start + header.body_bytes, chain, self._seed)
         if len(found) != header.records or last_crc != header.last_crc:
-            raise BadRecord(position, "the records are not those that the flush header announces")
+            raise BadRecord(position, "the records do not match the flush header")
         self.next_flush = header.number + 1
         self.chain = last_crc
         return found, span
 
-    def _take_in(self, path: str, sequence: int, found: list[ScannedRecord]) -> None:
+    def _index_records(self, path: str, sequence: int, found: list[ScannedRecord]) -> None:
         if self.torn is not None:
-            raise self._damage_behind_torn()
+            raise self._damage_after_torn()
         indexes = self.indexes
         position, end = 0, 0
         while (position := end) < len(found):
@@ -130,36 +132,36 @@ class Recovery:
             if record.kind == RecordKind.CLOSED:
                 continue
             if record.kind not in KNOWN_KINDS:
-                what = f"{path} holds a record of kind {record.kind} at offset {record.offset}"
-                raise FormatTooNew(f"{what}, which this release does not know; use a newer release")
+                detail = f"{path} holds a record of kind {record.kind} at offset {record.offset}"
+                raise FormatTooNew(f"{detail}, which this release does not know; use a newer release")
             index = indexes.get(record.partition)
             if index is None:
                 index = indexes[record.partition] = PartitionIndex(self.live_bytes)
             if record.kind <= ENTRY_KIND_MAX and record.index > index.last + 1 and not record.flags & FLAG_MOVED:
-                what = f"entry {record.index} of partition {record.partition} follows entry {index.last}"
-                raise WalCorrupted(path, record.offset, what)
+                detail = f"entry {record.index} of partition {record.partition} follows entry {index.last}"
+                raise WalCorrupted(path, record.offset, detail)
             if end > position + 1 and record.index >= index.first:
                 sizes = [each.size for each in found[position:end]]
                 index.append_run(record.term, record.index, sequence, record.offset, sizes)
             else:
                 end = position + 1
-                index.take(record, sequence, record.offset, record.size)
+                index.apply_record(record, sequence, record.offset, record.size)
 
     # ------------------------------------------------------------ torn or damaged
 
-    def _judge(
+    def _classify_unreadable(
         self, path: str, sequence: int, data: bytes, position: int, end: int, error: BadRecord, follows: bool
     ) -> None:
-        """What lies from ``position`` to ``end`` is no flush: a torn tail, or damage."""
+        """Record the unreadable bytes from ``position`` to ``end`` as a torn tail, or raise WalCorrupted."""
         if self.torn is not None:
-            raise self._damage_behind_torn()
+            raise self._damage_after_torn()
         if not self._is_torn(data, position, end, follows):
             raise WalCorrupted(path, error.offset, str(error))
         self.torn = TornTail(path, sequence, position, end)
         self._bad = error
 
     def _is_torn(self, data: bytes, position: int, end: int, follows: bool) -> bool:
-        """Whether what lies from ``position`` to ``end``, with zeros behind it, can be an unfinished flush."""
+        """Return whether the bytes from ``position`` to ``end``, followed by zeros, can be an unfinished flush."""
         header = decode_flush_header(data, position, self._seed)
         if header is None:
             return self._header_is_torn(data, position, end)
@@ -171,29 +173,32 @@ class Recovery:
 
     def _header_is_torn(self, data: bytes, position: int, end: int) -> bool:
         if data[position] != 0:
-            return end < position + FLUSH_HEADER_BYTES  # written up to somewhere in the header, and nothing behind it
-        # The first sector did not arrive, or a recovery before this one was zeroing it; others are there, which is all
-        # right unless one of them begins a later flush.
+            return end < position + FLUSH_HEADER_BYTES  # the write stopped inside the header
+        # The first sector was never written, or an earlier recovery was interrupted while zeroing it. Later sectors may
+        # hold data, unless one of them starts a later flush.
         behind = range(position + SECTOR_BYTES, end, SECTOR_BYTES)
         return all(decode_flush_header(data, at, self._seed) is None for at in behind)
 
     def _is_next(self, header: FlushHeader, follows: bool) -> bool:
-        """Numbers have no gaps, but for segments in between that were removed."""
+        """Return whether the flush has the expected number. A gap is allowed only where segments were removed."""
         return header.number == self.next_flush or (not follows and header.number > self.next_flush)
 
-    def _damage_behind_torn(self) -> WalCorrupted:
+    def _damage_after_torn(self) -> WalCorrupted:
         assert self.torn is not None
         assert self._bad is not None
-        return WalCorrupted(self.torn.path, self._bad.offset, f"{self._bad}, and a later segment was begun")
+        return WalCorrupted(self.torn.path, self._bad.offset, f"{self._bad}, and a later segment has content")
 
 
 def _end_of_content(data: bytes, position: int) -> int:
-    """Behind the last byte that is not zero, ``position`` if there is none. In pieces: it may be a whole segment."""
+    """Return the offset after the last non-zero byte, or ``position`` if there is none.
+
+    Works in pieces, since ``data`` may be a whole segment.
+    """
     end = len(data)
     while end > position:
         start = max(position, end - len(_ZEROS))
         piece = data[start:end]
-        if not _ZEROS.startswith(piece):  # compares a hundred times as fast as `rstrip` looks
+        if not _ZEROS.startswith(piece):  # a hundred times faster than `rstrip`
             return start + len(piece.rstrip(b"\0"))
         end = start
     return position

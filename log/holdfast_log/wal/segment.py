@@ -1,11 +1,11 @@
-"""A segment: one file of the journal.
+"""A segment: one file of the WAL.
 
 ::
 
     | header, 1 sector | flush | flush | ... | zeros, written beforehand |
 
-The header sector says what the file is: magic, format version, checksum, sequence, the journal's nonce, and whose it
-is. Later formats keep the first sector's layout up to the version, so that an older release can say what it found.
+The header sector holds the magic, format version, checksum, sequence, the WAL's nonce, and the names of cluster and
+node. Later formats must retain its layout up to the version, so that an older release can report which format it found.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ import google_crc32c
 import msgspec
 
 from holdfast_log.record import BadRecord, decode_record
-from holdfast_log.runtime.files import Disk, create_filled, naming
+from holdfast_log.runtime.files import Disk, create_filled, with_filename
 from holdfast_log.types import Entry, EntryKind, FormatTooNew, WalCorrupted, WrongDirectory
 from holdfast_log.wal.flush import SECTOR_BYTES
 
@@ -45,11 +45,11 @@ class Segment(msgspec.Struct):
     path: str
     handle: int
     size: int
-    position: int = SECTOR_BYTES  # where the next flush goes; at the header's end nothing was written yet
+    position: int = SECTOR_BYTES  # offset of the next flush; SECTOR_BYTES while the segment is empty
 
 
 class BadHeader(ValueError):
-    """The first sector is not that of a segment."""
+    """The first sector is not a valid segment header."""
 
 
 def segment_name(sequence: int) -> str:
@@ -66,14 +66,14 @@ def encode_segment_header(header: SegmentHeader) -> bytes:
 
 
 def decode_segment_header(sector: bytes) -> SegmentHeader:
-    """Raises BadHeader. A header of a newer version has only that field set."""
+    """Decode a header sector. For a newer format only ``version`` is set. Raises BadHeader."""
     if len(sector) < SECTOR_BYTES:
         raise BadHeader(f"the file ends after {len(sector)} bytes, within its header")
     magic, version, crc, sequence, nonce, cluster_bytes, node_bytes = _HEADER.unpack_from(sector)
     if magic != _MAGIC:
-        raise BadHeader("this is not the header of a journal segment")
+        raise BadHeader("this is not the header of a WAL segment")
     if crc != google_crc32c.value(sector[:_CRC_AT] + sector[_CRC_END:]):
-        raise BadHeader("the checksum of the header does not hold")
+        raise BadHeader("the checksum of the header does not match")
     if version > FORMAT_VERSION:
         return SegmentHeader(version, 0, b"", "", "")
     names = sector[_HEADER.size :]
@@ -83,34 +83,37 @@ def decode_segment_header(sector: bytes) -> SegmentHeader:
 
 
 def nonce_seed(nonce: bytes) -> int:
-    """What the checksums of the journal with this nonce begin with."""
+    """Return the initial value of all checksums in the WAL that has this nonce."""
     return int(google_crc32c.value(nonce))
 
 
 class SegmentPlan(msgspec.Struct, frozen=True):
-    """A segment to be made."""
+    """The parameters of a segment to create."""
 
     directory: str
     header: SegmentHeader
     size: int
-    reserve_bytes: int  # how much room on the disk has to be left beside it
+    reserve_bytes: int  # disk space that must remain free afterwards
     written: bool = True  # see `create_filled`
 
 
 def create_segment(disk: Disk, plan: SegmentPlan) -> Segment:
-    """Raises OSError; ENOSPC already when the reserve would be touched, so that others on the disk can go on."""
+    """Create the planned segment. Raises OSError; ENOSPC also if it would use the reserve, which other files need."""
     free = disk.free_bytes(plan.directory)
     if free < plan.size + plan.reserve_bytes:
-        what = f"the next journal segment needs {plan.size} bytes and {plan.reserve_bytes} in reserve, {free} are free"
-        raise OSError(errno.ENOSPC, what, plan.directory)
+        detail = f"the next WAL segment needs {plan.size} bytes and {plan.reserve_bytes} in reserve, {free} are free"
+        raise OSError(errno.ENOSPC, detail, plan.directory)
     path = f"{plan.directory}/{segment_name(plan.header.sequence)}"
     handle = create_filled(disk, path, encode_segment_header(plan.header), plan.size, written=plan.written)
     return Segment(plan.header.sequence, path, handle, plan.size)
 
 
 def open_segments(disk: Disk, directory: str, cluster: str, node: str) -> tuple[list[Segment], bytes]:
-    """The segments in their order, and the journal's nonce; both empty in a fresh directory. What a crash left of a
-    segment that was being made is removed. Raises WalCorrupted, FormatTooNew, WrongDirectory, OSError."""
+    """Return the segments in order and the WAL's nonce; both are empty in a fresh directory.
+
+    Removes segments whose creation was interrupted by a crash. Raises WalCorrupted, FormatTooNew, WrongDirectory,
+    OSError.
+    """
     segments: list[Segment] = []
     nonce = b""
     try:
@@ -123,7 +126,7 @@ def open_segments(disk: Disk, directory: str, cluster: str, node: str) -> tuple[
                 segments.append(Segment(0, path, handle, disk.size(handle)))
                 header = _read_header(disk, segments[-1], cluster, node)
                 if nonce and header.nonce != nonce:
-                    raise WalCorrupted(path, 0, "the segment belongs to another journal than those before it")
+                    raise WalCorrupted(path, 0, "the segment belongs to a different WAL than the preceding ones")
                 segments[-1].sequence, nonce = header.sequence, header.nonce
     except BaseException:
         close_segments(disk, segments)
@@ -138,19 +141,22 @@ def _read_header(disk: Disk, segment: Segment, cluster: str, node: str) -> Segme
     except BadHeader as error:
         raise WalCorrupted(path, 0, str(error)) from error
     if header.version > FORMAT_VERSION:
-        what = f"{path} has format {header.version}, this release knows up to {FORMAT_VERSION}"
-        raise FormatTooNew(f"{what}; use a newer release")
+        detail = f"{path} has format {header.version}, this release knows up to {FORMAT_VERSION}"
+        raise FormatTooNew(f"{detail}; use a newer release")
     if (header.cluster, header.node) != (cluster, node):
         found, wanted = f"{header.cluster!r}/{header.node!r}", f"{cluster!r}/{node!r}"
         raise WrongDirectory(f"{path} was written by node (cluster/node) {found}, this node is {wanted}")
     if not path.endswith("/" + segment_name(header.sequence)):
-        raise WalCorrupted(path, 0, f"the file says that it is segment {header.sequence}")
+        raise WalCorrupted(path, 0, f"its header identifies it as segment {header.sequence}")
     return header
 
 
 def read_content(disk: Disk, segment: Segment) -> bytes:
-    """The segment without most of the zeros behind what was written. These are read in pieces, whose memory serves
-    again: new memory for a whole segment costs a starting node 50 ms. Raises WalCorrupted, OSError."""
+    """Return the segment's bytes without most of the trailing zeros. Raises WalCorrupted, OSError.
+
+    The zeros are read in small pieces whose memory is reused: allocating a whole segment would add 50 ms to a node's
+    start.
+    """
     end = segment.size
     while end > 0:
         start = max(0, end - len(_ZEROS))
@@ -161,9 +167,9 @@ def read_content(disk: Disk, segment: Segment) -> bytes:
 
 
 def _read(disk: Disk, segment: Segment, size: int, offset: int) -> bytes:
-    """A sector that the drive can't read is damage like any other: WalCorrupted."""
+    """Read from a segment. An unreadable sector (EIO) is damage like any other, and raises WalCorrupted."""
     try:
-        with naming(segment.path):
+        with with_filename(segment.path):
             return disk.read(segment.handle, size, offset)
     except OSError as error:
         if error.errno != errno.EIO:
@@ -177,11 +183,11 @@ def close_segments(disk: Disk, segments: list[Segment]) -> None:
 
 
 READ_WINDOW_BYTES = 256 * 1024
-"""Entries are read through a window of this size: those of other partitions lie in between."""
+"""Size of each read when fetching entries, which are interleaved with those of other partitions."""
 
 
-class Place(msgspec.Struct, frozen=True, gc=False):
-    """Where to read one entry."""
+class EntryLocation(msgspec.Struct, frozen=True, gc=False):
+    """The location of one entry in a segment."""
 
     partition: int
     index: int
@@ -190,26 +196,26 @@ class Place(msgspec.Struct, frozen=True, gc=False):
     length: int
 
 
-def fetch_entries(disk: Disk, places: Sequence[Place], seed: int) -> list[Entry]:
-    """Read and check the entries at ``places``. Raises WalCorrupted, OSError."""
+def fetch_entries(disk: Disk, locations: Sequence[EntryLocation], seed: int) -> list[Entry]:
+    """Read and check the entries at ``locations``. Raises WalCorrupted, OSError."""
     entries = []
     window, start, segment = b"", 0, None
-    for place in places:
-        offset, end = place.offset, place.offset + place.length
-        if place.segment is not segment or not (start <= offset and end <= start + len(window)):
-            segment, start = place.segment, offset
-            with naming(segment.path):
-                window = disk.read(segment.handle, max(place.length, READ_WINDOW_BYTES), start)
-        entries.append(_decode(place, window, offset - start, seed))
+    for location in locations:
+        offset, end = location.offset, location.offset + location.length
+        if location.segment is not segment or not (start <= offset and end <= start + len(window)):
+            segment, start = location.segment, offset
+            with with_filename(segment.path):
+                window = disk.read(segment.handle, max(location.length, READ_WINDOW_BYTES), start)
+        entries.append(_decode(location, window, offset - start, seed))
     return entries
 
 
-def _decode(place: Place, window: bytes, at: int, seed: int) -> Entry:
+def _decode(location: EntryLocation, window: bytes, at: int, seed: int) -> Entry:
     try:
         found = decode_record(window, at, seed)
-        if (found.partition, found.index) != (place.partition, place.index):
-            raise BadRecord(at, f"entry {found.index} of partition {found.partition} lies there")
+        if (found.partition, found.index) != (location.partition, location.index):
+            raise BadRecord(at, f"found entry {found.index} of partition {found.partition} instead")
     except BadRecord as error:
-        what = f"entry {place.index} of partition {place.partition}: {error}"
-        raise WalCorrupted(place.segment.path, place.offset, what) from error
+        detail = f"entry {location.index} of partition {location.partition}: {error}"
+        raise WalCorrupted(location.segment.path, location.offset, detail) from error
     return Entry(found.term, found.index, EntryKind(found.kind), found.payload)

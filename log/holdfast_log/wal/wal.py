@@ -1,13 +1,14 @@
-"""The journal: every partition's log of a node in one sequence of segments.
+"""The write-ahead log (WAL): the logs of all of a node's partitions in one sequence of segment files.
 
-A flush goes through three steps, in the order in which the flushes were begun:
+Each flush goes through three steps, in the order in which the flushes were started:
 
-1. `begin` (event loop): place and encode it. None when it needs a new segment and that is not prepared yet, or other
-   flushes are still on their way to the old one: begin again after the next `adopt` or `finish`.
-2. `carry_out` (disk thread): one write, one fdatasync. OSError: the node must stop.
-3. `finish` (event loop): its records are durable; the index knows them from here on.
+1. `start_flush` (event loop) assigns its position and encodes it. It returns None if the flush needs a new segment that
+   is not prepared yet, or while earlier flushes to the old segment are in flight; call it again after the next `adopt`
+   or `finish_flush`.
+2. `write_flush` (disk thread) does one write and one fdatasync. After an OSError the node must stop.
+3. `finish_flush` (event loop) adds its records, which are durable now, to the index.
 
-Beside them, in a second thread: `prepare` the next segment, `remove` those that `take_dead` returns, `fetch` entries.
+A second thread runs `prepare` for the next segment, `remove` for the segments that `take_dead` returns, and `fetch`.
 
 ::
 
@@ -25,7 +26,7 @@ from collections.abc import Iterable, Sequence
 import msgspec
 
 from holdfast_log.record import NO_PARTITION, NORMAL, RECORD_HEADER_BYTES, Record, encode_records, run_end
-from holdfast_log.runtime.files import Disk, naming, write_all
+from holdfast_log.runtime.files import Disk, with_filename, write_all
 from holdfast_log.runtime.latency import LatencyCounts
 from holdfast_log.types import Entry, Trimmed
 from holdfast_log.wal.flush import (
@@ -41,7 +42,7 @@ from holdfast_log.wal.partition_index import LiveBytes, PartitionIndex
 from holdfast_log.wal.recovery import Recovery
 from holdfast_log.wal.segment import (
     FORMAT_VERSION,
-    Place,
+    EntryLocation,
     Segment,
     SegmentHeader,
     SegmentPlan,
@@ -56,11 +57,14 @@ from holdfast_log.wal.segment import (
 SEGMENT_BYTES = 64 * 1024 * 1024
 
 LARGE_FLUSH_BYTES = 64 * 1024
-"""When flushes are this large, the next segment is only allocated, not filled with zeros: what a flush would gain by
-that is little beside its own size, and the zeros would take half of what the disk can write."""
+"""When flushes average this size, the next segment is only allocated instead of zero-filled. Zero-filling saves little
+time relative to such a flush, and would use half of the disk's write bandwidth.
+"""
 
 
 class Flush(msgspec.Struct, frozen=True):
+    """An encoded flush and its position in a segment."""
+
     number: int
     segment: Segment
     offset: int
@@ -71,15 +75,17 @@ class Flush(msgspec.Struct, frozen=True):
 
 
 class Wal:
+    """The segments of one node, and an in-memory index of each partition's entries in them."""
+
     def __init__(
         self, directory: str, disk: Disk, identity: NodeIdentity, segment_bytes: int, reserve_bytes: int
     ) -> None:
         self.is_new = False
-        """There was none in the directory."""
+        """Whether the directory held no WAL when this one was opened."""
         self.torn_bytes = 0
-        """How many bytes of an unfinished flush the recovery scan cut."""
+        """Bytes of an unfinished flush that the recovery scan discarded."""
         self.flush_latency = LatencyCounts()
-        """Of write and fdatasync, as the disk thread sees them."""
+        """Duration of each write and fdatasync, measured in the disk thread."""
         self._directory = directory
         self._disk = disk
         self._identity = identity
@@ -87,22 +93,23 @@ class Wal:
         self._reserve_bytes = reserve_bytes
         self._nonce = b""
         self._seed = 0
-        self._segments: dict[int, Segment] = {}  # with content, in the order of their sequences
-        self._current: Segment  # the last of them
+        self._segments: dict[int, Segment] = {}  # segments with content, ordered by sequence
+        self._current: Segment  # the segment being written, the last in _segments
         self._prepared: Segment | None = None
-        self._discarded: list[Segment] = []  # prepared, but then a larger one was needed
-        self._head_is_durable = True  # of the segment that is being written: what it repeats needs no older segment
-        self._roll_waits = False  # a flush needs a further segment, of ``_wanted_bytes`` at least
+        self._discarded: list[Segment] = []  # prepared segments that turned out to be too small
+        self._head_is_durable = True  # whether the state records at the head of the current segment are durable
+        self._roll_waits = False  # a flush waits for a new segment of at least `_wanted_bytes`
         self._wanted_bytes = self._segment_bytes
         self._next_sequence = 1
         self._next_flush = 1
-        self._mark = (1, 0)  # in the current segment: which flush came next at which position
+        self._mark = (1, 0)  # (next flush number, position) when this process started writing the current segment
         self._chain = 0  # the checksum of the last record
         self._write_error: OSError | None = None
-        self._begun: deque[Flush] = deque()
+        self._in_flight: deque[Flush] = deque()
         self._indexes: dict[int, PartitionIndex] = {}
         self._live_bytes = LiveBytes()
-        # `_needed` when all segments were looked at in vain: there may be thousands, and a look follows each flush.
+        # The value of `_liveness_version` at the last scan that found nothing. A scan follows each flush and there may
+        # be thousands of segments, so it is skipped until that value changes.
         self._none_dead: tuple[int, int] | None = None
         self._none_mostly_dead: tuple[int, int] | None = None
 
@@ -116,8 +123,11 @@ class Wal:
         segment_bytes: int = SEGMENT_BYTES,
         reserve_bytes: int = 0,
     ) -> Wal:
-        """Scan the segments in ``directory``, make the first one in a fresh one. ``reserve_bytes`` of the disk are left
-        free when a segment is made. Raises WalCorrupted, FormatTooNew, WrongDirectory, OSError."""
+        """Scan the segments in ``directory``, or create the first one if it has none.
+
+        Creating a segment leaves ``reserve_bytes`` of the disk free. Raises WalCorrupted, FormatTooNew, WrongDirectory,
+        OSError.
+        """
         wal = cls(directory, disk, identity, segment_bytes, reserve_bytes)
         disk.make_directory(directory)
         segments, wal._nonce = open_segments(disk, directory, identity.cluster, identity.node)
@@ -129,7 +139,7 @@ class Wal:
         return wal
 
     def close(self) -> None:
-        """Release the files. Say before, with a CLOSED record, that all was durable."""
+        """Close the files. Write a CLOSED record first, to mark everything before it as durable."""
         prepared = [self._prepared] if self._prepared else []
         close_segments(self._disk, [*self._segments.values(), *prepared, *self._discarded])
         self._segments.clear()
@@ -143,31 +153,33 @@ class Wal:
 
     @property
     def incarnation(self) -> bytes:
-        """Random bytes that are as old as this journal."""
+        """Random bytes, chosen when this WAL was created, that distinguish it from any other."""
         return self._nonce
 
     @property
     def segment_count(self) -> int:
-        """Segments with content, the one that is being written included."""
+        """Number of segments with content, including the one being written."""
         return len(self._segments)
 
     # ------------------------------------------------------------ writing
 
-    def begin(self, records: Sequence[Record], body_bytes: int = 0) -> Flush | None:
-        """Give ``records`` their place, as one flush; None: not yet, see above. ``body_bytes`` is what they take, for
-        who knows it."""
+    def start_flush(self, records: Sequence[Record], body_bytes: int = 0) -> Flush | None:
+        """Assign ``records`` their position as one flush, or return None if they must wait for a new segment.
+
+        ``body_bytes`` is their encoded size, if the caller already knows it.
+        """
         if not body_bytes:
             body_bytes = sum([len(record.payload) for record in records]) + RECORD_HEADER_BYTES * len(records)
         span = flush_span(body_bytes)
         if self._current.position + span > self._current.size:
-            if self._begun:
-                return None  # what the new segment's head repeats must be durable
-            standing = self._standing_records()
-            body_bytes += sum(RECORD_HEADER_BYTES + len(record.payload) for record in standing)
+            if self._in_flight:
+                return None  # the state repeated at the head of a new segment must be durable first
+            state = self._state_records()
+            body_bytes += sum(RECORD_HEADER_BYTES + len(record.payload) for record in state)
             span = flush_span(body_bytes)
             if not self._roll(span):
                 return None
-            records = [*standing, *records]
+            records = [*state, *records]
         number, segment = self._next_flush, self._current
         parts, sizes, self._chain = encode_records(records, self._chain, self._seed)
         head = encode_flush_header(FlushHeader(number, body_bytes, len(records), self._chain), self._seed)
@@ -175,27 +187,30 @@ class Wal:
         flush = Flush(number, segment, segment.position, span, buffers, records, sizes)
         segment.position += span
         self._next_flush += 1
-        self._begun.append(flush)
+        self._in_flight.append(flush)
         return flush
 
-    def carry_out(self, flush: Flush) -> None:
-        """Make it durable (disk thread). Raises OSError: never try again, nobody knows what the disk holds then. A
-        flush that waits behind one that failed fails with it: on the disk it would prove that the other was durable."""
+    def write_flush(self, flush: Flush) -> None:
+        """Write ``flush`` and make it durable (disk thread).
+
+        Raises OSError. Never retry, as the content of the disk is unknown after a failure. Flushes queued behind a
+        failed one fail too: on the disk they would be taken as proof that the failed one was durable.
+        """
         if self._write_error is not None:
             raise self._write_error
-        began = time.perf_counter()
+        started = time.perf_counter()
         try:
-            with naming(flush.segment.path):
+            with with_filename(flush.segment.path):
                 self._disk.write_synced(flush.segment.handle, flush.buffers, flush.offset)
         except OSError as error:
             self._write_error = error
             raise
-        self.flush_latency.observe(time.perf_counter() - began)
+        self.flush_latency.observe(time.perf_counter() - started)
 
-    def finish(self, flush: Flush) -> None:
-        """``flush`` is durable."""
-        oldest = self._begun.popleft()
-        assert oldest is flush, "flushes become durable in the order in which they were begun"
+    def finish_flush(self, flush: Flush) -> None:
+        """Add the records of ``flush``, which is durable, to the index."""
+        oldest = self._in_flight.popleft()
+        assert oldest is flush, "flushes become durable in the order in which they were started"
         self._head_is_durable = True
         sequence = flush.segment.sequence
         offset = flush.offset + FLUSH_HEADER_BYTES
@@ -212,40 +227,40 @@ class Wal:
             else:
                 if record.partition != NO_PARTITION:
                     index = indexes.get(record.partition) or self.index(record.partition)
-                    index.take(record, sequence, offset, sizes[position])
+                    index.apply_record(record, sequence, offset, sizes[position])
                 offset += sizes[position]
             position = end
 
     def write(self, records: Sequence[Record]) -> Flush:
-        """All three steps, and a further segment if needed, for those who may block. Raises OSError."""
-        while (flush := self.begin(records)) is None:
-            assert not self._begun, "this is not mixed with flushes in a thread"
+        """Run all three steps of a flush, creating a new segment if needed. Blocks. Raises OSError."""
+        while (flush := self.start_flush(records)) is None:
+            assert not self._in_flight, "blocking writes must not be mixed with flushes in a thread"
             self.adopt(self.prepare(self.plan_segment()))
-        self.carry_out(flush)
-        self.finish(flush)
+        self.write_flush(flush)
+        self.finish_flush(flush)
         return flush
 
-    def _standing_records(self) -> list[Record]:
-        """What the head of a segment repeats, so that no older segment is needed to know it."""
+    def _state_records(self) -> list[Record]:
+        """Return each partition's state, which a new segment repeats so that older segments can be deleted."""
         records = []
         for partition, index in sorted(self._indexes.items()):
-            records += index.standing_records(partition)
+            records += index.state_records(partition)
         return records
 
     # ------------------------------------------------------------ segments
 
     @property
-    def at_ease(self) -> bool:
-        """There is but one segment, and it suffices for now: the rule while little happens."""
+    def housekeeping_idle(self) -> bool:
+        """Whether there is only one segment and it is at most half full, the usual state under light load."""
         few = len(self._segments) == 1 and not self._discarded
         return few and not self._roll_waits and self._current.position <= self._current.size // 2
 
     def needs_segment(self) -> bool:
-        """The next segment should be prepared: half of this one is used, or a flush waits for it."""
+        """Return whether to prepare the next segment: the current one is half full, or a flush is waiting."""
         return self._prepared is None and (self._roll_waits or self._current.position > self._current.size // 2)
 
-    def room(self) -> int:
-        """Bytes that can be written without a further segment."""
+    def available_bytes(self) -> int:
+        """Return how many bytes can be written without creating another segment."""
         return self._current.size - self._current.position + (self._prepared.size if self._prepared else 0)
 
     def plan_segment(self) -> SegmentPlan:
@@ -256,24 +271,24 @@ class Wal:
         return SegmentPlan(self._directory, header, self._wanted_bytes, self._reserve_bytes, written)
 
     def _flush_bytes(self) -> int:
-        """Of one flush into the current segment, on average; 0: there was none."""
+        """Return the average size of a flush into the current segment, or 0 if there was none."""
         flush, position = self._mark
         return (self._current.position - position) // (self._next_flush - flush) if self._next_flush > flush else 0
 
     def prepare(self, plan: SegmentPlan) -> Segment:
-        """Make the segment (any thread). Raises OSError: ENOSPC leaves everything as it was."""
+        """Create the planned segment (any thread). Raises OSError; ENOSPC leaves the directory unchanged."""
         return create_segment(self._disk, plan)
 
     def adopt(self, segment: Segment) -> None:
-        """``segment`` was prepared and is the next one."""
+        """Use the prepared ``segment`` when the current one is full."""
         assert self._prepared is None
         self._prepared = segment
 
     def take_dead(self) -> list[Segment]:
-        """Segments in which nothing live is left, to be handed to `remove`."""
+        """Detach and return the segments that hold no live entries, for the caller to pass to `remove`."""
         dead, self._discarded = self._discarded, []
-        if len(self._segments) > 1 and self._head_is_durable and self._none_dead != self._needed:
-            self._none_dead = self._needed
+        if len(self._segments) > 1 and self._head_is_durable and self._none_dead != self._liveness_version:
+            self._none_dead = self._liveness_version
             for sequence in [number for number in self._segments if not self._live_bytes.get(number)]:
                 if sequence != self._current.sequence:
                     dead.append(self._segments.pop(sequence))
@@ -281,38 +296,38 @@ class Wal:
         return dead
 
     def remove(self, segments: Iterable[Segment]) -> None:
-        """Raises OSError."""
+        """Close and delete ``segments``. Raises OSError."""
         for segment in segments:
             self._disk.close(segment.handle)
             self._disk.unlink(segment.path)
         self._disk.sync_directory(self._directory)
 
     def mostly_dead(self, segments_behind: int, live_share_max: float) -> Segment | None:
-        """A segment at least so many behind, of which at most this share is live: worth rewriting."""
-        if self._none_mostly_dead == self._needed:
+        """Return a segment worth rewriting: at least ``segments_behind`` old, and at most ``live_share_max`` live."""
+        if self._none_mostly_dead == self._liveness_version:
             return None
         for sequence, segment in self._segments.items():
             if sequence > self._current.sequence - segments_behind:
                 break
             if self._live_bytes.get(sequence, 0) <= segment.size * live_share_max:
                 return segment
-        self._none_mostly_dead = self._needed
+        self._none_mostly_dead = self._liveness_version
         return None
 
     @property
-    def _needed(self) -> tuple[int, int]:
-        """While this stays the same, no segment is needed less than before."""
+    def _liveness_version(self) -> tuple[int, int]:
+        """A value that changes whenever a segment may have become dead or mostly dead."""
         return self._live_bytes.releases, self._current.sequence
 
-    def places_in(self, segment: Segment) -> list[Place]:
-        """All live entries of a segment."""
-        places = []
+    def locations_in(self, segment: Segment) -> list[EntryLocation]:
+        """Return the locations of all live entries in ``segment``."""
+        locations = []
         for partition, index in sorted(self._indexes.items()):
-            places += [self._place_of(partition, number) for number in index.entries_in(segment.sequence)]
-        return places
+            locations += [self._location_of(partition, number) for number in index.entries_in(segment.sequence)]
+        return locations
 
     def _roll(self, span: int) -> bool:
-        """Go over to the prepared segment if it has room for ``span`` bytes behind its header."""
+        """Switch to the prepared segment if ``span`` bytes fit after its header. Return whether it switched."""
         needed = SECTOR_BYTES + span
         self._roll_waits = False
         if self._prepared is not None and self._prepared.size < needed:
@@ -332,32 +347,35 @@ class Wal:
     # ------------------------------------------------------------ reading
 
     def read(self, partition: int, start: int, end: int, bytes_max: int) -> list[Entry]:
-        """Entries ``start`` to ``end`` (exclusive), at least one if there is one, then as many as fit ``bytes_max``.
-        Blocks. Raises Trimmed, WalCorrupted, OSError."""
+        """Return the entries ``start`` to ``end`` (exclusive): as many as fit ``bytes_max``, but at least one if any
+        exist. Blocks. Raises Trimmed, WalCorrupted, OSError.
+        """
         return self.fetch(self.locate(partition, start, end, bytes_max))
 
-    def locate(self, partition: int, start: int, end: int, bytes_max: int) -> list[Place]:
-        """The places of those entries; they stay readable until a later call of `take_dead`. Raises Trimmed."""
+    def locate(self, partition: int, start: int, end: int, bytes_max: int) -> list[EntryLocation]:
+        """Return the locations of the entries that `read` would return, valid until the next `take_dead`. Raises
+        Trimmed.
+        """
         index = self.index(partition)
         if start < index.first:
             raise Trimmed(start, index.first)
-        places: list[Place] = []
+        locations: list[EntryLocation] = []
         size = 0
         for number in range(start, min(end, index.last + 1)):
-            place = self._place_of(partition, number)
-            size += place.length
-            if places and size > bytes_max:
+            location = self._location_of(partition, number)
+            size += location.length
+            if locations and size > bytes_max:
                 break
-            places.append(place)
-        return places
+            locations.append(location)
+        return locations
 
-    def _place_of(self, partition: int, index: int) -> Place:
+    def _location_of(self, partition: int, index: int) -> EntryLocation:
         _, sequence, offset, length = self._indexes[partition].locate(index)
-        return Place(partition, index, self._segments[sequence], offset, length)
+        return EntryLocation(partition, index, self._segments[sequence], offset, length)
 
-    def fetch(self, places: Sequence[Place]) -> list[Entry]:
+    def fetch(self, locations: Sequence[EntryLocation]) -> list[Entry]:
         """Read entries back (any thread). Raises WalCorrupted, OSError."""
-        return fetch_entries(self._disk, places, self._seed)
+        return fetch_entries(self._disk, locations, self._seed)
 
     # ------------------------------------------------------------ recovery
 
@@ -379,27 +397,33 @@ class Wal:
         self._next_flush, self._chain = recovery.next_flush, recovery.chain
         self._next_sequence = segments[-1].sequence + 1
         self._make_durable(segments, recovery)
-        self._arrange(segments, recovery)
+        self._select_current(segments, recovery)
         self._mark = (self._next_flush, self._current.position)
 
     def _make_durable(self, segments: list[Segment], recovery: Recovery) -> None:
-        """What the scan has read may be in the page cache only: the process before this one was killed between write
-        and sync, or its sync failed, after which the kernel takes the pages for clean. That can concern the last flush,
-        since each is begun when the one before is durable, and the names of the files. So it is written once more."""
+        """Rewrite and sync the last flush, and sync the directory.
+
+        The scan may have read data that exists only in the page cache: the previous process was killed between write
+        and sync, or its sync failed, after which the kernel treats the pages as clean. This can affect only the file
+        names and the last flush, since each flush starts after the previous one is durable.
+        """
         last = recovery.last_flush
         if last is not None:
             segment = next(segment for segment in segments if segment.sequence == last.sequence)
-            with naming(segment.path):
+            with with_filename(segment.path):
                 flush = self._disk.read(segment.handle, last.end - last.start, last.start)
                 write_all(self._disk, segment.handle, [flush], last.start)
                 self._disk.fdatasync(segment.handle)
         self._disk.sync_directory(self._directory)
 
-    def _arrange(self, segments: list[Segment], recovery: Recovery) -> None:
-        """Which segment is written next: the last with a whole flush, since the first one repeats what was in older
-        segments. Those that were prepared behind it keep their turn."""
-        begun = [segment for segment in segments if segment.position > SECTOR_BYTES]
-        self._current = begun[-1] if begun else segments[0]
+    def _select_current(self, segments: list[Segment], recovery: Recovery) -> None:
+        """Choose the segment to write next, and erase a torn tail.
+
+        Writing continues in the last segment with a complete flush, because a segment's first flush repeats the state
+        from older segments. Segments prepared after it stay next in line.
+        """
+        written = [segment for segment in segments if segment.position > SECTOR_BYTES]
+        self._current = written[-1] if written else segments[0]
         self._head_is_durable = self._current.position > SECTOR_BYTES
         behind = [s for s in segments if s.sequence > self._current.sequence]
         self._segments = {s.sequence: s for s in segments if s not in behind}
@@ -407,9 +431,9 @@ class Wal:
             self._prepared, *self._discarded = behind
         torn = recovery.torn
         if torn is not None:
-            # Zeroed, so that it can never be taken for something else, whatever is written there next.
+            # Zero the torn flush, so that its remains can never be mistaken for part of a later one.
             [handle] = [segment.handle for segment in segments if segment.sequence == torn.sequence]
-            with naming(torn.path):
+            with with_filename(torn.path):
                 write_all(self._disk, handle, [bytes(torn.end - torn.start)], torn.start)
                 self._disk.fdatasync(handle)
             self.torn_bytes = torn.end - torn.start

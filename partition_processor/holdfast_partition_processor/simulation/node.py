@@ -315,7 +315,7 @@ class SimulatedNode:
         settings, luck = self._around.settings, self._disk_dice.random()
         if worker == "tables":
             return settings.tables_ms * luck / 500
-        return settings.disk_ms * luck / 500 + (self.slow_seconds if worker == "journal" else 0.0)
+        return settings.disk_ms * luck / 500 + (self.slow_seconds if worker == "wal" else 0.0)
 
     def _shipping_delay(self) -> float:
         return self._around.settings.network_ms * self._shipping_dice.random() / 500

@@ -326,7 +326,7 @@ class TestReading:
     async def test_trimmed_and_future_offsets_are_refused(self, client: LogClient) -> None:
         await client.append_many([b"a", b"b", b"c"])
         assert await client.trim(2) == 2
-        with pytest.raises(Trimmed, match="the log begins at 2") as trimmed:
+        with pytest.raises(Trimmed, match="the log starts at 2") as trimmed:
             await client.read(0)
         assert trimmed.value.first_offset == 2
         with pytest.raises(Trimmed):

@@ -61,7 +61,7 @@ async def test_trim(site: Site) -> None:
     await site.stub.Append(pb.AppendRequest(records=[b"a", b"b", b"c"]))
     assert (await site.stub.Trim(pb.TrimRequest(before_offset=2))).first_offset == 2
     assert (await site.stub.Trim(pb.TrimRequest(before_offset=1))).first_offset == 2
-    with refused(Code.OUT_OF_RANGE, "trimmed", "the log begins at 2") as details:
+    with refused(Code.OUT_OF_RANGE, "trimmed", "the log starts at 2") as details:
         await site.stub.Read(pb.ReadRequest(from_offset=0))
     assert details.trimmed.first_offset == 2
     with refused(Code.OUT_OF_RANGE, "trimmed"):

@@ -76,8 +76,8 @@ WRONG: dict[str, tuple[Change, str]] = {
     "expired": (lambda ca, _: ca.files("a", begins_in=-2 * DAY, ends_in=-DAY), "certificate has expired"),
     "not yet valid": (lambda ca, _: ca.files("a", begins_in=DAY, ends_in=2 * DAY), "certificate is not yet valid"),
     "wrong authority": (of_another_authority, "its certificate is refused: unable to get local issuer certificate"),
-    "wrong name": (lambda ca, _: ca.files("c", "d"), "node 'a' shows a certificate that is for c, d"),
-    "no certificate": (lambda ca, _: TlsFiles(ca=ca.file), "it shows no certificate"),
+    "wrong name": (lambda ca, _: ca.files("c", "d"), "node 'a' presented a certificate for c, d"),
+    "no certificate": (lambda ca, _: TlsFiles(ca=ca.file), "it presented no certificate"),
     "plaintext": (lambda *_: None, "it does not speak TLS"),
 }
 
@@ -183,7 +183,7 @@ def test_files_that_can_not_be_used_are_named(tmp_path: Path) -> None:
     good = Authority(tmp_path).files("a")
     with pytest.raises(TlsError, match="absent can't be read: No such file"):
         Tls(replace(good, key=str(tmp_path / "absent")))
-    with pytest.raises(TlsError, match="are no certificate with its key"):
+    with pytest.raises(TlsError, match="are not a certificate and its key"):
         Tls(replace(good, certificate=good.key))
     with pytest.raises(TlsError, match="holds no certificate"):
         Tls(replace(good, ca=good.key))

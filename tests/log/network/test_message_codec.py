@@ -135,7 +135,7 @@ def test_a_hello_comes_back_as_it_was() -> None:
             fabric_pb2.GroupMessage(append=fabric_pb2.Append(runs=[fabric_pb2.Append.Run(kind=1, count=2**31)])),
             "entries that can't be read",
         ),
-        (fabric_pb2.GroupMessage(append=fabric_pb2.Append(payloads=[b"x"])), "sent 1 entries, but says 0"),
+        (fabric_pb2.GroupMessage(append=fabric_pb2.Append(payloads=[b"x"])), "sent 1 entries, but declared 0"),
         (
             fabric_pb2.GroupMessage(install_snapshot=fabric_pb2.InstallSnapshot(configuration=b"?")),
             "offers a snapshot, but the payload of a CONFIG entry can't be read",

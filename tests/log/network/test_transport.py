@@ -205,12 +205,12 @@ async def test_the_refusal_is_logged_once_with_its_reason(real_net: Net, caplog:
     await real_net.node("b", cluster="another")
 
     def said() -> list[str]:
-        return [record.getMessage() for record in caplog.records if "is of cluster" in record.getMessage()]
+        return [record.getMessage() for record in caplog.records if "belongs to cluster" in record.getMessage()]
 
     await until(lambda: bool(said()))
     await asyncio.sleep(0.3)  # it dials again and again
     assert len(said()) == 1
-    assert "node 'a' is of cluster 'one', this node (b) is of 'another'" in said()[0]
+    assert "node 'a' belongs to cluster 'one', this node (b) to 'another'" in said()[0]
 
 
 async def test_a_large_entry_passes(real_net: Net) -> None:
@@ -280,12 +280,12 @@ HELLO = fabric_pb2.Hello(protocol=1, cluster="c", node="a", incarnation=b"disk")
 @pytest.mark.parametrize(
     ("change", "words"),
     [
-        ({"cluster": "other"}, "is of cluster 'other', this node (m) is of 'c'"),
-        ({"protocol": 9}, "speaks protocol 9, this node (m) speaks 1"),
+        ({"cluster": "other"}, "belongs to cluster 'other', this node (m) to 'c'"),
+        ({"protocol": 9}, "uses protocol 9, this node (m) uses 1"),
         ({"node": "m"}, "there are two nodes with the name 'm'"),
         ({"node": "z"}, "node 'm' dials 'z', not the other way round"),
-        ({"incarnation": b""}, "does not say which node it is"),
-        ({"node": ""}, "does not say which node it is"),
+        ({"incarnation": b""}, "did not identify itself"),
+        ({"node": ""}, "did not identify itself"),
     ],
 )
 async def test_whoever_dials_and_must_not_is_told_why(grpc_net: Net, change: dict[str, object], words: str) -> None:
@@ -305,7 +305,7 @@ async def test_a_connection_without_a_hello_is_closed(grpc_net: Net) -> None:
     _, at_m = await grpc_net.node("m", options=IMPATIENT)
     with pytest.raises(grpc.aio.AioRpcError) as refused:
         await exchange(grpc_net, None)
-    assert "no hello came" in (refused.value.details() or "")
+    assert "no hello was received" in (refused.value.details() or "")
     assert at_m.calls == []
 
 

@@ -37,7 +37,7 @@ def two_nodes() -> tuple[VirtualTime, MemoryNetwork, dict[str, MemoryTransport],
     noting = {name: Noting(time) for name in "ab"}
     for name, other in (("a", "b"), ("b", "a")):
         transports[name].connect(other, other)
-        transports[name].begin(noting[name], b"disk")
+        transports[name].start(noting[name], b"disk")
     time.run(0)
     for each in noting.values():
         each.noted.clear()
@@ -91,7 +91,7 @@ def test_a_crashed_process_is_noticed_a_dead_machine_only_when_it_is_back() -> N
     assert noting["a"].noted == []
     again = network.transport("c", "b")
     again.connect("a", "a")
-    again.begin(Noting(time), b"another disk")
+    again.start(Noting(time), b"another disk")
     network.crash("b")
     time.run(1)
     assert [what for _, what in noting["a"].noted] == ["connected b", "disconnected b"]
@@ -111,5 +111,5 @@ def test_nodes_of_different_clusters_refuse_each_other() -> None:
     nodes = [network.transport(cluster, name) for cluster, name in (("one", "a"), ("another", "b"))]
     for node, other in zip(nodes, "ba", strict=True):
         node.connect(other, other)
-        node.begin(Noting(time), b"disk")
-    assert "is of cluster 'another', this node (a) is of 'one'" in nodes[0].refusal
+        node.start(Noting(time), b"disk")
+    assert "belongs to cluster 'another', this node (a) to 'one'" in nodes[0].refusal

@@ -66,10 +66,10 @@ async def stranger(net: Net, *pieces: bytes) -> list[fabric_pb2.Batch]:
 @pytest.mark.parametrize(
     ("change", "words"),
     [
-        ({"cluster": "other"}, "is of cluster 'other', this node (m) is of 'c'"),
-        ({"protocol": 9}, "speaks protocol 9, this node (m) speaks 1"),
+        ({"cluster": "other"}, "belongs to cluster 'other', this node (m) to 'c'"),
+        ({"protocol": 9}, "uses protocol 9, this node (m) uses 1"),
         ({"node": "z"}, "node 'm' dials 'z', not the other way round"),
-        ({"incarnation": b""}, "does not say which node it is"),
+        ({"incarnation": b""}, "did not identify itself"),
     ],
 )
 async def test_whoever_dials_and_must_not_is_told_why(net: Net, change: dict[str, Any], words: str) -> None:
@@ -106,7 +106,7 @@ async def test_garbage_ends_its_connection_and_nothing_else(net: Net, said: byte
 async def test_a_connection_without_a_hello_is_closed(net: Net) -> None:
     _, at_m = await net.node("m", options=IMPATIENT)
     (told,) = await stranger(net, b"\x10")
-    assert told.refusal == "no hello came"
+    assert told.refusal == "no hello was received"
     assert at_m.calls == []
 
 
@@ -233,7 +233,7 @@ async def test_what_a_stranger_says_after_he_was_refused_is_not_even_read(net: N
     hello = fabric_pb2.Hello(protocol=1, cluster="other", node="a", incarnation=b"disk")
     writer.write(frame(fabric_pb2.Batch(hello=hello)))
     (length,) = struct.unpack("<I", await reader.readexactly(4))
-    assert "is of cluster 'other'" in fabric_pb2.Batch.FromString(await reader.readexactly(length)).refusal
+    assert "belongs to cluster 'other'" in fabric_pb2.Batch.FromString(await reader.readexactly(length)).refusal
     before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     many = b"\x12\x00" * (10 << 20)  # messages without content
     writer.write(struct.pack("<I", len(many)) + many)
@@ -340,7 +340,7 @@ async def behind_a_bad_cable(
     net._made["a"] = a
     at_a = Listening()
     await a.listen("127.0.0.1")
-    a.begin(at_a, b"disk of a")
+    a.start(at_a, b"disk of a")
     a.connect("m", f"127.0.0.1:{cable.sockets[0].getsockname()[1]}")
     await until(connected((at_a, 1), (at_m, 1)))
     return a, at_a, at_m

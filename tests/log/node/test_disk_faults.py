@@ -81,7 +81,7 @@ async def test_a_full_disk_refuses_proposals_goes_on_reading_and_recovers_by_its
     disk = SimulatedDisk(capacity_bytes=2 * 16 * 1024 + 1000)
     node = await open_node(disk)
     group, consumer = node.log.group(0), node.consumers[0]
-    with pytest.raises(LogFull, match=r"the disk of the log is full: .*nothing new is taken until that is over"):
+    with pytest.raises(LogFull, match=r"the disk of the log is full: .*new work is refused"):
         await append_until_refused(node)
     assert len(consumer.payloads) > 20
     assert group.last_index == consumer.entries[-1].index, "what was refused left no trace"
@@ -100,7 +100,7 @@ async def test_a_lack_of_file_handles_is_not_taken_for_a_full_disk() -> None:
     disk = SimulatedDisk()
     node = await open_node(disk)
     create, disk.create = disk.create, no_handle  # type: ignore[method-assign]
-    with pytest.raises(LogFull, match=r"the log can't open a further file: .*Too many open files"):
+    with pytest.raises(LogFull, match=r"the log can't open another file: .*Too many open files"):
         await append_until_refused(node)
     assert node.log.full is None
     disk.create = create  # type: ignore[method-assign]

@@ -234,7 +234,7 @@ async def test_tables_that_need_what_was_trimmed_are_refused() -> None:
     await node.append(0, b"three")
     assert node.log.group(0).first_index == 4
     await node.log.close()
-    with pytest.raises(Trimmed, match="index 3 was trimmed, the log begins at 4"):
+    with pytest.raises(Trimmed, match="index 3 was trimmed, the log starts at 4"):
         await open_node(disk, applied=[2])
 
 

@@ -10,8 +10,8 @@ import pytest
 
 from holdfast_log.network.messages import CHUNK_BYTES, SnapshotChunk
 from holdfast_log.node.snapshot_files import (
-    ASK_AGAIN_TICKS,
     GIVE_UP_TICKS,
+    RETRY_TICKS,
     SnapshotCopy,
     SnapshotDamaged,
     SnapshotFetch,
@@ -52,7 +52,7 @@ class Receiver:
         self.answer: Callable[[int], SnapshotChunk | None] = sender.chunk
         submit = self.time.worker("snapshots").submit
         self.fetch = SnapshotFetch(disk, submit, INCOMING, sender.copy.meta, ask=self._ask, ended=self.ended.append)
-        self.fetch.begin()
+        self.fetch.start()
 
     def _ask(self, offset: int) -> None:
         self.asked.append(offset)
@@ -138,7 +138,7 @@ def test_what_is_left_of_another_copy_is_noticed_and_replaced() -> None:
     disk = SimulatedDisk()
     write_file(disk, INCOMING, random.Random(2).randbytes(2 * CHUNK_BYTES + 50))
     receiver = Receiver(disk, Sender())
-    receiver.run(ticks=2 * ASK_AGAIN_TICKS)
+    receiver.run(ticks=2 * RETRY_TICKS)
     assert receiver.fetch.resumed_at == 0
     assert receiver.ended == [None]
     assert read_file(disk, INCOMING) == CONTENT
@@ -149,7 +149,7 @@ def test_a_complete_file_that_rotted_is_not_believed() -> None:
     write_file(disk, INCOMING, CONTENT)
     disk.flip(INCOMING, 1234)
     receiver = Receiver(disk, Sender())
-    receiver.run(ticks=2 * ASK_AGAIN_TICKS)
+    receiver.run(ticks=2 * RETRY_TICKS)
     assert receiver.ended == [None]
     assert read_file(disk, INCOMING) == CONTENT
 
@@ -188,7 +188,7 @@ def test_a_peer_that_never_answers_is_given_up() -> None:
     receiver.answer = lambda offset: None
     receiver.run(ticks=GIVE_UP_TICKS)
     assert [type(error) for error in receiver.ended] == [SnapshotUnavailable]
-    assert len(receiver.asked) == 4 * (GIVE_UP_TICKS // ASK_AGAIN_TICKS)
+    assert len(receiver.asked) == 4 * (GIVE_UP_TICKS // RETRY_TICKS)
 
 
 def test_a_peer_is_not_given_up_for_what_this_node_has_yet_to_write() -> None:

@@ -195,7 +195,7 @@ def test_what_was_written_of_a_copy_that_failed_takes_no_room(caplog: pytest.Log
     for _ in range(3):
         cluster.propose(b"goes on")
         cluster.run(1.0)
-    assert "no snapshot can be made" in caplog.text
+    assert "taking a snapshot failed" in caplog.text
     cluster.crash(away)
     cluster.run(1.0)
     assert [path for path in cluster.disks[leader].paths() if "/snapshots/" in path] == []

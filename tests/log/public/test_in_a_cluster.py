@@ -63,7 +63,7 @@ class Cluster:
         log = PublicLog(0, group, options, disk=self.disks[name], call_soon=self.time.call_soon)
         log.start()
         self.nodes[name], self.logs[name] = node, log
-        node.begin()
+        node.activate()
 
     def crash(self, name: str) -> None:
         """And the power of its machine fails."""

@@ -132,7 +132,7 @@ async def test_a_trim_frees_segments_and_readers_are_told() -> None:
     segments = site.node.wal.segment_count
     await site.trim(0, 90)
     await until(lambda: site.node.wal.segment_count < segments / 2)
-    with pytest.raises(OffsetTrimmed, match="the log begins at 90"):
+    with pytest.raises(OffsetTrimmed, match="the log starts at 90"):
         await slow.next(1, 1)
     with pytest.raises(BeyondTail):
         await site.reader(0, 101).next(1, 1)

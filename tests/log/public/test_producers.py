@@ -14,9 +14,9 @@ from holdfast_log.public.proposals import Admission
 
 def test_where_a_request_went_is_remembered_over_several_entries() -> None:
     known = Producers()
-    known.take(b"p", 0, 3, 100)
-    known.take(b"p", 3, 2, 103)  # right behind it
-    known.take(b"p", 5, 4, 200)  # others came between
+    known.record_append(b"p", 0, 3, 100)
+    known.record_append(b"p", 3, 2, 103)  # right behind it
+    known.record_append(b"p", 5, 4, 200)  # others came between
     producer = known.get(b"p")
     assert producer is not None
     assert producer.next_sequence == 9
@@ -26,7 +26,7 @@ def test_where_a_request_went_is_remembered_over_several_entries() -> None:
 def test_a_place_that_is_too_old_is_forgotten_but_not_that_it_was_appended() -> None:
     known = Producers()
     for number in range(RANGES_MAX + 2):
-        known.take(b"p", number, 1, number * 10)
+        known.record_append(b"p", number, 1, number * 10)
     producer = known.get(b"p")
     assert producer is not None
     assert producer.find(0, 4) == [Appended(0, 2, None), Appended(2, 1, 20), Appended(3, 1, 30)]
@@ -36,8 +36,8 @@ def test_a_place_that_is_too_old_is_forgotten_but_not_that_it_was_appended() -> 
 def test_a_producer_that_has_a_log_for_itself_may_append_without_end() -> None:
     known = Producers()
     billions = 2**32 - 10
-    known.take(b"p", 0, billions, 0)
-    known.take(b"p", billions, 20, billions)
+    known.record_append(b"p", 0, billions, 0)
+    known.record_append(b"p", billions, 20, billions)
     producer = Producers.decode(known.encode()).get(b"p")
     assert producer is not None
     assert producer.next_sequence == billions + 20
@@ -47,7 +47,7 @@ def test_a_producer_that_has_a_log_for_itself_may_append_without_end() -> None:
 def test_as_many_requests_as_a_client_may_leave_unanswered_are_all_found() -> None:
     known = Producers()
     for number in range(100):
-        known.take(b"p", number * 3, 3, number * 50)
+        known.record_append(b"p", number * 3, 3, number * 50)
     producer = known.get(b"p")
     assert producer is not None
     first = (100 - RANGES_MAX) * 3
@@ -57,10 +57,10 @@ def test_as_many_requests_as_a_client_may_leave_unanswered_are_all_found() -> No
 def test_the_producer_that_is_furthest_back_in_the_log_is_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(producers_module, "PRODUCERS_MAX", 2)
     known = Producers()
-    known.take(b"a", 0, 1, 0)
-    known.take(b"b", 0, 1, 1)
-    known.take(b"a", 1, 1, 2)
-    known.take(b"c", 0, 1, 3)
+    known.record_append(b"a", 0, 1, 0)
+    known.record_append(b"b", 0, 1, 1)
+    known.record_append(b"a", 1, 1, 2)
+    known.record_append(b"c", 0, 1, 3)
     assert known.get(b"b") is None
     assert known.get(b"a") is not None
     assert len(known) == 2
@@ -76,7 +76,7 @@ def test_a_copy_through_a_trim_goes_on_like_the_original(monkeypatch: pytest.Mon
         name, count = b"%d" % source.randrange(9), source.randrange(1, 4)
         for producers in (original, copied):
             if producers is not None:
-                producers.take(name, sequences.get(name, 0), count, offset)
+                producers.record_append(name, sequences.get(name, 0), count, offset)
         sequences[name] = sequences.get(name, 0) + count
         offset += count + source.randrange(2)
         if step == 100:
@@ -98,12 +98,12 @@ class TestAdmission:
 
     def test_what_is_under_way_or_committed_is_known(self) -> None:
         committed = Producers()
-        committed.take(b"p", 0, 5, 0)
+        committed.record_append(b"p", 0, 5, 0)
         admission = Admission(committed)
         assert admission.admit(b"p", 3, 2) == 2, "committed"
         assert admission.admit(b"p", 3, 4) == 2, "two of them are new"
         assert admission.admit(b"p", 5, 2) == 2, "under way"
-        committed.take(b"p", 5, 2, 5)
+        committed.record_append(b"p", 5, 2, 5)
         admission.committed(b"p")
         assert admission.next_sequence(b"p") == 7
 
@@ -117,5 +117,5 @@ class TestAdmission:
         committed = Producers()
         admission = Admission(committed)
         admission.admit(b"p", 0, 3)
-        admission.set_under_way([])
+        admission.set_pending([])
         assert admission.admit(b"p", 0, 3) == 0

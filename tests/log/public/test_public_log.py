@@ -123,7 +123,7 @@ class TestIdempotence:
         assert contents(world) == [b"a"]
 
     def test_an_unknown_producer_has_to_begin_at_zero(self, log: PublicLog) -> None:
-        with pytest.raises(UnknownProducer, match="begins with sequence 0"):
+        with pytest.raises(UnknownProducer, match="starts with sequence 0"):
             append(log, b"x", producer=b"p", sequence=5)
 
     def test_a_refused_entry_lets_no_later_request_of_its_producer_through(self) -> None:

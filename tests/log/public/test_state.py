@@ -21,9 +21,9 @@ def play(state: LogState, history: list[tuple[int, RecordsHeader | Trim]]) -> in
     cut = 0
     for index, entry in history:
         if isinstance(entry, Trim):
-            cut = state.take_trim(index, entry)
+            cut = state.apply_trim(index, entry)
         else:
-            state.take_records(index, entry, 100_000)
+            state.apply_records(index, entry, 100_000)
     return cut
 
 
@@ -61,9 +61,9 @@ def test_the_state_after_a_cut_is_that_of_the_whole_log(seed: int) -> None:
 def test_records_behind_a_trim_of_everything_are_looked_for_behind_it() -> None:
     """Otherwise a reader would ask for an entry that is gone, for ever."""
     state = LogState(whole=True)
-    state.take_records(2, records(0, 10), 10)
-    cut = state.take_trim(3, Trim(10, 10, state.producers.encode()))
-    state.take_records(4, records(10, 1), 10)
+    state.apply_records(2, records(0, 10), 10)
+    cut = state.apply_trim(3, Trim(10, 10, state.producers.encode()))
+    state.apply_records(4, records(10, 1), 10)
     place = state.offsets.seek(10)
     assert place is not None
     assert place > cut
@@ -84,9 +84,9 @@ def test_a_cut_keeps_every_record_from_the_trim_point_on_and_the_trim_itself(see
 
 def test_a_second_trim_changes_nothing() -> None:
     state = LogState(whole=True)
-    state.take_records(2, records(0, 10), 10)
-    state.take_trim(3, Trim(5, 10, b""))
-    state.take_trim(4, Trim(2, 10, b""))
+    state.apply_records(2, records(0, 10), 10)
+    state.apply_trim(3, Trim(5, 10, b""))
+    state.apply_trim(4, Trim(2, 10, b""))
     assert state.first_offset == 5
 
 

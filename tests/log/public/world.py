@@ -8,7 +8,7 @@ from holdfast_log.public.options import PublicLogOptions
 from holdfast_log.public.producers import Appended
 from holdfast_log.public.public_log import PublicLog
 from holdfast_log.simulated_disk import SimulatedDisk
-from holdfast_log.types import Entry, EntryKind, Fetched, LogConsumer, LogError, NotLeader, SnapshotHooks, Trimmed
+from holdfast_log.types import Entry, EntryKind, FetchCallback, LogConsumer, LogError, NotLeader, SnapshotHooks, Trimmed
 
 
 class World:
@@ -148,7 +148,7 @@ class FakeGroup:
     def confirm_read(self, done: Callable[[LogError | None], None]) -> None:
         raise NotLeader(0, None)
 
-    def read(self, start: int, end: int, bytes_max: int, done: Fetched) -> None:
+    def read(self, start: int, end: int, bytes_max: int, done: FetchCallback) -> None:
         assert start <= self.handed
         if start < self.first_index:
             raise Trimmed(start, self.first_index)

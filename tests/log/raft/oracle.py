@@ -174,7 +174,7 @@ class Oracle:
     def _holds(self, image: Image, entry: Entry) -> bool:
         return image.first_index > entry.index or image.term_at(entry.index) == entry.term
 
-    def handed_over(self, host: Host, entry: Entry) -> None:
+    def delivered(self, host: Host, entry: Entry) -> None:
         require(entry.index <= len(self.committed), f"6 {host.name} is handed {entry}, which is not committed")
         require(self.committed[entry.index - 1] == entry, f"6 {host.name} is handed {entry}, others another one")
 
@@ -184,12 +184,12 @@ class WatchedHost(Host):
 
     oracle: Oracle
     installing: SnapshotMeta | None = None
-    questions: Iterator[int]
+    request_ids: Iterator[int]
 
-    def _hand_over(self, entries: Sequence[Entry]) -> None:
-        super()._hand_over(entries)
+    def _deliver(self, entries: Sequence[Entry]) -> None:
+        super()._deliver(entries)
         for entry in entries:
-            self.oracle.handed_over(self, entry)
+            self.oracle.delivered(self, entry)
 
     def sync(self) -> bool:
         if self.writes:

@@ -241,7 +241,7 @@ class Script:
         host = self.hosts[name]
         meta, host.offer = host.offer, None
         assert meta is not None, "nothing was offered"
-        if host.raft.begin_install(meta):
+        if host.raft.start_install(meta):
             host.raft.snapshot_installed(meta)
         else:
             self.lines.append(f"{name} does not need it any more")

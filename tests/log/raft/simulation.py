@@ -11,7 +11,7 @@ from holdfast_log.raft.leadership import TransferRefused
 from holdfast_log.raft.membership import ConfigChange, Configuration, MembershipRefused, SnapshotMeta
 from holdfast_log.raft.message import Message
 from holdfast_log.raft.options import RaftOptions
-from holdfast_log.raft.reads import question_numbers
+from holdfast_log.raft.reads import request_numbers
 from holdfast_log.types import LogError, Overloaded
 from tests.log.raft.oracle import Oracle, Violated, WatchedHost, require
 from tests.log.raft.world import Image
@@ -63,7 +63,7 @@ class Simulation:
         host.oracle = self.oracle
         host.reads_take_time = True
         self.starts += 1
-        host.questions = question_numbers(random.Random(f"{self.seed}/{self.starts}").randbytes(8))
+        host.request_ids = request_numbers(random.Random(f"{self.seed}/{self.starts}").randbytes(8))
         self.hosts[name] = host
         self.offers.pop(name, None)
         self.oracle.restarted(host)
@@ -238,7 +238,7 @@ class Simulation:
         host = self.rng.choice(waiting)
         if host.installing is None:
             meta = self.offers.pop(host.name)
-            host.installing = meta if host.raft.begin_install(meta) else None
+            host.installing = meta if host.raft.start_install(meta) else None
             return
         meta, host.installing = host.installing, None
         if self.rng.random() < 0.2:
@@ -260,7 +260,7 @@ class Simulation:
         host = self.some_host()
         if host is None:
             return
-        context = next(host.questions)
+        context = next(host.request_ids)
         try:
             host.raft.read_index(context)
             self.reads[host.name, context] = len(self.oracle.committed)

@@ -55,7 +55,7 @@ def test_a_committed_entry_is_not_replaced_whoever_says_so() -> None:
     world.beat("a")
     with pytest.raises(SafetyViolation, match="entry 2 would be replaced"):
         world["b"].step(Append("c", "b", 9, 1, 1, (Entry(9, 2, EntryKind.NORMAL, b"other"),), 0))
-    with pytest.raises(SafetyViolation, match="another entry 2"):
+    with pytest.raises(SafetyViolation, match="entry 2 of b differs"):
         world["c"].step(Append("b", "c", 9, 2, 8, (), 0))
     assert world.log("b") == world.log("c") == [(1, 1), (2, 1)]
 
@@ -67,7 +67,7 @@ def test_the_caller_is_held_to_its_duties() -> None:
     first = leader.ready(BYTES_MAX)
     leader.propose(b"two")
     second = leader.ready(BYTES_MAX)
-    with pytest.raises(AssertionError, match="in the same order"):
+    with pytest.raises(AssertionError, match="in the order"):
         leader.advance(second)
     leader.advance(first)
     with pytest.raises(AssertionError, match="misrouted"):
@@ -197,8 +197,8 @@ def offered() -> tuple[Raft, SnapshotMeta]:
 
 def test_nothing_changes_while_a_snapshot_is_installed() -> None:
     raft, meta = offered()
-    assert raft.begin_install(meta)
-    assert not raft.begin_install(meta)
+    assert raft.start_install(meta)
+    assert not raft.start_install(meta)
     raft.step(Append("a", "c", 1, 0, 0, (Entry(1, 1, EntryKind.EMPTY, b""),), 1))
     raft.step(Heartbeat("a", "c", 1, 0, 3))
     raft.campaign()
@@ -212,13 +212,13 @@ def test_what_is_being_installed_is_not_fetched_once_more() -> None:
     """The offer was repeated just before: the caller would write into the file that becomes its consumer's."""
     raft, meta = offered()
     raft.step(InstallSnapshot("a", "c", 1, meta))
-    assert raft.begin_install(meta)
+    assert raft.start_install(meta)
     assert raft.ready(BYTES_MAX).snapshot_offer is None
 
 
 def test_an_installed_snapshot_is_reported_when_the_log_says_so_too() -> None:
     raft, meta = offered()
-    assert raft.begin_install(meta)
+    assert raft.start_install(meta)
     while raft.has_ready():
         raft.advance(raft.ready(BYTES_MAX))
     raft.snapshot_installed(meta)
@@ -233,10 +233,10 @@ def test_an_installed_snapshot_is_reported_when_the_log_says_so_too() -> None:
 
 def test_a_snapshot_that_holds_nothing_new_is_not_installed() -> None:
     raft, meta = offered()
-    assert raft.begin_install(meta)
+    assert raft.start_install(meta)
     raft.snapshot_installed(meta)
-    assert not raft.begin_install(meta)
-    assert not raft.begin_install(SnapshotMeta(7, 1, meta.configuration))
+    assert not raft.start_install(meta)
+    assert not raft.start_install(SnapshotMeta(7, 1, meta.configuration))
 
 
 def test_a_snapshot_that_came_too_late_takes_back_nothing_that_was_acknowledged() -> None:
@@ -246,13 +246,13 @@ def test_a_snapshot_that_came_too_late_takes_back_nothing_that_was_acknowledged(
     raft.step(Append("b", "c", 2, 0, 0, (*entries, Entry(2, 13, EntryKind.EMPTY, b"")), 9))
     raft.advance(raft.ready(BYTES_MAX))
     assert raft.ready(BYTES_MAX).messages == (AppendReply("c", "b", 2, 13),)
-    assert not raft.begin_install(meta)
+    assert not raft.start_install(meta)
     assert (raft.last_index, raft.commit_index) == (13, 10)
 
 
 def test_after_a_failed_installation_entries_are_taken_again() -> None:
     raft, meta = offered()
-    assert raft.begin_install(meta)
+    assert raft.start_install(meta)
     raft.snapshot_failed(meta)
     raft.step(Append("a", "c", 1, 0, 0, (Entry(1, 1, EntryKind.EMPTY, b""),), 1))
     assert raft.last_index == 1
@@ -280,7 +280,7 @@ def test_reads_are_limited() -> None:
     for name in "ab":
         world[name].read_index(1)
         world[name].read_index(2)
-        with pytest.raises(Overloaded, match="2 reads of partition 0 wait already"):
+        with pytest.raises(Overloaded, match="2 reads of partition 0 are already waiting"):
             world[name].read_index(3)
     world.run()
     leader.read_index(3)

@@ -212,12 +212,12 @@ def test_a_read_needs_answers_to_its_own_round_from_a_quorum() -> None:
     voters = VoterSet(frozenset("abc"))
     rounds = ReadRounds("a")
     rounds.add(Read("a", 1))
-    rounds.begin(commit_index=5)
+    rounds.start_round(commit_index=5)
     rounds.add(Read("b", 2))
     assert rounds.confirmed(voters) == []
     rounds.answered("b", 1)
     assert rounds.confirmed(voters) == [(Read("a", 1), 5)]
-    rounds.begin(commit_index=6)
+    rounds.start_round(commit_index=6)
     rounds.answered("b", 1)
     assert rounds.confirmed(voters) == []
     rounds.answered("c", 2)
@@ -229,7 +229,7 @@ def test_in_a_joint_configuration_both_majorities_must_answer() -> None:
     voters = VoterSet(frozenset("abc"), frozenset("cde"))
     rounds = ReadRounds("a")
     rounds.add(Read("a", 1))
-    rounds.begin(commit_index=5)
+    rounds.start_round(commit_index=5)
     for voter in "bd":
         rounds.answered(voter, 1)
         assert rounds.confirmed(voters) == []
@@ -258,12 +258,12 @@ def test_timeouts_differ_and_stay_within_their_limits() -> None:
 
 def test_a_broken_connection_shortens_the_wait_until_the_leader_is_heard_again() -> None:
     timer = ElectionTimer(10, random.Random(1))
-    timer.heard()
+    timer.leader_contacted()
     assert timer.in_contact
     timer.hurry(3)
     assert not timer.in_contact
     assert ticks_until_due(timer) <= 3
-    timer.heard()
+    timer.leader_contacted()
     assert ticks_until_due(timer) >= 10
 
 

@@ -37,7 +37,7 @@ def leading(state: HardState | None = None, last_index: int = 0, applied: int = 
         taken = ready(raft)
         raft.advance(taken)
         if taken.catch_up is not None:
-            raft.handed_over(taken.catch_up[-1])
+            raft.mark_delivered(taken.catch_up[-1])
     assert raft.serves
     return raft
 
@@ -98,9 +98,9 @@ def test_what_only_the_journal_has_is_asked_for_before_anything_newer_is_handed_
     raft.advance(ready(raft))  # the EMPTY entry 10 commits 6 to 9, which no leader had told to be committed
     assert raft.commit_index == 10
     assert not raft.has_ready()
-    raft.handed_over(5)
+    raft.mark_delivered(5)
     assert ready(raft).catch_up == range(6, 10)
-    raft.handed_over(9)
+    raft.mark_delivered(9)
     assert [entry.index for entry in ready(raft).committed] == [10]
 
 
@@ -108,8 +108,8 @@ def test_the_commit_index_rides_along_and_never_causes_a_write_of_its_own() -> N
     raft = leading()
     raft.propose(b"one")
     raft.advance(ready(raft))
-    handed_over = ready(raft)
-    assert not handed_over.must_sync
+    delivery = ready(raft)
+    assert not delivery.must_sync
     raft.propose(b"two")
     state = ready(raft).hard_state
     assert state is not None

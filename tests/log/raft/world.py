@@ -123,7 +123,7 @@ class Host:
             self.writes.append(ready)
         for message in ready.messages:
             self.send(message)
-        self._hand_over(ready.committed)
+        self._deliver(ready.committed)
         if ready.catch_up is not None:
             self._catch_up(ready.catch_up)
         for wanted in ready.entries_wanted:
@@ -166,8 +166,8 @@ class Host:
         entries = [self.image.entry(index) for index in indexes]
 
         def arrived() -> None:
-            self._hand_over(entries)
-            self.raft.handed_over(indexes[-1])
+            self._deliver(entries)
+            self.raft.mark_delivered(indexes[-1])
 
         self.reading.append(arrived)
 
@@ -177,7 +177,7 @@ class Host:
         found = [image.entry(index) for index in range(start, end)] if start == wanted.start else []
         self.reading.append(lambda: self.raft.entries_read(wanted.peer, found))
 
-    def _hand_over(self, entries: Sequence[Entry]) -> None:
+    def _deliver(self, entries: Sequence[Entry]) -> None:
         self.applied += entries
 
 

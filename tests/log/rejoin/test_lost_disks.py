@@ -233,7 +233,7 @@ def test_no_membership_is_made_to_depend_on_a_node_that_has_forgotten() -> None:
     cluster.start(lost)
     replica = cluster.nodes[leader].group()
     cluster.until(lambda: lost in replica.trust.distrusted)
-    with pytest.raises(MembershipRefused, match=f"{lost} may have forgotten what it promised"):
+    with pytest.raises(MembershipRefused, match=f"{lost} may have lost acknowledged data"):
         replica.change_members({leader, lost})
     settle_membership(cluster)
 

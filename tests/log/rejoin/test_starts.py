@@ -7,7 +7,7 @@ import errno
 import pytest
 
 from holdfast_log.network.hello import START_BYTES
-from holdfast_log.node.log_directory import STARTS_MAX, note_start
+from holdfast_log.node.log_directory import STARTS_MAX, record_start
 from holdfast_log.simulated_disk import SimulatedDisk
 
 
@@ -18,7 +18,7 @@ def split(starts: bytes) -> list[bytes]:
 def test_each_start_is_remembered_the_latest_first() -> None:
     disk, seen = SimulatedDisk(), list[bytes]()
     for _ in range(STARTS_MAX + 20):
-        found = split(note_start(disk, "/data"))
+        found = split(record_start(disk, "/data"))
         disk.crash()
         assert found[1:] == seen[: STARTS_MAX - 1]
         seen = found
@@ -27,23 +27,23 @@ def test_each_start_is_remembered_the_latest_first() -> None:
 
 def test_a_start_that_is_cut_off_loses_only_itself() -> None:
     disk = SimulatedDisk()
-    before = [note_start(disk, "/data") for _ in range(3)][-1]
+    before = [record_start(disk, "/data") for _ in range(3)][-1]
     disk.fail_next("fdatasync", errno.EIO)
     with pytest.raises(OSError):
-        note_start(disk, "/data")
+        record_start(disk, "/data")
     disk.crash()
-    assert split(note_start(disk, "/data"))[1:] == split(before)
+    assert split(record_start(disk, "/data"))[1:] == split(before)
 
 
 def test_damage_to_one_of_the_slots_goes_back_to_the_other() -> None:
     disk = SimulatedDisk()
-    older, newer = note_start(disk, "/data"), note_start(disk, "/data")
+    older, newer = record_start(disk, "/data"), record_start(disk, "/data")
     disk.flip("/data/starts", 20)
-    assert split(note_start(disk, "/data"))[1:] in (split(older), split(newer))
+    assert split(record_start(disk, "/data"))[1:] in (split(older), split(newer))
 
 
 def test_a_full_disk_keeps_no_node_from_starting() -> None:
     disk = SimulatedDisk()
-    note_start(disk, "/data")
+    record_start(disk, "/data")
     disk.capacity_bytes = disk.used_bytes()
-    assert len(split(note_start(disk, "/data"))) == 2
+    assert len(split(record_start(disk, "/data"))) == 2

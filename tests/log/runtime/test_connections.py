@@ -14,7 +14,7 @@ import pytest
 import uvloop
 
 from holdfast_log.runtime import connections
-from holdfast_log.runtime.connections import ACCEPTED_AT_ONCE, KEEP_ALIVE, Listener
+from holdfast_log.runtime.connections import ACCEPTS_PER_ITERATION, KEEP_ALIVE, Listener
 from tests.waiting import until
 
 
@@ -53,7 +53,7 @@ def test_a_crowd_of_new_clients_is_taken_within_a_few_turns_and_not_all_in_one()
     counts = uvloop.run(by_turn())
     assert counts[-1] == 120
     assert len(counts) < 10
-    assert max(after - before for before, after in pairwise(counts)) <= ACCEPTED_AT_ONCE
+    assert max(after - before for before, after in pairwise(counts)) <= ACCEPTS_PER_ITERATION
 
 
 def test_a_connection_is_kept_alive_and_sends_at_once() -> None:
@@ -83,7 +83,7 @@ def test_without_a_free_descriptor_clients_wait_until_there_is_one(monkeypatch, 
             limits = resource.getrlimit(resource.RLIMIT_NOFILE)
             resource.setrlimit(resource.RLIMIT_NOFILE, (lowest_free, limits[1]))
             try:
-                await until(lambda: "a connection can't be taken" in caplog.text)
+                await until(lambda: "can't accept a connection" in caplog.text)
             finally:
                 resource.setrlimit(resource.RLIMIT_NOFILE, limits)
             assert len(caplog.records) == 1  # it does not spin

@@ -63,7 +63,7 @@ def run_node(seed: int) -> list[str]:
         consumers = [Remembering() for _ in range(2)]
         for partition, consumer in enumerate(consumers):
             node.group(partition).start(consumer, 0)
-        node.begin()
+        node.activate()
         assert time.run_until(functools.partial(serves, node))
         for _ in range(40):
             time.run(rng.random() / 50)

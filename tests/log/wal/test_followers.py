@@ -75,7 +75,7 @@ def remove_and_rewrite(wal: Wal) -> None:
     wal.remove(wal.take_dead())
     segment = wal.mostly_dead(2, 0.5)
     if segment is not None:
-        places = wal.places_in(segment)
+        places = wal.locations_in(segment)
         wal.write([
             Record(place.partition, e.kind, e.term, e.index, e.payload, FLAG_MOVED)
             for place, e in zip(places, wal.fetch(places), strict=True)

@@ -47,7 +47,7 @@ def crash_in_last_flush(survive: Survival, last: Sequence[bytes]) -> SimulatedDi
     disk, _ = journal_with(PAYLOADS)
     wal = open_journal(disk)
     start = len(PAYLOADS) + 1
-    flush = wal.begin([entry(start + number, payload) for number, payload in enumerate(last)])
+    flush = wal.start_flush([entry(start + number, payload) for number, payload in enumerate(last)])
     assert flush is not None
     write_all(disk, flush.segment.handle, flush.buffers, flush.offset)
     disk.crash(survive)
@@ -71,12 +71,12 @@ def test_what_a_killed_process_left_in_the_page_cache_is_on_the_disk_before_it_c
     """It was written, and perhaps a sync was tried and failed; Linux forgets then that the pages are to be written."""
     disk, _ = journal_with(PAYLOADS, segment_bytes=segment_bytes)
     wal = open_journal(disk, segment_bytes=segment_bytes)
-    flush = wal.begin([entry(len(PAYLOADS) + 1, b"written, not synced")])
+    flush = wal.start_flush([entry(len(PAYLOADS) + 1, b"written, not synced")])
     assert flush is not None
     if sync_fails:
         disk.fail_next("fdatasync", errno.EIO)
         with pytest.raises(OSError, match="injected"):
-            wal.carry_out(flush)
+            wal.write_flush(flush)
     else:
         write_all(disk, flush.segment.handle, flush.buffers, flush.offset)
     wal.close()
@@ -257,7 +257,7 @@ def test_a_segment_of_another_journal_of_this_node_is_damage() -> None:
     other, _ = journal_with([bytes(10_000), bytes(10_000)])
     second = "/journal/0000000000000002.segment"
     disk.pwritev(disk.create(second), [other.content(second)], 0)
-    with pytest.raises(WalCorrupted, match="another journal"):
+    with pytest.raises(WalCorrupted, match="different WAL"):
         open_journal(disk)
 
 
@@ -273,8 +273,8 @@ def test_a_segment_of_a_newer_release_is_refused(monkeypatch: pytest.MonkeyPatch
 def test_a_record_of_a_kind_that_is_not_known_is_refused() -> None:
     disk = SimulatedDisk()
     wal = open_journal(disk)
-    flush = wal.begin([Record(0, 99, 1, 1)])
+    flush = wal.start_flush([Record(0, 99, 1, 1)])
     assert flush is not None
-    wal.carry_out(flush)
+    wal.write_flush(flush)
     with pytest.raises(FormatTooNew, match="kind 99"):
         open_journal(disk)

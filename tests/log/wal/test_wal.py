@@ -97,7 +97,7 @@ def test_trimmed_entries_are_gone_and_stay_gone() -> None:
     wal.write([trim(2)])
     for each in before_and_after_a_crash(wal, disk):
         assert (each.index(0).first, each.index(0).last) == (3, 3)
-        with pytest.raises(Trimmed, match="index 2 was trimmed, the log begins at 3"):
+        with pytest.raises(Trimmed, match="index 2 was trimmed, the log starts at 3"):
             each.read(0, 2, 4, 1000)
 
 
@@ -159,7 +159,7 @@ def test_what_is_over_does_not_come_back_from_a_segment_that_outlives_the_news()
 def rewrite_oldest(wal: Wal) -> int:
     segment = wal.mostly_dead(2, 0.3)
     assert segment is not None
-    places = wal.places_in(segment)
+    places = wal.locations_in(segment)
     entries = wal.fetch(places)
     wal.write(
         [
@@ -176,7 +176,7 @@ def test_a_segment_stays_until_it_is_durable_what_the_next_one_repeats_of_it() -
     fill(wal, 1, 4)
     wal.write([trim(4)])
     wal.adopt(wal.prepare(wal.plan_segment()))
-    flush = wal.begin([entry(5, bytes(3000))])
+    flush = wal.start_flush([entry(5, bytes(3000))])
     assert flush is not None
     assert wal.segment_count == 2
     assert remove_dead(wal) == []
@@ -189,7 +189,7 @@ def test_a_segment_whose_first_flush_was_torn_begins_again_with_what_it_has_to_r
     fill(wal, 1, 4)
     wal.write([trim(4)])
     wal.adopt(wal.prepare(wal.plan_segment()))
-    flush = wal.begin([entry(5, b"lost" * 750)])
+    flush = wal.start_flush([entry(5, b"lost" * 750)])
     assert flush is not None
     disk.pwritev(flush.segment.handle, flush.buffers, flush.offset)
     disk.crash(keep_first(1000))
@@ -270,12 +270,12 @@ def test_a_flush_waits_for_those_before_it_when_a_new_segment_begins() -> None:
     disk = SimulatedDisk()
     wal = open_journal(disk, segment_bytes=SEGMENT)
     wal.adopt(wal.prepare(wal.plan_segment()))
-    first = wal.begin([entry(1, bytes(6000))])
+    first = wal.start_flush([entry(1, bytes(6000))])
     assert first is not None
-    assert wal.begin([entry(2, bytes(6000))]) is None
-    wal.carry_out(first)
-    wal.finish(first)
-    assert wal.begin([entry(2, bytes(6000))]) is not None
+    assert wal.start_flush([entry(2, bytes(6000))]) is None
+    wal.write_flush(first)
+    wal.finish_flush(first)
+    assert wal.start_flush([entry(2, bytes(6000))]) is not None
 
 
 def test_the_index_takes_twenty_bytes_an_entry() -> None:

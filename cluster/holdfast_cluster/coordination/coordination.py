@@ -36,6 +36,7 @@ from holdfast_cluster.coordination.changes import (
     decode_change,
     encode_change,
 )
+from holdfast_cluster.coordination.group import CoordinationGroup
 from holdfast_cluster.coordination.maintenance import VOTERS_MAX, Contact, next_change
 from holdfast_cluster.coordination.member import MemberThread, Report
 from holdfast_cluster.coordination.message import (
@@ -59,7 +60,6 @@ from holdfast_cluster.coordination.metadata import (
     from_rows,
     to_rows,
 )
-from holdfast_cluster.coordination.voter_set import VoterSet
 from holdfast_cluster.routing.links import Channel, Links
 from holdfast_log.runtime.files import Disk
 
@@ -106,7 +106,7 @@ class Coordination:
         self._links = links
         self._clock_ms = clock_ms
         self._guarded = guarded
-        self._voter_set = VoterSet(own.name, sorted(voters)[:VOTERS_MAX], disk, directory, self._reported)
+        self._group = CoordinationGroup(own.name, sorted(voters)[:VOTERS_MAX], disk, directory, self._reported)
         self._subscribers: list[Callable[[], None]] = []
         self._contacts = {own.name: Contact(True, clock_ms())}
         # The connections that each other node has reported. They are retained when this node stops being the
@@ -118,24 +118,24 @@ class Coordination:
         self._check_due = asyncio.Event()
         self._maintenance: asyncio.Task[None] | None = None
         self._voters_started = False  # whether the current voters have committed anything
-        self.view = self._voter_set.known
+        self.view = self._group.known
 
     # ------------------------------------------------------------ starting and stopping
 
     def start(self) -> None:
         if self._links is not None:
             self._links.listen(Channel.COORDINATION, self)
-        self._voter_set.start()
+        self._group.start()
         self._maintenance = asyncio.create_task(self._maintain())
 
     async def close(self) -> None:
         if self._maintenance is not None:
             self._maintenance.cancel()
             await asyncio.wait((self._maintenance,))
-        member = self._voter_set.member
-        if member is not None and self.controller == self.name and self._voter_set.voters & self._connected():
+        member = self._group.member
+        if member is not None and self.controller == self.name and self._group.voters & self._connected():
             await self._leave(member)
-        await self._voter_set.close()
+        await self._group.close()
 
     async def _leave(self, member: MemberThread) -> None:
         member.leave()
@@ -209,7 +209,7 @@ class Coordination:
     def _failure_reason(self) -> str:
         if self.controller:
             return f"{self.controller}, which coordinates, does not answer"
-        missing = sorted(self._voter_set.voters - self._connected() - {self.name})
+        missing = sorted(self._group.voters - self._connected() - {self.name})
         return f"no node coordinates; not connected: {', '.join(missing) or 'none'}"
 
     async def _propose_once(self, text: str) -> Outcome | None:
@@ -219,8 +219,8 @@ class Coordination:
         answer: asyncio.Future[Outcome | None] = asyncio.get_running_loop().create_future()
         self._proposals[number] = answer
         try:
-            if self._voter_set.member is not None and self.controller == self.name:
-                self._voter_set.member.propose(number, text)
+            if self._group.member is not None and self.controller == self.name:
+                self._group.member.propose(number, text)
             elif not self._send(self.controller, Propose(number, text)):
                 return None
             async with asyncio.timeout(ANSWER_SECONDS_MAX):
@@ -283,7 +283,7 @@ class Coordination:
     # ------------------------------------------------------------ committed changes
 
     def _reported(self, generation: int, report: Report) -> None:
-        if generation != self._voter_set.generation:
+        if generation != self._group.generation:
             return  # A later generation has taken over.
         for to, message in report.outgoing:
             self._send(to, VoterMessage(generation, message))
@@ -308,11 +308,11 @@ class Coordination:
             self._set_controller(controller)
         self.view = view
         self._check_due.set()
-        replaced = self._voter_set.follow(view)
+        replaced = self._group.follow(view)
         if replaced:
             self._voters_started = False
         for node in self._connected():
-            if replaced or (self._voter_set.member is not None and node not in self._voter_set.voters):
+            if replaced or (self._group.member is not None and node not in self._group.voters):
                 self._share(node)
         for callback in self._subscribers:
             callback()
@@ -362,7 +362,7 @@ class Coordination:
             self._reported_connections.pop(node, None)
         self._report_connections()
         self._check_due.set()
-        self._voter_set.set_connected(self._connected())
+        self._group.set_connected(self._connected())
 
     def _connected(self) -> set[str]:
         return {node for node, contact in self._contacts.items() if contact.connected} - {self.name}
@@ -381,21 +381,21 @@ class Coordination:
                 self._reported_connections[node] = frozenset(nodes)
                 self._check_due.set()
             case VoterMessage(generation, inner):
-                if generation != self._voter_set.generation:
+                if generation != self._group.generation:
                     self._share(node)  # One of the two nodes has outdated voters; see `_receive_rows`.
-                elif self._voter_set.member is not None:
-                    self._voter_set.member.receive(node, inner)
+                elif self._group.member is not None:
+                    self._group.member.receive(node, inner)
 
     def _receive_rows(self, node: str, view: ClusterView, controller: str) -> None:
         if _recency(view) < _recency(self.view):
             self._share(node)
-        elif self._voter_set.member is None or view.generation > self._voter_set.generation:
+        elif self._group.member is None or view.generation > self._group.generation:
             newest = view if _recency(view) > _recency(self.view) else self.view
             # Only its own election makes this node the controller.
             self._adopt(newest, "" if controller == self.name else controller)
 
     def _receive_proposal(self, node: str, message: Propose) -> None:
-        member = self._voter_set.member
+        member = self._group.member
         if member is None or self.controller != self.name:
             self._send(node, Proposed(message.request, ""))
             return

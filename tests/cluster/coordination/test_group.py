@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from holdfast_cluster.coordination import voter_set
+from holdfast_cluster.coordination import group
+from holdfast_cluster.coordination.group import CoordinationGroup
 from holdfast_cluster.coordination.metadata import ClusterView
-from holdfast_cluster.coordination.voter_set import VoterSet
 from holdfast_log.runtime.disk import FileDisk
 from tests.waiting import until
 
@@ -30,9 +30,9 @@ class FullDisk(FileDisk):
 async def test_a_new_voter_with_a_full_disk_votes_once_there_is_space(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(voter_set, "RESTART_SECONDS", 0.01)
+    monkeypatch.setattr(group, "RESTART_SECONDS", 0.01)
     disk = FullDisk()
-    made = VoterSet("n1", (), disk, str(tmp_path / "coordination"), lambda generation, report: None)
+    made = CoordinationGroup("n1", (), disk, str(tmp_path / "coordination"), lambda generation, report: None)
     assert made.follow(ClusterView(5, partitions=4, replication=1, voters=("n1",), generation=1))
     await until(lambda: disk.refused > 1)
     assert made.member is None
@@ -43,7 +43,7 @@ async def test_a_new_voter_with_a_full_disk_votes_once_there_is_space(
 
 async def test_a_node_stops_though_its_disk_is_full(tmp_path: Path) -> None:
     disk = FullDisk()
-    made = VoterSet("n1", (), disk, str(tmp_path / "coordination"), lambda generation, report: None)
+    made = CoordinationGroup("n1", (), disk, str(tmp_path / "coordination"), lambda generation, report: None)
     assert made.follow(ClusterView(5, partitions=4, replication=1, voters=("n1",), generation=1))
     await until(lambda: disk.refused == 1)
     await made.close()

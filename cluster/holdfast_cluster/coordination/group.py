@@ -27,7 +27,7 @@ UNKNOWN = -1
 """The generation of a node that knows no voters yet."""
 
 
-class VoterSet:
+class CoordinationGroup:
     def __init__(
         self, name: str, founders: Iterable[str], disk: Disk, directory: str, on_report: Callable[[int, Report], None]
     ) -> None:

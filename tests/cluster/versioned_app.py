@@ -29,7 +29,7 @@ else:
 
     @service.handler(inactivity_timeout=0)
     async def wait(ctx: Context) -> str:
-        """Begun in one version, finished in the same one, whatever is registered meanwhile."""
+        """Finish in the version that started it, whatever is registered meanwhile."""
         word = await ctx.awakeable(str)
         return f"{ANSWER}: {word}"
 
@@ -39,7 +39,7 @@ else:
 
     @service.handler
     async def pay(ctx: Context, by: str) -> str:
-        """Two steps, each told apart by when it ran; a version that says "broken" fails between them."""
+        """Run two steps that return their time. A version whose ANSWER is "broken" fails between them."""
         first = await ctx.run(time.time_ns)
         if ANSWER == "broken":
             raise TerminalError("no receipt")

@@ -65,9 +65,9 @@ from holdfast_log.runtime.files import Disk
 
 logger = logging.getLogger(__name__)
 
-AGREE_SECONDS_MAX = 15.0
+COMMIT_SECONDS_MAX = 15.0
 """Deadline for committing a change; longer than an election takes."""
-ANSWER_SECONDS_MAX = 3.0
+ATTEMPT_SECONDS_MAX = 3.0
 """Deadline for one attempt to commit a change."""
 RETRY_SECONDS = 0.25
 MAINTENANCE_SECONDS = 1.0
@@ -154,8 +154,8 @@ class Coordination:
     @property
     def expected(self) -> ClusterView:
         view, _ = apply(ClusterView(), self._founding)
-        there = self._connected() | {self.name}
-        rows = [msgspec.structs.replace(row, alive=name in there) for name, row in view.nodes.items()]
+        present = self._connected() | {self.name}
+        rows = [msgspec.structs.replace(row, alive=name in present) for name, row in view.nodes.items()]
         return replace(view, nodes={row.name: row for row in rows})
 
     @property
@@ -183,7 +183,7 @@ class Coordination:
         left = list(placements.items())
         while left:
             if await self.change(SetPlacements(dict(left[:PLACEMENTS_MAX]), seen)) is Outcome.STALE:
-                raise StaleView(f"version {seen} is not the latest any more")
+                raise StaleView(f"version {seen} is no longer the latest")
             del left[:PLACEMENTS_MAX]
             seen += 1  # The change has advanced the version by one.
 
@@ -197,20 +197,20 @@ class Coordination:
     async def change(self, change: Change) -> Outcome:
         """Propose a change and return its outcome once it is committed. Raises NotCoordinated."""
         text, loop = encode_change(change), asyncio.get_running_loop()
-        deadline = loop.time() + AGREE_SECONDS_MAX
+        deadline = loop.time() + COMMIT_SECONDS_MAX
         while (outcome := await self._propose_once(text)) is None:
             if loop.time() > deadline:
                 raise NotCoordinated(
-                    f"nothing could be agreed on within {AGREE_SECONDS_MAX:.0f} s: {self._failure_reason()}"
+                    f"the change was not committed within {COMMIT_SECONDS_MAX:.0f} s: {self._failure_reason()}"
                 )
             await asyncio.sleep(RETRY_SECONDS)
         return outcome
 
     def _failure_reason(self) -> str:
         if self.controller:
-            return f"{self.controller}, which coordinates, does not answer"
+            return f"the controller, {self.controller}, does not respond"
         missing = sorted(self._group.voters - self._connected() - {self.name})
-        return f"no node coordinates; not connected: {', '.join(missing) or 'none'}"
+        return f"there is no controller; not connected: {', '.join(missing) or 'none'}"
 
     async def _propose_once(self, text: str) -> Outcome | None:
         """Propose a change once. Return None if that failed or its outcome is unknown."""
@@ -223,7 +223,7 @@ class Coordination:
                 self._group.member.propose(number, text)
             elif not self._send(self.controller, Propose(number, text)):
                 return None
-            async with asyncio.timeout(ANSWER_SECONDS_MAX):
+            async with asyncio.timeout(ATTEMPT_SECONDS_MAX):
                 return await answer
         except TimeoutError:
             return None

@@ -100,7 +100,7 @@ class CoordinationGroup:
             if self._closing.is_set() or view.generation != self.generation:
                 return
         if view.generation == self.generation:
-            logger.info("the cluster is coordinated among %s now", ", ".join(view.voters))
+            logger.info("the coordination's voters are now %s", ", ".join(view.voters))
             self.start()
 
     async def _store(self, view: ClusterView) -> bool:

@@ -198,7 +198,7 @@ class Http1Connection(asyncio.Protocol):
             responder.disconnected()
 
     def eof_received(self) -> bool:
-        """Allow a short time for pending responses: a client that left can't be told from one that only half-closed."""
+        """Allow a short time for pending responses: a client that left looks like one that only half-closed."""
         self._ignores_input = True
         if self._outstanding or self._parsed or self._out:
             self._closes = True

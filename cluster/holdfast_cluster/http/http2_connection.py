@@ -253,8 +253,8 @@ class Http2Connection(Http2Protocol):
         for request in complete:
             if request.is_open:
                 self._dispatch(request)
-        begun, self._unscreened = self._unscreened, []
-        for request in begun:
+        unscreened, self._unscreened = self._unscreened, []
+        for request in unscreened:
             request.screen()
 
     def connection_lost(self, exc: Exception | None) -> None:

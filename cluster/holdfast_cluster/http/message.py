@@ -116,7 +116,7 @@ class Request(msgspec.Struct):
     headers: dict[bytes, bytes]
     body: bytes
     head: Head | None = None
-    """Shared by all requests that begin with the same bytes."""
+    """The cached head, shared by all requests that start with the same bytes."""
 
 
 JSON_TYPE = b"content-type: application/json\r\n"

@@ -31,7 +31,7 @@ BACKLOG = 1024
 
 
 class HttpServer(ServerState):
-    """One HTTP listener. ``name`` identifies it in log messages."""
+    """One HTTP listener, which accepts connections and enforces their timeouts."""
 
     def __init__(self, name: str, handler: Handler, limits: HttpLimits | None = None) -> None:
         super().__init__(name, handler, limits)

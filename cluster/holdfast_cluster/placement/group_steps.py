@@ -71,10 +71,10 @@ def next_step(group: GroupState, desired: DesiredPlacement) -> Step:
     if target != group.voters:
         return _replace(group, target, missing - target, desired)
     if any(not group.progress[name].ready for name in missing):
-        return Wait(_filling(group, missing))
+        return Wait(_describe_catch_up(group, missing))
     if group.voters != desired_voters:
-        away = [name for name, progress in group.progress.items() if not progress.alive]
-        return Wait(f"no voter can be replaced while {_names(away)} is away")
+        unreachable = [name for name, progress in group.progress.items() if not progress.alive]
+        return Wait(f"no voter can be replaced while {_names(unreachable)} is unreachable")
     return _lead(group, desired)
 
 
@@ -102,13 +102,13 @@ def _replace(group: GroupState, target: frozenset[str], learners: frozenset[str]
         if successors:
             to = desired.leader if desired.leader in successors else successors[0]
             if not group.steady:
-                return Wait(f"{to} is to lead soon")
-            return HandOver(f"leadership goes to {to}, as {group.leader} is to be taken out", to)
+                return Wait(f"leadership will move to {to} soon")
+            return HandOver(f"moving leadership to {to}, to remove {group.leader}", to)
     new, old = target - group.voters, group.voters - target
     if new and old:
-        description = f"{_names(new)} takes the place of {_names(old)}"
+        description = f"{_names(new)} replaces {_names(old)}"
     else:
-        description = f"{_names(new)} becomes a voter" if new else f"taking out {_names(old)}"
+        description = f"{_names(new)} becomes a voter" if new else f"removing {_names(old)}"
     return ChangeMembers(description, target, learners)
 
 
@@ -116,10 +116,10 @@ def _lead(group: GroupState, desired: DesiredPlacement) -> Step:
     if desired.leader in ("", group.leader) or desired.leader not in group.voters:
         return Wait("")
     if not _can_lead(group, desired.leader):
-        return Wait(f"{desired.leader} is to lead when it is back and has everything")
+        return Wait(f"{desired.leader} will lead once it is reachable and has caught up")
     if not group.steady:
-        return Wait(f"{desired.leader} is to lead soon")
-    return HandOver(f"leadership goes to {desired.leader}", desired.leader)
+        return Wait(f"leadership will move to {desired.leader} soon")
+    return HandOver(f"moving leadership to {desired.leader}", desired.leader)
 
 
 def _can_lead(group: GroupState, name: str) -> bool:
@@ -127,11 +127,13 @@ def _can_lead(group: GroupState, name: str) -> bool:
     return progress.alive and group.last_index - progress.match <= HAND_OVER_LAG_MAX
 
 
-def _filling(group: GroupState, missing: frozenset[str]) -> str:
+def _describe_catch_up(group: GroupState, missing: frozenset[str]) -> str:
     parts = []
     for name in sorted(missing):
         progress = group.progress[name]
-        parts.append(f"filling {name}, {progress.filled:.0%}" if progress.alive else f"{name} can't be reached")
+        parts.append(
+            f"copying the log to {name}, {progress.filled:.0%}" if progress.alive else f"{name} can't be reached"
+        )
     return ", ".join(parts).replace("%", " %")
 
 

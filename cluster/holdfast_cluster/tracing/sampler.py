@@ -32,12 +32,6 @@ class Sampler:
             return False
         return True
 
-    def passed(self, calls: int) -> int:
-        """Skip up to ``calls`` unsampled calls and return their number. If it is smaller, the next call is sampled."""
-        passing = min(self.left, calls)
-        self.left -= passing
-        return passing
-
     def start(self) -> TraceContext:
         """Return the context of a new trace and its first span."""
         self._draw()

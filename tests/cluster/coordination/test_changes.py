@@ -77,6 +77,12 @@ def test_placements_computed_from_an_older_view_are_refused() -> None:
     )
 
 
+def test_placements_are_stored_under_their_released_names() -> None:
+    stored = '{"type":"wishes","wishes":{"0":{"voters":["n1"],"leader":"n1","held":true}},"seen":7}'
+    change = SetPlacements({0: DesiredPlacement(("n1",), "n1", held=True)}, seen=7)
+    assert (encode_change(change), decode_change(stored)) == (stored, change)
+
+
 def test_changing_the_replication_makes_earlier_plans_stale() -> None:
     view = after(SetReplication(5))
     assert (view.replication, view.partitions) == (5, 8)

@@ -379,10 +379,10 @@ async def test_the_admin_listener_answers_probes(real: RealNode) -> None:
 
 
 async def test_a_bare_delay_is_in_milliseconds_and_lookup_returns_the_id_before_a_run(real: RealNode, key: str) -> None:
-    begun = time.time()
+    started = time.time()
     answer = await post(real, f"/counter/{key}/add/send?delay=60000", b"1")
     due = datetime.fromisoformat(answer.json["executionTime"]).timestamp()
-    assert 50 < due - begun < 90
+    assert 50 < due - started < 90
     target = {"target": "workflow", "workflowName": "publish", "workflowKey": key}
     found = await post(real, "/restate/lookup", json.dumps(target).encode())
     assert found.status == 200

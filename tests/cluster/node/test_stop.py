@@ -23,13 +23,13 @@ def start(node_and_app: RealNode) -> Iterator[Start]:
     with TemporaryDirectory(prefix="holdfast-stop-") as name:
         nodes: list[RealNode] = []
 
-        def begin(stop_grace: str = "300ms") -> RealNode:
+        def start_one(stop_grace: str = "300ms") -> RealNode:
             node = start_node(Path(name), "--set", f"node.stop_grace={stop_grace}")
             nodes.append(node)
             node.done("deployments", "register", node_and_app.app_address)
             return node
 
-        yield begin
+        yield start_one
         for node in nodes:
             node.process.stop()
 

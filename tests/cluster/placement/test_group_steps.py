@@ -34,16 +34,16 @@ def members(step: Step) -> tuple[str, str]:
 def test_a_voter_is_replaced_when_the_new_one_has_the_log() -> None:
     step = next_step(group("abc"), desired("abd"))
     assert (members(step), step.description) == (("abc", "d"), "adding d")
-    assert next_step(group("abc", learners="d", d=FILLING), desired("abd")) == Wait("filling d, 61 %")
+    assert next_step(group("abc", learners="d", d=FILLING), desired("abd")) == Wait("copying the log to d, 61 %")
     step = next_step(group("abc", learners="d"), desired("abd"))
-    assert (members(step), step.description) == (("abd", ""), "d takes the place of c")
-    assert next_step(group("abd"), desired("abd", "b")) == HandOver("leadership goes to b", "b")
+    assert (members(step), step.description) == (("abd", ""), "d replaces c")
+    assert next_step(group("abd"), desired("abd", "b")) == HandOver("moving leadership to b", "b")
     assert next_step(group("abd", "b"), desired("abd", "b")) == Wait("")
 
 
 def test_a_leader_that_is_being_removed_hands_over_first() -> None:
     assert next_step(group("abc", learners="d"), desired("bcd", "c")) == HandOver(
-        "leadership goes to c, as a is to be taken out", "c"
+        "moving leadership to c, to remove a", "c"
     )
     assert members(next_step(group("abc", "c", learners="d"), desired("bcd", "c"))) == ("bcd", "")
     assert members(next_step(group("a", learners="b"), desired("b"))) == ("b", ""), "no other voter can lead yet"
@@ -60,7 +60,7 @@ def test_an_unreachable_learner_does_not_block_other_replacements() -> None:
 
 def test_no_voter_is_removed_if_a_live_majority_would_not_remain() -> None:
     step = next_step(group("abc", b=AWAY), desired("ab"))
-    assert step == Wait("no voter can be replaced while b is away")
+    assert step == Wait("no voter can be replaced while b is unreachable")
 
 
 def test_a_learner_that_is_no_longer_desired_is_removed() -> None:
@@ -72,9 +72,9 @@ def test_a_learner_that_is_no_longer_desired_is_removed() -> None:
     ("state", "description"),
     [
         (replace(group("abc"), changing=True), "its members or its leader are changing"),
-        (replace(group("abc"), steady=False), "b is to lead soon"),
-        (group("abc", b=AWAY), "b is to lead when it is back and has everything"),
-        (group("abc", b=replace(HAS_ALL, match=LAST - 300)), "b is to lead when it is back and has everything"),
+        (replace(group("abc"), steady=False), "leadership will move to b soon"),
+        (group("abc", b=AWAY), "b will lead once it is reachable and has caught up"),
+        (group("abc", b=replace(HAS_ALL, match=LAST - 300)), "b will lead once it is reachable and has caught up"),
     ],
 )
 def test_a_wait_describes_its_reason(state: GroupState, description: str) -> None:

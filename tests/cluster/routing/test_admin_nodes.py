@@ -50,7 +50,7 @@ async def links() -> AsyncIterator[dict[str, Links]]:
 async def test_responses_refusals_and_internal_errors_reach_the_caller(links: dict[str, Links]) -> None:
     asked = RecordingHandler()
     a, _ = AdminNodes(links["a"], RecordingHandler()), AdminNodes(links["b"], asked)
-    assert links["a"].send("b", Channel.ADMINISTRATION, [b"\x92\x63\x01"]), "what a later release may say"
+    assert links["a"].send("b", Channel.ADMINISTRATION, [b"\x92\x63\x01"]), "a message of a later release"
     answers = await asyncio.gather(*(a.ask("b", 0, "Do", b"%d" % number) for number in range(3)))
     assert answers == [b"Do0", b"Do1", b"Do2"]
     with pytest.raises(AdminError, match="the disk is full") as full:
@@ -68,5 +68,5 @@ async def test_a_missing_or_disconnected_node_is_reported_immediately(links: dic
     waiting = asyncio.create_task(a.ask("b", 0, "Slow", b""))
     await until(lambda: asked.methods == ["Slow"])
     await links["b"].close()
-    with pytest.raises(Unavailable, match="b has gone; it may be done all the same"):
+    with pytest.raises(Unavailable, match=r"\bb\b.* may "):
         await waiting

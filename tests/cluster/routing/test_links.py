@@ -127,5 +127,5 @@ async def test_a_send_is_refused_while_the_queue_is_full(pair: Pair) -> None:
     taken = [a.send("b", Channel.REQUESTS, [bytes([number]) * 600_000]) for number in range(3)]
     assert taken == [True, False, False]
     await until(lambda: len(receiver.calls) == 2)
-    assert a.send("b", Channel.REQUESTS, [b"there is room again"])
-    await until(lambda: receiver.calls[2:] == [("a", b"there is room again")])
+    assert a.send("b", Channel.REQUESTS, [b"after the queue drained"])
+    await until(lambda: receiver.calls[2:] == [("a", b"after the queue drained")])

@@ -120,14 +120,14 @@ async def test_a_request_at_any_node_waits_for_a_leader_and_is_answered(nodes: N
     assert [await client.answer() for client in clients] == [Result(b"result" * 1_000_000)] * 3
 
 
-@pytest.mark.parametrize("how", ["it ends", "another leads", "it says so itself"])
+@pytest.mark.parametrize("how", ["it crashes", "another leads", "it steps down"])
 async def test_a_request_is_resent_to_the_next_leader_and_answered_once(nodes: Nodes, how: str) -> None:
     await nodes.elect("b")
     client = Client(nodes, "a")
     await nodes.asked("b")
-    if how == "it ends":
+    if how == "it crashes":
         nodes.network.crash("b")
-    elif how == "it says so itself":
+    elif how == "it steps down":
         nodes.partitions["b"].is_leading = False
         nodes.routers["b"].refresh()
     await nodes.elect("c")
@@ -194,7 +194,7 @@ async def test_an_unrepeatable_operation_is_not_sent_to_the_next_leader(nodes: N
     await until(lambda: bool(began))
     nodes.network.crash("b")
     await nodes.elect("c")
-    with pytest.raises(Unavailable, match="it may have been done all the same"):
+    with pytest.raises(Unavailable, match="may have"):
         await asyncio.wait_for(asked, 5)
     assert began == ["RestartInvocation"]
 

@@ -123,16 +123,3 @@ def test_a_client_trace_is_sampled_by_its_flag_and_the_sampler(follows_client: b
     if span is not None:
         span.end(b"i" * 24, None)
         assert [(each.parent_id, each.context) for each in recorder.spans] == [(client.span_id, context)]
-
-
-@pytest.mark.parametrize("together", [1, 7, 50])
-def test_calls_that_come_together_are_sampled_as_often_as_others(together: int) -> None:
-    sampler, sampled = Sampler(0.01, Random(3)), 0
-    for _ in range(100_000 // together):
-        left = together
-        while left := left - sampler.passed(left):
-            assert sampler.samples()
-            sampler.start()
-            sampled += 1
-            left -= 1
-    assert 850 < sampled < 1_150

@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Protocol
 
-from holdfast_cluster.metrics.problem_messages import BY_OPERATOR, remedy, resolved_message, trouble_words
+from holdfast_cluster.metrics.problem_messages import BY_OPERATOR, describe_trouble, remedy, resolved_message
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.endpoints.endpoint_watch import EndpointWatch
 from holdfast_partition_processor.leader.processor import PartitionProcessor
@@ -192,7 +192,7 @@ class Attention:
             known = self._announced.get(key)
             if known is None:
                 logger.warning(
-                    "%s; %s", trouble_words(trouble), with_address_option(remedy(trouble), self._node.cli_address)
+                    "%s; %s", describe_trouble(trouble), with_address_option(remedy(trouble), self._node.cli_address)
                 )
             elif trouble.kind != pb.Trouble.PAUSED or trouble.invocations <= known[0].invocations:
                 self._announced[key] = trouble, known[1]
@@ -200,7 +200,7 @@ class Attention:
             elif now - known[1] < REPEAT_LOG_SECONDS:
                 continue
             else:
-                logger.warning("%s by now", trouble_words(trouble))
+                logger.warning("%s by now", describe_trouble(trouble))
             self._announced[key] = trouble, now
         for key in self._announced.keys() - current.keys():
             trouble, _ = self._announced.pop(key)

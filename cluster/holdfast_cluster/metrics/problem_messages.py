@@ -19,7 +19,7 @@ _SCHEDULE_WORDS = {
 }
 
 
-def trouble_words(trouble: pb.Trouble) -> str:
+def describe_trouble(trouble: pb.Trouble) -> str:
     """Describe a trouble: what is affected, how many, for how long and why."""
     name, count = f"{trouble.service}/{trouble.handler}", trouble.invocations
     match trouble.kind:

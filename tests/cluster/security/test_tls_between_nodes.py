@@ -53,8 +53,8 @@ async def pair(
     heard = Heard(), Heard()
     a.connect("b", f"127.0.0.1:{await b.listen('127.0.0.1')}")
     await a.listen("127.0.0.1")
-    b.begin(heard[1], b"b")
-    a.begin(heard[0], b"a")
+    b.start(heard[1], b"b")
+    a.start(heard[0], b"a")
     try:
         yield heard
     finally:

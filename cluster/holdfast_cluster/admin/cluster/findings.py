@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
-from holdfast_cluster.metrics.problem_messages import remedy, trouble_words
+from holdfast_cluster.metrics.problem_messages import describe_trouble, remedy
 from holdfast_proto import admin_pb2 as pb
 
 NOTE, WARNING, ERROR = pb.Finding.NOTE, pb.Finding.WARNING, pb.Finding.ERROR
@@ -40,7 +40,7 @@ def trouble_findings(troubles: Iterable[pb.Trouble]) -> Iterator[pb.Finding]:
     for trouble in troubles:
         is_by_policy = trouble.kind in (pb.Trouble.SCHEDULE_SKIPPED, pb.Trouble.SCHEDULE_MISSED)
         yield pb.Finding(
-            severity=NOTE if is_by_policy else WARNING, message=f"{trouble_words(trouble)}; {remedy(trouble)}"
+            severity=NOTE if is_by_policy else WARNING, message=f"{describe_trouble(trouble)}; {remedy(trouble)}"
         )
 
 

@@ -25,7 +25,7 @@ def status(address: str, as_json: bool) -> None:
     Example:
       holdfast status --address 127.0.0.1:8081
     """
-    from holdfast_cluster.metrics.problem_messages import remedy, trouble_words
+    from holdfast_cluster.metrics.problem_messages import describe_trouble, remedy
     from holdfast_proto import admin_pb2
 
     with connect(address) as node:
@@ -52,7 +52,7 @@ def status(address: str, as_json: bool) -> None:
     if response.findings:
         click.echo(f"    → {advice('`holdfast cluster status` shows all nodes')}")
     for trouble in response.troubles:
-        click.echo(printable(f"  {trouble_words(trouble)}"))
+        click.echo(printable(f"  {describe_trouble(trouble)}"))
         click.echo(printable(f"    → {advice(remedy(trouble))}"))
 
 

@@ -2,19 +2,17 @@
 
 ::
 
-    client ── records, offsets ascending ──┬▶ lane to partition 0 ─▶ Ingest(producer, offset) ─▶ DEDUP[producer]
-                                           └▶ lane to partition 1 ─▶ …
-           ◀── the offset up to which all are durable ───────────┘
+    client ── records, offsets ascending ──┬▶ sender to partition 0 ─▶ Ingest(producer, offset) ─▶ DEDUP[producer]
+                                           └▶ sender to partition 1 ─▶ …
+           ◀── the offset up to which all are durable ─────────────┘
 
-A partition stores each producer's highest offset, as it does for other partitions' outboxes, and drops repeats. So the
-outbox's rule applies here too: no record may overtake one to the same partition that is not known to be durable.
+A partition stores the highest offset of each producer, as it does for the outboxes of other partitions, and drops
+repeated records. So no record may overtake one that is not known to be durable, which `OrderedSender` ensures.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import OrderedDict, deque
-from collections.abc import Callable
 from hashlib import sha256
 from typing import Any
 
@@ -23,8 +21,7 @@ import grpc.aio
 from holdfast_cluster.ingress.ingress import Ingress
 from holdfast_cluster.ingress.payloads import of_grpc
 from holdfast_cluster.routing.ingress_error import RETRY_SECONDS, IngressError, Unregistered, bad_request
-from holdfast_log.types import LogError
-from holdfast_partition_processor.leader.outbox import RETRY_SECONDS_MAX, RETRY_SECONDS_MIN, Courier
+from holdfast_partition_processor.leader.ordered_sender import OrderedSender
 from holdfast_partition_processor.machine.delivery import PRODUCER_BYTES
 from holdfast_partition_processor.model.command import Ingest
 from holdfast_partition_processor.model.ids import PARTITION_KEY_BYTES
@@ -37,8 +34,6 @@ WINDOW_BYTES = 16 * 1024 * 1024
 """Limit on a stream's record bytes that are not durable yet. Reading pauses beyond it, or beyond
 `ingress.stream_requests_max` records.
 """
-WINDOW_MAX = 1 << 20
-"""Of records to one partition: more than a stream may have open."""
 
 Context = grpc.aio.ServicerContext[Any, Any]
 
@@ -49,7 +44,9 @@ class IngestStream:
     def __init__(self, ingress: Ingress) -> None:
         self._ingress = ingress
         self._producer = b""
-        self._lanes: dict[int, _Lane] = {}
+        self._senders: dict[int, OrderedSender] = {}
+        self._pending: dict[int, dict[int, tuple[Ingest, int]]] = {}
+        """The records that are not durable yet, with their sizes, by partition and sequence number."""
         self._open: dict[int, bool] = {}  # offsets, ascending, and whether they are durable
         self._open_bytes = 0
         self._last = -1  # the last offset that was read
@@ -85,8 +82,8 @@ class IngestStream:
                 raise self._refusal
         finally:
             reader.cancel()
-            for lane in self._lanes.values():
-                lane.close()
+            for sender in self._senders.values():
+                sender.close()
 
     async def _read(self, context: Context) -> None:
         try:
@@ -139,10 +136,21 @@ class IngestStream:
         self._last = offset
         self._open[offset] = False
         self._open_bytes += len(record.body)
-        lane = self._lanes.get(partition)
-        if lane is None:
-            lane = self._lanes[partition] = _Lane(partition, self._ingress.courier, self._not_delivered)
-        lane.send(ingest, lambda: self._is_durable(offset, len(record.body)))
+        sender = self._senders.get(partition) or self._create_sender(partition)
+        self._pending[partition][ingest.sequence] = (ingest, len(record.body))
+        sender.send(ingest)
+
+    def _create_sender(self, partition: int) -> OrderedSender:
+        pending = self._pending[partition] = {}
+        sender = self._senders[partition] = OrderedSender(
+            partition,
+            self._ingress.courier,
+            lambda after: [ingest for sequence, (ingest, _) in pending.items() if sequence > after],
+            window_max=self._ingress.options.stream_requests_max,
+            on_durable=lambda sequence: self._is_durable(sequence - 1, pending.pop(sequence)[1]),
+            on_failure=lambda: self._not_delivered(partition),
+        )
+        return sender
 
     def _ingest(self, record: pb.IngestRecord) -> tuple[int, Ingest]:
         """Raises IngressError."""
@@ -171,65 +179,3 @@ class IngestStream:
             self._durable = first
         self._changed.set()
         self._has_capacity.set()
-
-
-class _Lane:
-    """To one partition: in order, each record until it is in that log. After a failure the first goes alone, as in
-    `outbox`."""
-
-    def __init__(self, partition: int, courier: Courier, on_failure: Callable[[int], None]) -> None:
-        self._partition = partition
-        self._courier = courier
-        self._on_failure = on_failure
-        self._records: OrderedDict[int, tuple[Ingest, Callable[[], None]]] = OrderedDict()  # not known to be durable
-        self._unsent: deque[Ingest] = deque()  # the last of them
-        self._window = WINDOW_MAX  # so many at a time
-        self._epoch = 0  # counts failures; what was sent in an earlier one is not listened to
-        self._retry: asyncio.TimerHandle | None = None
-        self._retry_seconds = RETRY_SECONDS_MIN
-
-    def send(self, ingest: Ingest, durable: Callable[[], None]) -> None:
-        self._records[ingest.sequence] = (ingest, durable)
-        self._unsent.append(ingest)
-        self._pump()
-
-    def close(self) -> None:
-        self._epoch += 1
-        if self._retry is not None:
-            self._retry.cancel()
-
-    def _pump(self) -> None:
-        while self._unsent and self._retry is None and len(self._records) - len(self._unsent) < self._window:
-            self._deliver(self._unsent.popleft())
-
-    def _deliver(self, ingest: Ingest) -> None:
-        epoch = self._epoch
-        try:
-            self._courier(
-                self._partition,
-                ingest,
-                lambda: self._delivered(epoch, ingest.sequence),
-                lambda: self._failed(epoch),
-            )
-        except LogError:
-            self._failed(epoch)
-
-    def _delivered(self, epoch: int, sequence: int) -> None:
-        if epoch == self._epoch:
-            self._retry_seconds = RETRY_SECONDS_MIN
-            self._window = min(2 * self._window, WINDOW_MAX)
-            _, durable = self._records.pop(sequence)
-            durable()
-            self._pump()
-
-    def _failed(self, epoch: int) -> None:
-        if epoch == self._epoch:
-            self._epoch += 1
-            self._window, self._unsent = 1, deque([ingest for ingest, _ in self._records.values()])
-            self._retry = asyncio.get_running_loop().call_later(self._retry_seconds, self._try_again)
-            self._retry_seconds = min(2 * self._retry_seconds, RETRY_SECONDS_MAX)
-            self._on_failure(self._partition)
-
-    def _try_again(self) -> None:
-        self._retry = None
-        self._pump()

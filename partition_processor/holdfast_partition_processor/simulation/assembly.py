@@ -24,7 +24,7 @@ from holdfast_partition_processor.invoker.host import Sessions
 from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.invoker.options import InvokerOptions
 from holdfast_partition_processor.leader.leadership import Host, LeaderDuties
-from holdfast_partition_processor.leader.outbox import Courier
+from holdfast_partition_processor.leader.ordered_sender import Courier
 from holdfast_partition_processor.leader.processor import PartitionProcessor, ProcessorOptions
 from holdfast_partition_processor.model.counts import AttemptCounts
 from holdfast_partition_processor.simulation.plan import Settings

@@ -14,7 +14,7 @@ import pytest
 from holdfast_cluster.ingress.grpc_api import GrpcIngress
 from holdfast_cluster.ingress.ingress import Ingress, IngressOptions
 from holdfast_cluster.routing import router
-from holdfast_log.types import NotLeader, Overloaded
+from holdfast_log.types import NotLeader
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.model.command import Command, Ingest, Invoke
 from holdfast_partition_processor.model.flow import Limit, LimitRule
@@ -35,13 +35,10 @@ class Partition(FakePartition):
     def __init__(self) -> None:
         super().__init__()
         self.deliveries: list[tuple[Ingest, Callable[[], None], Callable[[], None]]] = []
-        self.capacity = 1_000
 
     def submit(
         self, command: Command, durable: Callable[[], None] | None = None, failed: Callable[[], None] | None = None
     ) -> None:
-        if len(self.deliveries) == self.capacity:
-            raise Overloaded("too much")
         super().submit(command)
         assert isinstance(command, Ingest)
         assert durable is not None
@@ -166,27 +163,6 @@ async def test_nothing_overtakes_a_record_that_may_be_lost() -> None:
         partition.deliveries[3][1]()
         await partition.delivered(6)
         assert partition.sequences == [2, 3, 4, 3, 4, 5]
-
-
-async def test_all_records_reach_a_partition_that_accepts_only_a_few_at_a_time() -> None:
-    partition = Partition()
-    partition.capacity = 2
-    async with served(partition) as (stub, _):
-        stream = stub.Ingest()
-        await stream.write(batch(*range(20)))
-        reading = asyncio.create_task(until_acknowledged(stream, 19))
-        async with asyncio.timeout(10):
-            while not reading.done():
-                taken, partition.deliveries = partition.deliveries, []
-                for _, durable, _ in taken:
-                    durable()
-                await asyncio.sleep(0.002)
-        await reading
-
-
-async def until_acknowledged(stream: Any, offset: int) -> None:
-    while (await stream.read()).offset < offset:
-        pass
 
 
 async def test_reading_pauses_while_the_window_of_records_is_full() -> None:

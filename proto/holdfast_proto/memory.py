@@ -15,7 +15,7 @@ import sys
 import time
 from typing import Any
 
-KEPT_BYTES = 16 * 1024 * 1024
+RETAINED_BYTES_MAX = 16 * 1024 * 1024
 """Maximum amount of free memory that is retained at the end of the heap."""
 MAPPED_BYTES_MIN = 8 * 1024 * 1024
 """Larger allocations are mapped separately, and returned to the kernel as soon as they are freed."""
@@ -31,7 +31,7 @@ def keep_freed_memory() -> None:
     """
     mallopt = _allocator_function("mallopt")
     if mallopt is not None:
-        mallopt(_TRIM_THRESHOLD, KEPT_BYTES)
+        mallopt(_TRIM_THRESHOLD, RETAINED_BYTES_MAX)
         mallopt(_MMAP_THRESHOLD, MAPPED_BYTES_MIN)
 
 
@@ -41,7 +41,7 @@ def release_freed_memory_periodically(loop: asyncio.AbstractEventLoop) -> None:
 
     def release() -> None:
         started = time.thread_time()
-        malloc_trim(KEPT_BYTES)
+        malloc_trim(RETAINED_BYTES_MAX)
         loop.call_later(max(RELEASE_INTERVAL_SECONDS, (time.thread_time() - started) / RELEASE_TIME_SHARE_MAX), release)
 
     if malloc_trim is not None:

@@ -103,7 +103,7 @@ def format_size(size: int) -> str:
     return f"{size}B"
 
 
-def size_words(size: int) -> str:
+def format_rounded_size(size: int) -> str:
     """Return a rounded size for display, such as "1.5 MiB"."""
     for unit, name in _BINARY_UNITS:
         if size >= unit:

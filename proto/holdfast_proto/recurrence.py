@@ -126,7 +126,7 @@ class Recurrence(msgspec.Struct, frozen=True):
                 return found
         return None
 
-    def words(self) -> str:
+    def describe(self) -> str:
         """Describe the recurrence for display, as in "0 7 * * 1-5 Europe/Berlin" or "every 5m"."""
         return f"{self.cron} {self.time_zone}" if self.cron else f"every {format_duration(self.every_ms)}"
 

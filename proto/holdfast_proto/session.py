@@ -342,7 +342,7 @@ class Session(Flow):
             watches_threads=own.watches_threads,
             pipelines=own.pipelines,
         )
-        self._strays_seen = False
+        self._unexpected_logged = False
 
     # ------------------------------------------------------------ streams
 
@@ -502,7 +502,7 @@ class Session(Flow):
                 self.last_id = id
                 self.streams[id] = stream
                 return stream
-            self.stray(f"frames for stream {id}, but the last one opened is {self.last_id}")
+            self.on_unexpected_frames(f"frames for stream {id}, but the last one opened is {self.last_id}")
             self.put(id, _reset_frame(UNKNOWN_STREAM, "this stream was never opened"))
         self.consumed(len(piece))
         return None
@@ -513,16 +513,16 @@ class Session(Flow):
                 if code == MessageType.CREDIT:
                     self.credit = min(self.credit + ep.Credit.FromString(body).bytes, CREDIT_BYTES_MAX)
                 else:
-                    self.stray(f"a frame of type 0x{code:04x} on stream 0, which carries only Credit")
+                    self.on_unexpected_frames(f"a frame of type 0x{code:04x} on stream 0, which carries only Credit")
         except (MalformedFrame, DecodeError) as error:
             raise SessionViolation(f"garbage on stream 0: {error}") from error
         if self._queue:
             self.pump()
 
-    def stray(self, what: str) -> None:
+    def on_unexpected_frames(self, what: str) -> None:
         """Handle unexpected frames that do not endanger the session."""
-        if not self._strays_seen:  # Only once per session, so that a peer cannot fill the log.
-            self._strays_seen = True
+        if not self._unexpected_logged:  # Only once per session, so that a peer cannot fill the log.
+            self._unexpected_logged = True
             logger.warning("%s sent %s; ignored", self.peer_name, what)
 
 

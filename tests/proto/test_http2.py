@@ -292,7 +292,7 @@ def test_early_response_survives_a_reset_of_the_unfinished_request():
     assert recorder.stream.closed
 
 
-def test_streams_beyond_what_the_peer_allows_wait():
+def test_client_respects_the_peers_stream_limit():
     ours, rooms = Connection(lambda: None), []
     ours.receive(settings_frame({3: 1}))
     ours.on_room = lambda: rooms.append(ours.has_room)

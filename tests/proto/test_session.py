@@ -243,7 +243,7 @@ def test_many_small_frames_of_one_stream_are_split_into_bounded_messages() -> No
     assert max(sizes) <= sessions.FLUSH_BYTES_MAX + sessions.END_BYTES_MAX
 
 
-def test_a_large_result_and_the_end_behind_it_arrive_together() -> None:
+def test_large_result_and_end_frame_share_a_flush() -> None:
     """Arriving together, they become one log entry."""
     mux = mux_of()
     _, stream = open_stream(mux)

@@ -36,7 +36,7 @@ HEADERS = [pb.Header(key="h", value="v")]
 TRACE = "0af7651916cd43dd8448eb211c80319c"
 
 
-class Call:
+class BenchCall:
     """One invocation, as the scripted node sees it."""
 
     def __init__(self, name: str, body: bytes, number: int, answers: bool = True, key: str = "") -> None:
@@ -69,9 +69,9 @@ class Call:
         start = pb.StartMessage(id=self.raw_id, known_entries=1 + len(self.journal), random_seed=seed_of(self.raw_id))
         start.state_map.extend([pb.StartMessage.StateEntry(key=key, value=value) for key, value in self.state.items()])
         command = pb.InputCommandMessage(value=pb.Value(content=self.body), headers=HEADERS)
-        self.say((M.OPEN, opening), (M.START, start), (M.INPUT, command), *self.journal)
+        self.send_frames((M.OPEN, opening), (M.START, start), (M.INPUT, command), *self.journal)
 
-    def say(self, *frames: tuple[int, Any]) -> None:
+    def send_frames(self, *frames: tuple[int, Any]) -> None:
         self.stream.send(b"".join(encode_frame(code, message.SerializeToString()) for code, message in frames))
 
     def received(self, data: bytes) -> None:
@@ -93,7 +93,7 @@ class Call:
                     self._called(code, command)
                 if code == M.SLEEP:
                     done = pb.Notification(completion_id=command.result_completion_id, void=pb.Void())
-                    self.say((completion_of(code), done))
+                    self.send_frames((completion_of(code), done))
             elif code in ENDS:
                 self.last = code, body
         self.stream.consumed(len(data))
@@ -104,14 +104,14 @@ class Call:
         """Complete a call by echoing its argument. A string argument becomes a failure with that message."""
         number = command.invocation_id_notification_idx
         called = pb.Notification(completion_id=number, invocation_id=f"inv_{number}")
-        self.say((M.CALL_INVOCATION_ID_COMPLETION, called))
+        self.send_frames((M.CALL_INVOCATION_ID_COMPLETION, called))
         if code == M.CALL:
             done = pb.Notification(completion_id=command.result_completion_id)
             if command.parameter.startswith(b'"'):
                 done.failure.CopyFrom(pb.Failure(code=402, message=command.parameter.decode()))
             else:
                 done.value.content = command.parameter
-            self.say((M.CALL_COMPLETION, done))
+            self.send_frames((M.CALL_COMPLETION, done))
 
     def answer(self) -> None:
         """Acknowledge the oldest proposed step result."""
@@ -121,10 +121,10 @@ class Call:
             done.failure.CopyFrom(proposal.failure)
         else:
             done.value.content = proposal.value
-        self.say((M.RUN_COMPLETION, done))
+        self.send_frames((M.RUN_COMPLETION, done))
 
     def cancel(self) -> None:
-        self.say((M.SIGNAL, pb.Notification(signal_id=SIGNAL_CANCEL, void=pb.Void())))
+        self.send_frames((M.SIGNAL, pb.Notification(signal_id=SIGNAL_CANCEL, void=pb.Void())))
 
     def lost(self, code: int, message: str) -> None:
         self.last = code, message.encode()
@@ -158,9 +158,9 @@ class Bench:
         answers: bool = True,
         state: dict[bytes, bytes] | None = None,
         journal: Iterable[tuple[int, Any]] = (),
-    ) -> Call:
+    ) -> BenchCall:
         self.calls += 1
-        call = Call(handler.definition.path, handler.encode_input(*args), self.calls, answers, handler.key or "")
+        call = BenchCall(handler.definition.path, handler.encode_input(*args), self.calls, answers, handler.key or "")
         call.journal = list(journal)
         if state:
             call.state = state
@@ -179,7 +179,7 @@ class Bench:
             self.node.receive(to_node)
         return to_app is not None or to_node is not None
 
-    async def settle(self, *calls: Call) -> None:
+    async def settle(self, *calls: BenchCall) -> None:
         """Run until ``calls`` have ended or, without any, until both sides were silent for ten loop iterations."""
         quiet = 0
         async with asyncio.timeout(10):
@@ -187,7 +187,7 @@ class Bench:
                 quiet = 0 if self.exchange() else quiet + 1
                 await asyncio.sleep(0 if quiet < 10 else 0.001)
 
-    async def run(self, handler: Handler[..., Any], *args: Any) -> Call:
+    async def run(self, handler: Handler[..., Any], *args: Any) -> BenchCall:
         call = self.begin(handler, *args)
         await self.settle(call)
         return call

@@ -34,7 +34,7 @@ from holdfast_cluster.http.message import (
     screen,
 )
 from holdfast_cluster.http.server_state import ServerState
-from holdfast_proto.http2.headers import BETWEEN
+from holdfast_proto.http2.headers import VALUE_SEPARATORS
 
 logger = logging.getLogger(__name__)
 
@@ -368,7 +368,7 @@ class Http1Connection(asyncio.Protocol):
             return  # Ignore trailers: a proxy that checked the headers has not seen them.
         name = name.lower()
         headers = self._headers
-        headers[name] = headers[name] + BETWEEN.get(name, b", ") + value if name in headers else value
+        headers[name] = headers[name] + VALUE_SEPARATORS.get(name, b", ") + value if name in headers else value
 
     def on_headers_complete(self) -> None:
         self._enter(_IN_BODY)

@@ -253,7 +253,7 @@ def _schedule_notes(before: Iterable[ScheduleSpec], after: tuple[ScheduleSpec, .
     for schedule in after:
         when = recurrence_of(schedule)
         if schedule != (old := known.pop(schedule.name, None)):
-            yield f"schedule {schedule.name!r} {'is new' if old is None else 'changes'}: {when.words()}"
+            yield f"schedule {schedule.name!r} {'is new' if old is None else 'changes'}: {when.describe()}"
         if reason := misleading(when):
             yield f"schedule {schedule.name!r} runs as before, but {reason}"
     for name in known:

@@ -32,7 +32,7 @@ _BAD_VALUE: Final = re.compile(rb"[\0\r\n]|^[ \t]|[ \t]$")
 _STATUS: Final = re.compile(rb"[1-5][0-9][0-9]")
 _INDEX_OF_STATUS = {200: b"\x88", 204: b"\x89", 206: b"\x8a", 304: b"\x8b", 400: b"\x8c", 404: b"\x8d", 500: b"\x8e"}
 
-BETWEEN = {b"cookie": b"; ", b"idempotency-key": b"\n"}
+VALUE_SEPARATORS = {b"cookie": b"; ", b"idempotency-key": b"\n"}
 """The separators for the values of a repeated header, where the default comma is wrong. No value can contain a newline,
 so one idempotency key with a comma can be distinguished from two keys.
 """
@@ -95,7 +95,7 @@ class Head:
         elif name in _HTTP1_ONLY or (name == b"te" and value.lower() != b"trailers"):
             self.problem = f"the header {name.decode()} is not allowed in HTTP/2"
         earlier = self.headers.get(name)
-        self.headers[name] = value if earlier is None else earlier + BETWEEN.get(name, b", ") + value
+        self.headers[name] = value if earlier is None else earlier + VALUE_SEPARATORS.get(name, b", ") + value
 
     @property
     def is_request(self) -> bool:

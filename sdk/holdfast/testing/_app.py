@@ -139,7 +139,7 @@ class EngineApp:
             served.session.show_life()
 
     @property
-    def rests(self) -> bool:
+    def is_idle(self) -> bool:
         """Whether no step and no handler thread is running."""
         return not self.steps.running and all(served.session.resting for served in self._served.values())
 

@@ -138,7 +138,7 @@ class EngineDriver:
         try:
             if not self._exchange():
                 self._schedule_pump()
-            elif self.app.rests and not self._woken:
+            elif self.app.is_idle and not self._woken:
                 self._on_idle()
         except Exception as error:  # noqa: BLE001 - a waiting test must receive the error instead of hanging
             self._failed(error)

@@ -85,7 +85,7 @@ def test_mismatched_acknowledgement_is_detected() -> None:
     assert not queue.acknowledged(1, 4, 5)
 
 
-def test_a_refused_group_fails_and_those_behind_it_move_up() -> None:
+def test_refused_group_fails_and_later_groups_are_renumbered() -> None:
     queue = AppendQueue()
     add(queue, b"a")
     queue.next_batch()

@@ -88,7 +88,7 @@ async def test_producer_accepts_the_same_targets_as_send(client: Client, site: S
         assert file.read_text() == expected
 
 
-async def test_a_refused_record_is_named_and_those_before_it_are_durable(client: Client, unique: str) -> None:
+async def test_refusal_names_the_record_and_earlier_records_are_durable(client: Client, unique: str) -> None:
     producer = client.ingest(unique)
 
     async def send() -> None:

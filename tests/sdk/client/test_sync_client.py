@@ -148,7 +148,7 @@ def test_calls_that_race_with_close_raise_instead_of_hanging() -> None:
     assert set(outcomes) <= {"this client is closed", "this client was closed by another thread"}
 
 
-async def test_it_works_beside_an_event_loop(address: str) -> None:
+async def test_sync_client_works_in_a_thread_with_a_running_event_loop(address: str) -> None:
     """In a notebook, or in a framework's synchronous hook: a loop runs in the same thread."""
     with SyncClient(address) as client:
         assert client.call(greet, "Ada") == "Hello Ada"

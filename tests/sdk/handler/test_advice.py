@@ -28,7 +28,7 @@ from holdfast_partition_processor.catalog import catalog
 from holdfast_partition_processor.model import frame_body
 from tests.sdk import programs as p
 from tests.sdk.driver import MakeDriver
-from tests.sdk.made import failure, service
+from tests.sdk.inline_handlers import failure, service
 
 # -------------------------------------------------------------------- limits
 

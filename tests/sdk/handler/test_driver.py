@@ -21,7 +21,7 @@ from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import REQUESTED_ACK
 from holdfast_proto.framing import MessageType as M
 from tests.sdk.bench import Bench
-from tests.sdk.made import service
+from tests.sdk.inline_handlers import service
 
 VARIABLE: ContextVar[str] = ContextVar("variable")
 
@@ -336,7 +336,7 @@ async def test_an_acknowledgement_without_a_proposal_resets_the_stream():
     made, target = service(handler)
     bench = Bench([made])
     call = bench.begin(target)
-    call.say((M.PROPOSE_RUN_COMPLETION_ACK, pb.ProposeRunCompletionAckMessage(completion_id=1)))
+    call.send_frames((M.PROPOSE_RUN_COMPLETION_ACK, pb.ProposeRunCompletionAckMessage(completion_id=1)))
     await bench.settle(call)
     assert call.last[0] == M.RESET
     bench.close()

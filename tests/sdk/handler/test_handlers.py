@@ -26,7 +26,7 @@ from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType as M
 from tests.sdk import programs as p
 from tests.sdk.driver import MakeDriver
-from tests.sdk.made import failure, service
+from tests.sdk.inline_handlers import failure, service
 
 # -------------------------------------------------------------------- errors
 

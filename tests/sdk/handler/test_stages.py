@@ -12,7 +12,7 @@ from holdfast._handler.attempt import HeldCommands
 from holdfast._session import STAGED_ATTEMPTS_MAX
 from holdfast_proto.framing import MessageType as M
 from tests.sdk.bench import Bench
-from tests.sdk.made import service
+from tests.sdk.inline_handlers import service
 
 USER: ContextVar[int] = ContextVar("user")
 

@@ -19,7 +19,7 @@ from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType as M
 from tests.sdk import programs as p
 from tests.sdk.driver import AttemptFailed, Driver, DriverStream, MakeDriver, Record, check_every_prefix
-from tests.sdk.made import service, settle
+from tests.sdk.inline_handlers import service, settle
 from tests.waiting import until
 
 # -------------------------------------------------------------------- cancellation

@@ -17,7 +17,7 @@ from holdfast_cluster.cli.common.dry_run import print_dry_run
 from holdfast_cluster.cli.common.failure import FAILED, NOT_FOUND, CommandFailed
 from holdfast_cluster.cli.common.options import client_options, dry_run_option, is_dry_run
 from holdfast_cluster.cli.common.output import Progress, print_json, print_table
-from holdfast_proto.quantity import size_words
+from holdfast_proto.quantity import format_rounded_size
 
 if TYPE_CHECKING:
     from holdfast_proto import admin_pb2 as pb
@@ -66,7 +66,7 @@ def snapshot(partitions: tuple[int, ...], name: str | None, address: str, as_jso
     _print_results(
         results,
         ["partition>", "node", "holds entries up to>", "size>"],
-        lambda each: [f"{each.index:,}", size_words(each.size_bytes)],
+        lambda each: [f"{each.index:,}", format_rounded_size(each.size_bytes)],
         as_json=as_json,
     )
 
@@ -97,7 +97,7 @@ def trim(partitions: tuple[int, ...], name: str | None, address: str, as_json: b
         results = _run_on_partitions(node, partitions, name, method, request, "trimming")
     _print_results(
         results, ["partition>", "node", "removed", "freed>", "held back by"],
-        lambda each: [_removed(each), size_words(each.freed_bytes), each.held_back_by],
+        lambda each: [_removed(each), format_rounded_size(each.freed_bytes), each.held_back_by],
         as_json=as_json,
     )  # fmt: skip
 

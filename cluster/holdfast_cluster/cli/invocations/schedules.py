@@ -399,7 +399,7 @@ def _format_recurrence(state: admin_pb2.ScheduleState) -> str:
     from holdfast_proto.recurrence import Recurrence
 
     schedule = state.schedule
-    return Recurrence(schedule.cron, schedule.every_ms, schedule.time_zone).words()
+    return Recurrence(schedule.cron, schedule.every_ms, schedule.time_zone).describe()
 
 
 def _format_last_run(state: admin_pb2.ScheduleState) -> str:

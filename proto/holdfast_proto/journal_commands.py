@@ -39,6 +39,10 @@ COMMAND_MESSAGES: Mapping[int, type[Message]] = {
 }
 assert COMMAND_MESSAGES.keys() == set(filter(is_command, M)), "every command code has a message"
 
+_FIRST_EXTENSION_CODE = 0x7F00
+RESTATE_COMMANDS = frozenset(code for code in COMMAND_MESSAGES if code < _FIRST_EXTENSION_CODE)
+"""The commands of the Restate service protocol. The others are Holdfast's extensions."""
+
 _COMPLETION_ID_FIELDS = ("invocation_id_notification_idx", "result_completion_id")
 
 

@@ -22,7 +22,7 @@ from google.protobuf.message import Message
 from holdfast._handler.attempt import Attempt, Surroundings
 from holdfast._handler.journal import Journal, SignalWaiter, Waiter
 from holdfast._handler.location import caller
-from holdfast._handler.mismatch import MESSAGES, describe
+from holdfast._handler.mismatch import describe
 from holdfast._handler.registration import ServiceBase
 from holdfast._handler.steps import Step, StepDone, StepExecutor
 from holdfast._handler.threads import WorkerThreads
@@ -34,6 +34,7 @@ from holdfast_proto import admin_pb2, protocol_pb2
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.framing import HEADER, PROTOCOL_VERSION, MessageType, completion_of, is_command
 from holdfast_proto.identifiers import decode_invocation_id
+from holdfast_proto.journal_commands import COMMAND_MESSAGES
 
 RESULT_CHARACTERS_MAX = 80
 _NO_CODEC = (
@@ -325,7 +326,7 @@ class _TracedJournal(Journal):
         self.lines.append(line)
         recorded = super().command(code, message)
         if recorded is not None:
-            line.result = self._result(MESSAGES[code].FromString(recorded))
+            line.result = self._result(COMMAND_MESSAGES[code].FromString(recorded))
         elif self.first_new is None:
             self.first_new = line
         return recorded

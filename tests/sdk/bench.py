@@ -9,7 +9,6 @@ from collections.abc import Iterable
 from typing import Any
 
 from holdfast._handler.attempt import Surroundings
-from holdfast._handler.mismatch import MESSAGES
 from holdfast._handler.registration import ServiceBase
 from holdfast._handler.steps import StepExecutor
 from holdfast._handler.threads import WorkerThreads
@@ -28,6 +27,7 @@ from holdfast_proto.framing import (
 )
 from holdfast_proto.framing import MessageType as M
 from holdfast_proto.identifiers import encode_invocation_id, seed_of
+from holdfast_proto.journal_commands import COMMAND_MESSAGES
 from holdfast_proto.session import Limits, SessionStream
 from holdfast_proto.session import Session as NodeSession
 
@@ -87,7 +87,7 @@ class BenchCall:
                 lines = ep.LogLines.FromString(body).lines
                 self.logged += [(line.level, line.logger, line.text) for line in lines]
             elif is_command(code):
-                command: Any = MESSAGES[code].FromString(body)
+                command: Any = COMMAND_MESSAGES[code].FromString(body)
                 self.commands.append((code, command))
                 if code in (M.CALL, M.ONE_WAY_CALL):
                     self._called(code, command)

@@ -16,7 +16,6 @@ from dataclasses import dataclass, field
 from typing import Any, ParamSpec, TypeVar
 
 from holdfast._handler.attempt import Attempt, Surroundings
-from holdfast._handler.mismatch import MESSAGES
 from holdfast._handler.registration import ServiceBase
 from holdfast._handler.steps import StepExecutor
 from holdfast._handler.threads import WorkerThreads
@@ -28,6 +27,7 @@ from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import SIGNAL_CANCEL, completion_of, decode_frames, is_command
 from holdfast_proto.framing import MessageType as M
 from holdfast_proto.identifiers import decode_awakeable_id, encode_invocation_id
+from holdfast_proto.journal_commands import COMMAND_MESSAGES
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -186,7 +186,7 @@ class Driver:
         )
         state = dict(record.state_before)
         for code, body in journal:
-            write_state(state, MESSAGES[code].FromString(body) if is_command(code) else None)
+            write_state(state, COMMAND_MESSAGES[code].FromString(body) if is_command(code) else None)
         sent = state if self.eager_state is None else self.eager_state
         opening.absent_state.extend(name for name in sent if name not in state)
         entries = [pb.StartMessage.StateEntry(key=k, value=v) for k, v in sorted(state.items()) if k in sent]
@@ -221,7 +221,7 @@ class Driver:
         if is_command(code):
             record.journal.append((code, body))
             record.failures = 0
-            self._carry_out(record, code, MESSAGES[code].FromString(body))
+            self._carry_out(record, code, COMMAND_MESSAGES[code].FromString(body))
         elif code == M.PROPOSE_RUN_COMPLETION:
             proposal = pb.ProposeRunCompletionMessage.FromString(body)
             result = pb.Notification(completion_id=proposal.result_completion_id)
@@ -417,7 +417,7 @@ MakeDriver = Callable[..., Driver]
 def timeless(entry: Entry) -> tuple[int, Any]:
     """Return a journal entry with its timestamps cleared."""
     code, body = entry
-    message: Any = MESSAGES[code].FromString(body)
+    message: Any = COMMAND_MESSAGES[code].FromString(body)
     if code == M.SLEEP:
         message.ClearField("wake_up_time")
     if code == M.ONE_WAY_CALL:

@@ -27,6 +27,7 @@ from holdfast_partition_processor.model.scope import within
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType as M
 from holdfast_proto.framing import is_command
+from holdfast_proto.journal_commands import COMMAND_MESSAGES, RESTATE_COMMANDS
 
 _RESULTS = {"value": "Success", "failure": "Failure", "void": "Void", "completion_value": "Success",
             "completion_failure": "Failure", "invocation_id": "InvocationId", "state_keys": "StateKeys"}  # fmt: skip
@@ -41,13 +42,13 @@ def lite_json(code: int, body: bytes, catalog: Catalog, callee: Callable[[], str
     try:
         if not is_command(code):
             return _text({"Notification": _notification(code, kind, pb.Notification.FromString(body))})
-        known = _COMMANDS.get(code)
-        if known is None:
+        fields_of = _COMMANDS.get(code)
+        if fields_of is None:
             return None
-        message: Any = known[0].FromString(body)
+        message: Any = COMMAND_MESSAGES[code].FromString(body)
     except DecodeError:
         return None
-    fields: Fields = known[1](message)
+    fields: Fields = fields_of(message)
     if isinstance(message, _CALLS):
         fields = {"invocation_id": callee(), "invocation_target": _target(message, catalog), **fields}
     name = _name(message)
@@ -66,13 +67,13 @@ def whole_json(code: int, body: bytes, catalog: Catalog, callee: Callable[[], st
     try:
         if not is_command(code):
             return _text({"Notification": _whole_notification(code, kind, pb.Notification.FromString(body))})
-        known = _COMMANDS.get(code)
-        if known is None:
+        fields_of = _COMMANDS.get(code)
+        if fields_of is None:
             return None
-        message: Any = known[0].FromString(body)
+        message: Any = COMMAND_MESSAGES[code].FromString(body)
     except DecodeError:
         return None
-    fields: Fields = known[1](message)
+    fields: Fields = fields_of(message)
     if "result" in fields:
         fields["result"] = _whole_result(message)
     if isinstance(message, _CALLS):
@@ -275,40 +276,35 @@ def _signal(message: pb.SendSignalCommandMessage) -> Fields:
     return {"target_invocation_id": message.target_invocation_id, "signal_id": signal, "result": _result(message)}
 
 
-_COMMANDS: Mapping[int, tuple[Any, Callable[[Any], Fields]]] = {
-    M.INPUT: (pb.InputCommandMessage, lambda _: {}),
-    M.OUTPUT: (pb.OutputCommandMessage, lambda m: {"result": _result(m)}),
-    M.GET_LAZY_STATE: (pb.GetLazyStateCommandMessage, lambda m: _of_state(m) | _completed(m)),
-    M.SET_STATE: (pb.SetStateCommandMessage, _of_state),
-    M.CLEAR_STATE: (pb.ClearStateCommandMessage, _of_state),
-    M.CLEAR_ALL_STATE: (pb.ClearAllStateCommandMessage, lambda _: {}),
-    M.GET_LAZY_STATE_KEYS: (pb.GetLazyStateKeysCommandMessage, _completed),
-    M.GET_EAGER_STATE: (pb.GetEagerStateCommandMessage, lambda m: _of_state(m) | {"result": _result(m)}),
-    M.GET_EAGER_STATE_KEYS: (pb.GetEagerStateKeysCommandMessage, lambda _: {}),
-    M.GET_PROMISE: (pb.GetPromiseCommandMessage, lambda m: {"key": m.key} | _completed(m)),
-    M.PEEK_PROMISE: (pb.PeekPromiseCommandMessage, lambda m: {"key": m.key} | _completed(m)),
-    M.COMPLETE_PROMISE: (pb.CompletePromiseCommandMessage, lambda m: {"key": m.key} | _completed(m)),
-    M.SLEEP: (pb.SleepCommandMessage, lambda m: {"wake_up_time": m.wake_up_time} | _completed(m)),
-    M.CALL: (
-        pb.CallCommandMessage,
-        lambda m: {
-            "invocation_id_completion_id": m.invocation_id_notification_idx,
-            "result_completion_id": m.result_completion_id,
-        },
-    ),
-    M.ONE_WAY_CALL: (
-        pb.OneWayCallCommandMessage,
-        lambda m: {"invoke_time": m.invoke_time, "invocation_id_completion_id": m.invocation_id_notification_idx},
-    ),
-    M.SEND_SIGNAL: (pb.SendSignalCommandMessage, _signal),
-    M.RUN: (pb.RunCommandMessage, _completed),
-    M.ATTACH_INVOCATION: (pb.AttachInvocationCommandMessage, _attached),
-    M.GET_INVOCATION_OUTPUT: (pb.GetInvocationOutputCommandMessage, _attached),
-    M.COMPLETE_AWAKEABLE: (
-        pb.CompleteAwakeableCommandMessage,
-        lambda m: {"id": m.awakeable_id, "result": _result(m)},
-    ),
+_COMMANDS: Mapping[int, Callable[[Any], Fields]] = {
+    M.INPUT: lambda _: {},
+    M.OUTPUT: lambda m: {"result": _result(m)},
+    M.GET_LAZY_STATE: lambda m: _of_state(m) | _completed(m),
+    M.SET_STATE: _of_state,
+    M.CLEAR_STATE: _of_state,
+    M.CLEAR_ALL_STATE: lambda _: {},
+    M.GET_LAZY_STATE_KEYS: _completed,
+    M.GET_EAGER_STATE: lambda m: _of_state(m) | {"result": _result(m)},
+    M.GET_EAGER_STATE_KEYS: lambda _: {},
+    M.GET_PROMISE: lambda m: {"key": m.key} | _completed(m),
+    M.PEEK_PROMISE: lambda m: {"key": m.key} | _completed(m),
+    M.COMPLETE_PROMISE: lambda m: {"key": m.key} | _completed(m),
+    M.SLEEP: lambda m: {"wake_up_time": m.wake_up_time} | _completed(m),
+    M.CALL: lambda m: {
+        "invocation_id_completion_id": m.invocation_id_notification_idx,
+        "result_completion_id": m.result_completion_id,
+    },
+    M.ONE_WAY_CALL: lambda m: {
+        "invoke_time": m.invoke_time,
+        "invocation_id_completion_id": m.invocation_id_notification_idx,
+    },
+    M.SEND_SIGNAL: _signal,
+    M.RUN: _completed,
+    M.ATTACH_INVOCATION: _attached,
+    M.GET_INVOCATION_OUTPUT: _attached,
+    M.COMPLETE_AWAKEABLE: lambda m: {"id": m.awakeable_id, "result": _result(m)},
 }
+assert _COMMANDS.keys() == RESTATE_COMMANDS, "every command that clients of Restate know has a document"
 _PAYLOADS: Mapping[int, Callable[[Any], Fields]] = {
     M.INPUT: lambda m: {"headers": _headers(m), "payload": list(m.value.content)},
     M.SET_STATE: lambda m: {"value": list(m.value.content)},

@@ -10,30 +10,8 @@ from google.protobuf.message import DecodeError, Message
 from holdfast.errors import TERMINAL_CODE, TerminalError
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType as M
+from holdfast_proto.journal_commands import COMMAND_MESSAGES
 
-MESSAGES: dict[int, type[Message]] = {
-    M.INPUT: pb.InputCommandMessage,
-    M.OUTPUT: pb.OutputCommandMessage,
-    M.GET_LAZY_STATE: pb.GetLazyStateCommandMessage,
-    M.SET_STATE: pb.SetStateCommandMessage,
-    M.CLEAR_STATE: pb.ClearStateCommandMessage,
-    M.CLEAR_ALL_STATE: pb.ClearAllStateCommandMessage,
-    M.GET_LAZY_STATE_KEYS: pb.GetLazyStateKeysCommandMessage,
-    M.GET_EAGER_STATE: pb.GetEagerStateCommandMessage,
-    M.GET_EAGER_STATE_KEYS: pb.GetEagerStateKeysCommandMessage,
-    M.GET_PROMISE: pb.GetPromiseCommandMessage,
-    M.PEEK_PROMISE: pb.PeekPromiseCommandMessage,
-    M.COMPLETE_PROMISE: pb.CompletePromiseCommandMessage,
-    M.SLEEP: pb.SleepCommandMessage,
-    M.CALL: pb.CallCommandMessage,
-    M.ONE_WAY_CALL: pb.OneWayCallCommandMessage,
-    M.SEND_SIGNAL: pb.SendSignalCommandMessage,
-    M.RUN: pb.RunCommandMessage,
-    M.ATTACH_INVOCATION: pb.AttachInvocationCommandMessage,
-    M.GET_INVOCATION_OUTPUT: pb.GetInvocationOutputCommandMessage,
-    M.COMPLETE_AWAKEABLE: pb.CompleteAwakeableCommandMessage,
-    M.SET_ATTRIBUTES: pb.SetAttributesCommandMessage,
-}
 _NAMES = {
     M.OUTPUT: "the result",
     M.GET_LAZY_STATE: "read state",
@@ -56,6 +34,7 @@ _NAMES = {
     M.COMPLETE_AWAKEABLE: "complete awakeable",
     M.SET_ATTRIBUTES: "set attributes",
 }
+assert {*_NAMES, M.INPUT} == COMMAND_MESSAGES.keys(), "every command of a handler has a name"
 PATCHED = "patched "
 """How the names of the sleeps begin that record changes of the code, see `Journal.patched`."""
 _FREE = {M.SLEEP: ("wake_up_time",), M.ONE_WAY_CALL: ("invoke_time",), M.SET_ATTRIBUTES: ("attributes",)}
@@ -82,15 +61,15 @@ def same(recorded_code: int, recorded: bytes, code: int, message: Message | byte
     if recorded_code != code:
         return False
     try:
-        before = MESSAGES[code].FromString(recorded)
+        before = COMMAND_MESSAGES[code].FromString(recorded)
         if isinstance(message, bytes):
-            message = MESSAGES[code].FromString(message)
+            message = COMMAND_MESSAGES[code].FromString(message)
     except DecodeError:
         return False
     free = _FREE.get(M(code), ())
     if code == M.ONE_WAY_CALL and not _both_delayed(before, message):
         return False
-    now = MESSAGES[code]()
+    now = COMMAND_MESSAGES[code]()
     now.CopyFrom(message)
     before.DiscardUnknownFields()  # where it was issued
     now.DiscardUnknownFields()  # the same, when it was made of what is recorded
@@ -158,10 +137,10 @@ def _both_delayed(before: Message, now: Message) -> bool:
 def describe(code: int, body: bytes) -> str:
     """A command as people would write it, such as ``run "charge"`` or ``call payments/refund``."""
     name = _NAMES.get(M(code), M(code).name.lower()) if code in M.__members__.values() else f"type 0x{code:04x}"
-    if not body or code not in MESSAGES:
+    if not body or code not in COMMAND_MESSAGES:
         return name
     try:
-        message = MESSAGES[code].FromString(body)
+        message = COMMAND_MESSAGES[code].FromString(body)
     except DecodeError:
         return f"{name} (which does not decode)"
     match message:
@@ -217,14 +196,14 @@ _ADVICE = (
 
 
 def _differences(recorded_code: int, recorded: bytes, code: int, body: bytes) -> list[str]:
-    if recorded_code != code or code not in MESSAGES:
+    if recorded_code != code or code not in COMMAND_MESSAGES:
         return []
     try:
-        before, now = MESSAGES[code].FromString(recorded), MESSAGES[code].FromString(body)
+        before, now = COMMAND_MESSAGES[code].FromString(recorded), COMMAND_MESSAGES[code].FromString(body)
     except DecodeError:
         return []
     free = _FREE.get(M(code), ())
-    names = [field.name for field in MESSAGES[code].DESCRIPTOR.fields if field.name not in free]
+    names = [field.name for field in COMMAND_MESSAGES[code].DESCRIPTOR.fields if field.name not in free]
     return [
         f"{name}: recorded {_value(getattr(before, name))}, now {_value(getattr(now, name))}"
         for name in names

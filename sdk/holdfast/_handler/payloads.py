@@ -11,12 +11,12 @@ from typing import Any
 
 from google.protobuf.message import Message
 
-from holdfast._handler.mismatch import MESSAGES
 from holdfast.codec import CODED_HEADER, Codec, decode, encode
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import HEADER, HEADER_BYTES, MessageType, encode_frame, is_notification
 from holdfast_proto.identifiers import SCHEDULE_HEADER
+from holdfast_proto.journal_commands import COMMAND_MESSAGES
 
 _VALUE = "value"
 _PAYLOADS: dict[int, str] = {
@@ -60,7 +60,7 @@ class AttemptPayloads:
             return notification.SerializeToString()
         if code not in _PAYLOADS:
             return body
-        message = MESSAGES[code].FromString(body)
+        message = COMMAND_MESSAGES[code].FromString(body)
         _convert(message, _PAYLOADS[code], codec, decode)
         if code in (*_CALLS, MessageType.INPUT):
             coded = _take_header(message)
@@ -83,7 +83,7 @@ class AttemptPayloads:
             return encode_frame(code, checkpoint.SerializeToString())
         if code not in _PAYLOADS or (code == MessageType.OUTPUT and not self._answers_coded):
             return frame
-        kind = pb.ProposeRunCompletionMessage if code == MessageType.PROPOSE_RUN_COMPLETION else MESSAGES[code]
+        kind = pb.ProposeRunCompletionMessage if code == MessageType.PROPOSE_RUN_COMPLETION else COMMAND_MESSAGES[code]
         message = kind.FromString(frame[HEADER_BYTES:])
         if isinstance(message, pb.ProposeRunCompletionMessage) and message.HasField("failure"):
             return frame

@@ -2,7 +2,6 @@
 
 import pytest
 
-from holdfast_partition_processor.machine.journal.validation import RULES
 from holdfast_partition_processor.model import release
 from holdfast_partition_processor.model.command import (
     FORMAT_VERSION,
@@ -96,10 +95,6 @@ async def test_earlier_releases_refuse_the_tables(tmp_path):
     index = f.processor.applied_index
     await store.close()
     assert inspect_copy(tmp_path / "data.mdb", 0) == index, "this one takes it over"
-
-
-def test_every_frame_that_apply_accepts_declares_its_format():
-    assert set(release.FRAME_FORMATS) == {*RULES, MessageType.SUSPENSION, MessageType.LOG}
 
 
 def test_a_batch_says_which_format_it_has():

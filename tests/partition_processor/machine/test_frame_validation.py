@@ -14,6 +14,7 @@ from holdfast_partition_processor.model.invocation import Waiting
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType as M
 from holdfast_proto.identifiers import encode_awakeable_id, encode_invocation_id
+from holdfast_proto.journal_commands import COMMAND_MESSAGES
 from tests.partition_processor.machine.frames import FRAMES, frame_of
 
 INVOCATION_ID = encode_invocation_id(bytes(24))
@@ -61,6 +62,10 @@ FORBIDDEN = {
 
 def test_every_frame_has_a_valid_example() -> None:
     assert set(FRAMES) - {"fail", "log"} == set(GOOD) - {"failure"}  # Log frames are not validated.
+
+
+def test_every_journal_command_has_a_verb_for_transcripts() -> None:
+    assert COMMAND_MESSAGES.keys() - {code for code, _ in FRAMES.values()} == {M.INPUT}
 
 
 @pytest.mark.parametrize("kind", HandlerType, ids=lambda kind: kind.name)

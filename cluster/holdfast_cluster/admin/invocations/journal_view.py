@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
 import msgspec
-from google.protobuf.message import DecodeError, Message
+from google.protobuf.message import DecodeError
 
 from holdfast_cluster.admin.display import failure_words, listed, shortened, target_words, time_words, value_words
 from holdfast_partition_processor.machine.journal.notification import completion_key
@@ -29,6 +29,7 @@ from holdfast_proto.framing import (
     is_notification,
 )
 from holdfast_proto.identifiers import encode_awakeable_id
+from holdfast_proto.journal_commands import COMMAND_MESSAGES
 from holdfast_proto.text import attribute_text
 
 M = MessageType
@@ -84,11 +85,10 @@ def describe(code: int, body: bytes) -> Described:
     try:
         if is_notification(code):
             return _notification(code, pb.Notification.FromString(body))
-        known = _COMMANDS.get(code)
-        if known is None:
+        words = _COMMANDS.get(code)
+        if words is None:
             return Described("", f"({len(body):,} bytes)")
-        message_type, words = known
-        message: Any = message_type.FromString(body)
+        message: Any = COMMAND_MESSAGES[code].FromString(body)
     except DecodeError as error:
         return Described("", f"unreadable: {error}")
     completion_id = getattr(message, "result_completion_id", 0)
@@ -210,29 +210,30 @@ def _attributes(message: pb.SetAttributesCommandMessage) -> str:
 
 _Words = Callable[[Any], str]
 
-_COMMANDS: Mapping[int, tuple[type[Message], _Words]] = {
-    M.INPUT: (pb.InputCommandMessage, _input),
-    M.OUTPUT: (pb.OutputCommandMessage, _result),
-    M.GET_LAZY_STATE: (pb.GetLazyStateCommandMessage, lambda m: _key(m.key)),
-    M.SET_STATE: (pb.SetStateCommandMessage, lambda m: f"{_key(m.key)} = {value_words(m.value.content)}"),
-    M.CLEAR_STATE: (pb.ClearStateCommandMessage, lambda m: _key(m.key)),
-    M.CLEAR_ALL_STATE: (pb.ClearAllStateCommandMessage, lambda m: "all state of the key"),
-    M.GET_LAZY_STATE_KEYS: (pb.GetLazyStateKeysCommandMessage, lambda m: ""),
-    M.GET_EAGER_STATE: (pb.GetEagerStateCommandMessage, _eager_state),
-    M.GET_EAGER_STATE_KEYS: (pb.GetEagerStateKeysCommandMessage, lambda m: _keys(m.value.keys)),
-    M.GET_PROMISE: (pb.GetPromiseCommandMessage, lambda m: m.key),
-    M.PEEK_PROMISE: (pb.PeekPromiseCommandMessage, lambda m: m.key),
-    M.COMPLETE_PROMISE: (pb.CompletePromiseCommandMessage, _complete_promise),
-    M.SLEEP: (pb.SleepCommandMessage, lambda m: f"until {time_words(m.wake_up_time)}" if m.wake_up_time else ""),
-    M.CALL: (pb.CallCommandMessage, _call),
-    M.ONE_WAY_CALL: (pb.OneWayCallCommandMessage, _one_way_call),
-    M.SEND_SIGNAL: (pb.SendSignalCommandMessage, _send_signal),
-    M.RUN: (pb.RunCommandMessage, lambda m: ""),
-    M.ATTACH_INVOCATION: (pb.AttachInvocationCommandMessage, _other_invocation),
-    M.GET_INVOCATION_OUTPUT: (pb.GetInvocationOutputCommandMessage, _other_invocation),
-    M.COMPLETE_AWAKEABLE: (pb.CompleteAwakeableCommandMessage, lambda m: f"{m.awakeable_id}: {_result(m)}"),
-    M.SET_ATTRIBUTES: (pb.SetAttributesCommandMessage, _attributes),
+_COMMANDS: Mapping[int, _Words] = {
+    M.INPUT: _input,
+    M.OUTPUT: _result,
+    M.GET_LAZY_STATE: lambda m: _key(m.key),
+    M.SET_STATE: lambda m: f"{_key(m.key)} = {value_words(m.value.content)}",
+    M.CLEAR_STATE: lambda m: _key(m.key),
+    M.CLEAR_ALL_STATE: lambda m: "all state of the key",
+    M.GET_LAZY_STATE_KEYS: lambda m: "",
+    M.GET_EAGER_STATE: _eager_state,
+    M.GET_EAGER_STATE_KEYS: lambda m: _keys(m.value.keys),
+    M.GET_PROMISE: lambda m: m.key,
+    M.PEEK_PROMISE: lambda m: m.key,
+    M.COMPLETE_PROMISE: _complete_promise,
+    M.SLEEP: lambda m: f"until {time_words(m.wake_up_time)}" if m.wake_up_time else "",
+    M.CALL: _call,
+    M.ONE_WAY_CALL: _one_way_call,
+    M.SEND_SIGNAL: _send_signal,
+    M.RUN: lambda m: "",
+    M.ATTACH_INVOCATION: _other_invocation,
+    M.GET_INVOCATION_OUTPUT: _other_invocation,
+    M.COMPLETE_AWAKEABLE: lambda m: f"{m.awakeable_id}: {_result(m)}",
+    M.SET_ATTRIBUTES: _attributes,
 }
+assert _COMMANDS.keys() == COMMAND_MESSAGES.keys(), "every command has a description"
 
 
 LOOK_BACK_FRAMES_MAX = 2_000

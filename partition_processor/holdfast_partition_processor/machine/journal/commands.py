@@ -45,6 +45,7 @@ from holdfast_partition_processor.model.trace import TRACEPARENT, TRACESTATE
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import SIGNAL_CANCEL, completion_of, value_prefix
 from holdfast_proto.framing import MessageType as M
+from holdfast_proto.journal_commands import COMMAND_MESSAGES
 
 LOCAL_CALLS_MAX = 16
 """Calls without a key run in the caller's partition, which is cheapest, up to this completion id. Later calls are
@@ -64,7 +65,7 @@ def apply_command(context: ApplyContext, update: InvocationUpdate, frame: Stored
         _call(context, update, message, resolved)
         return
     update.append_command(context, frame.type, frame.body)
-    effect = EFFECTS.get(frame.type)
+    effect = _EFFECTS.get(frame.type)
     if effect is not None:
         effect(context, update, message)
 
@@ -308,7 +309,7 @@ def _complete_awakeable(
 
 Effect: TypeAlias = Callable[[ApplyContext, InvocationUpdate, Any], None]
 
-EFFECTS: Mapping[int, Effect | None] = {
+_EFFECTS: Mapping[int, Effect | None] = {
     M.OUTPUT: _output,
     M.GET_LAZY_STATE: _get_state,
     M.GET_EAGER_STATE: _get_eager_state,
@@ -326,5 +327,7 @@ EFFECTS: Mapping[int, Effect | None] = {
     M.COMPLETE_AWAKEABLE: _complete_awakeable,
     M.GET_EAGER_STATE_KEYS: None,
     M.RUN: None,
+    M.SET_ATTRIBUTES: None,  # `effects` applies it before it is appended, because it may be refused.
 }
 """The effect of each command other than the calls. None means that the command is only recorded for replay."""
+assert {*_EFFECTS, *CALLS, M.INPUT} == COMMAND_MESSAGES.keys(), "every command of a handler has its effect"

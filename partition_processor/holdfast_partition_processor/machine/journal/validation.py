@@ -30,15 +30,18 @@ from holdfast_partition_processor.model.frame_body import (
 )
 from holdfast_partition_processor.model.ids import idempotent_id, workflow_id
 from holdfast_partition_processor.model.invocation import Waiting
+from holdfast_partition_processor.model.release import FRAME_FORMATS
 from holdfast_partition_processor.model.stream import ITEM_BYTES_MAX
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import SIGNAL_FIRST_AWAKEABLE
 from holdfast_proto.framing import MessageType as M
 from holdfast_proto.identifiers import MalformedIdentifier, decode_awakeable_id, decode_invocation_id
+from holdfast_proto.journal_commands import COMMAND_MESSAGES, command_name, completion_fields
 
 CallMessage: TypeAlias = pb.CallCommandMessage | pb.OneWayCallCommandMessage
 AttachMessage: TypeAlias = pb.AttachInvocationCommandMessage | pb.GetInvocationOutputCommandMessage
+_Check: TypeAlias = Callable[[str, Any], object]
 
 
 def validate(code: int, body: bytes, handler: HandlerType) -> Message | Waiting:
@@ -180,7 +183,7 @@ class Rule(NamedTuple):
 
     name: str
     message: type[Message]
-    check: Callable[[str, Any], object] | None = None
+    check: _Check | None = None
     completions: tuple[str, ...] = ()
     """The fields of the command that hold its completion ids."""
     handlers: frozenset[HandlerType] = frozenset(HandlerType)
@@ -193,36 +196,43 @@ _WRITERS = (
     "state is written by exclusive handlers of virtual objects and by a workflow's run only",
 )
 _WORKFLOW = (frozenset({HandlerType.WORKFLOW_RUN, HandlerType.WORKFLOW_SHARED}), "only workflows have promises")
-_RESULT = ("result_completion_id",)
-_CALLEE = ("invocation_id_notification_idx",)
+_EVERY_HANDLER = (frozenset(HandlerType), "")
+
+_COMMAND_CHECKS: Mapping[int, tuple[_Check | None, tuple[frozenset[HandlerType], str]]] = {
+    M.OUTPUT: (_check_result, _EVERY_HANDLER),
+    M.GET_LAZY_STATE: (_check_state_key, _KEYED),
+    M.SET_STATE: (_check_state_key, _WRITERS),
+    M.CLEAR_STATE: (_check_state_key, _WRITERS),
+    M.CLEAR_ALL_STATE: (None, _WRITERS),
+    M.GET_LAZY_STATE_KEYS: (None, _KEYED),
+    M.GET_EAGER_STATE: (_check_state_key, _KEYED),
+    M.GET_EAGER_STATE_KEYS: (None, _KEYED),
+    M.GET_PROMISE: (_check_promise_name, _WORKFLOW),
+    M.PEEK_PROMISE: (_check_promise_name, _WORKFLOW),
+    M.COMPLETE_PROMISE: (_check_complete_promise, _WORKFLOW),
+    M.SLEEP: (None, _EVERY_HANDLER),
+    M.CALL: (_check_call, _EVERY_HANDLER),
+    M.ONE_WAY_CALL: (_check_call, _EVERY_HANDLER),
+    M.SEND_SIGNAL: (_check_send_signal, _EVERY_HANDLER),
+    M.RUN: (None, _EVERY_HANDLER),
+    M.ATTACH_INVOCATION: (attached_id, _EVERY_HANDLER),
+    M.GET_INVOCATION_OUTPUT: (attached_id, _EVERY_HANDLER),
+    M.COMPLETE_AWAKEABLE: (_check_complete_awakeable, _EVERY_HANDLER),
+    M.SET_ATTRIBUTES: (attributes.check, _EVERY_HANDLER),
+}
+"""For each journal command, the check of its message and the handlers that may send it."""
+assert {*_COMMAND_CHECKS, M.INPUT} == COMMAND_MESSAGES.keys(), "every command of a handler is validated"
 
 RULES: Mapping[int, Rule] = {
+    **{
+        code: Rule(command_name(code), COMMAND_MESSAGES[code], check, completion_fields(code), *allowed)
+        for code, (check, allowed) in _COMMAND_CHECKS.items()
+    },
     M.END: Rule("End", pb.EndMessage),
     M.PROPOSE_RUN_COMPLETION: Rule("ProposeRunCompletion", pb.ProposeRunCompletionMessage, _check_result),
-    M.OUTPUT: Rule("Output", pb.OutputCommandMessage, _check_result),
-    M.GET_LAZY_STATE: Rule("GetLazyState", pb.GetLazyStateCommandMessage, _check_state_key, _RESULT, *_KEYED),
-    M.SET_STATE: Rule("SetState", pb.SetStateCommandMessage, _check_state_key, (), *_WRITERS),
-    M.CLEAR_STATE: Rule("ClearState", pb.ClearStateCommandMessage, _check_state_key, (), *_WRITERS),
-    M.CLEAR_ALL_STATE: Rule("ClearAllState", pb.ClearAllStateCommandMessage, None, (), *_WRITERS),
-    M.GET_LAZY_STATE_KEYS: Rule("GetLazyStateKeys", pb.GetLazyStateKeysCommandMessage, None, _RESULT, *_KEYED),
-    M.GET_EAGER_STATE: Rule("GetEagerState", pb.GetEagerStateCommandMessage, _check_state_key, (), *_KEYED),
-    M.GET_EAGER_STATE_KEYS: Rule("GetEagerStateKeys", pb.GetEagerStateKeysCommandMessage, None, (), *_KEYED),
-    M.GET_PROMISE: Rule("GetPromise", pb.GetPromiseCommandMessage, _check_promise_name, _RESULT, *_WORKFLOW),
-    M.PEEK_PROMISE: Rule("PeekPromise", pb.PeekPromiseCommandMessage, _check_promise_name, _RESULT, *_WORKFLOW),
-    M.COMPLETE_PROMISE: Rule(
-        "CompletePromise", pb.CompletePromiseCommandMessage, _check_complete_promise, _RESULT, *_WORKFLOW
-    ),
-    M.SLEEP: Rule("Sleep", pb.SleepCommandMessage, None, _RESULT),
-    M.CALL: Rule("Call", pb.CallCommandMessage, _check_call, _CALLEE + _RESULT),
-    M.ONE_WAY_CALL: Rule("OneWayCall", pb.OneWayCallCommandMessage, _check_call, _CALLEE),
-    M.SEND_SIGNAL: Rule("SendSignal", pb.SendSignalCommandMessage, _check_send_signal),
-    M.RUN: Rule("Run", pb.RunCommandMessage, None, _RESULT),
-    M.ATTACH_INVOCATION: Rule("AttachInvocation", pb.AttachInvocationCommandMessage, attached_id, _RESULT),
-    M.GET_INVOCATION_OUTPUT: Rule("GetInvocationOutput", pb.GetInvocationOutputCommandMessage, attached_id, _RESULT),
-    M.COMPLETE_AWAKEABLE: Rule("CompleteAwakeable", pb.CompleteAwakeableCommandMessage, _check_complete_awakeable),
-    M.SET_ATTRIBUTES: Rule("SetAttributes", pb.SetAttributesCommandMessage, attributes.check),
     M.ITEMS: Rule("Items", ep.Items, _check_items),
     M.STEP_LIMIT: Rule("StepLimit", ep.StepLimit, _check_step_limit),
     M.STEP_REPORT: Rule("StepReport", ep.StepReport, _check_step_report),
     M.CHECKPOINT: Rule("Checkpoint", ep.Checkpoint),
 }
+assert {*RULES, M.SUSPENSION, M.LOG} == FRAME_FORMATS.keys(), "every frame declares the format that introduced it"

@@ -339,7 +339,7 @@ class _Node(EngineNode):
         self._processor = self.processors[0]
         options = IngressOptions(request_seconds_max=math.inf)
         self._ingress = Ingress(self._router, lambda: self._catalog, clock_ms, options)
-        self._ingress._fresh_ids = IdGenerator(clock_ms, self._rng.randbytes)
+        self._ingress._new_id = IdGenerator(clock_ms, self._rng.randbytes)
         self._servicer = GrpcIngress(self._ingress)
         self.http = IngressHttp(self._ingress)
         self.schedules = ScheduleAdmin(self.processors, self._partitions, lambda: self._catalog)

@@ -12,6 +12,7 @@ from typing import Any
 
 from holdfast_cluster.cli.main import main
 from holdfast_cluster.config.config import Config
+from holdfast_cluster.ingress.spans import IngressTracing
 from holdfast_cluster.node import server
 from holdfast_cluster.node.node import Node
 
@@ -51,19 +52,19 @@ class SwitchedNode(Node):
         ingress, exporter = node.ingress, node.traces
         if exporter is None:
             return node
-        traced = ingress._tracing, ingress.sampler
+        traced = ingress._tracing
         name_thread(exporter._thread.native_id)
         bytecodes, counts = Bytecodes(), Path(config.node.data_dir, COUNTS)
 
-        def switch(to: tuple[object, object]) -> None:
-            vars(ingress).update(zip(("_tracing", "sampler"), to, strict=True))
+        def switch(to: IngressTracing | None) -> None:
+            ingress._tracing = to
             with counts.open("a") as file:
                 file.write(f"{bytecodes.number}\n")
 
         loop = asyncio.get_running_loop()
         loop.add_signal_handler(signal.SIGHUP, bytecodes.begin)
         loop.add_signal_handler(signal.SIGUSR1, switch, traced)
-        loop.add_signal_handler(signal.SIGUSR2, switch, (None, None))
+        loop.add_signal_handler(signal.SIGUSR2, switch, None)
         return node
 
 

@@ -1,4 +1,4 @@
-"""Fixtures: a site that is empty, and one with a running node. Logs are shown when a test fails."""
+"""Fixtures for tests on real processes. Their logs are shown when a test fails."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from tests.system.site import Site, create
 
 @pytest.fixture
 def site(tmp_path: Path) -> Iterator[Site]:
-    """Nothing runs yet: ``site.start_node()``."""
-    with create(tmp_path) as made:
-        yield made
+    """Return a site whose node has not been started."""
+    with create(tmp_path) as site:
+        yield site
 
 
 @pytest.fixture

@@ -1,6 +1,7 @@
-"""An endpoint that misbehaves in every way a user's code can, beside handlers that are fine.
+"""An app whose handlers crash, hang, block or change their code, next to handlers that work.
 
-Which attempt it is must survive the process, so it is counted in files below ATTEMPTS.
+The app and the test share a directory, since counts must survive the app's process. The app counts runs in files that
+`runs` reads, and some handlers wait for a file that `release` creates, so that no test depends on how long they take.
 """
 
 from __future__ import annotations
@@ -12,72 +13,152 @@ from pathlib import Path
 
 from holdfast import Context, ObjectContext, RetryPolicy, Service, VirtualObject, serve
 
-attempts = Path(os.environ["ATTEMPTS"])
-hostile = Service("hostile")
+MODULE = "tests.system.misbehaving_app"
+POLL_INTERVAL_SECONDS = 0.01
+QUICK_RETRIES = RetryPolicy(initial_interval=0.1, max_interval=0.1)
+
+shared = Path(os.environ.get("SHARED", "."))
+misbehaving = Service("misbehaving")
 box = VirtualObject("box")
 frozen = Service(
-    "frozen",
-    inactivity_timeout=0.5,
-    abort_timeout=1.5,
-    retry=RetryPolicy(initial_interval=0.1, max_interval=1.0),
+    "frozen", inactivity_timeout=0.5, abort_timeout=2.5, retry=RetryPolicy(initial_interval=0.1, max_interval=1.0)
 )
-impatient = VirtualObject(
-    "impatient", inactivity_timeout=0.2, abort_timeout=2.5, retry=RetryPolicy(initial_interval=0.1, max_interval=0.1)
-)
+impatient = VirtualObject("impatient", inactivity_timeout=0.2, abort_timeout=2.5, retry=QUICK_RETRIES)
 
 
-def attempt(name: str) -> int:
-    """Which run of ``name`` this is, from 1, over all processes."""
-    with (attempts / name).open("ab") as file:
+# ---------------------------------------------------------------- the test's side
+
+
+def start(site):
+    """Start and register this app, and return its process."""
+    return site.start_endpoint(MODULE, SHARED=str(site.directory))
+
+
+def runs(site, name: str) -> int:
+    """Return how often the app has called `count_run` with this name."""
+    file = site.directory / f"{name}.runs"
+    return file.stat().st_size if file.exists() else 0
+
+
+def release(site, name: str) -> None:
+    """Let the handlers and steps that wait for this name continue."""
+    (site.directory / f"{name}.released").touch()
+
+
+# ---------------------------------------------------------------- steps
+
+
+def count_run(name: str) -> int:
+    """Count a run under this name, and return its number, starting at 1, across all processes."""
+    with (shared / f"{name}.runs").open("ab", buffering=0) as file:
         file.write(b".")
         return file.tell()
 
 
-@hostile.handler
+def is_released(name: str) -> bool:
+    return (shared / f"{name}.released").exists()
+
+
+async def wait_for_release(name: str) -> int:
+    number = count_run(name)
+    while not is_released(name):  # noqa: ASYNC110 - another process creates the file
+        await asyncio.sleep(POLL_INTERVAL_SECONDS)
+    return number
+
+
+def block_until_release(name: str) -> int:
+    number = count_run(name)
+    while not is_released(name):
+        time.sleep(POLL_INTERVAL_SECONDS)
+    return number
+
+
+async def fail_once_then_wait(name: str) -> int:
+    if count_run(f"{name}-tries") == 1:
+        raise ConnectionError("try again")
+    return await wait_for_release(name)
+
+
+async def process_id_after_release(name: str) -> int:
+    await wait_for_release(name)
+    return os.getpid()
+
+
+# ---------------------------------------------------------------- handlers that work
+
+
+@misbehaving.handler
 async def fine(ctx: Context, name: str) -> str:
     return f"fine, {name}"
 
 
-@hostile.handler
-async def who_runs(ctx: Context, seconds: float) -> int:
-    """The process that runs it, for a while."""
-    return await ctx.run(work, seconds)
+@misbehaving.handler
+async def process_id(ctx: Context, name: str) -> int:
+    return await ctx.run(process_id_after_release, name)
 
 
-async def work(seconds: float) -> int:
-    await asyncio.sleep(seconds)
-    return os.getpid()
+@misbehaving.handler
+async def sleep_then_step(ctx: Context, name: str) -> int:
+    await ctx.sleep(1.0)
+    return await ctx.run(count_run, name)
 
 
-@hostile.handler
+async def two_steps(ctx: Context, name: str) -> list[int]:
+    """Run a short step, then one that waits for its release. Return the number of the run that counted for each."""
+    first = await ctx.run(count_run, f"{name}-first")
+    return [first, await ctx.run(wait_for_release, name)]
+
+
+misbehaving.handler(two_steps)
+frozen.handler(two_steps)
+frozen.handler(name="two_steps_patiently", abort_timeout=60)(two_steps)
+
+
+# ---------------------------------------------------------------- handlers with mistakes
+
+
+@misbehaving.handler
 async def crash(ctx: Context, name: str) -> int:
-    """The process dies in the middle of the first attempt, after one step."""
-    first = await ctx.run(attempt, f"{name}-step")
-    if attempt(name) == 1:
+    """End the process in the first attempt, after one step."""
+    first = await ctx.run(count_run, f"{name}-step")
+    if count_run(name) == 1:
         os._exit(13)
     return first
 
 
-@hostile.handler
-async def hang(ctx: Context, name: str) -> None:
-    """Never comes back."""
-    await ctx.run(hang_in_step, name)
+@misbehaving.handler
+async def block_event_loop(ctx: Context, name: str) -> None:
+    """Block without calling a helper, so that this is the innermost function of ours whenever the SDK samples it."""
+    while not (shared / f"{name}.released").exists():
+        time.sleep(POLL_INTERVAL_SECONDS)  # noqa: ASYNC251
 
 
-async def hang_in_step(name: str) -> None:
-    attempt(name)
-    await asyncio.sleep(3600)
+@misbehaving.handler
+def block_thread(ctx: Context, name: str) -> None:
+    block_until_release(name)
 
 
-# ---------------------------------------------------------------- what is large
+@misbehaving.handler(retry=QUICK_RETRIES)
+async def diverge_until_release(ctx: Context, name: str) -> int:
+    """Record a step and fail. Later attempts don't match that journal until the release, which stands for a bug fix."""
+    is_first_attempt = count_run(name) == 1
+    if not is_first_attempt and not is_released(name):
+        await ctx.sleep(0.01)
+    result = await ctx.run(count_run, f"{name}-step")
+    if is_first_attempt:
+        raise ValueError("the first attempt fails")
+    return result
 
 
-@hostile.handler
+# ---------------------------------------------------------------- large values
+
+
+@misbehaving.handler
 async def large(ctx: Context, mebibytes: int) -> bytes:
     return bytes(mebibytes << 20)
 
 
-@hostile.handler
+@misbehaving.handler
 async def large_step(ctx: Context, mebibytes: int) -> int:
     return len(await ctx.run(bytes, mebibytes << 20))
 
@@ -88,118 +169,44 @@ async def large_state(ctx: ObjectContext, mebibytes: int) -> None:
 
 
 @box.handler
-async def much_state(ctx: ObjectContext, mebibytes: int) -> int:
-    """Many values, set in one go, and read again by an attempt of their own."""
+async def many_state_values(ctx: ObjectContext, mebibytes: int) -> int:
+    """Set many values of 1 MiB at once, read them back, and return their total size in MiB."""
     for number in range(mebibytes):
         ctx.set(f"value-{number}", bytes(1 << 20))
     await ctx.sleep(0.01)
     return sum([len(await ctx.get(f"value-{number}", bytes, b"")) for number in range(mebibytes)]) >> 20
 
 
-# ---------------------------------------------------------------- what holds up others
-
-
-@hostile.handler
-async def blocks(ctx: Context, seconds: float) -> None:
-    """The mistake that everybody makes."""
-    time.sleep(seconds)  # noqa: ASYNC251
-
-
-@hostile.handler
-def plain_hangs(ctx: Context, name: str) -> None:
-    """In a thread: it holds up nobody."""
-    attempt(name)
-    time.sleep(3600)
-
-
-# ---------------------------------------------------------------- other ways
-
-
-@hostile.handler(retry=RetryPolicy(initial_interval=0.1, max_interval=0.1))
-async def comes_to_its_senses(ctx: Context, name: str) -> str:
-    """The program is repaired after a while: what it does fits again to what the journal says."""
-    count = attempt(name)
-    if 1 < count < 6:
-        await ctx.sleep(0.01)
-    first = await ctx.run(fine_step, name)
-    if count == 1:
-        raise ValueError("the first attempt fails")
-    return first
-
-
-def fine_step(name: str) -> str:
-    time.sleep(0.01)
-    return name
-
-
-@frozen.handler
-async def takes_a_second(ctx: Context, name: str) -> list[int]:
-    """A step before, and one that takes longer than the timeouts when its process does not run."""
-    first = await ctx.run(attempt, f"{name}-first")
-    return [first, await ctx.run(linger, f"{name}-second")]
-
-
-@hostile.handler
-async def slow_step(ctx: Context, name: str) -> int:
-    return await ctx.run(linger, name)
-
-
-async def linger(name: str) -> int:
-    count = attempt(name)
-    await asyncio.sleep(0.8)
-    return count
-
-
-@frozen.handler
-async def rests(ctx: Context, name: str) -> int:
-    await ctx.sleep(1.0)
-    return await ctx.run(attempt, name)
-
-
-# ---------------------------------------------------------------- steps that take longer than the timeouts
+# ---------------------------------------------------------------- steps that outlast the handler's timeouts
 
 
 @impatient.handler
-async def works(ctx: ObjectContext, seconds: float) -> int:
-    """How often the step ran."""
-    return await ctx.run(works_for, ctx.key, seconds)
+async def long_step(ctx: ObjectContext) -> int:
+    return await ctx.run(wait_for_release, ctx.key)
 
 
 @impatient.handler
-async def works_in_thread(ctx: ObjectContext, seconds: float) -> int:
-    return await ctx.run(blocks_for, ctx.key, seconds)
+async def long_step_in_thread(ctx: ObjectContext) -> int:
+    return await ctx.run(block_until_release, ctx.key)
 
 
 @impatient.handler
-async def works_at_the_second_try(ctx: ObjectContext, seconds: float) -> int:
-    return await ctx.run(fails_first, ctx.key, seconds)
+async def long_step_after_retry(ctx: ObjectContext) -> int:
+    return await ctx.run(fail_once_then_wait, ctx.key)
 
 
 @impatient.handler
-def hangs_outside_of_steps(ctx: ObjectContext, seconds: float) -> int:
-    count = attempt(ctx.key)
-    if count == 1:
-        time.sleep(seconds)
-    return count
+async def short_step(ctx: ObjectContext) -> int:
+    return await ctx.run(count_run, ctx.key)
 
 
-async def works_for(name: str, seconds: float) -> int:
-    count = attempt(name)
-    await asyncio.sleep(seconds)
-    return count
-
-
-def blocks_for(name: str, seconds: float) -> int:
-    count = attempt(name)
-    time.sleep(seconds)
-    return count
-
-
-async def fails_first(name: str, seconds: float) -> int:
-    if attempt(name) == 1:
-        raise ConnectionError("try again")
-    return await works_for(name, seconds)
+@impatient.handler
+def hang_once_outside_of_steps(ctx: ObjectContext) -> int:
+    number = count_run(ctx.key)
+    if number == 1:
+        block_until_release(f"{ctx.key}-never")
+    return number
 
 
 if __name__ == "__main__":
-    serve([hostile, box, frozen, impatient])
+    serve([misbehaving, box, frozen, impatient])

@@ -21,7 +21,7 @@ IMPATIENT = ep.Options(
 )
 
 
-def manifest(options: ep.Options = OPTIONS) -> ep.DiscoverResponse:
+def manifest(options: ep.Options = OPTIONS, service: str = "greeter") -> ep.DiscoverResponse:
     """A service, an object and a workflow, as the tests of the invoker have them."""
     return ep.DiscoverResponse(
         min_protocol_version=6,
@@ -29,7 +29,7 @@ def manifest(options: ep.Options = OPTIONS) -> ep.DiscoverResponse:
         sdk="liar/1",
         services=[
             ep.ServiceManifest(
-                name="greeter",
+                name=service,
                 type=ep.SERVICE,
                 handlers=[ep.HandlerManifest(name=name) for name in ("greet", "bad", "quiet")],
                 options=options,
@@ -68,13 +68,13 @@ class Liar:
         return self.endpoint.scripts
 
     def on_loop(self, work: Coroutine[Any, Any, T]) -> T:
-        return asyncio.run_coroutine_threadsafe(work, self._loop).result(timeout=20)
+        return asyncio.run_coroutine_threadsafe(work, self._loop).result(timeout=60)
 
     def register(self, site: Site) -> admin_pb2.RegisterDeploymentResponse:
         """Raises grpc.RpcError."""
         request = admin_pb2.RegisterDeploymentRequest(address=self.address)
         with site.admin() as admin:
-            return admin.RegisterDeployment(request, timeout=30)
+            return admin.RegisterDeployment(request, timeout=60)
 
     def close(self) -> None:
         self.on_loop(self.endpoint.stop())

@@ -1,4 +1,4 @@
-"""A node with its data and its endpoints, all processes of their own, for one test or module."""
+"""A site is one node with its data directory and its apps, each in its own process, for one test or test module."""
 
 from __future__ import annotations
 
@@ -7,23 +7,26 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
 import grpc
 
 from examples.demo import processes
-from examples.demo.client import Client
+from examples.demo.client import Answer, Client
 from examples.demo.processes import Process
 from holdfast_proto import admin_pb2, admin_pb2_grpc
 
 ENDPOINTS_MAX = 4
+SECONDS_MAX = 60.0
+"""Time limit of a request. It is generous because only a failing test waits this long."""
 
 
 @dataclass
 class Site:
-    """A context manager, at whose end all are killed. Nothing runs at first."""
+    """A context manager that kills all processes on exit. It starts none by itself."""
 
     directory: Path
-    port: int  # HTTP; gRPC is the next
+    port: int  # the HTTP port; gRPC and the admin API use the next two
     node: Process
     endpoints: list[Process] = field(default_factory=list)
 
@@ -41,19 +44,40 @@ class Site:
     def wait_until_healthy(self) -> None:
         processes.wait_until_healthy(self.node, self.port)
 
-    def start_endpoint(self, what: str, **environment: str) -> Process:
-        """Start a module or file that serves handlers, and register what it offers."""
+    def start_endpoint(self, program: str, **environment: str) -> Process:
+        """Start a module or file that serves handlers, and register it with the node."""
         assert len(self.endpoints) < ENDPOINTS_MAX
         port = self.port + processes.PORTS_PER_NODE + len(self.endpoints)
-        endpoint = processes.app_process(what, self.directory, port, **environment)
+        endpoint = processes.app_process(program, self.directory, port, **environment)
         endpoint.log = self.directory / f"endpoint-{len(self.endpoints)}.log"
         self.endpoints.append(endpoint)
         endpoint.start()
         processes.register(f"127.0.0.1:{self.port + 1}", f"127.0.0.1:{port}")
         return endpoint
 
-    def client(self, seconds: float = 60.0) -> Client:
-        return Client([f"127.0.0.1:{self.port}"], time.monotonic() + seconds)
+    def client(self, seconds: float = SECONDS_MAX) -> Client:
+        """Return a client that retries for this long. It does not repeat a request that is merely slow."""
+        return Client([f"127.0.0.1:{self.port}"], time.monotonic() + seconds, min(seconds, SECONDS_MAX))
+
+    def call(self, path: str, body: object = None) -> Any:
+        """Call a handler, which must succeed, and return its result."""
+        return _json(self.client().request("POST", path, body), 200)
+
+    def send(self, path: str, body: object = None, query: str = "") -> str:
+        """Start an invocation, and return its id."""
+        return _json(self.client().request("POST", f"{path}/send{query}", body), 202)["invocationId"]
+
+    def attach(self, invocation_id: str) -> Answer:
+        """Wait for an invocation to end, and return the response."""
+        return self.client().request("GET", f"/restate/invocation/{invocation_id}/attach")
+
+    def result(self, invocation_id: str) -> Any:
+        """Wait for an invocation, which must succeed, and return its result."""
+        return _json(self.attach(invocation_id), 200)
+
+    def kill_invocation(self, invocation_id: str) -> None:
+        with self.admin() as admin:
+            admin.KillInvocation(admin_pb2.InvocationRequest(id=invocation_id), timeout=SECONDS_MAX)
 
     @contextmanager
     def admin(self) -> Iterator[admin_pb2_grpc.AdminStub]:
@@ -62,7 +86,7 @@ class Site:
 
     def invocation(self, invocation_id: str) -> admin_pb2.Invocation:
         with self.admin() as admin:
-            detail = admin.GetInvocation(admin_pb2.GetInvocationRequest(id=invocation_id), timeout=10)
+            detail = admin.GetInvocation(admin_pb2.GetInvocationRequest(id=invocation_id), timeout=SECONDS_MAX)
         return detail.invocation
 
     def close(self) -> None:
@@ -70,12 +94,17 @@ class Site:
             process.kill()
 
     def logs(self) -> str:
-        """The ends of all logs, for the message of a failed test."""
+        """Return the end of each log, for the report of a failed test."""
         texts = []
         for process in [self.node, *self.endpoints]:
             if process.log.exists():
                 texts.append(f"--- {process.log.name}\n" + process.log.read_text(errors="replace")[-4000:])
         return "\n".join(texts)
+
+
+def _json(response: Answer, expected_status: int) -> Any:
+    assert response.status == expected_status, response
+    return response.json()
 
 
 def create(directory: Path, *node_options: str) -> Site:

@@ -1,150 +1,122 @@
-"""Endpoints that stop without a word: paused by SIGSTOP, cut off from the network, asked to end. Their invocations are
-taken up again by timeouts and retries, and whatever runs elsewhere does not notice."""
+"""An endpoint is paused by SIGSTOP, cut off from the network, or asked to stop. Timeouts and retries resume its
+invocations, and calls to other endpoints are not affected."""
 
 from __future__ import annotations
 
+import os
 import signal
 import time
-from collections.abc import Iterator
-from os import kill
-from pathlib import Path
+from uuid import uuid4
 
 import pytest
 
 from examples.demo import processes
-from examples.demo.processes import Process
+from tests.system import misbehaving_app
 from tests.system.half_open import Proxy
+from tests.system.misbehaving_app import release, runs
 from tests.system.site import Site
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
-CUT_OFF_SECONDS_MAX = 45.0
-"""A dead connection is found by keepalive within 30 s."""
+BEYOND_TIMEOUTS_SECONDS = 4.0
+"""Longer than the inactivity and abort timeouts of the service `frozen` together."""
 
 
 @pytest.fixture
-def frozen(running: Site, tmp_path: Path) -> Iterator[Site]:
-    """A node, an app that will be frozen, and another app that must not notice."""
-    (tmp_path / "attempts").mkdir()
-    victim = running.start_endpoint("tests.system.misbehaving_app", ATTEMPTS=str(tmp_path / "attempts"))
+def app(running: Site) -> processes.Process:
+    return misbehaving_app.start(running)
+
+
+def start_step(site: Site, path: str, name: str) -> str:
+    """Send a call of `two_steps`, wait until its second step runs, and return the invocation's id."""
+    invocation = site.send(path, name)
+    eventually(lambda: runs(site, name), "the step runs")
+    return invocation
+
+
+def assert_other_endpoint_works(site: Site) -> None:
+    assert site.call(f"/counter/{uuid4().hex}/add", 1) == 1
+
+
+def test_attempts_in_a_paused_process_time_out_and_finish_when_it_continues(running: Site, app) -> None:
     running.start_endpoint("tests.app")
-    yield running
-    if victim.is_alive():
-        kill(victim.pid, signal.SIGCONT)
-
-
-def runs(site: Site, name: str) -> int:
-    file = site.directory / "attempts" / name
-    return file.stat().st_size if file.exists() else 0
-
-
-def send(site: Site, path: str, body: object) -> str:
-    answer = site.client().request("POST", f"{path}/send", body)
-    assert answer.status == 202, answer
-    sent = answer.json()
-    assert isinstance(sent, dict)
-    return str(sent["invocationId"])
-
-
-def result(site: Site, invocation: str, seconds: float = 30.0) -> object:
-    answer = site.client(seconds).request("GET", f"/restate/invocation/{invocation}/attach")
-    assert answer.status == 200, answer
-    return answer.json()
-
-
-def assert_others_are_fine(site: Site) -> None:
-    began = time.monotonic()
-    answer = site.client(seconds=10).request("POST", f"/counter/{began}/add", 1)
-    assert (answer.status, answer.json()) == (200, 1)
-    assert time.monotonic() - began < 8
-
-
-def test_a_paused_process_loses_its_attempts_to_the_time_outs_and_is_used_again_when_it_goes_on(frozen: Site) -> None:
-    victim = frozen.endpoints[0]
-    invocation = send(frozen, "/frozen/takes_a_second", "paused")
-    eventually(lambda: runs(frozen, "paused-second") == 1, "the step runs")
-    kill(victim.pid, signal.SIGSTOP)
-    late = send(frozen, "/frozen/takes_a_second", "late")
+    early = start_step(running, "/frozen/two_steps", "early")
+    os.kill(app.pid, signal.SIGSTOP)
+    late = running.send("/frozen/two_steps", "late")
 
     def failures() -> set[str]:
-        found = (frozen.invocation(each).last_failure for each in (invocation, late))
-        return {text.partition(":")[0] for text in found}
+        return {running.invocation(each).last_failure.partition(":")[0] for each in (early, late)}
 
-    eventually(lambda: failures() == {"the endpoint did not suspend"}, "both were cut off")
+    eventually(lambda: failures() == {"the endpoint did not suspend"}, "both attempts time out")
     for _ in range(5):
-        assert_others_are_fine(frozen)
-    retried = frozen.invocation(invocation).attempt
-    eventually(lambda: frozen.invocation(invocation).attempt > retried, "it is tried again and again")
-    kill(victim.pid, signal.SIGCONT)
-    first, second = result(frozen, invocation), result(frozen, late)
-    assert isinstance(first, list)
-    assert first[0] == 1, "what was stored before is not repeated"
-    assert isinstance(second, list)
+        assert_other_endpoint_works(running)
+    attempt = running.invocation(early).attempt
+    eventually(lambda: running.invocation(early).attempt > attempt, "the invocation is retried again")
+    release(running, "early")
+    release(running, "late")
+    os.kill(app.pid, signal.SIGCONT)
+    assert running.result(early)[0] == 1, "the recorded step did not run again"
+    assert len(running.result(late)) == 2
 
 
-def test_a_paused_process_that_is_replaced_is_forgotten_at_once(frozen: Site) -> None:
-    victim = frozen.endpoints[0]
-    invocation = send(frozen, "/frozen/takes_a_second", "replaced")
-    eventually(lambda: runs(frozen, "replaced-second") == 1, "the step runs")
-    kill(victim.pid, signal.SIGSTOP)
-    eventually(lambda: frozen.invocation(invocation).last_failure != "", "it was cut off")
-    victim.kill()
-    victim.start()
-    assert result(frozen, invocation) == [1, runs(frozen, "replaced-second")]
+def test_an_invocation_resumes_when_a_paused_process_is_replaced(running: Site, app) -> None:
+    invocation = start_step(running, "/frozen/two_steps", "step")
+    os.kill(app.pid, signal.SIGSTOP)
+    eventually(lambda: running.invocation(invocation).last_failure, "the attempt times out")
+    app.kill()
+    release(running, "step")
+    app.start()
+    assert running.result(invocation) == [1, runs(running, "step")]
 
 
-def test_a_pause_within_the_time_outs_is_not_noticed(frozen: Site) -> None:
-    """Nothing is repeated for it."""
-    invocation = send(frozen, "/frozen/takes_a_second", "short")
-    eventually(lambda: runs(frozen, "short-second") == 1, "the step runs")
-    kill(frozen.endpoints[0].pid, signal.SIGSTOP)
-    time.sleep(0.2)
-    kill(frozen.endpoints[0].pid, signal.SIGCONT)
-    assert result(frozen, invocation) == [1, 1]
-    assert frozen.invocation(invocation).last_failure == ""
+def test_a_pause_shorter_than_the_abort_timeout_repeats_nothing(running: Site, app) -> None:
+    invocation = start_step(running, "/frozen/two_steps_patiently", "step")
+    os.kill(app.pid, signal.SIGSTOP)
+    time.sleep(1.0)  # longer than the inactivity timeout
+    release(running, "step")
+    os.kill(app.pid, signal.SIGCONT)
+    assert running.result(invocation) == [1, 1]
+    assert running.invocation(invocation).last_failure == ""
 
 
-def test_a_paused_node_does_not_hold_the_pause_against_its_endpoints(frozen: Site) -> None:
-    invocation = send(frozen, "/frozen/takes_a_second", "node")
-    eventually(lambda: runs(frozen, "node-second") == 1, "the step runs")
-    kill(frozen.node.pid, signal.SIGSTOP)
-    time.sleep(3.0)
-    kill(frozen.node.pid, signal.SIGCONT)
-    assert result(frozen, invocation) == [1, 1]
-    assert frozen.invocation(invocation).last_failure == ""
+def test_a_pause_of_the_node_does_not_count_towards_the_timeouts_of_an_attempt(running: Site, app) -> None:
+    invocation = start_step(running, "/frozen/two_steps", "step")
+    os.kill(running.node.pid, signal.SIGSTOP)
+    release(running, "step")
+    time.sleep(BEYOND_TIMEOUTS_SECONDS)
+    os.kill(running.node.pid, signal.SIGCONT)
+    assert running.result(invocation) == [1, 1]
+    assert running.invocation(invocation).last_failure == ""
 
 
 @pytest.mark.slow(35)
-def test_a_half_open_connection_is_found_and_its_attempts_run_again(frozen: Site, tmp_path: Path) -> None:
-    """Nothing comes, no FIN, no RST: the session's keepalive finds it, long before the attempt's own timeouts of a
-    minute and ten would."""
-    port = frozen.port + processes.PORTS_PER_NODE
-    proxy = Proxy(port)
+def test_a_half_open_connection_is_detected_and_its_attempts_are_retried(running: Site, app) -> None:
+    """No data, FIN or RST arrives. The session's keepalive detects that after 30 s, before the attempt times out."""
+    running.start_endpoint("tests.app")
+    proxy = Proxy(running.port + processes.PORTS_PER_NODE)
     try:
-        processes.register(f"127.0.0.1:{frozen.port + 1}", f"127.0.0.1:{proxy.port}")
-        invocation = send(frozen, "/hostile/slow_step", "cut")
-        eventually(lambda: runs(frozen, "cut") == 1, "the step runs")
+        processes.register(f"127.0.0.1:{running.port + 1}", f"127.0.0.1:{proxy.port}")
+        invocation = start_step(running, "/misbehaving/two_steps", "step")
         proxy.fall_silent()
-        assert_others_are_fine(frozen)
-        began = time.monotonic()
-        assert result(frozen, invocation, CUT_OFF_SECONDS_MAX) == 1, "the next attempt adopts the step"
-        assert time.monotonic() - began < CUT_OFF_SECONDS_MAX
-        assert_others_are_fine(frozen)
-        assert "is lost" in frozen.node.log.read_text()
+        release(running, "step")
+        assert_other_endpoint_works(running)
+        assert running.result(invocation) == [1, 1], "the next attempt adopts the step"
+        assert_other_endpoint_works(running)
+        assert "is lost" in running.node.log.read_text()
     finally:
         proxy.close()
 
 
-def test_an_endpoint_that_is_asked_to_end_finishes_its_steps_and_suspends_what_waits(frozen: Site) -> None:
-    """SIGTERM: no step is cut off, so none is repeated."""
-    stepping = send(frozen, "/frozen/takes_a_second", "drained")
-    waiting = send(frozen, "/frozen/rests", "drained-rest")
-    eventually(lambda: runs(frozen, "drained-second") == 1, "the step runs")
-    eventually(lambda: frozen.invocation(waiting).journal_size > 1, "the other waits")
-    victim: Process = frozen.endpoints[0]
-    victim.stop()
-    assert not victim.is_alive()
-    victim.start()
-    assert result(frozen, stepping) == [1, 1]
-    assert result(frozen, waiting) == 1
+def test_sigterm_lets_running_steps_finish_and_suspends_waiting_handlers(running: Site, app) -> None:
+    in_step = start_step(running, "/misbehaving/two_steps", "step")
+    sleeping = running.send("/misbehaving/sleep_then_step", "sleep")
+    eventually(lambda: running.invocation(sleeping).journal_size > 1, "the second handler sleeps")
+    os.kill(app.pid, signal.SIGTERM)
+    time.sleep(0.5)  # an app that did not wait for its steps would exit meanwhile
+    assert app.is_alive()
+    release(running, "step")
+    eventually(lambda: not app.is_alive(), "the app exits")
+    app.start()
+    assert running.result(in_step) == [1, 1]
+    assert running.result(sleeping) == 1

@@ -49,11 +49,11 @@ def test_full_disk_refuses_work_keeps_what_it_has_and_recovers(small_disk: Path,
         assert status in (429, 503, 507), refusal
         assert "disk" in message.lower() or "full" in message.lower(), refusal
 
-        health = site.client(seconds=10).request("GET", "/restate/health")
+        health = site.client().request("GET", "/restate/health")
         assert health.status == 200, "a node with a full disk goes on serving what needs no room"
 
         (small_disk / "ballast").unlink()
-        eventually(lambda: post(site, "other", "again")[0] == 200, "work is taken again once there is room", seconds=30)
+        eventually(lambda: post(site, "other", "again")[0] == 200, "work is taken again once there is room")
 
         site.node.kill()
         site.start_node()
@@ -76,7 +76,7 @@ def fill(site: Site) -> tuple[int, tuple[int, str]]:
 
 def post(site: Site, key: str, text: str) -> tuple[int, str]:
     """One attempt, not retried, so that the refusal is seen."""
-    connection = http.client.HTTPConnection("127.0.0.1", site.port, timeout=20)
+    connection = http.client.HTTPConnection("127.0.0.1", site.port, timeout=60)
     try:
         connection.request("POST", f"/mailbox/{key}/put", json.dumps(text), {"content-type": "application/json"})
         answer = connection.getresponse()

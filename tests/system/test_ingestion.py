@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Iterator
 from functools import partial
 from itertools import count
@@ -31,7 +32,10 @@ class Producer:
         self.acknowledged = -1
         self.beginnings = 0
         self._addresses = addresses
-        self._thread = threading.Thread(target=self._run)
+        self._deadline = time.monotonic() + 4 * SECONDS_MAX
+        self._allowed = 0
+        self._allowance_changed = threading.Condition()
+        self._thread = threading.Thread(target=self._run, daemon=True)
         self._thread.start()
 
     @property
@@ -42,13 +46,19 @@ class Producer:
     def has(self, count: int) -> bool:
         return self.acknowledged >= count
 
+    def allow(self, count: int) -> None:
+        """Let the producer send this many records in total. Without a limit it could finish before the first kill."""
+        with self._allowance_changed:
+            self._allowed = count
+            self._allowance_changed.notify_all()
+
     def join(self) -> None:
         self._thread.join(SECONDS_MAX)
         assert not self._thread.is_alive(), f"{self.acknowledged} of {RECORDS} are acknowledged"
 
     def _run(self) -> None:
         for number in count():
-            if self.acknowledged == RECORDS - 1:
+            if self.acknowledged == RECORDS - 1 or time.monotonic() > self._deadline:
                 return
             self.beginnings += 1
             with grpc.insecure_channel(self._addresses[number % len(self._addresses)]) as channel:
@@ -60,6 +70,8 @@ class Producer:
 
     def _records(self, first: int) -> Iterator[pb.IngestBatch]:
         for start in range(first, RECORDS, BATCH):
+            with self._allowance_changed:
+                self._allowance_changed.wait_for(lambda start=start: start < self._allowed)
             records = [
                 pb.IngestRecord(
                     offset=offset,
@@ -76,11 +88,13 @@ def test_each_record_counts_once_whoever_is_killed(tmp_path: Path) -> None:
     with serving("tests.app", tmp_path) as (cluster, _):
         producer = Producer(cluster.grpc)
         for share in (1, 2, 3):
+            producer.allow((share + 1) * RECORDS // 5)
             eventually(partial(producer.has, share * RECORDS // 5), "some more records", SECONDS_MAX)
             victim = producer.node if share == 1 else cluster.leader_of_most()
             cluster.nodes[victim].kill()
             cluster.nodes[victim].start()
             cluster.wait_until_ready([victim])
+        producer.allow(RECORDS)
         producer.join()
         counted = [call(cluster.http[0], f"/counter/key-{key}/add", 0) for key in range(KEYS)]
         assert counted == [(200, RECORDS // KEYS)] * KEYS

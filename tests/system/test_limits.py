@@ -9,6 +9,7 @@ from __future__ import annotations
 import http.client
 import json
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -18,6 +19,8 @@ from tests.app import LIMIT
 from tests.waiting import eventually
 
 CALLS = 240
+SENDERS = 30
+"""Concurrent clients. A single one could be too slow to make calls queue up."""
 
 
 def send(cluster: Cluster, path: str, who: str) -> None:
@@ -59,9 +62,13 @@ def most_at_work(effects: Path, kind: str) -> int:
 def test_limits_hold_while_leaders_die(tmp_path: Path) -> None:
     effects = tmp_path / "effects"
     with serving("tests.app", tmp_path, EFFECTS=str(effects)) as (cluster, _):
-        for number in range(CALLS):
+
+        def send_call(number: int) -> None:
             kind, path = (("w", "worker/do"), ("d", f"couch/{number}/work"), ("s", "worker/step"))[number % 3]
             send(cluster, path, f"{kind}{number}")
+
+        with ThreadPoolExecutor(SENDERS) as threads:
+            list(threads.map(send_call, range(CALLS)))
         for part in (4, 2):
             eventually(lambda part=part: len(ended(effects)) > CALLS // part, f"a {part}th is done", 120)
             leader = cluster.leader_of_most()

@@ -39,14 +39,15 @@ def test_programs_that_look_at_the_same_time_find_different_ports() -> None:
     assert all(first % PORTS_PER_BLOCK == 0 for first in found), "blocks never overlap"
 
 
-def test_a_block_in_use_is_left_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_block_that_is_claimed_or_in_use_is_skipped(monkeypatch: pytest.MonkeyPatch, tmp_path) -> None:
     first, second = free_ports(4), free_ports(4)
     monkeypatch.setattr(processes, "BLOCKS", [first, second])
     with pytest.raises(RuntimeError, match="no free ports"):
         free_ports(4)
-    for claim in processes._claims:
-        claim.close()
+    # In a new directory of claims both blocks are unclaimed, while the real claims still keep other workers away.
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     with socket.socket() as used:
+        used.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # an earlier test may have left it in TIME_WAIT
         used.bind(("127.0.0.1", first + 2))
         used.listen()
         assert free_ports(4) == second

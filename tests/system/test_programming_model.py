@@ -4,6 +4,7 @@ wait. The handlers are in `tests.system.model`."""
 from __future__ import annotations
 
 import itertools
+import time
 from collections.abc import Iterator
 from typing import Any
 
@@ -33,9 +34,7 @@ def suffix(request: pytest.FixtureRequest) -> str:
 
 def call(site: Site, service: str, handler: str, body: Any = None, key: str = "") -> Any:
     path = f"/{service}/{key}/{handler}" if key else f"/{service}/{handler}"
-    answer = site.client(seconds=30).request("POST", path, body)
-    assert answer.status == 200, f"{path}: {answer.status} {answer.body.decode()}"
-    return answer.json()
+    return site.call(path, body)
 
 
 def marks(site: Site, name: str) -> list[float]:
@@ -130,30 +129,21 @@ def test_log_lines_are_written_once_however_often_the_handler_is_replayed(site: 
 # ---------------------------------------------------------------- failing attempts
 
 
-def send(site: Site, path: str, body: Any, idempotency_key: str = "", query: str = "") -> str:
-    answer = site.client().request("POST", f"{path}/send{query}", body, idempotency_key=idempotency_key)
-    assert answer.status == 202, answer
-    sent = answer.json()
-    assert isinstance(sent, dict)
-    return str(sent["invocationId"])
-
-
 def status(site: Site, invocation: str) -> int:
     return site.invocation(invocation).status
 
 
 def test_an_invocation_that_always_fails_backs_off_and_is_paused(site: Site, suffix: str) -> None:
     name = f"poison{suffix}"
-    invocation = send(site, f"/steps{suffix}/poison", name)
+    invocation = site.send(f"/steps{suffix}/poison", name)
     eventually(lambda: status(site, invocation) == admin_pb2.PAUSED, "its attempts are used up")
     found = site.invocation(invocation)
     assert found.last_failure == f"ValueError: run 5 of {name} fails"
     at = marks(site, name)
     pauses = [later - before for before, later in itertools.pairwise(at)]
     assert all(pause >= least for pause, least in zip(pauses, (0.05, 0.1, 0.2, 0.2), strict=True)), pauses
-    with site.admin() as admin:
-        admin.KillInvocation(admin_pb2.InvocationRequest(id=invocation), timeout=10)
-    assert site.client().request("GET", f"/restate/invocation/{invocation}/attach").status == 409
+    site.kill_invocation(invocation)
+    assert site.attach(invocation).status == 409
 
 
 def test_an_invocation_is_given_up_when_its_policy_says_so(site: Site, suffix: str) -> None:
@@ -168,7 +158,7 @@ def test_retries_count_from_zero_again_after_progress(site: Site, suffix: str) -
 
 
 def test_an_invocation_that_waits_is_suspended_and_goes_on_after_both_processes_were_killed(site: Site) -> None:
-    invocation = send(site, "/calls_replayed/awaits_outside", "suspended")
+    invocation = site.send("/calls_replayed/awaits_outside", "suspended")
     eventually(lambda: status(site, invocation) == admin_pb2.SUSPENDED, "it left memory")
     assert site.invocation(invocation).waiting_for
     for process in (site.endpoints[0], site.node):
@@ -177,20 +167,19 @@ def test_an_invocation_that_waits_is_suspended_and_goes_on_after_both_processes_
     site.endpoints[0].start()
     awakeable = (site.directory / "suspended").read_text()
     site.client().request("POST", f"/restate/awakeables/{awakeable}/resolve", "back")
-    answer = site.client().request("GET", f"/restate/invocation/{invocation}/attach")
+    answer = site.attach(invocation)
     assert (answer.status, answer.json()) == (200, "back")
 
 
 def test_a_kill_ends_it_at_once_with_its_children_and_runs_no_code(site: Site, suffix: str) -> None:
     name = f"kill{suffix}"
-    invocation = send(site, f"/calls{suffix}/saga", name)
+    invocation = site.send(f"/calls{suffix}/saga", name)
     eventually(lambda: bool(marks(site, f"{name}-reserved")), "it is under way")
     eventually(lambda: bool(children(site, f"calls{suffix}", "forever", invocation)), "the child is, too")
     (child,) = children(site, f"calls{suffix}", "forever", invocation)
-    with site.admin() as admin:
-        admin.KillInvocation(admin_pb2.InvocationRequest(id=invocation), timeout=10)
+    site.kill_invocation(invocation)
     for each in (invocation, child):
-        answer = site.client().request("GET", f"/restate/invocation/{each}/attach")
+        answer = site.attach(each)
         assert (answer.status, b"killed" in answer.body) == (409, True)
     assert marks(site, f"{name}-compensated") == marks(site, f"{name}-child") == []
 
@@ -198,7 +187,7 @@ def test_a_kill_ends_it_at_once_with_its_children_and_runs_no_code(site: Site, s
 def children(site: Site, service: str, handler: str, caller: str) -> list[str]:
     with site.admin() as admin:
         request = admin_pb2.ListInvocationsRequest(service=service, handler=handler)
-        found = admin.ListInvocations(request, timeout=10).invocations
+        found = admin.ListInvocations(request, timeout=60).invocations
     return [each.id for each in found if each.invoked_by_id == caller]
 
 
@@ -207,11 +196,12 @@ def children(site: Site, service: str, handler: str, caller: str) -> list[str]:
 
 def test_a_send_arrives_once_and_a_delayed_one_later(site: Site, suffix: str) -> None:
     key = f"sends{suffix}"
+    called_at_ms = int(time.time() * 1_000)
     now, later = call(site, f"calls{suffix}", "sends", key)
     assert now != later
-    assert site.invocation(later).scheduled_for_ms > site.invocation(now).created_at_ms + 200
-    totals = [site.client().request("GET", f"/restate/invocation/{each}/attach").json() for each in (now, later)]
+    totals = [site.attach(each).json() for each in (now, later)]
     assert totals == [1, 11]
+    assert site.invocation(later).scheduled_for_ms >= called_at_ms + 300
 
 
 def test_cancelling_reaches_the_child_first_and_lets_both_clean_up(site: Site, suffix: str) -> None:
@@ -237,7 +227,7 @@ WAITING = [
 def test_whatever_an_invocation_waits_for_it_can_be_ended(site: Site, suffix: str, path: str, how: str) -> None:
     service, _, handler = path.partition("/")
     name = f"{handler.rpartition('/')[2]}-{how}{suffix}"
-    invocation = send(site, f"/{service}{suffix}/{handler.replace('key', name)}", name)
+    invocation = site.send(f"/{service}{suffix}/{handler.replace('key', name)}", name)
     eventually(lambda: bool(marks(site, name)), "it runs")
     assert_ended(site, invocation, how)
 
@@ -246,11 +236,11 @@ def test_whatever_an_invocation_waits_for_it_can_be_ended(site: Site, suffix: st
 def test_what_has_not_begun_is_ended_without_running(site: Site, suffix: str, how: str) -> None:
     """A delayed one, and one behind another of the same key; the one behind that is next."""
     key = f"queue-{how}{suffix}"
-    first = send(site, f"/plain{suffix}/{key}/in_thread", f"{key}-1")
+    first = site.send(f"/plain{suffix}/{key}/in_thread", f"{key}-1")
     eventually(lambda: bool(marks(site, f"{key}-1")), "the first runs")
-    second = send(site, f"/plain{suffix}/{key}/in_thread", f"{key}-2")
-    third = send(site, f"/plain{suffix}/{key}/in_thread", f"{key}-3")
-    later = send(site, f"/calls{suffix}/marks_it", f"{key}-later", query="?delay=PT1H")
+    second = site.send(f"/plain{suffix}/{key}/in_thread", f"{key}-2")
+    third = site.send(f"/plain{suffix}/{key}/in_thread", f"{key}-3")
+    later = site.send(f"/calls{suffix}/marks_it", f"{key}-later", query="?delay=PT1H")
     assert [status(site, each) for each in (second, later)] == [admin_pb2.PENDING, admin_pb2.SCHEDULED]
     for each in (second, later, first):
         assert_ended(site, each, how)
@@ -262,8 +252,8 @@ def test_what_has_not_begun_is_ended_without_running(site: Site, suffix: str, ho
 def assert_ended(site: Site, invocation: str, how: str) -> None:
     with site.admin() as admin:
         request = admin_pb2.InvocationRequest(id=invocation)
-        (admin.CancelInvocation if how == "cancel" else admin.KillInvocation)(request, timeout=10)
-    answer = site.client().request("GET", f"/restate/invocation/{invocation}/attach")
+        (admin.CancelInvocation if how == "cancel" else admin.KillInvocation)(request, timeout=60)
+    answer = site.attach(invocation)
     assert (answer.status, answer.body.decode().count("cancelled" if how == "cancel" else "killed")) == (409, 1)
     assert status(site, invocation) == admin_pb2.COMPLETED
 
@@ -319,6 +309,6 @@ def test_a_promise_may_be_rejected_before_anybody_waits_for_it(site: Site, suffi
 
 def test_the_replayed_services_really_were_suspended(site: Site) -> None:
     """Else half of this module would test nothing."""
-    invocation = send(site, "/steps_replayed/once", "proof")
-    site.client().request("GET", f"/restate/invocation/{invocation}/attach")
+    invocation = site.send("/steps_replayed/once", "proof")
+    site.attach(invocation)
     assert site.invocation(invocation).attempt >= 5

@@ -20,24 +20,27 @@ import pytest
 from examples.demo.cluster import Cluster
 from examples.demo.processes import Process, app_process, free_ports, register
 from holdfast import Client, TerminalError
+from tests.durations import short_and_long
 from tests.programs.interpreter import layers
 from tests.programs.model import Artist, World
 
-pytestmark = pytest.mark.slow(25)
+pytestmark = pytest.mark.slow(15)
 
-PROGRAMS = 100
 KEYS = 20
-KILLS = 4
+PROGRAMS_PER_KILL = 25
 SECONDS_MAX = 80.0
 
 
+@short_and_long("kills", 2, 4)
 @pytest.mark.parametrize("replay", [False, True], ids=["live", "replayed"])
-async def test_programs_do_what_the_model_says_whoever_is_killed_under_them(tmp_path: Path, replay: bool) -> None:
+async def test_programs_do_what_the_model_says_whoever_is_killed_under_them(
+    tmp_path: Path, replay: bool, kills: int
+) -> None:
     seed = int(os.environ.get("HOLDFAST_SEED", "0")) or Random().randrange(1, 1_000_000)
     print(f"HOLDFAST_SEED={seed}")
     rng = Random(seed)
     artist, world = Artist(rng, KEYS), World()
-    programs = [(rng.random() < 0.3, artist.key(), artist.program()) for _ in range(PROGRAMS)]
+    programs = [(rng.random() < 0.3, artist.key(), artist.program()) for _ in range(kills * PROGRAMS_PER_KILL)]
     expected = [world.outcome(0, key, program) for _, key, program in programs]
     with running(tmp_path, **({"REPLAY": "1"} if replay else {})) as (cluster, app):
         async with Client(cluster.grpc[0], timeout=SECONDS_MAX) as client:
@@ -51,8 +54,8 @@ async def test_programs_do_what_the_model_says_whoever_is_killed_under_them(tmp_
                 except TerminalError as error:
                     return f"{error.code} {error}"
 
-            work = asyncio.gather(*(one(number) for number in range(PROGRAMS)))
-            for _ in range(KILLS):
+            work = asyncio.gather(*(one(number) for number in range(len(programs))))
+            for _ in range(kills):
                 await asyncio.sleep(rng.uniform(0.1, 1.0))
                 victim = rng.choice((app, *cluster.nodes))
                 await asyncio.to_thread(victim.kill)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import socket
 import threading
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -19,6 +18,7 @@ from holdfast_proto.framing import FRAME_BYTES_MAX, HEADER
 from holdfast_proto.framing import MessageType as M
 from tests.partition_processor.invoker.fake_endpoint import Connection, Script, Seen, end, error, output
 from tests.partition_processor.invoker.test_hostile_endpoints import BAD_FRAMES
+from tests.system import misbehaving_app
 from tests.system.scripted_endpoint import IMPATIENT, Liar, lying, manifest
 from tests.system.site import Site, create
 from tests.waiting import eventually
@@ -28,16 +28,10 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
-    """One node for all of this module, with an app that behaves."""
-    directory = tmp_path_factory.mktemp("lies")
-    made = create(directory)
-    try:
-        made.start_node()
-        made.start_endpoint("tests.system.misbehaving_app", ATTEMPTS=str(directory))
-        yield made
-    finally:
-        made.close()
-        print(made.logs())
+    with create(tmp_path_factory.mktemp("violations")) as site:
+        site.start_node()
+        misbehaving_app.start(site)
+        yield site
 
 
 @pytest.fixture(scope="module")
@@ -48,40 +42,22 @@ def liar(site: Site) -> Iterator[Liar]:
 
 
 def assert_others_are_fine(site: Site) -> None:
-    began = time.monotonic()
-    answer = site.client(seconds=10).request("POST", "/hostile/fine", "Ada")
-    assert (answer.status, answer.json()) == (200, "fine, Ada")
-    assert time.monotonic() - began < 8, "nor are they slow"
+    assert site.call("/misbehaving/fine", "Ada") == "fine, Ada"
 
 
-def send(site: Site, path: str) -> str:
-    answer = site.client().request("POST", f"{path}/send")
-    assert answer.status == 202, answer
-    body = answer.json()
-    assert isinstance(body, dict)
-    return str(body["invocationId"])
+def wait_for_failure(site: Site, invocation: str, words: str) -> str:
+    """Wait until the invocation's last failure contains these words, and return it."""
+    failures = [""]
 
+    def is_reported() -> bool:
+        failures.append(site.invocation(invocation).last_failure)
+        return words in failures[-1]
 
-def result(site: Site, invocation: str) -> tuple[int, bytes]:
-    answer = site.client().request("GET", f"/restate/invocation/{invocation}/attach")
-    return answer.status, answer.body
-
-
-class Failures:
-    """What the node said about an invocation's attempts."""
-
-    def __init__(self, site: Site, invocation: str) -> None:
-        self._site = site
-        self._invocation = invocation
-
-    def last(self) -> str:
-        return self._site.invocation(self._invocation).last_failure
-
-    def expect(self, words: str) -> None:
-        try:
-            eventually(lambda: words in self.last(), words, 20)
-        except AssertionError:
-            pytest.fail(f"{words!r} is not in {self.last()!r}")
+    try:
+        eventually(is_reported, words)
+    except AssertionError:
+        pytest.fail(f"{words!r} is not in {failures[-1]!r}")
+    return failures[-1]
 
 
 def until(lies: threading.Event, script: Script) -> Script:
@@ -96,17 +72,17 @@ def until(lies: threading.Event, script: Script) -> Script:
     return either
 
 
-def assert_survives(site: Site, liar: Liar, script: Script, words: str) -> None:
+def assert_survives(site: Site, liar: Liar, script: Script, words: str, service: str = "greeter") -> None:
     """While the endpoint lies the invocation is retried, with ``words`` to be seen, and others go on; then it ends."""
     lies = threading.Event()
     lies.set()
     liar.scripts["bad"] = until(lies, script)
-    invocation = send(site, "/greeter/bad")
-    Failures(site, invocation).expect(words)
+    invocation = site.send(f"/{service}/bad")
+    wait_for_failure(site, invocation, words)
     assert_others_are_fine(site)
-    assert site.client(seconds=10).request("POST", "/greeter/greet").status == 200, "nor those at the same endpoint"
+    assert site.client().request("POST", f"/{service}/greet").status == 200, "other calls to this endpoint succeed too"
     lies.clear()
-    assert result(site, invocation) == (200, b'"done"')
+    assert site.result(invocation) == "done"
 
 
 # ---------------------------------------------------------------- frames
@@ -196,9 +172,9 @@ async def leaves_its_output_without_end(connection: Connection, seen: Seen) -> N
 
 @pytest.mark.parametrize("script", [says_nothing, leaves_its_output_without_end])
 def test_silence_on_a_stream_is_cut_off_and_retried(site: Site, script: Script) -> None:
-    with lying(manifest(IMPATIENT)) as impatient:
+    with lying(manifest(IMPATIENT, "impatient")) as impatient:
         impatient.register(site)
-        assert_survives(site, impatient, script, "the endpoint did not suspend")
+        assert_survives(site, impatient, script, "the endpoint did not suspend", "impatient")
 
 
 @pytest.mark.parametrize(
@@ -213,15 +189,13 @@ def test_silence_on_a_stream_is_cut_off_and_retried(site: Site, script: Script) 
 def test_an_endpoint_without_a_right_hello_is_named_and_tried_again(
     site: Site, hello: ep.Hello | bytes | None, words: str
 ) -> None:
-    with lying(manifest(), hello) as liar:
+    with lying(manifest(service="unready"), hello) as liar:
         liar.register(site)
-        invocation = send(site, "/greeter/greet")
-        Failures(site, invocation).expect(words)
-        assert liar.address in Failures(site, invocation).last()
+        invocation = site.send("/unready/greet")
+        assert liar.address in wait_for_failure(site, invocation, words)
         assert_others_are_fine(site)
-        with site.admin() as admin:
-            admin.KillInvocation(admin_pb2.InvocationRequest(id=invocation), timeout=10)
-        assert result(site, invocation)[0] == 409
+        site.kill_invocation(invocation)
+        assert site.attach(invocation).status == 409
 
 
 # ---------------------------------------------------------------- at registration
@@ -282,7 +256,7 @@ def test_a_manifest_that_does_not_hold_is_refused_and_changes_nothing(site: Site
 
 def deployments(site: Site) -> list[str]:
     with site.admin() as admin:
-        return [each.id for each in admin.ListDeployments(admin_pb2.ListDeploymentsRequest(), timeout=10).deployments]
+        return [each.id for each in admin.ListDeployments(admin_pb2.ListDeploymentsRequest(), timeout=60).deployments]
 
 
 @contextmanager

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from examples.podcast.outside import Ledger
+from tests.durations import short_and_long
 from tests.system.cluster.clients import Clients
 from tests.system.cluster.history import Kind
 from tests.system.site import Site
@@ -20,27 +21,29 @@ CLIENTS = 12
 APP_KILLED_EVERY = 4
 
 
-@pytest.mark.slow(35)
+@pytest.mark.slow(15)
 @pytest.mark.timeout(900)
-def test_nothing_is_lost_or_doubled_whenever_processes_are_killed(running: Site, tmp_path: Path) -> None:
+@short_and_long("kills", 7, KILLS)
+def test_nothing_is_lost_or_doubled_whenever_processes_are_killed(running: Site, tmp_path: Path, kills: int) -> None:
     seed = int(os.environ.get("HOLDFAST_SEED", random.SystemRandom().randrange(10**9)))
     print(f"HOLDFAST_SEED={seed} repeats the same choices")
     ledger = Ledger(tmp_path / "effects.jsonl")
     running.start_endpoint("tests.app", EFFECTS=str(ledger.path))
     with Clients(running.client(seconds=700), seed, CLIENTS) as clients:
-        kill_again_and_again(running, random.Random(seed), clients)
+        kill_again_and_again(running, random.Random(seed), clients, kills)
+        clients.progress(200)  # enough operations for each kind to occur
     wrong = clients.wrong(running.client(), lambda: [(str(row["key"]), str(row["take"])) for row in ledger.rows()])
     done = Counter(each.kind for each in clients.history.operations)
-    print(f"{KILLS} kills, {clients.client.retries} retried requests, operations: {dict(done)}")
+    print(f"{kills} kills, {clients.client.retries} retried requests, operations: {dict(done)}")
     if wrong:
         clients.history.save(tmp_path / "history.jsonl")
         pytest.fail("\n".join([*wrong[:30], f"the history is in {tmp_path}"]))
     assert set(done) == set(Kind), done
 
 
-def kill_again_and_again(site: Site, rng: random.Random, clients: Clients) -> None:
+def kill_again_and_again(site: Site, rng: random.Random, clients: Clients, kills: int) -> None:
     """Kill the node mostly while it works, at times while it recovers; every few times the endpoint goes too."""
-    for number in range(KILLS):
+    for number in range(kills):
         assert clients.still_go_on(), clients.history.operations[-1]
         during_recovery = rng.random() < 0.2 and number > 0
         if not during_recovery:

@@ -49,13 +49,14 @@ def test_each_due_time_has_one_run_while_leaders_are_killed(tmp_path: Path) -> N
         expected = sorted([key, "success"] for name in made for key in due(name))
 
         def runs() -> list[list[str]]:
-            answer = admin.Query(pb.QueryRequest(statement=RUNS), timeout=30)
-            assert not answer.missing
-            return sorted(json.loads(answer.rows))
+            answer = admin.Query(pb.QueryRequest(statement=RUNS), timeout=30, wait_for_ready=True)
+            return [] if answer.missing else sorted(json.loads(answer.rows))  # missing while a leader changes
 
-        eventually(lambda: time.time() * 1_000 > end_ms and len(runs()) >= len(expected), "all runs", 40)
-        eventually(lambda: all(result for _, result in runs()), "their ends", 40)
-        assert runs() == expected
+        def finished_runs() -> list[list[str]]:
+            found = runs() if time.time() * 1_000 > end_ms else []
+            return found if len(found) >= len(expected) and all(result for _, result in found) else []
+
+        assert eventually(finished_runs, "all runs have finished") == expected
         for name in made:
             state = admin.GetSchedule(pb.GetScheduleRequest(name=name, next=1), timeout=30)
             assert (state.started, state.failed, list(state.next_ms)) == (len(due(name)), 0, [])

@@ -24,16 +24,19 @@ CALLS = 30
 def call(port: int, key: str) -> None:
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=30)
     connection.request("POST", f"/counter/{key}/add", b"1", {"content-type": "application/json"})
-    assert connection.getresponse().read()
+    assert connection.getresponse().status == 200
     connection.close()
 
 
 def ask(address: str, statement: str) -> list[list[str]]:
+    """Return the rows of a query. Repeat it while a partition is missing, which happens when its leader changes."""
     with grpc.insecure_channel(address) as channel:
-        answer = admin_pb2_grpc.AdminStub(channel).Query(pb.QueryRequest(statement=statement), timeout=30)
-    assert not answer.missing
-    rows: list[list[str]] = json.loads(answer.rows)
-    return rows
+
+        def complete_response() -> pb.QueryResponse | None:
+            response = admin_pb2_grpc.AdminStub(channel).Query(pb.QueryRequest(statement=statement), timeout=30)
+            return None if response.missing else response
+
+        return json.loads(eventually(complete_response, "all partitions respond").rows)
 
 
 def pages(address: str, size: int = 7) -> Iterator[list[str]]:
@@ -64,8 +67,10 @@ def test_each_node_tells_how_it_goes_on_all(tmp_path: Path) -> None:
         for number in range(CALLS):
             call(cluster.ports[0], f"key-{number}")
         for port in cluster.ports:
-            assert look(port, "troubles") == {"troubles": [], "silent": []}
-            # In its first seconds a node has not heard of all others.
+            # In its first seconds, and after a stall, a node is not yet in contact with all others.
+            eventually(
+                lambda port=port: look(port, "troubles") == {"troubles": [], "silent": []}, "it reports no problem"
+            )
             eventually(lambda port=port: completed(port) == CALLS, "it counts the calls of all nodes")
 
 

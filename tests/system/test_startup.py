@@ -16,7 +16,7 @@ from tests.system.site import Site
 
 pytestmark = pytest.mark.slow
 
-EXIT_SECONDS_MAX = 30
+EXIT_SECONDS_MAX = 60
 
 
 def refused(command: Sequence[str], **environment: str) -> str:
@@ -78,6 +78,7 @@ def test_a_configuration_file_that_is_wrong_is_named(site: Site) -> None:
 )
 def test_a_port_that_is_taken_is_named_with_its_setting(site: Site, offset: int, what: str) -> None:
     with socket.socket() as taken:
+        taken.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # an earlier test may have left it in TIME_WAIT
         taken.bind(("127.0.0.1", site.port + offset))
         taken.listen()
         output = refused(site.node.command)
@@ -108,7 +109,7 @@ def test_two_nodes_on_one_data_directory(running: Site) -> None:
     output = refused(second.command)
     assert str(running.directory / "data") in output
     assert "another process" in output
-    assert running.client(seconds=5).request("GET", "/restate/health").status == 200
+    assert running.client().request("GET", "/restate/health").status == 200
 
 
 IDENTITIES: list[tuple[str, dict[str, object], list[str]]] = [

@@ -37,6 +37,8 @@ async def test_readers_miss_nothing_while_leaders_are_killed(tmp_path: Path) -> 
         reading = [asyncio.create_task(read(each, f"s{number}")) for number, each in enumerate(addresses)]
         for _ in range(KILLS):
             await asyncio.sleep(rng.uniform(0.5, 1.5))
+            if all(task.done() for task in reading):
+                break
             victim = rng.choice(cluster.nodes)
             await asyncio.to_thread(victim.kill)
             await asyncio.to_thread(victim.start)

@@ -10,8 +10,9 @@ from contextlib import nullcontext
 from pathlib import Path
 
 from tests.system.cluster.clients import Clients, Refused
-from tests.system.cluster.faults import Fault, administer, possible
+from tests.system.cluster.faults import Fault, possible
 from tests.system.cluster.testbed import Arena, arena
+from tests.system.cluster.verification import verify
 from tests.system.log.workload import appending
 
 CLIENTS = 12
@@ -21,8 +22,9 @@ READY_SECONDS_MAX = 120.0
 Weather = Callable[[list[Fault], random.Random], Iterable[Fault]]
 
 
-def each_once(faults: list[Fault], source: random.Random) -> Iterable[Fault]:
-    return source.sample(faults, len(faults))
+def distinct_faults(count: int | None) -> Weather:
+    """Return a schedule of this many different faults in random order; with None, of all faults."""
+    return lambda faults, source: source.sample(faults, len(faults))[:count]
 
 
 def for_seconds(seconds: float) -> Weather:
@@ -60,7 +62,8 @@ def storm(
             wrong.append(str(error))
         try:
             wrong += clients.wrong(site.client(READY_SECONDS_MAX), site.effects)
-            administer(site, 0, "verify")  # all replicas have the same tables
+            code, partitions = verify(site.cluster)
+            assert code == 0, partitions
         except (AssertionError, TimeoutError, Refused) as error:
             wrong.append(f"what is there afterwards can't be read, or differs: {error}")
         clients.history.save(directory / "history.jsonl")

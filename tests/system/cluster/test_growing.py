@@ -12,7 +12,7 @@ from examples.demo.client import Client
 from examples.demo.cluster import Machine, serving
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import admin_pb2_grpc
-from tests.system.cluster.test_verify import verify
+from tests.system.cluster.verification import verify
 from tests.waiting import eventually
 
 SECONDS_MAX = 100
@@ -45,8 +45,12 @@ def test_a_plain_node_grows_into_three_and_can_then_lose_its_disk(tmp_path):
 
         numbers = itertools.count()
         assert add(0) == 1
+        first.stop()
+        earlier_log = first.log.read_text()
         restart_first(f"cluster.nodes={fabric(0)}")
-        eventually(lambda: "coordinates the cluster" in first.log.read_text().rpartition("is ready")[2], "it is idle")
+        eventually(
+            lambda: "coordinates the cluster" in first.log.read_text()[len(earlier_log) :], "the node coordinates"
+        )
         for _ in range(2):
             cluster.add(f"cluster.join={fabric(0)}")
         eventually(replicated, "all three nodes keep every partition", SECONDS_MAX)

@@ -16,8 +16,10 @@ from examples.podcast.outside import Ledger
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import admin_pb2_grpc
 from tests.system.cluster.clients import Clients
+from tests.waiting import eventually
 
-SETTINGS = ("node.partitions=4", "log.segment_size=1MiB", "cluster.replace_after=3s")
+SETTINGS = ("node.partitions=4", "log.segment_size=1MiB")
+REPLACING_SETTINGS = (*SETTINGS, "cluster.replace_after=3s")
 CLIENTS = 6
 ANSWERS = 30
 SECONDS_MAX = 300.0
@@ -27,7 +29,7 @@ def keepers(cluster: Cluster, number: int) -> list[set[str]]:
     """Who keeps each partition, as its leader says, learners included; nothing when that is not known of all."""
     with grpc.insecure_channel(cluster.grpc[number]) as channel:
         try:
-            status = admin_pb2_grpc.AdminStub(channel).GetClusterStatus(pb.GetClusterStatusRequest())
+            status = admin_pb2_grpc.AdminStub(channel).GetClusterStatus(pb.GetClusterStatusRequest(), timeout=60)
         except grpc.RpcError as error:
             if error.code() is grpc.StatusCode.UNAVAILABLE:
                 return []  # it has just begun
@@ -38,7 +40,7 @@ def keepers(cluster: Cluster, number: int) -> list[set[str]]:
 
 def set_state(cluster: Cluster, number: int, name: str, state: pb.ClusterNode.State.ValueType) -> None:
     with grpc.insecure_channel(cluster.grpc[number]) as channel:
-        admin_pb2_grpc.AdminStub(channel).SetNodeState(pb.SetNodeStateRequest(node=name, state=state))
+        admin_pb2_grpc.AdminStub(channel).SetNodeState(pb.SetNodeStateRequest(node=name, state=state), timeout=60)
 
 
 def wait_for(cluster: Cluster, clients: Clients, condition: Callable[[], bool], what: str) -> None:
@@ -53,7 +55,7 @@ def wait_for(cluster: Cluster, clients: Clients, condition: Callable[[], bool], 
 @pytest.mark.timeout(600)
 def test_partitions_move_while_clients_go_on(tmp_path: Path) -> None:
     ledger = Ledger(tmp_path / "effects.jsonl")
-    with serving("tests.app", tmp_path, settings=SETTINGS, EFFECTS=str(ledger.path)) as (cluster, _):
+    with serving("tests.app", tmp_path, settings=REPLACING_SETTINGS, EFFECTS=str(ledger.path)) as (cluster, _):
         clients = Clients(Client(cluster.http, time.monotonic() + SECONDS_MAX, 5.0), 1, CLIENTS)
 
         def keeps(name: str, partitions: int) -> bool:
@@ -63,7 +65,7 @@ def test_partitions_move_while_clients_go_on(tmp_path: Path) -> None:
         with clients:
             clients.progress(ANSWERS)
             began = time.monotonic()
-            cluster.add(*SETTINGS)
+            cluster.add(*REPLACING_SETTINGS)
             wait_for(cluster, clients, lambda: keeps("node-4", 3), "the new node has its share")
             clients.progress(ANSWERS)
             set_state(cluster, 2, "node-1", pb.ClusterNode.DRAINING)
@@ -100,7 +102,8 @@ def test_partitions_get_more_copies_and_fewer_while_clients_go_on(tmp_path: Path
             for nodes in (5, 2, 3):
                 configure = [*machines[0].program, "cluster", "configure", "--replication", str(nodes)]
                 subprocess.run([*configure, "--address", cluster.grpc[3]], check=True, timeout=SECONDS_MAX)
-                assert kept_by(nodes), "the command returns when it is done"
+                placement = eventually(lambda: keepers(cluster, 1), "all leaders report their replicas")
+                assert {len(each) for each in placement} == {nodes}, "the command returns only when it is done"
                 clients.progress(ANSWERS)
         client = Client(cluster.http, time.monotonic() + SECONDS_MAX, 5.0)
         wrong = clients.wrong(client, lambda: [(str(row["key"]), str(row["take"])) for row in ledger.rows()])

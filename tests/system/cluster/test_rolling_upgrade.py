@@ -25,15 +25,13 @@ from examples.demo.processes import Process, app_process, free_ports, register
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import admin_pb2_grpc
 from holdfast_proto import endpoint_pb2 as ep
-from tests.system.cluster.test_verify import SCRIPT, verify
 from tests.system.cluster.upgrade_load import SECONDS_MAX, Load
+from tests.system.cluster.verification import SCRIPT, verify
 from tests.system.releases import FIRST, PREVIOUS, environment_of
 from tests.system.tracing.collector import collecting
+from tests.waiting import eventually
 
 KEYS = 8
-LOG_TAIL_BYTES = 64 * 2**20
-"""What the log keeps for a late follower; one that is further behind gets a snapshot."""
-BALLAST_BYTES = 8 * 2**20
 APP = "tests.system.cluster.upgrade_app"
 
 
@@ -83,16 +81,21 @@ def upgrade(cluster: Cluster, number: int, how: signal.Signals = signal.SIGTERM)
 
 
 def restart_from_a_snapshot(cluster: Cluster, number: int, release: dict[str, str]) -> None:
-    """Keep a node down until one partition's log has been trimmed beyond what the node has."""
+    """Keep a node down until the other nodes have trimmed log entries that it lacks."""
     node = cluster.nodes[number]
     node.stop()
     deadline = time.monotonic() + SECONDS_MAX / 2
     client = Client(cluster.http, deadline, attempt_seconds=60)
-    for _ in range(LOG_TAIL_BYTES // BALLAST_BYTES + 3):
-        assert client.request("POST", "/newtally/filler/fill_log", BALLAST_BYTES).status == 200
+    for key in range(KEYS):
+        assert client.request("POST", f"/newtally/missed-{number}-{key}/add", 1).status == 200
+    for other in set(range(len(cluster.nodes))) - {number}:
+        for command in ("snapshot", "trim"):
+            options = ["--node", cluster.names[other], "--address", cluster.grpc[other]]
+            subprocess.run([SCRIPT, "cluster", command, *options], check=True, timeout=60)
+    earlier_log = node.log.read_text()
     node.environment = release
     node.start()
-    while not re.search(r"snapshot \d+ is installed", node.log.read_text()):
+    while not re.search(r"snapshot \d+ is installed", node.log.read_text()[len(earlier_log) :]):
         node.check_alive()
         assert time.monotonic() < deadline, f"{node.name} installed no snapshot"
         time.sleep(0.1)
@@ -150,7 +153,7 @@ def test_an_upgrade_from_the_previous_release_loses_and_doubles_nothing(cluster:
         check_replicas(cluster)
 
 
-@pytest.mark.slow(30)
+@pytest.mark.slow(20)
 @pytest.mark.timeout(SECONDS_MAX + 60)
 def test_both_releases_install_each_others_snapshots(cluster: Cluster, tmp_path: Path) -> None:
     previous = environment_of(PREVIOUS, tmp_path)
@@ -186,6 +189,16 @@ def test_new_features_wait_until_no_node_runs_the_first_release(cluster: Cluster
                 return
 
     schedule = ep.Schedule(name="hourly", service="bench", handler="greet", input=b'"ada"', every_ms=3_600_000)
+
+    def is_schedule_accepted() -> bool:
+        try:
+            admin.PutSchedule(pb.PutScheduleRequest(schedule=schedule), timeout=30)
+        except grpc.RpcError as error:
+            if error.code() is not grpc.StatusCode.FAILED_PRECONDITION:
+                raise
+            return False
+        return True
+
     with ExitStack() as stack:
         deploy(cluster, stack, "benchmarks.apps.standard", tmp_path / "app")
         threads = stack.enter_context(ThreadPoolExecutor(KEYS))
@@ -198,7 +211,7 @@ def test_new_features_wait_until_no_node_runs_the_first_release(cluster: Cluster
         assert refused.value.code() is grpc.StatusCode.FAILED_PRECONDITION
         assert "runs an earlier release" in str(refused.value.details())
         upgrade(cluster, 1)
-        admin.PutSchedule(pb.PutScheduleRequest(schedule=schedule), timeout=30)
+        eventually(is_schedule_accepted, "the first node learns that the second was upgraded")
         upgrade(cluster, 2)
         over.set()
         for each in clients:

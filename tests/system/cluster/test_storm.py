@@ -8,15 +8,19 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.cluster.storm import each_once, storm
+from tests.durations import short_and_long
+from tests.system.cluster.storm import distinct_faults, storm
 
 SECONDS_MAX = 500.0
 
 
-@pytest.mark.slow(60)
+@pytest.mark.slow(30)
 @pytest.mark.timeout(600)
-def test_the_cluster_keeps_its_promises_whatever_happens_to_it(tmp_path: Path) -> None:
+@short_and_long("faults_max", 4, None)
+def test_the_cluster_keeps_its_promises_whatever_happens_to_it(tmp_path: Path, faults_max: int | None) -> None:
     seed = int(os.environ.get("HOLDFAST_SEED", random.SystemRandom().randrange(10**9)))
     print(f"HOLDFAST_SEED={seed} repeats the same choices; history, logs and data are in {tmp_path}")
-    wrong = storm(tmp_path, seed, each_once, fault_seconds_max=1.0, seconds_max=SECONDS_MAX, say=print)
+    wrong = storm(
+        tmp_path, seed, distinct_faults(faults_max), fault_seconds_max=1.0, seconds_max=SECONDS_MAX, say=print
+    )
     assert not wrong, "\n".join(wrong[:30])

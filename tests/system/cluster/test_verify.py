@@ -3,62 +3,46 @@
 from __future__ import annotations
 
 import asyncio
-import json
-import subprocess
-import sys
+import itertools
 import threading
 import time
-import urllib.request
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
-from examples.demo.cluster import Cluster, serving
+from examples.demo.client import Client
+from examples.demo.cluster import serving
 from holdfast_partition_processor.model.tables import STATE
 from holdfast_partition_processor.tables.store import LmdbStore
+from tests.system.cluster.verification import verify
 
-SCRIPT = str(Path(sys.executable).with_name("holdfast"))
-LOOKING_SECONDS_MAX = 30.0
 pytestmark = pytest.mark.slow
 
-
-def verify(cluster: Cluster) -> tuple[int, dict[int, list[dict[str, str]]]]:
-    """Asked again while a node can't look: one that stands still for two seconds is taken to be gone."""
-    command = [SCRIPT, "cluster", "verify", "--json", "--address", cluster.grpc[0]]
-    deadline = time.monotonic() + LOOKING_SECONDS_MAX
-    while True:
-        done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
-        assert done.stdout, done.stderr
-        rows = json.loads(done.stdout)
-        if not any(row.get("failure") for row in rows) or time.monotonic() > deadline:
-            break
-    partitions: dict[int, list[dict[str, str]]] = {}
-    for row in rows:
-        partitions.setdefault(row["partition"], []).append(row)
-    return done.returncode, partitions
+KEYS = 20
 
 
 def test_replicas_are_compared_while_they_work_and_a_changed_row_is_found(tmp_path: Path) -> None:
     with serving("tests.app", tmp_path) as (cluster, _):
-        over = threading.Event()
+        client, stopping = Client(cluster.http, time.monotonic() + 240), threading.Event()
 
-        def count() -> None:
-            number = 0
-            while not over.is_set():
-                number += 1
-                url = f"http://{cluster.http[number % 3]}/counter/{number % 20}/add"
-                request = urllib.request.Request(url, b"1", {"content-type": "application/json"})
-                urllib.request.urlopen(request, timeout=20).read()
+        def add(number: int) -> None:
+            assert client.request("POST", f"/counter/{number % KEYS}/add", 1).status == 200
 
-        counting = [threading.Thread(target=count) for _ in range(4)]
-        for thread in counting:
-            thread.start()
-        try:
-            code, partitions = verify(cluster)
-        finally:
-            over.set()
-            for thread in counting:
-                thread.join()
+        def add_until_stopped() -> None:
+            for number in itertools.takewhile(lambda _: not stopping.is_set(), itertools.count()):
+                add(number)
+
+        for number in range(KEYS):  # so that every partition has rows to compare
+            add(number)
+        with ThreadPoolExecutor(4) as threads:
+            load = [threads.submit(add_until_stopped) for _ in range(4)]
+            try:
+                code, partitions = verify(cluster)
+            finally:
+                stopping.set()
+        for each in load:
+            each.result()
         assert code == 0, partitions
         assert len(partitions) == 4
         for replicas in partitions.values():

@@ -35,18 +35,6 @@ async def add(ctx: ObjectContext, n: int) -> int:
     return value
 
 
-@tally.handler
-async def fill_log(ctx: ObjectContext, size: int) -> None:
-    """Write this many bytes to the log of one partition. They don't stay in its tables."""
-    await ctx.call(ballast["ballast"], size)
-
-
-@tally.handler(journal_retention=0)
-async def ballast(ctx: ObjectContext, size: int) -> None:
-    ctx.set("ballast", bytes(size))
-    ctx.clear("ballast")
-
-
 @short.handler
 async def greet(ctx: Context, name: str) -> str:
     return f"Hello {name}"

@@ -8,15 +8,17 @@ from pathlib import Path
 
 import pytest
 
+from tests.durations import short_and_long
 from tests.system.oracle.comparison import compare_releases, differences
 from tests.system.oracle.recording import record
 
 FIRST_SEED = int(os.environ.get("HOLDFAST_SEED", "1"))
 
 
-@pytest.mark.slow(20)
-def test_results_journals_and_rows_are_those_of_the_previous_release(tmp_path: Path) -> None:
-    found = compare_releases(tmp_path, range(FIRST_SEED, FIRST_SEED + 3))
+@pytest.mark.slow(10)
+@short_and_long("seeds", 1, 3)
+def test_results_journals_and_rows_are_those_of_the_previous_release(tmp_path: Path, seeds: int) -> None:
+    found = compare_releases(tmp_path, range(FIRST_SEED, FIRST_SEED + seeds))
     assert not found, "\n\n".join(found)
 
 

@@ -1,7 +1,7 @@
-"""The app behind the real nodes of tests: what clients call, operators look at, and faults interrupt.
+"""The app that tests serve behind real nodes.
 
-Where something has to be counted or told from outside, in whatever process it happened: each run of a step of `job` and
-`once` is a line of the file EFFECTS, what works under a limit tells there, too, and others leave files in RUNS.
+Handlers report to the test through files, which outlive their process. The steps of `job` and `once`, and the handlers
+under limits, append lines to the file EFFECTS. Other handlers create files in the directory RUNS.
 """
 
 from __future__ import annotations
@@ -84,7 +84,7 @@ async def echo(ctx: Context, body: bytes) -> bytes:
 
 @greeter.handler
 async def signed(ctx: Context, name: str) -> bytes:
-    """What a signature would be made over."""
+    """Return the raw request body, which a signature would cover."""
     return ctx.body
 
 
@@ -99,13 +99,13 @@ async def price(ctx: Context, lines: list[Line], *, cents: int = 100) -> int:
 
 @greeter.handler
 async def schedule(ctx: Context, delay: int, timeout: str) -> str:
-    """Its parameters have the names of a client's options."""
+    """Take parameters that have the names of a client's options."""
     return f"{delay} {timeout}"
 
 
 @greeter.handler
 async def note_header(ctx: Context, name: str) -> None:
-    """For callers that get no result."""
+    """Write a header's value to a file, for callers that receive no result."""
     await ctx.run((RUNS / name).write_text, ctx.headers.get("x-why", ""))
 
 
@@ -120,7 +120,7 @@ async def tells(ctx: Context, words: list[str], pause: float = 0.0) -> int:
 
 @greeter.handler
 async def slow_step(ctx: Context, name: str) -> int:
-    """How often its step ran."""
+    """Return how often the step ran."""
     return await ctx.run(linger, name)
 
 
@@ -145,7 +145,7 @@ async def hears(ctx: Context) -> str:
 
 @greeter.handler
 async def due(ctx: Context) -> str:
-    """For which time of a schedule it runs."""
+    """Return the due time of the schedule that started this run."""
     return ctx.headers["holdfast-due"]
 
 
@@ -156,13 +156,13 @@ async def refuse(ctx: Context, why: str) -> None:
 
 @greeter.handler(retry=RetryPolicy(initial_interval=0.01, max_interval=30, factor=1_000), on_max_attempts="pause")
 async def fail(ctx: Context, why: str) -> None:
-    """Backs off for long after its second attempt."""
+    """Fail, and back off for a long time after the second attempt."""
     raise ValueError(why)
 
 
 @greeter.handler(retry=RetryPolicy(initial_interval=0.01, max_attempts=2), on_max_attempts="pause")
 async def give_up(ctx: Context, why: str) -> None:
-    """Is paused after its second attempt."""
+    """Fail, and be paused after the second attempt."""
     raise ValueError(why)
 
 
@@ -173,20 +173,20 @@ async def secret(ctx: Context) -> str:
 
 @greeter.handler(idempotency_retention=timedelta(seconds=2), journal_retention=timedelta(0))
 async def brief(ctx: Context, name: str) -> str:
-    """Its result answers others for two seconds only."""
+    """Return a unique result, which is retained for only two seconds."""
     return f"{name} at {await ctx.run(time.time_ns)}"
 
 
 @greeter.handler(inactivity_timeout=0)
 async def nap(ctx: Context, seconds: float) -> str:
-    """Suspended while it sleeps."""
+    """Sleep while suspended."""
     await ctx.sleep(seconds)
     return "rested"
 
 
 @greeter.handler
 async def sell(ctx: Context, customer: str) -> None:
-    """Is known by its attributes, and logs."""
+    """Set attributes and write log lines."""
     ctx.set_attributes(customer=customer, amount=12, gift=True)
     ctx.log.info("sells to %s", customer)
     await ctx.run(pack, customer)
@@ -211,21 +211,21 @@ async def value(ctx: SharedContext) -> int:
 
 @counter.handler
 async def pair(ctx: ObjectContext, n: int) -> None:
-    """Two names of state."""
+    """Set two state values."""
     ctx.set("left", n)
     ctx.set("right", str(n))
 
 
 @counter.handler
 async def fill(ctx: ObjectContext, times: int) -> None:
-    """A long journal."""
+    """Produce a long journal."""
     for number in range(times):
         ctx.set(f"n{number % 7}", number)
 
 
 @desk.handler
 async def wait(ctx: ObjectContext, what: str) -> str:
-    """Holds its key until the awakeable whose id it leaves in its state is completed; cleans up when cancelled."""
+    """Hold the object until an awakeable, whose id is in the state, is completed. Clean up when cancelled."""
     answer = ctx.awakeable(str)
     ctx.set("awakeable", answer.id)
     ctx.set("steps", await ctx.run(note, what))
@@ -260,7 +260,7 @@ async def approve(ctx: WorkflowSharedContext, by: str) -> None:
     await ctx.promise("approved", str).resolve(by)
 
 
-# -------------------------------------------------------------------- what faults interrupt
+# -------------------------------------------------------------------- handlers for tests with faults
 
 
 @line.handler
@@ -286,7 +286,7 @@ async def notes(ctx: SharedContext) -> list[str]:
 
 @letters.handler
 async def dead(ctx: Context, value: bytes) -> None:
-    """For records of Kafka that could not be handled."""
+    """Store a Kafka record that could not be handled."""
     ctx.send(keep["dead"], f"{value.decode()}: {ctx.headers['holdfast.refused']}")
 
 
@@ -314,9 +314,9 @@ class Transfer:
 
 @job.handler
 async def steps(ctx: Context, name: str) -> list[str]:
-    """Three steps; each run of each leaves a take of its own in the effects file."""
-    first = await ctx.run(take, name, "first")
-    second, third = await asyncio.gather(ctx.run(take, name, "second"), ctx.run(take, name, "third"))
+    """Run three steps. Each run of a step writes a unique mark to the effects file."""
+    first = await ctx.run(record_run, name, "first")
+    second, third = await asyncio.gather(ctx.run(record_run, name, "second"), ctx.run(record_run, name, "third"))
     return [first, second, third]
 
 
@@ -333,13 +333,13 @@ async def nap_and_add(ctx: Context, key: str) -> int:
 
 @job.handler(name="tell")
 async def add_one_way(ctx: Context, key: str) -> None:
-    """One way: the count arrives although nobody waits for it."""
+    """Add one to a counter with a one-way call."""
     ctx.send(add[key], 1)
 
 
 @job.handler(name="wait")
 async def wait_outside(ctx: Context, key: str) -> int:
-    """Waits for somebody outside, who finds the awakeable's id in the mailbox."""
+    """Wait for an awakeable, whose id the client finds in the mailbox."""
     answer = ctx.awakeable(int)
     ctx.send(put[key], answer.id)
     return await answer
@@ -347,12 +347,12 @@ async def wait_outside(ctx: Context, key: str) -> int:
 
 @once.main(name="run")
 async def run_once(ctx: WorkflowContext, key: str) -> str:
-    mark = await ctx.run(take, ctx.key, "once")
+    mark = await ctx.run(record_run, ctx.key, "once")
     await ctx.call(add[key], 1)
     return mark
 
 
-def take(name: str, step: str) -> str:
+def record_run(name: str, step: str) -> str:
     mark = uuid4().hex
     effects.record(name, step, mark)
     return mark
@@ -360,27 +360,27 @@ def take(name: str, step: str) -> str:
 
 @job.handler
 async def recite(ctx: Context, items: int) -> int:
-    """Half of them from steps of ten, and half by itself."""
+    """Emit the numbers below ``items``, alternating between ten from a step and ten from the handler."""
     for first in range(0, items, 20):
-        await ctx.run(say, first)
+        await ctx.run(emit_ten, first)
         for item in range(first + 10, min(first + 20, items)):
             await ctx.emit(item)
             await ctx.sleep(0.02)
     return items
 
 
-async def say(first: int) -> None:
+async def emit_ten(first: int) -> None:
     for item in range(first, first + 10):
         await emit(item)
         await asyncio.sleep(0.02)
 
 
-# -------------------------------------------------------------------- under limits
+# -------------------------------------------------------------------- handlers under limits
 
 
 @worker.handler(limit=1)
 async def hold(ctx: Context) -> None:
-    """Until it is cancelled; it stays in memory, and so at work, for a minute."""
+    """Hold a permit until cancelled, or until the handler is suspended after a minute."""
     await ctx.sleep(3_600)
 
 
@@ -418,16 +418,16 @@ async def work_there(ctx: Context, who: str) -> str:
 
 
 async def work(who: str) -> str:
-    write_down(f"+ {who}")
+    append_effect(f"+ {who}")
     try:
-        await asyncio.sleep(0.2)  # longer than it takes to send the next
-        write_down(f"! {who}")
+        await asyncio.sleep(0.2)  # long enough for other calls to queue up
+        append_effect(f"! {who}")
     finally:
-        write_down(f"- {who}")
+        append_effect(f"- {who}")
     return who
 
 
-def write_down(line: str) -> None:
+def append_effect(line: str) -> None:
     with EFFECTS.open("a") as file:
         file.write(f"{line}\n")
 

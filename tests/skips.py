@@ -1,8 +1,7 @@
 """A pytest plugin that turns skipped tests into failures in CI, where a skip would pass unnoticed.
 
-With ``CI=true`` a test may be skipped for two reasons only: a ``skipif`` mark says that it does not apply to this
-platform or Python version, or `needs_privileges` says that the machine does not permit it. Every other skip means that
-a tool is missing.
+With ``CI=true`` a test may be skipped for two reasons only: a ``skipif`` mark excludes this platform or Python version,
+or `needs_privileges` reports that the machine does not permit it. Every other skip means that a tool is missing.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The demo's accounts must notice what they promise to notice."""
+"""The demo's audit detects lost and duplicated work."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def check(
     return audit(["a", "b", "c"], outcomes, effects, payments, {"s": total})
 
 
-def test_repeated_steps_are_counted_but_are_no_fault() -> None:
+def test_repeated_steps_are_counted_but_allowed() -> None:
     result = check()
     assert result.clean, (result.doubled, result.lost)
     assert (result.accepted, result.completed) == (3, 3)
@@ -53,7 +53,7 @@ def test_an_outcome_from_a_step_that_never_ran_is_lost() -> None:
     assert any("t2" in line for line in result.lost)
 
 
-def test_money_moved_twice_is_doubled_and_not_at_all_is_lost() -> None:
+def test_a_repeated_payment_is_doubled_and_a_missing_one_is_lost() -> None:
     assert check(payments=[*PAYMENTS, PAYMENTS[4]]).doubled
     assert check(payments=[row for row in PAYMENTS if row["kind"] != "refund"]).lost
 
@@ -62,16 +62,16 @@ def test_a_refund_of_a_published_episode_is_doubled() -> None:
     assert check(payments=[*PAYMENTS, {"kind": "refund", "reference": "a", "receipt": "x"}]).doubled
 
 
-def test_a_number_given_twice_is_doubled_and_the_gap_is_lost() -> None:
+def test_an_episode_number_used_twice_is_doubled_and_the_gap_is_lost() -> None:
     result = check({**OUTCOMES, "b": replace(OUTCOMES["b"], number=1)})
     assert result.doubled
     assert result.lost
 
 
-def test_the_objects_own_count_is_compared() -> None:
+def test_the_count_of_the_object_is_compared_with_the_outcomes() -> None:
     assert check(total=3).doubled
     assert check(total=1).lost
 
 
-def test_publishing_what_was_rejected_is_found() -> None:
+def test_publishing_a_rejected_episode_is_detected() -> None:
     assert check(effects=[*EFFECTS, {"key": "c", "step": "publish", "take": "p3"}]).doubled

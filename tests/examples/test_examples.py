@@ -1,4 +1,4 @@
-"""The examples do what their pages say. Each handler is replayed at every await, as the engine does."""
+"""The examples behave as their READMEs describe. The test engine replays each handler at every await."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ from holdfast.testing import Engine
 from tests.repository.sources import ROOT
 
 PAGES = sorted((ROOT / "examples").glob("*/README.md"))
-STORIES = [page for page in PAGES if "$ python -m" in page.read_text()]
+RUNNABLE_PAGES = [page for page in PAGES if "$ python -m" in page.read_text()]
 
 
-def story_of(page: Path) -> tuple[str, str]:
-    """The module, and what it prints."""
-    told = re.search(r"```text\n\$ python -m (\S+)\n(.*?)```", page.read_text(), re.DOTALL)
-    assert told is not None
-    return told[1], told[2]
+def documented_run(page: Path) -> tuple[str, str]:
+    """Return the module that a README runs, and the output that it shows."""
+    match = re.search(r"```text\n\$ python -m (\S+)\n(.*?)```", page.read_text(), re.DOTALL)
+    assert match is not None
+    return match[1], match[2]
 
 
 def commands_of(page: Path) -> list[list[str]]:
@@ -38,7 +38,7 @@ def commands_of(page: Path) -> list[list[str]]:
 
 
 def signed_request() -> list[str]:
-    """The arguments that the webhook's page gives to curl."""
+    """Return the arguments that the webhook's README passes to curl."""
     page = (ROOT / "examples" / "webhook" / "README.md").read_text()
     block = re.search(r"```sh\n\S+ holdfast dev.*?\n(.*?)holdfast call", page, re.DOTALL)
     assert block is not None
@@ -46,9 +46,9 @@ def signed_request() -> list[str]:
     return subprocess.run(["bash", "-c", script], capture_output=True, text=True, check=True).stdout.splitlines()
 
 
-@pytest.mark.parametrize("page", STORIES, ids=lambda page: page.parent.name)
-async def test_a_story_goes_as_its_page_tells(page: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    module, printed = story_of(page)
+@pytest.mark.parametrize("page", RUNNABLE_PAGES, ids=lambda page: page.parent.name)
+async def test_an_example_prints_the_output_in_its_readme(page: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    module, printed = documented_run(page)
     await importlib.import_module(f"{module}.__main__").story()
     assert capsys.readouterr().out == printed
 
@@ -56,10 +56,10 @@ async def test_a_story_goes_as_its_page_tells(page: Path, capsys: pytest.Capture
 # The webhook's app is started with a setting instead of `holdfast dev`; the next test covers it.
 @pytest.mark.parametrize("page", [p for p in PAGES if p.parent.name != "webhook"], ids=lambda page: page.parent.name)
 @pytest.mark.parametrize("crash_rate", [0.0, 1.0])
-async def test_the_commands_of_a_page_work(
+async def test_the_commands_of_a_readme_work(
     page: Path, crash_rate: float, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.chdir(tmp_path)  # the podcast studio writes its accounts where it is
+    monkeypatch.chdir(tmp_path)  # the podcast example writes its ledgers to the working directory
     commands = commands_of(page)
     [services] = [find_services(command[2]) for command in commands if command[1] == "dev"]
     async with Engine(services, crash_rate=crash_rate) as engine:
@@ -72,10 +72,10 @@ async def test_the_commands_of_a_page_work(
             refused = pytest.raises(TerminalError, match="courier") if "Atlantis" in arguments[-1] else nullcontext()
             with refused:
                 await request(service, handler, body, key=key[0] if key else None)
-        await engine.settle()  # what was only sent writes its accounts there too
+        await engine.settle()  # one-way calls must write their ledgers before the directory changes back
 
 
-async def test_a_webhook_is_signed_as_its_page_does(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_webhook_signed_as_in_its_readme_is_accepted(monkeypatch: pytest.MonkeyPatch) -> None:
     if shutil.which("openssl") is None:
         pytest.skip("the page signs with openssl, which is not installed")
     app = importlib.import_module("examples.webhook.app")
@@ -90,14 +90,14 @@ async def test_a_webhook_is_signed_as_its_page_does(monkeypatch: pytest.MonkeyPa
         assert await engine.call(app.balance["ada"]) == 500
 
 
-async def test_an_approval_ends_by_itself_and_takes_one_decision() -> None:
+async def test_an_approval_times_out_and_accepts_only_one_decision() -> None:
     mails: list[str] = []
 
-    class Kept:
+    class RecordingMailbox:
         def send(self, to: str, text: str) -> None:
             mails.append(to)
 
-    async with Engine(approval, resources={mailbox: Kept}) as engine:
+    async with Engine(approval, resources={mailbox: RecordingMailbox}) as engine:
         started = engine.now
         assert await engine.call(ask["1"], Request("tea", "ada", "grace")) == Decision(False, "the calendar")
         assert timedelta(days=7) <= engine.now - started < timedelta(days=7, minutes=1)

@@ -1,16 +1,15 @@
-"""The code blocks of the documents, and what is to be done with each.
+"""Finds the code blocks in the manual, and how each is tested.
 
-A comment on the line before a fence says it; without one, python is executed and sh is run beside a node:
+Python blocks are executed, and sh blocks are run against a node, unless a comment on the line before the fence marks
+them otherwise:
 
-=====================================  ==============================================================
-``<!-- doc: endpoint -->``             python: handlers; gathered per document and served to the others
-``<!-- doc: client -->``               python: a program that uses the document's handlers
-``<!-- doc: engine -->``               the same with `holdfast.testing`, so it needs no node
-``<!-- doc: file NAME -->``            written under that name before sh blocks run
-``<!-- doc: background -->``           sh: one command that goes on running, e.g. ``holdfast dev``
-``<!-- doc: output -->``               what the block before prints (white space apart)
-``<!-- doc: skip: REASON -->``         not run
-=====================================  ==============================================================
+* ``<!-- doc: endpoint -->``: Python handlers, which are collected per document and served to its other blocks.
+* ``<!-- doc: client -->``: a Python program that calls the document's handlers.
+* ``<!-- doc: engine -->``: the same with `holdfast.testing`, so it needs no node.
+* ``<!-- doc: file NAME -->``: a file that is written under this name before the sh blocks run.
+* ``<!-- doc: background -->``: one shell command that keeps running, such as ``holdfast dev``.
+* ``<!-- doc: output -->``: the output of the previous block, ignoring white space.
+* ``<!-- doc: skip: REASON -->``: not run.
 """
 
 from __future__ import annotations
@@ -62,5 +61,5 @@ def blocks(document: Path) -> list[Block]:
 
 
 def handlers(document: Path) -> str:
-    """The python of all endpoint blocks: the document's handlers as one module."""
+    """Return the document's endpoint blocks as the source of one module."""
     return "\n".join(block.text for block in blocks(document) if block.mark == "endpoint")

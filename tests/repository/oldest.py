@@ -1,4 +1,4 @@
-"""Prints pip's constraints for the oldest release of each dependency that pyproject.toml allows; see `make oldest`."""
+"""Prints pip constraints that pin each dependency to the oldest release allowed by pyproject.toml."""
 
 import re
 import tomllib

@@ -1,4 +1,4 @@
-"""Writes the reference pages of the documents from the code: commands from click, the Python API from its sources."""
+"""Generates the manual's reference pages: the commands from click, and the Python API from its source files."""
 
 from __future__ import annotations
 
@@ -132,7 +132,9 @@ def api_page() -> str:
 
 
 def _options(text: str) -> list[type]:
-    """What stands behind ``**options`` in these signatures: nobody imports it, everybody needs to know it."""
+    """Return the TypedDicts that these signatures use for ``**options``. They are not exported, but users need their
+    fields.
+    """
     named = set(re.findall(r"\*\*options: Unpack\[(\w+)\]", text))
     places = [module for name, module in sorted(sys.modules.items()) if name.split(".")[0] == holdfast.__name__]
     found = {item for module in places for item in vars(module).values() if is_typeddict(item)}
@@ -161,7 +163,7 @@ def _module_of(item: object) -> str:
 
 
 def _hidden_bases(item: object) -> list[ast.ClassDef]:
-    """Of modules that nobody imports."""
+    """Return the base classes of ``item`` that are defined in private modules."""
     hidden = [base for base in getattr(item, "__mro__", ())[1:] if base.__module__.startswith("holdfast._handler.")]
     return [
         node
@@ -172,7 +174,7 @@ def _hidden_bases(item: object) -> list[ast.ClassDef]:
 
 
 def _class(node: ast.ClassDef, module: ast.Module, hidden: list[ast.ClassDef]) -> Iterator[str]:
-    """With what it has from classes of its module that nobody else needs to know."""
+    """Yield the Markdown of a class, including the members that it inherits from classes that are not exported."""
     yield _markdown(ast.get_docstring(node) or "")
     methods: dict[str, list[ast.FunctionDef | ast.AsyncFunctionDef]] = {}
     bases = {ast.unparse(base) for base in node.bases} - _exported()
@@ -190,7 +192,7 @@ def _class(node: ast.ClassDef, module: ast.Module, hidden: list[ast.ClassDef]) -
 
 
 def _fields(body: list[ast.stmt]) -> Iterator[str]:
-    """As a list when there are words about them, which stand below each."""
+    """Yield the public fields of a class: as a list if any has a docstring, otherwise as a code block."""
     shown: dict[str, str] = {}
     for part, below in pairwise([*body, ast.Pass()]):
         if isinstance(part, ast.AnnAssign) and not ast.unparse(part.target).startswith("_"):
@@ -208,7 +210,7 @@ def _fields(body: list[ast.stmt]) -> Iterator[str]:
 def _functions(
     versions: list[ast.FunctionDef] | list[ast.FunctionDef | ast.AsyncFunctionDef], owner: str = ""
 ) -> Iterator[str]:
-    """The overloads of one function if it has some, and its words."""
+    """Yield the signature of a function, or those of its overloads, and its docstring."""
     overloads = [version for version in versions if "overload" in map(ast.unparse, version.decorator_list)]
     yield "```py\n" + "\n".join(_signature(version, owner) for version in overloads or versions) + "\n```\n"
     if text := next((text for version in versions if (text := ast.get_docstring(version))), ""):
@@ -227,7 +229,7 @@ def _signature(node: ast.FunctionDef | ast.AsyncFunctionDef, owner: str) -> str:
 
 
 def _markdown(text: str) -> str:
-    """Docstrings have literal blocks after a double colon, and double backticks."""
+    """Convert a docstring to Markdown: its literal blocks after a double colon, and its double backticks."""
     lines: list[str] = []
     blocks = text.split("\n\n")
     for position, block in enumerate(blocks):

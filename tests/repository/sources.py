@@ -1,4 +1,4 @@
-"""The product's source files and what they import, read without running them."""
+"""Lists the product's source files and their imports, without running them."""
 
 from __future__ import annotations
 
@@ -20,7 +20,9 @@ PACKAGES = {
 
 @dataclass(frozen=True)
 class Module:
-    """``name`` is relative to the package: "state_machine", "entries.call", "" for the package itself."""
+    """A source file. Its ``name`` is relative to the package, such as "machine.state_machine"; "" is the package
+    itself.
+    """
 
     package: str
     name: str
@@ -43,7 +45,7 @@ def modules() -> tuple[Module, ...]:
 
 
 STATEMENTS = (ast.stmt, ast.excepthandler, ast.match_case)
-"""Nothing else has imports in it, and most of a file is something else."""
+"""The only nodes that can contain imports. Skipping all others saves most of the traversal."""
 
 
 def imports(path: Path, *, at_run_time_only: bool = False) -> frozenset[str]:

@@ -1,4 +1,4 @@
-"""Every command explains itself, with an example that names the command."""
+"""Every command has a help text with an example, and the manual names only commands that exist."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.repository.sources import ROOT
 
 PAGES = [*DOCUMENTS, *sorted((ROOT / "examples").rglob("*.md")), *sorted((ROOT / "deploy").rglob("*.md"))]
 NAMED = re.compile(r"(?:`|^\s*(?:\$ )?)holdfast((?: [a-z-]+)+)", re.MULTILINE)
-"""In a sentence or at the beginning of a line of a block: ``holdfast invocations list``."""
+"""Matches a command such as ``holdfast invocations list``, in backticks or at the start of a line."""
 
 
 def commands(group: click.Group, path: tuple[str, ...] = ()) -> Iterator[tuple[str, ...]]:
@@ -38,14 +38,14 @@ def test_help_has_an_example(path: tuple[str, ...]) -> None:
 
 
 @pytest.mark.parametrize("path", [()] + [path for path in commands(cli) if len(path) == 1], ids=" ".join)
-def test_a_list_of_commands_says_each_in_one_whole_line(path: tuple[str, ...]) -> None:
+def test_no_summary_in_a_list_of_commands_is_truncated(path: tuple[str, ...]) -> None:
     shown = CliRunner().invoke(cli, [*path, "--help"], prog_name="holdfast", terminal_width=80).output
     _, _, listed = shown.partition("\nCommands:\n")
     assert [line for line in listed.splitlines() if line.endswith("...")] == []
 
 
 def missing(words: list[str]) -> str:
-    """The first of these words that should be a command of its group and is none."""
+    """Return the first word that should be a subcommand but is not; "" if the command exists."""
     group: click.Command = cli
     for word in words:
         if not isinstance(group, click.Group) or word.startswith("-"):
@@ -58,6 +58,6 @@ def missing(words: list[str]) -> str:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
-def test_commands_that_a_page_names_are_there(page: Path) -> None:
+def test_the_commands_in_a_page_exist(page: Path) -> None:
     named = [found[1].split() for found in NAMED.finditer(page.read_text())]
     assert [" ".join(["holdfast", *words]) for words in named if missing(words)] == []

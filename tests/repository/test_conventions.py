@@ -1,4 +1,4 @@
-"""The repository's own manners: sizes, leftovers, typing marks, and the two commands of the README."""
+"""Checks the repository's conventions: file sizes, unfinished code, typing markers, docstrings and links."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 
 from tests.repository.sources import PACKAGES, ROOT, modules
 
-LINES_WORTH_A_LOOK = 800
+LINES_MAX = 800
 LEFTOVERS = re.compile(r"\b(TODO|FIXME|XXX|HACK)\b|except Exception:\s*pass|except:\s")
 
 
@@ -23,14 +23,14 @@ def tracked_files(suffix: str) -> list[Path]:
     return [ROOT / name for name in listed.stdout.splitlines() if (ROOT / name).exists()]
 
 
-def test_long_files_are_named():
-    """A warning, no failure: an idea that needs the room keeps it."""
+def test_long_files_cause_a_warning():
+    """This is not a failure, since a file with a single job may need the space."""
     for path in tracked_files(".py"):
-        if "_pb2" not in path.name and (lines := len(path.read_text().splitlines())) > LINES_WORTH_A_LOOK:
-            warnings.warn(f"{path.relative_to(ROOT)} has {lines} lines: is it still one idea?", stacklevel=1)
+        if "_pb2" not in path.name and (lines := len(path.read_text().splitlines())) > LINES_MAX:
+            warnings.warn(f"{path.relative_to(ROOT)} has {lines} lines; consider splitting it", stacklevel=1)
 
 
-def test_no_leftovers_in_the_product() -> None:
+def test_the_product_has_no_todo_and_no_swallowed_exception() -> None:
     found = []
     for module in modules():
         for number, line in enumerate(module.path.read_text().splitlines(), 1):
@@ -48,16 +48,16 @@ def test_packages_are_marked_as_typed_and_shipped(package: str) -> None:
     assert str(directory.relative_to(ROOT)) in shipped
 
 
-def test_every_module_says_what_it_is() -> None:
-    silent = [
+def test_every_module_has_a_docstring() -> None:
+    undocumented = [
         module.title
         for module in modules()
         if module.path.read_text().strip() and not module.path.read_text().lstrip().startswith(('"""', 'r"""'))
     ]
-    assert not silent, f"without a docstring at the top: {silent}"
+    assert not undocumented, f"without a docstring at the top: {undocumented}"
 
 
-def test_local_links_in_the_documents_lead_somewhere() -> None:
+def test_local_links_in_the_documents_resolve() -> None:
     broken = []
     for document in tracked_files(".md"):
         for target in re.findall(r"\]\(([^)#\s]+)(?:#[^)]*)?\)", document.read_text()):

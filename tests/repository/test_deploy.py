@@ -1,4 +1,4 @@
-"""What deploy/ gives people to install is accepted by the programs it is for, and fits the node that it installs."""
+"""The files in deploy/ are accepted by the programs that read them, and match the node's settings and metrics."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ from holdfast_cluster.config.loading import load
 from holdfast_cluster.config.rules import parse_members
 from holdfast_cluster.metrics.catalog import METRICS, Kind
 from tests.repository.sources import ROOT
-from tests.repository.test_metrics import of_the_process
+from tests.repository.test_metrics import process_metrics
 
 DEPLOY = ROOT / "deploy"
 DASHBOARD = DEPLOY / "grafana" / "holdfast.json"
 
 
-def accepted(*command: str | Path, cwd: Path = ROOT) -> None:
-    """By a program that comes with the development tools, or else by one of the machine."""
+def assert_accepted(*command: str | Path, cwd: Path = ROOT) -> None:
+    """Assert that a command succeeds. Its program is looked up in the virtual environment first, then on the PATH."""
     name = str(command[0])
     program = shutil.which(name, path=str(Path(sys.executable).parent)) or shutil.which(name)
     if program is None:
@@ -37,11 +37,11 @@ def accepted(*command: str | Path, cwd: Path = ROOT) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_the_settings_are_those_of_a_node() -> None:
+def test_the_node_accepts_the_example_configuration() -> None:
     assert load(DEPLOY / "holdfast.toml", {}).node.name == "node-1"
 
 
-def test_systemd_understands_the_unit() -> None:
+def test_systemd_accepts_the_unit() -> None:
     if shutil.which("systemd-analyze") is None:
         pytest.skip("systemd-analyze is not installed")
     done = subprocess.run(
@@ -49,19 +49,19 @@ def test_systemd_understands_the_unit() -> None:
         capture_output=True, text=True, timeout=60, check=False,
     )  # fmt: skip
     about_the_unit = [line for line in done.stderr.splitlines() if "holdfast.service" in line]
-    # The command is where the unit's head says to install it, which is not on this machine.
+    # The unit names the recommended installation path, which does not exist on this machine.
     assert [line for line in about_the_unit if "/opt/holdfast/bin/holdfast is not executable" not in line] == []
 
 
 # ---------------------------------------------------------------- containers
 
 
-def test_the_image_is_built_by_the_rules() -> None:
-    accepted("hadolint", DEPLOY / "docker" / "Dockerfile")
+def test_hadolint_accepts_the_dockerfile() -> None:
+    assert_accepted("hadolint", DEPLOY / "docker" / "Dockerfile")
 
 
 @pytest.mark.slow
-def test_the_image_is_given_all_that_the_package_is_made_of(tmp_path: Path) -> None:
+def test_the_docker_build_context_is_complete(tmp_path: Path) -> None:
     context = tmp_path / "context"
     for line in (ROOT / ".dockerignore").read_text().splitlines():
         if line.startswith("!"):
@@ -71,23 +71,23 @@ def test_the_image_is_given_all_that_the_package_is_made_of(tmp_path: Path) -> N
                 shutil.copytree(source, target, ignore=shutil.ignore_patterns("__pycache__"))
             else:
                 shutil.copy(source, target)
-    accepted("hatchling", "build", "--target", "wheel", "--directory", tmp_path, cwd=context)
+    assert_accepted("hatchling", "build", "--target", "wheel", "--directory", tmp_path, cwd=context)
     copied = re.findall(r"^COPY .*?(deploy/\S+)", (DEPLOY / "docker" / "Dockerfile").read_text(), re.MULTILINE)
     assert copied
     assert all((context / name).exists() for name in copied)
 
 
 def test_compose_accepts_the_three_nodes() -> None:
-    accepted("check-jsonschema", "--builtin-schema", "vendor.compose-spec", DEPLOY / "compose.yaml")
+    assert_accepted("check-jsonschema", "--builtin-schema", "vendor.compose-spec", DEPLOY / "compose.yaml")
 
 
 @pytest.mark.parametrize("name", ["holdfast", "app"])
 def test_kubernetes_accepts_the_manifests(name: str) -> None:
-    accepted("kubernetes-validate", "--strict", DEPLOY / "kubernetes" / f"{name}.yaml")
+    assert_accepted("kubernetes-validate", "--strict", DEPLOY / "kubernetes" / f"{name}.yaml")
 
 
-def test_the_names_of_services_are_no_settings() -> None:
-    """With service links, Kubernetes tells a pod of the Service holdfast by HOLDFAST_PORT and the like."""
+def test_kubernetes_service_links_are_disabled() -> None:
+    """With service links, Kubernetes would set variables such as HOLDFAST_PORT, which look like settings."""
     for name in ("holdfast", "app"):
         for document in yaml.safe_load_all((DEPLOY / "kubernetes" / f"{name}.yaml").read_text()):
             if "template" in document["spec"]:
@@ -95,7 +95,7 @@ def test_the_names_of_services_are_no_settings() -> None:
 
 
 def configured(environment: dict[str, str]) -> Config:
-    """By the image and by whoever starts it."""
+    """Return the configuration that results from the image's environment variables and these."""
     image = re.findall(r"(HOLDFAST_\w+)=(\S+)", (DEPLOY / "docker" / "Dockerfile").read_text())
     return load(env=dict(image) | environment)
 
@@ -106,7 +106,9 @@ def compose_nodes() -> list[Config]:
 
 
 def kubernetes_node(number: int, directory: Path) -> Config:
-    """As its pod would start it: the container's command is run, with a `holdfast` that tells what it is given."""
+    """Return the configuration of a pod, by running its container's command with a `holdfast` that prints its
+    environment.
+    """
     documents = list(yaml.safe_load_all((DEPLOY / "kubernetes" / "holdfast.yaml").read_text()))
     [stateful] = [document for document in documents if document["kind"] == "StatefulSet"]
     container = stateful["spec"]["template"]["spec"]["containers"][0]
@@ -114,11 +116,11 @@ def kubernetes_node(number: int, directory: Path) -> Config:
     given = {item["name"]: item.get("value", name).replace("$(HOLDFAST_NODE_NAME)", name) for item in container["env"]}
     (directory / "holdfast").write_text('#!/bin/sh\ntest "$*" = server && env\n')
     (directory / "holdfast").chmod(0o755)
-    told = subprocess.run(
+    printed = subprocess.run(
         container["command"], env=given | {"PATH": f"{directory}:/usr/bin:/bin"}, capture_output=True, text=True,
         check=True, timeout=10,
     )  # fmt: skip
-    return configured(dict(line.split("=", 1) for line in told.stdout.splitlines() if line.startswith("HOLDFAST_")))
+    return configured(dict(line.split("=", 1) for line in printed.stdout.splitlines() if line.startswith("HOLDFAST_")))
 
 
 def check_founders(configs: list[Config]) -> None:
@@ -146,8 +148,8 @@ def test_kubernetes_starts_one_cluster_that_can_grow(tmp_path: Path) -> None:
 
 
 def test_prometheus_accepts_configuration_and_alerts() -> None:
-    accepted("promtool", "check", "config", "prometheus.yml", cwd=DEPLOY / "prometheus")
-    accepted("promtool", "test", "rules", "alerts_test.yml", cwd=DEPLOY / "prometheus")
+    assert_accepted("promtool", "check", "config", "prometheus.yml", cwd=DEPLOY / "prometheus")
+    assert_accepted("promtool", "test", "rules", "alerts_test.yml", cwd=DEPLOY / "prometheus")
 
 
 def alerts() -> list[dict[str, Any]]:
@@ -164,11 +166,11 @@ def test_prometheus_accepts_the_queries_of_the_dashboard(tmp_path: Path) -> None
     queries = [query.replace("$__rate_interval", "5m").replace("$instance", ".*") for query in dashboard_queries()]
     rules = [{"record": f"panel:{number}", "expr": query} for number, query in enumerate(queries)]
     (tmp_path / "rules.yml").write_text(yaml.safe_dump({"groups": [{"name": "dashboard", "rules": rules}]}))
-    accepted("promtool", "check", "rules", tmp_path / "rules.yml")
+    assert_accepted("promtool", "check", "rules", tmp_path / "rules.yml")
 
 
 def series() -> Iterator[tuple[str, set[str]]]:
-    """Names as they can be asked for, with their labels."""
+    """Yield the name and the labels of each time series that can be queried."""
     for metric in METRICS:
         if metric.kind is Kind.HISTOGRAM:
             yield f"{metric.name}_bucket", {*metric.labels, "le"}
@@ -176,12 +178,12 @@ def series() -> Iterator[tuple[str, set[str]]]:
             yield f"{metric.name}_sum", set(metric.labels)
         else:
             yield metric.name, set(metric.labels)
-    for name, _, _ in of_the_process():
+    for name, _, _ in process_metrics():
         yield name, set()
 
 
 @pytest.mark.parametrize("query", [*(rule["expr"] for rule in alerts()), *dashboard_queries()])
-def test_queries_ask_for_what_exists(query: str) -> None:
+def test_queries_use_existing_metrics_and_labels(query: str) -> None:
     known = dict(series())
     asked = re.findall(r"\b((?:holdfast|process|python)_\w+)(?:\{([^}]*)\})?", query)
     assert asked or query.startswith("up{"), query
@@ -195,7 +197,7 @@ def test_queries_ask_for_what_exists(query: str) -> None:
     assert grouped <= labels | of_prometheus, query
 
 
-def test_alerts_lead_to_a_part_of_the_runbook() -> None:
+def test_each_alert_links_to_a_section_of_the_runbook() -> None:
     headings = re.findall(r"^#+ (.*)$", (ROOT / "docs" / "runbook.md").read_text(), re.MULTILINE)
     anchors = {re.sub(r"[^a-z0-9 -]", "", heading.lower()).replace(" ", "-") for heading in headings}
     for rule in alerts():

@@ -1,4 +1,4 @@
-"""What the documents show is there: python compiles and runs, marks are known. tests/system runs the rest for real."""
+"""The manual's Python code compiles and runs. tests/system/test_documents.py runs the blocks that need a node."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ ALL = [block for document in DOCUMENTS for block in blocks(document)]
 
 
 @pytest.mark.parametrize("block", ALL, ids=lambda block: block.place)
-def test_blocks_are_marked_in_a_way_that_means_something(block: Block) -> None:
+def test_the_mark_of_a_block_is_valid(block: Block) -> None:
     assert block.mark in MARKS, f"{block.place}: unknown mark {block.mark!r}"
-    assert block.mark != "skip" or len(block.argument) > 10, f"{block.place}: a skipped block says why"
+    assert block.mark != "skip" or len(block.argument) > 10, f"{block.place}: a skipped block needs a reason"
     if block.mark not in ("", "output"):
         assert block.language in CODE, f"{block.place}: {block.language} can't be {block.mark}"
 
@@ -28,7 +28,7 @@ def test_handlers_of_a_document_can_be_defined(document: Path) -> None:
     "block", [b for b in ALL if b.language == "python" and b.mark in ("", "file")], ids=lambda block: block.place
 )
 def test_python_runs(block: Block, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What stands under ``if __name__ == "__main__"`` is left to tests/system; files may import each other."""
+    """Code under ``if __name__ == "__main__"`` is left to tests/system. A document's files may import each other."""
     for file in blocks(block.document):
         if file.mark == "file":
             (tmp_path / file.argument).write_text(file.text)

@@ -1,4 +1,4 @@
-"""Who may import whom, and who may do IO: the table of docs/ARCHITECTURE.md, read from the imports themselves."""
+"""Checks the imports against the table of folders in docs/ARCHITECTURE.md, and that pure folders do no IO."""
 
 import asyncio
 import re
@@ -16,7 +16,7 @@ MAY_IMPORT = {
     "holdfast": {"holdfast_proto"},
 }
 
-# The folders of a package, lowest first: a folder imports only those before it.
+# The folders of each package, lowest first. A folder, with its subfolders, imports only the folders before it.
 FOLDERS = {
     "holdfast_log": "runtime raft network wal rejoin node public simulation",
     "holdfast_partition_processor": "model catalog legacy machine tables endpoints invoker leader simulation",
@@ -27,7 +27,7 @@ FOLDERS = {
     "holdfast": "_values _handler _client _log testing",
 }
 
-# Values in, values out: no clock, socket, file, thread or random source.
+# Folders that use no clock, socket, file, thread or random source.
 PURE = {
     "holdfast_log.raft",
     "holdfast_log.rejoin",
@@ -37,11 +37,12 @@ PURE = {
 }
 
 CLIENTS = "holdfast_cluster.sources"
-"""Programs beside the nodes: the only ones of the cluster's package that are made with the SDK, and who starts them."""
+"""The programs that run next to the nodes. In the cluster package, only they and their commands may import the SDK."""
 
 TESTING = "holdfast.testing"
-"""The one exception: it puts node and app together in a test's process, as `holdfast_cluster.node` does in a process of
-its own. So it may import everything, and nothing may import it."""
+"""The one exception: this package runs a node and an app inside a test's process. So it may import everything, and
+nothing may import it.
+"""
 
 IO_MODULES = {
     "asyncio", "concurrent", "grpc", "http", "httptools", "io", "lmdb", "multiprocessing", "os", "pathlib",
@@ -57,7 +58,7 @@ def top(name):
 
 
 def folder(module: Module) -> str:
-    """Empty for what lies in the package itself."""
+    """Return the top-level folder of a module; "" if the module is directly in its package."""
     return top(module.name) if module.path.parent != PACKAGES[module.package] else ""
 
 
@@ -78,7 +79,7 @@ def test_a_package_imports_only_those_below_it():
     assert not forbidden
 
 
-def test_only_programs_beside_the_nodes_are_made_with_the_sdk():
+def test_only_the_source_programs_import_the_sdk():
     users = {m.title for m in modules() if m.package == "holdfast_cluster" and "holdfast" in map(top, imports(m.path))}
     assert {title for title in users if not title.startswith(CLIENTS)} == {"holdfast_cluster.cli.sources.readers"}
 
@@ -88,7 +89,7 @@ def test_a_folder_imports_only_those_below_it(package):
     order = FOLDERS[package].split()
     known = {module.title: module for module in modules()}
     mine = [module for module in known.values() if module.package == package and folder(module)]
-    assert {folder(module) for module in mine} == set(order), "each folder has its place in the order"
+    assert {folder(module) for module in mine} == set(order), "FOLDERS must list every folder"
     upward = [
         f"{module.title} imports {name}"
         for module in mine
@@ -100,7 +101,7 @@ def test_a_folder_imports_only_those_below_it(package):
     assert not upward
 
 
-def test_no_modules_import_each_other_in_a_circle():
+def test_there_are_no_import_cycles():
     known = {module.title: module for module in modules()}
     left = {title: imports(module.path, at_run_time_only=True) & set(known) for title, module in known.items()}
     while left:
@@ -109,10 +110,10 @@ def test_no_modules_import_each_other_in_a_circle():
         if not ends:
             break
         left = {title: needed for title, needed in left.items() if title not in ends}
-    assert not left, f"in a circle, or between two: {sorted(left)}"
+    assert not left, f"these modules are in a cycle, or between two cycles: {sorted(left)}"
 
 
-def test_the_product_does_not_import_what_is_for_tests():
+def test_the_product_does_not_import_the_testing_package():
     users = [m.title for m in modules() if not is_testing(m.title) and any(map(is_testing, imports(m.path)))]
     assert not users, f"{TESTING} is for users' tests, but {users} import it"
 
@@ -128,7 +129,7 @@ def test_pure_folders_do_no_io():
 
 
 @pytest.mark.parametrize("library", ONE_FILE_ONLY)
-def test_only_one_file_imports(library):
+def test_a_library_is_imported_by_only_one_file(library):
     users = [module.title for module in modules() if library in {top(name) for name in imports(module.path)}]
     assert len(users) <= 1, f"{library} is imported by {users}; keep it behind one module"
 
@@ -145,7 +146,7 @@ def test_private_names_of_asyncio_stay_in_one_module():
     assert users == {"holdfast_proto.asyncio_internals"}
 
 
-def test_the_reader_of_imports_sees_every_form(tmp_path: Path):
+def test_every_form_of_import_is_found(tmp_path: Path):
     source = tmp_path / "sample.py"
     source.write_text(
         "import a.b\nfrom c import d\nfrom typing import TYPE_CHECKING\n"

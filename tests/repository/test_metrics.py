@@ -1,4 +1,4 @@
-"""docs/metrics.md lists exactly the metrics that exist. HOLDFAST_WRITE_DOCS=1 writes the table anew."""
+"""docs/metrics.md lists exactly the metrics that exist. HOLDFAST_WRITE_DOCS=1 regenerates the table."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ BEGIN = "<!-- metrics: written by tests/repository/test_metrics.py -->\n"
 END = "<!-- end of metrics -->\n"
 
 
-def of_the_process() -> list[tuple[str, str, str]]:
-    """Name, kind and meaning of what prometheus_client itself adds."""
+def process_metrics() -> list[tuple[str, str, str]]:
+    """Return the name, kind and description of each metric that prometheus_client adds by itself."""
     text = page([]).decode()
     meanings = dict(re.findall(r"^# HELP (\S+) (.*)$", text, re.MULTILINE))
     return [(name, kind, meanings[name]) for name, kind in re.findall(r"^# TYPE (\S+) (\S+)$", text, re.MULTILINE)]
@@ -26,11 +26,11 @@ def table() -> str:
     for metric in (*METRICS, *SOURCE_METRICS):
         labels = ", ".join(metric.labels)
         lines.append(f"| `{metric.name}` | {metric.kind.value} | {labels} | {metric.meaning} |")
-    lines += [f"| `{name}` | {kind} | | {meaning} |" for name, kind, meaning in of_the_process()]
+    lines += [f"| `{name}` | {kind} | | {meaning} |" for name, kind, meaning in process_metrics()]
     return "\n".join(lines) + "\n"
 
 
-def test_the_documented_metrics_are_those_that_exist() -> None:
+def test_the_documented_metrics_are_up_to_date() -> None:
     before, begin, rest = DOCUMENT.read_text().partition(BEGIN)
     listed, end, after = rest.partition(END)
     assert begin, f"{DOCUMENT} has lost the line {BEGIN}"

@@ -1,4 +1,4 @@
-"""docs/commands.md and docs/api.md are what the code says. HOLDFAST_WRITE_DOCS=1 writes them anew."""
+"""docs/commands.md and docs/api.md match the code. HOLDFAST_WRITE_DOCS=1 regenerates them."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.repository.sources import ROOT
 
 
 @pytest.mark.parametrize(("name", "page"), [("commands.md", cli_page), ("api.md", api_page)])
-def test_the_reference_is_fresh(name: str, page: Callable[[], str]) -> None:
+def test_the_reference_is_up_to_date(name: str, page: Callable[[], str]) -> None:
     document = ROOT / "docs" / name
     if os.environ.get("HOLDFAST_WRITE_DOCS"):
         document.write_text(page())

@@ -1,4 +1,4 @@
-"""docs/settings.md lists exactly the settings and limits that exist. HOLDFAST_WRITE_DOCS=1 writes the tables anew."""
+"""docs/settings.md lists exactly the settings and limits that exist. HOLDFAST_WRITE_DOCS=1 regenerates the tables."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def settings() -> str:
 
 
 def limits() -> str:
-    """The app and the node have the same ones, though neither imports the other."""
+    """Return the table of limits, after checking that the SDK and the node, which declare them separately, agree."""
     names = (
         ("key of a virtual object or workflow", wire.OBJECT_KEY_BYTES_MAX, catalog.KEY_BYTES_MAX),
         ("idempotency key", wire.IDEMPOTENCY_KEY_BYTES_MAX, catalog.IDEMPOTENCY_KEY_BYTES_MAX),
@@ -56,7 +56,7 @@ def limits() -> str:
 
 
 @pytest.mark.parametrize("part", [settings, limits])
-def test_the_page_says_what_is_so(part) -> None:
+def test_the_documented_table_is_up_to_date(part) -> None:
     begin = f"<!-- {part.__name__}: written by tests/repository/test_settings.py -->\n"
     end = f"<!-- end of {part.__name__} -->\n"
     before, begun, rest = DOCUMENT.read_text().partition(begin)

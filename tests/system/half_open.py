@@ -1,5 +1,6 @@
-"""A TCP proxy that can fall silent: connections stay open, and nothing goes through any more, as when a machine loses
-its power or a firewall its memory."""
+"""A TCP proxy that can make its connections half-open: they stay open but forward nothing, as when a machine loses
+power or a firewall drops its state.
+"""
 
 from __future__ import annotations
 
@@ -8,13 +9,13 @@ import threading
 
 
 class Proxy:
-    """Forwards what comes to ``port`` to a port of this machine, in a thread of its own."""
+    """Forwards connections from ``port`` to a local target port, in its own thread."""
 
     def __init__(self, target_port: int) -> None:
         self._target_port = target_port
         self._loop = asyncio.new_event_loop()
         self._pipes: set[asyncio.Task[None]] = set()
-        self._kept: list[asyncio.StreamWriter] = []  # so that nothing closes them
+        self._writers: list[asyncio.StreamWriter] = []  # references that prevent the writers from being closed
         server = self._loop.run_until_complete(asyncio.start_server(self._accept, "127.0.0.1", 0))
         self._server = server
         self.port: int = server.sockets[0].getsockname()[1]
@@ -23,14 +24,14 @@ class Proxy:
         self._thread.start()
 
     def fall_silent(self) -> None:
-        """On the connections that there are. New ones are served."""
+        """Stop forwarding on all existing connections. New connections are still forwarded."""
         asyncio.run_coroutine_threadsafe(self._cut(), self._loop).result(timeout=10)
 
     def close(self) -> None:
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
         self._server.close()
-        for writer in self._kept:
+        for writer in self._writers:
             writer.close()
         self._loop.run_until_complete(asyncio.sleep(0))
         self._loop.close()
@@ -42,10 +43,10 @@ class Proxy:
         self._pipes.clear()
 
     async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        there_reader, there_writer = await asyncio.open_connection("127.0.0.1", self._target_port)
+        target_reader, target_writer = await asyncio.open_connection("127.0.0.1", self._target_port)
         self.connections += 1
-        self._kept += [writer, there_writer]
-        for source, sink in ((reader, there_writer), (there_reader, writer)):
+        self._writers += [writer, target_writer]
+        for source, sink in ((reader, target_writer), (target_reader, writer)):
             self._pipes.add(asyncio.ensure_future(_pump(source, sink)))
 
 

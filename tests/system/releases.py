@@ -1,4 +1,4 @@
-"""The code of earlier releases, which work together with this one while a cluster or its apps are upgraded."""
+"""Provides the code of earlier releases, which runs next to this one while a cluster or its apps are upgraded."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""An endpoint made of raw bytes for a real node: it listens in a thread of the test and does what a script says."""
+"""A fake endpoint for a real node. It listens in a thread of the test, and sends the raw bytes of a script."""
 
 from __future__ import annotations
 
@@ -22,11 +22,15 @@ IMPATIENT = ep.Options(
 
 
 def manifest(options: ep.Options = OPTIONS, service: str = "greeter") -> ep.DiscoverResponse:
-    """A service, an object and a workflow, as the tests of the invoker have them."""
+    """Return a manifest with the service, object and workflow that the invoker's tests use.
+
+    An endpoint that lives for only one test needs its own ``service`` name, or it would receive the calls of later
+    tests.
+    """
     return ep.DiscoverResponse(
         min_protocol_version=6,
         max_protocol_version=6,
-        sdk="liar/1",
+        sdk="scripted/1",
         services=[
             ep.ServiceManifest(
                 name=service,
@@ -50,14 +54,14 @@ def manifest(options: ep.Options = OPTIONS, service: str = "greeter") -> ep.Disc
     )
 
 
-class Liar:
-    """See the module. `scripts` may be changed from the test's thread between two invocations."""
+class ScriptedEndpoint:
+    """Runs a `FakeEndpoint` in a thread. The test may change `scripts` between two invocations."""
 
     def __init__(self, answer: bytes, hello: ep.Hello | bytes | None) -> None:
         self._loop = asyncio.new_event_loop()
-        self._thread = threading.Thread(target=self._loop.run_forever, name="liar", daemon=True)
+        self._thread = threading.Thread(target=self._loop.run_forever, name="scripted-endpoint", daemon=True)
         self._thread.start()
-        self.endpoint = self.on_loop(_make(hello, answer))
+        self.endpoint = self.on_loop(_start(hello, answer))
 
     @property
     def address(self) -> str:
@@ -71,7 +75,7 @@ class Liar:
         return asyncio.run_coroutine_threadsafe(work, self._loop).result(timeout=60)
 
     def register(self, site: Site) -> admin_pb2.RegisterDeploymentResponse:
-        """Raises grpc.RpcError."""
+        """Register the endpoint with the site's node. Raise `grpc.RpcError` if the node refuses."""
         request = admin_pb2.RegisterDeploymentRequest(address=self.address)
         with site.admin() as admin:
             return admin.RegisterDeployment(request, timeout=60)
@@ -83,17 +87,19 @@ class Liar:
         self._loop.close()
 
 
-async def _make(hello: ep.Hello | bytes | None, answer: bytes) -> FakeEndpoint:
+async def _start(hello: ep.Hello | bytes | None, answer: bytes) -> FakeEndpoint:
     endpoint = FakeEndpoint(hello, answer)
     await endpoint.start()
     return endpoint
 
 
 @contextmanager
-def lying(answer: bytes | ep.DiscoverResponse, hello: ep.Hello | bytes | None = HELLO) -> Iterator[Liar]:
-    """``answer`` is its manifest, or any other bytes."""
-    liar = Liar(answer if isinstance(answer, bytes) else answer.SerializeToString(), hello)
+def scripted_endpoint(
+    answer: bytes | ep.DiscoverResponse, hello: ep.Hello | bytes | None = HELLO
+) -> Iterator[ScriptedEndpoint]:
+    """Run an endpoint that responds to discovery with this manifest, or with these arbitrary bytes."""
+    endpoint = ScriptedEndpoint(answer if isinstance(answer, bytes) else answer.SerializeToString(), hello)
     try:
-        yield liar
+        yield endpoint
     finally:
-        liar.close()
+        endpoint.close()

@@ -1,4 +1,4 @@
-"""The benchmark runs and prints the rows that it promises. How fast is not tested: machines differ."""
+"""Each benchmark runs and prints its documented rows. Speed is not tested, since machines differ."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ LOG_KEYS = {
 }  # fmt: skip
 
 
-def measured(benchmark: str) -> tuple[list[dict[str, Any]], str]:
-    """What ``benchmarks/NAME.py --json OPTIONS`` prints: its rows, and what it says beside them."""
+def run_benchmark(benchmark: str) -> tuple[list[dict[str, Any]], str]:
+    """Run ``benchmarks/NAME.py --json OPTIONS``, and return the rows and the standard error output."""
     name, *options = benchmark.split()
     command = [sys.executable, f"benchmarks/{name}.py", "--json", *options]
     ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=110, check=False)
@@ -36,7 +36,7 @@ def measured(benchmark: str) -> tuple[list[dict[str, Any]], str]:
 
 
 def test_log_prints_one_json_object_per_row() -> None:
-    rows, _ = measured("log --systems holdfast --seconds 0.4 --payload 128 1024 --outstanding 1 16")
+    rows, _ = run_benchmark("log --systems holdfast --seconds 0.4 --payload 128 1024 --outstanding 1 16")
     assert [(row["payload_bytes"], row["outstanding"]) for row in rows] == [(128, 1), (128, 16), (1024, 1), (1024, 16)]
     for row in rows:
         assert set(row) == LOG_KEYS
@@ -45,13 +45,13 @@ def test_log_prints_one_json_object_per_row() -> None:
 
 
 def test_log_failover_prints_its_row() -> None:
-    ((row,), _) = measured("log_failover --kills 2")
+    ((row,), _) = run_benchmark("log_failover --kills 2")
     assert row.keys() == {"kills", "median_gap_ms", "max_gap_ms", "appends_per_s"}
     assert 0 < row["median_gap_ms"] <= row["max_gap_ms"]
 
 
 def test_log_idle_prints_a_row_for_each_node() -> None:
-    rows, _ = measured("log_idle --groups 20 --seconds 0.5")
+    rows, _ = run_benchmark("log_idle --groups 20 --seconds 0.5")
     assert [row["node"] for row in rows] == ["node-1", "node-2", "node-3"]
     for row in rows:
         assert row["groups"] == 20
@@ -59,7 +59,7 @@ def test_log_idle_prints_a_row_for_each_node() -> None:
 
 
 def test_log_recovery_prints_a_row_for_each_size_of_record() -> None:
-    rows, _ = measured("log_recovery --mib 4")
+    rows, _ = run_benchmark("log_recovery --mib 4")
     assert [row["payload_bytes"] for row in rows] == [128, 65536]
     for row in rows:
         assert row.keys() == {"payload_bytes", "log_mb", "scan_mb_per_s", "start_s", "empty_start_s"}
@@ -69,13 +69,13 @@ def test_log_recovery_prints_a_row_for_each_size_of_record() -> None:
 
 def test_sources_prints_its_rows() -> None:
     pytest.importorskip("confluent_kafka", reason="make install brings it")
-    rows, _ = measured("sources --records 2000 --rounds 1")
+    rows, _ = run_benchmark("sources --records 2000 --rounds 1")
     assert [row["what"] for row in rows] == ["sends", "kafka", "outbox"]
     assert all(row["value"] > 0 for row in rows)
 
 
 def test_invoke_prints_one_json_object_per_row() -> None:
-    rows, _ = measured("invoke --stored-keys 2000 --seconds 0.3 --warm-up 0.1 --in-flight 1 16")
+    rows, _ = run_benchmark("invoke --stored-keys 2000 --seconds 0.3 --warm-up 0.1 --in-flight 1 16")
     assert len(rows) == 4 * 2 * 2, "workloads, transports, in flight"
     for row in rows:
         assert set(row) == KEYS
@@ -85,60 +85,62 @@ def test_invoke_prints_one_json_object_per_row() -> None:
 
 
 def test_apply_prints_a_row_for_each_workload() -> None:
-    rows, _ = measured("apply --invocations 64")
+    rows, _ = run_benchmark("apply --invocations 64")
     assert [row["workload"] for row in rows] == ["greet", "counter", "steps3", "call", "send", "sleep", "checkout"]
     for row in rows:
         assert row["us_per_invocation"] > 0
         assert row["us_with_store"] > 0
 
 
-def test_bulk_prints_a_row_for_each_thing_that_is_much_at_once() -> None:
-    rows, _ = measured("bulk --sends 500 --calls 50 --entries 200 --forgotten 300")
+def test_bulk_prints_a_row_for_each_operation() -> None:
+    rows, _ = run_benchmark("bulk --sends 500 --calls 50 --entries 200 --forgotten 300")
     assert [row["what"] for row in rows] == ["sends", "fan-out", "replay", "expiry", "purge", "calls meanwhile"]
     assert [row["count"] for row in rows[:-1]] == [500, 50, 200, 300, 800]
     for row in rows:
-        assert row["value"] > 0 or row["what"] == "expiry", "which may be over before the app says that all have ended"
+        assert row["value"] > 0 or row["what"] == "expiry", "expiry may finish before its measurement starts"
 
 
-def test_sleepers_are_woken_by_the_node_that_was_started_again() -> None:
-    rows = {row["what"]: row for row in measured("sleepers --sleepers 300 --wakes 100")[0]}
+def test_sleepers_prints_its_rows_across_a_restart() -> None:
+    rows = {row["what"]: row for row in run_benchmark("sleepers --sleepers 300 --wakes 100")[0]}
     assert list(rows) == ["parked", "memory", "mapped", "restart", "memory again", "mapped again", "wake"]
     assert rows["memory"]["value"] > 1
     assert rows["restart"]["value"] > 0
     assert rows["wake"]["count"] == 100
 
 
-def test_streams_lose_nothing_and_say_how_quick_they_are() -> None:
-    rows, _ = measured("streams --firsts 3 --items 2000")
+def test_streams_prints_latency_and_throughput() -> None:
+    rows, _ = run_benchmark("streams --firsts 3 --items 2000")
     assert [row["what"] for row in rows] == ["first", "first", "many", "cpu of the node", "cpu of the app"]
     assert rows[2]["count"] == 2_000
 
 
-def test_schedules_prints_a_row_for_what_they_cost() -> None:
-    rows = {row["what"]: row for row in measured("schedules --soon --schedules 300")[0]}
+def test_schedules_prints_its_rows() -> None:
+    rows = {row["what"]: row for row in run_benchmark("schedules --soon --schedules 300")[0]}
     assert rows["made"]["count"] == 300
     assert rows["runs"]["count"] == 30
     assert all(row["value"] > 0 for name, row in rows.items() if name != "memory")
 
 
 def test_failover_prints_its_row() -> None:
-    ((row,), _) = measured("failover --kills 1 --rounds 1 --seconds 0 1")
+    ((row,), _) = run_benchmark("failover --kills 1 --rounds 1 --seconds 0 1")
     assert row["kills"] == row["rounds"] == 1
     assert 0 < row["median_wait_ms"] == row["longest_wait_ms"]
     assert row["share_of_undisturbed"] > 0
 
 
-def test_peers_says_how_to_install_what_it_compares_with(tmp_path: Path) -> None:
-    (row,), said = measured(f"peers --peers {tmp_path} --workloads greet --seconds 0.3 --warm-up 0.1 --in-flight 1")
+def test_peers_explains_how_to_install_the_other_systems(tmp_path: Path) -> None:
+    (row,), stderr = run_benchmark(
+        f"peers --peers {tmp_path} --workloads greet --seconds 0.3 --warm-up 0.1 --in-flight 1"
+    )
     assert set(row) == {"system", "cpu_us", "times_by_cpu", "times_by_rate", *KEYS}
     assert row["system"] == "holdfast"
-    assert f"npm install --prefix {tmp_path}" in said
+    assert f"npm install --prefix {tmp_path}" in stderr
 
 
 def test_peers_runs_each_program_and_compares_with_another_environment() -> None:
     programs = ["checkout", "agent", "agentflow", "fanout", "approval", "hot", "large"]
     options = f"--systems holdfast --also {sys.prefix} --rounds 1 --seconds 0.3 --warm-up 0 --in-flight 4"
-    rows, _ = measured(f"peers {options} --workloads {' '.join(programs)}")
+    rows, _ = run_benchmark(f"peers {options} --workloads {' '.join(programs)}")
     assert [row["workload"] for row in rows[::2]] == programs
     for ours, other in zip(rows[::2], rows[1::2], strict=True):
         assert (ours["system"], other["system"]) == ("holdfast", sys.prefix)

@@ -1,4 +1,4 @@
-"""A disk that fails for good: the node ends at once, says which file it was, and acknowledges nothing after it."""
+"""After a permanent disk error the node exits at once, names the file, and acknowledges nothing more."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ FileDisk.write_synced = fails
 sys.argv[:] = ["holdfast", *sys.argv[2:]]
 main()
 """
-"""`holdfast server` whose disk fails once a certain file is there: no driver has to be talked into it."""
+"""Runs `holdfast server` with a disk that fails as soon as the file in the first argument exists."""
 
 
-def test_a_failing_disk_ends_the_node_and_loses_nothing_acknowledged(tmp_path: Path) -> None:
+def test_a_disk_error_stops_the_node_and_loses_nothing_acknowledged(tmp_path: Path) -> None:
     with create(tmp_path) as site:
         healthy, trigger = list(site.node.command), tmp_path / "the disk fails"
         site.node.command = [sys.executable, "-c", FAILING_NODE, str(trigger), *healthy[1:]]

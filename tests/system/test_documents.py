@@ -1,4 +1,4 @@
-"""The documents' commands and client programs, run against a real node that serves the documents' handlers."""
+"""Runs the manual's commands and client programs against a real node that serves the manual's handlers."""
 
 from __future__ import annotations
 
@@ -45,7 +45,9 @@ def test_commands_and_programs_of_a_document(document: Path, site: Site, tmp_pat
 
 
 def start(document: Path, site: Site, work: Path) -> list[processes.Process]:
-    """The node with the document's handlers: as the document itself starts them, or else by hand."""
+    """Start a node and the document's handlers, with the document's own background commands if it has any. Return the
+    processes of those commands.
+    """
     for block in blocks(document):
         if block.mark == "file":
             (work / block.argument).write_text(block.text)
@@ -67,7 +69,7 @@ def start(document: Path, site: Site, work: Path) -> list[processes.Process]:
 
 
 def run(block: Block, site: Site, work: Path, handlers_text: str) -> str:
-    """What the block prints. Well-known ports become the site's."""
+    """Run a block with the default ports replaced by those of the site, and return its output."""
     text = block.text
     for offset, port in enumerate((8080, 8081, 9070)):
         text = text.replace(f":{port}", f":{site.port + offset}")

@@ -1,4 +1,4 @@
-"""A full disk: new work is refused clearly, nothing acknowledged is lost, and it goes on when there is room again."""
+"""On a full disk the node refuses new work, loses nothing acknowledged, and recovers when space is freed."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
-DISK_MIB = 320  # room for two journal segments of 64 MiB and some tables, filled up by a ballast file
+DISK_MIB = 320  # enough for two WAL segments of 64 MiB and some tables; a ballast file fills the rest
 REQUESTS_MAX = 4_000
 PAYLOAD = "x" * 60_000
 
@@ -39,7 +39,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
         subprocess.run(["umount", "--lazy", str(mount)], check=True)
 
 
-def test_full_disk_refuses_work_keeps_what_it_has_and_recovers(small_disk: Path, tmp_path: Path) -> None:
+def test_a_full_disk_refuses_work_loses_nothing_and_recovers(small_disk: Path, tmp_path: Path) -> None:
     with create(small_disk) as site:
         site.node.log = tmp_path / "node.log"
         site.start_node()
@@ -50,10 +50,10 @@ def test_full_disk_refuses_work_keeps_what_it_has_and_recovers(small_disk: Path,
         assert "disk" in message.lower() or "full" in message.lower(), refusal
 
         health = site.client().request("GET", "/restate/health")
-        assert health.status == 200, "a node with a full disk goes on serving what needs no room"
+        assert health.status == 200, "requests that write nothing are still served"
 
         (small_disk / "ballast").unlink()
-        eventually(lambda: post(site, "other", "again")[0] == 200, "work is taken again once there is room")
+        eventually(lambda: post(site, "other", "again")[0] == 200, "work is accepted again once there is space")
 
         site.node.kill()
         site.start_node()
@@ -62,8 +62,9 @@ def test_full_disk_refuses_work_keeps_what_it_has_and_recovers(small_disk: Path,
 
 
 def fill(site: Site) -> tuple[int, tuple[int, str]]:
-    """Take the room away, then write until the node refuses. Returns how many writes were acknowledged, and the
-    status and message of the refusal."""
+    """Fill the disk, then write until the node refuses. Return the number of acknowledged writes, and the status and
+    message of the refusal.
+    """
     free = os.statvfs(site.directory).f_bavail * os.statvfs(site.directory).f_frsize
     with (site.directory / "ballast").open("wb") as ballast:
         ballast.write(b"\0" * max(0, free - 8 * 1024 * 1024))
@@ -71,11 +72,11 @@ def fill(site: Site) -> tuple[int, tuple[int, str]]:
         status, message = post(site, "last", f"{number} {PAYLOAD}")
         if status != 200:
             return number, (status, message)
-    raise AssertionError(f"{REQUESTS_MAX} writes of {len(PAYLOAD)} bytes went to a disk that has no room for them")
+    raise AssertionError(f"the full disk accepted {REQUESTS_MAX} writes of {len(PAYLOAD)} bytes")
 
 
 def post(site: Site, key: str, text: str) -> tuple[int, str]:
-    """One attempt, not retried, so that the refusal is seen."""
+    """Write once without retrying, and return the status and body of the response."""
     connection = http.client.HTTPConnection("127.0.0.1", site.port, timeout=60)
     try:
         connection.request("POST", f"/mailbox/{key}/put", json.dumps(text), {"content-type": "application/json"})

@@ -1,4 +1,4 @@
-"""A producer's records begin one invocation each, whichever nodes are killed, and however often it goes on anew."""
+"""Each record of a producer starts exactly one invocation, although nodes are killed and the producer resends."""
 
 from __future__ import annotations
 
@@ -21,16 +21,18 @@ from tests.waiting import eventually
 RECORDS = 6_000
 KEYS = 10
 BATCH = 20
-SENT_AGAIN = 50
+RESENT_RECORDS = 50
 SECONDS_MAX = 60.0
 
 
 class Producer:
-    """Goes on at another node when it loses one, some records before the last that it was told of."""
+    """Sends records in a thread. When it loses its node, it connects to the next one and resends some records that were
+    already acknowledged.
+    """
 
     def __init__(self, addresses: list[str]) -> None:
         self.acknowledged = -1
-        self.beginnings = 0
+        self.connections = 0
         self._addresses = addresses
         self._deadline = time.monotonic() + 4 * SECONDS_MAX
         self._allowed = 0
@@ -40,10 +42,10 @@ class Producer:
 
     @property
     def node(self) -> int:
-        """That it talks to."""
-        return (self.beginnings - 1) % len(self._addresses)
+        """The index of the node that the producer is connected to."""
+        return (self.connections - 1) % len(self._addresses)
 
-    def has(self, count: int) -> bool:
+    def has_acknowledged(self, count: int) -> bool:
         return self.acknowledged >= count
 
     def allow(self, count: int) -> None:
@@ -60,10 +62,12 @@ class Producer:
         for number in count():
             if self.acknowledged == RECORDS - 1 or time.monotonic() > self._deadline:
                 return
-            self.beginnings += 1
+            self.connections += 1
             with grpc.insecure_channel(self._addresses[number % len(self._addresses)]) as channel:
                 try:
-                    for answer in IngressStub(channel).Ingest(self._records(max(0, self.acknowledged - SENT_AGAIN))):
+                    for answer in IngressStub(channel).Ingest(
+                        self._records(max(0, self.acknowledged - RESENT_RECORDS))
+                    ):
                         self.acknowledged = max(self.acknowledged, answer.offset)
                 except grpc.RpcError as error:
                     print(f"after {self.acknowledged}: {error}")
@@ -84,12 +88,12 @@ class Producer:
 
 
 @pytest.mark.slow(20)
-def test_each_record_counts_once_whoever_is_killed(tmp_path: Path) -> None:
+def test_each_record_counts_once_while_nodes_are_killed(tmp_path: Path) -> None:
     with serving("tests.app", tmp_path) as (cluster, _):
         producer = Producer(cluster.grpc)
         for share in (1, 2, 3):
             producer.allow((share + 1) * RECORDS // 5)
-            eventually(partial(producer.has, share * RECORDS // 5), "some more records", SECONDS_MAX)
+            eventually(partial(producer.has_acknowledged, share * RECORDS // 5), "some more records", SECONDS_MAX)
             victim = producer.node if share == 1 else cluster.leader_of_most()
             cluster.nodes[victim].kill()
             cluster.nodes[victim].start()
@@ -98,4 +102,4 @@ def test_each_record_counts_once_whoever_is_killed(tmp_path: Path) -> None:
         producer.join()
         counted = [call(cluster.http[0], f"/counter/key-{key}/add", 0) for key in range(KEYS)]
         assert counted == [(200, RECORDS // KEYS)] * KEYS
-        assert producer.beginnings > 1, "it lost no node: nothing was tested"
+        assert producer.connections > 1, "the producer never lost its node, so nothing was tested"

@@ -1,7 +1,8 @@
-"""Leaders are killed, paused and stopped under calls that nobody repeats: no client sees an error, all count once.
+"""Leaders are killed, paused and stopped during calls that the clients never retry. No client sees an error, and each
+call counts once.
 
-The clients talk to nodes that nothing happens to, and use no idempotency key. So it is the nodes that find the next
-leader, and there the call that was begun.
+The clients call only unaffected nodes, and use no idempotency key. So the nodes themselves must find the next leader,
+and the call that was already started there.
 """
 
 from __future__ import annotations
@@ -29,20 +30,20 @@ PAUSE_SECONDS = 5.0
 
 
 class Callers:
-    """Threads that call, each the node that it is told to, and write down what they were answered."""
+    """Client threads that increment counters through the available nodes, and count the responses."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.answered: Counter[str] = Counter()
-        self.wrong: list[str] = []
+        self.errors: list[str] = []
         self._cluster = cluster
-        self._spared: set[int] = set()  # nodes that may be called
-        self._busy = [-1] * CLIENTS  # with which node
-        self._turn = threading.Condition()
+        self._available: set[int] = set()  # the nodes that may be called
+        self._busy = [-1] * CLIENTS  # the node that each client is calling; -1 for none
+        self._changed = threading.Condition()
         self._ended = False
         self._threads = [threading.Thread(target=self._run, args=(number,)) for number in range(CLIENTS)]
 
     def __enter__(self) -> Callers:
-        self._spared.update(range(len(self._cluster.nodes)))
+        self._available.update(range(len(self._cluster.nodes)))
         for thread in self._threads:
             thread.start()
         return self
@@ -53,37 +54,37 @@ class Callers:
             thread.join()
 
     @contextmanager
-    def keep_away_from(self, node: int) -> Iterator[None]:
-        with self._turn:
-            self._spared.discard(node)
-            assert self._turn.wait_for(lambda: node not in self._busy, SECONDS_MAX)
+    def avoiding(self, node: int) -> Iterator[None]:
+        with self._changed:
+            self._available.discard(node)
+            assert self._changed.wait_for(lambda: node not in self._busy, SECONDS_MAX)
         yield
-        with self._turn:
-            self._spared.add(node)
+        with self._changed:
+            self._available.add(node)
 
-    def go_on(self, count: int = 100) -> None:
-        """Wait until so many more calls are answered."""
+    def wait_for_responses(self, count: int = 100) -> None:
+        """Wait until this many more calls have succeeded."""
         wanted = self.answered.total() + count
-        eventually(lambda: bool(self.wrong) or self.answered.total() >= wanted, f"{count} more answers", SECONDS_MAX)
-        assert not self.wrong, self.wrong
+        eventually(lambda: bool(self.errors) or self.answered.total() >= wanted, f"{count} more answers", SECONDS_MAX)
+        assert not self.errors, self.errors
 
     def _run(self, number: int) -> None:
         key = f"key-{number % KEYS}"
-        while not self._ended and not self.wrong:
-            with self._turn:
-                node = self._busy[number] = sorted(self._spared)[number % len(self._spared)]
+        while not self._ended and not self.errors:
+            with self._changed:
+                node = self._busy[number] = sorted(self._available)[number % len(self._available)]
             try:
                 status, body = call(self._cluster.http[node], f"/counter/{key}/add", 1)
-                with self._turn:
+                with self._changed:
                     self.answered[key] += status == 200
                 if status != 200:
-                    self.wrong.append(f"{status} {body!r} from {self._cluster.names[node]}")
+                    self.errors.append(f"{status} {body!r} from {self._cluster.names[node]}")
             except (OSError, http.client.HTTPException) as error:
-                self.wrong.append(f"{error!r} from {self._cluster.names[node]}")
+                self.errors.append(f"{error!r} from {self._cluster.names[node]}")
             finally:
-                with self._turn:
+                with self._changed:
                     self._busy[number] = -1
-                    self._turn.notify_all()
+                    self._changed.notify_all()
 
 
 def call(address: str, path: str, body: object) -> tuple[int, object]:
@@ -100,48 +101,48 @@ def call(address: str, path: str, body: object) -> tuple[int, object]:
 
 
 @pytest.mark.slow(20)
-def test_leaders_that_vanish_cost_time_and_no_errors(tmp_path: Path) -> None:
+def test_leader_changes_cause_no_errors_and_no_duplicates(tmp_path: Path) -> None:
     with serving("tests.app", tmp_path) as (cluster, _):
         with Callers(cluster) as callers:
-            callers.go_on()
+            callers.wait_for_responses()
             _kill(cluster, callers)
             _pause(cluster, callers)
             for node in range(len(cluster.nodes)):
                 _restart(cluster, callers, node)
-            callers.go_on()
+            callers.wait_for_responses()
         counted = {key: call(cluster.http[0], f"/counter/{key}/add", 0) for key in callers.answered}
         assert counted == {key: (200, count) for key, count in callers.answered.items()}
 
 
 def _kill(cluster: Cluster, callers: Callers) -> None:
     leader = cluster.leader_of_most()
-    with callers.keep_away_from(leader):
+    with callers.avoiding(leader):
         cluster.nodes[leader].kill()
-        callers.go_on()
+        callers.wait_for_responses()
         cluster.nodes[leader].start()
         cluster.wait_until_ready([leader])
 
 
 def _pause(cluster: Cluster, callers: Callers) -> None:
-    """A leader that comes back says nothing from the past, neither to its own clients."""
+    """Pause a leader past an election. When it continues, it must not serve stale state, even to its own clients."""
     leader = cluster.leader_of_most()
-    with callers.keep_away_from(leader):
+    with callers.avoiding(leader):
         process = cluster.nodes[leader]
         os.kill(process.pid, signal.SIGSTOP)
         paused_at = time.monotonic()
-        callers.go_on()
+        callers.wait_for_responses()
         time.sleep(max(0.0, paused_at + PAUSE_SECONDS - time.monotonic()))
         before = callers.answered["key-0"]
         os.kill(process.pid, signal.SIGCONT)
         status, value = call(cluster.http[leader], "/counter/key-0/value", None)
         assert status == 200
         assert isinstance(value, int)
-        assert value >= before, "the leader that was paused answered from the past"
+        assert value >= before, "the paused leader returned stale state"
 
 
 def _restart(cluster: Cluster, callers: Callers, node: int) -> None:
-    with callers.keep_away_from(node):
+    with callers.avoiding(node):
         cluster.nodes[node].stop()
-        callers.go_on(50)
+        callers.wait_for_responses(50)
         cluster.nodes[node].start()
         cluster.wait_until_ready([node])

@@ -1,7 +1,7 @@
-"""Leaders are killed while many calls wait for three places: never more than three are at work, and all are done.
+"""Leaders are killed while many calls wait for three permits. No more than three run at once, and all complete.
 
-A third of the calls go to a service, whose calls live where their limit is kept; a third to objects in all partitions,
-whose places come and go by messages; and of the others only a step is limited.
+A third of the calls go to a service, whose invocations are in the same partition as their limit. A third go to objects
+in all partitions, whose permits travel as messages. In the last third, only a step is limited.
 """
 
 from __future__ import annotations
@@ -23,22 +23,22 @@ SENDERS = 30
 """Concurrent clients. A single one could be too slow to make calls queue up."""
 
 
-def send(cluster: Cluster, path: str, who: str) -> None:
-    """To whichever node takes it; the same again is the same call."""
+def send(cluster: Cluster, path: str, name: str) -> None:
+    """Send a call, trying one node after another. The idempotency key makes that safe."""
     until = time.monotonic() + 60
-    headers = {"content-type": "application/json", "idempotency-key": who}
+    headers = {"content-type": "application/json", "idempotency-key": name}
     number = 0
     while True:
         connection = http.client.HTTPConnection(cluster.http[number % 3], timeout=10)
         try:
-            connection.request("POST", f"/{path}/send", json.dumps(who), headers)
+            connection.request("POST", f"/{path}/send", json.dumps(name), headers)
             if connection.getresponse().status < 300:
                 return
         except (OSError, http.client.HTTPException):
             pass
         finally:
             connection.close()
-        assert time.monotonic() < until, who
+        assert time.monotonic() < until, name
         number += 1
 
 
@@ -47,13 +47,13 @@ def ended(effects: Path) -> set[str]:
     return {line[2:] for line in lines if line.startswith("!")}
 
 
-def most_at_work(effects: Path, kind: str) -> int:
+def peak_concurrency(effects: Path, kind: str) -> int:
     running: dict[str, int] = {}
     most = 0
     for line in effects.read_text().splitlines():
-        mark, who = line[0], line[2:]
-        if who.startswith(kind) and mark != "!":
-            running[who] = running.get(who, 0) + (1 if mark == "+" else -1)
+        mark, name = line[0], line[2:]
+        if name.startswith(kind) and mark != "!":
+            running[name] = running.get(name, 0) + (1 if mark == "+" else -1)
             most = max(most, sum(count > 0 for count in running.values()))
     return most
 
@@ -70,11 +70,11 @@ def test_limits_hold_while_leaders_die(tmp_path: Path) -> None:
         with ThreadPoolExecutor(SENDERS) as threads:
             list(threads.map(send_call, range(CALLS)))
         for part in (4, 2):
-            eventually(lambda part=part: len(ended(effects)) > CALLS // part, f"a {part}th is done", 120)
+            eventually(lambda part=part: len(ended(effects)) > CALLS // part, f"1/{part} of the calls is done", 120)
             leader = cluster.leader_of_most()
             cluster.nodes[leader].kill()
             cluster.nodes[leader].start()
             cluster.wait_until_ready([leader])
         eventually(lambda: len(ended(effects)) == CALLS, "all are done", 120)
         for kind in "wds":
-            assert most_at_work(effects, kind) == LIMIT, kind
+            assert peak_concurrency(effects, kind) == LIMIT, kind

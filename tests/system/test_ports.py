@@ -1,4 +1,4 @@
-"""The ports that tests, demo and benchmarks give to their nodes: nobody else's, also when many look at once."""
+"""`free_ports` never returns the same ports twice, even to processes that call it at the same time."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 from examples.demo import processes
 from examples.demo.processes import PORTS_PER_BLOCK, ROOT, free_ports
 
-LOOK = """
+PROGRAM = """
 import sys
 from examples.demo.processes import free_ports
 print(*(free_ports(8) for _ in range(20)), flush=True)
@@ -19,10 +19,10 @@ sys.stdin.read()
 """
 
 
-def test_programs_that_look_at_the_same_time_find_different_ports() -> None:
+def test_concurrent_processes_get_different_ports() -> None:
     programs = [
         subprocess.Popen(
-            [sys.executable, "-c", LOOK], cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+            [sys.executable, "-c", PROGRAM], cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
         )
         for _ in range(3)
     ]

@@ -1,5 +1,6 @@
-"""What handlers may do and what they are promised, each against a real node and app: as it is, and replayed at every
-wait. The handlers are in `tests.system.model`."""
+"""Tests the programming model against a real node and app. Each test runs twice: normally, and with the handler
+replayed at every wait. The handlers are in `tests.system.model`.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +39,7 @@ def call(site: Site, service: str, handler: str, body: Any = None, key: str = ""
 
 
 def marks(site: Site, name: str) -> list[float]:
-    """When a step of that name ran."""
+    """Return the times at which `mark` was called with this name."""
     path = site.directory / name
     return [float(line) for line in path.read_text().split()] if path.exists() else []
 
@@ -69,14 +70,14 @@ RESULTS: list[tuple[str, str, Any, Any]] = [
 
 
 @pytest.mark.parametrize(("service", "handler", "body", "result"), RESULTS, ids=[f"{r[0]}-{r[1]}" for r in RESULTS])
-def test_a_handler_gives_the_same_result_live_and_replayed(
+def test_a_handler_returns_the_same_result_live_and_replayed(
     site: Site, suffix: str, service: str, handler: str, body: Any, result: Any
 ) -> None:
     if body == "{unique}":
         body = f"{service}-{handler}{suffix}"
     if (handler, body) == ("optional", None):
         answer = site.client().request("POST", f"/{service}{suffix}/{handler}")
-        assert answer.status == 400, "a body that says null is not the same as none"
+        assert answer.status == 400, "a missing body is not the same as a body of null"
         return
     assert call(site, service + suffix, handler, body) == result
 
@@ -84,19 +85,19 @@ def test_a_handler_gives_the_same_result_live_and_replayed(
 # ---------------------------------------------------------------- steps
 
 
-def test_a_step_that_is_recorded_never_runs_again(site: Site, suffix: str) -> None:
+def test_a_recorded_step_never_runs_again(site: Site, suffix: str) -> None:
     name = f"once{suffix}"
     assert call(site, f"steps{suffix}", "once", name) == [1, 1]
     assert len(marks(site, f"{name}-1")) == len(marks(site, f"{name}-2")) == 1
 
 
-def test_a_step_that_raises_is_retried_and_those_before_it_are_not(site: Site, suffix: str) -> None:
+def test_a_failing_step_is_retried_without_repeating_earlier_steps(site: Site, suffix: str) -> None:
     name = f"retried{suffix}"
     assert call(site, f"steps{suffix}", "retried", name) == 103
     assert len(marks(site, f"{name}-before")) == 1
 
 
-def test_a_steps_policy_backs_off_exponentially(site: Site, suffix: str) -> None:
+def test_the_retries_of_a_step_back_off_exponentially(site: Site, suffix: str) -> None:
     name = f"policy{suffix}"
     assert call(site, f"steps{suffix}", "policy", {"name": name, "attempts": 4}) == 4
     at = marks(site, name)
@@ -104,7 +105,7 @@ def test_a_steps_policy_backs_off_exponentially(site: Site, suffix: str) -> None
     assert all(pause >= least for pause, least in zip(pauses, (0.05, 0.1, 0.2), strict=True)), pauses
 
 
-def test_a_policy_that_is_used_up_is_a_terminal_error_that_says_why(site: Site, suffix: str) -> None:
+def test_an_exhausted_retry_policy_raises_a_terminal_error_with_the_cause(site: Site, suffix: str) -> None:
     name = f"used-up{suffix}"
     answer = site.client().request("POST", f"/steps{suffix}/policy", {"name": name, "attempts": 3})
     assert answer.status == 500
@@ -113,7 +114,7 @@ def test_a_policy_that_is_used_up_is_a_terminal_error_that_says_why(site: Site, 
     assert len(marks(site, name)) == 3
 
 
-def test_a_steps_retries_do_not_repeat_the_step_beside_it(site: Site, suffix: str) -> None:
+def test_the_retries_of_a_step_do_not_repeat_a_concurrent_step(site: Site, suffix: str) -> None:
     assert call(site, f"steps{suffix}", "policy_beside", f"beside{suffix}") == [4, 1]
 
 
@@ -136,7 +137,7 @@ def status(site: Site, invocation: str) -> int:
 def test_an_invocation_that_always_fails_backs_off_and_is_paused(site: Site, suffix: str) -> None:
     name = f"poison{suffix}"
     invocation = site.send(f"/steps{suffix}/poison", name)
-    eventually(lambda: status(site, invocation) == admin_pb2.PAUSED, "its attempts are used up")
+    eventually(lambda: status(site, invocation) == admin_pb2.PAUSED, "its attempts are exhausted")
     found = site.invocation(invocation)
     assert found.last_failure == f"ValueError: run 5 of {name} fails"
     at = marks(site, name)
@@ -146,20 +147,20 @@ def test_an_invocation_that_always_fails_backs_off_and_is_paused(site: Site, suf
     assert site.attach(invocation).status == 409
 
 
-def test_an_invocation_is_given_up_when_its_policy_says_so(site: Site, suffix: str) -> None:
+def test_an_invocation_is_killed_after_its_last_attempt_if_configured(site: Site, suffix: str) -> None:
     answer = site.client().request("POST", f"/steps{suffix}/poison_killed", f"given-up{suffix}")
     assert answer.status == 500
     assert b"run 5 of given-up" in answer.body
-    assert b"Traceback" not in answer.body, "callers need not know our files"
+    assert b"Traceback" not in answer.body, "callers don't see the app's stack trace"
 
 
-def test_retries_count_from_zero_again_after_progress(site: Site, suffix: str) -> None:
+def test_progress_resets_the_retry_count(site: Site, suffix: str) -> None:
     assert call(site, f"steps{suffix}", "progresses", f"progress{suffix}") == 8
 
 
-def test_an_invocation_that_waits_is_suspended_and_goes_on_after_both_processes_were_killed(site: Site) -> None:
+def test_a_suspended_invocation_resumes_after_node_and_app_were_killed(site: Site) -> None:
     invocation = site.send("/calls_replayed/awaits_outside", "suspended")
-    eventually(lambda: status(site, invocation) == admin_pb2.SUSPENDED, "it left memory")
+    eventually(lambda: status(site, invocation) == admin_pb2.SUSPENDED, "the invocation is suspended")
     assert site.invocation(invocation).waiting_for
     for process in (site.endpoints[0], site.node):
         process.kill()
@@ -171,11 +172,11 @@ def test_an_invocation_that_waits_is_suspended_and_goes_on_after_both_processes_
     assert (answer.status, answer.json()) == (200, "back")
 
 
-def test_a_kill_ends_it_at_once_with_its_children_and_runs_no_code(site: Site, suffix: str) -> None:
+def test_a_kill_ends_an_invocation_and_its_children_without_running_code(site: Site, suffix: str) -> None:
     name = f"kill{suffix}"
     invocation = site.send(f"/calls{suffix}/saga", name)
-    eventually(lambda: bool(marks(site, f"{name}-reserved")), "it is under way")
-    eventually(lambda: bool(children(site, f"calls{suffix}", "forever", invocation)), "the child is, too")
+    eventually(lambda: bool(marks(site, f"{name}-reserved")), "the saga has started")
+    eventually(lambda: bool(children(site, f"calls{suffix}", "forever", invocation)), "its child has started")
     (child,) = children(site, f"calls{suffix}", "forever", invocation)
     site.kill_invocation(invocation)
     for each in (invocation, child):
@@ -211,7 +212,7 @@ def test_cancelling_reaches_the_child_first_and_lets_both_clean_up(site: Site, s
 
 
 def test_headers_reach_the_callee(site: Site, suffix: str) -> None:
-    assert call(site, f"calls{suffix}", "told", "because") == ["because", None]
+    assert call(site, f"calls{suffix}", "passes_header", "because") == ["because", None]
 
 
 # ---------------------------------------------------------------- cancel and kill
@@ -224,7 +225,7 @@ WAITING = [
 
 @pytest.mark.parametrize("how", ["cancel", "kill"])
 @pytest.mark.parametrize("path", WAITING)
-def test_whatever_an_invocation_waits_for_it_can_be_ended(site: Site, suffix: str, path: str, how: str) -> None:
+def test_a_waiting_invocation_can_be_cancelled_or_killed(site: Site, suffix: str, path: str, how: str) -> None:
     service, _, handler = path.partition("/")
     name = f"{handler.rpartition('/')[2]}-{how}{suffix}"
     invocation = site.send(f"/{service}{suffix}/{handler.replace('key', name)}", name)
@@ -233,8 +234,8 @@ def test_whatever_an_invocation_waits_for_it_can_be_ended(site: Site, suffix: st
 
 
 @pytest.mark.parametrize("how", ["cancel", "kill"])
-def test_what_has_not_begun_is_ended_without_running(site: Site, suffix: str, how: str) -> None:
-    """A delayed one, and one behind another of the same key; the one behind that is next."""
+def test_a_queued_or_delayed_invocation_is_ended_without_running(site: Site, suffix: str, how: str) -> None:
+    """When the queued invocation and the one before it have ended, the next one in the queue runs."""
     key = f"queue-{how}{suffix}"
     first = site.send(f"/plain{suffix}/{key}/in_thread", f"{key}-1")
     eventually(lambda: bool(marks(site, f"{key}-1")), "the first runs")
@@ -266,12 +267,12 @@ def test_state_is_read_written_listed_and_cleared(site: Site, suffix: str) -> No
     assert result == [["model", "plain", "raw"], ["x"], None, [0, 255], "m", None, [], f"shuffle{suffix}"]
 
 
-def test_state_that_was_written_stays_when_the_handler_fails_after_it(site: Site, suffix: str) -> None:
-    assert call(site, f"cell{suffix}", "keeps_what_was_set", f"kept{suffix}", key=f"kept{suffix}") == 1
+def test_state_written_before_a_failed_attempt_is_retained(site: Site, suffix: str) -> None:
+    assert call(site, f"cell{suffix}", "fails_after_write", f"kept{suffix}", key=f"kept{suffix}") == 1
     assert len(marks(site, f"kept{suffix}")) == 3
 
 
-def test_plain_functions_can_do_all_that_async_ones_can(site: Site, suffix: str) -> None:
+def test_a_synchronous_handler_can_use_every_operation(site: Site, suffix: str) -> None:
     name = f"plain{suffix}"
     result = call(site, f"plain{suffix}", "everything", name, key=name)
     assert result == [2, 3, 1, name, 418, "yes", 1, ["count"], name]
@@ -281,7 +282,7 @@ def test_plain_functions_can_do_all_that_async_ones_can(site: Site, suffix: str)
 # ---------------------------------------------------------------- workflows
 
 
-def test_a_workflow_runs_once_and_is_talked_to_by_promises(site: Site, suffix: str) -> None:
+def test_a_workflow_runs_once_and_receives_values_through_promises(site: Site, suffix: str) -> None:
     key = f"flow{suffix}"
     sent = site.client().request("POST", f"/flow{suffix}/{key}/main/send", "")
     assert sent.status == 202
@@ -299,7 +300,7 @@ def test_a_workflow_runs_once_and_is_talked_to_by_promises(site: Site, suffix: s
     assert len(marks(site, f"main-{key}")) == 1
 
 
-def test_a_promise_may_be_rejected_before_anybody_waits_for_it(site: Site, suffix: str) -> None:
+def test_a_promise_can_be_rejected_before_it_is_awaited(site: Site, suffix: str) -> None:
     key = f"refused{suffix}"
     call(site, f"flow{suffix}", "refuse_it", "no money", key=key)
     answer = site.client().request("POST", f"/flow{suffix}/{key}/main", "")
@@ -307,8 +308,8 @@ def test_a_promise_may_be_rejected_before_anybody_waits_for_it(site: Site, suffi
     assert b"no money" in answer.body
 
 
-def test_the_replayed_services_really_were_suspended(site: Site) -> None:
-    """Else half of this module would test nothing."""
+def test_the_replayed_services_are_really_suspended(site: Site) -> None:
+    """Otherwise half of this module would test nothing."""
     invocation = site.send("/steps_replayed/once", "proof")
     site.attach(invocation)
     assert site.invocation(invocation).attempt >= 5

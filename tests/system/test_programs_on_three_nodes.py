@@ -1,5 +1,5 @@
-"""Programs of the whole programming model on three nodes, while app and nodes are killed: they give and leave behind
-what the model says.
+"""Random programs that cover the whole programming model run on three nodes while the app and the nodes are killed.
+Their results and final state must match the model.
 
 A failure prints the seed: ``HOLDFAST_SEED=123 pytest tests/system/test_programs_on_three_nodes.py``.
 """
@@ -33,9 +33,7 @@ SECONDS_MAX = 80.0
 
 @short_and_long("kills", 2, 4)
 @pytest.mark.parametrize("replay", [False, True], ids=["live", "replayed"])
-async def test_programs_do_what_the_model_says_whoever_is_killed_under_them(
-    tmp_path: Path, replay: bool, kills: int
-) -> None:
+async def test_programs_match_the_model_while_processes_are_killed(tmp_path: Path, replay: bool, kills: int) -> None:
     seed = int(os.environ.get("HOLDFAST_SEED", "0")) or Random().randrange(1, 1_000_000)
     print(f"HOLDFAST_SEED={seed}")
     rng = Random(seed)
@@ -63,8 +61,8 @@ async def test_programs_do_what_the_model_says_whoever_is_killed_under_them(
                 await asyncio.to_thread(cluster.wait_until_ready, range(len(cluster.nodes)))
             for program, result, wanted in zip(programs, await work, expected, strict=True):
                 assert result == wanted, f"{program} gave {result} instead of {wanted}"
-            async with asyncio.timeout(SECONDS_MAX):  # what was only sent may still run
-                while (counts := await held(client)) != world.counts:
+            async with asyncio.timeout(SECONDS_MAX):  # one-way calls may still be running
+                while (counts := await stored_counts(client)) != world.counts:
                     print(f"too much: {counts - world.counts}, too little: {world.counts - counts}")
                     await asyncio.sleep(0.5)
 
@@ -85,7 +83,7 @@ def running(directory: Path, **environment: str) -> Iterator[tuple[Cluster, Proc
         print(cluster.logs())
 
 
-async def held(client: Client) -> Counter[tuple[int, str]]:
+async def stored_counts(client: Client) -> Counter[tuple[int, str]]:
     objects = [(layer, f"k{key}") for layer in range(len(layers)) for key in range(KEYS)]
     counts = await asyncio.gather(*(client.call(layers[layer].look[key]) for layer, key in objects))
     return Counter({which: count for which, count in zip(objects, counts, strict=True) if count})

@@ -1,4 +1,4 @@
-"""A real node and endpoints that send what they should not: at registration, on a stream, on the session."""
+"""A real node survives endpoints that violate the protocol at registration, on a stream or on the session."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from holdfast_proto.framing import MessageType as M
 from tests.partition_processor.invoker.fake_endpoint import Connection, Script, Seen, end, error, output
 from tests.partition_processor.invoker.test_hostile_endpoints import BAD_FRAMES
 from tests.system import misbehaving_app
-from tests.system.scripted_endpoint import IMPATIENT, Liar, lying, manifest
+from tests.system.scripted_endpoint import IMPATIENT, ScriptedEndpoint, manifest, scripted_endpoint
 from tests.system.site import Site, create
 from tests.waiting import eventually
 
@@ -35,13 +35,13 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
 
 
 @pytest.fixture(scope="module")
-def liar(site: Site) -> Iterator[Liar]:
-    with lying(manifest()) as made:
+def endpoint(site: Site) -> Iterator[ScriptedEndpoint]:
+    with scripted_endpoint(manifest()) as made:
         made.register(site)
         yield made
 
 
-def assert_others_are_fine(site: Site) -> None:
+def assert_other_calls_succeed(site: Site) -> None:
     assert site.call("/misbehaving/fine", "Ada") == "fine, Ada"
 
 
@@ -60,11 +60,11 @@ def wait_for_failure(site: Site, invocation: str, words: str) -> str:
     return failures[-1]
 
 
-def until(lies: threading.Event, script: Script) -> Script:
-    """Misbehave as long as ``lies`` is set, then greet."""
+def while_set(misbehaves: threading.Event, script: Script) -> Script:
+    """Return a script that runs ``script`` while the event is set, and completes the invocation afterwards."""
 
     async def either(connection: Connection, seen: Seen) -> None:
-        if lies.is_set():
+        if misbehaves.is_set():
             await script(connection, seen)
         else:
             await connection.send((seen.id, output() + end()))
@@ -72,16 +72,20 @@ def until(lies: threading.Event, script: Script) -> Script:
     return either
 
 
-def assert_survives(site: Site, liar: Liar, script: Script, words: str, service: str = "greeter") -> None:
-    """While the endpoint lies the invocation is retried, with ``words`` to be seen, and others go on; then it ends."""
-    lies = threading.Event()
-    lies.set()
-    liar.scripts["bad"] = until(lies, script)
+def assert_survives(
+    site: Site, endpoint: ScriptedEndpoint, script: Script, words: str, service: str = "greeter"
+) -> None:
+    """Check that an invocation that runs ``script`` is retried and reports ``words``, that other calls succeed
+    meanwhile, and that the invocation completes once the endpoint behaves.
+    """
+    misbehaves = threading.Event()
+    misbehaves.set()
+    endpoint.scripts["bad"] = while_set(misbehaves, script)
     invocation = site.send(f"/{service}/bad")
     wait_for_failure(site, invocation, words)
-    assert_others_are_fine(site)
+    assert_other_calls_succeed(site)
     assert site.client().request("POST", f"/{service}/greet").status == 200, "other calls to this endpoint succeed too"
-    lies.clear()
+    misbehaves.clear()
     assert site.result(invocation) == "done"
 
 
@@ -89,13 +93,13 @@ def assert_survives(site: Site, liar: Liar, script: Script, words: str, service:
 
 
 @pytest.mark.parametrize("name", BAD_FRAMES)
-def test_bad_frames_cost_their_attempt_and_nothing_else(site: Site, liar: Liar, name: str) -> None:
+def test_a_bad_frame_fails_only_its_attempt(site: Site, endpoint: ScriptedEndpoint, name: str) -> None:
     data, words = BAD_FRAMES[name]
 
     async def bad(connection: Connection, seen: Seen) -> None:
         await connection.send((seen.id, data))
 
-    assert_survives(site, liar, bad, words)
+    assert_survives(site, endpoint, bad, words)
 
 
 async def oversize_frame(connection: Connection, seen: Seen) -> None:
@@ -123,8 +127,8 @@ async def hangs_up(connection: Connection, seen: Seen) -> None:
     raise ConnectionAbortedError("gone")
 
 
-async def answers_for_others(connection: Connection, seen: Seen) -> None:
-    """What belongs to streams that were never opened, or are over, is nobody's; this one then fails."""
+async def frames_for_unknown_streams(connection: Connection, seen: Seen) -> None:
+    """Send frames for a stream that was never opened, which the node must ignore. Then fail this attempt."""
     await connection.send((seen.id + 1_000, output() + end()), (seen.id + 1_000, b"junk"))
     await connection.send((seen.id, error("that was for others")))
 
@@ -147,34 +151,34 @@ async def huge_error(connection: Connection, seen: Seen) -> None:
         (garbage_on_the_session, "garbage on stream 0"),
         (counts_that_differ, "2 stream ids for 1 pieces"),
         (hangs_up, "gone"),
-        (answers_for_others, "that was for others"),
+        (frames_for_unknown_streams, "that was for others"),
         (resets, "too busy"),
         (huge_error, "huge huge"),
     ],
     ids=lambda value: value.__name__ if callable(value) else "",
 )
-def test_whatever_comes_over_a_session_the_invocation_is_retried(
-    site: Site, liar: Liar, script: Script, words: str
+def test_an_invocation_is_retried_after_any_violation_on_its_session(
+    site: Site, endpoint: ScriptedEndpoint, script: Script, words: str
 ) -> None:
-    assert_survives(site, liar, script, words)
+    assert_survives(site, endpoint, script, words)
 
 
 # ---------------------------------------------------------------- silence
 
 
-async def says_nothing(connection: Connection, seen: Seen) -> None:
-    """The stream is open, and nothing comes."""
+async def sends_nothing(connection: Connection, seen: Seen) -> None:
+    """Leave the stream open without sending anything."""
 
 
 async def leaves_its_output_without_end(connection: Connection, seen: Seen) -> None:
     await connection.send((seen.id, output()))
 
 
-@pytest.mark.parametrize("script", [says_nothing, leaves_its_output_without_end])
-def test_silence_on_a_stream_is_cut_off_and_retried(site: Site, script: Script) -> None:
-    with lying(manifest(IMPATIENT, "impatient")) as impatient:
+@pytest.mark.parametrize("script", [sends_nothing, leaves_its_output_without_end])
+def test_a_silent_stream_times_out_and_is_retried(site: Site, script: Script) -> None:
+    with scripted_endpoint(manifest(IMPATIENT, "silent")) as impatient:
         impatient.register(site)
-        assert_survives(site, impatient, script, "the endpoint did not suspend", "impatient")
+        assert_survives(site, impatient, script, "the endpoint did not suspend", "silent")
 
 
 @pytest.mark.parametrize(
@@ -186,14 +190,14 @@ def test_silence_on_a_stream_is_cut_off_and_retried(site: Site, script: Script) 
         (ep.Hello(session_version=1), "gives no credit"),
     ],
 )
-def test_an_endpoint_without_a_right_hello_is_named_and_tried_again(
+def test_an_endpoint_without_a_valid_hello_is_reported_and_retried(
     site: Site, hello: ep.Hello | bytes | None, words: str
 ) -> None:
-    with lying(manifest(service="unready"), hello) as liar:
-        liar.register(site)
+    with scripted_endpoint(manifest(service="unready"), hello) as endpoint:
+        endpoint.register(site)
         invocation = site.send("/unready/greet")
-        assert liar.address in wait_for_failure(site, invocation, words)
-        assert_others_are_fine(site)
+        assert endpoint.address in wait_for_failure(site, invocation, words)
+        assert_other_calls_succeed(site)
         site.kill_invocation(invocation)
         assert site.attach(invocation).status == 409
 
@@ -205,7 +209,7 @@ def without_services(answer: ep.DiscoverResponse) -> None:
     del answer.services[:]
 
 
-def twice_the_same(answer: ep.DiscoverResponse) -> None:
+def duplicate_service(answer: ep.DiscoverResponse) -> None:
     answer.services.append(answer.services[0])
 
 
@@ -229,9 +233,9 @@ def bad_option(answer: ep.DiscoverResponse) -> None:
     answer.services[0].options.retry_factor = 0.5
 
 
-LIES: dict[str, tuple[Callable[[ep.DiscoverResponse], None], str]] = {
+INVALID_MANIFESTS: dict[str, tuple[Callable[[ep.DiscoverResponse], None], str]] = {
     "no services": (without_services, "services: there are 0"),
-    "a service twice": (twice_the_same, "'greeter' is listed twice"),
+    "a service twice": (duplicate_service, "'greeter' is listed twice"),
     "a handler type that does not fit": (wrong_handler_type, "WORKFLOW_RUN of handler 'greeter/greet'"),
     "another protocol": (other_protocol, "this node speaks 6"),
     "a bad name": (bad_name, "'../etc'"),
@@ -240,17 +244,17 @@ LIES: dict[str, tuple[Callable[[ep.DiscoverResponse], None], str]] = {
 }
 
 
-@pytest.mark.parametrize("name", LIES)
-def test_a_manifest_that_does_not_hold_is_refused_and_changes_nothing(site: Site, name: str) -> None:
-    change, words = LIES[name]
+@pytest.mark.parametrize("name", INVALID_MANIFESTS)
+def test_an_invalid_manifest_is_refused_and_changes_nothing(site: Site, name: str) -> None:
+    change, words = INVALID_MANIFESTS[name]
     answer = manifest()
     change(answer)
     before = deployments(site)
-    with lying(answer) as liar, pytest.raises(grpc.RpcError) as caught:
-        liar.register(site)
+    with scripted_endpoint(answer) as endpoint, pytest.raises(grpc.RpcError) as caught:
+        endpoint.register(site)
     assert caught.value.code() is grpc.StatusCode.FAILED_PRECONDITION
     assert words in str(caught.value.details())
-    assert f"the manifest of {liar.address}" in str(caught.value.details())
+    assert f"the manifest of {endpoint.address}" in str(caught.value.details())
     assert deployments(site) == before
 
 
@@ -261,7 +265,7 @@ def deployments(site: Site) -> list[str]:
 
 @contextmanager
 def accepts_and_is_silent() -> Iterator[str]:
-    """A TCP port where somebody listens and says nothing."""
+    """Yield the address of a TCP port that accepts connections and sends nothing."""
     with socket.socket() as listener:
         listener.bind(("127.0.0.1", 0))
         listener.listen()
@@ -296,12 +300,12 @@ def refuses() -> Iterator[str]:
 
 @contextmanager
 def answers_garbage() -> Iterator[str]:
-    with lying(b"\xff\xff no manifest") as liar:
-        yield liar.address
+    with scripted_endpoint(b"\xff\xff no manifest") as endpoint:
+        yield endpoint.address
 
 
 UNREACHABLE: dict[str, tuple[Callable[[], Any], list[str]]] = {
-    "nobody listens": (refuses, ["can't be reached"]),
+    "connection refused": (refuses, ["can't be reached"]),
     "silent": (accepts_and_is_silent, ["did not answer within 10 s", "can't be reached"]),
     "noise": (lambda: accepts_and_answers(b"SSH-2.0-OpenSSH_9.0\r\n"), ["can't be reached"]),
     "no manifest": (answers_garbage, ["not a DiscoverResponse"]),
@@ -316,11 +320,11 @@ def test_an_address_without_an_endpoint_is_refused_by_name(site: Site, name: str
     details = str(caught.value.details())
     assert address in details
     assert any(each in details for each in words), details
-    assert_others_are_fine(site)
+    assert_other_calls_succeed(site)
 
 
 @pytest.mark.parametrize("offset", [0, 1, 2])
-def test_the_nodes_own_ports_are_no_endpoints(site: Site, offset: int) -> None:
+def test_the_ports_of_the_node_itself_are_refused(site: Site, offset: int) -> None:
     address = f"127.0.0.1:{site.port + offset}"
     with site.admin() as admin, pytest.raises(grpc.RpcError) as caught:
         admin.RegisterDeployment(admin_pb2.RegisterDeploymentRequest(address=address), timeout=30)
@@ -330,7 +334,7 @@ def test_the_nodes_own_ports_are_no_endpoints(site: Site, offset: int) -> None:
 @pytest.mark.parametrize(
     "address", ["", "nonsense", "127.0.0.1", "127.0.0.1:0", "127.0.0.1:99999", "ftp://a:1", "a b:1"]
 )
-def test_an_address_that_is_none_is_refused_with_the_forms_that_are(site: Site, address: str) -> None:
+def test_a_malformed_address_is_refused_with_the_expected_form(site: Site, address: str) -> None:
     with site.admin() as admin, pytest.raises(grpc.RpcError) as caught:
         admin.RegisterDeployment(admin_pb2.RegisterDeploymentRequest(address=address), timeout=30)
     assert caught.value.code() is grpc.StatusCode.INVALID_ARGUMENT

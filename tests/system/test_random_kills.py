@@ -1,4 +1,4 @@
-"""kill -9 at random points: nothing acknowledged is lost, no effect is doubled."""
+"""The node and the app are killed at random moments. Nothing acknowledged is lost, and no effect is duplicated."""
 
 from __future__ import annotations
 
@@ -24,27 +24,29 @@ APP_KILLED_EVERY = 4
 @pytest.mark.slow(15)
 @pytest.mark.timeout(900)
 @short_and_long("kills", 7, KILLS)
-def test_nothing_is_lost_or_doubled_whenever_processes_are_killed(running: Site, tmp_path: Path, kills: int) -> None:
+def test_nothing_is_lost_or_duplicated_when_processes_are_killed(running: Site, tmp_path: Path, kills: int) -> None:
     seed = int(os.environ.get("HOLDFAST_SEED", random.SystemRandom().randrange(10**9)))
     print(f"HOLDFAST_SEED={seed} repeats the same choices")
     ledger = Ledger(tmp_path / "effects.jsonl")
     running.start_endpoint("tests.app", EFFECTS=str(ledger.path))
     with Clients(running.client(seconds=700), seed, CLIENTS) as clients:
-        kill_again_and_again(running, random.Random(seed), clients, kills)
-        clients.progress(200)  # enough operations for each kind to occur
-    wrong = clients.wrong(running.client(), lambda: [(str(row["key"]), str(row["take"])) for row in ledger.rows()])
+        kill_repeatedly(running, random.Random(seed), clients, kills)
+        clients.wait_for_responses(200)  # enough operations for each kind to occur
+    violations = clients.violations(
+        running.client(), lambda: [(str(row["key"]), str(row["take"])) for row in ledger.rows()]
+    )
     done = Counter(each.kind for each in clients.history.operations)
     print(f"{kills} kills, {clients.client.retries} retried requests, operations: {dict(done)}")
-    if wrong:
+    if violations:
         clients.history.save(tmp_path / "history.jsonl")
-        pytest.fail("\n".join([*wrong[:30], f"the history is in {tmp_path}"]))
+        pytest.fail("\n".join([*violations[:30], f"the history is in {tmp_path}"]))
     assert set(done) == set(Kind), done
 
 
-def kill_again_and_again(site: Site, rng: random.Random, clients: Clients, kills: int) -> None:
-    """Kill the node mostly while it works, at times while it recovers; every few times the endpoint goes too."""
+def kill_repeatedly(site: Site, rng: random.Random, clients: Clients, kills: int) -> None:
+    """Kill the node, mostly under load and sometimes during its recovery. Every few rounds, kill the app instead."""
     for number in range(kills):
-        assert clients.still_go_on(), clients.history.operations[-1]
+        assert clients.are_running(), clients.history.operations[-1]
         during_recovery = rng.random() < 0.2 and number > 0
         if not during_recovery:
             site.wait_until_healthy()

@@ -1,4 +1,4 @@
-"""Schedules on nodes that are killed just when they are due: each due time has one run, on whichever node."""
+"""Leaders are killed at the moment when schedules are due. Each due time still gets exactly one run."""
 
 from __future__ import annotations
 
@@ -26,16 +26,16 @@ def test_each_due_time_has_one_run_while_leaders_are_killed(tmp_path: Path) -> N
     with serving("tests.app", tmp_path) as (cluster, _), grpc.insecure_channel(cluster.grpc[0]) as channel:
         admin = admin_pb2_grpc.AdminStub(channel)
         end_ms = (int(time.time()) + SECONDS) * 1_000
-        made = {}
+        created_at_ms = {}
         for number in range(SCHEDULES):
             name = f"each-second-{number}"
             wanted = ep.Schedule(
                 name=name, service="greeter", handler="due", every_ms=1_000, end_ms=end_ms,
                 overlap=ep.Schedule.PARALLEL, missed=ep.Schedule.ALL,
             )  # fmt: skip
-            made[name] = admin.PutSchedule(pb.PutScheduleRequest(schedule=wanted), timeout=30).created_at_ms
+            created_at_ms[name] = admin.PutSchedule(pb.PutScheduleRequest(schedule=wanted), timeout=30).created_at_ms
         for _ in range(KILLS):
-            time.sleep(1 - time.time() % 1 + 0.003)  # all are due
+            time.sleep(1 - time.time() % 1 + 0.003)  # until just after the next full second, when all schedules are due
             leader = cluster.leader_of_most()
             cluster.nodes[leader].kill()
             time.sleep(0.5)
@@ -43,10 +43,10 @@ def test_each_due_time_has_one_run_while_leaders_are_killed(tmp_path: Path) -> N
             cluster.wait_until_ready(range(3))
 
         def due(name: str) -> list[str]:
-            seconds = range(made[name] // 1_000 + 1, end_ms // 1_000 + 1)
+            seconds = range(created_at_ms[name] // 1_000 + 1, end_ms // 1_000 + 1)
             return [f"{name} {time.strftime('%Y-%m-%dT%H:%M:%SZ', time.gmtime(second))}" for second in seconds]
 
-        expected = sorted([key, "success"] for name in made for key in due(name))
+        expected = sorted([key, "success"] for name in created_at_ms for key in due(name))
 
         def runs() -> list[list[str]]:
             answer = admin.Query(pb.QueryRequest(statement=RUNS), timeout=30, wait_for_ready=True)
@@ -57,6 +57,6 @@ def test_each_due_time_has_one_run_while_leaders_are_killed(tmp_path: Path) -> N
             return found if len(found) >= len(expected) and all(result for _, result in found) else []
 
         assert eventually(finished_runs, "all runs have finished") == expected
-        for name in made:
+        for name in created_at_ms:
             state = admin.GetSchedule(pb.GetScheduleRequest(name=name, next=1), timeout=30)
             assert (state.started, state.failed, list(state.next_ms)) == (len(due(name)), 0, [])

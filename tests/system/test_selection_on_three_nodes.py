@@ -1,4 +1,4 @@
-"""A bulk kill and the guard of private handlers hold when another node leads the invocation's partition."""
+"""A bulk kill and the check for private handlers also work when another node leads the invocation's partition."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a node refuses to start on, with a message that tells an operator what to do."""
+"""A node refuses to start with a wrong configuration or unusable data, and its message names the remedy."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ EXIT_SECONDS_MAX = 60
 
 
 def refused(command: Sequence[str], **environment: str) -> str:
-    """What the node says before it ends with code 2: it did not start, and nothing is left of it."""
+    """Run a node that must exit with code 2 and without a traceback, and return its output."""
     ended = subprocess.run(
         command,
         capture_output=True,
@@ -45,22 +45,22 @@ SETTINGS = [
     ("no such file", ["--config", "nowhere.toml"], {}, ["nowhere.toml", "No such file"]),
     ("misspelt option", ["--datadir", "x"], {}, ["--data-dir"]),
 ]
-"""One for each way in; `tests/cluster/config/test_config.py` has all that can be wrong."""
+"""One case for each source of settings. `tests/cluster/config/test_config.py` covers all kinds of mistakes."""
 
 
 @pytest.mark.parametrize(
     ("options", "environment", "words"), [row[1:] for row in SETTINGS], ids=[row[0] for row in SETTINGS]
 )
-def test_a_setting_that_is_wrong_is_named_with_what_is_allowed(
+def test_a_wrong_setting_is_reported_with_the_allowed_values(
     site: Site, options: list[str], environment: dict[str, str], words: list[str]
 ) -> None:
     output = refused([*site.node.command, *options], **environment)
     for word in words:
         assert word in output
-    assert not (site.directory / "data").exists(), "nothing was made"
+    assert not (site.directory / "data").exists(), "no data directory was created"
 
 
-def test_a_configuration_file_that_is_wrong_is_named(site: Site) -> None:
+def test_a_wrong_configuration_file_is_reported_by_name(site: Site) -> None:
     file = site.directory / "holdfast.toml"
     file.write_text("[node]\npartitons = 3")
     output = refused([*site.node.command, "--config", str(file)])
@@ -76,7 +76,7 @@ def test_a_configuration_file_that_is_wrong_is_named(site: Site) -> None:
     [(0, "HTTP ingress"), (1, "gRPC listener"), (2, "admin listener")],
     ids=["http", "grpc", "admin"],
 )
-def test_a_port_that_is_taken_is_named_with_its_setting(site: Site, offset: int, what: str) -> None:
+def test_a_port_in_use_is_reported_with_its_setting(site: Site, offset: int, what: str) -> None:
     with socket.socket() as taken:
         taken.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # an earlier test may have left it in TIME_WAIT
         taken.bind(("127.0.0.1", site.port + offset))
@@ -89,13 +89,13 @@ def test_a_port_that_is_taken_is_named_with_its_setting(site: Site, offset: int,
 
 
 @pytest.mark.parametrize("host", ["192.0.2.1", "nowhere.invalid"])
-def test_an_address_of_another_machine_is_named(site: Site, host: str) -> None:
+def test_an_address_of_another_machine_is_refused(site: Site, host: str) -> None:
     output = refused([*site.node.command, "--set", f"listen.host={host}", "--set", "security.insecure=true"])
     assert host in output
     assert "listen.host" in output
 
 
-def test_a_name_that_stands_for_no_address_is_named_by_a_node_of_a_cluster_too(site: Site) -> None:
+def test_an_unresolvable_host_is_refused_by_a_cluster_node_too(site: Site) -> None:
     settings = ("listen.host=nowhere.invalid", "security.insecure=true", "cluster.nodes=node-1=127.0.0.1:5122")
     output = refused([*site.node.command, *(part for setting in settings for part in ("--set", setting))])
     assert "listen.host 'nowhere.invalid' is no address of this machine" in output
@@ -104,7 +104,7 @@ def test_a_name_that_stands_for_no_address_is_named_by_a_node_of_a_cluster_too(s
 # ---------------------------------------------------------------- the data directory
 
 
-def test_two_nodes_on_one_data_directory(running: Site) -> None:
+def test_a_second_node_on_one_data_directory_is_refused(running: Site) -> None:
     second = node_process(running.directory, running.port + 4)
     output = refused(second.command)
     assert str(running.directory / "data") in output
@@ -114,14 +114,14 @@ def test_two_nodes_on_one_data_directory(running: Site) -> None:
 
 IDENTITIES: list[tuple[str, dict[str, object], list[str]]] = [
     ("a newer release", {"format": 99}, ["format 99", "knows up to 1", "use a newer release"]),
-    ("another node", {"node": "somebody-else"}, ["node 'somebody-else'", "configured as 'node-1'"]),
+    ("another node", {"node": "other-node"}, ["node 'other-node'", "configured as 'node-1'"]),
     ("another cluster", {"cluster": "elsewhere"}, ["cluster 'elsewhere'", "configured as 'holdfast'"]),
     ("other partitions", {"partitions": 8}, ["8 partitions", "configured for 4"]),
 ]
 
 
 @pytest.mark.parametrize(("fields", "words"), [row[1:] for row in IDENTITIES], ids=[row[0] for row in IDENTITIES])
-def test_data_of_somebody_else_is_refused_and_left_alone(
+def test_data_with_another_identity_is_refused_and_not_changed(
     site: Site, fields: dict[str, object], words: list[str]
 ) -> None:
     site.start_node()
@@ -140,8 +140,8 @@ def test_data_of_somebody_else_is_refused_and_left_alone(
 
 
 @pytest.mark.parametrize("setting", ["nodes", "join"])
-def test_a_cluster_that_was_founded_alone_by_mistake_does_not_meet_the_right_one(site: Site, setting: str) -> None:
-    """It would lead partitions that are empty there, and the others would stop theirs."""
+def test_a_node_that_founded_its_own_cluster_refuses_to_join_another(site: Site, setting: str) -> None:
+    """It would lead partitions that lack the other cluster's data, and that cluster's nodes would stop theirs."""
     site.start_node()
     site.node.stop()
     members = f"node-1=127.0.0.1:{site.port + 3}"
@@ -154,12 +154,12 @@ def test_a_cluster_that_was_founded_alone_by_mistake_does_not_meet_the_right_one
 
 
 def contents(directory: Path) -> dict[str, tuple[int, int]]:
-    """Size and time of the last change of all files."""
+    """Return the size and modification time of each file."""
     files = [path for path in directory.rglob("*") if path.is_file()]
     return {str(path): (path.stat().st_size, path.stat().st_mtime_ns) for path in files}
 
 
-def test_an_identity_that_can_not_be_read_is_refused(site: Site) -> None:
+def test_an_unreadable_identity_file_is_refused(site: Site) -> None:
     data = site.directory / "data"
     data.mkdir()
     (data / "identity.json").write_text("{")
@@ -167,13 +167,13 @@ def test_an_identity_that_can_not_be_read_is_refused(site: Site) -> None:
 
 
 @pytest.mark.parametrize("place", ["file", "file/below"])
-def test_a_data_directory_that_is_none_is_named(site: Site, place: str) -> None:
+def test_a_data_directory_that_is_a_file_is_refused(site: Site, place: str) -> None:
     (site.directory / "file").write_text("x")
     output = refused([*site.node.command, "--data-dir", str(site.directory / place)])
     assert f"the data directory {site.directory / place} (node.data_dir) is a file, or has a file in its path" in output
 
 
-def test_a_flipped_bit_in_the_journal_is_refused_with_file_and_offset(running: Site, tmp_path: Path) -> None:
+def test_a_flipped_bit_in_the_wal_is_refused_with_file_and_offset(running: Site, tmp_path: Path) -> None:
     running.start_endpoint("tests.app")
     client = running.client()
     for number in range(200):
@@ -189,11 +189,13 @@ def test_a_flipped_bit_in_the_journal_is_refused_with_file_and_offset(running: S
     output = refused(running.node.command)
     assert segment.name in output
     assert "offset" in output
-    assert segment.read_bytes() == before, "what is damaged must not be changed"
+    assert segment.read_bytes() == before, "a damaged segment must not be changed"
 
 
 def first_entry(directory: Path, text: bytes) -> tuple[Path, int]:
-    """The journal segment that holds ``text``, and where: in the middle, with later flushes behind it."""
+    """Return the WAL segment and the offset where ``text`` first occurs. Later flushes follow it, so damage there is
+    not a torn tail.
+    """
     for segment in sorted(directory.rglob("*.segment")):
         offset = segment.read_bytes().find(text)
         if offset >= 0:

@@ -11,7 +11,7 @@ from tests.waiting import eventually
 
 
 @pytest.mark.slow
-def test_a_dead_node_needs_attention(tmp_path):
+def test_the_status_reports_a_dead_node(tmp_path):
     cluster = Cluster(tmp_path)
 
     def holdfast(*arguments):

@@ -1,4 +1,4 @@
-"""Streams are read through every node while leaders are killed: each reader gets each item once, in order."""
+"""Streams are read through every node while nodes are killed. Each reader receives each item once, in order."""
 
 from __future__ import annotations
 

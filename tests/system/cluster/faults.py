@@ -1,6 +1,6 @@
-"""What goes wrong, each as a context: it has happened inside, and is mended when the context ends.
+"""The faults of a storm. Each is a context manager that injects the fault on entry and repairs it on exit.
 
-Those of `MINORITY` leave a majority of the nodes whole, so the others have to go on meanwhile.
+Clients must be able to make progress inside each context.
 """
 
 from __future__ import annotations
@@ -16,39 +16,39 @@ from contextlib import AbstractContextManager, contextmanager
 
 from benchmarks.systems.netlab import NetLab
 from examples.demo.cluster import Machine
-from tests.system.cluster.testbed import Arena
+from tests.system.cluster.testbed import Testbed
 from tests.system.log.small_disk import filled
 
-Fault = Callable[[Arena, random.Random], AbstractContextManager[None]]
+Fault = Callable[[Testbed, random.Random], AbstractContextManager[None]]
 REFILL_SECONDS_MAX = 120.0
 
 
-def victim(arena: Arena, source: random.Random) -> int:
-    """The node that leads most partitions, as often as any."""
+def victim(testbed: Testbed, source: random.Random) -> int:
+    """Return the index of a node: half of the time the one that leads most partitions, otherwise a random one."""
     if source.random() < 0.5:
-        return arena.cluster.leader_of_most()
-    return source.randrange(len(arena.cluster.nodes))
+        return testbed.cluster.leader_of_most()
+    return source.randrange(len(testbed.cluster.nodes))
 
 
 @contextmanager
-def killed(arena: Arena, source: random.Random) -> Iterator[None]:
-    node = arena.cluster.nodes[victim(arena, source)]
+def killed(testbed: Testbed, source: random.Random) -> Iterator[None]:
+    node = testbed.cluster.nodes[victim(testbed, source)]
     node.kill()
     yield
     node.start()
 
 
 @contextmanager
-def app_killed(arena: Arena, source: random.Random) -> Iterator[None]:
-    arena.app.kill()
-    arena.app.start()
+def app_killed(testbed: Testbed, source: random.Random) -> Iterator[None]:
+    testbed.app.kill()
+    testbed.app.start()
     yield
 
 
 @contextmanager
-def paused(arena: Arena, source: random.Random) -> Iterator[None]:
-    """It wakes up believing that it still leads."""
-    node = arena.cluster.nodes[victim(arena, source)]
+def paused(testbed: Testbed, source: random.Random) -> Iterator[None]:
+    """Freeze a node. It may still consider itself a leader when it continues."""
+    node = testbed.cluster.nodes[victim(testbed, source)]
     os.kill(node.pid, signal.SIGSTOP)
     try:
         yield
@@ -57,112 +57,112 @@ def paused(arena: Arena, source: random.Random) -> Iterator[None]:
 
 
 @contextmanager
-def restarted_in_turn(arena: Arena, source: random.Random) -> Iterator[None]:
-    """As for an upgrade: each is stopped in good order, and the next when it is back."""
-    for number, node in enumerate(arena.cluster.nodes):
+def rolling_restart(testbed: Testbed, source: random.Random) -> Iterator[None]:
+    """Restart the nodes gracefully, one at a time, as in an upgrade."""
+    for number, node in enumerate(testbed.cluster.nodes):
         node.stop()
         node.start()
-        arena.cluster.wait_until_ready([number])
+        testbed.cluster.wait_until_ready([number])
     yield
 
 
 @contextmanager
-def disk_replaced(arena: Arena, source: random.Random) -> Iterator[None]:
-    number = victim(arena, source)
-    node, data = arena.cluster.nodes[number], arena.cluster.data(number).resolve()
+def disk_replaced(testbed: Testbed, source: random.Random) -> Iterator[None]:
+    number = victim(testbed, source)
+    node, data = testbed.cluster.nodes[number], testbed.cluster.data(number).resolve()
     node.kill()
     shutil.rmtree(data)
     data.mkdir()
     yield
     node.start()
-    arena.cluster.wait_until_ready([number], REFILL_SECONDS_MAX)  # by then it is filled again, and votes
+    testbed.cluster.wait_until_ready([number], REFILL_SECONDS_MAX)  # by then the node has caught up and is a voter
 
 
 @contextmanager
-def journal_damaged(arena: Arena, source: random.Random) -> Iterator[None]:
-    """One bit of what the node had written is another one when it starts again."""
-    number = victim(arena, source)
-    node = arena.cluster.nodes[number]
+def wal_damaged(testbed: Testbed, source: random.Random) -> Iterator[None]:
+    """Kill a node, and flip one bit of its WAL before it restarts."""
+    number = victim(testbed, source)
+    node = testbed.cluster.nodes[number]
     node.kill()
-    segment = source.choice(sorted((arena.cluster.data(number) / "journal").glob("*.segment")))
+    segment = source.choice(sorted((testbed.cluster.data(number) / "journal").glob("*.segment")))
     content = bytearray(segment.read_bytes())
     content[source.randrange(max(1, len(content.rstrip(b"\0"))))] ^= 1 << source.randrange(8)
     segment.write_bytes(content)
     yield
     node.start()
-    arena.cluster.wait_until_ready([number], REFILL_SECONDS_MAX)
+    testbed.cluster.wait_until_ready([number], REFILL_SECONDS_MAX)
 
 
 @contextmanager
-def drained(arena: Arena, source: random.Random) -> Iterator[None]:
-    """It gives up all that it keeps, one step after the other, and is taken in again."""
-    number = victim(arena, source)
-    administer(arena, number, "drain", arena.cluster.names[number])
+def drained(testbed: Testbed, source: random.Random) -> Iterator[None]:
+    """Move all partitions off a node, and then add the node again."""
+    number = victim(testbed, source)
+    administer(testbed, number, "drain", testbed.cluster.names[number])
     yield
-    administer(arena, number, "add", arena.cluster.names[number])
+    administer(testbed, number, "add", testbed.cluster.names[number])
 
 
 @contextmanager
-def copies_changed(arena: Arena, source: random.Random) -> Iterator[None]:
-    """Each partition is kept by more nodes, or by fewer, and by as many as before again."""
-    number = victim(arena, source)
-    administer(arena, number, "configure", "--replication", str(source.choice((1, 2, 4, 5))))
+def replication_changed(testbed: Testbed, source: random.Random) -> Iterator[None]:
+    """Raise or lower the replication factor, and then restore it."""
+    number = victim(testbed, source)
+    administer(testbed, number, "configure", "--replication", str(source.choice((1, 2, 4, 5))))
     yield
-    administer(arena, number, "configure", "--replication", "3")
+    administer(testbed, number, "configure", "--replication", "3")
 
 
 @contextmanager
-def trimmed(arena: Arena, source: random.Random) -> Iterator[None]:
-    """A node that was away lacks what the logs of the others have no more, and is sent a snapshot."""
-    away = victim(arena, source)
-    arena.cluster.nodes[away].kill()
+def trimmed(testbed: Testbed, source: random.Random) -> Iterator[None]:
+    """Trim the logs while a node is down, so that it needs a snapshot."""
+    away = victim(testbed, source)
+    testbed.cluster.nodes[away].kill()
     yield
-    for number, name in enumerate(arena.cluster.names):
+    for number, name in enumerate(testbed.cluster.names):
         if number != away:
-            administer(arena, number, "trim", "--node", name)
-    arena.cluster.nodes[away].start()
+            administer(testbed, number, "trim", "--node", name)
+    testbed.cluster.nodes[away].start()
 
 
-def administer(arena: Arena, number: int, *command: str) -> None:
-    """``holdfast cluster COMMAND``, asked of this node."""
-    program = [*arena.cluster.machines[number].prefix, *Machine().program, "cluster", *command]
-    environment = {**os.environ, "HOLDFAST_ADDRESS": arena.cluster.grpc[number]}
+def administer(testbed: Testbed, number: int, *command: str) -> None:
+    """Run ``holdfast cluster COMMAND`` against this node."""
+    program = [*testbed.cluster.machines[number].prefix, *Machine().program, "cluster", *command]
+    environment = {**os.environ, "HOLDFAST_ADDRESS": testbed.cluster.grpc[number]}
     ended = subprocess.run(program, env=environment, capture_output=True, text=True, check=False)
     assert ended.returncode == 0, f"holdfast cluster {' '.join(command)}: {ended.stdout}{ended.stderr}"
 
 
 @contextmanager
-def disk_full(arena: Arena, source: random.Random) -> Iterator[None]:
-    assert arena.disk is not None
-    with filled(arena.disk):
+def disk_full(testbed: Testbed, source: random.Random) -> Iterator[None]:
+    assert testbed.disk is not None
+    with filled(testbed.disk):
         yield
 
 
 @contextmanager
-def cut_off(arena: Arena, source: random.Random) -> Iterator[None]:
-    """From the other nodes; clients and the app still reach it."""
-    with network(arena) as lab:
-        lab.isolate(victim(arena, source))
+def cut_off(testbed: Testbed, source: random.Random) -> Iterator[None]:
+    """Cut a node off from the other nodes. Clients and the app still reach it."""
+    with network(testbed) as lab:
+        lab.isolate(victim(testbed, source))
         yield
 
 
 @contextmanager
-def cut_one_way(arena: Arena, source: random.Random) -> Iterator[None]:
-    """What it sends to the others gets lost, or what they send to it."""
-    number, outward = victim(arena, source), source.random() < 0.5
-    with network(arena) as lab:
-        for other in set(range(len(arena.cluster.nodes))) - {number}:
+def cut_one_way(testbed: Testbed, source: random.Random) -> Iterator[None]:
+    """Drop everything that a node sends to the others, or everything that they send to it."""
+    number, outward = victim(testbed, source), source.random() < 0.5
+    with network(testbed) as lab:
+        for other in set(range(len(testbed.cluster.nodes))) - {number}:
             lab.cut(*((number, other) if outward else (other, number)))
         yield
 
 
 @contextmanager
-def reaches_only_one(arena: Arena, source: random.Random) -> Iterator[None]:
-    """One node reaches one other, which reaches all."""
-    number = victim(arena, source)
-    others = sorted(set(range(len(arena.cluster.nodes))) - {number})
+def reaches_only_one(testbed: Testbed, source: random.Random) -> Iterator[None]:
+    """Cut a node off from all other nodes but one, which still reaches them all."""
+    number = victim(testbed, source)
+    others = sorted(set(range(len(testbed.cluster.nodes))) - {number})
     others.remove(source.choice(others))
-    with network(arena) as lab:
+    with network(testbed) as lab:
         for other in others:
             lab.cut(number, other)
             lab.cut(other, number)
@@ -170,44 +170,44 @@ def reaches_only_one(arena: Arena, source: random.Random) -> Iterator[None]:
 
 
 @contextmanager
-def all_killed(arena: Arena, source: random.Random) -> Iterator[None]:
-    """On disks that forget what was not synced this is a power cut everywhere."""
-    for node in arena.cluster.nodes:
+def all_killed(testbed: Testbed, source: random.Random) -> Iterator[None]:
+    """Kill all nodes. With volatile disks, this is a power cut of the whole cluster."""
+    for node in testbed.cluster.nodes:
         node.kill()
     time.sleep(source.uniform(0, 1))
-    for node in source.sample(arena.cluster.nodes, len(arena.cluster.nodes)):
+    for node in source.sample(testbed.cluster.nodes, len(testbed.cluster.nodes)):
         node.start()
     yield
 
 
 @contextmanager
-def all_stopped(arena: Arena, source: random.Random) -> Iterator[None]:
-    for node in arena.cluster.nodes:
+def all_stopped(testbed: Testbed, source: random.Random) -> Iterator[None]:
+    for node in testbed.cluster.nodes:
         node.stop()
-    for node in arena.cluster.nodes:
+    for node in testbed.cluster.nodes:
         node.start()
     yield
 
 
 @contextmanager
-def network(arena: Arena) -> Iterator[NetLab]:
-    assert arena.lab is not None
+def network(testbed: Testbed) -> Iterator[NetLab]:
+    assert testbed.lab is not None
     try:
-        yield arena.lab
+        yield testbed.lab
     finally:
-        arena.lab.heal()
+        testbed.lab.heal()
 
 
-def possible(arena: Arena) -> list[Fault]:
-    """Those that can be made to happen on this system."""
+def available_faults(testbed: Testbed) -> list[Fault]:
+    """Return the faults that can be injected into this testbed."""
     faults: list[Fault] = [
-        killed, app_killed, paused, restarted_in_turn, disk_replaced, journal_damaged, all_killed, all_stopped,
+        killed, app_killed, paused, rolling_restart, disk_replaced, wal_damaged, all_killed, all_stopped,
         trimmed,
     ]  # fmt: skip
-    if len(arena.cluster.nodes) > 3:  # with fewer there is nowhere to go
-        faults += [drained, copies_changed]
-    if arena.lab is not None:
+    if len(testbed.cluster.nodes) > 3:  # with three nodes, a replica has no other node to move to
+        faults += [drained, replication_changed]
+    if testbed.lab is not None:
         faults += [cut_off, cut_one_way, reaches_only_one]
-    if arena.disk is not None:
+    if testbed.disk is not None:
         faults.append(disk_full)
     return faults

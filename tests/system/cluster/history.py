@@ -1,4 +1,4 @@
-"""What clients asked, when, and what they were told: all that the checker knows of them."""
+"""The clients' requests and responses, with their times. The checker knows nothing else about the clients."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ NEVER = float("inf")
 
 
 class Kind(StrEnum):
-    ADD = "add"  # to a counter, directly or by way of another handler; told is the sum
-    READ = "read"  # of a counter
-    CHANGE = "change"  # of counters, without being told their values
-    STEPS = "steps"  # told is which run of each step counted
-    APPEND = "append"  # the next number to a line of one's own, one way
-    WAIT = "wait"  # for an awakeable that somebody resolves
+    ADD = "add"  # adds one to a counter, directly or through another handler, and returns the sum
+    READ = "read"  # reads a counter
+    CHANGE = "change"  # changes counters without returning their values
+    STEPS = "steps"  # runs steps, and returns the mark of the recorded run of each
+    APPEND = "append"  # appends the next number to the client's own list, as a one-way call
+    WAIT = "wait"  # waits for an awakeable that the client resolves
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,33 +27,33 @@ class Operation:
     kind: Kind
     target: str
     name: str
-    """Who asks again by the same name is told the same, and nothing is done again."""
-    asked_at: float
+    """The idempotency key. Another request with this name returns the same result and has no effect."""
+    requested_at: float
     answered_at: float = NEVER
     answer: object = None
     changes: Mapping[str, int] = field(default_factory=dict)
-    """What it adds to which counters."""
+    """The amount that the operation adds to each counter."""
     refusal: str = ""
-    """An answer that ended it, but was none."""
+    """The unexpected response that ended the operation, if there was one."""
 
 
 class History:
-    """Written by the threads of all clients."""
+    """A list of operations to which all client threads append."""
 
     def __init__(self) -> None:
         self.operations: list[Operation] = []
         self._lock = threading.Lock()
 
-    def note(self, operation: Operation) -> None:
+    def record(self, operation: Operation) -> None:
         with self._lock:
             self.operations.append(operation)
 
-    def longest_silence(self, began: float, ended: float) -> float:
-        """The longest time between the two moments in which no client was answered."""
+    def longest_gap(self, started: float, ended: float) -> float:
+        """Return the longest interval between these two times in which no client got a response."""
         with self._lock:
             answered = [each.answered_at for each in self.operations]
-        inside = sorted(at for at in answered if began < at < ended)
-        return max(later - earlier for earlier, later in pairwise([began, *inside, ended]))
+        inside = sorted(at for at in answered if started < at < ended)
+        return max(later - earlier for earlier, later in pairwise([started, *inside, ended]))
 
     def save(self, path: Path) -> None:
         with self._lock, path.open("w") as file:

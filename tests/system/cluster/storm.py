@@ -1,4 +1,4 @@
-"""One fault after the other, drawn from a seed, under clients that go on; and the proof afterwards."""
+"""A storm injects seeded random faults into a cluster under load, one at a time, and then checks the guarantees."""
 
 from __future__ import annotations
 
@@ -10,24 +10,24 @@ from contextlib import nullcontext
 from pathlib import Path
 
 from tests.system.cluster.clients import Clients, Refused
-from tests.system.cluster.faults import Fault, possible
-from tests.system.cluster.testbed import Arena, arena
+from tests.system.cluster.faults import Fault, available_faults
+from tests.system.cluster.testbed import Testbed, start_testbed
 from tests.system.cluster.verification import verify
 from tests.system.log.workload import appending
 
 CLIENTS = 12
-ANSWERS = 30
-"""That many must come while something is broken, and again when it is mended."""
+RESPONSES = 30
+"""Number of responses that the clients must get during each fault, and again after its repair."""
 READY_SECONDS_MAX = 120.0
-Weather = Callable[[list[Fault], random.Random], Iterable[Fault]]
+FaultSchedule = Callable[[list[Fault], random.Random], Iterable[Fault]]
 
 
-def distinct_faults(count: int | None) -> Weather:
+def distinct_faults(count: int | None) -> FaultSchedule:
     """Return a schedule of this many different faults in random order; with None, of all faults."""
     return lambda faults, source: source.sample(faults, len(faults))[:count]
 
 
-def for_seconds(seconds: float) -> Weather:
+def for_seconds(seconds: float) -> FaultSchedule:
     def draw(faults: list[Fault], source: random.Random) -> Iterable[Fault]:
         ends_at = time.monotonic() + seconds
         while time.monotonic() < ends_at:
@@ -39,48 +39,50 @@ def for_seconds(seconds: float) -> Weather:
 def storm(
     directory: Path,
     seed: int,
-    weather: Weather,
+    schedule: FaultSchedule,
     *,
     nodes: int = 3,
     fault_seconds_max: float,
     seconds_max: float,
-    say: Callable[[str], None],
+    report: Callable[[str], None],
 ) -> list[str]:
-    """What is wrong. Everything that is to be known then is kept in ``directory``."""
+    """Run a storm and return the violations. The history, logs and data stay in ``directory``."""
     source = random.Random(seed)
     volatile = source.random() < 0.5
-    say(f"seed {seed}: {nodes} nodes, kill -9 {'is a power cut' if volatile else 'leaves the page cache'}")
-    with arena(directory, nodes, volatile=volatile) as site:
+    report(f"seed {seed}: {nodes} nodes, kill -9 {'is a power cut' if volatile else 'leaves the page cache'}")
+    with start_testbed(directory, nodes, volatile=volatile) as site:
         clients = Clients(site.client(seconds_max), seed, CLIENTS)
-        wrong = []
+        violations = []
         try:
-            # With more nodes not each of them keeps the log.
+            # With more than three nodes, not all of them host the public log.
             with clients, appending(site.cluster.grpc) if nodes == 3 else nullcontext():
-                for fault in weather(possible(site), source):
-                    say(suffer(fault, site, clients, source.uniform(0, fault_seconds_max), source))
+                for fault in schedule(available_faults(site), source):
+                    report(inject(fault, site, clients, source.uniform(0, fault_seconds_max), source))
         except (AssertionError, RuntimeError) as error:
-            wrong.append(str(error))
+            violations.append(str(error))
         try:
-            wrong += clients.wrong(site.client(READY_SECONDS_MAX), site.effects)
+            violations += clients.violations(site.client(READY_SECONDS_MAX), site.effects)
             code, partitions = verify(site.cluster)
             assert code == 0, partitions
         except (AssertionError, TimeoutError, Refused) as error:
-            wrong.append(f"what is there afterwards can't be read, or differs: {error}")
+            violations.append(f"the final state can't be read, or the replicas differ: {error}")
         clients.history.save(directory / "history.jsonl")
         done = Counter(str(each.kind) for each in clients.history.operations)
-        say(f"{sum(done.values())} operations {dict(done)}, {clients.client.retries} retries, {len(wrong)} wrong")
-        return wrong
+        report(
+            f"{done.total()} operations {dict(done)}, {clients.client.retries} retries, {len(violations)} violations"
+        )
+        return violations
 
 
-def suffer(fault: Fault, site: Arena, clients: Clients, seconds: float, source: random.Random) -> str:
-    """What it was like."""
-    began = time.monotonic()
+def inject(fault: Fault, site: Testbed, clients: Clients, seconds: float, source: random.Random) -> str:
+    """Inject a fault for at least this many seconds, and return a line that describes its impact."""
+    started = time.monotonic()
     with fault(site, source):
-        clients.progress(ANSWERS)
+        clients.wait_for_responses(RESPONSES)
         time.sleep(seconds)
-        clients.progress(ANSWERS)
+        clients.wait_for_responses(RESPONSES)
     site.cluster.wait_until_ready(range(len(site.cluster.nodes)), READY_SECONDS_MAX)
-    clients.progress(ANSWERS)
+    clients.wait_for_responses(RESPONSES)
     ended = time.monotonic()
-    silence = clients.history.longest_silence(began, ended)
-    return f"{fault.__name__.replace('_', ' ')}: {ended - began:.1f} s, the longest without an answer {silence:.1f} s"
+    gap = clients.history.longest_gap(started, ended)
+    return f"{fault.__name__.replace('_', ' ')}: {ended - started:.1f} s, longest time without a response {gap:.1f} s"

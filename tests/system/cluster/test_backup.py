@@ -1,4 +1,4 @@
-"""Backup and restore as docs/runbook.md says."""
+"""Backup and restore, following docs/runbook.md."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ SCRIPT = str(Path(sys.executable).with_name("holdfast"))
 pytestmark = pytest.mark.slow
 
 
-def test_a_cluster_goes_on_from_its_backup(tmp_path: Path) -> None:
+def test_a_cluster_is_restored_from_its_backup(tmp_path: Path) -> None:
     cluster, backup = Cluster(tmp_path), tmp_path / "backup"
     try:
         cluster.start()
@@ -33,7 +33,7 @@ def test_a_cluster_goes_on_from_its_backup(tmp_path: Path) -> None:
         with SyncLogClient(cluster.grpc) as log:
             log.append(b"after")
         for node in cluster.nodes:
-            node.kill()  # and now all disks are lost
+            node.kill()  # all disks are lost next
         for number, name in enumerate(cluster.names):
             shutil.rmtree(cluster.data(number))
             shutil.copytree(backup / name, cluster.data(number))

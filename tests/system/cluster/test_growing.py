@@ -1,4 +1,4 @@
-"""A single node grows into a cluster of three, by the steps of the runbook."""
+"""A single node grows into a cluster of three, following the runbook."""
 
 import itertools
 import shutil
@@ -20,7 +20,7 @@ SECONDS_MAX = 100
 
 @pytest.mark.slow(25)
 @pytest.mark.timeout(400)
-def test_a_plain_node_grows_into_three_and_can_then_lose_its_disk(tmp_path):
+def test_a_single_node_grows_into_three_and_can_then_lose_its_disk(tmp_path):
     with serving("benchmarks.apps.standard", tmp_path, [Machine()]) as (cluster, _):
         first, plain = cluster.nodes[0], cluster.nodes[0].command
 
@@ -53,7 +53,7 @@ def test_a_plain_node_grows_into_three_and_can_then_lose_its_disk(tmp_path):
         )
         for _ in range(2):
             cluster.add(f"cluster.join={fabric(0)}")
-        eventually(replicated, "all three nodes keep every partition", SECONDS_MAX)
+        eventually(replicated, "all three nodes host every partition", SECONDS_MAX)
         assert add(2) == 2
 
         first.stop()

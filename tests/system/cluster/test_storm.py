@@ -1,4 +1,4 @@
-"""Each fault once, under load, in an order drawn from a seed: ``python -m tests.system.cluster`` in short."""
+"""A storm with a few faults, or with each fault once. ``python -m tests.system.cluster`` runs longer ones."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ SECONDS_MAX = 500.0
 @pytest.mark.slow(30)
 @pytest.mark.timeout(600)
 @short_and_long("faults_max", 4, None)
-def test_the_cluster_keeps_its_promises_whatever_happens_to_it(tmp_path: Path, faults_max: int | None) -> None:
+def test_the_guarantees_hold_under_random_faults(tmp_path: Path, faults_max: int | None) -> None:
     seed = int(os.environ.get("HOLDFAST_SEED", random.SystemRandom().randrange(10**9)))
     print(f"HOLDFAST_SEED={seed} repeats the same choices; history, logs and data are in {tmp_path}")
-    wrong = storm(
-        tmp_path, seed, distinct_faults(faults_max), fault_seconds_max=1.0, seconds_max=SECONDS_MAX, say=print
+    violations = storm(
+        tmp_path, seed, distinct_faults(faults_max), fault_seconds_max=1.0, seconds_max=SECONDS_MAX, report=print
     )
-    assert not wrong, "\n".join(wrong[:30])
+    assert not violations, "\n".join(violations[:30])

@@ -1,4 +1,4 @@
-"""`holdfast cluster verify`: replicas compared while they work, and one whose disk says something else found."""
+"""`holdfast cluster verify` compares replicas under load, and finds one whose tables differ."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.slow
 KEYS = 20
 
 
-def test_replicas_are_compared_while_they_work_and_a_changed_row_is_found(tmp_path: Path) -> None:
+def test_replicas_are_equal_under_load_and_a_changed_row_is_found(tmp_path: Path) -> None:
     with serving("tests.app", tmp_path) as (cluster, _):
         client, stopping = Client(cluster.http, time.monotonic() + 240), threading.Event()
 
@@ -61,6 +61,6 @@ def test_replicas_are_compared_while_they_work_and_a_changed_row_is_found(tmp_pa
 
 async def change_a_row(data: Path) -> None:
     store = LmdbStore.open(data / "partitions" / "1", partition=1)
-    store.put(STATE, b"somebody", b"total", b"9")
+    store.put(STATE, b"no such object", b"total", b"9")
     await store.flush(store.durable_index)
     await store.close()

@@ -1,5 +1,6 @@
-"""Where it all happens: the nodes of a cluster, on machines and a small disk of their own if the system allows it, and
-an app that all of them reach."""
+"""The testbed of a storm: a cluster and an app. If the system permits it, each node has its own network namespace, and
+the first node has a small disk of its own.
+"""
 
 from __future__ import annotations
 
@@ -20,25 +21,25 @@ from tests.system.log.small_disk import NoMounts, mounted
 
 VOLATILE = (sys.executable, "-m", "tests.system.log.volatile_node")
 ATTEMPT_SECONDS = 3.0
-"""After which a client turns to another node: the one that it asked may be frozen or cut off."""
+"""Time after which a client tries another node, since its node may be frozen or cut off."""
 PARTITIONS = 4
 DISK_MIB = 256
 SETTINGS = (
     f"node.partitions={PARTITIONS}",
     "log.public_logs=1",
-    "log.segment_size=1MiB",  # so that segments begin and end in the middle of it all
+    "log.segment_size=1MiB",  # so that new segments start during the faults
 )
 
 
 @dataclass
-class Arena:
+class Testbed:
     cluster: Cluster
     app: Process
     ledger: Ledger
     lab: NetLab | None
-    """None where network namespaces can't be made: then the network stays whole."""
+    """The nodes' network. None if namespaces can't be created, in which case no network faults are injected."""
     disk: Path | None
-    """The first node's, which can be filled; None where nothing can be mounted."""
+    """The first node's disk, which can be filled. None if nothing can be mounted."""
 
     def client(self, seconds: float) -> Client:
         return Client(self.cluster.http, time.monotonic() + seconds, ATTEMPT_SECONDS)
@@ -51,8 +52,8 @@ class Arena:
 
 
 @contextmanager
-def arena(directory: Path, nodes: int, *, volatile: bool) -> Iterator[Arena]:
-    """``volatile``: kill -9 of a node does to its disk what a power cut does."""
+def start_testbed(directory: Path, nodes: int, *, volatile: bool) -> Iterator[Testbed]:
+    """Start a testbed. With ``volatile``, killing a node discards its unsynced writes, as a power cut would."""
     with ExitStack() as stack:
         lab = disk = None
         with suppress(NoNamespaces):
@@ -70,4 +71,4 @@ def arena(directory: Path, nodes: int, *, volatile: bool) -> Iterator[Arena]:
         cluster, app = stack.enter_context(
             serving("tests.app", directory, machines, host=host, settings=SETTINGS, EFFECTS=str(ledger.path))
         )
-        yield Arena(cluster, app, ledger, lab, disk)
+        yield Testbed(cluster, app, ledger, lab, disk)

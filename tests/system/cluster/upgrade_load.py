@@ -79,7 +79,7 @@ class Load:
             assert self._request("GET", f"/restate/workflow/{self._app}order/{key}/attach") == result
 
     def check_tally(self, tally: dict[str, int]) -> None:
-        """Compare the stored counts with what the clients were told."""
+        """Compare the stored counts with the results that the clients received."""
         due = sorted(datetime.fromisoformat(key[4:]).timestamp() for key in tally if key.startswith("due "))
         assert len(due) > 1
         assert {later - earlier for earlier, later in itertools.pairwise(due)} == {1}, "the schedule missed a run"

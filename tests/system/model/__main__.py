@@ -1,10 +1,10 @@
-"""Handlers for what `tests.programs` does not show; served twice: as they are, and replayed at every wait.
+"""Serves handlers for the features that `tests.programs` does not cover. Each service exists twice.
 
-The services whose names end in ``_replayed`` have an inactivity timeout of zero, so the node asks each attempt to leave
-as soon as it waits: every await is a suspension, and everything before it is replayed in the next attempt. Their state
-is not sent along but fetched. What a handler returns must be the same in both.
+The services whose names end in ``_replayed`` have an inactivity timeout of zero, so the node asks each attempt to
+suspend as soon as it waits, and the next attempt replays everything before that point. They also load their state
+lazily. A handler must return the same result in both variants.
 
-Effects that must be counted over all processes are lines of files below MARKS.
+Effects that must be counted across processes are lines in files in the directory MARKS.
 """
 
 from __future__ import annotations
@@ -21,11 +21,12 @@ FAST = RetryPolicy(initial_interval=0.02, max_interval=0.2)
 
 
 def services(suffix: str, options: HandlerOptions) -> list[Service | VirtualObject | Workflow]:
-    """All of them, with a suffix to their names."""
+    """Return all services, with a suffix added to their names."""
     return [make(suffix, options) for make in (steps.make, types.make)] + calls.make(suffix, options)
 
 
-# A handler that is asked to leave stays for what the node answers at once. Here it is replayed after that as well.
+# A handler that is asked to suspend normally still waits for results that arrive immediately. Here it suspends for
+# those too.
 with patch.object(endpoint, "Surroundings", partial(Surroundings, leaves_at_once=True)):
     serve(
         [

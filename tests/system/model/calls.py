@@ -1,4 +1,4 @@
-"""Handlers that call each other: services, objects with state, workflows, awakeables, and plain functions."""
+"""Handlers that call each other: services, objects with state, workflows, awakeables and synchronous handlers."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def make(suffix: str, options: HandlerOptions) -> list[Service | VirtualObject |
 
     @calls.handler
     async def cancels(ctx: Context, name: str) -> str:
-        """Cancels a saga that waits, and reads in its failure what it did."""
+        """Cancel a waiting saga, and return the error that it ends with."""
         sent = await ctx.send(saga, name).invocation_id
         await ctx.run(until_marked, f"{name}-waits")
         ctx.cancel(sent)
@@ -80,15 +80,15 @@ def make(suffix: str, options: HandlerOptions) -> list[Service | VirtualObject |
             await ctx.run(mark, f"{name}-child")
 
     @calls.handler
-    async def told(ctx: Context, name: str) -> list[str | None]:
-        """What a callee is told by headers."""
+    async def passes_header(ctx: Context, name: str) -> list[str | None]:
+        """Return the headers that a callee receives."""
         return await ctx.options(headers={"x-why": name}).call(headers)
 
     @calls.handler
     async def headers(ctx: Context) -> list[str | None]:
         return [ctx.headers.get("x-why"), ctx.headers.get("x-not-there")]
 
-    # ------------------------------------------------------------ handlers that wait for ever, each in its way
+    # ------------------------------------------------------------ handlers that wait forever, each for another thing
 
     async def hangs(name: str) -> None:
         mark(name)
@@ -132,7 +132,7 @@ def make(suffix: str, options: HandlerOptions) -> list[Service | VirtualObject |
 
     @calls.handler
     async def in_event(ctx: Context, name: str) -> None:
-        """The task that would set the event waits itself."""
+        """Wait for an event while the task that would set it is sleeping."""
         await ctx.run(mark, name)
         event = asyncio.Event()
 
@@ -193,8 +193,8 @@ def make(suffix: str, options: HandlerOptions) -> list[Service | VirtualObject |
         return [*seen, model.name if model else "", await ctx.get("raw", bytes), await ctx.keys(), ctx.key]
 
     @cell.handler
-    async def keeps_what_was_set(ctx: ObjectContext, name: str) -> int:
-        """A write stays although the handler fails after it; the next attempt sees what the first one read."""
+    async def fails_after_write(ctx: ObjectContext, name: str) -> int:
+        """Write state and then fail twice. The write is retained, and a retry reads what the first attempt read."""
         before = await ctx.get("kept", int, 0)
         ctx.set("kept", before + 1)
         await ctx.sleep(0.01)
@@ -202,11 +202,11 @@ def make(suffix: str, options: HandlerOptions) -> list[Service | VirtualObject |
             raise ValueError("after the write")
         return await ctx.get("kept", int, 0)
 
-    # ------------------------------------------------------------ plain functions
+    # ------------------------------------------------------------ synchronous handlers
 
     @plain.handler
     def everything(ctx: ObjectContext, name: str) -> list[Any]:
-        """A `def` handler does all that an `async def` one does."""
+        """Use each operation of the context from a `def` handler."""
         a, b = ctx.run(double, 1), ctx.run(triple, 1)
         ctx.sleep(0.01).result()
         count = ctx.get("count", int, 0).result() + 1

@@ -1,4 +1,4 @@
-"""What the model's services share: steps to take, and marks that count what ran, over all processes."""
+"""Steps that the services share, and marks that count runs across processes."""
 
 from __future__ import annotations
 
@@ -14,20 +14,20 @@ marks = Path(os.environ.get("MARKS", "."))
 
 
 def mark(name: str) -> int:
-    """How often this was called for ``name``, with this one."""
+    """Record a run under ``name`` with the current time, and return the number of runs so far."""
     with (marks / name).open("ab", buffering=0) as file:
         file.write(f"{time.time():17.6f}\n".encode())
         return file.tell() // 18
 
 
 async def until_marked(name: str) -> None:
-    """Until another invocation has called `mark` for ``name``."""
-    while not (marks / name).exists():  # noqa: ASYNC110 - another process may do it
+    """Wait until another invocation has called `mark` with ``name``."""
+    while not (marks / name).exists():  # noqa: ASYNC110 - another process may create the file
         await asyncio.sleep(0.01)
 
 
 attempt = mark
-"""The same, where a handler calls it itself and not in a step: it counts attempts."""
+"""The name of `mark` where a handler calls it outside of a step, so that it counts attempts."""
 
 
 async def double(n: int) -> int:

@@ -1,4 +1,4 @@
-"""Durable steps, attempts that fail, and what is logged meanwhile."""
+"""Handlers with durable steps, failing attempts and logging."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def make(suffix: str, options: HandlerOptions) -> Service:
 
     @steps.handler
     async def retried(ctx: Context, name: str) -> int:
-        """A step without policy fails the attempt; what was before it is not repeated."""
+        """Run a failing step that has no policy of its own, after a step that must not be repeated."""
         before = await ctx.run(mark, f"{name}-before")
         return before * 100 + await ctx.run(fails_until, name, 3)
 
@@ -60,7 +60,7 @@ def make(suffix: str, options: HandlerOptions) -> Service:
 
     @steps.handler
     async def policy_beside(ctx: Context, name: str) -> list[int]:
-        """The policy of one step does not repeat the one beside it."""
+        """Run a failing step concurrently with one that must not be repeated."""
         retry = RetryPolicy(initial_interval=0.02, max_attempts=5)
         flaky = ctx.step(retry=retry)(fails_until, name, 4)
         return [*await asyncio.gather(flaky, ctx.run(slow_mark, f"{name}-beside"))]
@@ -71,7 +71,7 @@ def make(suffix: str, options: HandlerOptions) -> Service:
 
     @steps.handler
     async def gives_up(ctx: Context, name: str) -> str:
-        """A TerminalError of a step is recorded, and the handler goes on."""
+        """Catch the recorded `TerminalError` of a step."""
         try:
             await ctx.run(refuse, name)
         except TerminalError as error:
@@ -80,7 +80,7 @@ def make(suffix: str, options: HandlerOptions) -> Service:
 
     @steps.handler
     async def unchanging(ctx: Context) -> list[str]:
-        """Values that replay must not change."""
+        """Return whether ids, random values and times survive a replay, and how many distinct ones there are."""
         seen = [ctx.id, str(ctx.uuid()), str(ctx.random.random()), ctx.now().isoformat()]
         await ctx.sleep(0.01)
         seen += [ctx.id, str(ctx.uuid()), ctx.now().isoformat()]
@@ -89,7 +89,7 @@ def make(suffix: str, options: HandlerOptions) -> Service:
 
     @steps.handler
     async def sleeps(ctx: Context, seconds: float) -> bool:
-        """Whether the sleep lasted as long as it should, by the recorded clock and by the real one."""
+        """Return whether a sleep lasted long enough, both by the recorded clock and by the real one."""
         began = ctx.now()
         real: float = await ctx.run(time.time)
         await ctx.sleep(timedelta(seconds=seconds))
@@ -110,7 +110,7 @@ def make(suffix: str, options: HandlerOptions) -> Service:
 
     @steps.handler(retry=pausing)
     async def progresses(ctx: Context, name: str) -> int:
-        """Fails more often than the policy allows, but each time after something new."""
+        """Fail more often than the policy allows, but each time after recording a new step."""
         for number in range(8):
             await ctx.run(triple, number)
             if attempt(f"{name}-{number}") == 1:
@@ -121,7 +121,7 @@ def make(suffix: str, options: HandlerOptions) -> Service:
 
     @steps.handler
     async def logs(ctx: Context, name: str) -> None:
-        """Each line once, although the handler is replayed after each step, and fails once."""
+        """Log three lines. Each must appear once, although the handler is replayed and fails once."""
         ctx.log.warning("%s begins", name)
         await ctx.run(double, 1)
         ctx.log.warning("%s has waited", name)

@@ -1,4 +1,4 @@
-"""Values of all kinds, passed on through bodies, steps and calls."""
+"""Handlers that pass values of many types through request bodies, steps and calls."""
 
 from __future__ import annotations
 
@@ -26,26 +26,26 @@ class Model(pydantic.BaseModel):
 def make(suffix: str, options: HandlerOptions) -> Service:
     types = Service(f"types{suffix}", **options)
 
-    def travels(kind: Any, name: str) -> None:
-        """A handler that passes a value on: through a step, a call, and back."""
+    def define_round_trip(kind: Any, name: str) -> None:
+        """Define a handler that passes a value of this type through a step and a call, and returns it."""
 
-        async def there(ctx: Context, value: Any) -> Any:
+        async def callee(ctx: Context, value: Any) -> Any:
             return value
 
-        async def back(ctx: Context, value: Any) -> Any:
+        async def caller(ctx: Context, value: Any) -> Any:
             return await ctx.call(target, await ctx.step(type=kind)(lambda: value))
 
-        for function in (back, there):
+        for function in (caller, callee):
             function.__annotations__.update({"value": kind, "return": kind})
-        target: Handler[[Any], Any] = types.handler(name=f"{name}_there")(there)
-        types.handler(name=name)(back)
+        target: Handler[[Any], Any] = types.handler(name=f"{name}_there")(callee)
+        types.handler(name=name)(caller)
 
     for kind in (Plain, Struct, Model, bytes, int, float, str, bool):
-        travels(kind, kind.__name__.lower())
-    travels(list[Plain], "plains")
-    travels(dict[str, Model], "models")
-    travels(int | None, "optional")
-    travels(Any, "anything")
+        define_round_trip(kind, kind.__name__.lower())
+    define_round_trip(list[Plain], "plains")
+    define_round_trip(dict[str, Model], "models")
+    define_round_trip(int | None, "optional")
+    define_round_trip(Any, "anything")
 
     @types.handler
     async def nothing(ctx: Context) -> None:

@@ -1,5 +1,7 @@
-"""Several log nodes in one process: the very nodes that run in production, over a network in memory, on simulated disks
-and virtual time. Nothing happens but what `run` lets happen, and the same happens again."""
+"""Several production log nodes in one process, on an in-memory network, simulated disks and virtual time.
+
+Time advances only in `run` and `until`, and every run is reproducible.
+"""
 
 from __future__ import annotations
 
@@ -31,11 +33,11 @@ class StoredEntry(msgspec.Struct):
 
 
 class Tables:
-    """A consumer whose tables are all entries, on a simulated disk: written by `checkpoint` and by snapshots."""
+    """A consumer whose state is the list of all entries, stored on a simulated disk by `write_back` and snapshots."""
 
     def __init__(self, disk: SimulatedDisk, path: str) -> None:
         self.entries: list[Entry] = []
-        self.leads: int | None = None  # the term
+        self.leads: int | None = None  # the term in which this replica leads
         self.leader: str | None = None
         self.installed: list[int] = []
         self.fails_to_install: Exception | None = None
@@ -54,8 +56,8 @@ class Tables:
     def payloads(self) -> list[bytes]:
         return [entry.payload for entry in self.entries if entry.kind is EntryKind.NORMAL]
 
-    def checkpoint(self) -> int:
-        """Durable up to the index that is returned."""
+    def write_back(self) -> int:
+        """Make the state durable and return its applied index."""
         self._write(f"{self._path}/tables.new", sync=True)
         self._disk.rename(f"{self._path}/tables.new", f"{self._path}/tables")
         self._disk.sync_directory(self._path)
@@ -111,7 +113,7 @@ class Tables:
 
 
 class Workers(VirtualTime):
-    """Remembers the workers that it made, so that a crash of their node can stop them."""
+    """Virtual time that records the workers that it creates, so that a node's crash can stop them."""
 
     def __init__(self, job_seconds: Callable[[str], float]) -> None:
         super().__init__(job_seconds)
@@ -123,7 +125,7 @@ class Workers(VirtualTime):
 
 
 class Member:
-    """One node while it runs."""
+    """One running node."""
 
     def __init__(
         self, log: LogNode, disk: SimulatedDisk, transport: MemoryTransport, workers: list[VirtualWorker]
@@ -131,7 +133,7 @@ class Member:
         self.log = log
         self.transport = transport
         self.tables: dict[int, Tables] = {}
-        """Of the groups that are here."""
+        """The consumer of each hosted group."""
         self.workers = workers
         self.failures: list[BaseException] = []
         self._disk = disk
@@ -144,13 +146,13 @@ class Member:
         self.log.group(partition).start(tables, tables.applied_index, tables)
 
     def open(self, partition: int = 0) -> Replica:
-        """Be taken into a group that exists."""
+        """Join an existing group."""
         replica = self.log.open_group(partition)
         self._consume(partition)
         return replica
 
     def drop(self, partition: int = 0) -> None:
-        """Once it is dismissed."""
+        """Drop a group from which this node was dismissed."""
         self.log.drop_group(partition, lambda: self._remove_tables(partition))
         del self.tables[partition]
 
@@ -215,7 +217,7 @@ class Cluster:
         return node
 
     def crash(self, name: str, survive: Survival = keep_nothing, *, noticed: bool = True) -> None:
-        """The process ends and its machine loses power: of its disk is left what was synced, and what survives."""
+        """Cut the node's power. Its disk retains the synced data and whatever ``survive`` selects."""
         node = self.nodes.pop(name)
         for worker in node.workers:
             worker.crash()
@@ -228,7 +230,7 @@ class Cluster:
         return self.start(name)
 
     def wipe(self, name: str) -> None:
-        """A new, empty disk."""
+        """Replace the node's disk with an empty one."""
         self.disks[name] = SimulatedDisk()
 
     # ------------------------------------------------------------ time
@@ -250,7 +252,7 @@ class Cluster:
             for one in logs:
                 for other in logs:
                     common = min(len(one), len(other))
-                    assert one[:common] == other[:common], "all see the same entries"
+                    assert one[:common] == other[:common], "all replicas have the same entries"
 
     def describe(self) -> str:
         return "; ".join(
@@ -266,7 +268,7 @@ class Cluster:
         return {name: node for name, node in self.nodes.items() if partition in node.tables}
 
     def leader(self, partition: int = 0) -> str | None:
-        """Of the highest term that anybody leads in, once it serves."""
+        """Return the serving leader with the highest term, if any."""
         leading = [
             (node.group(partition).term, name)
             for name, node in self.hosts(partition).items()
@@ -281,7 +283,7 @@ class Cluster:
         return leader
 
     def propose(self, *payloads: bytes, partition: int = 0) -> None:
-        """On whoever leads; returns when that one has handed them over."""
+        """Propose on the leader, and wait until it has delivered the payloads."""
         leader = self.nodes[self.elect(partition)]
         index = 0
         for payload in payloads:
@@ -289,7 +291,7 @@ class Cluster:
         self.until(lambda: leader.tables[partition].applied_index >= index)
 
     def settle(self, partition: int = 0) -> None:
-        """All that run have applied the same, up to what the leader has."""
+        """Wait until all running replicas have applied the leader's whole log."""
         leader = self.nodes[self.elect(partition)].group(partition)
         self.until(
             lambda: all(
@@ -313,7 +315,7 @@ def other_than(cluster: Cluster, *names: str) -> str:
 
 
 def settle_membership(cluster: Cluster) -> None:
-    """Until all three are voters, all trust each other, and everybody knows."""
+    """Wait until every node sees all three as trusted voters."""
     cluster.until(
         lambda: all(
             node.group().raft.configuration == ABC
@@ -329,5 +331,5 @@ def settled() -> Cluster:
     cluster = Cluster()
     cluster.propose(*[b"%d" % number for number in range(20)])
     cluster.settle()
-    cluster.run(2.0)  # what is remembered of peers is written down
+    cluster.run(2.0)  # let the nodes save their notes about their peers
     return cluster

@@ -1,4 +1,4 @@
-"""What the tests of the log share: a consumer that remembers, and nodes and journals on a simulated disk."""
+"""Shared helpers of the log's tests: a recording consumer, and nodes and WALs on a simulated disk."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ DIRECTORY = Path("/data")
 WAIT_SECONDS = 10.0
 
 
-class Remembering:
-    """A consumer that keeps what it is told."""
+class RecordingConsumer:
+    """A consumer that records its callbacks."""
 
     def __init__(self) -> None:
         self.entries: list[Entry] = []
@@ -44,9 +44,9 @@ class Remembering:
 
 
 class OpenNode:
-    """A started `LogNode` with a remembering consumer for each group."""
+    """A started `LogNode` with a recording consumer for each group."""
 
-    def __init__(self, log: LogNode, consumers: list[Remembering], failures: list[BaseException]) -> None:
+    def __init__(self, log: LogNode, consumers: list[RecordingConsumer], failures: list[BaseException]) -> None:
         self.log = log
         self.consumers = consumers
         self.failures = failures
@@ -70,7 +70,7 @@ async def open_node(
 ) -> OpenNode:
     chosen = options or small_options()
     log = await LogNode.open(directory, identity=identity, partitions=partitions, options=chosen, disk=disk)
-    node = OpenNode(log, [Remembering() for _ in range(partitions)], [])
+    node = OpenNode(log, [RecordingConsumer() for _ in range(partitions)], [])
     log.on_fatal = node.failures.append
     for partition, consumer in enumerate(node.consumers):
         log.group(partition).start(consumer, applied[partition] if applied else 0)
@@ -83,7 +83,7 @@ def small_options(segment_bytes: int = 16 * 1024, **others: float) -> LogOptions
     return LogOptions(segment_bytes=segment_bytes, disk_reserve_bytes=0, full_retry_seconds=0.01, **others)  # type: ignore[arg-type]
 
 
-def open_journal(disk: SimulatedDisk, *, segment_bytes: int = 16 * 1024) -> Wal:
+def open_wal(disk: SimulatedDisk, *, segment_bytes: int = 16 * 1024) -> Wal:
     return Wal.open("/journal", disk=disk, identity=IDENTITY, segment_bytes=segment_bytes)
 
 
@@ -96,7 +96,7 @@ def trim(index: int, *, partition: int = 0, term: int = 1) -> Record:
 
 
 def contents(wal: Wal, partition: int = 0) -> list[bytes]:
-    """The payloads of all entries that the journal holds."""
+    """Return the payloads of all of a partition's entries in the WAL."""
     index = wal.index(partition)
     payloads: list[bytes] = []
     while (following := index.first + len(payloads)) <= index.last:
@@ -105,7 +105,7 @@ def contents(wal: Wal, partition: int = 0) -> list[bytes]:
 
 
 async def crash(node: OpenNode, disk: SimulatedDisk) -> None:
-    """The power fails when nothing is under way; what still runs of the node is stopped."""
+    """Wait until the node is idle, stop its workers, and cut the power."""
     await until(node.log._is_idle)
     node.log._housekeeper.stopped = True
     node.log._flush_worker.stop()
@@ -114,13 +114,13 @@ async def crash(node: OpenNode, disk: SimulatedDisk) -> None:
 
 
 class StallingDisk(SimulatedDisk):
-    """Its fdatasync takes until ``goes_on`` is set."""
+    """A disk whose fdatasync blocks until ``unblocked`` is set."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.goes_on = threading.Event()
-        self.goes_on.set()
+        self.unblocked = threading.Event()
+        self.unblocked.set()
 
     def fdatasync(self, handle: int) -> None:
-        assert self.goes_on.wait(10)
+        assert self.unblocked.wait(10)
         super().fdatasync(handle)

@@ -115,9 +115,9 @@ def decode_records(payload: bytes, header: RecordsHeader, start: int, count: int
     end = data_at + sum(lengths[:start])
     first, found = end, list[bytes]()
     for length in lengths[start : start + count]:
-        begin = end
+        record_start = end
         end += length
         if end - first > bytes_max and found:
             break
-        found.append(payload[begin:end])
+        found.append(payload[record_start:end])
     return found

@@ -176,8 +176,8 @@ class Recovery:
             return end < position + FLUSH_HEADER_BYTES  # the write stopped inside the header
         # The first sector was never written, or an earlier recovery was interrupted while zeroing it. Later sectors may
         # hold data, unless one of them starts a later flush.
-        behind = range(position + SECTOR_BYTES, end, SECTOR_BYTES)
-        return all(decode_flush_header(data, at, self._seed) is None for at in behind)
+        later = range(position + SECTOR_BYTES, end, SECTOR_BYTES)
+        return all(decode_flush_header(data, at, self._seed) is None for at in later)
 
     def _is_next(self, header: FlushHeader, follows: bool) -> bool:
         """Return whether the flush has the expected number. A gap is allowed only where segments were removed."""

@@ -425,10 +425,10 @@ class Wal:
         written = [segment for segment in segments if segment.position > SECTOR_BYTES]
         self._current = written[-1] if written else segments[0]
         self._head_is_durable = self._current.position > SECTOR_BYTES
-        behind = [s for s in segments if s.sequence > self._current.sequence]
-        self._segments = {s.sequence: s for s in segments if s not in behind}
-        if behind:
-            self._prepared, *self._discarded = behind
+        later = [s for s in segments if s.sequence > self._current.sequence]
+        self._segments = {s.sequence: s for s in segments if s not in later}
+        if later:
+            self._prepared, *self._discarded = later
         torn = recovery.torn
         if torn is not None:
             # Zero the torn flush, so that its remains can never be mistaken for part of a later one.

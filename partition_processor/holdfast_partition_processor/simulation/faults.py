@@ -83,4 +83,4 @@ def _pause(fault: p.Pause, node: SimulatedNode, world: World) -> None:
     process = node.process
     if process is not None:
         process.pause()
-        world.time.call_later(fault.seconds, process.go_on)
+        world.time.call_later(fault.seconds, process.resume)

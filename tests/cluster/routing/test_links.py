@@ -14,7 +14,7 @@ from holdfast_log.network.transport_memory import MemoryNetwork
 from holdfast_log.network.transport_network import NetworkTransport
 from holdfast_log.network.transport_tcp import TcpTransport
 from holdfast_log.runtime.scheduler import LoopScheduler
-from tests.log.network.test_transport import Listening
+from tests.log.network.test_transport import RecordingEvents
 from tests.waiting import until
 
 OPTIONS = TransportOptions(redial_seconds_min=0.01, redial_seconds_max=0.05, queue_bytes_max=1_000_000)
@@ -50,7 +50,7 @@ class Pair:
         for name, other in (("a", "b"), ("b", "a")):
             self.groups[name].connect(other, addresses[other])
             self.links[name].connect(other, addresses[other])
-            self.groups[name].start(Listening(), b"disk")
+            self.groups[name].start(RecordingEvents(), b"disk")
             self.links[name].start(b"disk")
 
     async def _open(self, name: str) -> str:

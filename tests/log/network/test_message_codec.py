@@ -1,4 +1,4 @@
-"""Every message over the wire and back; and what is no message is refused, not believed."""
+"""Every message round-trips through the wire format, and invalid messages are refused."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ def over_the_wire(*parcels: Parcel) -> list[Parcel]:
 
 
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda message: type(message).__name__)
-def test_a_message_comes_back_as_it_was(message: Content) -> None:
+def test_a_message_round_trips(message: Content) -> None:
     [parcel] = over_the_wire(Parcel(65_535, message))
     assert parcel == Parcel(65_535, message)
     assert type(parcel.message) is type(message)
@@ -105,19 +105,19 @@ def test_every_message_is_covered() -> None:
     assert named == {type(message) for message in MESSAGES}
 
 
-def test_a_batch_keeps_groups_and_order() -> None:
+def test_a_batch_preserves_groups_and_order() -> None:
     parcels = [Parcel(number % 5, message) for number, message in enumerate(MESSAGES)]
     assert over_the_wire(*parcels) == parcels
 
 
-def test_what_waits_is_measured_by_its_payloads() -> None:
+def test_message_size_includes_payloads_and_bulk_messages_are_identified() -> None:
     assert message_bytes(Append(*ENVELOPE, 10, 2, ENTRIES, 9)) > sum(len(entry.payload) for entry in ENTRIES)
     assert [type(message).__name__ for message in MESSAGES if carries_bulk(message)] == [
         "Append", "LinkMessage", "SnapshotChunk", "SnapshotChunk",
     ]  # fmt: skip
 
 
-def test_a_hello_comes_back_as_it_was() -> None:
+def test_a_hello_round_trips() -> None:
     hello = Hello("cluster", "node", b"0123456789abcdef", "host:1", b"boot", 3)
     assert decode_hello(fabric_pb2.Batch(hello=encode_hello(hello))) == hello
     assert decode_hello(fabric_pb2.Batch()) == Hello("", "", b"", "", b"", 0)
@@ -142,12 +142,12 @@ def test_a_hello_comes_back_as_it_was() -> None:
         ),
     ],
 )
-def test_what_is_no_message_is_refused(message: fabric_pb2.GroupMessage, words: str) -> None:
+def test_an_invalid_message_is_refused(message: fabric_pb2.GroupMessage, words: str) -> None:
     with pytest.raises(BadMessage, match=words):
         decode_batch(fabric_pb2.Batch(messages=[message]), "a", "b")
 
 
-def test_random_bytes_are_refused_or_read_but_never_crash_the_reader() -> None:
+def test_random_corruption_raises_only_decoding_errors() -> None:
     rng = random.Random(4)
     wire = bytearray(encode_batch([Parcel(1, message) for message in MESSAGES]).SerializeToString())
     for _ in range(3000):
@@ -164,8 +164,8 @@ def test_random_bytes_are_refused_or_read_but_never_crash_the_reader() -> None:
             continue
 
 
-def test_messages_are_made_fast() -> None:
-    """No dictionary each, not watched by the cycle collector: a busy group makes thousands per second."""
+def test_messages_have_no_dict_and_are_not_gc_tracked() -> None:
+    """A busy group creates thousands of messages per second."""
     for message in MESSAGES:
         assert isinstance(message, msgspec.Struct)
         assert not type(message).__struct_config__.gc

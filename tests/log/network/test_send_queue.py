@@ -1,4 +1,4 @@
-"""What waits for a peer is bounded: entries give way first, what keeps groups alive last."""
+"""A peer's send queue is bounded: it refuses entries first, and votes and heartbeats last."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def heartbeat(group: int) -> Parcel:
     return Parcel(group, Heartbeat("a", "b", 1, 0, 0))
 
 
-def test_what_was_put_comes_out_in_order_as_much_as_fits() -> None:
+def test_take_returns_as_many_messages_as_fit_in_order() -> None:
     queue = SendQueue(10_000, 100)
     parcels = [append(1, 1000), heartbeat(2), append(3, 1000), append(4, 1000)]
     assert queue.put(parcels) == []
@@ -26,19 +26,19 @@ def test_what_was_put_comes_out_in_order_as_much_as_fits() -> None:
     assert (queue.bytes, len(queue)) == (0, 0)
 
 
-def test_a_message_larger_than_a_batch_goes_by_itself() -> None:
+def test_a_message_larger_than_a_batch_is_taken_alone() -> None:
     queue = SendQueue(10_000, 100)
     queue.put([heartbeat(1), append(2, 5000), heartbeat(3)])
     assert [[parcel.group for parcel in queue.take(2000)] for _ in range(3)] == [[1], [2], [3]]
 
 
-def test_a_message_larger_than_the_queue_goes_when_nothing_else_waits() -> None:
+def test_a_message_larger_than_the_queue_is_accepted_if_the_queue_is_empty() -> None:
     queue = SendQueue(10_000, 100)
     assert queue.put([append(1, 50_000), append(2, 10)]) == [2]
     assert [parcel.group for parcel in queue.take(1)] == [1]
 
 
-def test_entries_are_refused_first_and_their_groups_named_once() -> None:
+def test_entries_are_refused_first_and_each_group_is_reported_once() -> None:
     queue = SendQueue(10_000, 10)
     assert queue.put([append(1, 9000)]) == []
     assert queue.put([append(1, 2000), heartbeat(1), append(2, 2000), append(1, 2000)]) == [1, 2]
@@ -47,7 +47,7 @@ def test_entries_are_refused_first_and_their_groups_named_once() -> None:
     assert (len(queue), queue.bytes < 10_000) == (10, True)
 
 
-def test_there_is_room_again_when_something_was_taken() -> None:
+def test_taking_messages_frees_capacity() -> None:
     queue = SendQueue(10_000, 100)
     queue.put([append(1, 9000)])
     assert queue.put([append(2, 9000)]) == [2]

@@ -1,4 +1,4 @@
-"""Connections between nodes: the real transport and its twin do the same."""
+"""The behaviour that the TCP, gRPC and in-memory transports share, and the gRPC transport's handshake."""
 
 from __future__ import annotations
 
@@ -29,8 +29,8 @@ OPTIONS = TransportOptions(redial_seconds_min=0.01, redial_seconds_max=0.05)
 IMPATIENT = replace(OPTIONS, hello_seconds_max=0.1)
 
 
-class Listening:
-    """What a node is told, in order."""
+class RecordingEvents:
+    """Records a transport's events in order."""
 
     def __init__(self) -> None:
         self.calls: list[str] = []
@@ -57,7 +57,7 @@ class Listening:
 
 
 class Net:
-    """Makes nodes that know each other; ended together."""
+    """Creates transports that know each other, and closes them together."""
 
     def __init__(self, kind: str) -> None:
         self.memory = MemoryNetwork(LoopScheduler()) if kind == "memory" else None
@@ -67,15 +67,15 @@ class Net:
 
     async def node(
         self, name: str, *, cluster: str = "c", options: TransportOptions = OPTIONS, incarnation: bytes = b"disk"
-    ) -> tuple[Transport, Listening]:
-        """Starts a node, also one that was ended before; all nodes are told to connect with it and it with all."""
+    ) -> tuple[Transport, RecordingEvents]:
+        """Start or restart a node, and connect it with all others."""
         transport: Transport
         if self.memory is not None:
             transport = self.memory.transport(cluster, name)
             self._addresses[name] = name
         else:
             transport = self._kind(cluster, name, options=options, chance=random.Random(1))
-            if name not in self._addresses:  # else nobody has taken it in between
+            if name not in self._addresses:  # a restarted node reuses its port
                 self._addresses[name] = f"127.0.0.1:{free_ports(1)}"
             await transport.listen("127.0.0.1", int(self._addresses[name].rpartition(":")[2]))
         for other, address in self._addresses.items():
@@ -84,7 +84,7 @@ class Net:
                 if other in self._made:
                     self._made[other].connect(name, self._addresses[name])
         self._made[name] = transport
-        events = Listening()
+        events = RecordingEvents()
         transport.start(events, incarnation)
         return transport, events
 
@@ -125,12 +125,12 @@ def entries(sender: str, to: str, size: int, group: int = 0) -> Parcel:
     return Parcel(group, Append(sender, to, 1, 0, 0, (Entry(1, 1, EntryKind.NORMAL, bytes(size)),), 0))
 
 
-def connected(*sides: tuple[Listening, int]) -> Callable[[], bool]:
-    """Each was told of so many connections."""
+def connected(*sides: tuple[RecordingEvents, int]) -> Callable[[], bool]:
+    """Return a condition that each side has seen at least the given number of connections."""
     return lambda: all(sum(call.startswith("connected") for call in events.calls) >= count for events, count in sides)
 
 
-async def test_messages_go_both_ways_in_order_and_those_of_one_turn_together(net: Net) -> None:
+async def test_messages_travel_both_ways_in_order_and_batched(net: Net) -> None:
     a, at_a = await net.node("a", incarnation=b"disk of a")
     b, at_b = await net.node("b", incarnation=b"disk of b")
     await until(connected((at_a, 1), (at_b, 1)))
@@ -159,23 +159,23 @@ async def test_each_pair_of_several_nodes_is_connected(net: Net) -> None:
     }
 
 
-@pytest.mark.parametrize(("survivor", "mortal"), [("a", "b"), ("b", "a")])
-async def test_a_node_that_ends_is_noticed_at_once_and_connected_again_when_it_is_back(
-    net: Net, survivor: str, mortal: str
+@pytest.mark.parametrize(("survivor", "victim"), [("a", "b"), ("b", "a")])
+async def test_a_closed_node_is_noticed_immediately_and_reconnected_after_a_restart(
+    net: Net, survivor: str, victim: str
 ) -> None:
     transport, events = await net.node(survivor)
-    _, before = await net.node(mortal)
+    _, before = await net.node(victim)
     await until(connected((events, 1), (before, 1)))
-    began = asyncio.get_running_loop().time()
-    await net.end(mortal)
-    await until(lambda: f"disconnected {mortal}" in events.calls)
-    assert asyncio.get_running_loop().time() - began < OPTIONS.silence_seconds_max / 2, "it was not the silence"
-    transport.send(mortal, [beat(survivor, mortal, 1)])  # lost, without harm
-    _, after = await net.node(mortal)
+    started = asyncio.get_running_loop().time()
+    await net.end(victim)
+    await until(lambda: f"disconnected {victim}" in events.calls)
+    assert asyncio.get_running_loop().time() - started < OPTIONS.silence_seconds_max / 2, "not by the silence limit"
+    transport.send(victim, [beat(survivor, victim, 1)])  # dropped without an error
+    _, after = await net.node(victim)
     await until(connected((events, 2), (after, 1)))
-    transport.send(mortal, [beat(survivor, mortal, 2)])
+    transport.send(victim, [beat(survivor, victim, 2)])
     await until(lambda: bool(after.parcels))
-    assert after.parcels == [beat(survivor, mortal, 2)]
+    assert after.parcels == [beat(survivor, victim, 2)]
 
 
 async def test_a_node_of_another_cluster_is_refused(net: Net) -> None:
@@ -186,7 +186,7 @@ async def test_a_node_of_another_cluster_is_refused(net: Net) -> None:
     assert at_a.calls == at_b.calls == []
 
 
-async def test_a_peer_that_is_forgotten_is_let_go(net: Net) -> None:
+async def test_forget_closes_the_connection_for_good(net: Net) -> None:
     a, at_a = await net.node("a")
     _, at_b = await net.node("b")
     await until(connected((at_a, 1), (at_b, 1)))
@@ -196,7 +196,7 @@ async def test_a_peer_that_is_forgotten_is_let_go(net: Net) -> None:
     assert at_b.calls == ["connected a", "disconnected a"]
 
 
-# ------------------------------------------------------------ what only a real network has
+# ------------------------------------------------------------ real transports only
 
 
 async def test_the_refusal_is_logged_once_with_its_reason(real_net: Net, caplog: pytest.LogCaptureFixture) -> None:
@@ -204,16 +204,16 @@ async def test_the_refusal_is_logged_once_with_its_reason(real_net: Net, caplog:
     await real_net.node("a", cluster="one")
     await real_net.node("b", cluster="another")
 
-    def said() -> list[str]:
+    def refusals() -> list[str]:
         return [record.getMessage() for record in caplog.records if "belongs to cluster" in record.getMessage()]
 
-    await until(lambda: bool(said()))
-    await asyncio.sleep(0.3)  # it dials again and again
-    assert len(said()) == 1
-    assert "node 'a' belongs to cluster 'one', this node (b) to 'another'" in said()[0]
+    await until(lambda: bool(refusals()))
+    await asyncio.sleep(0.3)  # the node redials several times
+    assert len(refusals()) == 1
+    assert "node 'a' belongs to cluster 'one', this node (b) to 'another'" in refusals()[0]
 
 
-async def test_a_large_entry_passes(real_net: Net) -> None:
+async def test_a_large_entry_is_delivered(real_net: Net) -> None:
     a, at_a = await real_net.node("a", options=TransportOptions())
     _, at_b = await real_net.node("b", options=TransportOptions())
     await until(connected((at_a, 1), (at_b, 1)))
@@ -227,11 +227,11 @@ def message_size(parcel: Parcel) -> int:
     return sum(len(entry.payload) for entry in parcel.message.entries)
 
 
-async def test_a_peer_that_does_not_read_costs_no_more_than_the_queue(grpc_net: Net) -> None:
-    """Its stream fills up; then entries are dropped and named, heartbeats still wait in the queue."""
+async def test_memory_for_a_peer_that_does_not_read_is_bounded_by_the_queue(grpc_net: Net) -> None:
+    """Once the stream is full, entries are dropped and reported, while heartbeats are still queued."""
     options = TransportOptions(queue_bytes_max=4 << 20, queue_messages_max=500, batch_bytes_max=1 << 20)
     a, at_a = await grpc_net.node("a", options=options)
-    port = await deaf_node(grpc_net, "b")
+    port = await unresponsive_node(grpc_net, "b")
     a.connect("b", f"127.0.0.1:{port}")
     await until(connected((at_a, 1)))
     for _ in range(50):
@@ -246,8 +246,8 @@ async def test_a_peer_that_does_not_read_costs_no_more_than_the_queue(grpc_net: 
     assert len(connection.queue) <= 500
 
 
-async def deaf_node(net: Net, name: str) -> int:
-    """Says hello, then nothing more, and reads nothing."""
+async def unresponsive_node(net: Net, name: str) -> int:
+    """Start a server that completes the handshake and then neither reads nor writes. Return its port."""
 
     class Deaf(fabric_pb2_grpc.FabricServicer):
         async def Connect(self, _: object, context: grpc.aio.ServicerContext) -> None:  # type: ignore[override, type-arg]
@@ -288,7 +288,9 @@ HELLO = fabric_pb2.Hello(protocol=1, cluster="c", node="a", incarnation=b"disk")
         ({"node": ""}, "did not identify itself"),
     ],
 )
-async def test_whoever_dials_and_must_not_is_told_why(grpc_net: Net, change: dict[str, object], words: str) -> None:
+async def test_an_invalid_hello_is_refused_with_the_reason(
+    grpc_net: Net, change: dict[str, object], words: str
+) -> None:
     _, at_m = await grpc_net.node("m")
     hello = fabric_pb2.Hello()
     hello.CopyFrom(HELLO)
@@ -309,7 +311,7 @@ async def test_a_connection_without_a_hello_is_closed(grpc_net: Net) -> None:
     assert at_m.calls == []
 
 
-async def test_garbage_behind_the_hello_ends_the_connection_and_nothing_else(grpc_net: Net) -> None:
+async def test_garbage_after_the_hello_closes_only_that_connection(grpc_net: Net) -> None:
     _, at_m = await grpc_net.node("m")
     garbage = fabric_pb2.Batch(messages=[fabric_pb2.GroupMessage(group=3)])
     with pytest.raises(grpc.aio.AioRpcError) as refused:
@@ -323,7 +325,7 @@ async def test_garbage_behind_the_hello_ends_the_connection_and_nothing_else(grp
 
 
 async def exchange(net: Net, *batches: fabric_pb2.Batch | None) -> None:
-    """Dial node m as a stranger may, until it ends the stream."""
+    """Send ``batches`` to node m from a raw client, and read until m ends the stream."""
     async with grpc.aio.insecure_channel(net._addresses["m"]) as channel:
         call = fabric_pb2_grpc.FabricStub(channel).Connect()
         for batch in batches:
@@ -335,7 +337,7 @@ async def exchange(net: Net, *batches: fabric_pb2.Batch | None) -> None:
 
 
 async def test_a_node_that_dials_again_replaces_its_old_connection(grpc_net: Net) -> None:
-    """Its old one may be half open: this side has not noticed yet that the machine was switched off."""
+    """The old connection may be half open, if this side has not noticed that the peer's machine lost power."""
     _, at_m = await grpc_net.node("m")
     async with (
         grpc.aio.insecure_channel(grpc_net._addresses["m"]) as first,
@@ -351,15 +353,15 @@ async def test_a_node_that_dials_again_replaces_its_old_connection(grpc_net: Net
         await until(lambda: len(at_m.parcels) == 1)
 
 
-async def test_a_port_that_is_taken_is_an_error(real_net: Net) -> None:
+async def test_listening_on_a_used_port_raises(real_net: Net) -> None:
     await real_net.node("a")
     port = int(real_net._addresses["a"].rpartition(":")[2])
     with pytest.raises(OSError, match=f"can't listen on 127.0.0.1:{port} for other nodes"):
         await real_net._kind("c", "b").listen("127.0.0.1", port)
 
 
-async def test_a_newcomer_that_is_shut_out_hears_why(real_net: Net, caplog: pytest.LogCaptureFixture) -> None:
-    """Also when the member connected with it before it knew who its cluster is."""
+async def test_a_refused_newcomer_logs_the_reason(real_net: Net, caplog: pytest.LogCaptureFixture) -> None:
+    """This holds even if the member had connected to it before it knew the cluster's membership."""
     caplog.set_level(logging.WARNING)
     member, at_member = await real_net.node("a", options=replace(OPTIONS, silence_seconds_max=0.4))
     assert isinstance(member, NetworkTransport)

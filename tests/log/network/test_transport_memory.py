@@ -1,4 +1,4 @@
-"""The network in memory does what it is told to do wrong, on virtual time, and nothing else."""
+"""The in-memory network injects exactly the faults that it is given, on virtual time."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from holdfast_log.raft.message import Heartbeat
 from holdfast_log.runtime.virtual_time import VirtualTime
 
 
-class Noting:
+class TimedEvents:
     def __init__(self, time: VirtualTime) -> None:
         self.noted: list[tuple[float, str]] = []
         self._time = time
@@ -27,14 +27,14 @@ class Noting:
         self.noted.append((self._time.now(), f"{commits} from {peer}"))
 
     def on_dropped(self, peer: str, groups: Sequence[int]) -> None:
-        raise AssertionError("there is always room in memory")
+        raise AssertionError("the in-memory network has no queue limit")
 
 
-def two_nodes() -> tuple[VirtualTime, MemoryNetwork, dict[str, MemoryTransport], dict[str, Noting]]:
+def two_nodes() -> tuple[VirtualTime, MemoryNetwork, dict[str, MemoryTransport], dict[str, TimedEvents]]:
     time = VirtualTime()
     network = MemoryNetwork(time)
     transports = {name: network.transport("c", name) for name in "ab"}
-    noting = {name: Noting(time) for name in "ab"}
+    noting = {name: TimedEvents(time) for name in "ab"}
     for name, other in (("a", "b"), ("b", "a")):
         transports[name].connect(other, other)
         transports[name].start(noting[name], b"disk")
@@ -48,7 +48,7 @@ def beats(sender: str, to: str, *commits: int) -> list[Parcel]:
     return [Parcel(0, Heartbeat(sender, to, 1, commit, 0)) for commit in commits]
 
 
-def test_fate_delays_loses_doubles_and_reorders() -> None:
+def test_fate_delays_drops_duplicates_and_reorders() -> None:
     time, network, transports, noting = two_nodes()
     fates = {1: (0.3,), 2: (), 3: (0.1, 0.2), 4: (0.1,)}
     network.fate = lambda sender, to, parcel: fates[parcel.message.commit]  # type: ignore[union-attr]
@@ -71,7 +71,7 @@ def test_a_cut_in_one_direction_is_silent_and_heals() -> None:
     assert noting["b"].noted == [(1.0, "[3] from a")]
 
 
-def test_what_is_on_its_way_through_a_connection_dies_with_it() -> None:
+def test_messages_in_flight_are_lost_with_their_connection() -> None:
     time, network, transports, noting = two_nodes()
     network.fate = lambda sender, to, parcel: (0.5,)
     transports["a"].send("b", beats("a", "b", 1))
@@ -84,20 +84,20 @@ def test_what_is_on_its_way_through_a_connection_dies_with_it() -> None:
     assert [what for _, what in noting["a"].noted] == ["disconnected b", "connected b"]
 
 
-def test_a_crashed_process_is_noticed_a_dead_machine_only_when_it_is_back() -> None:
+def test_a_crashed_process_is_noticed_but_a_failed_machine_is_not() -> None:
     time, network, _, noting = two_nodes()
     network.crash("b", noticed=False)
     time.run(1)
     assert noting["a"].noted == []
     again = network.transport("c", "b")
     again.connect("a", "a")
-    again.start(Noting(time), b"another disk")
+    again.start(TimedEvents(time), b"another disk")
     network.crash("b")
     time.run(1)
     assert [what for _, what in noting["a"].noted] == ["connected b", "disconnected b"]
 
 
-def test_messages_can_take_the_way_through_the_codec() -> None:
+def test_messages_can_pass_through_the_codec() -> None:
     time, network, transports, noting = two_nodes()
     network.through_codec = lambda: True
     transports["a"].send("b", beats("a", "b", 7))
@@ -111,5 +111,5 @@ def test_nodes_of_different_clusters_refuse_each_other() -> None:
     nodes = [network.transport(cluster, name) for cluster, name in (("one", "a"), ("another", "b"))]
     for node, other in zip(nodes, "ba", strict=True):
         node.connect(other, other)
-        node.start(Noting(time), b"disk")
+        node.start(TimedEvents(time), b"disk")
     assert "belongs to cluster 'another', this node (a) to 'one'" in nodes[0].refusal

@@ -1,4 +1,4 @@
-"""Connections between processes: what a killed, a stopped and a vanished one look like from the other side."""
+"""How a transport detects that the peer's process was killed or stopped."""
 
 from __future__ import annotations
 
@@ -13,19 +13,19 @@ from msgspec.structs import replace
 
 from holdfast_log.network.transport import TransportOptions
 from holdfast_log.network.transport_grpc import GrpcTransport
-from tests.log.network.test_transport import Listening
+from tests.log.network.test_transport import RecordingEvents
 from tests.waiting import until
 
 NODE = """
 import asyncio, sys
 from holdfast_log.network.transport_grpc import GrpcTransport
-from tests.log.network.test_transport import Listening
+from tests.log.network.test_transport import RecordingEvents
 
 async def main(name, peer, address):
     transport = GrpcTransport("c", name)
     await transport.listen("127.0.0.1", 0)
     transport.connect(peer, address)
-    transport.start(Listening(), b"disk")
+    transport.start(RecordingEvents(), b"disk")
     print(transport.address, flush=True)
     await asyncio.sleep(60)
 
@@ -37,7 +37,7 @@ OPTIONS = TransportOptions(redial_seconds_min=0.01, redial_seconds_max=0.1, sile
 
 @contextmanager
 def process(name: str, peer: str, address: str) -> Iterator[tuple[subprocess.Popen[str], str]]:
-    """A node in a process of its own, and where it can be dialled."""
+    """Run a node in its own process, and yield the process and its address."""
     command = [sys.executable, "-c", NODE, name, peer, address]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as running:
         try:
@@ -47,8 +47,8 @@ def process(name: str, peer: str, address: str) -> Iterator[tuple[subprocess.Pop
             running.kill()
 
 
-async def here(name: str, options: TransportOptions = OPTIONS) -> tuple[GrpcTransport, Listening]:
-    transport, events = GrpcTransport("c", name, options=options), Listening()
+async def here(name: str, options: TransportOptions = OPTIONS) -> tuple[GrpcTransport, RecordingEvents]:
+    transport, events = GrpcTransport("c", name, options=options), RecordingEvents()
     await transport.listen("127.0.0.1", 0)
     return transport, events
 
@@ -67,7 +67,7 @@ async def test_a_killed_process_is_noticed_by_the_end_of_its_connection(name: st
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "other"), [("m", "a"), ("m", "z")], ids=["it dialled", "it was dialled"])
-async def test_a_process_that_stands_still_is_given_up_and_taken_back(name: str, other: str) -> None:
+async def test_a_stopped_process_is_disconnected_and_reconnected_when_it_resumes(name: str, other: str) -> None:
     transport, events = await here(name)
     with process(other, name, transport.address) as (running, address):
         transport.connect(other, address)

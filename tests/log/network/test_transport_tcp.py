@@ -1,4 +1,4 @@
-"""Frames over plain TCP: whatever strangers send, and however it arrives."""
+"""The TCP transport's framing, with invalid input, arbitrary fragmentation, corruption and the previous release."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ from tests.log.network.test_transport import (
     HELLO,
     IMPATIENT,
     OPTIONS,
-    Listening,
     Net,
+    RecordingEvents,
     beat,
     connected,
     entries,
@@ -45,20 +45,20 @@ def frame(batch: fabric_pb2.Batch) -> bytes:
     return struct.pack("<I", len(content)) + content
 
 
-async def stranger(net: Net, *pieces: bytes) -> list[fabric_pb2.Batch]:
-    """Dial node m, say this, and return what it says until it ends the connection."""
+async def raw_client(net: Net, *pieces: bytes) -> list[fabric_pb2.Batch]:
+    """Send ``pieces`` to node m from a raw client, and return its Batches up to the end of the connection."""
     host, _, port = net._addresses["m"].rpartition(":")
     reader, writer = await asyncio.open_connection(host, int(port))
     for piece in pieces:
         writer.write(piece)
-    told = []
+    replies = []
     try:
         async with asyncio.timeout(5):
             while True:
                 (length,) = struct.unpack("<I", await reader.readexactly(4))
-                told.append(fabric_pb2.Batch.FromString(await reader.readexactly(length)))
+                replies.append(fabric_pb2.Batch.FromString(await reader.readexactly(length)))
     except (asyncio.IncompleteReadError, ConnectionError):
-        return told
+        return replies
     finally:
         writer.close()
 
@@ -72,19 +72,19 @@ async def stranger(net: Net, *pieces: bytes) -> list[fabric_pb2.Batch]:
         ({"incarnation": b""}, "did not identify itself"),
     ],
 )
-async def test_whoever_dials_and_must_not_is_told_why(net: Net, change: dict[str, Any], words: str) -> None:
+async def test_an_invalid_hello_is_refused_with_the_reason(net: Net, change: dict[str, Any], words: str) -> None:
     _, at_m = await net.node("m")
     hello = fabric_pb2.Hello()
     hello.CopyFrom(HELLO)
     for name, value in change.items():
         setattr(hello, name, value)
-    (told,) = await stranger(net, frame(fabric_pb2.Batch(hello=hello)), frame(fabric_pb2.Batch()))
-    assert words in told.refusal
+    (replies,) = await raw_client(net, frame(fabric_pb2.Batch(hello=hello)), frame(fabric_pb2.Batch()))
+    assert words in replies.refusal
     assert at_m.calls == []
 
 
 @pytest.mark.parametrize(
-    "said",
+    "sent",
     [
         b"GET / HTTP/1.1\r\nhost: m\r\n\r\n",
         struct.pack("<I", HELLO_BYTES_MAX + 1),
@@ -93,9 +93,9 @@ async def test_whoever_dials_and_must_not_is_told_why(net: Net, change: dict[str
         frame(fabric_pb2.Batch(refusal="no, you")),
     ],
 )
-async def test_garbage_ends_its_connection_and_nothing_else(net: Net, said: bytes) -> None:
+async def test_garbage_closes_only_its_own_connection(net: Net, sent: bytes) -> None:
     _, at_m = await net.node("m")
-    await stranger(net, said)
+    await raw_client(net, sent)
     assert at_m.calls == []
     a, at_a = await net.node("a")
     await until(connected((at_a, 1), (at_m, 1)))
@@ -105,21 +105,21 @@ async def test_garbage_ends_its_connection_and_nothing_else(net: Net, said: byte
 
 async def test_a_connection_without_a_hello_is_closed(net: Net) -> None:
     _, at_m = await net.node("m", options=IMPATIENT)
-    (told,) = await stranger(net, b"\x10")
-    assert told.refusal == "no hello was received"
+    (replies,) = await raw_client(net, b"\x10")
+    assert replies.refusal == "no hello was received"
     assert at_m.calls == []
 
 
-async def test_garbage_behind_the_hello_ends_the_connection(net: Net) -> None:
+async def test_garbage_after_the_hello_closes_the_connection(net: Net) -> None:
     _, at_m = await net.node("m")
     unknown = fabric_pb2.Batch(messages=[fabric_pb2.GroupMessage(group=3)])
-    told = await stranger(net, frame(fabric_pb2.Batch(hello=HELLO)), frame(unknown))
-    assert "a kind that this release does not know" in told[-1].refusal
+    replies = await raw_client(net, frame(fabric_pb2.Batch(hello=HELLO)), frame(unknown))
+    assert "a kind that this release does not know" in replies[-1].refusal
     await until(lambda: at_m.calls == ["connected a", "disconnected a"])
 
 
-async def test_much_may_follow_a_hello_at_once(net: Net) -> None:
-    """A leader has a backlog for the node that dials it, whose loop is busy and reads both in one piece."""
+async def test_a_large_frame_may_arrive_together_with_the_hello(net: Net) -> None:
+    """A leader has a backlog for the node that dials it, whose busy loop receives both frames in one read."""
     a, at_a = await net.node("a")
 
     async def leader(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -147,8 +147,8 @@ async def test_a_node_that_dials_again_replaces_its_old_connection(net: Net) -> 
     await until(lambda: len(at_m.parcels) == 1)
 
 
-async def test_a_message_may_take_longer_than_a_peer_may_be_silent(net: Net) -> None:
-    """A large body over a slow network: it would never get through if the connection were given up meanwhile."""
+async def test_a_slowly_arriving_message_does_not_count_as_silence(net: Net) -> None:
+    """Otherwise a large body would never get through a slow network."""
     _, at_m = await net.node("m", options=TransportOptions(silence_seconds_max=0.4))
     host, _, port = net._addresses["m"].rpartition(":")
     _, writer = await asyncio.open_connection(host, int(port))
@@ -163,10 +163,10 @@ async def test_a_message_may_take_longer_than_a_peer_may_be_silent(net: Net) -> 
     writer.close()
 
 
-async def test_who_is_silent_is_given_up_sooner_where_clients_wait_than_where_groups_would_elect(net: Net) -> None:
+async def test_links_use_a_shorter_silence_limit_than_raft_connections(net: Net) -> None:
     m, at_m = await net.node("m", options=TransportOptions(silence_seconds_max=600, links_silence_seconds_max=0.1))
     assert isinstance(m, TcpTransport)
-    links, at_links = m.for_links(), Listening()
+    links, at_links = m.for_links(), RecordingEvents()
     links.start(at_links, b"disk")
     host, _, port = net._addresses["m"].rpartition(":")
     writers = []
@@ -184,12 +184,12 @@ async def test_who_is_silent_is_given_up_sooner_where_clients_wait_than_where_gr
     await links.close()
 
 
-async def test_what_groups_say_leaves_at_once_and_what_links_say_in_one_turn_together(net: Net) -> None:
+async def test_group_messages_are_sent_immediately_and_link_messages_are_batched(net: Net) -> None:
     m, at_m = await net.node("m")
     a, at_a = await net.node("a")
     assert isinstance(m, TcpTransport)
     assert isinstance(a, TcpTransport)
-    links, at_links = [m.for_links(), a.for_links()], [Listening(), Listening()]
+    links, at_links = [m.for_links(), a.for_links()], [RecordingEvents(), RecordingEvents()]
     links[1].connect("m", m.address)
     for transport, events in zip(links, at_links, strict=True):
         transport.start(events, b"disk")
@@ -204,7 +204,7 @@ async def test_what_groups_say_leaves_at_once_and_what_links_say_in_one_turn_tog
         await transport.close()
 
 
-async def test_a_peer_that_does_not_read_costs_no_more_than_the_queue(net: Net) -> None:
+async def test_memory_for_a_peer_that_does_not_read_is_bounded_by_the_queue(net: Net) -> None:
     options = TransportOptions(queue_bytes_max=4 << 20, queue_messages_max=500, batch_bytes_max=1 << 20)
     a, at_a = await net.node("a", options=options)
 
@@ -225,8 +225,8 @@ async def test_a_peer_that_does_not_read_costs_no_more_than_the_queue(net: Net) 
     server.close()
 
 
-async def test_what_a_stranger_says_after_he_was_refused_is_not_even_read(net: Net) -> None:
-    """A message of a few MiB can take a hundred times as much when it is parsed."""
+async def test_input_from_a_refused_peer_is_not_parsed(net: Net) -> None:
+    """Parsing a message of a few MiB can use a hundred times as much memory."""
     await net.node("m")
     host, _, port = net._addresses["m"].rpartition(":")
     reader, writer = await asyncio.open_connection(host, int(port))
@@ -244,7 +244,7 @@ async def test_what_a_stranger_says_after_he_was_refused_is_not_even_read(net: N
 
 
 class Pipe:
-    """A transport that remembers whether it is read."""
+    """A fake asyncio transport that records whether reading is paused."""
 
     def __init__(self) -> None:
         self.reading = True
@@ -259,7 +259,7 @@ class Pipe:
 
 
 @pytest.mark.parametrize("seed", range(30))
-async def test_frames_are_the_same_however_they_are_cut(seed: int) -> None:
+async def test_frames_are_reassembled_from_any_fragmentation(seed: int) -> None:
     source = random.Random(seed)
     frames = TcpBatchStream(TransportOptions())
     frames.connection_made(Pipe())  # type: ignore[arg-type]
@@ -276,7 +276,7 @@ async def test_frames_are_the_same_however_they_are_cut(seed: int) -> None:
     assert found == sent
 
 
-async def test_a_node_that_is_slow_to_take_in_is_not_sent_more_than_it_can_hold() -> None:
+async def test_reading_pauses_while_too_many_frames_are_unprocessed() -> None:
     frames, pipe = TcpBatchStream(TransportOptions()), Pipe()
     frames.connection_made(pipe)  # type: ignore[arg-type]
     frames.frame_bytes_max = 1 << 30
@@ -291,8 +291,8 @@ async def test_a_node_that_is_slow_to_take_in_is_not_sent_more_than_it_can_hold(
     assert pipe.reading
 
 
-async def test_a_large_entry_arrives_in_good_time(net: Net) -> None:
-    """Its pieces are put together once, not again with each that comes."""
+async def test_a_large_entry_is_reassembled_in_linear_time(net: Net) -> None:
+    """The fragments are joined once, not again for each one that arrives."""
     a, at_a = await net.node("a", options=TransportOptions())
     _, at_b = await net.node("b", options=TransportOptions())
     await until(connected((at_a, 1), (at_b, 1)))
@@ -303,8 +303,8 @@ async def test_a_large_entry_arrives_in_good_time(net: Net) -> None:
     assert message_size(at_b.parcels[0]) == 30 << 20
 
 
-async def test_the_end_of_a_node_closes_what_it_had_taken() -> None:
-    transport, events = TcpTransport("c", "m", options=TransportOptions(hello_seconds_max=30)), Listening()
+async def test_close_also_closes_connections_that_sent_no_hello() -> None:
+    transport, events = TcpTransport("c", "m", options=TransportOptions(hello_seconds_max=30)), RecordingEvents()
     port = await transport.listen("127.0.0.1", 0)
     transport.start(events, b"disk")
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
@@ -318,10 +318,10 @@ async def test_the_end_of_a_node_closes_what_it_had_taken() -> None:
 # ---------------------------------------------------------------- damage
 
 
-async def behind_a_bad_cable(
+async def through_corrupting_proxy(
     net: Net, damage: Callable[[bytes], bytes]
-) -> tuple[NetworkTransport, Listening, Listening]:
-    """Node a dials m through something that changes what passes."""
+) -> tuple[NetworkTransport, RecordingEvents, RecordingEvents]:
+    """Connect node a to node m through a proxy that applies ``damage`` to a's bytes."""
     _, at_m = await net.node("m")
     host, _, port = net._addresses["m"].rpartition(":")
 
@@ -338,7 +338,7 @@ async def behind_a_bad_cable(
     cable = await asyncio.start_server(carry, "127.0.0.1", 0)
     a = net._kind("c", "a", options=OPTIONS, chance=random.Random(1))
     net._made["a"] = a
-    at_a = Listening()
+    at_a = RecordingEvents()
     await a.listen("127.0.0.1")
     a.start(at_a, b"disk of a")
     a.connect("m", f"127.0.0.1:{cable.sockets[0].getsockname()[1]}")
@@ -359,9 +359,9 @@ def once(old: bytes, new: bytes) -> Callable[[bytes], bytes]:
 
 
 @pytest.mark.parametrize("kind", ["tcp", "grpc"])
-async def test_a_message_that_was_changed_on_its_way_is_not_believed(kind: str) -> None:
+async def test_a_message_corrupted_in_transit_is_discarded(kind: str) -> None:
     net = Net(kind)
-    a, at_a, at_m = await behind_a_bad_cable(net, once(b"pay 100", b"pay 900"))
+    a, at_a, at_m = await through_corrupting_proxy(net, once(b"pay 100", b"pay 900"))
     paid = Parcel(0, Append("a", "m", 1, 0, 0, (Entry(1, 1, EntryKind.NORMAL, b"pay 100"),), 0))
     a.send("m", [paid])
     await until(connected((at_a, 2), (at_m, 2)))
@@ -372,23 +372,23 @@ async def test_a_message_that_was_changed_on_its_way_is_not_believed(kind: str) 
     await net.close()
 
 
-async def test_a_hello_that_was_changed_on_its_way_is_found_out_by_the_first_message(net: Net) -> None:
-    """Else a node would seem to have another disk than before, and lose its vote."""
-    a, at_a, at_m = await behind_a_bad_cable(net, once(b"disk of a", b"disk of b"))
+async def test_a_corrupted_hello_is_detected_at_the_first_message(net: Net) -> None:
+    """Otherwise a node would appear to have a different disk, and lose its vote."""
+    a, at_a, at_m = await through_corrupting_proxy(net, once(b"disk of a", b"disk of b"))
     assert at_m.hellos[0].incarnation == b"disk of b"
     a.send("m", [beat("a", "m", 1)])
     await until(connected((at_a, 2), (at_m, 2)))
     assert (at_m.parcels, at_m.hellos[1].incarnation) == ([], b"disk of a")
 
 
-# What the release before checksums says, byte for byte.
+# The exact bytes that the release without checksums sends.
 RELEASED_HELLO = b'3\0\0\0\n1\x08\x01\x12\x01c\x1a\x01a"\x100123456789abcdef*\x0b127.0.0.1:12\x088 bytes!'
 RELEASED_APPEND = (
     b'\x1c\0\0\0\x12\x1a\x08\x03\x10\x07:\x14\x08\x04\x10\x06\x18\x04"\x06\x08\x07\x10\x01\x18\x01*\x04paid'
 )
 
 
-async def test_a_node_of_the_release_before_checksums_dials_one_of_this(net: Net) -> None:
+async def test_a_node_without_checksums_can_dial_this_release(net: Net) -> None:
     m, at_m = await net.node("m")
     host, _, port = net._addresses["m"].rpartition(":")
     reader, writer = await asyncio.open_connection(host, int(port))
@@ -404,20 +404,20 @@ async def test_a_node_of_the_release_before_checksums_dials_one_of_this(net: Net
     writer.close()
 
 
-async def test_a_node_of_this_release_dials_one_of_the_release_before_checksums(net: Net) -> None:
+async def test_this_release_can_dial_a_node_without_checksums(net: Net) -> None:
     a, at_a = await net.node("A")
-    heard = bytearray()
+    received = bytearray()
 
     async def released(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         (length,) = struct.unpack("<I", await reader.readexactly(4))
         await reader.readexactly(length)
         writer.write(RELEASED_HELLO + RELEASED_APPEND)
         while data := await reader.read(1 << 16):
-            heard.extend(data)
+            received.extend(data)
 
     server = await asyncio.start_server(released, "127.0.0.1", 0)
     a.connect("a", f"127.0.0.1:{server.sockets[0].getsockname()[1]}")
     await until(lambda: len(at_a.parcels) == 1)
     a.send("a", [beat("A", "a", 5)])
-    await until(lambda: bytes(heard) == frame(encode_batch([beat("A", "a", 5)])))
+    await until(lambda: bytes(received) == frame(encode_batch([beat("A", "a", 5)])))
     server.close()

@@ -1,4 +1,4 @@
-"""Three nodes as one log: elected, replicated, failed over, caught up."""
+"""A log on three nodes: elections, replication, failover and catching up."""
 
 from __future__ import annotations
 
@@ -25,16 +25,16 @@ def test_three_nodes_elect_a_leader_and_replicate() -> None:
                 node.group().propose(b"refused")
 
 
-def test_in_a_new_cluster_each_node_leads_a_part_of_the_groups() -> None:
+def test_a_new_cluster_spreads_leadership_over_its_nodes() -> None:
     for seconds_apart in (0.0, 0.3, 1.0):
         cluster = Cluster(partitions=4, start=False)
         for name in cluster.names:
             cluster.start(name)
             cluster.run(seconds_apart)
-        began = cluster.time.now()
+        started = cluster.time.now()
         leaders = [cluster.elect(partition) for partition in range(4)]
         assert leaders == ["a", "b", "c", "a"]
-        assert cluster.time.now() - began < 0.5
+        assert cluster.time.now() - started < 0.5
 
 
 def test_a_dead_leader_is_replaced_within_a_fraction_of_a_second_and_nothing_is_lost() -> None:
@@ -43,9 +43,9 @@ def test_a_dead_leader_is_replaced_within_a_fraction_of_a_second_and_nothing_is_
     for number in range(5):
         leader = cluster.elect()
         cluster.crash(leader)
-        began = cluster.time.now()
+        started = cluster.time.now()
         cluster.elect()
-        assert cluster.time.now() - began < 0.5
+        assert cluster.time.now() - started < 0.5
         cluster.propose(b"%d" % number)
         cluster.start(leader)
         cluster.run(0.1)
@@ -53,16 +53,16 @@ def test_a_dead_leader_is_replaced_within_a_fraction_of_a_second_and_nothing_is_
     assert cluster.payloads() == {name: [b"one", *(b"%d" % number for number in range(5))] for name in "abc"}
 
 
-def test_a_machine_that_vanishes_without_a_word_is_replaced_after_an_election_timeout() -> None:
+def test_a_silently_failed_leader_is_replaced_after_an_election_timeout() -> None:
     cluster = Cluster()
     leader = cluster.elect()
     cluster.crash(leader, noticed=False)
-    began = cluster.time.now()
+    started = cluster.time.now()
     cluster.until(lambda: cluster.leader() not in (None, leader))
-    assert 0.5 <= cluster.time.now() - began < 2.5
+    assert 0.5 <= cluster.time.now() - started < 2.5
 
 
-def test_all_lose_power_at_once_and_what_was_acknowledged_is_there() -> None:
+def test_acknowledged_entries_survive_a_power_loss_on_all_nodes() -> None:
     cluster = Cluster()
     payloads = [b"%d" % number for number in range(50)]
     for payload in payloads:
@@ -89,14 +89,14 @@ def test_a_minority_neither_commits_nor_reads() -> None:
     assert old.tables[0].payloads == [b"before"]
     cluster.until(lambda: bool(answers))
     assert [type(answer) for answer in answers] == [NotLeader]
-    assert not old.group().is_leader, "it hears of no quorum"
+    assert not old.group().is_leader, "it has no quorum"
     cluster.network.heal()
     cluster.settle()
     assert cluster.payloads() == {name: [b"before", b"after"] for name in "abc"}
 
 
 @pytest.mark.parametrize("asks", ["leader", "follower"])
-def test_a_confirmed_read_sees_what_was_acknowledged_before(asks: str) -> None:
+def test_a_confirmed_read_sees_all_earlier_acknowledged_entries(asks: str) -> None:
     cluster = Cluster()
     leader = cluster.elect()
     name = leader if asks == "leader" else next(name for name in cluster.names if name != leader)
@@ -109,9 +109,10 @@ def test_a_confirmed_read_sees_what_was_acknowledged_before(asks: str) -> None:
         assert seen == [(None, number + 1)]
 
 
-def test_an_answer_to_the_process_before_is_not_taken_for_one_of_its_own() -> None:
-    """A follower asks, and its process ends before the leader is sure that it still leads. The next process asks too,
-    while it still reads its journal, and something was committed in between."""
+def test_a_read_reply_for_the_previous_process_is_ignored() -> None:
+    """A follower requests a read and crashes before the leader confirms it. Another entry is committed, and the
+    follower's next process requests a read while it is still replaying its WAL.
+    """
     cluster = settled()
     leader = cluster.elect()
     asks = other_than(cluster, leader)
@@ -126,12 +127,12 @@ def test_an_answer_to_the_process_before_is_not_taken_for_one_of_its_own() -> No
     seen: list[tuple[object, list[bytes]]] = []
     follower.group().confirm_read(lambda error: seen.append((error, follower.tables[0].payloads[-1:])))
     cluster.until(lambda: bool(seen))
-    assert cluster.leader() == leader, "in the same leadership, or there would be nothing to see"
+    assert cluster.leader() == leader, "the test needs the same leader throughout"
     assert seen == [(None, [b"since"])]
 
 
-def test_a_follower_that_was_away_is_caught_up_from_the_journal() -> None:
-    """By entries that nobody has in memory any more."""
+def test_a_returning_follower_is_caught_up_from_the_wal() -> None:
+    """The entries that it needs are no longer in the leader's memory."""
     cluster = Cluster(options=with_options(raft=RaftOptions(tail_bytes_max=1000)))
     leader = cluster.elect()
     away = next(name for name in cluster.names if name != leader)
@@ -164,7 +165,7 @@ def test_entries_that_were_never_committed_are_replaced() -> None:
     assert cluster.payloads() == {name: [b"common", b"kept"] for name in "abc"}
 
 
-def test_all_groups_of_a_turn_travel_together_and_share_a_flush() -> None:
+def test_proposals_of_one_loop_iteration_share_a_flush_across_groups() -> None:
     cluster = Cluster(partitions=20, options=with_options(segment_bytes=1 << 20))
     for partition in range(20):
         cluster.elect(partition)
@@ -182,7 +183,7 @@ def test_all_groups_of_a_turn_travel_together_and_share_a_flush() -> None:
     assert node.log.flushes - flushes <= 2
 
 
-def test_a_group_with_much_to_write_does_not_keep_others_from_writing() -> None:
+def test_a_busy_group_does_not_starve_other_groups() -> None:
     options = with_options(segment_bytes=1 << 20, flush_bytes_max=32 * 1024)
     cluster = Cluster(names="a", partitions=2, options=options)
     node = cluster.nodes["a"]
@@ -198,55 +199,55 @@ def test_a_group_with_much_to_write_does_not_keep_others_from_writing() -> None:
 QUIET = with_options(raft=RaftOptions(quiesce_ticks=20), segment_bytes=1 << 20)
 
 
-def fall_silent(cluster: Cluster) -> None:
+def wait_until_quiescent(cluster: Cluster) -> None:
     cluster.until(lambda: all(not node.log._awake for node in cluster.nodes.values()))
 
 
-def test_idle_groups_cost_nothing_and_work_again_at_once() -> None:
+def test_idle_groups_send_nothing_and_wake_immediately() -> None:
     cluster = Cluster(partitions=30, options=QUIET)
     for partition in range(30):
         cluster.propose(b"one", partition=partition)
-    fall_silent(cluster)
+    wait_until_quiescent(cluster)
     sent, events = cluster.network.sent, cluster.time.events
     cluster.run(10.0)
     assert cluster.network.sent == sent
     assert cluster.time.events - events <= 3 * 10 * 20 + 3, "a tick for each node, and nothing for each group"
-    began = cluster.time.now()
+    started = cluster.time.now()
     for partition in range(30):
         cluster.propose(b"two", partition=partition)
-    assert cluster.time.now() - began < 0.5
+    assert cluster.time.now() - started < 0.5
 
 
-def test_a_dead_leader_of_silent_groups_is_replaced_as_fast_as_any() -> None:
+def test_a_dead_leader_of_quiescent_groups_is_replaced_quickly() -> None:
     cluster = Cluster(partitions=30, options=QUIET)
     leader = cluster.elect(0)
-    fall_silent(cluster)
+    wait_until_quiescent(cluster)
     led = [partition for partition in range(30) if cluster.leader(partition) == leader]
     cluster.crash(leader)
-    began = cluster.time.now()
+    started = cluster.time.now()
     for partition in led:
         cluster.elect(partition)
-    assert cluster.time.now() - began < 1.2, "in some of them two stand at once, and have to do so again"
+    assert cluster.time.now() - started < 1.2, "some groups have a split vote and need a second election"
     cluster.start(leader)
     for partition in range(30):
-        cluster.propose(b"goes on", partition=partition)
+        cluster.propose(b"more", partition=partition)
         cluster.settle(partition)
 
 
-def test_a_node_that_stops_in_an_orderly_way_hands_over_its_leadership_first() -> None:
+def test_handing_over_leadership_needs_no_election_timeout() -> None:
     cluster = Cluster()
     cluster.propose(b"one")
     leader = cluster.elect()
     replica = cluster.nodes[leader].group()
     replica.hand_over_leadership()
-    began = cluster.time.now()
+    started = cluster.time.now()
     cluster.until(lambda: cluster.leader() not in (None, leader))
-    assert cluster.time.now() - began < 0.1
+    assert cluster.time.now() - started < 0.1
     cluster.propose(b"two")
 
 
-def test_a_leader_whose_disk_is_full_leaves_leading_to_others() -> None:
-    """It would refuse everything, though a quorum has room."""
+def test_a_leader_with_a_full_disk_transfers_leadership() -> None:
+    """Otherwise it would refuse all proposals, although a quorum has space."""
     cluster = Cluster()
     full = cluster.elect()
     disk = cluster.disks[full]
@@ -263,7 +264,7 @@ def test_a_leader_whose_disk_is_full_leaves_leading_to_others() -> None:
     assert cluster.payloads()[full][-1] == b"there is room again"
 
 
-def test_nobody_has_room_and_then_there_is_room() -> None:
+def test_the_cluster_recovers_after_all_disks_were_full() -> None:
     cluster = Cluster()
     cluster.elect()
     for disk in cluster.disks.values():
@@ -275,7 +276,7 @@ def test_nobody_has_room_and_then_there_is_room() -> None:
                 cluster.nodes[leader].group().propose(bytes(1_000))
         cluster.run(0.1)
     assert all(node.log.full for node in cluster.nodes.values())
-    assert cluster.nodes["a"].group().term < 15, "leadership does not go round all the time"
+    assert cluster.nodes["a"].group().term < 15, "leadership does not rotate constantly"
     for disk in cluster.disks.values():
         disk.capacity_bytes = 1 << 40
     cluster.run(3.0)
@@ -283,7 +284,7 @@ def test_nobody_has_room_and_then_there_is_room() -> None:
     cluster.settle()
 
 
-def test_a_consumer_is_told_at_once_when_its_leader_has_heard_from_no_quorum() -> None:
+def test_the_consumer_is_notified_immediately_when_its_leader_steps_down() -> None:
     cluster = settled()
     leader = cluster.elect()
     table, raft = cluster.nodes[leader].tables[0], cluster.nodes[leader].group().raft

@@ -1,4 +1,4 @@
-"""A node's log on a disk that fails, fills up or writes less than it was asked to."""
+"""A node's log on a disk that fails, fills up or does short writes."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ async def test_a_disk_error_is_fatal_once_and_nothing_is_acknowledged_after_it(c
     disk = StallingDisk()
     node = await open_node(disk)
     await node.append(0, b"good")
-    disk.goes_on.clear()
+    disk.unblocked.clear()
     disk.fail_next(call, errno.EIO)
     node.log.group(0).propose(b"bad")
     await asyncio.sleep(0)
-    node.log.group(0).propose(b"behind it")  # in the flush that waits behind the failing one
+    node.log.group(0).propose(b"behind it")  # joins the flush that waits for the failing one
     await asyncio.sleep(0)
-    disk.goes_on.set()
+    disk.unblocked.set()
     await until(lambda: bool(node.failures))
     await asyncio.sleep(0.01)
     [failure] = node.failures
@@ -77,14 +77,14 @@ async def append_until_refused(node: OpenNode, payload: bytes = b"123" * 300) ->
         await node.append(0, payload)
 
 
-async def test_a_full_disk_refuses_proposals_goes_on_reading_and_recovers_by_itself() -> None:
+async def test_a_full_disk_refuses_proposals_serves_reads_and_recovers_automatically() -> None:
     disk = SimulatedDisk(capacity_bytes=2 * 16 * 1024 + 1000)
     node = await open_node(disk)
     group, consumer = node.log.group(0), node.consumers[0]
     with pytest.raises(LogFull, match=r"the disk of the log is full: .*new work is refused"):
         await append_until_refused(node)
     assert len(consumer.payloads) > 20
-    assert group.last_index == consumer.entries[-1].index, "what was refused left no trace"
+    assert group.last_index == consumer.entries[-1].index, "refused proposals were not appended"
     assert node.log.full
     assert len(node.log.wal.read(0, 1, 3, 10_000)) == 2
     assert node.failures == []
@@ -96,7 +96,7 @@ async def test_a_full_disk_refuses_proposals_goes_on_reading_and_recovers_by_its
     await node.log.close()
 
 
-async def test_a_lack_of_file_handles_is_not_taken_for_a_full_disk() -> None:
+async def test_a_lack_of_file_handles_is_not_reported_as_a_full_disk() -> None:
     disk = SimulatedDisk()
     node = await open_node(disk)
     create, disk.create = disk.create, no_handle  # type: ignore[method-assign]
@@ -105,7 +105,7 @@ async def test_a_lack_of_file_handles_is_not_taken_for_a_full_disk() -> None:
     assert node.log.full is None
     disk.create = create  # type: ignore[method-assign]
     await until(lambda: node.log.group(0).nearly_full is None)
-    await node.append(0, b"goes on")
+    await node.append(0, b"more")
     assert node.failures == []
     await node.log.close()
 
@@ -114,7 +114,7 @@ def no_handle(path: str) -> int:
     raise OSError(errno.EMFILE, os.strerror(errno.EMFILE), path)
 
 
-async def test_a_disk_that_fills_up_tells_so_before_it_refuses_what_finishes_accepted_work() -> None:
+async def test_nearly_full_is_reported_before_proposals_are_refused() -> None:
     node = await open_node(SimulatedDisk(capacity_bytes=2 * 16 * 1024 + 1000))
     group = node.log.group(0)
     while group.nearly_full is None:
@@ -133,11 +133,11 @@ async def test_a_full_disk_is_freed_by_trimming() -> None:
         await append_until_refused(node)
     node.log.group(0).trim(node.consumers[0].entries[-1].index)
     await until(lambda: node.log.full is None)
-    await node.append(0, b"goes on")
+    await node.append(0, b"more")
     await node.log.close()
 
 
-async def test_a_full_disk_does_not_keep_a_node_from_starting() -> None:
+async def test_a_node_starts_on_a_full_disk() -> None:
     disk = SimulatedDisk(capacity_bytes=2 * 16 * 1024 + 1000)
     node = await open_node(disk)
     with pytest.raises(LogFull):
@@ -149,7 +149,7 @@ async def test_a_full_disk_does_not_keep_a_node_from_starting() -> None:
     await node.log.close()
 
 
-async def test_a_disk_without_any_room_left_does_not_keep_a_node_from_starting() -> None:
+async def test_a_node_starts_with_no_free_byte_on_its_disk() -> None:
     disk = SimulatedDisk()
     node = await open_node(disk)
     await node.append(0, b"before")
@@ -160,7 +160,7 @@ async def test_a_disk_without_any_room_left_does_not_keep_a_node_from_starting()
     await node.log.close()
 
 
-async def test_the_reserve_is_left_for_others_on_the_disk() -> None:
+async def test_the_disk_reserve_stays_free() -> None:
     disk = SimulatedDisk(capacity_bytes=10 * 16 * 1024)
     options = LogOptions(segment_bytes=16 * 1024, disk_reserve_bytes=5 * 16 * 1024, full_retry_seconds=0.01)
     node = await open_node(disk, options=options)

@@ -1,4 +1,4 @@
-"""Groups that come to a node and leave it while it runs, and members that change under load."""
+"""Adding groups to a running node, dropping them, and changing their membership."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def leader_of(cluster: Cluster, partition: int = 0) -> Replica:
 
 
 def change(cluster: Cluster, voters: str, learners: str = "") -> None:
-    """Ask whoever leads, until it is so and committed."""
+    """Request the membership from the current leader until it is committed."""
     wanted = Configuration.of(voters, learners)
 
     def done() -> bool:
@@ -35,7 +35,7 @@ def change(cluster: Cluster, voters: str, learners: str = "") -> None:
 
 
 def leave(cluster: Cluster, name: str) -> None:
-    """Ask until a leader says that the group goes on without this node, then forget all about it."""
+    """Request dismissal until a leader confirms it, then drop the group."""
     node = cluster.nodes[name]
 
     for _ in range(100):
@@ -68,7 +68,7 @@ def test_a_node_without_groups_joins_one_by_a_snapshot() -> None:
     cluster.propose(*[b"%d" % number for number in range(50)])
     cluster.settle()
     for node in cluster.nodes.values():
-        node.group().trim(node.tables[0].checkpoint())
+        node.group().trim(node.tables[0].write_back())
     cluster.run(1)
     node = joined(cluster, "d")
     change(cluster, "abc", "d")
@@ -89,8 +89,8 @@ def test_a_member_is_never_dismissed() -> None:
             node.drop()
 
 
-def test_a_leader_that_was_deposed_dismisses_nobody() -> None:
-    """It knows only that the asker was taken out, not that it was taken in again."""
+def test_a_deposed_leader_cannot_dismiss_a_node() -> None:
+    """It knows that the node was removed, but not that it was added again."""
     cluster = loaded()
     joined(cluster, "d")
     change(cluster, "abc", "d")
@@ -107,7 +107,7 @@ def test_a_leader_that_was_deposed_dismisses_nobody() -> None:
     assert not node.group().dismissed
 
 
-def test_a_node_comes_back_to_a_group_that_it_left() -> None:
+def test_a_node_can_rejoin_a_group_that_it_left() -> None:
     cluster = loaded()
     for _ in range(3):
         joined(cluster, "d")
@@ -129,7 +129,7 @@ def test_a_node_comes_back_to_a_group_that_it_left() -> None:
     assert cluster.payloads()["d"] == cluster.payloads()["a"]
 
 
-def test_what_a_group_leaves_behind_is_no_burden_for_the_journal() -> None:
+def test_dropping_a_group_frees_its_segments() -> None:
     cluster = loaded(0)
     node = joined(cluster, "d")
     change(cluster, "abc", "d")
@@ -145,8 +145,8 @@ def test_what_a_group_leaves_behind_is_no_burden_for_the_journal() -> None:
 
 
 @pytest.mark.parametrize("survive", [keep_nothing, keep_everything])
-def test_a_crash_at_any_moment_of_coming_and_leaving_does_no_harm(survive: object) -> None:
-    """The steps are those that a node repeats until all is as it should be."""
+def test_joining_and_leaving_survive_a_crash_at_any_moment(survive: object) -> None:
+    """The steps are those that a node repeats until it reaches the desired placement."""
     for crash_after in range(1, 24):
         cluster = loaded(3)
         joined(cluster, "d")
@@ -192,7 +192,7 @@ def test_only_one_change_at_a_time_and_only_by_the_leader() -> None:
         leader_of(cluster).change_members("abcx")
 
 
-def test_progress_says_who_lacks_what_and_who_is_away() -> None:
+def test_member_progress_reports_match_index_and_liveness() -> None:
     cluster = loaded()
     cluster.settle()
     leader = leader_of(cluster)
@@ -208,7 +208,7 @@ def test_progress_says_who_lacks_what_and_who_is_away() -> None:
     assert progress[leader.raft.node].state is ProgressState.REPLICATE
 
 
-def test_leadership_moves_where_it_is_wanted() -> None:
+def test_leadership_can_be_transferred_to_any_voter() -> None:
     cluster = loaded()
     for name in "abcabc":
         leader = leader_of(cluster)
@@ -219,8 +219,8 @@ def test_leadership_moves_where_it_is_wanted() -> None:
 
 
 @pytest.mark.parametrize("fault", ["crash", "isolate"])
-def test_a_change_that_a_fault_interrupts_is_finished_or_taken_back(fault: str) -> None:
-    """The leader is lost at each moment of it; whoever is next goes on from what it knows."""
+def test_an_interrupted_membership_change_is_completed_or_rolled_back(fault: str) -> None:
+    """The leader is lost at each moment of the change, and its successor continues from its own log."""
     for moment in range(12):
         cluster = loaded(3)
         joined(cluster, "d")
@@ -249,7 +249,7 @@ def test_a_change_that_a_fault_interrupts_is_finished_or_taken_back(fault: str) 
         assert cluster.payloads()[others[0]] == [b"0", b"1", b"2", b"while it is away", b"after"]
 
 
-def test_a_node_that_is_about_to_stop_leaves_leading_to_others() -> None:
+def test_a_retiring_node_transfers_all_its_leaderships() -> None:
     cluster = Cluster(partitions=4)
     retiring = cluster.elect()
     for partition in range(4):
@@ -262,11 +262,11 @@ def test_a_node_that_is_about_to_stop_leaves_leading_to_others() -> None:
     cluster.until(lambda: cluster.leader(1) not in (None, retiring))
 
 
-def test_a_node_is_taken_into_a_group_and_takes_the_place_of_another() -> None:
+def test_a_new_node_replaces_a_member() -> None:
     cluster = loaded()
     node = joined(cluster, "d")
     cluster.run(5)
-    assert (node.group().term, node.group().members) == (0, Configuration.of("")), "it is nobody before it hears of it"
+    assert (node.group().term, node.group().members) == (0, Configuration.of("")), "no membership is known yet"
     change(cluster, "abc", "d")
     cluster.settle()
     change(cluster, "bcd")
@@ -277,7 +277,7 @@ def test_a_node_is_taken_into_a_group_and_takes_the_place_of_another() -> None:
     assert {name: len(payloads) for name, payloads in cluster.payloads().items()} == {"b": 22, "c": 22, "d": 22}
     for name in "abcd":
         cluster.restart(name)
-    assert cluster.nodes["a"].log.hosted == [], "neither its journal nor the founding bring it back"
+    assert cluster.nodes["a"].log.hosted == [], "neither the WAL nor the initial membership restores the group"
     cluster.crash(cluster.elect())
     cluster.propose(b"elected with the vote of the new one")
 
@@ -297,7 +297,7 @@ def test_a_group_grows_from_one_node_to_three_and_shrinks_again() -> None:
     assert cluster.payloads() == {"c": [b"one", b"b", b"c", b"alone"]}
 
 
-def test_who_was_away_while_all_others_were_replaced_finds_out_that_it_is_out() -> None:
+def test_a_node_is_dismissed_even_if_all_members_were_replaced_while_it_was_down() -> None:
     cluster = loaded()
     cluster.crash("a")
     for name, voters in (("d", "bcd"), ("e", "cde"), ("f", "def")):
@@ -308,21 +308,21 @@ def test_who_was_away_while_all_others_were_replaced_finds_out_that_it_is_out() 
     leave(cluster, "c")
     cluster.start("a")
     cluster.run(3)
-    assert cluster.elect() in "def", "it disturbs nobody"
+    assert cluster.elect() in "def", "the removed node does not disrupt the group"
     leave(cluster, "a")
     cluster.run(1)
     assert [name for name, node in cluster.nodes.items() if node.log.hosted] == ["d", "e", "f"]
 
 
-def test_new_founders_are_named_for_a_group_that_exists() -> None:
-    """Somebody adds four nodes to the list of founders. They are a majority of it, and must not found it again."""
+def test_new_founders_do_not_found_an_existing_group_again() -> None:
+    """An operator adds four nodes to the list of founders, of which they are then a majority."""
     cluster = loaded()
     cluster.crash("b")
-    everybody = Configuration.of("abcdefg")
+    all_nodes = Configuration.of("abcdefg")
     for name in "defg":
-        cluster.start(name, bootstrap=everybody)
+        cluster.start(name, bootstrap=all_nodes)
     cluster.run(2)
-    cluster.start("b", bootstrap=everybody)
+    cluster.start("b", bootstrap=all_nodes)
     cluster.run(10)
     assert {name for name, node in cluster.nodes.items() if node.group().is_leader} <= set("abc")
     assert all(not cluster.nodes[name].group().raft.vote_allowed for name in "defg")
@@ -334,8 +334,8 @@ def test_new_founders_are_named_for_a_group_that_exists() -> None:
     cluster.settle()
 
 
-def test_a_group_that_was_dropped_stays_so_when_its_segments_are_gone() -> None:
-    """The heads of later segments say it; and when it comes back, they say that."""
+def test_a_dropped_group_stays_dropped_after_its_segments_are_removed() -> None:
+    """The heads of later segments record the drop, and likewise that the group was opened again."""
     cluster = Cluster(partitions=2)
     cluster.propose(b"before")
     joined(cluster, "d")
@@ -345,7 +345,7 @@ def test_a_group_that_was_dropped_stays_so_when_its_segments_are_gone() -> None:
     for _ in range(40):
         cluster.propose(*[bytes(900)] * 2, partition=1)
         for node in cluster.hosts(1).values():
-            node.group(1).trim(node.tables[1].checkpoint())
+            node.group(1).trim(node.tables[1].write_back())
     cluster.restart("a")
     assert cluster.nodes["a"].log.hosted == [1]
     cluster.nodes["a"].open()

@@ -1,4 +1,4 @@
-"""A group moves from one set of nodes to another over real connections and disks, while it is written to."""
+"""A group moves to another set of nodes over real connections and disks, under write load."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from holdfast_log import LogError, LogNode, LogOptions, NodeIdentity
 from holdfast_log.network.transport_tcp import TcpTransport
 from holdfast_log.node.replica import Replica
 from holdfast_log.raft.membership import Configuration
-from tests.log.support import Remembering
+from tests.log.support import RecordingConsumer
 
 FOUNDERS = Configuration.of("abc")
 
@@ -18,7 +18,7 @@ FOUNDERS = Configuration.of("abc")
 class Site:
     def __init__(self, directory: Path) -> None:
         self.nodes: dict[str, LogNode] = {}
-        self.consumers: dict[str, Remembering] = {}
+        self.consumers: dict[str, RecordingConsumer] = {}
         self.acknowledged: list[bytes] = []
         self._directory = directory
         self._transports: dict[str, TcpTransport] = {}
@@ -42,7 +42,7 @@ class Site:
             )
             if 0 not in node.hosted:
                 node.open_group(0)
-            self.consumers[name] = Remembering()
+            self.consumers[name] = RecordingConsumer()
             node.group(0).start(self.consumers[name], 0)
             await node.start()
 
@@ -53,7 +53,7 @@ class Site:
         return max(leading)[1] if leading else None
 
     async def write(self) -> None:
-        """Without end, one after the other."""
+        """Propose entries one at a time until cancelled."""
         number = 0
         while True:
             leader = self.leader()

@@ -1,4 +1,4 @@
-"""A node's log as its consumers see it: durable before it is told, in order, over restarts and faults."""
+"""A single node's log as its consumers see it: durable before delivery and in order, across restarts and faults."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ from tests.waiting import until
 # ------------------------------------------------------------ order and durability
 
 
-async def test_a_consumer_sees_leadership_then_the_empty_entry_then_what_was_proposed() -> None:
+async def test_a_consumer_sees_leadership_then_the_empty_entry_then_the_proposals() -> None:
     node = await open_node(SimulatedDisk())
     assert node.log.group(0).propose(b"one") == (1, 2)
     await until(lambda: len(node.consumers[0].entries) == 2)
@@ -49,7 +49,7 @@ async def test_a_consumer_sees_leadership_then_the_empty_entry_then_what_was_pro
     await node.log.close()
 
 
-async def test_whatever_is_dirty_goes_in_one_flush_with_one_fdatasync() -> None:
+async def test_all_groups_share_one_flush_with_one_fdatasync() -> None:
     disk = SimulatedDisk()
     node = await open_node(disk, partitions=20, options=small_options(1 << 20))
     before = disk.calls.copy()
@@ -61,12 +61,12 @@ async def test_whatever_is_dirty_goes_in_one_flush_with_one_fdatasync() -> None:
     await node.log.close()
 
 
-async def test_what_is_proposed_during_a_flush_makes_at_most_one_more() -> None:
+async def test_proposals_during_a_flush_share_the_next_flush() -> None:
     disk = StallingDisk()
     node = await open_node(disk, options=small_options(1 << 20))
     before = node.log.flushes
     group = node.log.group(0)
-    disk.goes_on.clear()
+    disk.unblocked.clear()
     group.propose(b"first")
     await asyncio.sleep(0)
     assert not group.writable
@@ -76,7 +76,7 @@ async def test_what_is_proposed_during_a_flush_makes_at_most_one_more() -> None:
         group.propose(b"%d" % number)
         await asyncio.sleep(0)
     assert node.consumers[0].payloads == []
-    disk.goes_on.set()
+    disk.unblocked.set()
     await until(lambda: len(node.consumers[0].payloads) == 22)
     assert node.log.flushes - before == 2
     assert node.consumers[0].payloads[:2] == [b"first", b"second"]
@@ -84,52 +84,52 @@ async def test_what_is_proposed_during_a_flush_makes_at_most_one_more() -> None:
     await node.log.close()
 
 
-async def test_who_waits_for_room_is_told_when_what_came_during_the_flush_is_read() -> None:
-    """So that it goes with the next flush, too: each entry costs as much as several calls in it."""
+async def test_on_writable_is_called_after_pending_input_is_read() -> None:
+    """That input then joins the next flush too; an extra entry costs as much as several calls within one."""
     disk = StallingDisk()
     node = await open_node(disk)
     loop, calls = asyncio.get_running_loop(), node.consumers[0].calls
     node.consumers[0].on_entries = lambda _: loop.call_soon(loop.call_soon, calls.append, "read")
-    disk.goes_on.clear()
+    disk.unblocked.clear()
     node.log.group(0).propose(b"first")
     await asyncio.sleep(0)
     assert not node.log.group(0).writable
-    disk.goes_on.set()
+    disk.unblocked.set()
     await until(lambda: "writable" in calls)
     assert calls[-3:] == ["committed 2-2", "read", "writable"]
     await node.log.close()
 
 
-async def test_a_disk_that_hangs_after_many_quick_flushes_holds_up_only_who_waits_for_it() -> None:
+async def test_a_hanging_disk_does_not_block_the_event_loop() -> None:
     disk = StallingDisk()
     node = await open_node(disk, options=small_options(1 << 20))
     for number in range(100):
         await node.append(0, b"%d" % number)
-    disk.goes_on.clear()
+    disk.unblocked.clear()
     node.log.group(0).propose(b"waits")
     for _ in range(10):
         await asyncio.sleep(0.001)
     assert node.consumers[0].payloads[-1] == b"99"
-    disk.goes_on.set()
+    disk.unblocked.set()
     await until(lambda: node.consumers[0].payloads[-1] == b"waits")
     await node.log.close()
 
 
-async def test_a_group_that_had_to_wait_for_the_flushes_of_another_is_told_when_they_are_over() -> None:
+async def test_a_group_blocked_by_another_groups_flush_is_notified_when_writable() -> None:
     disk = StallingDisk()
     node = await open_node(disk, partitions=2, options=small_options(1 << 20))
-    disk.goes_on.clear()
+    disk.unblocked.clear()
     for _ in range(2):
         node.log.group(0).propose(b"busy")
         await asyncio.sleep(0)
     assert not node.log.group(1).writable
-    disk.goes_on.set()
+    disk.unblocked.set()
     await until(lambda: "writable" in node.consumers[1].calls)
-    assert "writable" not in node.consumers[0].calls, "it never asked"
+    assert "writable" not in node.consumers[0].calls, "this group never checked writable"
     await node.log.close()
 
 
-async def test_nothing_is_handed_over_before_its_fdatasync(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_no_entry_is_delivered_before_its_fdatasync(monkeypatch: pytest.MonkeyPatch) -> None:
     disk = SimulatedDisk()
     node = await open_node(disk)
     synced_at: list[int] = []
@@ -147,8 +147,8 @@ async def test_nothing_is_handed_over_before_its_fdatasync(monkeypatch: pytest.M
 
 
 @pytest.mark.parametrize("seed", range(8))
-async def test_what_was_handed_over_survives_power_cuts_at_any_time(seed: int) -> None:
-    """Nodes die with flushes on their way; whatever a consumer saw is there again, the same, and in order."""
+async def test_delivered_entries_survive_power_cuts_at_any_time(seed: int) -> None:
+    """The node dies with flushes in flight; every entry that a consumer saw is delivered again, unchanged."""
     rng = random.Random(seed)
     disk = SimulatedDisk()
     seen: list[dict[int, Entry]] = [{}, {}]
@@ -169,7 +169,7 @@ async def test_what_was_handed_over_survives_power_cuts_at_any_time(seed: int) -
 
 
 async def cut_power(node: OpenNode, disk: SimulatedDisk, rng: random.Random) -> None:
-    """At once: what the threads still do afterwards fails, as on a machine that is off."""
+    """Cut the power immediately. Any further IO of the worker threads fails, as on a machine that is off."""
     disk.crash(keep_some_sectors(rng), keep_names=rng.random() < 0.5)
     disk.fail_next("pwritev", errno.EIO, 100)
     disk.fail_next("fdatasync", errno.EIO, 100)
@@ -181,7 +181,7 @@ async def cut_power(node: OpenNode, disk: SimulatedDisk, rng: random.Random) -> 
     await asyncio.sleep(0)
 
 
-async def test_a_group_that_stops_with_entries_to_write_keeps_the_node_neither_busy_nor_from_closing() -> None:
+async def test_a_stopped_group_with_unwritten_entries_does_not_block_the_node() -> None:
     node = await open_node(SimulatedDisk(), partitions=2)
     group = node.log.group(0)
     group.propose(b"not written yet")
@@ -194,7 +194,7 @@ async def test_a_group_that_stops_with_entries_to_write_keeps_the_node_neither_b
 # ------------------------------------------------------------ restart
 
 
-async def test_after_a_restart_the_consumer_gets_what_follows_what_it_has_applied() -> None:
+async def test_delivery_resumes_after_the_applied_index_on_restart() -> None:
     disk = SimulatedDisk()
     node = await open_node(disk, partitions=2)
     await node.append(0, b"one", b"two", b"three")
@@ -209,7 +209,7 @@ async def test_after_a_restart_the_consumer_gets_what_follows_what_it_has_applie
     await node.log.close()
 
 
-async def test_much_is_handed_over_in_batches() -> None:
+async def test_a_long_log_is_replayed_in_batches() -> None:
     disk = SimulatedDisk()
     node = await open_node(disk)
     payloads = [bytes([number]) * 500 for number in range(100)]
@@ -226,7 +226,7 @@ async def test_tables_that_are_ahead_of_the_log_are_refused() -> None:
         await open_node(SimulatedDisk(), applied=[9])
 
 
-async def test_tables_that_need_what_was_trimmed_are_refused() -> None:
+async def test_tables_that_need_trimmed_entries_are_refused() -> None:
     disk = SimulatedDisk()
     node = await open_node(disk)
     await node.append(0, b"one", b"two")
@@ -238,7 +238,7 @@ async def test_tables_that_need_what_was_trimmed_are_refused() -> None:
         await open_node(disk, applied=[2])
 
 
-async def test_close_makes_durable_what_was_proposed() -> None:
+async def test_close_makes_all_proposals_durable() -> None:
     disk = SimulatedDisk()
     node = await open_node(disk)
     payloads = [bytes([number]) * 3000 for number in range(20)]
@@ -256,7 +256,7 @@ async def test_close_makes_durable_what_was_proposed() -> None:
 # ------------------------------------------------------------ segments
 
 
-async def test_the_journal_stays_small_while_consumers_trim() -> None:
+async def test_the_wal_stays_small_while_consumers_trim() -> None:
     disk = SimulatedDisk()
     node = await open_node(disk, partitions=2)
     for _ in range(60):
@@ -268,7 +268,7 @@ async def test_the_journal_stays_small_while_consumers_trim() -> None:
     await node.log.close()
 
 
-async def test_an_idle_partition_does_not_hold_on_to_old_segments() -> None:
+async def test_an_idle_partition_does_not_pin_old_segments() -> None:
     disk = SimulatedDisk()
     node = await open_node(disk, partitions=2)
     await node.append(1, b"never trimmed")
@@ -282,7 +282,7 @@ async def test_an_idle_partition_does_not_hold_on_to_old_segments() -> None:
     await node.log.close()
 
 
-async def test_an_entry_of_the_largest_size_passes_through_small_segments() -> None:
+async def test_an_entry_larger_than_a_segment_is_stored() -> None:
     disk = SimulatedDisk()
     node = await open_node(disk)
     large = random.Random(2).randbytes(300_000)
@@ -305,7 +305,7 @@ async def test_proposals_are_refused_before_the_start_and_when_too_large() -> No
     await node.log.close()
 
 
-async def test_uncommitted_bytes_are_limited_and_nothing_is_lost_over_it() -> None:
+async def test_uncommitted_bytes_are_limited_without_losing_accepted_entries() -> None:
     options = small_options(1 << 20, uncommitted_bytes_soft=1000, uncommitted_bytes_max=5000)
     node = await open_node(SimulatedDisk(), options=options)
     group = node.log.group(0)
@@ -321,7 +321,7 @@ async def test_uncommitted_bytes_are_limited_and_nothing_is_lost_over_it() -> No
     await node.log.close()
 
 
-# ------------------------------------------------------------ whose directory
+# ------------------------------------------------------------ directory identity and lock
 
 
 async def test_two_nodes_on_one_directory_are_refused(tmp_path: Path) -> None:
@@ -371,7 +371,7 @@ async def test_the_directory_of_another_node_is_refused(identity: NodeIdentity, 
     await node.log.close()
     with pytest.raises(WrongDirectory, match=words):
         await open_node(disk, identity=identity, partitions=partitions)
-    node = await open_node(disk, partitions=2)  # and is left as it was, the lock free
+    node = await open_node(disk, partitions=2)  # the directory is unchanged and its lock was released
     await node.log.close()
 
 

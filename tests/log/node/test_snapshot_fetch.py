@@ -1,4 +1,4 @@
-"""A snapshot arrives whole, byte for byte, over lost chunks, broken connections and crashes, or not at all."""
+"""A snapshot download yields the exact file or fails, despite lost chunks, broken connections and crashes."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class Sender:
 
 
 class Receiver:
-    """Fetches with a network in between that tests stand in for."""
+    """Runs a download; tests replace ``answer`` to simulate the network."""
 
     def __init__(self, disk: SimulatedDisk, sender: Sender, *, job_seconds: float = 0.0) -> None:
         self.asked: list[int] = []
@@ -81,14 +81,14 @@ def test_a_snapshot_of_any_size_arrives_and_is_durable(size: int) -> None:
     assert read_file(disk, INCOMING) == content
 
 
-def test_no_more_than_a_few_chunks_are_under_way() -> None:
+def test_requests_in_flight_are_limited_to_the_window() -> None:
     receiver = Receiver(SimulatedDisk(), Sender(bytes(40 * CHUNK_BYTES)))
     receiver.answer = lambda offset: None
     receiver.run()
     assert receiver.asked == [0, CHUNK_BYTES, 2 * CHUNK_BYTES, 3 * CHUNK_BYTES]
 
 
-def test_lost_doubled_and_overtaken_chunks_do_no_harm() -> None:
+def test_download_tolerates_lost_duplicated_and_reordered_chunks() -> None:
     rng = random.Random(5)
     disk, sender = SimulatedDisk(), Sender()
     receiver = Receiver(disk, sender)
@@ -105,7 +105,7 @@ def test_lost_doubled_and_overtaken_chunks_do_no_harm() -> None:
     assert read_file(disk, INCOMING) == CONTENT
 
 
-def test_what_a_broken_fetch_left_is_gone_on_from() -> None:
+def test_download_resumes_after_an_interruption() -> None:
     disk, sender = SimulatedDisk(), Sender()
     first = Receiver(disk, sender)
     first.answer = lambda offset: sender.chunk(offset) if offset < 2 * CHUNK_BYTES else None
@@ -120,7 +120,7 @@ def test_what_a_broken_fetch_left_is_gone_on_from() -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_whatever_a_crash_leaves_of_the_file_the_next_fetch_makes_it_right(seed: int) -> None:
+def test_download_repairs_any_partial_file_left_by_a_crash(seed: int) -> None:
     rng = random.Random(seed)
     disk, sender = SimulatedDisk(), Sender()
     for _ in range(4):
@@ -133,8 +133,8 @@ def test_whatever_a_crash_leaves_of_the_file_the_next_fetch_makes_it_right(seed:
     assert read_file(disk, INCOMING) == CONTENT
 
 
-def test_what_is_left_of_another_copy_is_noticed_and_replaced() -> None:
-    """Another leader's copy of the same entries need not be the same bytes."""
+def test_a_partial_file_from_another_copy_is_detected_and_replaced() -> None:
+    """Another leader's snapshot of the same index may have different bytes."""
     disk = SimulatedDisk()
     write_file(disk, INCOMING, random.Random(2).randbytes(2 * CHUNK_BYTES + 50))
     receiver = Receiver(disk, Sender())
@@ -144,7 +144,7 @@ def test_what_is_left_of_another_copy_is_noticed_and_replaced() -> None:
     assert read_file(disk, INCOMING) == CONTENT
 
 
-def test_a_complete_file_that_rotted_is_not_believed() -> None:
+def test_a_corrupted_complete_file_is_downloaded_again() -> None:
     disk = SimulatedDisk()
     write_file(disk, INCOMING, CONTENT)
     disk.flip(INCOMING, 1234)
@@ -154,7 +154,7 @@ def test_a_complete_file_that_rotted_is_not_believed() -> None:
     assert read_file(disk, INCOMING) == CONTENT
 
 
-def test_a_chunk_that_is_not_what_was_sent_ends_the_fetch() -> None:
+def test_a_chunk_with_a_wrong_checksum_ends_the_fetch() -> None:
     sender = Sender()
     receiver = Receiver(SimulatedDisk(), sender)
 
@@ -183,7 +183,7 @@ def test_a_refusal_ends_the_fetch_with_its_reason() -> None:
     assert [str(error) for error in receiver.ended] == ["it was replaced by snapshot 12"]
 
 
-def test_a_peer_that_never_answers_is_given_up() -> None:
+def test_download_times_out_if_the_peer_never_responds() -> None:
     receiver = Receiver(SimulatedDisk(), Sender())
     receiver.answer = lambda offset: None
     receiver.run(ticks=GIVE_UP_TICKS)
@@ -191,8 +191,8 @@ def test_a_peer_that_never_answers_is_given_up() -> None:
     assert len(receiver.asked) == 4 * (GIVE_UP_TICKS // RETRY_TICKS)
 
 
-def test_a_peer_is_not_given_up_for_what_this_node_has_yet_to_write() -> None:
-    """The worker is that of all groups, and may be reading what was there of other snapshots."""
+def test_a_slow_local_worker_does_not_time_out_the_download() -> None:
+    """All groups share the worker, which may be checksumming other snapshots."""
     disk, content = SimulatedDisk(), bytes(12 * CHUNK_BYTES)
     receiver = Receiver(disk, Sender(content), job_seconds=10.0)
     receiver.run(ticks=3_000)
@@ -210,7 +210,7 @@ def test_a_disk_error_ends_the_fetch(call: str) -> None:
     assert isinstance(error, OSError)
 
 
-def test_a_snapshot_that_rots_at_the_sender_is_not_handed_out() -> None:
+def test_the_sender_does_not_serve_a_corrupted_chunk() -> None:
     sender = Sender()
     sender.disk.flip(OUTGOING, CHUNK_BYTES + 5)
     sender.chunk(0)

@@ -1,4 +1,4 @@
-"""Members that lack what is trimmed: they are sent a snapshot while the group goes on, whatever happens meanwhile."""
+"""Members that need trimmed entries receive a snapshot while the group keeps running, under various faults."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ OPTIONS = with_options(tail_entries_max=5, segment_bytes=128 * 1024)
 LARGE = random.Random(3).randbytes(40_000)
 
 
-def behind(cluster: Cluster, *, entries: int = 40) -> tuple[str, str]:
-    """The leader, and a node that is away while the others trim what it lacks."""
+def lagging_follower(cluster: Cluster, *, entries: int = 40) -> tuple[str, str]:
+    """Crash one follower, and let the others append and trim past it. Return the leader and that follower."""
     cluster.propose(b"before")
     leader = cluster.elect()
     away = next(name for name in cluster.names if name != leader)
@@ -31,18 +31,18 @@ def behind(cluster: Cluster, *, entries: int = 40) -> tuple[str, str]:
 def trim(cluster: Cluster) -> None:
     cluster.settle()
     for node in cluster.nodes.values():
-        node.group().trim(node.tables[0].checkpoint())
+        node.group().trim(node.tables[0].write_back())
     cluster.propose(b"after the trim")
     cluster.settle()
     assert all(node.group().first_index > 10 for node in cluster.nodes.values())
 
 
-def test_a_member_that_lacks_what_is_trimmed_is_sent_a_snapshot_while_the_group_goes_on() -> None:
+def test_a_lagging_member_installs_a_snapshot_while_the_group_accepts_writes() -> None:
     cluster = Cluster(options=OPTIONS)
-    leader, away = behind(cluster)
+    leader, away = lagging_follower(cluster)
     node = cluster.start(away)
     while not node.tables[0].installed:
-        cluster.propose(b"goes on")
+        cluster.propose(b"more")
     cluster.settle()
     assert cluster.payloads()[away] == cluster.payloads()[leader]
     assert len(node.tables[0].installed) == 1
@@ -51,22 +51,22 @@ def test_a_member_that_lacks_what_is_trimmed_is_sent_a_snapshot_while_the_group_
     assert cluster.payloads()[away] == cluster.payloads()[leader]
 
 
-def test_whoever_installed_a_snapshot_finds_what_follows_it_though_the_log_is_trimmed_all_the_time() -> None:
+def test_one_snapshot_suffices_although_the_log_is_trimmed_continuously() -> None:
     cluster = Cluster(options=OPTIONS)
-    _, away = behind(cluster)
+    _, away = lagging_follower(cluster)
     node = cluster.start(away)
     cluster.network.fate = lambda sender, to, parcel: (0.02 if isinstance(parcel.message, SnapshotChunk) else 0.0005,)
     for _ in range(100):
-        cluster.propose(*[b"goes on"] * 10)
+        cluster.propose(*[b"more"] * 10)
         for each in cluster.nodes.values():
-            each.group().trim(each.tables[0].checkpoint())
+            each.group().trim(each.tables[0].write_back())
     assert len(node.tables[0].installed) == 1
-    assert all(each.group().first_index > 900 for each in cluster.nodes.values()), "nothing is kept for nobody"
+    assert all(each.group().first_index > 900 for each in cluster.nodes.values()), "trimming has resumed"
 
 
-def test_the_log_behind_a_snapshot_stays_for_whoever_takes_long_to_catch_up() -> None:
+def test_entries_after_a_snapshot_are_retained_for_a_slow_member() -> None:
     cluster = Cluster(options=OPTIONS)
-    _, away = behind(cluster)
+    _, away = lagging_follower(cluster)
     node = cluster.start(away)
     cluster.until(lambda: bool(node.tables[0].installed))
 
@@ -74,18 +74,18 @@ def test_the_log_behind_a_snapshot_stays_for_whoever_takes_long_to_catch_up() ->
         return () if to == away and isinstance(parcel.message, Append) else (0.0005,)
 
     cluster.network.fate = slow
-    for _ in range(80):  # longer than the copy itself is kept
-        cluster.propose(b"goes on")
+    for _ in range(80):  # longer than the snapshot file is retained
+        cluster.propose(b"more")
         cluster.run(1.0)
         for each in cluster.nodes.values():
-            each.group().trim(each.tables[0].checkpoint())
+            each.group().trim(each.tables[0].write_back())
     cluster.network.fate = lambda sender, to, parcel: (0.0005,)
     cluster.settle()
     assert len(node.tables[0].installed) == 1
 
 
-def test_a_trim_on_demand_leaves_no_tail_is_durable_and_harms_nobody_who_was_away() -> None:
-    cluster = Cluster()  # whose limits would leave all of it
+def test_trim_now_retains_no_tail_is_durable_and_lets_absent_members_catch_up() -> None:
+    cluster = Cluster()  # the default limits would retain the whole log
     for number in range(3):
         cluster.propose(b"%d" % number)
     leader = cluster.elect()
@@ -96,19 +96,19 @@ def test_a_trim_on_demand_leaves_no_tail_is_durable_and_harms_nobody_who_was_awa
     for name in (leader, stays):
         replica = cluster.nodes[name].group()
         size, last = cluster.nodes[name].log.wal.index(0).bytes, replica.last_index
-        assert replica.trim_now(cluster.nodes[name].tables[0].checkpoint() + 100) == size > 0
+        assert replica.trim_now(cluster.nodes[name].tables[0].write_back() + 100) == size > 0
         cluster.until(lambda replica=replica, last=last: replica.first_index == last + 1)  # type: ignore[misc]
         assert replica.trim_now(last) == 0
     cluster.restart(stays)
     assert cluster.nodes[stays].group().first_index == last + 1
     cluster.start(away)
-    cluster.propose(b"goes on")
+    cluster.propose(b"more")
     cluster.settle()
     assert cluster.payloads()[away] == cluster.payloads()[leader]
 
 
-def test_a_crash_after_installing_does_not_turn_what_was_never_committed_into_the_log() -> None:
-    """The tables have the snapshot, but the journal still ends with what this node proposed when it led alone."""
+def test_a_crash_after_installing_does_not_commit_stale_entries() -> None:
+    """The tables have the snapshot, but the WAL still ends with entries that this node proposed while isolated."""
     cluster = Cluster(options=OPTIONS)
     cluster.propose(b"before")
     deposed = cluster.elect()
@@ -120,22 +120,22 @@ def test_a_crash_after_installing_does_not_turn_what_was_never_committed_into_th
         cluster.propose(b"%d" % number)
     cluster.run(0.2)
     for name in cluster.names:
-        cluster.nodes[name].group().trim(cluster.nodes[name].tables[0].checkpoint())
+        cluster.nodes[name].group().trim(cluster.nodes[name].tables[0].write_back())
     cluster.propose(b"after the trim")
     cluster.network.heal()
     cluster.until(lambda: bool(cluster.nodes[deposed].tables[0].installed))
     [installed] = cluster.nodes[deposed].tables[0].installed
     cluster.restart(deposed)
     assert cluster.nodes[deposed].log.wal.index(0).last > installed
-    cluster.propose(b"goes on")
+    cluster.propose(b"more")
     cluster.settle()
     assert len(set(map(tuple, cluster.payloads().values()))) == 1
 
 
-def test_a_crash_before_the_note_of_an_installation_is_removed_leaves_out_nothing_that_came_after_it() -> None:
-    """The worker is busy with other groups, while entries behind the snapshot are committed and durable."""
+def test_a_crash_before_the_install_marker_is_removed_skips_no_later_entries() -> None:
+    """The worker is busy with other groups, while entries after the snapshot are committed and durable."""
     cluster = Cluster(options=OPTIONS)
-    _, away = behind(cluster)
+    _, away = lagging_follower(cluster)
     node = cluster.start(away)
     cluster.until(lambda: bool(node.tables[0].installed))
     [installed] = node.tables[0].installed
@@ -146,15 +146,15 @@ def test_a_crash_before_the_note_of_an_installation_is_removed_leaves_out_nothin
     cluster.time.job_seconds = lambda worker: 0.001
     node = cluster.restart(away)
     assert node.log.wal.index(0).commit > installed
-    cluster.propose(b"goes on")
+    cluster.propose(b"more")
     cluster.settle()
     assert len(set(map(tuple, cluster.payloads().values()))) == 1
 
 
-def test_nothing_is_trimmed_on_demand_before_the_journal_knows_of_the_snapshot() -> None:
-    """What it has at that place is not there, or was never committed."""
+def test_trim_now_does_nothing_before_the_wal_records_the_snapshot() -> None:
+    """The WAL's entry at that index is missing, or was never committed."""
     cluster = Cluster(options=OPTIONS)
-    _, away = behind(cluster)
+    _, away = lagging_follower(cluster)
     node = cluster.start(away)
     cluster.until(lambda: bool(node.tables[0].installed))
     [installed] = node.tables[0].installed
@@ -163,9 +163,9 @@ def test_nothing_is_trimmed_on_demand_before_the_journal_knows_of_the_snapshot()
     cluster.settle()
 
 
-def test_what_was_installed_is_on_the_disk_and_nothing_else_is_left() -> None:
+def test_installation_is_durable_and_leaves_no_files() -> None:
     cluster = Cluster(options=OPTIONS)
-    _, away = behind(cluster)
+    _, away = lagging_follower(cluster)
     node = cluster.start(away)
     cluster.settle()
     cluster.run(1.0)
@@ -176,9 +176,9 @@ def test_what_was_installed_is_on_the_disk_and_nothing_else_is_left() -> None:
     assert index.membership_at(installed) != b""
 
 
-def test_a_copy_that_nobody_fetches_is_removed_after_a_while() -> None:
+def test_an_unused_snapshot_file_is_removed_after_a_timeout() -> None:
     cluster = Cluster(options=OPTIONS)
-    leader, away = behind(cluster)
+    leader, away = lagging_follower(cluster)
     cluster.start(away)
     cluster.settle()
     assert [path for path in cluster.disks[leader].paths() if "/snapshots/" in path] != []
@@ -186,14 +186,14 @@ def test_a_copy_that_nobody_fetches_is_removed_after_a_while() -> None:
     assert [path for path in cluster.disks[leader].paths() if "/snapshots/" in path] == []
 
 
-def test_what_was_written_of_a_copy_that_failed_takes_no_room(caplog: pytest.LogCaptureFixture) -> None:
-    """Else the disk that was full because of it would stay so."""
+def test_the_partial_file_of_a_failed_snapshot_is_removed(caplog: pytest.LogCaptureFixture) -> None:
+    """Otherwise a disk that the snapshot filled would stay full."""
     cluster = Cluster(options=OPTIONS)
-    leader, away = behind(cluster)
+    leader, away = lagging_follower(cluster)
     cluster.nodes[leader].tables[0].fails_to_copy = OSError(28, "No space left on device")
     cluster.start(away)
     for _ in range(3):
-        cluster.propose(b"goes on")
+        cluster.propose(b"more")
         cluster.run(1.0)
     assert "taking a snapshot failed" in caplog.text
     cluster.crash(away)
@@ -202,24 +202,24 @@ def test_what_was_written_of_a_copy_that_failed_takes_no_room(caplog: pytest.Log
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_crashes_of_either_side_at_any_time_delay_it_and_do_no_other_harm(seed: int) -> None:
+def test_snapshot_transfer_survives_random_crashes_of_either_side(seed: int) -> None:
     rng = random.Random(seed)
     cluster = Cluster(options=OPTIONS, seed=seed)
-    _, away = behind(cluster, entries=25)
+    _, away = lagging_follower(cluster, entries=25)
     cluster.start(away)
     for _ in range(12):
         cluster.run(rng.random() * 0.4)
         victim = rng.choice([away, away, cluster.leader() or away])
         cluster.crash(victim, keep_some_sectors(rng))
         cluster.start(victim)
-        cluster.propose(b"goes on")
+        cluster.propose(b"more")
     cluster.settle()
     assert len(set(map(tuple, cluster.payloads().values()))) == 1
 
 
-def test_a_fetch_goes_on_where_a_lost_connection_left_it() -> None:
+def test_a_fetch_resumes_after_a_lost_connection() -> None:
     cluster = Cluster(options=OPTIONS)
-    leader, away = behind(cluster)
+    leader, away = lagging_follower(cluster)
     asked: list[int] = []
 
     def watch(sender: str, to: str, parcel: object) -> tuple[float, ...]:
@@ -237,13 +237,13 @@ def test_a_fetch_goes_on_where_a_lost_connection_left_it() -> None:
     cluster.settle()
     size = max(asked)
     assert size >= 4 * CHUNK_BYTES
-    assert len(asked) <= size // CHUNK_BYTES + 8, "it did not begin anew"
+    assert len(asked) <= size // CHUNK_BYTES + 8, "the download did not restart"
 
 
-def test_what_was_fetched_of_a_snapshot_that_nobody_has_any_more_takes_no_room() -> None:
-    """Each leader makes another one. If all their parts stayed, there would be no room for a whole one some day."""
+def test_partial_downloads_of_obsolete_snapshots_are_removed() -> None:
+    """Each leader takes its own snapshot. If all partial files stayed, they would eventually fill the disk."""
     cluster = Cluster(options=OPTIONS)
-    leader, away = behind(cluster)
+    leader, away = lagging_follower(cluster)
     cluster.network.fate = lambda sender, to, parcel: () if isinstance(parcel.message, SnapshotChunk) else (0.0005,)
     cluster.start(away)
 
@@ -252,8 +252,8 @@ def test_what_was_fetched_of_a_snapshot_that_nobody_has_any_more_takes_no_room()
 
     cluster.until(lambda: bool(parts()))
     [first] = parts()
-    cluster.propose(b"goes on")
-    cluster.run(0.2)  # until the next leader has it as well
+    cluster.propose(b"more")
+    cluster.run(0.2)  # let the next leader receive the entry
     cluster.nodes[leader].group().transfer_leadership(other_than(cluster, leader, away))
     cluster.until(lambda: cluster.leader() not in (None, leader))
     cluster.until(lambda: parts() not in ([], [first]))
@@ -263,20 +263,20 @@ def test_what_was_fetched_of_a_snapshot_that_nobody_has_any_more_takes_no_room()
     cluster.settle()
 
 
-def test_messages_through_the_codec_do_the_same() -> None:
+def test_snapshot_transfer_works_through_the_wire_codec() -> None:
     cluster = Cluster(options=OPTIONS)
     cluster.network.through_codec = lambda: True
-    leader, away = behind(cluster, entries=25)
+    leader, away = lagging_follower(cluster, entries=25)
     cluster.start(away)
     cluster.settle()
     assert cluster.payloads()[away] == cluster.payloads()[leader]
 
 
-def test_a_snapshot_that_can_not_be_installed_is_tried_again_after_a_while_and_the_old_state_stays(
+def test_a_failed_installation_keeps_the_old_state_and_is_retried_with_back_off(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     cluster = Cluster(options=OPTIONS)
-    _, away = behind(cluster)
+    _, away = lagging_follower(cluster)
     node = cluster.start(away)
     node.tables[0].fails_to_install = OSError(28, "No space left on device")
     cluster.run(7.0)
@@ -287,10 +287,10 @@ def test_a_snapshot_that_can_not_be_installed_is_tried_again_after_a_while_and_t
     assert len(node.tables[0].installed) == 1
 
 
-def test_a_snapshot_for_which_there_is_no_room_leaves_the_disk_to_others(caplog: pytest.LogCaptureFixture) -> None:
-    """The node's other groups need it to go on."""
+def test_a_snapshot_that_does_not_fit_is_not_downloaded(caplog: pytest.LogCaptureFixture) -> None:
+    """The node's other groups need the remaining space."""
     cluster = Cluster(options=OPTIONS)
-    _, away = behind(cluster)
+    _, away = lagging_follower(cluster)
     disk = cluster.disks[away]
     disk.capacity_bytes = disk.used_bytes() + 1_000_000
     node = cluster.start(away)
@@ -303,7 +303,7 @@ def test_a_snapshot_for_which_there_is_no_room_leaves_the_disk_to_others(caplog:
     assert len(node.tables[0].installed) == 1
 
 
-def test_the_tail_is_kept_for_those_that_are_a_little_late() -> None:
+def test_a_slightly_lagging_member_catches_up_from_the_retained_tail() -> None:
     cluster = Cluster(options=replace(OPTIONS, tail_entries_max=1000))
     cluster.propose(b"before")
     leader = cluster.elect()
@@ -312,7 +312,7 @@ def test_the_tail_is_kept_for_those_that_are_a_little_late() -> None:
     for number in range(30):
         cluster.propose(b"%d" % number)
     for node in cluster.nodes.values():
-        node.group().trim(node.tables[0].checkpoint())
+        node.group().trim(node.tables[0].write_back())
     cluster.propose(b"after")
     assert cluster.nodes[leader].group().first_index == 1
     cluster.start(away)
@@ -320,14 +320,14 @@ def test_the_tail_is_kept_for_those_that_are_a_little_late() -> None:
     assert cluster.nodes[away].tables[0].installed == []
 
 
-def test_two_snapshots_in_a_row() -> None:
+def test_a_member_can_install_successive_snapshots() -> None:
     cluster = Cluster(options=OPTIONS)
-    leader, away = behind(cluster)
+    leader, away = lagging_follower(cluster)
     for _ in range(2):
         node = cluster.start(away)
         cluster.settle()
         assert len(node.tables[0].installed) == 1
-        node.tables[0].checkpoint()
+        node.tables[0].write_back()
         cluster.crash(away)
         for number in range(40):
             cluster.propose(b"%d " % number + LARGE)

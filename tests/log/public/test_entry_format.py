@@ -1,4 +1,4 @@
-"""What is written into an entry comes out of it again, and what a newer release wrote is refused."""
+"""Records and trims round-trip through an entry's payload, and entries of a newer release are refused."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ producer_appends = st.builds(
 
 
 @given(st.integers(0, 2**63), st.lists(producer_appends, max_size=4), st.lists(st.binary(max_size=40), max_size=9))
-def test_records_come_back_as_they_were(offset: int, appends: list[ProducerAppend], records: list[bytes]) -> None:
+def test_records_round_trip(offset: int, appends: list[ProducerAppend], records: list[bytes]) -> None:
     payload, expected = encode_records(offset, appends, records)
     header = decode_header(payload)
     assert header == expected
@@ -51,11 +51,11 @@ def test_any_part_of_the_records_can_be_read(records: list[bytes], data: st.Data
     assert len(found) == 1 or sum(map(len, found)) <= bytes_max
 
 
-def test_a_trim_comes_back_as_it_was() -> None:
+def test_a_trim_round_trips() -> None:
     trim = Trim(10, 20, b"what producers did")
     assert decode_header(encode_trim(trim)) == trim
 
 
-def test_what_a_newer_release_wrote_is_refused() -> None:
+def test_an_unknown_entry_type_is_refused() -> None:
     with pytest.raises(FormatTooNew, match="type 9"):
         decode_header(b"\x09 something new")

@@ -1,5 +1,8 @@
-"""A public log of three nodes, on simulated disks and virtual time: what producers and readers rely on holds when
-leaders die, power fails everywhere, and a node comes back after the log was trimmed far beyond what it has."""
+"""A public log on three nodes, with simulated disks and virtual time.
+
+The guarantees must hold when leaders die, when power fails everywhere, and when a node returns after the log was
+trimmed far beyond its position.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ from holdfast_log.raft.membership import Configuration
 from holdfast_log.simulated_disk import SimulatedDisk
 from holdfast_log.types import LogError, public_log_group
 from tests.log.cluster import OPTIONS, Workers
-from tests.log.public.world import Asked, append, trim
+from tests.log.public.world import Outcome, append, trim
 
 NAMES = ("a", "b", "c")
 LOG_OPTIONS = replace(OPTIONS, tail_bytes_max=4_000, tail_entries_max=10)
@@ -66,7 +69,7 @@ class Cluster:
         node.activate()
 
     def crash(self, name: str) -> None:
-        """And the power of its machine fails."""
+        """Cut the node's power."""
         node = self.nodes.pop(name)
         del self.logs[name]
         for worker in self._workers.pop(name):
@@ -91,18 +94,18 @@ class Cluster:
         leader = self.leader()
         return next(name for name, log in self.logs.items() if log is leader)
 
-    def append(self, *records: bytes, producer: bytes = b"", sequence: int = 0) -> Asked:
-        """On whoever leads; returns when it is answered."""
-        asked = append(self.leader(), *records, producer=producer, sequence=sequence)
-        self.until(lambda: asked.answered)
-        return asked
+    def append(self, *records: bytes, producer: bytes = b"", sequence: int = 0) -> Outcome:
+        """Append on the leader and wait for the outcome."""
+        outcome = append(self.leader(), *records, producer=producer, sequence=sequence)
+        self.until(lambda: outcome.answered)
+        return outcome
 
     def settle(self) -> None:
         tail = self.leader().state.next_offset
         self.until(lambda: all(log.readable and log.state.next_offset == tail for log in self.logs.values()))
 
     def contents(self, name: str) -> list[bytes]:
-        """Through the reader of that replica."""
+        """Return all records of that replica, read through a `LogReader`."""
         log, found = self.logs[name], list[bytes]()
 
         async def read() -> None:
@@ -115,7 +118,7 @@ class Cluster:
             task = work.create_task(read())
             while not task.done():
                 work.run_until_complete(asyncio.sleep(0))
-                self.time.run(0.01)  # the disk's turn
+                self.time.run(0.01)  # let the disk worker run
             task.result()
         finally:
             work.close()
@@ -137,7 +140,7 @@ def test_all_replicas_can_be_read(cluster: Cluster) -> None:
         assert cluster.contents(name) == [b"%d" % number for number in range(20)]
 
 
-def test_an_answer_that_was_lost_with_its_leader_is_given_again(cluster: Cluster) -> None:
+def test_a_retry_is_deduplicated_by_the_next_leader(cluster: Cluster) -> None:
     first = cluster.append(b"a", b"b", producer=b"p")
     cluster.append(b"other")
     cluster.crash(cluster.leader_name())
@@ -148,13 +151,13 @@ def test_an_answer_that_was_lost_with_its_leader_is_given_again(cluster: Cluster
         assert cluster.contents(name) == [b"a", b"b", b"other", b"c"]
 
 
-def test_a_deposed_leader_says_so_and_what_it_had_alone_is_appended_once(cluster: Cluster) -> None:
+def test_an_append_on_a_deposed_leader_fails_and_its_retry_is_stored_once(cluster: Cluster) -> None:
     cluster.append(b"a", producer=b"p")
     old = cluster.leader_name()
     cluster.network.isolate(old)
-    asked = append(cluster.logs[old], b"b", producer=b"p", sequence=1)
-    cluster.until(lambda: asked.answered)
-    assert isinstance(asked.error, LogNotLed)
+    outcome = append(cluster.logs[old], b"b", producer=b"p", sequence=1)
+    cluster.until(lambda: outcome.answered)
+    assert isinstance(outcome.error, LogNotLed)
     again = cluster.append(b"b", producer=b"p", sequence=1)
     assert again.offset == 1
     cluster.network.heal()
@@ -163,7 +166,7 @@ def test_a_deposed_leader_says_so_and_what_it_had_alone_is_appended_once(cluster
         assert cluster.contents(name) == [b"a", b"b"]
 
 
-def test_everybody_loses_power_at_once(cluster: Cluster) -> None:
+def test_records_survive_a_power_loss_on_all_nodes(cluster: Cluster) -> None:
     for number in range(10):
         cluster.append(b"%d" % number, producer=b"p", sequence=number)
     for name in NAMES:
@@ -176,27 +179,27 @@ def test_everybody_loses_power_at_once(cluster: Cluster) -> None:
         assert cluster.contents(name) == [*(b"%d" % number for number in range(10)), b"new"]
 
 
-def test_whoever_lacks_what_was_trimmed_goes_on_from_there(cluster: Cluster) -> None:
+def test_a_replica_behind_the_trim_point_catches_up_by_snapshot(cluster: Cluster) -> None:
     cluster.append(b"early", producer=b"p")
     late = next(name for name in NAMES if name != cluster.leader_name())
     cluster.crash(late)
     for number in range(300):
         cluster.append(b"%d" % number + b"x" * 300, producer=b"q", sequence=number)
-    asked = trim(cluster.leader(), 290)
-    cluster.until(lambda: asked.answered)
+    outcome = trim(cluster.leader(), 290)
+    cluster.until(lambda: outcome.answered)
     for number in range(300, 305):
         cluster.append(b"%d" % number, producer=b"q", sequence=number)
     assert cluster.leader().group.first_index > 100
     cluster.start(late)
     cluster.settle()
     log = cluster.logs[late]
-    assert log.group.first_index > 100, "it got the rest without the entries before"
+    assert log.group.first_index > 100, "it caught up without the trimmed entries"
     assert (log.state.first_offset, log.state.next_offset) == (290, 306)
     assert log.state.producers.encode() == cluster.leader().state.producers.encode()
     assert cluster.contents(late) == cluster.contents(cluster.leader_name())
 
     others = [name for name in NAMES if name != late]
-    cluster.crash(others[0])  # now it may have to lead, and to know who appended what
+    cluster.crash(others[0])  # the late replica may now lead, and needs the producers' state
     assert cluster.append(b"early", producer=b"p").offset == 0
     cluster.crash(late)
     cluster.start(late)
@@ -204,7 +207,7 @@ def test_whoever_lacks_what_was_trimmed_goes_on_from_there(cluster: Cluster) -> 
     assert cluster.logs[late].state.first_offset == 290
 
 
-def test_a_linearizable_read_at_a_follower_sees_what_was_acknowledged(cluster: Cluster) -> None:
+def test_a_linearizable_read_on_a_follower_sees_acknowledged_records(cluster: Cluster) -> None:
     cluster.append(b"warm up")
     follower = next(log for log in cluster.logs.values() if not log.serves)
     for number in range(20):
@@ -215,7 +218,7 @@ def test_a_linearizable_read_at_a_follower_sees_what_was_acknowledged(cluster: C
         assert seen == [number + 2]
 
 
-def test_a_node_that_finds_nobody_shows_what_it_knows(cluster: Cluster) -> None:
+def test_a_replica_without_a_quorum_serves_its_committed_records(cluster: Cluster) -> None:
     cluster.append(b"a")
     cluster.append(b"b")
     cluster.settle()
@@ -232,17 +235,17 @@ def _refused(error: LogError) -> None:
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_producers_through_crashes_of_any_node(seed: int) -> None:
-    """A producer that sends again what was not acknowledged has each of its records in the log once, in order."""
+def test_retrying_producers_survive_crashes_of_any_node(seed: int) -> None:
+    """A producer that retries unacknowledged appends has each of its records in the log once, in order."""
     source, cluster = random.Random(seed), Cluster(seed)
     acknowledged, total = 0, 60
     while acknowledged < total:
         count = source.randrange(1, 6)
         records = [b"%d" % number for number in range(acknowledged, min(total, acknowledged + count))]
         log = cluster.leader()
-        asked = Asked()
+        outcome = Outcome()
         try:
-            log.append(b"p", acknowledged, records, asked.done, asked.failed)
+            log.append(b"p", acknowledged, records, outcome.done, outcome.failed)
         except LogError:
             continue
         cluster.time.run(source.choice((0.0, 0.001, 0.002, 0.005)))
@@ -250,8 +253,8 @@ def test_producers_through_crashes_of_any_node(seed: int) -> None:
             name = source.choice(list(cluster.nodes))
             cluster.crash(name)
             cluster.start(name)
-        cluster.until(lambda: asked.answered or log not in cluster.logs.values())  # noqa: B023 - within this turn
-        if asked.appended is not None:
+        cluster.until(lambda: outcome.answered or log not in cluster.logs.values())  # noqa: B023 - used immediately
+        if outcome.appended is not None:
             acknowledged += len(records)
     cluster.settle()
     for name in NAMES:

@@ -1,4 +1,4 @@
-"""Public logs over the real log node: restarts, reads from the journal, trims that free segments."""
+"""Public logs on a real log node: restarts, reads from the WAL, and trims that free segments."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class Site:
     def __init__(self, node: LogNode, logs: list[PublicLog]) -> None:
         self.node = node
         self.logs = logs
-        self.turn = asyncio.Lock()
+        self.wal_lock = asyncio.Lock()
 
     async def append(self, log: int, *records: bytes, producer: bytes = b"", sequence: int = 0) -> Sequence[Appended]:
         answer: asyncio.Future[Sequence[Appended]] = asyncio.get_running_loop().create_future()
@@ -38,7 +38,7 @@ class Site:
         await answer
 
     def reader(self, log: int, offset: int) -> LogReader:
-        return LogReader(self.logs[log], offset, self.turn)
+        return LogReader(self.logs[log], offset, self.wal_lock)
 
 
 async def open_site(disk: SimulatedDisk, options: PublicLogOptions | None = None, **log_options: int) -> Site:
@@ -59,7 +59,7 @@ def record(number: int) -> bytes:
     return b"%06d" % number * (1 + number % 20)
 
 
-async def test_records_are_there_after_a_restart_and_offsets_go_on() -> None:
+async def test_records_survive_a_restart_and_offsets_continue() -> None:
     disk = SimulatedDisk()
     site = await open_site(disk)
     assert await site.append(0, b"a", b"b", producer=b"p") == (Appended(0, 2, 0),)
@@ -67,14 +67,14 @@ async def test_records_are_there_after_a_restart_and_offsets_go_on() -> None:
     await site.node.close()
     site = await open_site(disk)
     assert await site.reader(0, 0).next(10, 100) == [b"a", b"b"]
-    assert await site.append(0, b"a", b"b", b"c", producer=b"p") == [Appended(0, 3, 0)], "next to each other after all"
+    assert await site.append(0, b"a", b"b", b"c", producer=b"p") == [Appended(0, 3, 0)], "the ranges are merged"
     assert await site.reader(0, 1).next(10, 100) == [b"b", b"c"]
     assert await site.reader(1, 0).next(10, 100) == [b"other log"]
     await site.node.close()
 
 
 @pytest.mark.parametrize("bytes_max", [1, 50, 1_000, 100_000])
-async def test_every_record_is_read_once_whether_in_memory_or_in_the_journal(bytes_max: int) -> None:
+async def test_every_record_is_read_once_from_memory_or_from_the_wal(bytes_max: int) -> None:
     site = await open_site(SimulatedDisk(), PublicLogOptions(recent_bytes=2_000, read_bytes=3_000, entry_bytes=700))
     for start in range(0, 300, 3):
         await site.append(0, *(record(number) for number in range(start, start + 3)))
@@ -88,7 +88,7 @@ async def test_every_record_is_read_once_whether_in_memory_or_in_the_journal(byt
     await site.node.close()
 
 
-async def test_a_seek_reads_little_of_the_journal() -> None:
+async def test_a_seek_needs_one_read_of_the_wal() -> None:
     site = await open_site(SimulatedDisk(), PublicLogOptions(recent_bytes=1), segment_bytes=1 << 20)
     for number in range(0, 4_000, 100):
         await site.append(0, *(b"%08d" % n * 10 for n in range(number, number + 100)))
@@ -101,11 +101,11 @@ async def test_a_seek_reads_little_of_the_journal() -> None:
 
     group.read = counting  # type: ignore[method-assign]
     assert await site.reader(0, 3_500).next(1, 100) == [b"%08d" % 3_500 * 10]
-    assert len(asked) == 1, "it begins close enough for one read"
+    assert len(asked) == 1
     await site.node.close()
 
 
-async def test_whoever_waits_at_the_end_is_told_of_what_comes() -> None:
+async def test_a_reader_at_the_tail_wakes_on_append_and_on_close() -> None:
     site = await open_site(SimulatedDisk())
     reader = site.reader(0, 0)
     waiting = asyncio.ensure_future(reader.wait())
@@ -122,7 +122,7 @@ async def test_whoever_waits_at_the_end_is_told_of_what_comes() -> None:
     await site.node.close()
 
 
-async def test_a_trim_frees_segments_and_readers_are_told() -> None:
+async def test_a_trim_frees_segments_and_fails_readers_before_the_trim_point() -> None:
     disk = SimulatedDisk()
     site = await open_site(disk, PublicLogOptions(recent_bytes=1))
     for number in range(100):
@@ -145,7 +145,7 @@ async def test_a_trim_frees_segments_and_readers_are_told() -> None:
     await site.node.close()
 
 
-async def test_damage_is_the_reader_s_error_and_the_rest_goes_on() -> None:
+async def test_damage_fails_the_reader_but_not_the_log() -> None:
     disk = SimulatedDisk()
     site = await open_site(disk, PublicLogOptions(recent_bytes=1))
     await site.append(0, b"needle" * 10)

@@ -1,4 +1,4 @@
-"""What was sent before is recognised, and forgetting is bounded and the same everywhere."""
+"""Duplicate requests are recognised, and the deduplication state is bounded and deterministic."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ from holdfast_log.public.producers import RANGES_MAX, Appended, Producers
 from holdfast_log.public.proposals import Admission
 
 
-def test_where_a_request_went_is_remembered_over_several_entries() -> None:
+def test_offsets_are_remembered_across_entries() -> None:
     known = Producers()
     known.record_append(b"p", 0, 3, 100)
-    known.record_append(b"p", 3, 2, 103)  # right behind it
-    known.record_append(b"p", 5, 4, 200)  # others came between
+    known.record_append(b"p", 3, 2, 103)  # contiguous with the previous append
+    known.record_append(b"p", 5, 4, 200)  # other producers appended in between
     producer = known.get(b"p")
     assert producer is not None
     assert producer.next_sequence == 9
     assert producer.find(1, 6) == [Appended(1, 4, 101), Appended(5, 2, 200)]
 
 
-def test_a_place_that_is_too_old_is_forgotten_but_not_that_it_was_appended() -> None:
+def test_old_offsets_are_forgotten_but_their_sequences_remain_duplicates() -> None:
     known = Producers()
     for number in range(RANGES_MAX + 2):
         known.record_append(b"p", number, 1, number * 10)
@@ -33,7 +33,7 @@ def test_a_place_that_is_too_old_is_forgotten_but_not_that_it_was_appended() -> 
     assert producer.find(0, 1) == [Appended(0, 1, None)]
 
 
-def test_a_producer_that_has_a_log_for_itself_may_append_without_end() -> None:
+def test_a_range_is_split_before_its_count_overflows() -> None:
     known = Producers()
     billions = 2**32 - 10
     known.record_append(b"p", 0, billions, 0)
@@ -44,7 +44,7 @@ def test_a_producer_that_has_a_log_for_itself_may_append_without_end() -> None:
     assert producer.find(billions - 1, 3) == [Appended(billions - 1, 1, billions - 1), Appended(billions, 2, billions)]
 
 
-def test_as_many_requests_as_a_client_may_leave_unanswered_are_all_found() -> None:
+def test_the_latest_ranges_max_requests_keep_their_offsets() -> None:
     known = Producers()
     for number in range(100):
         known.record_append(b"p", number * 3, 3, number * 50)
@@ -54,7 +54,7 @@ def test_as_many_requests_as_a_client_may_leave_unanswered_are_all_found() -> No
     assert all(found.first_offset is not None for found in producer.find(first, RANGES_MAX * 3))
 
 
-def test_the_producer_that_is_furthest_back_in_the_log_is_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_least_recently_appending_producer_is_evicted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(producers_module, "PRODUCERS_MAX", 2)
     known = Producers()
     known.record_append(b"a", 0, 1, 0)
@@ -66,7 +66,7 @@ def test_the_producer_that_is_furthest_back_in_the_log_is_forgotten(monkeypatch:
     assert len(known) == 2
 
 
-def test_a_copy_through_a_trim_goes_on_like_the_original(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_decoded_producers_evolve_like_the_original(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(producers_module, "PRODUCERS_MAX", 5)
     source = random.Random(1)
     original, offset = Producers(), 0
@@ -86,7 +86,7 @@ def test_a_copy_through_a_trim_goes_on_like_the_original(monkeypatch: pytest.Mon
 
 
 class TestAdmission:
-    def test_a_producer_begins_at_zero_and_goes_on_without_gaps(self) -> None:
+    def test_a_producer_starts_at_zero_and_continues_without_gaps(self) -> None:
         admission = Admission(Producers())
         with pytest.raises(UnknownProducer):
             admission.admit(b"p", 4, 1)
@@ -96,24 +96,24 @@ class TestAdmission:
             admission.admit(b"p", 5, 1)
         assert refused.value.expected == 3
 
-    def test_what_is_under_way_or_committed_is_known(self) -> None:
+    def test_pending_and_committed_records_are_duplicates(self) -> None:
         committed = Producers()
         committed.record_append(b"p", 0, 5, 0)
         admission = Admission(committed)
         assert admission.admit(b"p", 3, 2) == 2, "committed"
         assert admission.admit(b"p", 3, 4) == 2, "two of them are new"
-        assert admission.admit(b"p", 5, 2) == 2, "under way"
+        assert admission.admit(b"p", 5, 2) == 2, "pending"
         committed.record_append(b"p", 5, 2, 5)
         admission.committed(b"p")
         assert admission.next_sequence(b"p") == 7
 
-    def test_a_refused_request_leaves_nothing_behind(self) -> None:
+    def test_a_refused_request_changes_nothing(self) -> None:
         admission = Admission(Producers())
         with pytest.raises(UnknownProducer):
             admission.admit(b"p", 1, 1)
         assert admission.next_sequence(b"p") is None
 
-    def test_what_was_not_proposed_after_all_can_be_sent_again(self) -> None:
+    def test_an_append_that_was_not_proposed_can_be_retried(self) -> None:
         committed = Producers()
         admission = Admission(committed)
         admission.admit(b"p", 0, 3)

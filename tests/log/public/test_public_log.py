@@ -1,4 +1,4 @@
-"""What producers rely on: acknowledged means there, at that offset, once."""
+"""The guarantee to producers: an acknowledged record is in the log exactly once, at the reported offset."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.log.public.world import World, append, trim
 
 
 def contents(world: World, replica: int = 0) -> list[bytes]:
-    """All records that the replica can read, through its reader's own path."""
+    """Return all of a replica's records, read through a `LogReader`."""
     import asyncio
 
     from holdfast_log.public.reader import LogReader
@@ -51,57 +51,57 @@ def log(world: World) -> PublicLog:
 
 def test_an_append_is_answered_when_it_is_committed_not_before(world: World, log: PublicLog) -> None:
     first, second = append(log, b"a", b"b"), append(log, b"c")
-    world.turn()
+    world.run_callbacks()
     assert not first.answered
     world.commit()
     assert (first.offset, second.offset) == (0, 2)
     assert contents(world) == [b"a", b"b", b"c"]
 
 
-def test_requests_of_one_turn_are_one_entry_and_large_ones_several() -> None:
+def test_requests_of_one_loop_iteration_share_an_entry_up_to_its_size_limit() -> None:
     world = World(options=PublicLogOptions(entry_bytes=1_000))
     log = world.lead()
     before = len(world.entries)
-    asked = [append(log, b"x" * 10) for _ in range(50)]
+    outcome = [append(log, b"x" * 10) for _ in range(50)]
     world.commit()
     assert len(world.entries) == before + 1
-    asked += [append(log, b"y" * 600) for _ in range(3)]
+    outcome += [append(log, b"y" * 600) for _ in range(3)]
     world.commit()
     assert len(world.entries) == before + 4
-    assert [one.offset for one in asked] == list(range(53))
+    assert [one.offset for one in outcome] == list(range(53))
 
 
-def test_nothing_is_proposed_while_the_log_takes_no_more(world: World, log: PublicLog) -> None:
+def test_nothing_is_proposed_while_the_group_is_not_writable(world: World, log: PublicLog) -> None:
     world.groups[0].writable = False
-    asked = [append(log, b"x") for _ in range(3)]
-    world.turn()
+    outcome = [append(log, b"x") for _ in range(3)]
+    world.run_callbacks()
     assert not world.proposed
     world.groups[0].writable = True
     log.on_writable()
     world.commit()
-    assert [one.offset for one in asked] == [0, 1, 2]
+    assert [one.offset for one in outcome] == [0, 1, 2]
     assert len([entry for entry in world.entries if entry.kind is EntryKind.NORMAL]) == 1
 
 
 class TestIdempotence:
-    def test_a_request_sent_again_has_its_first_offset(self, world: World, log: PublicLog) -> None:
+    def test_a_repeated_request_gets_its_original_offset(self, world: World, log: PublicLog) -> None:
         append(log, b"a", b"b", producer=b"p")
         world.commit()
         append(log, b"other")
         world.commit()
         again = append(log, b"a", b"b", producer=b"p")
-        assert again.offset == 0, "without waiting for anything"
+        assert again.offset == 0, "answered immediately"
         assert contents(world) == [b"a", b"b", b"other"]
 
-    def test_a_request_sent_again_while_the_first_is_under_way_waits_for_it(self, world: World, log: PublicLog) -> None:
+    def test_a_repeated_request_waits_for_the_uncommitted_original(self, world: World, log: PublicLog) -> None:
         first, again = append(log, b"a", producer=b"p"), append(log, b"a", producer=b"p")
-        world.turn()
+        world.run_callbacks()
         assert not again.answered
         world.commit()
         assert (first.offset, again.offset) == (0, 0)
         assert contents(world) == [b"a"]
 
-    def test_a_larger_request_that_begins_with_known_records_adds_the_rest(self, world: World, log: PublicLog) -> None:
+    def test_a_partly_duplicate_request_appends_only_the_new_records(self, world: World, log: PublicLog) -> None:
         append(log, b"a", b"b", producer=b"p")
         world.commit()
         append(log, b"other")
@@ -110,29 +110,31 @@ class TestIdempotence:
         assert again.appended == [Appended(0, 2, 0), Appended(2, 1, 3)]
         assert contents(world) == [b"a", b"b", b"other", b"c"]
 
-    def test_producers_don_t_disturb_each_other(self, world: World, log: PublicLog) -> None:
-        asked = [append(log, b"%s%d" % (name, n), producer=name, sequence=n) for n in range(3) for name in (b"p", b"q")]
+    def test_producers_have_independent_sequences(self, world: World, log: PublicLog) -> None:
+        outcome = [
+            append(log, b"%s%d" % (name, n), producer=name, sequence=n) for n in range(3) for name in (b"p", b"q")
+        ]
         world.commit()
-        assert [one.offset for one in asked] == list(range(6))
+        assert [one.offset for one in outcome] == list(range(6))
 
-    def test_a_gap_is_refused_and_says_what_is_next(self, world: World, log: PublicLog) -> None:
+    def test_a_gap_is_refused_with_the_expected_sequence(self, world: World, log: PublicLog) -> None:
         append(log, b"a", producer=b"p")
         with pytest.raises(SequenceGap, match="sequence 2, the next one is 1"):
             append(log, b"c", producer=b"p", sequence=2)
         world.commit()
         assert contents(world) == [b"a"]
 
-    def test_an_unknown_producer_has_to_begin_at_zero(self, log: PublicLog) -> None:
+    def test_an_unknown_producer_must_start_at_zero(self, log: PublicLog) -> None:
         with pytest.raises(UnknownProducer, match="starts with sequence 0"):
             append(log, b"x", producer=b"p", sequence=5)
 
-    def test_a_refused_entry_lets_no_later_request_of_its_producer_through(self) -> None:
-        """Otherwise the refused one, sent again, would look as if it had been appended before, and be lost."""
+    def test_a_refused_entry_also_fails_later_waiting_requests(self) -> None:
+        """Otherwise the retry of the refused request would look like a duplicate, and be lost."""
         world = World(options=PublicLogOptions(entry_bytes=1))
         log = world.lead()
         world.groups[0].refuse = LogFull("no room")
         first, second = append(log, b"a", producer=b"p"), append(log, b"b", producer=b"p", sequence=1)
-        world.turn()
+        world.run_callbacks()
         assert isinstance(first.error, LogFull)
         assert isinstance(second.error, LogFull)
         world.groups[0].refuse = None
@@ -141,12 +143,12 @@ class TestIdempotence:
         assert [one.offset for one in again] == [0, 1]
         assert contents(world) == [b"a", b"b"]
 
-    def test_what_is_in_flight_stays_known_when_a_later_entry_is_refused(self, world: World, log: PublicLog) -> None:
+    def test_appends_in_flight_are_still_deduplicated_after_a_refusal(self, world: World, log: PublicLog) -> None:
         append(log, b"a", producer=b"p")
-        world.turn()
+        world.run_callbacks()
         world.groups[0].refuse = LogFull("no room")
         append(log, b"b", producer=b"p", sequence=1)
-        world.turn()
+        world.run_callbacks()
         world.groups[0].refuse = None
         again = append(log, b"a", b"b", producer=b"p")
         world.commit()
@@ -155,13 +157,13 @@ class TestIdempotence:
 
 
 class TestLeaderChange:
-    def test_what_was_lost_can_be_sent_again_and_what_survived_is_known(self) -> None:
+    def test_lost_appends_can_be_retried_and_surviving_ones_are_deduplicated(self) -> None:
         world = World(replicas=2)
         old = world.lead(0)
         kept = append(old, b"kept", producer=b"p")
-        world.turn()
+        world.run_callbacks()
         lost = append(old, b"lost", producer=b"p", sequence=1)
-        world.turn()
+        world.run_callbacks()
         world.elect(1, surviving=1)
         assert isinstance(kept.error, LogNotLed)
         assert isinstance(lost.error, LogNotLed)
@@ -173,22 +175,22 @@ class TestLeaderChange:
         world.groups[0].deliver()
         assert contents(world, 0) == contents(world, 1) == [b"kept", b"lost"]
 
-    def test_a_new_leader_takes_nothing_before_it_knows_all_of_the_log(self) -> None:
-        """It could give out an offset that is taken, or take a record that the log has."""
+    def test_a_new_leader_refuses_appends_until_it_has_read_the_whole_log(self) -> None:
+        """Otherwise it could assign an offset twice, or accept a duplicate."""
         world = World(replicas=2)
         append(world.lead(0), b"a", producer=b"p")
-        world.turn()
+        world.run_callbacks()
         world.elect(1, surviving=1)
         with pytest.raises(NotReady):
             append(world.logs[1], b"a", producer=b"p")
         world.commit()
         assert append(world.logs[1], b"a", producer=b"p").offset == 0
 
-    def test_a_leader_that_is_elected_again_forgets_what_it_had_under_way(self) -> None:
+    def test_a_re_elected_leader_forgets_its_lost_appends(self) -> None:
         world = World(replicas=2)
         log = world.lead(0)
         append(log, b"lost", producer=b"p")
-        world.turn()
+        world.run_callbacks()
         world.elect(1)
         world.commit()
         world.elect(0)
@@ -200,41 +202,41 @@ class TestLeaderChange:
     def test_a_follower_names_the_leader(self) -> None:
         world = World(replicas=2)
         world.lead(1)
-        world.groups[0].told.on_follower(1, "node-1")
+        world.groups[0].consumer.on_follower(1, "node-1")
         with pytest.raises(LogNotLed, match="its leader is node-1") as refused:
             append(world.logs[0], b"x")
         assert refused.value.leader == "node-1"
 
-    def test_who_asks_for_the_tail_waits_for_what_was_acknowledged(self) -> None:
+    def test_confirm_waits_for_earlier_appends(self) -> None:
         world = World(replicas=2)
         log = world.lead(0)
-        asked = append(log, b"a")
+        outcome = append(log, b"a")
         tails: list[int] = []
         log.confirm(lambda: tails.append(log.state.next_offset), lambda error: None)
-        world.turn()
+        world.run_callbacks()
         assert not tails
         world.commit()
-        assert asked.offset == 0
+        assert outcome.offset == 0
         assert tails == [1]
 
     def test_a_deposed_leader_does_not_confirm(self) -> None:
         world = World(replicas=2)
         log, confirmed, errors = world.lead(0), list[int](), list[Exception]()
         log.confirm(lambda: confirmed.append(1), errors.append)
-        world.turn()
+        world.run_callbacks()
         world.elect(1)
         assert not confirmed
         assert isinstance(errors[0], LogNotLed)
 
 
 class TestTrim:
-    def test_records_before_the_point_are_gone_and_entries_with_them(self, world: World, log: PublicLog) -> None:
+    def test_trim_discards_earlier_records_and_their_entries(self, world: World, log: PublicLog) -> None:
         for number in range(10):
             append(log, b"%d" % number + b"x" * 70_000, producer=b"p", sequence=number)
             world.commit()
-        asked = trim(log, 6)
+        outcome = trim(log, 6)
         world.commit()
-        assert asked.finished
+        assert outcome.finished
         assert log.state.first_offset == 6
         assert [record[:1] for record in contents(world)] == [b"6", b"7", b"8", b"9"]
         assert world.groups[0].first_index > 5
@@ -244,7 +246,7 @@ class TestTrim:
         append(log, b"b", producer=b"q")
         world.commit()
         append(log, b"c", producer=b"q", sequence=1)
-        trim(log, 2)  # with an append under way in front of it
+        trim(log, 2)  # proposed after an uncommitted append
         world.commit()
         trim(log, 3)
         world.commit()
@@ -258,7 +260,7 @@ class TestTrim:
         world.commit()
         assert contents(world) == [b"d"]
 
-    def test_beyond_the_tail_is_refused_and_again_is_fine(self, world: World, log: PublicLog) -> None:
+    def test_trim_beyond_the_tail_is_refused_and_a_repeated_trim_succeeds(self, world: World, log: PublicLog) -> None:
         append(log, b"a")
         world.commit()
         with pytest.raises(BeyondTail, match="the next record gets offset 1"):
@@ -280,7 +282,7 @@ class TestTrim:
         ((b"x" * 101,), b"", 0, RecordsTooLarge, "a record of 101 bytes is too large, the limit is 100"),
     ],
 )
-def test_requests_that_make_no_sense(
+def test_invalid_requests_are_refused(
     records: tuple[bytes, ...], producer: bytes, sequence: int, kind: type[Exception], words: str
 ) -> None:
     world = World(options=PublicLogOptions(record_bytes_max=100))
@@ -292,7 +294,7 @@ def test_requests_that_make_no_sense(
     assert contents(world) == [b"fine"]
 
 
-def test_more_than_may_wait_is_refused_and_leaves_the_producer_where_it_was() -> None:
+def test_an_overloaded_append_is_refused_without_advancing_the_producer() -> None:
     world = World(options=PublicLogOptions(waiting_bytes_soft=100, waiting_bytes_max=200))
     log = world.lead()
     world.groups[0].writable = False
@@ -309,7 +311,7 @@ def test_more_than_may_wait_is_refused_and_leaves_the_producer_where_it_was() ->
     assert contents(world) == [b"x" * 150, b"y" * 100]
 
 
-def test_records_without_content_do_not_wait_without_end(world: World, log: PublicLog) -> None:
+def test_empty_records_count_towards_the_waiting_limit(world: World, log: PublicLog) -> None:
     world.groups[0].writable = False
     requests = 0
     while log.has_capacity and requests < 100:
@@ -318,10 +320,10 @@ def test_records_without_content_do_not_wait_without_end(world: World, log: Publ
     assert requests < 50
 
 
-def test_a_log_that_stops_takes_no_more_but_answers_what_it_took(world: World, log: PublicLog) -> None:
-    asked = append(log, b"a")
+def test_a_closing_log_refuses_new_appends_and_completes_accepted_ones(world: World, log: PublicLog) -> None:
+    outcome = append(log, b"a")
     log.close()
     with pytest.raises(NotReady, match="stopping"):
         append(log, b"b")
     world.commit()
-    assert asked.offset == 0
+    assert outcome.offset == 0

@@ -1,5 +1,7 @@
-"""Producers that send again, leaders that come and go, replicas that restart, trims: whatever happens, each record that
-was acknowledged is in the log once, at its offset, and each producer's records are in their order."""
+"""Random retries, leader changes, restarts and trims.
+
+Each acknowledged record must be in the log once, at its offset, and each producer's records must be in order.
+"""
 
 from __future__ import annotations
 
@@ -10,20 +12,20 @@ import pytest
 from holdfast_log.public.entry_format import RecordsHeader, decode_header, decode_records
 from holdfast_log.public.public_log import PublicLog
 from holdfast_log.types import EntryKind, LogError, LogFull
-from tests.log.public.world import Asked, World, append, trim
+from tests.log.public.world import Outcome, World, append, trim
 
 STEPS = 400
 REPLICAS = 3
 
 
 class RandomProducer:
-    """Sends what is not acknowledged again, from the oldest on, in requests of any size."""
+    """Sends requests of random size, and after a failure retries from the oldest unacknowledged record."""
 
     def __init__(self, name: bytes, source: random.Random) -> None:
         self.name = name
         self.made = 0
-        self.offsets: dict[int, int] = {}  # of acknowledged sequences
-        self.asked: list[tuple[int, int, Asked]] = []
+        self.offsets: dict[int, int] = {}  # by acknowledged sequence
+        self.outcome: list[tuple[int, int, Outcome]] = []
         self.sent = 0
         self._source = source
 
@@ -33,34 +35,34 @@ class RandomProducer:
     def send(self, log: PublicLog) -> None:
         count = self._source.randrange(1, 4)
         records = [self.record(sequence) for sequence in range(self.sent, self.sent + count)]
-        asked = append(log, *records, producer=self.name, sequence=self.sent)
-        self.asked.append((self.sent, count, asked))
+        outcome = append(log, *records, producer=self.name, sequence=self.sent)
+        self.outcome.append((self.sent, count, outcome))
         self.sent += count
 
-    def look(self) -> None:
-        for first, count, asked in list(self.asked):
-            if asked.appended is not None:
-                self.asked.remove((first, count, asked))
-                self.acknowledged(asked)
-            elif asked.error is not None:
-                self.begin_again()
+    def collect_outcomes(self) -> None:
+        for first, count, outcome in list(self.outcome):
+            if outcome.appended is not None:
+                self.outcome.remove((first, count, outcome))
+                self.acknowledged(outcome)
+            elif outcome.error is not None:
+                self.retry_unacknowledged()
                 return
 
-    def acknowledged(self, asked: Asked) -> None:
-        assert asked.appended is not None
-        for place in asked.appended:
+    def acknowledged(self, outcome: Outcome) -> None:
+        assert outcome.appended is not None
+        for place in outcome.appended:
             assert place.first_offset is not None, "few enough requests are unanswered"
             for number in range(place.count):
                 sequence, offset = place.first_sequence + number, place.first_offset + number
-                assert self.offsets.setdefault(sequence, offset) == offset, "told another offset before"
+                assert self.offsets.setdefault(sequence, offset) == offset, "a retry reported a different offset"
 
-    def begin_again(self) -> None:
-        self.asked = []
+    def retry_unacknowledged(self) -> None:
+        self.outcome = []
         self.sent = next(sequence for sequence in range(len(self.offsets) + 1) if sequence not in self.offsets)
 
 
 @pytest.mark.parametrize("seed", range(60))
-def test_acknowledged_once_and_in_order(seed: int) -> None:
+def test_acknowledged_records_are_stored_once_and_in_order(seed: int) -> None:
     source, world = random.Random(seed), World(replicas=REPLICAS)
     producers = [RandomProducer(b"p%d" % number, source) for number in range(3)]
     leader = source.randrange(REPLICAS)
@@ -79,19 +81,19 @@ def step(source: random.Random, world: World, producers: list[RandomProducer], l
             try:
                 producer.send(log)
             except LogError:
-                producer.begin_again()
+                producer.retry_unacknowledged()
         case 1:
             world.commit(source.randrange(len(world.proposed) + 1))
         case 2:
-            world.turn()
+            world.run_callbacks()
         case 3:
-            source.choice(producers).begin_again()  # gives up waiting, sends it again
+            source.choice(producers).retry_unacknowledged()  # the producer times out and retries
         case 4:
             world.groups[source.randrange(REPLICAS)].deliver(source.randrange(1, 9))
         case 5:
             try_to_trim(source, log)
         case 6:
-            world.turn()
+            world.run_callbacks()
             leader = source.randrange(REPLICAS)
             if not world.groups[leader].is_leader:
                 world.elect(leader, source.randrange(len(world.proposed) + 1))
@@ -101,7 +103,7 @@ def step(source: random.Random, world: World, producers: list[RandomProducer], l
     refusing = world.groups[leader]
     refusing.refuse = LogFull("for a while") if source.random() < 0.05 else None
     for producer in producers:
-        producer.look()
+        producer.collect_outcomes()
     return leader
 
 
@@ -113,17 +115,17 @@ def try_to_trim(source: random.Random, log: PublicLog) -> None:
 
 
 def finish(world: World, producers: list[RandomProducer], leader: int) -> None:
-    """All faults are over: everything is sent again, once, and acknowledged."""
+    """End all faults, and let every producer retry once successfully."""
     world.groups[leader].refuse = None
     world.commit()
     for producer in producers:
-        producer.look()
-        producer.begin_again()
+        producer.collect_outcomes()
+        producer.retry_unacknowledged()
         producer.send(world.logs[leader])
     world.commit()
     for producer in producers:
-        producer.look()
-        assert not producer.asked
+        producer.collect_outcomes()
+        assert not producer.outcome
     for group in world.groups:
         group.deliver()
 

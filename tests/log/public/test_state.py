@@ -1,4 +1,4 @@
-"""Every replica arrives at the same state, whether it read the log from the beginning or from a trim on."""
+"""Every replica reaches the same state, whether it reads the log from the first entry or from a trim point."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def records(first_offset: int, count: int, *appends: ProducerAppend) -> RecordsH
 
 
 def play(state: LogState, history: list[tuple[int, RecordsHeader | Trim]]) -> int:
-    """Returns up to where the log could be cut."""
+    """Apply ``history``, and return the index up to which the log may be trimmed."""
     cut = 0
     for index, entry in history:
         if isinstance(entry, Trim):
@@ -28,7 +28,7 @@ def play(state: LogState, history: list[tuple[int, RecordsHeader | Trim]]) -> in
 
 
 def history_of(seed: int) -> list[tuple[int, RecordsHeader | Trim]]:
-    """Entries of a log as a leader makes them; indexes have gaps, where other kinds of entries are."""
+    """Return random entries as a leader would write them. Gaps in the indexes stand for other kinds of entries."""
     source, leader, index = random.Random(seed), LogState(whole=True), 0
     made: list[tuple[int, RecordsHeader | Trim]] = []
     for _ in range(40):
@@ -48,7 +48,7 @@ def history_of(seed: int) -> list[tuple[int, RecordsHeader | Trim]]:
 
 
 @given(st.integers(0, 1_000))
-def test_the_state_after_a_cut_is_that_of_the_whole_log(seed: int) -> None:
+def test_a_trimmed_log_yields_the_same_state_as_the_whole_log(seed: int) -> None:
     history = history_of(seed)
     whole = LogState(whole=True)
     cut = play(whole, history)
@@ -58,8 +58,8 @@ def test_the_state_after_a_cut_is_that_of_the_whole_log(seed: int) -> None:
     assert rest.producers.encode() == whole.producers.encode()
 
 
-def test_records_behind_a_trim_of_everything_are_looked_for_behind_it() -> None:
-    """Otherwise a reader would ask for an entry that is gone, for ever."""
+def test_seek_after_a_complete_trim_finds_an_untrimmed_entry() -> None:
+    """Otherwise a reader would request a trimmed entry forever."""
     state = LogState(whole=True)
     state.apply_records(2, records(0, 10), 10)
     cut = state.apply_trim(3, Trim(10, 10, state.producers.encode()))
@@ -70,7 +70,7 @@ def test_records_behind_a_trim_of_everything_are_looked_for_behind_it() -> None:
 
 
 @given(st.integers(0, 1_000))
-def test_a_cut_keeps_every_record_from_the_trim_point_on_and_the_trim_itself(seed: int) -> None:
+def test_trimming_retains_all_records_from_the_trim_point_and_the_trim_entry(seed: int) -> None:
     history = history_of(seed)
     state = LogState(whole=True)
     for index, entry in history:
@@ -82,7 +82,7 @@ def test_a_cut_keeps_every_record_from_the_trim_point_on_and_the_trim_itself(see
             assert kept or state.first_offset == state.next_offset
 
 
-def test_a_second_trim_changes_nothing() -> None:
+def test_a_trim_before_the_first_offset_changes_nothing() -> None:
     state = LogState(whole=True)
     state.apply_records(2, records(0, 10), 10)
     state.apply_trim(3, Trim(5, 10, b""))
@@ -91,7 +91,7 @@ def test_a_second_trim_changes_nothing() -> None:
 
 
 @given(st.lists(st.integers(1, STRIDE_BYTES), min_size=1, max_size=400))
-def test_seeking_never_begins_too_late_and_reads_little_too_much(sizes: list[int]) -> None:
+def test_seek_starts_at_most_one_stride_before_the_offset(sizes: list[int]) -> None:
     table = OffsetTable()
     for number, size in enumerate(sizes):
         table.note(number + 1, number * 2, size)

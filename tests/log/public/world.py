@@ -1,4 +1,4 @@
-"""A group of replicas that the test plays: what is proposed is committed, lost, and handed over when it says so."""
+"""A fake log group, in which the test decides when proposals are committed, lost and delivered."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from holdfast_log.types import Entry, EntryKind, FetchCallback, LogConsumer, Log
 
 
 class World:
-    """``entries``: what is committed, the same for all replicas."""
+    """The replicas of one public log. ``entries`` are the committed entries, shared by all of them."""
 
     def __init__(self, replicas: int = 1, options: PublicLogOptions | None = None) -> None:
         self.entries: list[Entry] = []
@@ -28,7 +28,7 @@ class World:
         self.soon.append(callback)
 
     def open(self, replica: int) -> PublicLog:
-        """Start a replica (again): it reads what its log still holds."""
+        """Start or restart a replica, which reads the entries that its log still holds."""
         group = self.groups[replica]
         assert not group.is_leader
         log = PublicLog(
@@ -42,25 +42,25 @@ class World:
         self.groups[replica].deliver()
         return self.logs[replica]
 
-    def turn(self) -> None:
-        """What was called for soon."""
+    def run_callbacks(self) -> None:
+        """Run the callbacks that were scheduled with `call_soon`."""
         while self.soon:
             callbacks, self.soon = self.soon, []
             for callback in callbacks:
                 callback()
 
     def elect(self, replica: int, surviving: int = 0) -> None:
-        """Of what was proposed, only the first ``surviving`` entries are in the new leader's log."""
+        """Elect ``replica``. Only the first ``surviving`` uncommitted entries are in its log."""
         self.term += 1
         kept = self.proposed[:surviving]
         for group in self.groups:
             if group.is_leader and group.number != replica:
                 group.is_leader = False
-                group.told.on_follower(self.term, f"node-{replica}")
+                group.consumer.on_follower(self.term, f"node-{replica}")
         group = self.groups[replica]
         group.is_leader = True
         self.proposed = kept
-        group.told.on_leader(self.term)
+        group.consumer.on_leader(self.term)
         self.append(EntryKind.EMPTY, b"")
 
     def append(self, kind: EntryKind, payload: bytes) -> Entry:
@@ -69,8 +69,8 @@ class World:
         return entry
 
     def commit(self, count: int | None = None) -> None:
-        """And hand it to the leader; the others are behind until they `deliver`."""
-        self.turn()
+        """Commit proposed entries and deliver them to the leader. Followers lag until their `deliver` is called."""
+        self.run_callbacks()
         count = len(self.proposed) if count is None else count
         self.entries += self.proposed[:count]
         self.proposed = self.proposed[count:]
@@ -79,7 +79,7 @@ class World:
                 group.deliver()
 
     def lead(self, replica: int = 0) -> PublicLog:
-        """Elected, and all of it committed."""
+        """Elect ``replica``, commit its first entry, and return its log."""
         self.elect(replica)
         self.commit()
         return self.logs[replica]
@@ -93,8 +93,8 @@ class FakeGroup:
         self.writable = True
         self.refuse: LogError | None = None
         self.first_index = 1
-        self.handed = 0
-        self.told: LogConsumer
+        self.delivered = 0
+        self.consumer: LogConsumer
         self.reads: list[tuple[int, int]] = []
         self._world = world
 
@@ -120,8 +120,8 @@ class FakeGroup:
 
     def start(self, consumer: LogConsumer, applied_index: int, snapshots: SnapshotHooks | None = None) -> None:
         assert applied_index + 1 >= self.first_index
-        self.told = consumer
-        self.handed = applied_index
+        self.consumer = consumer
+        self.delivered = applied_index
 
     def propose(self, payload: bytes) -> tuple[int, int]:
         if self.refuse is not None:
@@ -132,37 +132,37 @@ class FakeGroup:
         return entry.term, entry.index
 
     def deliver(self, count: int | None = None) -> None:
-        entries = self._world.entries[self.handed :]
+        entries = self._world.entries[self.delivered :]
         entries = entries if count is None else entries[:count]
         if entries:
-            self.handed = entries[-1].index
-            self.told.on_committed(entries)
+            self.delivered = entries[-1].index
+            self.consumer.on_committed(entries)
 
     def stop(self, error: LogError) -> None:
-        raise AssertionError("a public log has nothing that could fail by itself")
+        raise AssertionError("a public log never stops its group")
 
     def trim(self, up_to_index: int) -> None:
-        assert up_to_index <= self.handed
+        assert up_to_index <= self.delivered
         self.first_index = max(self.first_index, up_to_index + 1)
 
     def confirm_read(self, done: Callable[[LogError | None], None]) -> None:
         raise NotLeader(0, None)
 
     def read(self, start: int, end: int, bytes_max: int, done: FetchCallback) -> None:
-        assert start <= self.handed
+        assert start <= self.delivered
         if start < self.first_index:
             raise Trimmed(start, self.first_index)
         self.reads.append((start, end))
         found: list[Entry] = []
-        for entry in self._world.entries[start - 1 : min(end - 1, self.handed)]:
+        for entry in self._world.entries[start - 1 : min(end - 1, self.delivered)]:
             if found and sum(len(e.payload) for e in found) + len(entry.payload) > bytes_max:
                 break
             found.append(entry)
         done(found, None)
 
 
-class Asked:
-    """One request and what became of it."""
+class Outcome:
+    """The outcome of one request."""
 
     def __init__(self) -> None:
         self.appended: Sequence[Appended] | None = None
@@ -170,12 +170,12 @@ class Asked:
         self.error: LogError | None = None
 
     def done(self, appended: Sequence[Appended] = ()) -> None:
-        assert not self.answered, "told once"
+        assert not self.answered, "answered twice"
         self.appended = appended
         self.finished = True
 
     def failed(self, error: LogError) -> None:
-        assert not self.answered, "told once"
+        assert not self.answered, "answered twice"
         self.error = error
 
     @property
@@ -184,20 +184,20 @@ class Asked:
 
     @property
     def offset(self) -> int | None:
-        """Of a request that went to one place."""
-        assert self.appended is not None, "it was not appended (yet)"
+        """The first offset of a request whose records are contiguous."""
+        assert self.appended is not None, "the request was not appended"
         (place,) = self.appended
         return place.first_offset
 
 
-def append(log: PublicLog, *records: bytes, producer: bytes = b"", sequence: int = 0) -> Asked:
-    """Raises LogError when it is refused at once."""
-    asked = Asked()
-    log.append(producer, sequence, records, asked.done, asked.failed)
-    return asked
+def append(log: PublicLog, *records: bytes, producer: bytes = b"", sequence: int = 0) -> Outcome:
+    """Submit an append and return its outcome. Raises LogError if it is refused immediately."""
+    outcome = Outcome()
+    log.append(producer, sequence, records, outcome.done, outcome.failed)
+    return outcome
 
 
-def trim(log: PublicLog, before_offset: int) -> Asked:
-    asked = Asked()
-    log.trim(before_offset, asked.done, asked.failed)
-    return asked
+def trim(log: PublicLog, before_offset: int) -> Outcome:
+    outcome = Outcome()
+    log.trim(before_offset, outcome.done, outcome.failed)
+    return outcome

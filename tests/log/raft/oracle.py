@@ -1,18 +1,19 @@
-"""What is true of a whole group, held against each step of its members: the invariants of consensus.
+"""Checks each step of a group's members against the invariants of consensus.
 
-The invariants, by their numbers in the list that the project keeps:
+The invariants, by the numbers that their failures carry:
 
 1. at most one leader per term
-2. one vote per member and term, over restarts
-3. a promise implies that it is durable, at the instant of sending
-4. log matching: an index and a term say which entry, and which term comes before
-5. leader completeness: at its election a leader has every committed entry
-6. state machine safety: everybody is handed the same entry at an index
-7. what is committed is durable on a majority at that moment, and no member ever cuts it off later
-8. commit index, applied index and term never go back on a member
+2. one vote per member and term, across restarts
+3. a promise is durable when it is sent
+4. log matching: an index and a term determine the entry, and the term of its predecessor
+5. leader completeness: a newly elected leader has every committed entry
+6. state machine safety: every member is delivered the same entry at an index
+7. an entry is durable on a majority when it is committed, and no member truncates it later
+8. a member's commit index, applied index and term never decrease
 
-and: what a leader commits by counting is of its own term (section 3.6.2: the situation of figure 3.7 is too rare for
-chance); a linearizable read never misses what was committed before it was asked; in the end everybody has everything.
+In addition, a leader commits only entries of its own term by counting (section 3.6.2; the situation of figure 3.7 is
+too rare to arise by chance), a linearizable read includes everything committed before it was requested, and all members
+eventually have all entries.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ from tests.log.raft.world import Host, Image
 
 
 class Violated(AssertionError):
-    """An invariant does not hold; the text begins with its number."""
+    """An invariant does not hold; the message starts with its number."""
 
 
 def require(condition: bool, what: str) -> None:
@@ -47,22 +48,22 @@ def require(condition: bool, what: str) -> None:
 
 @dataclass
 class Oracle:
-    """What is true of the whole group."""
+    """The global state of a group, against which each member's steps are checked."""
 
     images: dict[str, Image]
     leaders: dict[int, str] = field(default_factory=dict)
     votes: dict[tuple[str, int], str] = field(default_factory=dict)
     entries: dict[tuple[int, int], tuple[Entry, int]] = field(default_factory=dict)
     appended: dict[tuple[int, int], int] = field(default_factory=dict)
-    """By the term of a leader and an index: the term of the entry that this leader has there."""
+    """By (leader's term, index), the term of that leader's entry at the index."""
 
     committed: list[Entry] = field(default_factory=list)
     reached: set[str] = field(default_factory=set)
-    """States that runs should reach now and then: a test that never does is weaker than it looks."""
+    """The interesting states that the run reached. A test that never reaches them proves little."""
 
     _seen: dict[str, tuple[int, int, int]] = field(default_factory=dict)
 
-    # ------------------------------------------------------------ durable things
+    # ------------------------------------------------------------ durable writes
 
     def written(self, name: str, before: Image, ready: Ready) -> None:
         """``ready`` is about to become durable at ``name``, whose disk is ``before``."""
@@ -95,7 +96,7 @@ class Oracle:
         at = (entry.index, entry.term)
         require(self.entries.setdefault(at, (entry, previous)) == (entry, previous), f"4 {name} has another entry {at}")
 
-    # ------------------------------------------------------------ what a member says
+    # ------------------------------------------------------------ sent messages
 
     def sent(self, host: Host, message: Message) -> None:
         image, term = host.image, message.term
@@ -151,7 +152,7 @@ class Oracle:
             require(log.term_at(entry.index) == entry.term, f"5 leader {host.name} lacks the committed {entry}")
 
     def _commit(self, host: Host) -> None:
-        """The first to know that something is committed."""
+        """Check and record the entries that ``host`` is the first to commit."""
         raft = host.raft
         require(
             self.leaders.get(raft.term) == host.name,
@@ -175,12 +176,12 @@ class Oracle:
         return image.first_index > entry.index or image.term_at(entry.index) == entry.term
 
     def delivered(self, host: Host, entry: Entry) -> None:
-        require(entry.index <= len(self.committed), f"6 {host.name} is handed {entry}, which is not committed")
-        require(self.committed[entry.index - 1] == entry, f"6 {host.name} is handed {entry}, others another one")
+        require(entry.index <= len(self.committed), f"6 {host.name} receives {entry}, which is not committed")
+        require(self.committed[entry.index - 1] == entry, f"6 {host.name} receives {entry}, unlike the others")
 
 
 class WatchedHost(Host):
-    """Tells the oracle what it does."""
+    """A host that reports its writes and deliveries to the oracle."""
 
     oracle: Oracle
     installing: SnapshotMeta | None = None

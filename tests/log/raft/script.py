@@ -1,19 +1,19 @@
-"""The little language of the transcripts in tests/transcripts/raft, and who carries it out.
+"""The interpreter of the command language in tests/transcripts/raft.
 
-A transcript is a text: lines that begin with ``#`` explain, lines that begin with ``>`` are commands, the lines under
-a command say what happened. Disks are fast unless they are held: what is written becomes durable at once. Messages wait
-until they are delivered. Everything that happens is held against the invariants of consensus as well.
+In a transcript, lines that start with ``#`` are comments, lines that start with ``>`` are commands, and the lines under
+a command are its output. Writes are durable immediately unless the disk is held. Messages wait in the mail until they
+are delivered. Every step is also checked against the invariants of consensus.
 
-    > nodes a b c [learners d]      the group as it begins; ``options name=value …`` before it, if at all
-    > add d                         a member that knows of nothing, with an empty disk
-    > elect a [b c]                 a stands and wins, among those who are named; without the details
+    > nodes a b c [learners d]      the initial group; ``options name=value …`` may precede it
+    > add d                         a node with an empty disk and no membership
+    > elect a [b c]                 a wins an election among the named nodes; only the outcome is shown
     > campaign a · transfer a b · propose a text … · read a 7 · tick a [count] · beat a (up to the next heartbeat)
     > membership a voters a b c [learners d]
-    > deliver [first|last] [a->b] [Kind]  what is in the mail now; one side of the arrow may be left out
-    > repeat … · drop …             the same, but it stays in the mail, or is lost
-    > stabilize [a b]               deliver until nothing happens; with names, only among those, all else is lost
-    > hold a · sync a · release a   the disk of a stands still; writes one thing; goes on
-    > crash a · restart a [no-vote] what was not durable is lost
+    > deliver [first|last] [a->b] [Kind]  deliver the current mail; one side of the arrow may be omitted
+    > repeat … · drop …             the same, but the message stays in the mail, or is lost
+    > stabilize [a b]               deliver until idle; with names, only among them, and drop all other messages
+    > hold a · sync a · release a   stall the disk of a; complete one write; resume
+    > crash a · restart a [no-vote] a crash loses the writes that are not durable
     > trim a 5 · install a · fail-install a · snapshot-gone a b
     > disconnect a b · connect a b · unreachable a b · wake a · disk-failed a · allow-vote a
     > status · log [a] · mail
@@ -70,7 +70,7 @@ def _details(message: Message) -> str:
             return ", granted" if message.granted else ", refused"
         case Append():
             entries = ", ".join(entry_text(entry) for entry in message.entries) or "nothing"
-            return f", behind {message.prev_index}@{message.prev_term}: {entries}; commit {message.commit}"
+            return f", after {message.prev_index}@{message.prev_term}: {entries}; commit {message.commit}"
         case AppendReply(reject=True):
             return f", refused {message.index}, may agree at {message.hint_index}@{message.hint_term}"
         case AppendReply():
@@ -100,7 +100,7 @@ class ScriptHost(WatchedHost):
 
 
 class Script:
-    """``lines`` gathers what happens."""
+    """Executes commands, and collects the output of the current one in ``lines``."""
 
     def __init__(self) -> None:
         self.lines: list[str] = []
@@ -165,13 +165,13 @@ class Script:
         self._start(name, vote_allowed="no-vote" not in words)
         self.lines.append(self._role(self.hosts[name]))
 
-    # ------------------------------------------------------------ what members are asked to do
+    # ------------------------------------------------------------ inputs to members
 
     def do_campaign(self, name: str) -> None:
         self.hosts[name].raft.campaign()
 
     def do_elect(self, name: str, *among: str) -> None:
-        """All that it takes, and that everybody knows; only the outcome is shown."""
+        """Run a whole election and one heartbeat, and show only the resulting roles."""
         for other in among or tuple(self.hosts):
             self.hosts[other].raft.peer_disconnected(self.hosts[other].raft.leader or "")
         self.do_campaign(name)
@@ -283,7 +283,7 @@ class Script:
             if not self.mail:
                 return
             self.do_deliver()
-        raise AssertionError("messages without end")
+        raise AssertionError("the members never stop sending messages")
 
     def _chosen(self, words: tuple[str, ...]) -> list[Message]:
         sender = to = "*"
@@ -308,14 +308,14 @@ class Script:
         host = self.hosts.get(message.to)
         if host is not None:
             host.raft.step(message)
-            self._look(host)
+            self._check(host)
 
-    # ------------------------------------------------------------ turns
+    # ------------------------------------------------------------ driving the hosts
 
     def _settle(self) -> None:
         for host in list(self.hosts.values()):
             for _ in range(ROUNDS_MAX):
-                self._look(host)
+                self._check(host)
                 if not host.raft.has_ready() and (host.held or not host.writes):
                     break
                 self._take(host)
@@ -330,13 +330,13 @@ class Script:
         if ready.committed or ready.catch_up:
             applied = ", ".join(entry_text(entry) for entry in host.applied[before:])
             self.lines.append(f"{host.name} applies {applied}")
-        self._rare(host, ready)
-        self._look(host)
+        self._handle_infrequent_work(host, ready)
+        self._check(host)
 
-    def _rare(self, host: ScriptHost, ready: Ready) -> None:
+    def _handle_infrequent_work(self, host: ScriptHost, ready: Ready) -> None:
         if ready.entries_wanted:
             wanted = ", ".join(f"{w.start} to {w.end - 1} for {w.peer}" for w in ready.entries_wanted)
-            self.lines.append(f"{host.name} reads entries {wanted} from its journal")
+            self.lines.append(f"{host.name} reads entries {wanted} from its WAL")
         for peer in ready.snapshots_wanted:
             host.raft.offer_snapshot(peer, host.snapshot())
         if ready.snapshot_offer is not None:
@@ -353,15 +353,15 @@ class Script:
         host.sync()
         parts = []
         if ready.snapshot is not None:
-            parts.append(f"the log begins behind {ready.snapshot.index}@{ready.snapshot.term}")
+            parts.append(f"the log restarts after {ready.snapshot.index}@{ready.snapshot.term}")
         parts += [entry_text(entry) for entry in ready.entries]
         if ready.hard_state is not None:
             state = ready.hard_state
             parts.append(f"(term {state.term}, vote {state.vote or '-'}, commit {state.commit})")
         self.lines.append(f"{host.name} disk: {', '.join(parts)}")
-        self._look(host)
+        self._check(host)
 
-    def _look(self, host: ScriptHost) -> None:
+    def _check(self, host: ScriptHost) -> None:
         self.oracle.check(host)
         role = self._role(host)
         if self._seen.get(host.name) != role:
@@ -374,7 +374,7 @@ class Script:
         quiescent = ", quiescent" if raft.quiescent else ""
         return f"{host.name} is {raft.role.value}{leader} in term {raft.term}{quiescent}"
 
-    # ------------------------------------------------------------ looking
+    # ------------------------------------------------------------ inspection
 
     def do_status(self, *names: str) -> None:
         for name in names or sorted(self.hosts):
@@ -406,7 +406,7 @@ def _voters_and_learners(words: tuple[str, ...]) -> tuple[list[str], list[str]]:
 
 
 def play(text: str) -> str:
-    """The same transcript with what happens now under its commands."""
+    """Return the transcript with the current output under each of its commands."""
     script, out = Script(), list[str]()
     for line in text.splitlines():
         if line.startswith(">"):

@@ -1,5 +1,6 @@
-"""Random life of one group: a lossy, reordering, duplicating network, crashes at any moment, tiny limits; and an oracle
-that holds every step against the invariants of consensus. One seed is one run.
+"""A seeded random run of one group, with a lossy, reordering, duplicating network, crashes and tiny limits.
+
+The oracle checks every step against the invariants of consensus.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from tests.log.raft.world import Image
 
 
 class Simulation:
-    """One run. `weather` does random things for a number of steps, then `calm` must bring everything to an end."""
+    """One run: `run_faults` takes a number of random steps, then `converge` requires the group to converge."""
 
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
@@ -48,7 +49,7 @@ class Simulation:
         self.cut: set[frozenset[str]] = set()
         self.hosts: dict[str, WatchedHost] = {}
         self.offers: dict[str, SnapshotMeta] = {}
-        self.reads: dict[tuple[str, int], int] = {}  # by asker and context: what was committed when it was asked
+        self.reads: dict[tuple[str, int], int] = {}  # by node and context, the commit index when the read was requested
         self.proposed = self.starts = 0
         self.seed = seed
         bootstrap = Configuration.of(names)
@@ -68,9 +69,9 @@ class Simulation:
         self.offers.pop(name, None)
         self.oracle.restarted(host)
 
-    # ------------------------------------------------------------ the weather
+    # ------------------------------------------------------------ random steps
 
-    def weather(self, steps: int) -> None:
+    def run_faults(self, steps: int) -> None:
         rng = self.rng
         kinds: list[tuple[Callable[[], None], float]] = [
             (self.deliver, 0.45),
@@ -131,7 +132,7 @@ class Simulation:
         self.oracle.check(host)
 
     def answer(self, host: WatchedHost) -> None:
-        """What a caller does about the rare things of a Ready."""
+        """Handle the snapshots and reads in the host's Readys, as a real caller would."""
         for ready in host.readies:
             for peer in ready.snapshots_wanted:
                 host.raft.offer_snapshot(peer, host.snapshot())
@@ -139,7 +140,7 @@ class Simulation:
                 self.offers[host.name] = ready.snapshot_offer.meta
             for read in ready.reads_confirmed:
                 missed = self.reads[host.name, read.context] > read.index
-                require(not missed, f"a read at {host.name} misses what was committed before it: {read}")
+                require(not missed, f"a read at {host.name} misses entries committed before it: {read}")
                 self.oracle.reached.add("read confirmed")
             for context in ready.reads_lost:
                 del self.reads[host.name, context]
@@ -179,7 +180,7 @@ class Simulation:
             return
         if host.raft.configuration.joint:
             self.oracle.reached.add("crash in a joint configuration")
-        for _ in range(self.rng.randrange(len(host.writes) + 1)):  # what was on its way may have arrived
+        for _ in range(self.rng.randrange(len(host.writes) + 1)):  # writes in flight may have completed
             ready = host.writes.popleft()
             self.oracle.written(host.name, host.image, ready)
             host.image.write(ready)
@@ -231,7 +232,7 @@ class Simulation:
             host.image.trim(self.rng.randint(0, min(host.raft.applied_index, host.image.last_index)))
 
     def install(self) -> None:
-        """A snapshot that was offered arrives, or fails to."""
+        """Advance the installation of an offered snapshot, which may fail."""
         waiting = [host for host in self.hosts.values() if host.installing or host.name in self.offers]
         if not waiting:
             return
@@ -273,10 +274,10 @@ class Simulation:
             host.raft.campaign()
             self.oracle.check(host)
 
-    # ------------------------------------------------------------ the calm after it
+    # ------------------------------------------------------------ convergence
 
-    def calm(self) -> None:
-        """All are up, nothing is lost: there must be a leader soon, and all members must have all of it."""
+    def converge(self) -> None:
+        """End all faults, and require that a leader is elected soon and that all members get the whole log."""
         self.loss = self.duplication = self.reordering = 0.0
         self.cut.clear()
         for name in self.names:
@@ -291,7 +292,7 @@ class Simulation:
             if self.is_finished():
                 self.leaders()[-1].raft.propose(b"the last one")
                 self.proposed = -1
-        raise Violated(f"14 no end: {[(h.name, h.raft.role, h.raft.term) for h in self.hosts.values()]}")
+        raise Violated(f"no convergence: {[(h.name, h.raft.role, h.raft.term) for h in self.hosts.values()]}")
 
     def pass_a_tick(self) -> None:
         for host in self.hosts.values():
@@ -306,7 +307,7 @@ class Simulation:
                 self.oracle.check(host)
             self.install()
             sent += len(self.mail)
-            require(sent < 3000, f"15 messages without end: {self.mail[-5:]}")
+            require(sent < 3000, f"the members never stop sending messages: {self.mail[-5:]}")
             for _ in range(len(self.mail)):
                 self.deliver()
         while self.offers or any(host.installing for host in self.hosts.values()):
@@ -329,8 +330,8 @@ class Simulation:
 def run(seed: int, steps: int) -> Oracle:
     simulation = Simulation(seed)
     try:
-        simulation.weather(steps)
-        simulation.calm()
+        simulation.run_faults(steps)
+        simulation.converge()
     except Exception as error:
         raise Violated(f"seed {seed}, {steps} steps: {error}") from error
     return simulation.oracle

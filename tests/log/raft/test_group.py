@@ -1,4 +1,4 @@
-"""Groups of several members: what the transcripts in tests/transcripts/raft can't show."""
+"""Behaviour of groups with several members that the transcripts in tests/transcripts/raft can't show."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from holdfast_log.types import Entry, EntryKind, NotLeader, Overloaded
 from tests.log.raft.world import BYTES_MAX, Host, Image, World
 
 
-def test_a_group_elects_whoever_stands_and_all_agree_on_what_it_appends() -> None:
+def test_a_group_elects_a_candidate_and_replicates_its_entries() -> None:
     world = World("a", "b", "c")
     world.elect("a")
     world.propose("a", b"one", b"two")
@@ -36,7 +36,7 @@ def test_a_group_elects_whoever_stands_and_all_agree_on_what_it_appends() -> Non
     assert [len(host.applied) for host in world.hosts.values()] == [3, 3, 3]
 
 
-# ---------------------------------------------------------------- what can't be
+# ---------------------------------------------------------------- safety violations
 
 
 def test_two_leaders_in_one_term_are_refused() -> None:
@@ -48,7 +48,7 @@ def test_two_leaders_in_one_term_are_refused() -> None:
         world["a"].step(Heartbeat("b", "a", 1, 0, 0))
 
 
-def test_a_committed_entry_is_not_replaced_whoever_says_so() -> None:
+def test_replacing_a_committed_entry_is_a_safety_violation() -> None:
     world = World("a", "b", "c")
     world.elect("a")
     world.propose("a", b"one")
@@ -60,7 +60,7 @@ def test_a_committed_entry_is_not_replaced_whoever_says_so() -> None:
     assert world.log("b") == world.log("c") == [(1, 1), (2, 1)]
 
 
-def test_the_caller_is_held_to_its_duties() -> None:
+def test_out_of_order_advance_and_misrouted_messages_are_asserted() -> None:
     world = World("a", "b", "c")
     leader = world.elect("a")
     leader.propose(b"one")
@@ -77,8 +77,8 @@ def test_the_caller_is_held_to_its_duties() -> None:
 # ---------------------------------------------------------------- several writes, slow disks
 
 
-def test_an_acknowledgement_covers_only_what_has_arrived_of_a_large_append() -> None:
-    """It is written in pieces; each piece is acknowledged when it is durable, and no earlier."""
+def test_an_acknowledgement_covers_only_the_durable_part_of_a_large_append() -> None:
+    """The Append is written in pieces, each of which is acknowledged once it is durable."""
     world = World("a", "b", "c")
     leader = world.elect("a")
     for _ in range(4):
@@ -97,8 +97,8 @@ def test_an_acknowledgement_covers_only_what_has_arrived_of_a_large_append() -> 
     assert acknowledged == [2, 3, 4, 5]
 
 
-def test_nothing_is_left_to_do_after_a_turn() -> None:
-    """Else the node would turn round and round while it waits for its disk or for others."""
+def test_has_ready_is_false_after_a_ready_is_taken() -> None:
+    """Otherwise the node would spin while it waits for its disk or its peers."""
     world = World("a", "b", "c")
     leader = world.elect("a")
     leader.propose(b"x")
@@ -127,11 +127,11 @@ def test_memory_holds_no_more_than_the_tail_for_a_member_that_lags() -> None:
     assert leader.log.unstable.bytes == 0
 
 
-# ---------------------------------------------------------------- reads from the journal
+# ---------------------------------------------------------------- reads from the WAL
 
 
-def wanting() -> tuple[World, Host, list[Entry]]:
-    """a leads and has been asked to read entries 2 to 4 for c from its journal; they were not delivered yet."""
+def leader_reading_entries() -> tuple[World, Host, list[Entry]]:
+    """Return a world in which leader a has requested entries 2 to 4 from its WAL for c, and those entries."""
     world = World("a", "b", "c", options=RaftOptions(tail_bytes_max=1))
     leader = world.elect("a")
     for _ in range(3):
@@ -154,7 +154,7 @@ def wanting() -> tuple[World, Host, list[Entry]]:
 
 
 def test_entries_that_were_read_are_sent_once() -> None:
-    _, host, entries = wanting()
+    _, host, entries = leader_reading_entries()
     host.raft.entries_read("c", entries)
     appends = [m for m in host.raft.ready(BYTES_MAX).messages if isinstance(m, Append) and m.entries]
     assert [(m.to, m.prev_index, len(m.entries)) for m in appends] == [("c", 1, 3)]
@@ -163,7 +163,7 @@ def test_entries_that_were_read_are_sent_once() -> None:
 
 
 def test_entries_that_were_replaced_while_they_were_read_are_not_sent() -> None:
-    _, host, entries = wanting()
+    _, host, entries = leader_reading_entries()
     outdated = [Entry(7, entry.index, entry.kind, b"of another leader") for entry in entries]
     host.raft.entries_read("c", outdated)
     ready = host.raft.ready(BYTES_MAX)
@@ -172,7 +172,7 @@ def test_entries_that_were_replaced_while_they_were_read_are_not_sent() -> None:
 
 
 def test_a_snapshot_is_wanted_when_the_entries_were_trimmed_while_they_were_read() -> None:
-    _, host, _ = wanting()
+    _, host, _ = leader_reading_entries()
     host.image.trim(4)
     host.raft.entries_read("c", [])
     assert host.raft.ready(BYTES_MAX).snapshots_wanted == ("c",)
@@ -182,7 +182,7 @@ def test_a_snapshot_is_wanted_when_the_entries_were_trimmed_while_they_were_read
 
 
 def offered() -> tuple[Raft, SnapshotMeta]:
-    """A follower that was offered a snapshot."""
+    """Return a follower that was offered a snapshot, and the snapshot."""
     configuration = Configuration.of("abc")
     raft = Raft("c", configuration, HardState(), Image(configuration), rng=random.Random(1))
     meta = SnapshotMeta(10, 1, configuration)
@@ -203,20 +203,20 @@ def test_nothing_changes_while_a_snapshot_is_installed() -> None:
     raft.step(Heartbeat("a", "c", 1, 0, 3))
     raft.campaign()
     assert (raft.last_index, raft.commit_index, raft.term) == (0, 0, 1)
-    assert raft.ready(BYTES_MAX).messages == (HeartbeatReply("c", "a", 1, 3),), "the leader must know that it lives"
+    assert raft.ready(BYTES_MAX).messages == (HeartbeatReply("c", "a", 1, 3),), "it still answers heartbeats"
     raft.snapshot_installed(meta)
     assert (raft.last_index, raft.commit_index, raft.applied_index) == (10, 10, 10)
 
 
-def test_what_is_being_installed_is_not_fetched_once_more() -> None:
-    """The offer was repeated just before: the caller would write into the file that becomes its consumer's."""
+def test_a_snapshot_being_installed_is_not_fetched_again() -> None:
+    """The offer was just repeated. A second fetch would write into the file that becomes the consumer's state."""
     raft, meta = offered()
     raft.step(InstallSnapshot("a", "c", 1, meta))
     assert raft.start_install(meta)
     assert raft.ready(BYTES_MAX).snapshot_offer is None
 
 
-def test_an_installed_snapshot_is_reported_when_the_log_says_so_too() -> None:
+def test_an_installed_snapshot_is_acknowledged_only_after_the_log_records_it() -> None:
     raft, meta = offered()
     assert raft.start_install(meta)
     while raft.has_ready():
@@ -239,8 +239,8 @@ def test_a_snapshot_that_holds_nothing_new_is_not_installed() -> None:
     assert not raft.start_install(SnapshotMeta(7, 1, meta.configuration))
 
 
-def test_a_snapshot_that_came_too_late_takes_back_nothing_that_was_acknowledged() -> None:
-    """While it was fetched another leader, which did not know yet that so much is committed, sent the entries."""
+def test_a_late_snapshot_does_not_discard_acknowledged_entries() -> None:
+    """During the fetch, another leader with a lower commit index sent the entries."""
     raft, meta = offered()
     entries = tuple(Entry(1, index, EntryKind.NORMAL, b"") for index in range(1, 13))
     raft.step(Append("b", "c", 2, 0, 0, (*entries, Entry(2, 13, EntryKind.EMPTY, b"")), 9))
@@ -250,7 +250,7 @@ def test_a_snapshot_that_came_too_late_takes_back_nothing_that_was_acknowledged(
     assert (raft.last_index, raft.commit_index) == (13, 10)
 
 
-def test_after_a_failed_installation_entries_are_taken_again() -> None:
+def test_entries_are_accepted_again_after_a_failed_installation() -> None:
     raft, meta = offered()
     assert raft.start_install(meta)
     raft.snapshot_failed(meta)
@@ -261,7 +261,7 @@ def test_after_a_failed_installation_entries_are_taken_again() -> None:
 # ---------------------------------------------------------------- reads, limits
 
 
-def test_a_read_whose_question_is_lost_must_be_asked_again() -> None:
+def test_a_read_fails_if_its_request_is_lost() -> None:
     world = World("a", "b", "c")
     world.elect("a")
     world["b"].read_index(7)
@@ -295,7 +295,7 @@ def test_a_single_voter_confirms_its_reads_itself() -> None:
     assert [(read.context, read.index) for read in confirmed] == [(5, 1)]
 
 
-def test_proposals_are_limited_in_bytes_and_one_is_always_taken() -> None:
+def test_uncommitted_bytes_are_limited_but_one_proposal_is_always_accepted() -> None:
     world = World("a", "b", "c", options=RaftOptions(uncommitted_bytes_max=100))
     leader = world.elect("a")
     leader.propose(bytes(500))
@@ -306,7 +306,7 @@ def test_proposals_are_limited_in_bytes_and_one_is_always_taken() -> None:
     leader.propose(bytes(100))
 
 
-def test_what_earlier_leaders_proposed_is_not_counted_as_uncommitted() -> None:
+def test_entries_of_earlier_leaders_do_not_count_as_uncommitted_bytes() -> None:
     world = World("a", "b", "c")
     world.elect("a")
     world["a"].propose(bytes(500))
@@ -321,7 +321,7 @@ def test_what_earlier_leaders_proposed_is_not_counted_as_uncommitted() -> None:
     assert leader.commit_index == 3
 
 
-def test_who_does_not_lead_says_who_does() -> None:
+def test_not_leader_names_the_leader() -> None:
     world = World("a", "b", "c")
     with pytest.raises(NotLeader) as refused:
         world["b"].propose(b"x")
@@ -337,7 +337,7 @@ def test_who_does_not_lead_says_who_does() -> None:
         assert refused.value.leader == "a"
 
 
-def test_a_membership_change_waits_for_the_one_before() -> None:
+def test_a_membership_change_is_refused_during_another() -> None:
     world = World("a", "b", "c")
     leader = world.elect("a")
     leader.change_membership(ConfigChange(frozenset("ab")))
@@ -350,7 +350,7 @@ def test_a_membership_change_waits_for_the_one_before() -> None:
 # ---------------------------------------------------------------- failures
 
 
-def test_a_failed_disk_promises_nothing_more() -> None:
+def test_a_member_with_a_failed_disk_sends_no_promises() -> None:
     world = World("a", "b", "c")
     world.elect("a")
     world["a"].propose(b"x")
@@ -367,7 +367,7 @@ def test_a_failed_disk_promises_nothing_more() -> None:
     assert not follower.raft.has_ready()
 
 
-def test_a_member_that_is_back_with_an_empty_disk_is_filled_again_by_the_same_leader() -> None:
+def test_the_same_leader_refills_a_member_that_returns_with_an_empty_disk() -> None:
     world = World("a", "b", "c")
     leader = world.elect("a")
     world.propose("a", b"one", b"two")
@@ -382,7 +382,7 @@ def test_a_member_that_is_back_with_an_empty_disk_is_filled_again_by_the_same_le
     assert world.log("c") == world.log("a") == [(1, 1), (2, 1), (3, 1)]
 
 
-def test_a_leader_whose_disk_failed_tells_a_successor_that_is_connected() -> None:
+def test_a_leader_with_a_failed_disk_picks_a_connected_successor() -> None:
     world = World("a", "b", "c")
     leader = world.elect("a")
     leader.peer_disconnected("c")
@@ -392,7 +392,7 @@ def test_a_leader_whose_disk_failed_tells_a_successor_that_is_connected() -> Non
 
 
 def test_a_killed_leader_is_replaced_within_a_few_ticks() -> None:
-    """The others are told that its connections broke, one after the other; the median is what people notice."""
+    """The followers notice the broken connections one after the other. The median is what users experience."""
     ticks_needed = []
     for seed in range(60):
         rng = random.Random(seed)
@@ -420,7 +420,7 @@ def test_a_killed_leader_is_replaced_within_a_few_ticks() -> None:
     assert max(ticks_needed) <= 30
 
 
-def test_a_silent_group_needs_no_ticks() -> None:
+def test_a_quiescent_group_needs_no_ticks() -> None:
     world = World("a", "b", "c", options=RaftOptions(quiesce_ticks=5))
     world.elect("a")
     for _ in range(10):
@@ -435,8 +435,8 @@ def test_a_silent_group_needs_no_ticks() -> None:
     assert not world["b"].quiescent
 
 
-def test_a_silent_group_elects_again_when_its_leader_has_begun_anew_and_nobody_noticed() -> None:
-    """Its machine lost power: no connection was closed, and it was back before anybody asked."""
+def test_a_quiescent_group_elects_a_leader_after_an_unnoticed_leader_restart() -> None:
+    """The leader's machine lost power, so no connection was closed, and it returned before the next request."""
     world = World("a", "b", "c", options=RaftOptions(quiesce_ticks=5))
     world.elect("a")
     for _ in range(10):

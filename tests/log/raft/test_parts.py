@@ -1,4 +1,4 @@
-"""The parts of the consensus core, each against what is promised of it."""
+"""Unit tests of the parts of the consensus core."""
 
 from __future__ import annotations
 
@@ -36,9 +36,7 @@ def entry(index: int, term: int = 1, payload: bytes = b"x") -> Entry:
 
 
 @given(st.frozensets(st.sampled_from("abcdef"), min_size=1), names, names)
-def test_a_membership_survives_its_entry(
-    incoming: frozenset[str], outgoing: frozenset[str], learners: frozenset[str]
-) -> None:
+def test_a_membership_round_trips(incoming: frozenset[str], outgoing: frozenset[str], learners: frozenset[str]) -> None:
     configuration = Configuration(VoterSet(incoming, outgoing), learners - incoming)
     assert decode_configuration(encode_configuration(configuration)) == configuration
 
@@ -46,7 +44,7 @@ def test_a_membership_survives_its_entry(
 @given(
     st.frozensets(st.sampled_from("abcdef"), min_size=1), st.frozensets(st.sampled_from("abcdef"), min_size=1), names
 )
-def test_a_change_ends_with_what_was_asked_for(
+def test_a_change_ends_with_the_requested_membership(
     old: frozenset[str], new: frozenset[str], learners: frozenset[str]
 ) -> None:
     change = ConfigChange(new, learners - new)
@@ -68,18 +66,18 @@ def test_a_membership_of_a_newer_release_is_refused() -> None:
         decode_configuration(newer)
 
 
-def test_what_may_be_added_to_a_membership_later_is_read_over() -> None:
+def test_unknown_trailing_fields_of_a_membership_are_ignored() -> None:
     longer = b"\x96" + encode_configuration(Configuration.of("ab", "c"))[1:] + b"\xc0"
     assert decode_configuration(longer) == Configuration.of("ab", "c")
 
 
 @pytest.mark.parametrize(("voters", "learners"), [("", ""), ("ab", "b"), ([""], "")])
-def test_a_membership_that_nobody_may_have_is_refused(voters: str, learners: str) -> None:
+def test_an_invalid_membership_is_refused(voters: str, learners: str) -> None:
     with pytest.raises(BadConfiguration):
         ConfigChange(frozenset(voters), frozenset(learners))
 
 
-def test_memberships_are_known_by_index_and_taken_back_when_cut_off() -> None:
+def test_memberships_are_found_by_index_and_rolled_back_on_truncation() -> None:
     one, two, three = Configuration.of("a"), Configuration.of("ab"), Configuration.of("abc")
     known = Configurations(one, 4, [(7, two), (9, three)])
     assert [known.at(index) for index in (4, 6, 7, 8, 9, 20)] == [one, one, two, two, three, three]
@@ -92,11 +90,11 @@ def test_memberships_are_known_by_index_and_taken_back_when_cut_off() -> None:
         known.at(6)
 
 
-# ---------------------------------------------------------------- the end of the log
+# ---------------------------------------------------------------- the in-memory tail
 
 
-def test_what_is_cut_off_on_its_way_to_the_disk_does_not_become_durable() -> None:
-    """Not even when the same entry is appended again: the disk has it, then overwrites it, then has it again."""
+def test_entries_truncated_during_their_write_do_not_become_durable() -> None:
+    """This holds even if the same entry is appended again: the disk overwrites it in between."""
     log = Unstable(0)
     for index in (1, 2, 3):
         log.append(entry(index))
@@ -114,7 +112,7 @@ def test_what_is_cut_off_on_its_way_to_the_disk_does_not_become_durable() -> Non
     assert durable == [1, 1, 2]
 
 
-def test_a_log_that_begins_anew_is_durable_again_when_that_is_written() -> None:
+def test_a_reset_log_is_durable_only_after_the_reset_is_written() -> None:
     log = Unstable(5)
     log.append(entry(6))
     log.take(1000)
@@ -128,7 +126,7 @@ def test_a_log_that_begins_anew_is_durable_again_when_that_is_written() -> None:
     assert log.durable == 21
 
 
-def test_a_tail_stays_in_memory_for_others_within_its_limit() -> None:
+def test_a_bounded_tail_stays_in_memory_for_peers() -> None:
     log = Unstable(0)
     size = 100 + ENTRY_OVERHEAD_BYTES
     for index in range(1, 11):
@@ -146,8 +144,8 @@ def test_a_tail_stays_in_memory_for_others_within_its_limit() -> None:
 
 
 @given(st.lists(st.integers(0, 3), min_size=1, max_size=12), st.integers(0, 8), st.integers(0, 14), st.integers(0, 5))
-def test_the_last_entry_of_at_most_a_term(steps: list[int], trimmed: int, index: int, term: int) -> None:
-    """Against a search that is too simple to be wrong. Terms rise by ``steps``; some entries are in memory only."""
+def test_last_of_at_most_matches_a_linear_search(steps: list[int], trimmed: int, index: int, term: int) -> None:
+    """Terms rise by ``steps``, and some entries are only in memory."""
     terms = [1 + sum(steps[: position + 1]) for position in range(len(steps))]
     trimmed = min(trimmed, len(terms) - 1)
     image = Image(Configuration.of("a"), entries=[entry(at, t) for at, t in enumerate(terms, 1)][: len(terms) // 2])
@@ -160,7 +158,7 @@ def test_the_last_entry_of_at_most_a_term(steps: list[int], trimmed: int, index:
     assert log.last_of_at_most(term, index)[0] == expected
 
 
-# ---------------------------------------------------------------- what a leader knows
+# ---------------------------------------------------------------- progress
 
 
 def replicating(match: int, messages_max: int = 10) -> Progress:
@@ -181,16 +179,16 @@ def test_acknowledgements_free_the_window_up_to_their_index() -> None:
     assert progress.inflight.bytes == 0
 
 
-def test_what_was_acknowledged_is_never_taken_back() -> None:
+def test_match_never_decreases() -> None:
     progress = replicating(10)
     progress.accepted(5)
     assert progress.match == 10
-    assert not progress.refused(9, 3), "an old refusal"
+    assert not progress.refused(9, 3), "a stale rejection"
     assert progress.refused(12, 3)
     assert (progress.state, progress.match, progress.next) == (ProgressState.PROBE, 10, 11)
 
 
-def test_a_refusal_of_another_probe_than_the_last_does_nothing() -> None:
+def test_a_rejection_of_an_earlier_probe_is_ignored() -> None:
     progress = Progress(8, Inflight(1, 1))
     assert not progress.refused(5, 2)
     assert progress.refused(7, 2)
@@ -256,7 +254,7 @@ def test_timeouts_differ_and_stay_within_their_limits() -> None:
     assert drawn == set(range(10, 20))
 
 
-def test_a_broken_connection_shortens_the_wait_until_the_leader_is_heard_again() -> None:
+def test_a_broken_connection_shortens_the_timeout_until_the_leader_makes_contact() -> None:
     timer = ElectionTimer(10, random.Random(1))
     timer.leader_contacted()
     assert timer.in_contact
@@ -267,7 +265,7 @@ def test_a_broken_connection_shortens_the_wait_until_the_leader_is_heard_again()
     assert ticks_until_due(timer) >= 10
 
 
-def test_a_lost_election_is_repeated_soon_but_not_for_ever() -> None:
+def test_quick_retries_of_a_lost_election_are_limited() -> None:
     timer = ElectionTimer(10, random.Random(1))
     waits = []
     for _ in range(QUICK_RETRIES_MAX + 3):
@@ -281,7 +279,7 @@ def test_a_lost_election_is_repeated_soon_but_not_for_ever() -> None:
 # ---------------------------------------------------------------- limits
 
 
-def test_limits_that_make_no_sense_are_refused() -> None:
+def test_invalid_options_are_refused() -> None:
     with pytest.raises(ValueError, match="election_ticks_min"):
         RaftOptions(election_ticks_min=2, heartbeat_ticks=2)
     with pytest.raises(ValueError, match="append_bytes_max must be at least 1, not 0"):

@@ -1,7 +1,7 @@
-"""Random lives of a group, held against the invariants of consensus. `raft_oracle` says which.
+"""Random runs of a group, checked against the invariants of consensus in `oracle`.
 
-The same few always, and fresh ones for each revision of the code. ``HOLDFAST_SEED=123 pytest
-tests/log/raft/test_property.py`` runs that one seed; ``HOLDFAST_SEEDS=100000`` runs so many.
+A fixed set of seeds always runs, and a fresh set for each revision of the code. ``HOLDFAST_SEED=123 pytest
+tests/log/raft/test_property.py`` runs one seed; ``HOLDFAST_SEEDS=100000`` sets the number of fresh ones.
 """
 
 from __future__ import annotations
@@ -38,17 +38,17 @@ def check(seeds: range) -> None:
         assert reached.keys() >= MUST_BE_REACHED, f"never reached: {MUST_BE_REACHED - reached.keys()}"
 
 
-def test_no_invariant_is_broken_whatever_the_network_and_the_crashes_do() -> None:
+def test_invariants_hold_under_network_faults_and_crashes() -> None:
     check(range(SEEDS))
 
 
 @pytest.mark.long
 @pytest.mark.slow(30)
 @pytest.mark.timeout(300 + SEEDS_FRESH)
-def test_no_invariant_is_broken_in_fresh_lives() -> None:
+def test_invariants_hold_for_fresh_seeds() -> None:
     first = first_seed("lives")
     check(range(first, first + SEEDS_FRESH))
 
 
-def test_the_same_seed_is_the_same_life() -> None:
+def test_the_same_seed_gives_the_same_run() -> None:
     assert run(1, STEPS).committed == run(1, STEPS).committed

@@ -1,4 +1,4 @@
-"""Quorum arithmetic against a twin that is too simple to be wrong."""
+"""Quorum arithmetic, compared with a brute-force model."""
 
 from __future__ import annotations
 
@@ -15,12 +15,15 @@ voters = st.builds(VoterSet, groups, st.one_of(st.just(frozenset()), groups))
 
 
 def quorums(group: frozenset[str]) -> list[set[str]]:
-    """Every subset that is more than half."""
+    """Return every subset with more than half of the members."""
     return [set(some) for size in range(len(group) + 1) for some in combinations(group, size) if size * 2 > len(group)]
 
 
 def decides(group: VoterSet, agreeing: set[str], forgetful: set[str]) -> bool:
-    """A quorum of each set agrees, of those who have forgotten nothing or leave; but of two only one may not have."""
+    """Return whether a quorum of each voter set agrees.
+
+    Forgetful voters count only if they are leaving, or are one of a pair whose other voter is intact.
+    """
     sets = [group.incoming, *([group.outgoing] if group.outgoing else [])]
     forgetful = forgetful & group.incoming
     return all(
@@ -47,7 +50,7 @@ def test_committed_is_the_highest_index_that_a_quorum_has(
 
 
 @given(voters, st.dictionaries(st.sampled_from(NAMES), st.booleans()), forgetful_ones)
-def test_a_vote_is_won_or_lost_as_soon_as_nothing_can_change_it(
+def test_a_vote_is_decided_as_soon_as_further_votes_cannot_change_it(
     group: VoterSet, votes: dict[str, bool], forgetful: set[str]
 ) -> None:
     granted = {name for name, yes in votes.items() if yes}
@@ -61,11 +64,11 @@ def test_a_vote_is_won_or_lost_as_soon_as_nothing_can_change_it(
     assert group.result(votes, forgetful) is expected
 
 
-def test_all_are_those_of_both_sets() -> None:
+def test_all_is_the_union_of_both_sets() -> None:
     assert VoterSet(frozenset("ab"), frozenset("bc")).all() == frozenset("abc")
 
 
 def test_without_voters_nothing_is_decided() -> None:
-    nobody = VoterSet(frozenset())
-    assert nobody.committed(lambda name: 9) == 0
-    assert nobody.result({"a": True}) is Vote.LOST
+    empty = VoterSet(frozenset())
+    assert empty.committed(lambda name: 9) == 0
+    assert empty.result({"a": True}) is Vote.LOST

@@ -1,4 +1,4 @@
-"""The consensus core with one voter: what counts, and when."""
+"""The consensus core with a single voter: when votes and entries count."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def ready(raft: Raft) -> Ready:
 
 
 def leading(state: HardState | None = None, last_index: int = 0, applied: int = 0) -> Raft:
-    """A leader whose EMPTY entry was handed over."""
+    """Return a leader whose EMPTY entry has been delivered."""
     raft = fresh(state, last_index, applied)
     raft.campaign()
     while raft.has_ready():
@@ -76,7 +76,7 @@ def test_an_entry_is_committed_only_when_it_is_durable() -> None:
     assert ready(raft).committed == (entry,)
 
 
-def test_several_writes_may_be_on_their_way_and_are_committed_in_order() -> None:
+def test_several_writes_may_be_in_flight_and_commit_in_order() -> None:
     raft = leading()
     one = raft.propose(b"one")
     first = ready(raft)
@@ -89,13 +89,13 @@ def test_several_writes_may_be_on_their_way_and_are_committed_in_order() -> None
     assert ready(raft).committed == (two,)
 
 
-def test_what_only_the_journal_has_is_asked_for_before_anything_newer_is_handed_over() -> None:
+def test_entries_only_in_the_wal_are_delivered_before_newer_ones() -> None:
     raft = fresh(HardState(term=1, vote="n", commit=5), last_index=9, applied=2)
     raft.campaign()
     election = ready(raft)
     assert election.catch_up == range(3, 6)
     raft.advance(election)
-    raft.advance(ready(raft))  # the EMPTY entry 10 commits 6 to 9, which no leader had told to be committed
+    raft.advance(ready(raft))  # the EMPTY entry 10 also commits 6 to 9, which were not known to be committed
     assert raft.commit_index == 10
     assert not raft.has_ready()
     raft.mark_delivered(5)
@@ -104,7 +104,7 @@ def test_what_only_the_journal_has_is_asked_for_before_anything_newer_is_handed_
     assert [entry.index for entry in ready(raft).committed] == [10]
 
 
-def test_the_commit_index_rides_along_and_never_causes_a_write_of_its_own() -> None:
+def test_the_commit_index_is_written_only_along_with_entries() -> None:
     raft = leading()
     raft.propose(b"one")
     raft.advance(ready(raft))
@@ -116,7 +116,7 @@ def test_the_commit_index_rides_along_and_never_causes_a_write_of_its_own() -> N
     assert state.commit == 2  # the EMPTY entry and "one"
 
 
-def test_what_the_consumer_has_applied_counts_as_committed() -> None:
+def test_applied_entries_count_as_committed() -> None:
     assert fresh(HardState(term=1, vote="n", commit=3), last_index=9, applied=6).commit_index == 6
 
 
@@ -140,7 +140,7 @@ def test_messages_of_another_term_are_ignored() -> None:
     assert not raft.is_leader
 
 
-def test_without_a_leader_it_stands_for_election_after_some_ticks() -> None:
+def test_a_node_without_a_leader_campaigns_after_its_timeout() -> None:
     raft = fresh()
     ticks = 0
     while raft.term == 0:
@@ -154,7 +154,7 @@ def test_without_a_leader_it_stands_for_election_after_some_ticks() -> None:
     assert (raft.is_leader, raft.term) == (True, 1)
 
 
-def test_memory_holds_no_entry_that_was_handed_over() -> None:
+def test_delivered_entries_are_freed_from_memory() -> None:
     raft = leading()
     for number in range(100):
         raft.propose(bytes(100))

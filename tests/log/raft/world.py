@@ -1,7 +1,7 @@
-"""Members of one group on disks that forget what was not synced, and a network in the test's hands.
+"""The members of one group, with disks that lose unsynced writes and a network that the test controls.
 
-A `Host` does for a consensus core what `raft` asks of its caller, one step at a time: take what is ready, let the
-oldest write become durable, deliver a message. What a crash leaves is the `Image`.
+A `Host` performs the caller's duties for a consensus core one step at a time: take a Ready, complete the oldest write,
+deliver a message. Its `Image` is what survives a crash.
 """
 
 from __future__ import annotations
@@ -23,18 +23,18 @@ BYTES_MAX = 1 << 20
 
 @dataclass
 class Image:
-    """What is durable of one member, as the journal would show it (`LogView`)."""
+    """The durable state of one member, as the WAL would present it (`LogView`)."""
 
     bootstrap: Configuration
     state: HardState = field(default_factory=HardState)
     first_index: int = 1
     trimmed_term: int = 0
     configuration: Configuration | None = None
-    """As of the last trimmed entry; None: of the bootstrap."""
+    """The membership as of the last trimmed entry; None if it is the bootstrap's."""
 
     entries: list[Entry] = field(default_factory=list)
     applied: int = 0
-    """Up to where the consumer has made the effects durable."""
+    """The index up to which the consumer's state is durable."""
 
     @property
     def last_index(self) -> int:
@@ -54,7 +54,7 @@ class Image:
             self.configuration, self.entries = ready.snapshot.configuration, []
             self.applied = ready.snapshot.index
         for entry in ready.entries:
-            assert entry.index <= self.last_index + 1, "the journal has no gaps"
+            assert entry.index <= self.last_index + 1, "the WAL has no gaps"
             if entry.index >= self.first_index:
                 del self.entries[entry.index - self.first_index :]
                 self.entries.append(entry)
@@ -79,7 +79,7 @@ class Image:
 
 
 class Host:
-    """One member. ``auto`` settings make it convenient; tests that need the moment in between turn them off."""
+    """One member: its consensus core, its disk image, and its writes and reads in flight."""
 
     def __init__(
         self,
@@ -95,13 +95,13 @@ class Host:
         self.image = image
         self.send = send
         self.applied: list[Entry] = []
-        """What this run of the consumer was handed."""
+        """The entries delivered since this host started."""
 
         self.writes: deque[Ready] = deque()
-        """On their way to the disk."""
+        """The Readys whose writes are not durable yet."""
 
         self.readies: list[Ready] = []
-        """Every one that said more than what is written, sent and handed over."""
+        """The Readys that carried snapshot work or read results."""
 
         self.reads_take_time = False
         self.reading: deque[Callable[[], None]] = deque()
@@ -117,7 +117,7 @@ class Host:
         self.raft.start(image.applied)
 
     def take(self, bytes_max: int = BYTES_MAX) -> Ready:
-        """One turn: send, hand over, put what is to be written on its way."""
+        """Take one Ready: send its messages, deliver its entries, and start its write."""
         ready = self.raft.ready(bytes_max)
         if ready.must_sync:
             self.writes.append(ready)
@@ -135,7 +135,7 @@ class Host:
         return ready
 
     def sync(self) -> bool:
-        """The oldest write becomes durable."""
+        """Complete the oldest write. Return False if there is none."""
         if not self.writes:
             return False
         ready = self.writes.popleft()
@@ -144,20 +144,20 @@ class Host:
         return True
 
     def settle(self) -> None:
-        """Until there is nothing to do but to wait for others."""
+        """Run until the member can only wait for others."""
         while self.raft.has_ready() or self.writes:
             self.take()
             self.sync()
 
     def snapshot(self) -> SnapshotMeta:
-        """Of what is applied here."""
+        """Return the description of a snapshot at the applied index."""
         index = self.raft.applied_index
         term = self.raft.log.term_at(index)
         assert term is not None
         return SnapshotMeta(index, term, self.raft.configuration_at(index))
 
     def finish_reads(self, count: int | None = None) -> None:
-        """What was asked of the journal arrives; all of it, or so many reads."""
+        """Complete the pending WAL reads: ``count`` of them, or all."""
         while self.reading and count != 0:
             self.reading.popleft()()
             count = None if count is None else count - 1
@@ -197,24 +197,24 @@ class World:
 
     def add(self, name: str, *, bootstrap: Configuration | None = None, vote_allowed: bool = True) -> Host:
         image = Image(bootstrap if bootstrap is not None else self.bootstrap)
-        return self._begin(name, image, vote_allowed=vote_allowed)
+        return self._start(name, image, vote_allowed=vote_allowed)
 
-    def _begin(self, name: str, image: Image, *, vote_allowed: bool = True) -> Host:
+    def _start(self, name: str, image: Image, *, vote_allowed: bool = True) -> Host:
         host = Host(name, image, self.mail.append, options=self.options, vote_allowed=vote_allowed)
         self.hosts[name] = host
         return host
 
     def restart(self, name: str, *, vote_allowed: bool = True) -> Host:
-        """After a crash: what was not durable is forgotten, and so is what was on its way to it."""
+        """Restart after a crash, losing the unsynced writes and the messages addressed to the member."""
         self.mail[:] = [message for message in self.mail if message.to != name]
-        return self._begin(name, self.hosts[name].image, vote_allowed=vote_allowed)
+        return self._start(name, self.hosts[name].image, vote_allowed=vote_allowed)
 
     def settle(self) -> None:
         for host in self.hosts.values():
             host.settle()
 
     def deliver(self, wanted: Callable[[Message], bool] = lambda message: True) -> int:
-        """What is in the mail now and is wanted, in order. Returns how many messages that were."""
+        """Deliver the current messages that ``wanted`` selects, in order, and return their number."""
         chosen = [message for message in self.mail if wanted(message)]
         self.mail[:] = [message for message in self.mail if not wanted(message)]
         for message in chosen:
@@ -226,13 +226,13 @@ class World:
         self.mail[:] = [message for message in self.mail if not wanted(message)]
 
     def run(self, *cut_off: str) -> None:
-        """Deliver until nothing happens any more; what comes from or goes to those who are cut off is lost."""
+        """Deliver messages until idle, dropping those from or to the ``cut_off`` members."""
         for _ in range(1000):
             self.settle()
             self.drop(lambda message: bool({message.sender, message.to} & set(cut_off)))
             if not self.deliver():
                 return
-        raise AssertionError("messages without end")
+        raise AssertionError("the members never stop sending messages")
 
     def tick(self, name: str, count: int = 1) -> None:
         for _ in range(count):
@@ -240,7 +240,7 @@ class World:
             self.hosts[name].settle()
 
     def elect(self, name: str) -> Raft:
-        """``name`` stands and wins; its EMPTY entry is committed everywhere."""
+        """Elect ``name`` and commit its EMPTY entry on all members."""
         for host in self.hosts.values():
             host.raft.peer_disconnected(host.raft.leader or "")
         self[name].campaign()
@@ -250,7 +250,7 @@ class World:
         return self[name]
 
     def beat(self, name: str) -> None:
-        """The leader's heartbeat, by which all learn what is committed."""
+        """Send the leader's next heartbeat, from which all members learn the commit index."""
         for _ in range(self.options.heartbeat_ticks):
             self.tick(name)
         self.run()
@@ -261,5 +261,5 @@ class World:
         self.run()
 
     def log(self, name: str) -> list[tuple[int, int]]:
-        """(index, term) of all entries that are durable there."""
+        """Return (index, term) of the member's durable entries."""
         return [(entry.index, entry.term) for entry in self.hosts[name].image.entries]

@@ -1,4 +1,4 @@
-"""A journal that is damaged on one of several nodes is noticed and set aside; what it held comes from the others."""
+"""In a cluster, a damaged WAL is detected, set aside and rebuilt from the other nodes."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.log.cluster import Cluster, other_than, settle_membership, settled, w
 
 
 def flip_in_the_middle(disk: SimulatedDisk) -> str:
-    """Of the first entry of the oldest segment."""
+    """Flip a bit in the first entry of the oldest segment, and return the segment's path."""
     path = min(path for path in disk.paths() if path.endswith(".segment"))
     disk.flip(path, 512 + 32 + 40)
     return path
@@ -24,9 +24,9 @@ def test_a_flipped_bit_is_noticed_at_the_start_and_the_node_is_rebuilt(caplog: p
     path = flip_in_the_middle(cluster.disks[damaged])
     node = cluster.start(damaged)
     assert node.group().trust.flagged
-    [said] = [record.getMessage() for record in caplog.records if "is damaged at offset" in record.getMessage()]
-    assert path in said
-    assert "/data/journal.damaged-1" in said
+    [message] = [record.getMessage() for record in caplog.records if "is damaged at offset" in record.getMessage()]
+    assert path in message
+    assert "/data/journal.damaged-1" in message
     settle_membership(cluster)
     cluster.settle()
     assert len(set(map(tuple, cluster.payloads().values()))) == 1
@@ -35,8 +35,8 @@ def test_a_flipped_bit_is_noticed_at_the_start_and_the_node_is_rebuilt(caplog: p
     settle_membership(cluster)
 
 
-def test_a_flipped_bit_that_is_met_while_running_ends_the_node() -> None:
-    """A follower that was away makes the leader read what it had written long ago."""
+def test_a_flipped_bit_found_at_run_time_stops_the_node() -> None:
+    """A returning follower makes the leader read old entries from its WAL."""
     cluster = Cluster(options=with_options(raft=RaftOptions(tail_bytes_max=1000)))
     leader = cluster.elect()
     away = other_than(cluster, leader)
@@ -56,10 +56,10 @@ def test_a_flipped_bit_that_is_met_while_running_ends_the_node() -> None:
     assert len(set(map(tuple, cluster.payloads().values()))) == 1
 
 
-def test_a_journal_that_somebody_removed_is_rebuilt_behind_the_tables_that_are_left() -> None:
+def test_a_deleted_wal_is_rebuilt_under_the_remaining_tables() -> None:
     cluster = settled()
     lost = other_than(cluster, cluster.elect())
-    applied = cluster.nodes[lost].tables[0].checkpoint()
+    applied = cluster.nodes[lost].tables[0].write_back()
     cluster.crash(lost)
     disk = cluster.disks[lost]
     for path in disk.paths():
@@ -74,7 +74,7 @@ def test_a_journal_that_somebody_removed_is_rebuilt_behind_the_tables_that_are_l
     assert len(set(map(tuple, cluster.payloads().values()))) == 1
 
 
-def test_a_lone_node_refuses_to_start_on_a_damaged_journal() -> None:
+def test_a_single_node_refuses_to_start_on_a_damaged_wal() -> None:
     cluster = Cluster(names="a")
     cluster.propose(b"one", b"two")
     cluster.crash("a")

@@ -1,5 +1,7 @@
-"""A node whose disk was replaced, or is an older copy of itself: it has forgotten what it promised. It neither votes
-nor counts before its peers have taken it in again, and nothing that was acknowledged is lost."""
+"""A node whose disk was replaced, or restored from an older copy, has forgotten its promises.
+
+Its votes and acknowledgements must not count until its peers have readmitted it, and no acknowledged entry may be lost.
+"""
 
 from __future__ import annotations
 
@@ -29,8 +31,8 @@ def test_an_empty_disk_is_rebuilt_and_its_node_becomes_a_voter_again() -> None:
     cluster.propose(b"elected with the vote of the one that lost its disk")
 
 
-def test_an_empty_disk_is_rebuilt_though_a_first_member_is_gone_for_good() -> None:
-    """All that the empty disk knows is who the first members were: it must not wait for one that left long ago."""
+def test_an_empty_disk_is_rebuilt_although_an_initial_member_was_removed() -> None:
+    """The empty disk knows only the initial members, and must not wait for one that left long ago."""
     cluster = Cluster("abcd", start=False)
     for name in "abcd":
         cluster.start(name, bootstrap=Configuration.of("abc" if name != "d" else ""))
@@ -59,7 +61,7 @@ def test_an_empty_disk_that_needs_a_snapshot_is_rebuilt_too() -> None:
     cluster.propose(*[b"%d" % number for number in range(50)])
     cluster.settle()
     for node in cluster.nodes.values():
-        node.group().trim(node.tables[0].checkpoint())
+        node.group().trim(node.tables[0].write_back())
     cluster.propose(b"behind")
     cluster.run(2.0)
     lost = other_than(cluster, cluster.elect())
@@ -83,9 +85,10 @@ def test_the_leader_itself_may_lose_its_disk() -> None:
     assert len(cluster.payloads()[leader]) == 20
 
 
-def test_a_node_without_its_disk_does_not_help_a_candidate_that_lacks_what_was_acknowledged() -> None:
-    """`behind` lacks an entry that the leader and `lost` had. With the vote of the latter, which has forgotten it,
-    `behind` could be elected while the old leader is away; what was acknowledged would be gone."""
+def test_a_node_with_an_empty_disk_does_not_elect_a_candidate_that_lacks_acknowledged_entries() -> None:
+    """`behind` lacks an entry that the leader and `lost` had. If `lost` voted, `behind` could be elected while the old
+    leader is down, and the acknowledged entry would be lost.
+    """
     cluster = settled()
     leader = cluster.elect()
     behind = other_than(cluster, leader)
@@ -124,7 +127,7 @@ def test_an_older_copy_of_a_disk_is_noticed_and_brought_up_to_date() -> None:
     assert len(set(map(tuple, cluster.payloads().values()))) == 1
 
 
-def test_an_older_copy_does_not_vote_for_a_candidate_that_lacks_what_was_acknowledged() -> None:
+def test_an_older_copy_does_not_elect_a_candidate_that_lacks_acknowledged_entries() -> None:
     cluster = settled()
     leader = cluster.elect()
     behind = other_than(cluster, leader)
@@ -138,7 +141,7 @@ def test_an_older_copy_does_not_vote_for_a_candidate_that_lacks_what_was_acknowl
     cluster.crash(restored)
     cluster.disks[restored] = older
     cluster.network.heal()
-    cluster.network.cut((behind, leader), (leader, behind))  # the leader can't reach the one that lacks it
+    cluster.network.cut((behind, leader), (leader, behind))  # the leader can't reach `behind`
     node = cluster.start(restored)
     cluster.until(lambda: node.group().trust.flagged)
     cluster.crash(leader)
@@ -151,8 +154,8 @@ def test_an_older_copy_does_not_vote_for_a_candidate_that_lacks_what_was_acknowl
     assert cluster.payloads()[behind][-2:] == [b"acknowledged", b"after"]
 
 
-def test_an_older_copy_of_the_leaders_disk_is_noticed_by_those_who_followed() -> None:
-    """It acknowledged nothing to anybody, but counted itself, and its heartbeats say so."""
+def test_followers_detect_an_older_copy_of_the_leaders_disk() -> None:
+    """The leader sent no acknowledgements, but it counted itself, and its heartbeats reported that."""
     cluster = settled()
     leader = cluster.elect()
     behind = other_than(cluster, leader)
@@ -178,8 +181,8 @@ def test_an_older_copy_of_the_leaders_disk_is_noticed_by_those_who_followed() ->
     assert cluster.payloads()[behind][-2:] == [b"acknowledged", b"after"]
 
 
-def test_an_older_copy_is_noticed_even_by_a_node_to_which_it_never_promised_anything() -> None:
-    """The leader, which alone knows what was acknowledged, is gone before the copy is used."""
+def test_an_older_copy_is_detected_by_a_node_that_received_no_promise_from_it() -> None:
+    """The leader, the only node that knows what was acknowledged, is down before the copy is used."""
     cluster = settled()
     leader = cluster.elect()
     behind = other_than(cluster, leader)
@@ -206,9 +209,10 @@ def test_an_older_copy_is_noticed_even_by_a_node_to_which_it_never_promised_anyt
     settle_membership(cluster)
 
 
-def test_a_leader_that_loses_power_before_its_disk_has_what_others_have_is_no_liar() -> None:
-    """Its followers had it first. If they took that for a loss, two of three might be kept from voting after all had
-    lost power, and nobody could lead ever again."""
+def test_a_leader_that_loses_power_before_syncing_a_committed_entry_is_not_flagged() -> None:
+    """Its followers synced the entry first. If they treated that as data loss, a power failure everywhere could keep
+    two of three nodes from voting, and no leader could ever be elected.
+    """
     cluster = settled()
     leader = cluster.elect()
     for worker in cluster.nodes[leader].workers:
@@ -224,7 +228,7 @@ def test_a_leader_that_loses_power_before_its_disk_has_what_others_have_is_no_li
     assert not any(node.group().trust.flagged for node in cluster.nodes.values())
 
 
-def test_no_membership_is_made_to_depend_on_a_node_that_has_forgotten() -> None:
+def test_a_membership_that_would_rely_on_a_distrusted_node_is_refused() -> None:
     cluster = settled()
     leader = cluster.elect()
     lost = other_than(cluster, leader)
@@ -238,7 +242,7 @@ def test_no_membership_is_made_to_depend_on_a_node_that_has_forgotten() -> None:
     settle_membership(cluster)
 
 
-def test_a_node_that_was_away_for_many_starts_of_another_trusts_it() -> None:
+def test_a_node_trusts_a_peer_that_restarted_many_times_while_it_was_down() -> None:
     cluster = settled()
     away = other_than(cluster, cluster.elect())
     restless = other_than(cluster, cluster.elect(), away)
@@ -251,7 +255,7 @@ def test_a_node_that_was_away_for_many_starts_of_another_trusts_it() -> None:
     assert not any(node.group().trust.distrusted for node in cluster.nodes.values())
 
 
-def test_all_are_restarted_and_one_of_them_has_an_empty_disk() -> None:
+def test_a_cluster_restarts_with_one_empty_disk() -> None:
     cluster = settled()
     for name in "abc":
         cluster.crash(name)
@@ -263,7 +267,7 @@ def test_all_are_restarted_and_one_of_them_has_an_empty_disk() -> None:
     assert len(cluster.payloads()["b"]) == 20
 
 
-def test_what_a_node_without_its_disk_acknowledges_counts_only_when_it_is_a_learner() -> None:
+def test_acknowledgements_from_a_voter_with_an_empty_disk_do_not_commit() -> None:
     cluster = settled()
     leader = cluster.elect()
     lost = other_than(cluster, leader)
@@ -282,7 +286,7 @@ def test_what_a_node_without_its_disk_acknowledges_counts_only_when_it_is_a_lear
     settle_membership(cluster)
 
 
-def test_a_new_cluster_needs_all_of_its_members_once() -> None:
+def test_a_new_cluster_needs_all_of_its_members_to_form() -> None:
     cluster = Cluster(start=False)
     for name in "ab":
         cluster.start(name)
@@ -297,7 +301,7 @@ def test_a_new_cluster_needs_all_of_its_members_once() -> None:
     cluster.propose(b"two are enough from now on")
 
 
-def test_restarts_with_their_own_disks_are_trusted_whatever_was_replaced_meanwhile() -> None:
+def test_restarted_nodes_are_trusted_even_if_their_entries_were_replaced() -> None:
     cluster = settled()
     for _ in range(6):
         leader = cluster.elect()
@@ -332,12 +336,12 @@ def test_the_flag_survives_a_restart() -> None:
 
 
 def blocks(parcel: Parcel, name: str) -> bool:
-    """Nothing is replicated to ``name``, so it is not taken in again."""
+    """Return whether ``parcel`` replicates to ``name``. Dropping those prevents its readmission."""
     message = parcel.message
     return isinstance(message, Append) and message.to == name
 
 
-def test_what_a_node_acknowledges_that_is_not_trusted_commits_nothing() -> None:
+def test_acknowledgements_from_a_distrusted_node_do_not_commit() -> None:
     cluster = settled()
     leader = cluster.elect()
     lost = other_than(cluster, leader)
@@ -355,9 +359,9 @@ def test_what_a_node_acknowledges_that_is_not_trusted_commits_nothing() -> None:
 def test_disks_are_lost_one_after_the_other_under_load(seed: int) -> None:
     cluster = Cluster(seed=seed, options=with_options(tail_entries_max=20))
     acknowledged: list[bytes] = []
-    for turn in range(6):
+    for round_number in range(6):
         for number in range(10):
-            payload = b"%d %d" % (turn, number)
+            payload = b"%d %d" % (round_number, number)
             cluster.propose(payload)
             acknowledged.append(payload)
         victim = cluster.rng.choice(cluster.names)
@@ -375,15 +379,15 @@ def test_disks_are_lost_one_after_the_other_under_load(seed: int) -> None:
             settle_membership(cluster)
             cluster.settle()
             for node in cluster.nodes.values():
-                node.group().trim(node.tables[0].checkpoint())
+                node.group().trim(node.tables[0].write_back())
         settle_membership(cluster)
     cluster.settle()
     for payloads in cluster.payloads().values():
         assert [payload for payload in payloads if payload in set(acknowledged)] == acknowledged
 
 
-def test_a_node_is_not_accused_of_lacking_what_it_promised_since_it_started() -> None:
-    """What its disk held then did not reach the one that accuses, but later promises did."""
+def test_a_standing_is_not_compared_with_promises_made_after_the_start() -> None:
+    """The witness missed the suspect's standing at its start, but received its later promises."""
     cluster = settled()
     witness = other_than(cluster, cluster.elect())
     suspect = other_than(cluster, cluster.elect(), witness)
@@ -396,7 +400,7 @@ def test_a_node_is_not_accused_of_lacking_what_it_promised_since_it_started() ->
     cluster.start(suspect)
     cluster.crash(other_than(cluster, witness, suspect))
     cluster.propose(b"in a later term")
-    cluster.run(2.0)  # what is remembered of peers is written down
+    cluster.run(2.0)  # let the nodes save their notes about their peers
     cluster.crash(witness)
     cluster.network.fate = lambda sender, to, parcel: (0.0005,)
     cluster.start(witness)
@@ -404,8 +408,8 @@ def test_a_node_is_not_accused_of_lacking_what_it_promised_since_it_started() ->
     assert not cluster.nodes[suspect].group().trust.flagged
 
 
-def test_the_last_voter_learns_from_those_before_it_that_it_is_trusted() -> None:
-    """Their answers were lost until it was the only one. Without them it could not lead, and nobody else can."""
+def test_a_sole_voter_accepts_verdicts_from_former_voters() -> None:
+    """Their verdicts were lost until it was the only voter. Without them it could not lead, and no other node can."""
     cluster = Cluster(start=False)
     lonely = "c"
 
@@ -425,9 +429,10 @@ def test_the_last_voter_learns_from_those_before_it_that_it_is_trusted() -> None
     cluster.until(lambda: cluster.leader() == lonely)
 
 
-def test_voters_at_work_are_no_newcomers_to_a_group_that_one_of_them_has_founded_alone() -> None:
-    """Its disk was lost, and its configuration did not name the others when it was started again. What the others
-    believed of themselves then would stay beyond a restart."""
+def test_a_running_group_ignores_a_member_that_refounded_it_alone() -> None:
+    """The member lost its disk and was restarted with a configuration that omits the others. If they flagged themselves
+    because of its verdicts, the flags would survive a restart.
+    """
     cluster = settled()
     alone = other_than(cluster, cluster.elect())
     others = [name for name in cluster.names if name != alone]

@@ -1,5 +1,8 @@
-"""A group of two, one of which has lost its disk. The other has all that was acknowledged, and can't be elected without
-the one that has forgotten: so that one has to vote, and to be a full member again."""
+"""Groups of two voters in which one has lost its disk.
+
+The other has every acknowledged entry but can't be elected alone, so the forgetful voter must vote and become a full
+member again.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,7 @@ def lose_disk(cluster: Cluster, name: str, how: str) -> None:
 
 
 def pair() -> tuple[Cluster, str, str]:
-    """Left of three. The third is gone for good."""
+    """Return a cluster reduced from three voters to two, its leader, and the other voter."""
     cluster = settled()
     leader = cluster.elect()
     other = other_than(cluster, leader)
@@ -41,8 +44,8 @@ def pair() -> tuple[Cluster, str, str]:
 
 
 def check_all_count(cluster: Cluster) -> None:
-    """Each can lead, and nothing is missing."""
-    cluster.propose(b"goes on")
+    """Assert that every node can lead, and that no entry is missing."""
+    cluster.propose(b"more")
     cluster.settle()
     cluster.until(lambda: all(node.group().recovered for node in cluster.nodes.values()))
     for name in cluster.names:
@@ -52,11 +55,11 @@ def check_all_count(cluster: Cluster) -> None:
         cluster.propose(b"led by " + name.encode())
     cluster.settle()
     [payloads] = set(map(tuple, cluster.payloads().values()))
-    assert payloads[-1 - len(cluster.names) :] == (b"goes on", *(b"led by " + name.encode() for name in cluster.names))
+    assert payloads[-1 - len(cluster.names) :] == (b"more", *(b"led by " + name.encode() for name in cluster.names))
 
 
 @pytest.mark.parametrize("how", ["replaced", "damaged", "removed"])
-def test_the_one_that_lost_its_disk_helps_the_other_to_lead(how: str) -> None:
+def test_the_voter_that_lost_its_disk_elects_the_other(how: str) -> None:
     cluster = Cluster("ab")
     cluster.propose(b"kept")
     cluster.settle()
@@ -69,8 +72,8 @@ def test_the_one_that_lost_its_disk_helps_the_other_to_lead(how: str) -> None:
 
 
 @pytest.mark.parametrize("how", ["replaced", "damaged", "removed"])
-def test_it_does_so_though_a_first_member_is_gone_for_good(how: str) -> None:
-    """All that its disk knows is who the first members were."""
+def test_a_pair_recovers_although_an_initial_member_was_removed(how: str) -> None:
+    """The empty disk knows only the initial members."""
     cluster, leader, lost = pair()
     for name in (leader, lost):
         cluster.crash(name)
@@ -81,7 +84,7 @@ def test_it_does_so_though_a_first_member_is_gone_for_good(how: str) -> None:
 
 
 def older_copy(cluster: Cluster, name: str) -> SimulatedDisk:
-    """Of the disk of ``name``, which has started again since."""
+    """Copy the disk of ``name``, restart the node so that the copy is outdated, and return the copy."""
     cluster.crash(name)
     copied = copy.deepcopy(cluster.disks[name])
     cluster.start(name)
@@ -91,7 +94,7 @@ def older_copy(cluster: Cluster, name: str) -> SimulatedDisk:
 
 def check_nothing_is_decided(cluster: Cluster) -> None:
     cluster.run(2.0)
-    leader = cluster.leader()  # one that has not noticed yet that others went on, perhaps
+    leader = cluster.leader()  # possibly a deposed leader that has not noticed yet
     if leader is not None:
         cluster.nodes[leader].group().propose(b"not acknowledged")
     cluster.run(20.0)
@@ -99,10 +102,10 @@ def check_nothing_is_decided(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("empty", [True, False])
-def test_one_of_three_is_not_one_of_two_before_that_is_committed(empty: bool) -> None:
-    """A leader that is cut off has only begun to cut three voters down to two, and the other two go on without it. If
-    the one of them that it would keep loses its disk, its vote must not bring back the old leader, which lacks what was
-    acknowledged since."""
+def test_an_uncommitted_change_to_two_voters_does_not_enable_the_pair_rule(empty: bool) -> None:
+    """An isolated leader starts reducing three voters to two, and the other two continue without it. If the one that it
+    would retain loses its disk, its vote must not re-elect the old leader, which lacks acknowledged entries.
+    """
     cluster = settled()
     old = cluster.elect()
     lost = other_than(cluster, old)
@@ -127,10 +130,10 @@ def test_one_of_three_is_not_one_of_two_before_that_is_committed(empty: bool) ->
 
 
 @pytest.mark.parametrize("empty", [True, False])
-def test_one_of_three_is_not_one_of_two_though_the_other_one_believes_so(empty: bool) -> None:
-    """Two voters become three, and the new majority goes on without one of the two, which still believes that both
-    memberships count. If the other one loses its disk, its vote must not bring to power who lacks what was
-    acknowledged since."""
+def test_a_stale_joint_configuration_does_not_enable_the_pair_rule(empty: bool) -> None:
+    """Two voters become three, and the new majority continues without one of the two, which still has the joint
+    configuration. If the other loses its disk, its vote must not elect the node that lacks acknowledged entries.
+    """
     cluster = settled()
     leader = cluster.elect()
     behind = other_than(cluster, leader)
@@ -170,8 +173,8 @@ def test_one_of_three_is_not_one_of_two_though_the_other_one_believes_so(empty: 
 
 @pytest.mark.parametrize("how", ["replaced", "damaged", "removed"])
 @pytest.mark.parametrize("seconds", [0.1, 0.3, 1.0])
-def test_a_third_voter_comes_when_nobody_relies_on_what_is_lost(how: str, seconds: float) -> None:
-    """With three of them somebody would rely again on what it has forgotten."""
+def test_a_third_voter_is_added_only_after_the_data_loss_is_resolved(how: str, seconds: float) -> None:
+    """With three voters, the group would rely on the forgotten promises again."""
     cluster = settled()
     leader = cluster.elect()
     lost = other_than(cluster, leader)
@@ -185,7 +188,7 @@ def test_a_third_voter_comes_when_nobody_relies_on_what_is_lost(how: str, second
     lose_disk(cluster, lost, how)
     cluster.start(lost)
 
-    def begins() -> bool:
+    def change_started() -> bool:
         leading = cluster.leader()
         if leading is None:
             return False
@@ -195,7 +198,7 @@ def test_a_third_voter_comes_when_nobody_relies_on_what_is_lost(how: str, second
             return False
         return True
 
-    cluster.until(begins)
+    cluster.until(change_started)
     three = Configuration.of(cluster.names)
     cluster.until(lambda: all(node.group().settled_members == three for node in cluster.nodes.values()))
     check_all_count(cluster)
@@ -204,8 +207,10 @@ def test_a_third_voter_comes_when_nobody_relies_on_what_is_lost(how: str, second
 @pytest.mark.parametrize("how", ["replaced", "damaged", "removed"])
 @pytest.mark.parametrize("milliseconds", [0, 1, 2, 4])
 @pytest.mark.parametrize("grows", [True, False])
-def test_one_of_two_may_lose_its_disk_while_a_third_one_comes_or_goes(grows: bool, milliseconds: int, how: str) -> None:
-    """Both of the two are needed until that is over. Of the three the others decide, who have forgotten nothing."""
+def test_one_of_two_voters_may_lose_its_disk_while_a_third_joins_or_leaves(
+    grows: bool, milliseconds: int, how: str
+) -> None:
+    """Both voters of the pair are needed until the change completes. Among the three, the two intact ones decide."""
     cluster = settled()
     leader = cluster.elect()
     lost = other_than(cluster, leader)
@@ -224,17 +229,17 @@ def test_one_of_two_may_lose_its_disk_while_a_third_one_comes_or_goes(grows: boo
     cluster.start(lost)
     wanted = three if grows else two
     cluster.until(lambda: all(node.group().settled_members == wanted for node in cluster.nodes.values()))
-    check_all_count(cluster) if grows else cluster.propose(b"goes on")
+    check_all_count(cluster) if grows else cluster.propose(b"more")
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_disks_are_lost_one_after_the_other_while_two_become_three_and_three_two(seed: int) -> None:
+def test_successive_disk_losses_while_the_group_alternates_between_two_and_three_voters(seed: int) -> None:
     cluster = Cluster(seed=seed)
-    rng, everybody, acknowledged = cluster.rng, frozenset(cluster.names), list[bytes]()
+    rng, all_nodes, acknowledged = cluster.rng, frozenset(cluster.names), list[bytes]()
 
     def change(voters: frozenset[str]) -> None:
-        with suppress(MembershipRefused, NotLeader):  # not yet; then the disk is lost at another moment
-            cluster.nodes[cluster.elect()].group().change_members(voters, everybody - voters)
+        with suppress(MembershipRefused, NotLeader):  # if refused, the disk is lost at a different moment
+            cluster.nodes[cluster.elect()].group().change_members(voters, all_nodes - voters)
 
     def recovered() -> bool:
         groups = [node.group() for node in cluster.nodes.values()]
@@ -246,8 +251,8 @@ def test_disks_are_lost_one_after_the_other_while_two_become_three_and_three_two
             and not groups[0].raft.configuration.returning
         )
 
-    for turn in range(8):
-        payload = b"%d" % turn
+    for round_number in range(8):
+        payload = b"%d" % round_number
         cluster.propose(payload)
         acknowledged.append(payload)
         victim = rng.choice(cluster.names)
@@ -255,7 +260,7 @@ def test_disks_are_lost_one_after_the_other_while_two_become_three_and_three_two
         cluster.until(recovered)
         cluster.propose(payload + b" again")
         acknowledged.append(payload + b" again")
-        change(everybody - {rng.choice(cluster.names)} if rng.random() < 0.6 else everybody)
+        change(all_nodes - {rng.choice(cluster.names)} if rng.random() < 0.6 else all_nodes)
         cluster.run(rng.choice([0, 0.001, 0.002, 0.004, 0.1]))
         cluster.crash(victim)
         cluster.disks[victim] = replacement

@@ -1,4 +1,4 @@
-"""The memory of starts: exact, bounded, and no hindrance."""
+"""The record of process starts is exact, bounded, and never prevents a start."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def split(starts: bytes) -> list[bytes]:
     return [starts[at : at + START_BYTES] for at in range(0, len(starts), START_BYTES)]
 
 
-def test_each_start_is_remembered_the_latest_first() -> None:
+def test_starts_are_recorded_latest_first() -> None:
     disk, seen = SimulatedDisk(), list[bytes]()
     for _ in range(STARTS_MAX + 20):
         found = split(record_start(disk, "/data"))
@@ -25,7 +25,7 @@ def test_each_start_is_remembered_the_latest_first() -> None:
     assert len(set(seen)) == STARTS_MAX
 
 
-def test_a_start_that_is_cut_off_loses_only_itself() -> None:
+def test_an_interrupted_start_loses_only_its_own_record() -> None:
     disk = SimulatedDisk()
     before = [record_start(disk, "/data") for _ in range(3)][-1]
     disk.fail_next("fdatasync", errno.EIO)
@@ -35,14 +35,14 @@ def test_a_start_that_is_cut_off_loses_only_itself() -> None:
     assert split(record_start(disk, "/data"))[1:] == split(before)
 
 
-def test_damage_to_one_of_the_slots_goes_back_to_the_other() -> None:
+def test_a_damaged_slot_falls_back_to_the_other() -> None:
     disk = SimulatedDisk()
     older, newer = record_start(disk, "/data"), record_start(disk, "/data")
     disk.flip("/data/starts", 20)
     assert split(record_start(disk, "/data"))[1:] in (split(older), split(newer))
 
 
-def test_a_full_disk_keeps_no_node_from_starting() -> None:
+def test_a_start_is_recorded_on_a_full_disk() -> None:
     disk = SimulatedDisk()
     record_start(disk, "/data")
     disk.capacity_bytes = disk.used_bytes()

@@ -1,4 +1,4 @@
-"""The listener, on the event loop that nodes use."""
+"""The listener, on uvloop as in production."""
 
 from __future__ import annotations
 
@@ -37,10 +37,10 @@ def connect(stack: ExitStack, port: int, count: int = 1) -> None:
         stack.enter_context(socket.create_connection(("127.0.0.1", port), timeout=10))
 
 
-def test_a_crowd_of_new_clients_is_taken_within_a_few_turns_and_not_all_in_one() -> None:
-    """On a busy node each turn takes milliseconds."""
+def test_a_burst_of_clients_is_accepted_in_a_few_bounded_batches() -> None:
+    """On a busy node each loop iteration takes milliseconds."""
 
-    async def by_turn() -> list[int]:
+    async def counts_by_iteration() -> list[int]:
         with ExitStack() as stack:
             server, taken = listener(stack)
             connect(stack, server.port, 120)
@@ -50,14 +50,14 @@ def test_a_crowd_of_new_clients_is_taken_within_a_few_turns_and_not_all_in_one()
                 counts.append(len(taken))
             return counts
 
-    counts = uvloop.run(by_turn())
+    counts = uvloop.run(counts_by_iteration())
     assert counts[-1] == 120
     assert len(counts) < 10
     assert max(after - before for before, after in pairwise(counts)) <= ACCEPTS_PER_ITERATION
 
 
-def test_a_connection_is_kept_alive_and_sends_at_once() -> None:
-    async def look() -> None:
+def test_accepted_connections_use_keepalive_and_nodelay() -> None:
+    async def check() -> None:
         with ExitStack() as stack:
             server, taken = listener(stack)
             connect(stack, server.port)
@@ -68,10 +68,10 @@ def test_a_connection_is_kept_alive_and_sends_at_once() -> None:
             for name in filter(vars(socket).__contains__, KEEP_ALIVE):
                 assert made.getsockopt(socket.IPPROTO_TCP, getattr(socket, name)) == KEEP_ALIVE[name]
 
-    uvloop.run(look())
+    uvloop.run(check())
 
 
-def test_without_a_free_descriptor_clients_wait_until_there_is_one(monkeypatch, caplog) -> None:
+def test_clients_wait_in_the_backlog_while_file_descriptors_are_exhausted(monkeypatch, caplog) -> None:
     monkeypatch.setattr(connections, "ACCEPT_PAUSE_SECONDS", 0.05)
 
     async def starve() -> None:
@@ -86,13 +86,13 @@ def test_without_a_free_descriptor_clients_wait_until_there_is_one(monkeypatch, 
                 await until(lambda: "can't accept a connection" in caplog.text)
             finally:
                 resource.setrlimit(resource.RLIMIT_NOFILE, limits)
-            assert len(caplog.records) == 1  # it does not spin
+            assert len(caplog.records) == 1  # the listener does not spin
             await until(lambda: len(taken) == 3)
 
     uvloop.run(starve())
 
 
-async def test_a_closed_listener_frees_its_port_and_one_that_is_taken_is_refused() -> None:
+async def test_a_used_port_is_refused_until_its_listener_closes() -> None:
     with ExitStack() as stack:
         first, _ = listener(stack)
         with pytest.raises(OSError) as refused:
@@ -104,7 +104,7 @@ async def test_a_closed_listener_frees_its_port_and_one_that_is_taken_is_refused
         await until(lambda: taken)
 
 
-async def test_of_the_addresses_of_a_name_one_on_this_machine_is_enough(monkeypatch) -> None:
+async def test_a_host_name_needs_only_one_local_address(monkeypatch) -> None:
     elsewhere, here = (socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM) for host in ("192.0.2.1", "127.0.0.1"))
     with ExitStack() as stack:
         with monkeypatch.context() as names:

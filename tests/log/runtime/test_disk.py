@@ -1,4 +1,4 @@
-"""The disk's operations: the real driver and its twin do the same, and what is composed of them is complete."""
+"""The real and the simulated disk behave alike, and the file operations built on them are crash-safe."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def test_a_file_is_written_read_renamed_and_removed(disk: Disk, directory: str) 
         disk.open(f"{directory}/y")
 
 
-def test_a_directory_is_renamed_with_what_is_in_it(disk: Disk, directory: str) -> None:
+def test_a_directory_is_renamed_with_its_content(disk: Disk, directory: str) -> None:
     handle = disk.create(f"{directory}/inner-x")
     disk.close(handle)
     disk.make_directory(f"{directory}/inner")
@@ -59,7 +59,7 @@ def test_a_directory_is_renamed_with_what_is_in_it(disk: Disk, directory: str) -
         assert disk.paths() == [f"{directory}/inner-x", f"{directory}/other/x"]
 
 
-def test_a_renamed_directory_has_its_old_name_again_after_a_crash_before_the_sync() -> None:
+def test_an_unsynced_directory_rename_is_undone_by_a_crash() -> None:
     disk = SimulatedDisk()
     write_file(disk, "/d/inner/x", b"content")
     disk.rename("/d/inner", "/d/other")
@@ -67,7 +67,7 @@ def test_a_renamed_directory_has_its_old_name_again_after_a_crash_before_the_syn
     assert disk.paths() == ["/d/inner/x"]
 
 
-def test_a_lock_is_held_once(disk: Disk, directory: str) -> None:
+def test_a_lock_is_exclusive(disk: Disk, directory: str) -> None:
     held = disk.lock(f"{directory}/lock")
     with pytest.raises(BlockingIOError):
         disk.lock(f"{directory}/lock")
@@ -92,7 +92,7 @@ def test_a_short_write_is_continued() -> None:
 
 
 @pytest.mark.parametrize("size", [100, 1 << 20])
-def test_what_is_written_synced_survives_a_crash(size: int) -> None:
+def test_write_synced_survives_a_crash(size: int) -> None:
     disk = SimulatedDisk()
     write_file(disk, "/d/x", b"head")
     disk.write_synced(disk.open("/d/x"), [b"a" * size, b"b" * size], 2)
@@ -129,20 +129,20 @@ def test_a_real_disk_syncs_with_the_write_or_after_it(
     disk.close(handle)
 
 
-def test_a_filled_file_is_zeros_behind_its_head(disk: Disk, directory: str) -> None:
+def test_a_filled_file_has_zeros_after_its_head(disk: Disk, directory: str) -> None:
     handle = create_filled(disk, f"{directory}/x", b"head", 5_000_000)
     assert disk.read(handle, 1 << 30, 0) == b"head" + bytes(5_000_000 - 4)
     assert disk.list_directory(directory) == ["x"]
 
 
-def test_a_filled_file_survives_the_crash_right_after_it_was_made() -> None:
+def test_a_filled_file_survives_an_immediate_crash() -> None:
     disk = SimulatedDisk()
     create_filled(disk, "/d/x", b"head", 10_000)
     disk.crash()
     assert disk.content("/d/x") == b"head" + bytes(9_996)
 
 
-def test_nothing_is_left_of_a_filled_file_for_which_there_is_no_room() -> None:
+def test_a_filled_file_that_does_not_fit_is_removed() -> None:
     disk = SimulatedDisk(capacity_bytes=9_999)
     with pytest.raises(OSError, match="full"):
         create_filled(disk, "/d/x", b"head", 10_000)
@@ -150,7 +150,7 @@ def test_nothing_is_left_of_a_filled_file_for_which_there_is_no_room() -> None:
 
 
 @pytest.mark.parametrize("failing", ["pwritev", "fdatasync", "rename"])
-def test_a_small_file_is_replaced_as_a_whole_or_not_at_all(failing: str) -> None:
+def test_a_small_file_is_replaced_atomically(failing: str) -> None:
     disk = SimulatedDisk()
     write_file(disk, "/d/x", b"old")
     disk.fail_next(failing, errno.EIO)
@@ -163,7 +163,7 @@ def test_a_small_file_is_replaced_as_a_whole_or_not_at_all(failing: str) -> None
     assert disk.content("/d/x") == b"new content"
 
 
-def test_the_twin_forgets_what_was_not_synced() -> None:
+def test_the_simulated_disk_loses_unsynced_data() -> None:
     disk = SimulatedDisk()
     handle = disk.create("/d/x")
     disk.pwritev(handle, [b"durable"], 0)
@@ -180,7 +180,7 @@ def test_the_twin_forgets_what_was_not_synced() -> None:
     assert disk.content("/d/x") == b"kept by luck"
 
 
-def test_the_twin_believes_the_page_cache_after_a_failed_sync() -> None:
+def test_the_simulated_disk_serves_unwritten_pages_after_a_failed_sync() -> None:
     disk = SimulatedDisk()
     handle = disk.create("/d/x")
     disk.sync_directory("/d")
@@ -194,8 +194,8 @@ def test_the_twin_believes_the_page_cache_after_a_failed_sync() -> None:
     assert disk.content("/d/x") == b""
 
 
-def test_a_sector_that_is_written_in_two_goes_is_torn_as_one() -> None:
-    """Its end never arrives without its beginning."""
+def test_a_sector_written_in_two_calls_is_torn_as_one() -> None:
+    """The end of a sector is never durable without its beginning."""
     for seed in range(200):
         disk = SimulatedDisk()
         handle = disk.create("/a")
@@ -208,7 +208,7 @@ def test_a_sector_that_is_written_in_two_goes_is_torn_as_one() -> None:
         assert left == (b"a" * 200 + b"b" * 312)[: len(left)]
 
 
-def test_clients_that_take_all_file_handles_leave_some_for_the_journal(tmp_path: Path) -> None:
+def test_spare_file_handles_let_the_wal_create_segments_when_all_others_are_used(tmp_path: Path) -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     disk, taken = FileDisk(), list[int]()
     lock = disk.lock(str(tmp_path / "lock"))

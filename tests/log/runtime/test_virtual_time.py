@@ -1,4 +1,4 @@
-"""The very node that runs on an event loop, on virtual time: no loop, no threads, the same again with the same seed."""
+"""Virtual time, and the production node running on it reproducibly, without an event loop or threads."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ import pytest
 from holdfast_log import LogNode
 from holdfast_log.runtime.virtual_time import VirtualTime
 from holdfast_log.simulated_disk import SimulatedDisk
-from tests.log.support import DIRECTORY, IDENTITY, Remembering, small_options
+from tests.log.support import DIRECTORY, IDENTITY, RecordingConsumer, small_options
 
 
-def test_events_happen_in_the_order_of_their_time_then_of_their_asking() -> None:
+def test_events_run_in_order_of_time_then_of_scheduling() -> None:
     time = VirtualTime()
     happened: list[tuple[str, float]] = []
     for name, seconds in (("c", 2.0), ("a", 1.0), ("d", 2.0), ("b", 1.0)):
@@ -28,7 +28,7 @@ def test_events_happen_in_the_order_of_their_time_then_of_their_asking() -> None
     assert happened[3:] == [("c", 2.0), ("d", 2.0)]
 
 
-def test_a_worker_does_one_job_after_the_other_and_reports_results_and_errors() -> None:
+def test_a_worker_runs_jobs_in_sequence_and_reports_results_and_errors() -> None:
     time = VirtualTime(job_seconds=lambda worker: {"slow": 3.0}[worker])
     worker = time.worker("slow")
     reports: list[tuple[object, str, float]] = []
@@ -38,7 +38,7 @@ def test_a_worker_does_one_job_after_the_other_and_reports_results_and_errors() 
     assert reports == [(7, "NoneType", 3.0), (None, "ZeroDivisionError", 6.0)]
 
 
-def test_a_worker_that_is_stopped_does_what_was_submitted_one_that_crashes_does_not() -> None:
+def test_stop_finishes_pending_jobs_and_crash_discards_them() -> None:
     done: list[str] = []
     for end in ("stop", "crash"):
         worker = VirtualTime().worker("any")
@@ -52,7 +52,7 @@ def serves(node: LogNode) -> bool:
 
 
 def run_node(seed: int) -> list[str]:
-    """What the consumers of a node saw, with the times, over two runs with a power cut in between."""
+    """Return the consumers' callbacks, with their times, over two runs with a power cut in between."""
     rng = random.Random(seed)
     disk, seen = SimulatedDisk(), list[str]()
     for _ in range(2):
@@ -60,7 +60,7 @@ def run_node(seed: int) -> list[str]:
         node = LogNode.recover(
             str(DIRECTORY), identity=IDENTITY, partitions=2, options=small_options(), disk=disk, scheduler=time
         )
-        consumers = [Remembering() for _ in range(2)]
+        consumers = [RecordingConsumer() for _ in range(2)]
         for partition, consumer in enumerate(consumers):
             node.group(partition).start(consumer, 0)
         node.activate()
@@ -76,7 +76,7 @@ def run_node(seed: int) -> list[str]:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_node_on_virtual_time_does_the_same_again(seed: int) -> None:
+def test_a_node_on_virtual_time_is_reproducible(seed: int) -> None:
     seen = run_node(seed)
     assert len(seen) > 100
     assert seen == run_node(seed)

@@ -1,5 +1,7 @@
-"""What only followers do to a journal: entries replaced by a later leader's, logs that begin anew behind a snapshot,
-memberships that come and go with their entries. Whatever segments are gone, a restart finds the log as it was."""
+"""WAL operations that only followers perform: replacing entries, restarting after a snapshot, rolling back memberships.
+
+A restart must recover the same log, whichever segments were removed.
+"""
 
 from __future__ import annotations
 
@@ -13,21 +15,21 @@ from holdfast_log import Wal
 from holdfast_log.record import FLAG_MOVED, Record, RecordKind
 from holdfast_log.simulated_disk import SimulatedDisk
 from holdfast_log.wal.partition_index import LiveBytes, PartitionIndex
-from tests.log.support import contents, entry, open_journal, trim
+from tests.log.support import contents, entry, open_wal, trim
 
 SEGMENT = 4096
 
 
 @dataclass
 class Model:
-    """A partition's log as it should be."""
+    """The expected log of one partition."""
 
     first: int = 1
     trimmed_term: int = 0
     entries: list[Record] = field(default_factory=list)
     membership: bytes = b"bootstrap"  # as of the last trimmed entry
     ever: set[tuple[int, int]] = field(default_factory=set)
-    """(index, term) of all entries that there ever were: each names one entry (Raft's log matching)."""
+    """(index, term) of every entry ever written. By Raft's log matching, each pair identifies one entry."""
 
     @property
     def last(self) -> int:
@@ -83,10 +85,10 @@ def remove_and_rewrite(wal: Wal) -> None:
 
 
 @pytest.mark.parametrize("seed", range(150))
-def test_a_log_that_is_replaced_trimmed_and_begun_anew_is_found_as_it_was(seed: int) -> None:
+def test_recovery_matches_the_model_after_random_replacements_trims_and_snapshots(seed: int) -> None:
     rng = random.Random(seed)
     disk, model, term, other = SimulatedDisk(), Model(), 1, 0
-    wal = open_journal(disk, segment_bytes=SEGMENT)
+    wal = open_wal(disk, segment_bytes=SEGMENT)
     wal.write([model.reset(0, 0, b"bootstrap")])
     for step in range(rng.randrange(20, 120)):
         match rng.randrange(10):
@@ -109,7 +111,7 @@ def test_a_log_that_is_replaced_trimmed_and_begun_anew_is_found_as_it_was(seed: 
                 config = Record(7, RecordKind.CONFIG, term, model.last + 1, b"members %d" % step)
                 model.append(config)
                 wal.write([config])
-            case 5:  # what keeps old segments from being removed
+            case 5:  # another partition's entry, which pins an old segment
                 other += 1
                 wal.write([entry(other, bytes(10), partition=9)])
             case _:
@@ -124,15 +126,15 @@ def test_a_log_that_is_replaced_trimmed_and_begun_anew_is_found_as_it_was(seed: 
         check(wal, model)
         if rng.random() < 0.2:
             disk.crash()
-            wal = open_journal(disk, segment_bytes=SEGMENT)
+            wal = open_wal(disk, segment_bytes=SEGMENT)
             check(wal, model)
     assert len(contents(wal, 9)) == other
 
 
-def test_entries_that_were_replaced_stay_so_when_the_segment_of_their_replacement_is_gone() -> None:
-    """Segment 1 keeps the old entries because another partition still needs it; what replaced them was in segment 2."""
+def test_replaced_entries_stay_replaced_after_the_replacing_segment_is_removed() -> None:
+    """Segment 1 holds the old entries and is pinned by another partition; the replacement was in segment 2."""
     disk = SimulatedDisk()
-    wal = open_journal(disk, segment_bytes=SEGMENT)
+    wal = open_wal(disk, segment_bytes=SEGMENT)
     wal.write([entry(1, b"needed", partition=9), *[entry(index, b"old") for index in range(1, 11)]])
     while wal.segment_count == 1:
         wal.write([entry(wal.index(3).last + 1, bytes(500), partition=3)])
@@ -146,12 +148,12 @@ def test_entries_that_were_replaced_stay_so_when_the_segment_of_their_replacemen
     assert [segment.sequence for segment in removed] == [2]
     wal.remove(removed)
     disk.crash()
-    index = open_journal(disk, segment_bytes=SEGMENT).index(0)
+    index = open_wal(disk, segment_bytes=SEGMENT).index(0)
     assert (index.first, index.last, index.trimmed_term) == (7, 6, 2)
 
 
-def test_the_tail_that_is_kept_is_limited_in_bytes_and_in_entries() -> None:
-    wal = open_journal(SimulatedDisk())
+def test_retained_tail_is_limited_in_bytes_and_entries() -> None:
+    wal = open_wal(SimulatedDisk())
     wal.write([entry(number, bytes(68)) for number in range(1, 11)])  # 100 bytes each
     index = wal.index(0)
     assert index.tail_start(1000, 10) == 1
@@ -163,9 +165,9 @@ def test_the_tail_that_is_kept_is_limited_in_bytes_and_in_entries() -> None:
     assert index.tail_start(1000, 10) == 9
 
 
-def test_finding_the_tail_of_a_log_that_was_kept_for_long_holds_nobody_up() -> None:
+def test_finding_the_tail_of_a_long_log_is_fast() -> None:
     index = PartitionIndex(LiveBytes())
     index.append_run(1, 1, 1, 512, [100] * 2_000_000)
-    began = time.thread_time()
+    started = time.thread_time()
     assert index.tail_start(1 << 20, 100_000) == 2_000_001 - (1 << 20) // 100
-    assert time.thread_time() - began < 0.1
+    assert time.thread_time() - started < 0.1

@@ -1,4 +1,4 @@
-"""The framing: what is written is read back, and nothing else is."""
+"""The encoding of records, flushes and segment headers: valid data round-trips, and anything else is rejected."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ records = st.builds(
 
 
 @given(st.lists(records, min_size=1, max_size=8), st.integers(0, 2**32 - 1))
-def test_records_come_back_as_they_were_written(written: list[Record], chain: int) -> None:
+def test_records_round_trip(written: list[Record], chain: int) -> None:
     parts, sizes, last = encode_records(written, chain, SEED)
     data = b"".join(parts)
     found, found_last = decode_records(data, 0, len(data), chain, SEED)
@@ -43,7 +43,7 @@ def test_records_come_back_as_they_were_written(written: list[Record], chain: in
 
 
 @given(st.lists(records, min_size=1, max_size=4), st.data())
-def test_any_flipped_bit_is_found(written: list[Record], data: st.DataObject) -> None:
+def test_any_flipped_bit_is_detected(written: list[Record], data: st.DataObject) -> None:
     body = bytearray(b"".join(encode_records(written, 7, SEED)[0]))
     bit = data.draw(st.integers(0, len(body) * 8 - 1))
     body[bit // 8] ^= 1 << bit % 8
@@ -59,14 +59,14 @@ def test_a_missing_record_breaks_the_chain() -> None:
     assert caught.value.offset == sizes[0]
 
 
-def test_records_of_another_journal_are_not_taken_for_ours() -> None:
+def test_records_of_another_wal_are_rejected() -> None:
     data = b"".join(encode_records([Record(0, 1, 1, 1, b"payload")], 0, SEED)[0])
     with pytest.raises(BadRecord):
         decode_record(data, 0, SEED + 1)
 
 
 @given(st.integers(0, 5 * SECTOR_BYTES))
-def test_a_flush_ends_with_its_sector_in_a_byte_that_is_not_zero(body_bytes: int) -> None:
+def test_a_flush_ends_at_a_sector_boundary_with_a_non_zero_byte(body_bytes: int) -> None:
     padding = flush_padding(body_bytes)
     span = flush_span(body_bytes)
     assert span % SECTOR_BYTES == 0
@@ -74,7 +74,7 @@ def test_a_flush_ends_with_its_sector_in_a_byte_that_is_not_zero(body_bytes: int
     assert padding[-1] != 0
 
 
-def test_a_flush_header_is_found_only_with_its_seed_and_whole() -> None:
+def test_a_flush_header_is_valid_only_if_complete_and_with_its_seed() -> None:
     header = FlushHeader(number=9, body_bytes=100, records=2, last_crc=77)
     data = encode_flush_header(header, SEED)
     assert decode_flush_header(data, 0, SEED) == header
@@ -83,7 +83,7 @@ def test_a_flush_header_is_found_only_with_its_seed_and_whole() -> None:
     assert data[-1] != 0
 
 
-def test_a_segment_header_says_whose_it_is() -> None:
+def test_a_segment_header_round_trips() -> None:
     header = SegmentHeader(version=1, sequence=5, nonce=bytes(range(16)), cluster="Küste", node="node-1")
     sector = encode_segment_header(header)
     assert len(sector) == SECTOR_BYTES

@@ -1,4 +1,4 @@
-"""Segments that come and go, and what is read back from them."""
+"""Writing, reading, removing and compacting the WAL's segments."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from holdfast_log import EntryKind, Trimmed, Wal, WalCorrupted
 from holdfast_log.record import FLAG_MOVED, PeerNote, Record, RecordKind, peer_record
 from holdfast_log.simulated_disk import SimulatedDisk, keep_first
-from tests.log.support import contents, entry, open_journal, trim
+from tests.log.support import contents, entry, open_wal, trim
 
 SEGMENT = 8192
 
@@ -23,7 +23,7 @@ def remove_dead(wal: Wal) -> list[int]:
 
 def reopened(disk: SimulatedDisk) -> Wal:
     disk.crash()
-    return open_journal(disk, segment_bytes=SEGMENT)
+    return open_wal(disk, segment_bytes=SEGMENT)
 
 
 def before_and_after_a_crash(wal: Wal, disk: SimulatedDisk) -> Iterator[Wal]:
@@ -36,17 +36,17 @@ def fill(wal: Wal, start: int, count: int, *, partition: int = 0, size: int = 10
         wal.write([entry(index, bytes([index % 256]) * size, partition=partition)])
 
 
-def test_one_flush_is_one_write_and_one_fdatasync_whatever_is_in_it() -> None:
+def test_a_flush_is_one_write_and_one_fdatasync_for_all_partitions() -> None:
     disk = SimulatedDisk()
-    wal = open_journal(disk)
+    wal = open_wal(disk)
     before = disk.calls.copy()
     wal.write([entry(1, b"payload", partition=partition) for partition in range(20)])
     assert disk.calls - before == {"pwritev": 1, "fdatasync": 1}
 
 
-def test_entries_come_back_with_term_index_kind_and_payload() -> None:
+def test_entries_are_read_back_with_term_index_kind_and_payload() -> None:
     disk = SimulatedDisk()
-    wal = open_journal(disk, segment_bytes=SEGMENT)
+    wal = open_wal(disk, segment_bytes=SEGMENT)
     wal.write([Record(3, RecordKind.EMPTY, 7, 1), Record(3, RecordKind.NORMAL, 7, 2, b"payload")])
     for each in before_and_after_a_crash(wal, disk):
         found = each.read(3, 1, 3, 1000)
@@ -57,7 +57,7 @@ def test_entries_come_back_with_term_index_kind_and_payload() -> None:
 
 
 def test_a_read_stops_at_its_limit_but_returns_at_least_one() -> None:
-    wal = open_journal(SimulatedDisk())
+    wal = open_wal(SimulatedDisk())
     wal.write([entry(index, bytes(100)) for index in range(1, 6)])
     assert [found.index for found in wal.read(0, 2, 6, 1)] == [2]
     assert [found.index for found in wal.read(0, 2, 6, 300)] == [2, 3]
@@ -65,10 +65,10 @@ def test_a_read_stops_at_its_limit_but_returns_at_least_one() -> None:
     assert wal.read(0, 6, 9, 10_000) == []
 
 
-def test_interleaved_partitions_are_read_apart() -> None:
+def test_interleaved_partitions_are_read_separately() -> None:
     rng = random.Random(7)
     disk = SimulatedDisk()
-    wal = open_journal(disk, segment_bytes=SEGMENT)
+    wal = open_wal(disk, segment_bytes=SEGMENT)
     written: dict[int, list[bytes]] = {0: [], 1: [], 2: []}
     for _ in range(40):
         records = []
@@ -80,9 +80,9 @@ def test_interleaved_partitions_are_read_apart() -> None:
         assert {partition: contents(each, partition) for partition in written} == written
 
 
-def test_damage_is_found_when_an_entry_is_read() -> None:
+def test_damage_is_detected_when_an_entry_is_read() -> None:
     disk = SimulatedDisk()
-    wal = open_journal(disk)
+    wal = open_wal(disk)
     flush = wal.write([entry(1, b"payload")])
     disk.flip(flush.segment.path, flush.offset + 32 + 32 + 3)
     with pytest.raises(WalCorrupted, match="entry 1 of partition 0") as caught:
@@ -90,9 +90,9 @@ def test_damage_is_found_when_an_entry_is_read() -> None:
     assert caught.value.offset == flush.offset + 32
 
 
-def test_trimmed_entries_are_gone_and_stay_gone() -> None:
+def test_trimmed_entries_stay_trimmed_after_a_crash() -> None:
     disk = SimulatedDisk()
-    wal = open_journal(disk, segment_bytes=SEGMENT)
+    wal = open_wal(disk, segment_bytes=SEGMENT)
     fill(wal, 1, 3)
     wal.write([trim(2)])
     for each in before_and_after_a_crash(wal, disk):
@@ -101,18 +101,18 @@ def test_trimmed_entries_are_gone_and_stay_gone() -> None:
             each.read(0, 2, 4, 1000)
 
 
-def test_an_entry_that_replaces_another_cuts_what_follows() -> None:
+def test_replacing_an_entry_truncates_the_entries_after_it() -> None:
     disk = SimulatedDisk()
-    wal = open_journal(disk, segment_bytes=SEGMENT)
+    wal = open_wal(disk, segment_bytes=SEGMENT)
     wal.write([entry(index, b"old", term=1) for index in range(1, 6)])
     wal.write([entry(3, b"new", term=2)])
     for each in before_and_after_a_crash(wal, disk):
         assert contents(each) == [b"old", b"old", b"new"]
 
 
-def test_segments_are_removed_when_nothing_in_them_is_live_and_the_rest_survives_a_crash() -> None:
+def test_dead_segments_are_removed_and_live_entries_survive_a_crash() -> None:
     disk = SimulatedDisk()
-    wal = open_journal(disk, segment_bytes=SEGMENT)
+    wal = open_wal(disk, segment_bytes=SEGMENT)
     fill(wal, 1, 20)
     kept = contents(wal)[11:]
     assert remove_dead(wal) == []
@@ -132,7 +132,7 @@ def test_segments_are_removed_when_nothing_in_them_is_live_and_the_rest_survives
 
 def test_hard_state_and_bounds_of_an_idle_partition_outlive_the_segments_that_held_them() -> None:
     disk = SimulatedDisk()
-    wal = open_journal(disk, segment_bytes=SEGMENT)
+    wal = open_wal(disk, segment_bytes=SEGMENT)
     wal.write([Record(9, RecordKind.HARD_STATE, 5, 2, b"node-1"), entry(1, partition=9), entry(2, partition=9)])
     wal.write([trim(2, partition=9)])
     fill(wal, 1, 30)
@@ -142,10 +142,10 @@ def test_hard_state_and_bounds_of_an_idle_partition_outlive_the_segments_that_he
     assert (idle.first, idle.last, idle.term, idle.commit, idle.vote) == (3, 2, 5, 2, "node-1")
 
 
-def test_what_is_over_does_not_come_back_from_a_segment_that_outlives_the_news() -> None:
-    """A flag that was taken back kept its node from voting after the next start."""
+def test_cleared_flag_and_peer_notes_are_not_restored_from_an_older_segment() -> None:
+    """A resurrected flag would keep the node from voting after its next start."""
     disk = SimulatedDisk()
-    wal = open_journal(disk, segment_bytes=SEGMENT)
+    wal = open_wal(disk, segment_bytes=SEGMENT)
     wal.write([entry(1, partition=9), Record(0, RecordKind.FLAG, 0, 1), peer_record(0, PeerNote("b", b"1", b"1"))])
     fill(wal, 1, 7)
     wal.write([Record(0, RecordKind.FLAG, 0, 0), peer_record(0, PeerNote("b", b"", b""))])
@@ -170,9 +170,9 @@ def rewrite_oldest(wal: Wal) -> int:
     return segment.sequence
 
 
-def test_a_segment_stays_until_it_is_durable_what_the_next_one_repeats_of_it() -> None:
+def test_a_dead_segment_stays_until_the_next_segments_state_records_are_durable() -> None:
     disk = SimulatedDisk()
-    wal = open_journal(disk, segment_bytes=SEGMENT)
+    wal = open_wal(disk, segment_bytes=SEGMENT)
     fill(wal, 1, 4)
     wal.write([trim(4)])
     wal.adopt(wal.prepare(wal.plan_segment()))
@@ -183,9 +183,9 @@ def test_a_segment_stays_until_it_is_durable_what_the_next_one_repeats_of_it() -
     assert reopened(disk).index(0).first == 5
 
 
-def test_a_segment_whose_first_flush_was_torn_begins_again_with_what_it_has_to_repeat() -> None:
+def test_state_records_are_written_again_after_a_segments_first_flush_was_torn() -> None:
     disk = SimulatedDisk()
-    wal = open_journal(disk, segment_bytes=SEGMENT)
+    wal = open_wal(disk, segment_bytes=SEGMENT)
     fill(wal, 1, 4)
     wal.write([trim(4)])
     wal.adopt(wal.prepare(wal.plan_segment()))
@@ -193,7 +193,7 @@ def test_a_segment_whose_first_flush_was_torn_begins_again_with_what_it_has_to_r
     assert flush is not None
     disk.pwritev(flush.segment.handle, flush.buffers, flush.offset)
     disk.crash(keep_first(1000))
-    wal = open_journal(disk, segment_bytes=SEGMENT)
+    wal = open_wal(disk, segment_bytes=SEGMENT)
     fill(wal, 5, 1)
     remove_dead(wal)
     for each in before_and_after_a_crash(wal, disk):
@@ -201,9 +201,9 @@ def test_a_segment_whose_first_flush_was_torn_begins_again_with_what_it_has_to_r
         assert contents(each, 0) == [bytes([5]) * 1000]
 
 
-def test_the_few_live_entries_of_an_old_segment_are_moved_to_the_end() -> None:
+def test_compaction_moves_live_entries_to_the_end_of_the_wal() -> None:
     disk = SimulatedDisk()
-    wal = open_journal(disk, segment_bytes=SEGMENT)
+    wal = open_wal(disk, segment_bytes=SEGMENT)
     wal.write([entry(1, b"kept", partition=5), entry(2, b"too", partition=5)])
     fill(wal, 1, 25)
     wal.write([entry(3, b"later", partition=5)])
@@ -216,9 +216,9 @@ def test_the_few_live_entries_of_an_old_segment_are_moved_to_the_end() -> None:
         assert contents(each, 0) == [bytes([25]) * 1000]
 
 
-def test_a_crash_between_moving_and_removing_does_no_harm() -> None:
+def test_a_crash_between_moving_entries_and_removing_their_segment_loses_nothing() -> None:
     disk = SimulatedDisk()
-    wal = open_journal(disk, segment_bytes=SEGMENT)
+    wal = open_wal(disk, segment_bytes=SEGMENT)
     wal.write([entry(1, b"kept", partition=5)])
     fill(wal, 1, 25)
     wal.write([trim(25)])
@@ -229,9 +229,9 @@ def test_a_crash_between_moving_and_removing_does_no_harm() -> None:
     assert contents(reopened(disk), 5) == [b"kept"]
 
 
-def test_a_moved_entry_that_was_trimmed_or_replaced_meanwhile_stays_so() -> None:
+def test_a_moved_copy_does_not_restore_a_trimmed_or_replaced_entry() -> None:
     disk = SimulatedDisk()
-    wal = open_journal(disk, segment_bytes=SEGMENT)
+    wal = open_wal(disk, segment_bytes=SEGMENT)
     wal.write([entry(index, b"old") for index in (1, 2, 3)])
     wal.write([trim(1), entry(2, b"new", term=2)])
     wal.write([Record(0, RecordKind.NORMAL, 1, index, b"old", FLAG_MOVED) for index in (1, 2, 3)])
@@ -239,23 +239,23 @@ def test_a_moved_entry_that_was_trimmed_or_replaced_meanwhile_stays_so() -> None
         assert (each.index(0).first, contents(each)) == (2, [b"new"])
 
 
-def test_an_entry_larger_than_a_segment_gets_a_larger_one() -> None:
+def test_an_entry_larger_than_a_segment_gets_a_larger_segment() -> None:
     disk = SimulatedDisk()
-    wal = open_journal(disk, segment_bytes=SEGMENT)
+    wal = open_wal(disk, segment_bytes=SEGMENT)
     fill(wal, 1, 5)
     wal.adopt(wal.prepare(wal.plan_segment()))
     large = random.Random(1).randbytes(5 * SEGMENT)
     wal.write([entry(6, large)])
     fill(wal, 7, 2)
     assert contents(wal)[5] == large
-    remove_dead(wal)  # the one that was prepared and is too small
+    remove_dead(wal)  # the prepared segment that was too small
     assert contents(reopened(disk))[5] == large
     assert len(disk.paths()) == wal.segment_count
 
 
-def test_a_prepared_segment_keeps_its_turn_over_a_restart() -> None:
+def test_a_prepared_segment_is_used_after_a_restart() -> None:
     disk = SimulatedDisk()
-    wal = open_journal(disk, segment_bytes=SEGMENT)
+    wal = open_wal(disk, segment_bytes=SEGMENT)
     fill(wal, 1, 5)
     assert wal.needs_segment()
     wal.adopt(wal.prepare(wal.plan_segment()))
@@ -266,9 +266,9 @@ def test_a_prepared_segment_keeps_its_turn_over_a_restart() -> None:
     assert len(contents(reopened(disk))) == 10
 
 
-def test_a_flush_waits_for_those_before_it_when_a_new_segment_begins() -> None:
+def test_the_first_flush_of_a_new_segment_waits_for_earlier_flushes() -> None:
     disk = SimulatedDisk()
-    wal = open_journal(disk, segment_bytes=SEGMENT)
+    wal = open_wal(disk, segment_bytes=SEGMENT)
     wal.adopt(wal.prepare(wal.plan_segment()))
     first = wal.start_flush([entry(1, bytes(6000))])
     assert first is not None
@@ -278,8 +278,8 @@ def test_a_flush_waits_for_those_before_it_when_a_new_segment_begins() -> None:
     assert wal.start_flush([entry(2, bytes(6000))]) is not None
 
 
-def test_the_index_takes_twenty_bytes_an_entry() -> None:
-    wal = open_journal(SimulatedDisk())
+def test_the_index_uses_twenty_bytes_per_entry() -> None:
+    wal = open_wal(SimulatedDisk())
     for start in range(1, 1000, 100):
         wal.write([entry(index, b"x") for index in range(start, start + 100)])
     index = wal.index(0)
@@ -288,9 +288,9 @@ def test_the_index_takes_twenty_bytes_an_entry() -> None:
 
 
 def test_segments_are_filled_with_zeros_only_while_flushes_are_small() -> None:
-    """Zeros make small flushes faster, and take half of what the disk can write when flushes are large."""
+    """Zero-filling speeds up small flushes, but uses half of the disk's bandwidth when flushes are large."""
     disk = SimulatedDisk()
-    wal = open_journal(disk, segment_bytes=1 << 20)
+    wal = open_wal(disk, segment_bytes=1 << 20)
     for index in range(1, 1200):
         wal.write([entry(index, b"x" * 1_000)])
     assert wal.segment_count > 1
@@ -299,7 +299,7 @@ def test_segments_are_filled_with_zeros_only_while_flushes_are_small() -> None:
         wal.write([entry(index, b"y" * 200_000)])
     assert disk.calls["allocate"] >= 3
     disk.crash()
-    wal = open_journal(disk, segment_bytes=1 << 20)
+    wal = open_wal(disk, segment_bytes=1 << 20)
     assert contents(wal) == [b"x" * 1_000] * 1199 + [b"y" * 200_000] * 20
     for index in range(1220, 1230):
         wal.write([entry(index, b"z")])

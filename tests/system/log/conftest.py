@@ -1,4 +1,4 @@
-"""Fixtures: nodes that keep a public log together. Their logs are shown when a test fails."""
+"""Fixtures for clusters that host a public log. The nodes' output is shown when a test fails."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from benchmarks.systems.log_cluster import LogCluster
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[LogCluster]:
-    """Three nodes that run, one of which leads."""
+    """Three running nodes with an elected leader."""
     made = LogCluster(tmp_path)
     try:
         made.start()

@@ -1,4 +1,4 @@
-"""A disk of its own for a node, small enough to fill it. Needs root."""
+"""A separate file system for a node, small enough to fill. Needs root."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ MIB = 1024 * 1024
 
 
 class NoMounts(RuntimeError):
-    """This system does not let us mount anything."""
+    """This system does not permit mounts."""
 
 
 @contextmanager
 def mounted(mount: Path, mib: int) -> Iterator[Path]:
-    """Raises NoMounts."""
+    """Mount a tmpfs of ``mib`` MiB for the duration of the context. Raises NoMounts."""
     mount.mkdir()
     command = ["mount", "-t", "tmpfs", "-o", f"size={mib}m", "tmpfs", str(mount)]
     made = subprocess.run(command, capture_output=True, check=False)
@@ -32,11 +32,11 @@ def mounted(mount: Path, mib: int) -> Iterator[Path]:
 
 @contextmanager
 def filled(disk: Path) -> Iterator[None]:
-    """Hardly anything fits on it inside the context."""
+    """Leave only LEFT_BYTES of the disk free for the duration of the context."""
     ballast = disk / "ballast"
     with ballast.open("wb", buffering=0) as file:
         try:
-            while True:  # until nothing fits: somebody else writes, too, so the room can't be counted beforehand
+            while True:  # the node writes too, so the free space can't be computed in advance
                 file.write(bytes(MIB))
         except OSError as error:
             if error.errno != errno.ENOSPC:

@@ -1,4 +1,4 @@
-"""Disks that fail under one of three nodes: it stops or refuses, the others go on, and nothing acknowledged is lost."""
+"""Disk faults on one of three nodes: it stops or refuses work, the others continue, and no record is lost."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ from tests.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
-DISK_MIB = 64  # a node leaves half of that free when it makes a segment
+DISK_MIB = 64  # a node reserves half of this when it creates a segment
 FLIPS = int(os.environ.get("HOLDFAST_FLIPS", "4"))
 SETTINGS = ("log.segment_size=1MiB",)
 
 
 @pytest.mark.timeout(200)
-async def test_a_disk_error_ends_the_leader_and_another_takes_over(tmp_path: Path) -> None:
+async def test_a_disk_error_stops_the_leader_and_another_takes_over(tmp_path: Path) -> None:
     triggers = [tmp_path / f"the disk of {number} fails" for number in range(3)]
     machines = [Machine(program=(sys.executable, "-c", FAILING_NODE, str(trigger))) for trigger in triggers]
     cluster = LogCluster(tmp_path, machines)
@@ -64,7 +64,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
 
 
 @pytest.mark.timeout(200)
-async def test_a_full_disk_under_one_node_harms_nothing_and_heals(small_disk: Path, tmp_path: Path) -> None:
+async def test_the_cluster_tolerates_a_full_disk_on_one_node_and_recovers(small_disk: Path, tmp_path: Path) -> None:
     cluster = LogCluster(tmp_path, settings=SETTINGS)
     (small_disk / "data").mkdir()
     cluster.data(0).symlink_to(small_disk / "data")
@@ -105,9 +105,9 @@ async def test_a_flipped_bit_is_noticed_and_the_node_is_rebuilt_from_the_others(
 
 
 def flip_a_record(data: Path, source: random.Random) -> None:
-    """One bit of one of the writers' records that lie in the first half of what was written."""
+    """Flip one bit of a writer's record in the first half of a segment's content."""
     paths = sorted((data / "journal").glob("*.segment"))
-    for path in source.sample(paths, len(paths)):  # the newest may be empty: it is made beforehand
+    for path in source.sample(paths, len(paths)):  # the newest may be prepared and still empty
         content = bytearray(path.read_bytes())
         written = len(content.rstrip(b"\0"))
         at = content.find(b"w0-", source.randrange(1024, max(1025, written // 4)), written // 2)

@@ -1,4 +1,4 @@
-"""Cuts of the network between nodes, both ways and one way: who is cut off acknowledges nothing, the others go on."""
+"""One-way and two-way network partitions: an isolated node acknowledges nothing, and the others continue."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def lab() -> Iterator[NetLab]:
 
 @pytest.fixture
 def spread(lab: NetLab, tmp_path: Path) -> Iterator[LogCluster]:
-    """Each node on a machine of its own."""
+    """A cluster with each node in its own network namespace."""
     made = LogCluster(tmp_path, lab.machines())
     try:
         made.start()
@@ -47,7 +47,7 @@ def spread(lab: NetLab, tmp_path: Path) -> Iterator[LogCluster]:
 
 @pytest.mark.timeout(400)
 @short_and_long("cuts", 4, CUTS)
-async def test_whatever_is_cut_the_majority_goes_on_and_nothing_is_lost(
+async def test_the_majority_continues_through_random_partitions_and_loses_nothing(
     cuts: int, lab: NetLab, spread: LogCluster, source: random.Random
 ) -> None:
     async with Workload(spread.addresses) as workload:
@@ -71,9 +71,7 @@ async def test_whatever_is_cut_the_majority_goes_on_and_nothing_is_lost(
     await workload.check()
 
 
-async def test_a_leader_that_is_cut_off_acknowledges_nothing_and_confirms_nothing(
-    lab: NetLab, spread: LogCluster
-) -> None:
+async def test_an_isolated_leader_acknowledges_and_confirms_nothing(lab: NetLab, spread: LogCluster) -> None:
     leader = spread.wait_for_leader()
     others = [address for number, address in enumerate(spread.addresses) if number != leader]
     async with LogClient(spread.addresses) as everywhere:
@@ -85,7 +83,7 @@ async def test_a_leader_that_is_cut_off_acknowledges_nothing_and_confirms_nothin
             await alone.find_tail()
         with pytest.raises(LogUnavailable):
             await alone.append(b"never")
-        assert [record.value for record in await alone.read(0)] == [b"before"], "what it has it shows"
+        assert [record.value for record in await alone.read(0)] == [b"before"], "it still serves local reads"
         lab.heal()
         async with asyncio.timeout(20):
             while (await alone.find_tail()).tail_offset < 2:  # noqa: ASYNC110 - there is no event for it

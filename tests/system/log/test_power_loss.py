@@ -1,4 +1,4 @@
-"""The power fails at all nodes at once, or at one of them: what was not synced is gone, and nothing acknowledged is."""
+"""Power failures on one node or on all: unsynced writes are lost, and acknowledged records are not."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.system.log.workload import Workload
 pytestmark = pytest.mark.slow(15)
 
 POWER_CUTS = int(os.environ.get("HOLDFAST_POWER_CUTS", "12"))
-SETTINGS = ("log.segment_size=1MiB",)  # so that segments begin and end in the middle of it all
+SETTINGS = ("log.segment_size=1MiB",)  # small, so that segments roll over during the test
 
 
 @pytest.fixture
@@ -54,8 +54,10 @@ async def test_a_power_cut_everywhere_loses_nothing_acknowledged(
     await workload.check()
 
 
-async def test_a_disk_that_does_not_sync_is_found_out(volatile: LogCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The test above would be worth nothing if it passed whatever the nodes do."""
+async def test_the_power_cut_check_detects_a_disk_that_does_not_sync(
+    volatile: LogCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """This proves that the test above can fail."""
     volatile.close()
     monkeypatch.setenv("LYING_DISK", "1")
     volatile.start()
@@ -68,6 +70,6 @@ async def cut_the_power_once(cluster: LogCluster) -> None:
         await workload.progress(100)
         for node in cluster.nodes:
             node.kill()
-        cluster.start(seconds=15)  # nobody may lead: whoever has forgotten its promises has no say
+        cluster.start(seconds=15)  # there may be no leader, as nodes that lost data don't vote
         await workload.progress(100, seconds=10)
     await workload.check()

@@ -1,4 +1,4 @@
-"""kill -9 and SIGSTOP of leaders and followers under load: nothing acknowledged is lost, nothing is there twice."""
+"""kill -9 and SIGSTOP of leaders and followers under load lose no acknowledged record and duplicate none."""
 
 from __future__ import annotations
 
@@ -27,9 +27,7 @@ async def leader_of(cluster: LogCluster) -> int:
 
 @pytest.mark.timeout(400)
 @short_and_long("kills", 6, KILLS)
-async def test_whoever_is_killed_nothing_acknowledged_is_lost(
-    kills: int, cluster: LogCluster, source: random.Random
-) -> None:
+async def test_random_kills_lose_no_acknowledged_record(kills: int, cluster: LogCluster, source: random.Random) -> None:
     async with Workload(cluster.addresses) as workload:
         for number in range(kills):
             await workload.progress()
@@ -37,17 +35,17 @@ async def test_whoever_is_killed_nothing_acknowledged_is_lost(
             victims = choose(source, cluster, leader)
             for victim in victims:
                 victim.kill()
-            await asyncio.sleep(source.uniform(0, 0.7))  # the next one may be killed before this one is in step again
+            await asyncio.sleep(source.uniform(0, 0.7))  # the next victim may die before this one has caught up
             for victim in victims:
                 victim.start()
             if number % 10 == 9:
-                await asyncio.sleep(1)  # now and then all of them run for a while
+                await asyncio.sleep(1)  # occasionally let all nodes run for a while
         await workload.progress(100)
     await workload.check()
 
 
 def choose(source: random.Random, cluster: LogCluster, leader: int) -> list[Process]:
-    """Mostly the leader; at times another one, or all at once."""
+    """Choose the victims: usually the leader, sometimes a follower or all nodes."""
     chance = source.random()
     if chance < 0.55:
         return [cluster.nodes[leader]]
@@ -58,10 +56,10 @@ def choose(source: random.Random, cluster: LogCluster, leader: int) -> list[Proc
 
 @pytest.mark.timeout(300)
 @short_and_long("pauses", 2, PAUSES)
-async def test_a_node_that_is_paused_past_an_election_harms_nothing(
+async def test_pausing_a_node_past_an_election_loses_nothing(
     pauses: int, cluster: LogCluster, source: random.Random
 ) -> None:
-    """A leader that wakes up believes for a moment that it still leads: what it answers then must not be wrong."""
+    """A resumed leader briefly believes that it still leads, and must not respond incorrectly in that time."""
     async with Workload(cluster.addresses) as workload:
         for _ in range(pauses):
             await workload.progress()

@@ -1,4 +1,4 @@
-"""A node that comes back with an empty disk, or an older one, must not help to forget what it had acknowledged."""
+"""A node that returns with an empty or older disk must not cause the loss of records that it had acknowledged."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.slow(15)
 
 ROUNDS = int(os.environ.get("HOLDFAST_REPLACED_DISKS", "5"))
 QUIET_SECONDS = 5.0  # a start, and several election timeouts
-NOTED_SECONDS = 2.0  # nodes write down what they know of each other now and then
+NOTED_SECONDS = 2.0  # nodes save their notes about their peers periodically
 
 
 def empty(cluster: LogCluster, number: int) -> None:
@@ -30,7 +30,7 @@ def empty(cluster: LogCluster, number: int) -> None:
 
 @pytest.mark.timeout(400)
 @short_and_long("rounds", 2, ROUNDS)
-async def test_an_empty_disk_is_filled_again_by_the_others(
+async def test_an_empty_disk_is_rebuilt_from_the_other_nodes(
     rounds: int, cluster: LogCluster, source: random.Random
 ) -> None:
     async with Workload(cluster.addresses) as workload:
@@ -45,14 +45,14 @@ async def test_an_empty_disk_is_filled_again_by_the_others(
 
 
 async def start_until_it_votes(node: Process) -> None:
-    said = "this node has caught up and is a voter"
-    before = node.log.read_text().count(said)
+    message = "this node has caught up and is a voter"
+    before = node.log.read_text().count(message)
     node.start()
-    await asyncio.to_thread(eventually, lambda: node.log.read_text().count(said) > before, "it votes again")
+    await asyncio.to_thread(eventually, lambda: node.log.read_text().count(message) > before, "it votes again")
 
 
-async def in_step(cluster: LogCluster, number: int, seconds: float = 30.0) -> None:
-    """The node has what all have, and could be the one that knows it after the next loss of another."""
+async def wait_until_caught_up(cluster: LogCluster, number: int, seconds: float = 30.0) -> None:
+    """Wait until the node has the whole log, so that the cluster can tolerate the loss of another."""
     async with LogClient(cluster.addresses) as everywhere, LogClient([cluster.addresses[number]]) as one:
         tail = (await everywhere.find_tail()).tail_offset
         async with asyncio.timeout(seconds):
@@ -62,11 +62,12 @@ async def in_step(cluster: LogCluster, number: int, seconds: float = 30.0) -> No
 
 @pytest.mark.timeout(200)
 @pytest.mark.parametrize("older", [False, True], ids=["empty", "older"])
-async def test_a_replaced_disk_is_not_counted_for_what_it_forgot(
+async def test_a_replaced_disk_does_not_form_a_majority_that_lacks_an_acknowledged_record(
     cluster: LogCluster, tmp_path: Path, older: bool
 ) -> None:
-    """One node has a record with the leader, the third was down. The first loses its disk, the leader dies: now the
-    third and the one without memory are a majority that never heard of it. They must not go on without the leader."""
+    """The leader and one follower hold a record; the third node was down. The follower loses its disk and the leader
+    dies. The remaining majority lacks the record, and must not continue without the leader.
+    """
     leader = cluster.wait_for_leader()
     forgetful, ignorant = (leader + 1) % 3, (leader + 2) % 3
     async with LogClient(cluster.addresses) as log:
@@ -76,12 +77,12 @@ async def test_a_replaced_disk_is_not_counted_for_what_it_forgot(
         cluster.nodes[forgetful].stop()
         shutil.copytree(cluster.data(forgetful), tmp_path / "older")
         cluster.nodes[forgetful].start()
-        await in_step(cluster, forgetful)
+        await wait_until_caught_up(cluster, forgetful)
         leader = cluster.wait_for_leader()
         assert leader != forgetful
         ignorant = 3 - leader - forgetful
     await asyncio.sleep(NOTED_SECONDS)
-    cluster.nodes[ignorant].kill()  # not stopped by a signal: what is in its sockets would still reach it
+    cluster.nodes[ignorant].kill()  # not paused, since it would later read the data in its sockets
     async with LogClient([cluster.addresses[leader]]) as log:
         precious = await log.append(b"precious")
     cluster.nodes[forgetful].kill()

@@ -1,4 +1,4 @@
-"""The disk that forgets keeps the promises of a disk, and no others."""
+"""`VolatileDisk` gives the guarantees of a real disk, and no more."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def after_power_loss(directory: Path) -> VolatileDisk:
 
 
 @pytest.mark.parametrize("early_chance", [0.0, 1.0])
-def test_only_what_was_synced_is_there_afterwards(
+def test_only_synced_data_survives_a_power_loss(
     tmp_path: Path, early_chance: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(volatile_disk, "EARLY_CHANCE", early_chance)
@@ -30,7 +30,7 @@ def test_only_what_was_synced_is_there_afterwards(
     disk.fdatasync(handle)
     written = bytes([1]) * 2_000
     write_all(disk, handle, [written], 6_000)
-    assert disk.read(handle, 2_000, 6_000) == written, "it reads what it wrote"
+    assert disk.read(handle, 2_000, 6_000) == written, "reads see unsynced writes"
     nameless = disk.create(f"{tmp_path}/nameless")
     write_all(disk, nameless, [b"x"], 0)
     disk.fdatasync(nameless)
@@ -60,7 +60,7 @@ def test_renames_and_removals_need_a_sync_of_the_directory(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_it_reads_as_a_file_does(tmp_path: Path, seed: int) -> None:
+def test_reads_match_a_plain_file(tmp_path: Path, seed: int) -> None:
     source, disk, model = random.Random(seed), VolatileDisk(), bytearray()
     handle = disk.create(f"{tmp_path}/x")
     for _ in range(60):

@@ -1,8 +1,8 @@
-"""A disk under a real process that forgets what was not synced when the process is killed: its memory is the cache.
+"""A disk for a real process that loses unsynced data when the process is killed, because its cache is process memory.
 
-What is written goes to memory, and from there to the file with `fdatasync`, sector by sector in any order; now and then
-some of it earlier, as a kernel may. A new name, a rename or a removal is nothing before `sync_directory`. So `kill -9`
-of a node does to it what a power cut does to a machine: unsynced writes are gone, some of them, or parts of one.
+Writes go to memory, and reach the file on `fdatasync`, sector by sector in random order. Some sectors occasionally
+reach it earlier, as with a kernel. Creations, renames and removals take effect on `sync_directory`. `kill -9` therefore
+does to a node what a power cut does to a machine: unsynced writes are lost in whole or in part.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from holdfast_log.runtime.files import write_all
 
 SECTOR_BYTES = 512
 EARLY_CHANCE = 0.2
-"""That some sectors of a write arrive before anybody asked for it."""
+"""Probability that some sectors of a write reach the file before the sync."""
 HIDDEN = ".unsynced"
-"""How a file is called whose name is not durable yet."""
+"""Suffix of a file whose name is not durable yet."""
 
 
 class _File:
@@ -33,8 +33,8 @@ class VolatileDisk(FileDisk):
     def __init__(self) -> None:
         self._mutex = threading.Lock()
         self._files: dict[int, _File] = {}
-        self._names: dict[str, str] = {}  # of unsynced names, where the file really lies
-        self._removed: set[str] = set()  # names that are gone, but not durably
+        self._names: dict[str, str] = {}  # the real path of each unsynced name
+        self._removed: set[str] = set()  # names whose removal is not durable yet
         self._chance = random.Random()
         self._number = 0
 
@@ -44,7 +44,7 @@ class VolatileDisk(FileDisk):
         super().make_directory(path)
         for name in os.listdir(path):
             if name.endswith(HIDDEN) and not self._is_known(f"{path}/{name}"):
-                os.unlink(f"{path}/{name}")  # of a name that was lost with the power
+                os.unlink(f"{path}/{name}")  # its name was lost in the power cut
 
     def list_directory(self, path: str) -> list[str]:
         with self._mutex:

@@ -1,4 +1,4 @@
-"""``holdfast`` on a `VolatileDisk`; its commands are the real ones. With LYING_DISK set, a sync does nothing."""
+"""Runs the real ``holdfast`` command on a `VolatileDisk`. With LYING_DISK set, a sync does nothing."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""Clients that append to a replicated log while things go wrong, and the accounts afterwards.
+"""Clients that append to a replicated log during faults, and the check of the log afterwards.
 
-Each writer appends numbered records, some at once, and remembers at which offset each was acknowledged. Afterwards
-every replica is read: all of them hold the same, what was acknowledged is there at its offset, nothing is there twice,
-and the records of each writer are in their order.
+Each writer appends numbered records, several concurrently, and remembers the offset of each acknowledgement. The check
+reads every replica: all must be equal, every acknowledged record must be at its offset, no record may be duplicated,
+and each writer's records must be in order.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ class Writer:
         self.name = name
         self.offsets: dict[int, int] = {}
         self.unknown: set[int] = set()
-        """Records of which the client could not say whether they were appended."""
+        """Records whose outcome the client could not determine."""
         self.client = LogClient(addresses, timeout=seconds_max)
         self._made = 0
 
@@ -52,7 +52,7 @@ class Writer:
 
 @contextmanager
 def appending(addresses: list[str]) -> Iterator[None]:
-    """A `Workload` around what goes wrong in a test without an event loop; the accounts are checked at its end."""
+    """Run a `Workload` around the faults of a synchronous test, and check the log at the end."""
     with asyncio.Runner() as runner, ThreadPoolExecutor(1) as thread:
         over = threading.Event()
 
@@ -70,10 +70,10 @@ def appending(addresses: list[str]) -> Iterator[None]:
 
 
 class Workload:
-    """Use it as a context manager around what goes wrong; ``acknowledged`` is when answers came."""
+    """A context manager that appends while a test injects faults. ``acknowledged`` holds the response times."""
 
     def __init__(self, addresses: list[str], writers: int = 6, seconds_max: float = CLIENT_SECONDS_MAX) -> None:
-        """``seconds_max``: how long a client tries to append."""
+        """``seconds_max`` is how long a client retries an append."""
         self.acknowledged: list[float] = []
         self._addresses = addresses
         self._writers = [Writer(f"w{number}", addresses, seconds_max) for number in range(writers)]
@@ -89,19 +89,21 @@ class Workload:
         await asyncio.gather(*self._tasks)
 
     async def progress(self, count: int = 20, seconds: float = 120.0) -> float:
-        """Wait until so many more are acknowledged; returns the longest time without one since the call."""
-        began, before = time.monotonic(), len(self.acknowledged)
+        """Wait for ``count`` more acknowledgements, and return the longest gap between them."""
+        started, before = time.monotonic(), len(self.acknowledged)
         while len(self.acknowledged) < before + count:
             for task in self._tasks:
                 if task.done():
                     task.result()
-            assert time.monotonic() < began + seconds, f"{len(self.acknowledged) - before} of {count} within {seconds}"
+            assert time.monotonic() < started + seconds, (
+                f"{len(self.acknowledged) - before} of {count} within {seconds}"
+            )
             await asyncio.sleep(0.01)
-        times = [began, *self.acknowledged[before:]]
+        times = [started, *self.acknowledged[before:]]
         return max(later - earlier for earlier, later in pairwise(times))
 
     async def check(self) -> None:
-        """Fails with what is wrong. All nodes run."""
+        """Assert the guarantees on every replica. All nodes must be running."""
         replicas = [await self._contents(address) for address in self._addresses]
         wrong = [f"replica {n} differs from the first" for n, found in enumerate(replicas) if found != replicas[0]]
         records = replicas[0]
@@ -121,7 +123,7 @@ class Workload:
         assert not wrong, "\n".join(wrong[:20])
 
     async def _contents(self, address: str) -> list[bytes]:
-        """Of one replica, once it has what all have."""
+        """Return one replica's records, once it has the whole log."""
         async with LogClient(self._addresses) as any_node, LogClient([address]) as replica:
             tail = (await any_node.find_tail()).tail_offset
             async with asyncio.timeout(SETTLE_SECONDS_MAX):

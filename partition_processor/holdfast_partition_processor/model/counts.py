@@ -51,8 +51,7 @@ class PartitionCounts:
         self.failed = 0
         self.commit_latency = LatencyCounts()  # The time from appending a batch to applying it.
         self.on_ended: Callable[[str, str, int, bool, int], None] | None = None
-        """Called for invocations that end here, with service, handler, duration in ms, whether they failed, and count.
-        """
+        """Called for ended invocations with their service, handler, duration in ms, failure flag and count."""
         self.limit_waits: dict[str, LatencyCounts] = {}
         """For each service, how long invocations waited for permits."""
         self.schedule_runs = Counter[tuple[str, str, str]]()

@@ -55,7 +55,7 @@ FRAME_FORMATS: dict[int, int] = {code: number for number, codes in _FRAMES_BY_FO
 _KEPT_MS_TAG = pb.SetStateCommandMessage(kept_ms=1).SerializeToString()[:2]
 
 
-def needs(command: c.Command) -> int:
+def required_format(command: c.Command) -> int:
     """Return the earliest format whose readers understand all of ``command``."""
     match command:
         case c.Invoke(flow=flow, attributes=attributes):
@@ -69,7 +69,7 @@ def needs(command: c.Command) -> int:
         case c.AttemptFailed(suspension=suspension) if suspension:
             return 3
         case c.Ingest(message=message):
-            return needs(message)
+            return required_format(message)
         case c.RestartInvocation(calls=calls):
             return 2 if any(call.flow is not None for _, call in calls) else 1
         case c.RegisterDeployment(deployment=deployment):
@@ -109,8 +109,8 @@ def _sets_expiring_state(frame: c.StoredFrame) -> bool:
 class UpgradeIncomplete(LogError):
     """The command was refused because some node of the cluster could not read it."""
 
-    def __init__(self, behind: list[str]) -> None:
-        which = f"{', '.join(behind)} {'runs' if len(behind) == 1 else 'run'}"
+    def __init__(self, outdated_nodes: list[str]) -> None:
+        which = f"{', '.join(outdated_nodes)} {'runs' if len(outdated_nodes) == 1 else 'run'}"
         super().__init__(
             f"{which} an earlier release, or did not connect since this node started;"
             " this feature needs every node of the cluster on the current release"

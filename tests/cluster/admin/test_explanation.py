@@ -80,7 +80,7 @@ def test_failures_say_what_went_wrong_and_when_it_is_tried_again(node: MemoryNod
     assert words.startswith("an operator paused it → `holdfast invocations resume inv_1")
 
     homeless = node.invoke(3)
-    removed = Failure(404, "deployment 'dp_1' is not registered (any more)")
+    removed = Failure(404, "deployment 'dp_1' is not registered")
     node.of(homeless).submit(AttemptFailed(homeless, 1, removed, Retry(NOW_MS + 60_000)))
     (words,) = sentences(node, homeless)
     assert "or move it to the code that is deployed now: `holdfast invocations resume inv_1" in words

@@ -106,8 +106,8 @@ def test_state_for_a_time_is_new_and_other_state_is_not():
         message = pb.SetStateCommandMessage(key=b"k", value=pb.Value(content=b"\xb8\x3e"), **fields)
         return Effects(invocation_id(1), 1, (StoredFrame(MessageType.SET_STATE, message.SerializeToString()),))
 
-    assert release.needs(stored(kept_ms=5)) == 2
-    assert release.needs(stored()) == 1
+    assert release.required_format(stored(kept_ms=5)) == 2
+    assert release.required_format(stored()) == 1
 
 
 async def test_until_then_calls_go_on_without_their_traces():

@@ -48,7 +48,7 @@ _DECISIVE: dict[int, bool] = {pb.FIRST_SUCCEEDED_OR_ALL_FAILED: True, pb.ALL_SUC
 class Result(NamedTuple):
     """The outcome of an awaited notification or of a combination."""
 
-    index: int  # Its journal index, which orders results by arrival.
+    journal_index: int  # It orders the results by arrival.
     succeeded: bool
 
 
@@ -190,7 +190,7 @@ def _result(type_: int, results: list[Result], pending: int) -> Result | None:
     early = min((result for result in results if result.succeeded is decisive), default=None)
     if early is not None or pending:
         return early
-    return Result(max((result.index for result in results), default=0), decisive is not True)
+    return Result(max((result.journal_index for result in results), default=0), decisive is not True)
 
 
 def _compact(left: Mapping[int, Combination]) -> tuple[Combination, ...]:

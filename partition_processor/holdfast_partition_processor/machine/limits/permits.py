@@ -48,8 +48,7 @@ from holdfast_partition_processor.model.tables import TimerKind
 from holdfast_proto.identifiers import INVOCATION_ID_BYTES
 
 SERVED_PER_PASS_MAX = 32
-"""Maximum number of waiters served at a time, so that lifting a limit with a long queue does not block the partition.
-"""
+"""Maximum number of waiters served in one pass, so that a long queue does not block the partition."""
 _NO_ROUNDS = (0,) * (PRIORITY_LAST + 1)
 
 

@@ -28,8 +28,7 @@ from holdfast_proto import endpoint_pb2 as ep
 STEP_PERMITS_MAX = 1_000
 """Maximum number of step permits that one attempt holds or awaits; they are in its row. Our SDK stays below it."""
 _STEPS = "\0steps "
-"""Prefix of the fairness keys of steps, so that steps alternate with queued calls instead of following their backlog.
-"""
+"""Prefix of the fairness keys of steps, so that steps alternate with queued calls instead of following them."""
 
 
 def apply_step_limit(context: ApplyContext, update: InvocationUpdate, message: ep.StepLimit, flow: Flow | None) -> None:

@@ -293,14 +293,15 @@ class AdminServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def RemoveDeployment(self, request, context):
-        """Refused while invocations are pinned to it or it is the latest of a service, unless forced.
+        """Removes a deployment. Unless forced, this is refused while invocations are pinned to it or it is a service's
+        latest.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def MoveDeployment(self, request, context):
-        """Moves a deployment to another address: for an endpoint that moved, with invocations pinned to it.
+        """Changes a deployment's address, so that the invocations that are pinned to it follow an endpoint that has moved.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -319,7 +320,7 @@ class AdminServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ConfigureService(self, request, context):
-        """Operators' settings override the code, from the next attempt of each invocation.
+        """Overrides the settings in the code, from the next attempt of each invocation on.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -338,7 +339,7 @@ class AdminServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def GetStream(self, request, context):
-        """The items that an invocation has emitted, from any offset, as many as fit into one response.
+        """Returns the items that an invocation has emitted from an offset on, as many as fit into one response.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -377,7 +378,7 @@ class AdminServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def PauseInvocation(self, request, context):
-        """A running attempt is asked to stop at its next wait (APPENDED); an idle invocation is paused at once (DONE).
+        """Pauses an invocation: a running attempt at its next wait (APPENDED), and an idle invocation at once (DONE).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -418,7 +419,7 @@ class AdminServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def PutSchedule(self, request, context):
-        """Creates or changes a schedule; those declared in code are changed there.
+        """Creates or changes a schedule. One that is declared in code can be changed only there.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -443,7 +444,7 @@ class AdminServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def PauseSchedule(self, request, context):
-        """Runs that are due while it is paused are skipped, and not caught up.
+        """Pauses a schedule. Runs that are due while it is paused are skipped, and not caught up.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -456,14 +457,14 @@ class AdminServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def RunSchedule(self, request, context):
-        """One run now, or one for each due time of a period.
+        """Starts one run now, or one for each due time of a past period.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetKafkaPlan(self, request, context):
-        """The configuration that `holdfast kafka` reads, including all secrets in it.
+        """Returns the configuration that `holdfast kafka` reads, including all secrets in it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -476,35 +477,35 @@ class AdminServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def SyncKafkaBookmarks(self, request, context):
-        """`holdfast kafka` stores with this how far a subscription has read, and gets what all its processes have stored.
+        """Stores how far a process of `holdfast kafka` has read, and returns the bookmarks of all its processes.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReportSources(self, request, context):
-        """`holdfast kafka` and `holdfast outbox` report the state of their sources with this every few seconds.
+        """Records the state of a process's sources. `holdfast kafka` and `holdfast outbox` call this every few seconds.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListSources(self, request, context):
-        """The Kafka subscriptions and outbox tables that feed the cluster, and whether they make progress.
+        """Lists the Kafka subscriptions and outbox tables that feed the cluster, and whether they make progress.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ForgetSource(self, request, context):
-        """Stops expecting reports on a source whose process is gone for good.
+        """Stops expecting reports on a source whose process has been shut down permanently.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SetLimit(self, request, context):
-        """Sets how many may run under a limit, or under all whose names match a pattern. Overrides the code.
+        """Sets the concurrency and rate of a limit, or of all limits whose names match a pattern. Overrides the code.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -524,36 +525,36 @@ class AdminServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ListTroubles(self, request, context):
-        """What needs an operator's attention in the whole cluster, whichever node is asked.
+        """Lists the problems in the whole cluster that need an operator's attention.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetClusterStatus(self, request, context):
-        """All nodes and partitions, with a description of what is wrong and what is being done about it.
+        """Returns all nodes and partitions, with a description of what is wrong and what is being done about it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetPartition(self, request, context):
-        """As seen by its leader.
+        """Returns a partition's replicas as its leader sees them.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SetNodeState(self, request, context):
-        """Draining: all replicas move off the node. Removed: it has left permanently; refused while it holds replicas, unless
-        forced. Active: it is back in service.
+        """Sets a node's state. DRAINING moves all replicas off the node. REMOVED means that it has left permanently, and is
+        refused while it holds replicas, unless forced. ACTIVE puts it back into service.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ConfigureCluster(self, request, context):
-        """Cluster-wide settings; omitted ones are unchanged. Partitions follow step by step.
+        """Changes cluster-wide settings; omitted ones are unchanged. Partitions follow step by step.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -567,14 +568,14 @@ class AdminServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def SnapshotPartition(self, request, context):
-        """The replicas of a partition write its tables to disk now: they resume from there after a restart.
+        """Makes a partition's replicas write their tables to disk now. After a restart, they resume from there.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def TrimPartition(self, request, context):
-        """The replicas remove from its log what their newest durable snapshot covers, never more.
+        """Makes a partition's replicas remove the log entries that their newest durable snapshot covers, and never more.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

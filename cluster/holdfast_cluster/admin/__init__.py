@@ -1,1 +1,1 @@
-"""What operators see and change."""
+"""The operations with which operators inspect and change a cluster; `servicer` declares all of them."""

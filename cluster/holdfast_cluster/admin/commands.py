@@ -1,6 +1,6 @@
-"""Submit commands and await what applying them answered.
+"""Submits an operator's commands to a partition, and awaits the replies that `apply` produces.
 
-For those of operators: what is on the hot path gathers its commands and takes callbacks.
+The hot path does not use this module: it batches its commands and takes callbacks.
 """
 
 from __future__ import annotations
@@ -16,15 +16,17 @@ from holdfast_partition_processor.model.command import Command
 from holdfast_partition_processor.model.release import UpgradeIncomplete
 
 REPLY_SECONDS_MAX = 10.0
-"""An operator who waits longer than this wants to know that something is wrong."""
+"""Longest wait for a reply. After that, an error is more useful to the operator than further waiting."""
 
 
 async def ask(
     processor: PartitionProcessor, command_of: Callable[[int], Command], *, seconds_max: float = REPLY_SECONDS_MAX
 ) -> Reply:
-    """The reply to ``command_of(request number)``. Raises LeaderGone when this node does not lead the partition or
-    loses the lead, Unavailable when it hears nothing in time, NoRoom when nothing more can be taken, InvalidRequest for
-    a command that is too large."""
+    """Submit ``command_of(request number)`` and return its reply.
+
+    Raises LeaderGone if this node is not the leader or loses leadership, Unavailable after a timeout, NoRoom if a queue
+    or the disk is full, and InvalidRequest if the command is too large.
+    """
     return (await ask_each(processor, [command_of], seconds_max=seconds_max))[0]
 
 
@@ -34,7 +36,7 @@ async def ask_each(
     *,
     seconds_max: float = REPLY_SECONDS_MAX,
 ) -> list[Reply]:
-    """The same for several, which stand in the log together. When it raises, some may have been done."""
+    """Submit several commands together and return their replies. If this raises, some may have been applied."""
     waiter = _Waiter(asyncio.get_running_loop().create_future(), len(commands_of))
     requests: list[int] = []
     try:

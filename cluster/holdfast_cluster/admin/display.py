@@ -1,4 +1,4 @@
-"""Values as an operator reads them: short, printable, with their size when they are not shown."""
+"""Formats values for operators: short and printable, with their size if they are not shown in full."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ LISTED_MAX = 5
 
 @cache
 def release() -> str:
-    """Of this program. It stands in a file, which takes milliseconds to find."""
+    """Return the version of this package. The result is cached, because reading the metadata takes milliseconds."""
     from importlib.metadata import version
 
     return version("holdfast")
@@ -27,7 +27,7 @@ def shortened(text: str, characters_max: int = DETAIL_CHARACTERS_MAX) -> str:
 
 
 def value_words(value: bytes) -> str:
-    """The value itself if it is short text (JSON nearly always is), its size otherwise."""
+    """Return the value itself if it is short text, as JSON nearly always is, and otherwise its size."""
     if not value:
         return "(empty)"
     if len(value) > 4 * DETAIL_CHARACTERS_MAX:
@@ -39,7 +39,7 @@ def value_words(value: bytes) -> str:
 
 
 def _text(value: bytes, *, cut: bool = False) -> str | None:
-    """None when it is not printable. A value that was ``cut`` may end within a character."""
+    """Decode a value, or return None if it is not printable. A value that was ``cut`` may end within a character."""
     try:
         text = value.decode(errors="ignore" if cut else "strict")
     except UnicodeDecodeError:
@@ -52,14 +52,14 @@ def failure_words(failure: Failure | pb.Failure) -> str:
 
 
 def target_words(service: str, handler: str, key: str | None) -> str:
-    """As `holdfast call` takes it. A key in a scope, which it can't call, is ``@scope/key``."""
+    """Format a target as `holdfast call` takes it. A key in a scope, which it can't call, is ``@scope/key``."""
     scope, name = split(key or "")
     key = f"@{scope}/{name}" if scope else key
     return f"{service}/{key}/{handler}" if key else f"{service}/{handler}"
 
 
 def time_words(milliseconds: int) -> str:
-    """A moment in UTC, to the millisecond. Whatever a clock or a handler came up with is shown somehow."""
+    """Format a time in UTC, to the millisecond. A time that is out of range is shown as a number."""
     try:
         moment = datetime.fromtimestamp(milliseconds / 1000, UTC)
     except (OverflowError, ValueError, OSError):
@@ -68,6 +68,6 @@ def time_words(milliseconds: int) -> str:
 
 
 def listed(names: Sequence[str]) -> str:
-    """The first few, and how many more."""
+    """Join the first few names, and add how many more there are."""
     shown = ", ".join(names[:LISTED_MAX])
     return shown if len(names) <= LISTED_MAX else f"{shown} and {len(names) - LISTED_MAX} more"

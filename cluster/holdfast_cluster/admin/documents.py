@@ -1,4 +1,4 @@
-"""Protobuf messages as JSON documents: for the command line and for the REST interface."""
+"""Converts protobuf messages to JSON documents, for both the command line and the REST interface."""
 
 from __future__ import annotations
 
@@ -17,52 +17,57 @@ DEPTH_MAX = 200
 
 
 def document_of(message: Message) -> dict[str, Any]:
-    """A protobuf message as JSON: names as in the .proto file, 64-bit numbers as numbers, bytes as their value."""
+    """Convert a message to JSON, with the field names of the .proto file, and bytes as `value_of` interprets them.
+
+    Unlike protobuf's own JSON mapping, this writes 64-bit integers as numbers. `rest.openapi` describes the result.
+    """
     return {
-        name: None if may_lack and not message.HasField(name) else said(getattr(message, name))
-        for name, may_lack, said in _fields(message.DESCRIPTOR)
+        name: None if is_optional and not message.HasField(name) else convert(getattr(message, name))
+        for name, is_optional, convert in _fields(message.DESCRIPTOR)
     }
 
 
 @lru_cache(maxsize=512)
 def _fields(descriptor: Any) -> list[tuple[str, bool, Callable[[Any], Any]]]:
-    """Name, whether it can be missing, and how its value is said. To ask the descriptors each time takes longer than
-    all the rest, and a page asks every few seconds."""
+    """Return each field's name, whether it can be absent, and the function that converts its value.
+
+    The result is cached, because inspecting the descriptors takes longer than the conversion, and the web UI polls.
+    """
     found: list[tuple[str, bool, Callable[[Any], Any]]] = []
     for field in descriptor.fields:
         if field.message_type is not None and field.message_type.GetOptions().map_entry:
             found.append((field.name, False, dict))
         elif field.is_repeated:
-            found.append((field.name, False, partial(_list, _said(field))))
+            found.append((field.name, False, partial(_convert_list, _converter(field))))
         else:
-            found.append((field.name, field.has_presence, _said(field)))
+            found.append((field.name, field.has_presence, _converter(field)))
     return found
 
 
-def _list(said: Callable[[Any], Any], values: Any) -> list[Any]:
-    return [said(value) for value in values]
+def _convert_list(convert: Callable[[Any], Any], values: Any) -> list[Any]:
+    return [convert(value) for value in values]
 
 
-def _said(field: Any) -> Callable[[Any], Any]:
+def _converter(field: Any) -> Callable[[Any], Any]:
     if field.message_type is not None:
         return document_of
     if field.enum_type is not None:
         return partial(enum_name, field.enum_type)
-    return value_of if field.type == field.TYPE_BYTES else _same
+    return value_of if field.type == field.TYPE_BYTES else _identity
 
 
-def _same(value: Any) -> Any:
+def _identity(value: Any) -> Any:
     return value
 
 
 def enum_name(descriptor: Any, number: int) -> str:
-    """Lower case, as options take it."""
+    """Return the name of an enum value in lower case, as the command line's options spell it."""
     known = descriptor.values_by_number.get(number)
     return str(number) if known is None else known.name.lower()
 
 
 def value_of(value: bytes) -> Any:
-    """What the bytes mean: JSON if they are, else text, else base64; None when there are none."""
+    """Interpret bytes as JSON if possible, else as text, else as base64. Return None for no bytes."""
     if not value:
         return None
     try:
@@ -72,7 +77,7 @@ def value_of(value: bytes) -> Any:
         if value.count(b"[") + value.count(b"{") <= DEPTH_MAX or not _is_too_deep(parsed):
             return parsed
     except (ValueError, RecursionError):
-        pass  # not JSON, and need not be
+        pass  # The value need not be JSON.
     try:
         return value.decode()
     except UnicodeDecodeError:

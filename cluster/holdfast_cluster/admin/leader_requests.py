@@ -1,13 +1,12 @@
-"""Administration on any node: what concerns one partition is done where its leader is, whichever node was asked.
+"""Forwards an admin request to the leader of the partition that it concerns, so that any node can serve it.
 
-The rpc travels as it is, and is tried again at the next leader when the first one vanished. Only what would be done
-twice then is not: the operator is told that it may have happened.
+The serialized rpc is forwarded unchanged. If the leader is lost, it is sent to the next one, unless it could then be
+applied twice: in that case the error states that it may have been applied.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
 
 import grpc
 
@@ -19,7 +18,7 @@ from holdfast_cluster.routing.router import Router
 from holdfast_log.types import LogError
 
 SECONDS_MAX = 30.0
-"""An endpoint may take its time to say what it runs, and a partition to find its next leader."""
+"""Long enough for an endpoint's discovery, and for the election of a new leader."""
 
 _STATUSES: dict[int, grpc.StatusCode] = {status.value[0]: status for status in grpc.StatusCode}
 _ERRORS: dict[grpc.StatusCode, type[AdminError]] = {
@@ -28,34 +27,30 @@ _ERRORS: dict[grpc.StatusCode, type[AdminError]] = {
 }
 
 UNKNOWN_METHOD = "this release does not know the method"
-"""How a node, of whatever release, begins its refusal of what came after it."""
-
-Work = Callable[[str, bytes], Awaitable[bytes]]
-"""Does what an rpc says, of a partition that this node leads. Raises AdminError."""
+"""The prefix of the error with which nodes of all releases refuse an unknown method. Nodes match it, so it is fixed."""
 
 
 class EarlierRelease(admin_error.Refused):
-    """The leader does not know the method."""
+    """The leader runs an earlier release, which does not have the method."""
 
     def __init__(self, partition: int) -> None:
         super().__init__(
-            f"not yet: the leader of partition {partition} runs an earlier release; this needs every node of the"
-            " cluster on the present one"
+            f"the leader of partition {partition} runs an earlier release; upgrade every node of the cluster first"
         )
 
 
 class NoLeader(Unavailable):
-    """Too few of the nodes that keep the partition reach each other."""
+    """A partition has no leader, because no majority of its replicas is connected."""
 
     def __init__(self, partition: int) -> None:
         super().__init__(
-            f"partition {partition} has no leader: most of the nodes that keep it have to reach each other; "
-            "`holdfast cluster status` says more"
+            f"partition {partition} has no leader: a majority of its replicas must be connected; "
+            "see `holdfast cluster status`"
         )
 
 
 def refused_there(refused: Refused) -> AdminError:
-    """The same error as if it had happened here."""
+    """Convert another node's refusal to the exception that the node raised."""
     status = _STATUSES.get(refused.code, grpc.StatusCode.UNAVAILABLE)
     error = _ERRORS.get(status, AdminError)(refused.message)
     error.status, error.http_status = status, refused.http_status
@@ -71,19 +66,19 @@ async def at_leader(
     repeatable: bool = True,
     seconds_max: float = SECONDS_MAX,
 ) -> bytes:
-    """Raises AdminError."""
-    asked = _Asked(router, repeatable)
-    asked.partition, asked.question = partition, Administer(method, request)
+    """Run a method on a partition's leader and return the serialized response. Raises AdminError."""
+    pending = _LeaderRequest(router, repeatable)
+    pending.partition, pending.question = partition, Administer(method, request)
     try:
         async with asyncio.timeout(seconds_max):
-            router.ask(asked)
-            answer = await asked.answer
+            router.ask(pending)
+            answer = await pending.answer
     except TimeoutError:
         if not router.is_led(partition):
             raise NoLeader(partition) from None
         raise Unavailable(f"the leader of partition {partition} did not answer within {seconds_max:g} s") from None
     finally:
-        asked.withdraw()
+        pending.withdraw()
     if isinstance(answer, Refused):
         if answer.message.startswith(UNKNOWN_METHOD):
             raise EarlierRelease(partition)
@@ -92,7 +87,7 @@ async def at_leader(
     return answer.response
 
 
-class _Asked(Request):
+class _LeaderRequest(Request):
     def __init__(self, router: Router, repeatable: bool) -> None:
         super().__init__()
         self.answer: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
@@ -107,6 +102,6 @@ class _Asked(Request):
         if self.answer.done():
             return
         if taken and not self._repeatable:
-            self.answer.set_exception(Unavailable(f"{error}; it may have been done all the same"))
+            self.answer.set_exception(Unavailable(f"{error}; the request may still have been applied"))
         else:
             self._router.ask_again(self)

@@ -1,4 +1,4 @@
-"""Limits as operators set them: rules in partition 0, which all nodes hear of."""
+"""Sets and removes operators' limit rules, which are stored in partition 0 and distributed to all nodes."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ DESCRIPTION_CHARACTERS_MAX = 1_000
 async def set_limit(
     partition: PartitionProcessor, rules: Callable[[], Mapping[str, LimitRule]], request: pb.SetLimitRequest
 ) -> pb.SetLimitResponse:
-    """``partition`` is the one that keeps what all nodes know, and ``rules`` are there. Raises AdminError."""
+    """Set or remove a rule. ``partition`` is partition 0, and ``rules`` returns its rules. Raises AdminError."""
     given = request.rule
     if not request.remove or given.pattern not in rules():  # Earlier releases stored patterns untrimmed.
         given.pattern = given.pattern.strip()
-    rule = None if request.remove else _read(given)
+    rule = None if request.remove else _parse_rule(given)
     expected = request.expected_version if request.HasField("expected_version") else None
     if request.remove and expected is None:
         try:
@@ -39,19 +39,19 @@ async def set_limit(
     reply = await ask(partition, lambda number: SetLimitRule(given.pattern, rule, number, expected))
     version = int(reply.detail or 0)
     if reply.outcome is Outcome.CONFLICT:
-        there = f"has version {version}" if version else "does not exist"
-        raise Refused(f"the rule for {given.pattern!r} {there}, not {expected}: it was changed meanwhile")
+        found = f"has version {version}" if version else "does not exist"
+        raise Refused(f"the rule for {given.pattern!r} {found}, not {expected}: it was changed meanwhile")
     if rule is None:
         if not version:
             raise NotFound(f"there is no rule for {given.pattern!r}")
         return pb.SetLimitResponse()
-    kept = rules().get(given.pattern, rule)  # which has the time of the log
+    stored = rules().get(given.pattern, rule)  # The stored rule has the log's timestamp.
     return pb.SetLimitResponse(
-        rule=rule_message(given.pattern, replace(rule, modified_ms=kept.modified_ms), version + 1)
+        rule=rule_message(given.pattern, replace(rule, modified_ms=stored.modified_ms), version + 1)
     )
 
 
-def _read(given: pb.LimitRule) -> LimitRule:
+def _parse_rule(given: pb.LimitRule) -> LimitRule:
     at_once = given.at_once if given.HasField("at_once") else None
     try:
         check_pattern(given.pattern)

@@ -1,12 +1,11 @@
-"""The admin's HTTP listener: probes, metrics, and behind them the REST interface.
+"""The handler of the admin port: probes and metrics, with the REST interface for all other paths.
 
 ::
 
-    GET /health   200 while the process is alive and its disk works: restart it otherwise
-    GET /ready    200 when it can serve every partition: send it no clients otherwise; the body says what is missing
+    GET /health   200 while the process is alive and its disk works; otherwise it should be restarted
+    GET /ready    200 if it can serve every partition; otherwise it should get no clients, and the body explains why
     GET /metrics  Prometheus text
     GET /version
-    …             what `rest` has
 """
 
 from __future__ import annotations
@@ -27,12 +26,12 @@ logger = logging.getLogger(__name__)
 
 LIMITS = HttpLimits(connections_max=256, configurable=False)
 PROBES = (b"/health", b"/ready")
-"""What whoever watches over the process may ask without a token."""
+"""The paths that a supervisor or load balancer may request without a token."""
 _PREFIX = re.compile(rb"^/v[2-5](?=/)")
 
 
 class Watched(Protocol):
-    """What a node of any role tells about itself."""
+    """The status that a node of any role reports about itself."""
 
     name: str
     cluster: str
@@ -41,10 +40,10 @@ class Watched(Protocol):
 
     @property
     def ingress_url(self) -> str | None:
-        """Where clients call services; None: nowhere."""
+        """The URL at which clients call services, or None if the node has no ingress."""
 
     def readiness(self) -> tuple[bool, dict[str, str]]:
-        """Whether it can do its work, and what it is to each partition or log."""
+        """Return whether the node is ready, and its role in each partition or log."""
 
     def readings(self) -> list[Reading]: ...
 
@@ -71,18 +70,18 @@ class Version(TypedDict):
     features: dict[str, bool]
 
 
-Further = Callable[[Request, Responder], bool]
-"""Answers what is asked of it, and says whether it knows the path."""
+Fallback = Callable[[Request, Responder], bool]
+"""Serves a request and returns True, or returns False if it has no route for the path."""
 
 
 class AdminHttp:
-    """The handler of the listener."""
+    """Handles the requests of the admin port."""
 
-    def __init__(self, node: Watched, rest: Further = lambda request, responder: False) -> None:
+    def __init__(self, node: Watched, rest: Fallback = lambda request, responder: False) -> None:
         self._node = node
         self._rest = rest
-        self._readers: list[Responder] = []  # of the metrics page that is being written
-        self._answers = {
+        self._readers: list[Responder] = []  # The requests that wait for the metrics page.
+        self._handlers = {
             b"/health": self._health,
             b"/ready": self._ready,
             b"/metrics": self._metrics,
@@ -91,16 +90,14 @@ class AdminHttp:
 
     def __call__(self, request: Request, responder: Responder) -> None:
         path = _PREFIX.sub(b"", request.target.partition(b"?")[0].removesuffix(b"/"))
-        answer = self._answers.get(path)
-        if answer is None:
+        handler = self._handlers.get(path)
+        if handler is None:
             if not self._rest(request, responder):
-                responder.refuse(
-                    404, f"there is nothing at {path.decode('latin-1')[:200]}; docs/admin-api.md lists what there is"
-                )
+                responder.refuse(404, f"there is no route {path.decode('latin-1')[:200]}; /openapi lists the routes")
         elif request.method not in (b"GET", b"HEAD"):
             responder.refuse(405, f"method {request.method.decode('latin-1')} is not allowed here, use GET")
         else:
-            answer(responder)
+            handler(responder)
 
     def _health(self, responder: Responder) -> None:
         node = self._node
@@ -118,25 +115,25 @@ class AdminHttp:
         responder.respond(200 if ready else 503, JSON_TYPE, json.dumps(body).encode())
 
     def _metrics(self, responder: Responder) -> None:
-        """Who asks while a page is being written gets the same."""
+        """Render the metrics in a worker thread. Requests that arrive meanwhile share the result."""
         self._readers.append(responder)
         if len(self._readers) == 1:
-            writing = asyncio.get_running_loop().run_in_executor(None, _metrics_page, self._node.readings())
-            writing.add_done_callback(self._written)
+            rendering = asyncio.get_running_loop().run_in_executor(None, _metrics_page, self._node.readings())
+            rendering.add_done_callback(self._on_metrics_rendered)
 
-    def _written(self, writing: asyncio.Future[tuple[bytes, bytes]]) -> None:
+    def _on_metrics_rendered(self, rendering: asyncio.Future[tuple[bytes, bytes]]) -> None:
         readers, self._readers = self._readers, []
-        error = writing.exception()
+        error = rendering.exception()
         if error is not None:
-            logger.error("the metrics can't be written", exc_info=error)
+            logger.error("rendering the metrics failed", exc_info=error)
         for responder in readers:
             if error is None:
-                responder.respond(200, *writing.result())
+                responder.respond(200, *rendering.result())
             else:
                 responder.refuse(500, "internal error; the node's log has the details")
 
     def _version(self, responder: Responder) -> None:
-        """With what clients of Restate's admin API look at first."""
+        """Report the release, and the supported API versions, which clients of Restate's admin API check first."""
         body: Version = {
             "version": release(),
             "node": self._node.name,
@@ -150,8 +147,7 @@ class AdminHttp:
 
 
 def _metrics_page(readings: list[Reading]) -> tuple[bytes, bytes]:
-    """Its type and itself. The library is imported by the first who asks: a node that starts has better things to
-    do."""
+    """Return the content type header and the page. The library is imported on first use, to speed up a node's start."""
     from holdfast_cluster.metrics.metrics import CONTENT_TYPE, page
 
     return f"content-type: {CONTENT_TYPE}\r\n".encode(), page(readings)
@@ -161,7 +157,7 @@ NO_LEADER = "without leader"
 
 
 def role(leads: bool, leader: str | None, *, recovered: bool = True) -> str:
-    """What a node is to a group, for people."""
+    """Describe a node's role in a Raft group."""
     if leads:
         return "leading"
     if leader and not recovered:

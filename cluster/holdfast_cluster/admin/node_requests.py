@@ -1,6 +1,6 @@
-"""Administration of what one node keeps, whoever leads it: a node asks another by name and waits for the answer.
+"""Admin requests to a specific node, about its own replicas or observations, regardless of leadership.
 
-The messages are those that ask a partition's leader (see `leader_requests`), on a channel of their own.
+They use the same messages as requests to a partition's leader (see `leader_requests`), on a separate channel.
 """
 
 from __future__ import annotations
@@ -34,11 +34,11 @@ from holdfast_partition_processor.leader.stalled import StalledInvocations
 logger = logging.getLogger(__name__)
 
 SECONDS_MAX = 25.0
-"""Less than whoever asked the asking node waits, so that he hears which node it was."""
+"""Shorter than the deadline of the original request, so that its error can name the node that did not respond."""
 
 
 class AdminNode(Protocol):
-    """The part of `Node` that is shown and steered."""
+    """The part of `Node` that admin operations use."""
 
     @property
     def name(self) -> str: ...
@@ -53,7 +53,7 @@ class AdminNode(Protocol):
     @property
     def catalog(self) -> Catalog: ...
     async def spread_catalog(self) -> None:
-        """Until other nodes have the same catalog, or can't be reached."""
+        """Wait until each other node has the same catalog or is found to be unreachable."""
 
     @property
     def router(self) -> Router: ...
@@ -74,55 +74,57 @@ class AdminNode(Protocol):
 
 
 class AdminNodes:
-    """Implements `LinkReceiver`."""
+    """Sends admin requests to other nodes, and serves theirs. Implements `LinkReceiver`."""
 
     def __init__(self, links: Links, administration: Administration) -> None:
-        """``administration`` does what others ask of this node."""
+        """``administration`` runs the requests that other nodes send to this one."""
         self._links = links
         self._administration = administration
         self._numbers = itertools.count(1)
-        self._asked: dict[int, tuple[str, asyncio.Future[Answer]]] = {}
+        self._pending: dict[int, tuple[str, asyncio.Future[Answer]]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         links.listen(Channel.ADMINISTRATION, self)
 
     async def ask(self, node: str, partition: int, method: str, request: bytes) -> bytes:
-        """Raises AdminError."""
+        """Run a method on another node and return the serialized response. Raises AdminError."""
         number = next(self._numbers)
         answer: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
-        self._asked[number] = node, answer
+        self._pending[number] = node, answer
         try:
             if not self._send(node, Asked(number, partition, Administer(method, request))):
                 raise Unavailable(f"{node} can't be reached")
             async with asyncio.timeout(SECONDS_MAX):
-                said = await answer
+                received = await answer
         except TimeoutError:
-            raise Unavailable(f"{node} did not answer within {SECONDS_MAX:g} s; it may be done all the same") from None
+            raise Unavailable(
+                f"{node} did not answer within {SECONDS_MAX:g} s; it may still apply the request"
+            ) from None
         finally:
-            del self._asked[number]
-        if isinstance(said, Refused):
-            raise refused_there(said)
-        assert isinstance(said, Administered), said
-        return said.response
+            del self._pending[number]
+        if isinstance(received, Refused):
+            raise refused_there(received)
+        assert isinstance(received, Administered), received
+        return received.response
 
     # ------------------------------------------------------------ LinkReceiver
 
     def on_connected(self, node: str) -> None:
-        """Nobody waits for it."""
+        """Do nothing, because requests fail instead of waiting for a connection."""
 
     def on_disconnected(self, node: str) -> None:
-        for there, answer in self._asked.values():
-            if there == node and not answer.done():
-                answer.set_exception(Unavailable(f"{node} has gone; it may be done all the same"))
+        for target, answer in self._pending.values():
+            if target == node and not answer.done():
+                answer.set_exception(Unavailable(f"{node} has disconnected; the request may still have been applied"))
 
     def on_messages(self, node: str, payloads: Sequence[bytes]) -> None:
         for payload in payloads:
             try:
                 message = decode(payload)
             except msgspec.ValidationError as error:
-                logger.warning("node %s asks what this release does not know: %s", node, error)
+                logger.warning("node %s sent a message that this release does not support: %s", node, error)
                 continue
-            if isinstance(message, Answered) and message.number in self._asked:
-                _, answer = self._asked[message.number]
+            if isinstance(message, Answered) and message.number in self._pending:
+                _, answer = self._pending[message.number]
                 if not answer.done():
                     answer.set_result(message.answer)
             elif isinstance(message, Asked) and isinstance(message.question, Administer):
@@ -137,8 +139,8 @@ class AdminNodes:
         except AdminError as error:
             answer = Refused(error.status.value[0], error.message)
         except Exception:
-            logger.exception("%s, which node %s asked for, failed", question.method, node)
-            answer = Refused(grpc.StatusCode.INTERNAL.value[0], "it failed; the node's log has the details")
+            logger.exception("%s, requested by node %s, failed", question.method, node)
+            answer = Refused(grpc.StatusCode.INTERNAL.value[0], "internal error; the node's log has the details")
         self._send(node, Answered(number, answer))
 
     def _send(self, node: str, message: Asked | Answered) -> bool:
@@ -151,8 +153,11 @@ ANSWER_SECONDS_MAX = 2.0
 async def ask_others(
     node: AdminNode, others: AdminNodes | None, method: str, request: bytes = b""
 ) -> dict[str, bytes | None]:
-    """What each node knows for itself, by name. None: it is silent, or a release that does not know the question.
-    ``others``: None on a cluster of one."""
+    """Run a method on all other nodes, and return their responses by node name.
+
+    The response is None for a node that does not respond or does not have the method. ``others`` is None in a cluster
+    of one node.
+    """
     if others is None or node.metadata is None:
         return {}
     rows = [row for row in node.metadata.view.nodes.values() if row.name != node.name]

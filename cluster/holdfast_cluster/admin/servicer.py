@@ -22,7 +22,13 @@ from msgspec.structs import replace
 from holdfast_cluster.admin import audit
 from holdfast_cluster.admin.cluster.findings import trouble_findings
 from holdfast_cluster.admin.cluster.maintenance import ReplicaUpkeep
-from holdfast_cluster.admin.cluster.membership import TROUBLES_OF_NODE, ClusterAdmin, cluster_troubles, troubles_here
+from holdfast_cluster.admin.cluster.membership import (
+    RUNNING_COUNTED_MAX,
+    TROUBLES_OF_NODE,
+    ClusterAdmin,
+    cluster_troubles,
+    troubles_here,
+)
 from holdfast_cluster.admin.deployments.registry import COUNT_INVOCATIONS, DeploymentAdmin, answer_count
 from holdfast_cluster.admin.deployments.view import (
     add_endpoint_states,
@@ -40,8 +46,8 @@ from holdfast_cluster.admin.invocations.steering import (
     restart,
     resume,
     steer,
+    steer_batch,
     steer_many,
-    steer_together,
 )
 from holdfast_cluster.admin.invocations.view import invocation_detail
 from holdfast_cluster.admin.leader_requests import SECONDS_MAX, UNKNOWN_METHOD, NoLeader, at_leader
@@ -75,15 +81,14 @@ from holdfast_proto.identifiers import MalformedIdentifier, decode_invocation_id
 logger = logging.getLogger(__name__)
 
 HISTORY_OF_NODE = "HistoryOfNode"
-STEER_TOGETHER = "SteerTogether"
-UNSEEN_SECONDS = 3.0
+STEER_BATCH = "SteerTogether"
+REMOTE_CHANGE_SECONDS = 3.0
+"""How often the change mark advances on a node that does not host every partition."""
 
-ENTRIES_AT_ONCE = 100
-"""A longer journal is put into words beside the event loop."""
-RUNNING_COUNTED_MAX = 100_000
-"""A status answer counts no further."""
+INLINE_ENTRIES_MAX = 100
+"""A longer journal is formatted in a worker thread."""
 ELECTION_SECONDS_MAX = 5.0
-"""It takes one or two. When there is no leader after that, this is why an invocation does not get on."""
+"""How long an operation with a local fallback waits for a leader. An election takes one or two seconds."""
 
 _OUTCOMES = {
     RegistrationOutcome.CREATED: pb.RegisterDeploymentResponse.CREATED,
@@ -119,11 +124,11 @@ def _of_partition(
     return self.cluster.check_partition(request.partition)
 
 
-def _first_listed(self: AdminServicer, request: pb.ListInvocationsRequest) -> int:
+def _of_invocation_page(self: AdminServicer, request: pb.ListInvocationsRequest) -> int:
     return first_partition(request, self._node.router.partitions)
 
 
-def _first_with_state(self: AdminServicer, request: pb.ListStateRequest) -> int:
+def _of_state_page(self: AdminServicer, request: pb.ListStateRequest) -> int:
     return self._state.first_partition(request)
 
 
@@ -149,21 +154,21 @@ class AdminServicer:
         node.attention.sources = self._sources.states
         self._schedules = ScheduleAdmin(node.processors, node.router.partitions, lambda: node.catalog)
         node.router.administration = self.administration
-        self._fresh_ids = IdGenerator(lambda: time.time_ns() // 1_000_000)
+        self._new_id = IdGenerator(lambda: time.time_ns() // 1_000_000)
         self.between_nodes: dict[str, Callable[[bytes], Awaitable[bytes]]] = {
             COUNT_INVOCATIONS: partial(answer_count, node.processors, node.invokers),
-            TROUBLES_OF_NODE: self._troubles_here,
-            HISTORY_OF_NODE: self._history_here,
-            STEER_TOGETHER: self._steered_together,
+            TROUBLES_OF_NODE: self._serve_troubles,
+            HISTORY_OF_NODE: self._serve_history,
+            STEER_BATCH: self._serve_steer_batch,
         }
-        """What the leader of a partition is asked beside the rpcs."""
+        """Handlers of the internal methods that nodes call on each other, in addition to the rpcs."""
         self.query: Callable[[pb.QueryRequest], Awaitable[pb.QueryResponse]] = _no_queries
 
     # ------------------------------------------------------------ deployments and services
 
     @operation(OPERATE, leader_of=_catalog)
     async def RegisterDeployment(self, request: pb.RegisterDeploymentRequest) -> pb.RegisterDeploymentResponse:
-        done = await self._node.deployment_admin.register(
+        registration = await self._node.deployment_admin.register(
             request.address.strip(),
             force=request.force,
             breaking=request.breaking,
@@ -171,42 +176,42 @@ class AdminServicer:
             metadata=request.metadata,
             http=_http(request) if request.HasField("http") else None,
         )
-        return self._registered(done)
+        return self._registered(registration)
 
     @operation(OPERATE, leader_of=_catalog)
     async def MoveDeployment(self, request: pb.MoveDeploymentRequest) -> pb.RegisterDeploymentResponse:
         admin = self._node.deployment_admin
-        done = await admin.move(
+        registration = await admin.move(
             request.id,
             request.address.strip(),
             force=request.force,
             dry_run=request.dry_run,
-            change_http=lambda http: _http_changed(http, request),
+            change_http=lambda http: _updated_http(http, request),
         )
-        return self._registered(done)
+        return self._registered(registration)
 
-    def _registered(self, done: Registration) -> pb.RegisterDeploymentResponse:
+    def _registered(self, registration: Registration) -> pb.RegisterDeploymentResponse:
         catalog = self._node.catalog
         return pb.RegisterDeploymentResponse(
-            outcome=_OUTCOMES[done.outcome],
-            deployment=deployment_message(catalog, done.deployment),
-            notes=done.notes,
-            offered=offered(catalog, done.deployment),
+            outcome=_OUTCOMES[registration.outcome],
+            deployment=deployment_message(catalog, registration.deployment),
+            notes=registration.notes,
+            offered=offered(catalog, registration.deployment),
         )
 
     @operation(READ, leader_of=_catalog)
     async def ListDeployments(self, request: pb.ListDeploymentsRequest) -> pb.ListDeploymentsResponse:
         catalog = self._node.catalog
         oldest_first = sorted(catalog.deployments.values(), key=lambda item: (item.created_at_ms, item.id))
-        answer = pb.ListDeploymentsResponse(deployments=[deployment_message(catalog, item) for item in oldest_first])
+        response = pb.ListDeploymentsResponse(deployments=[deployment_message(catalog, item) for item in oldest_first])
         if request.count_invocations:
             for item, pinned in zip(
-                answer.deployments, await self._node.deployment_admin.count(oldest_first), strict=True
+                response.deployments, await self._node.deployment_admin.count(oldest_first), strict=True
             ):
                 item.pinned_invocations = pinned
                 item.drained = not pinned and not any(service.latest for service in item.services)
-        await add_endpoint_states(self._node.endpoints, catalog, answer.deployments)
-        return answer
+        await add_endpoint_states(self._node.endpoints, catalog, response.deployments)
+        return response
 
     @operation(READ, leader_of=_catalog)
     async def GetDeployment(self, request: pb.GetDeploymentRequest) -> pb.Deployment:
@@ -222,13 +227,13 @@ class AdminServicer:
     @operation(READ, leader_of=_catalog)
     async def ListServices(self, request: pb.ListServicesRequest) -> pb.ListServicesResponse:
         catalog = self._node.catalog
-        answer = pb.ListServicesResponse(
+        response = pb.ListServicesResponse(
             services=[service_message(catalog, item) for item in catalog.services.values()]
         )
         troubles = (await self._troubles()).troubles
-        for service in answer.services:
+        for service in response.services:
             service.troubles.extend(each for each in troubles if each.service == service.manifest.name)
-        return answer
+        return response
 
     @operation(READ, leader_of=_catalog)
     async def GetService(self, request: pb.GetServiceRequest) -> pb.Service:
@@ -241,9 +246,9 @@ class AdminServicer:
 
     # ------------------------------------------------------------ invocations
 
-    @operation(READ, leader_of=_first_listed)
+    @operation(READ, leader_of=_of_invocation_page)
     async def ListInvocations(self, request: pb.ListInvocationsRequest) -> pb.ListInvocationsResponse:
-        partitions = await self._up_to_date()
+        partitions = await self._confirmed_partitions()
         return await list_invocations(partitions, self._node.router.partitions, request, self._node.invokers)
 
     @operation(READ, leader_of=_of_invocation)
@@ -252,24 +257,24 @@ class AdminServicer:
         row = _row(partition.storage, invocation_id, request.id)
         invoker = self._node.invokers.get(partition.partition)
         attempt = None if invoker is None else invoker.attempt(invocation_id)
-        told = None if attempt is None else attempt.awaited
-        if row.journal_length <= ENTRIES_AT_ONCE:
-            return invocation_detail(partition.storage, partition.partition, row, request, told, attempt)
+        reported = None if attempt is None else attempt.awaited
+        if row.journal_length <= INLINE_ENTRIES_MAX:
+            return invocation_detail(partition.storage, partition.partition, row, request, reported, attempt)
         view = await partition.view()
         return await read_in_thread(
-            view, lambda: invocation_detail(view, partition.partition, row, request, told, attempt)
+            view, lambda: invocation_detail(view, partition.partition, row, request, reported, attempt)
         )
 
     @operation(READ, leader_of=_of_invocation)
     async def GetStream(self, request: pb.GetStreamRequest) -> pb.StreamPage:
         invocation_id, partition = self._locate(request.id)
         row = _row(partition.storage, invocation_id, request.id)
-        parts, following = read_stream(partition.storage, invocation_id, request.offset, STREAM_PAGE_BYTES)
-        page = pb.StreamPage(next=following)
+        parts, next_offset = read_stream(partition.storage, invocation_id, request.offset, STREAM_PAGE_BYTES)
+        page = pb.StreamPage(next=next_offset)
         for part in parts:
             page.parts.add(offset=part.offset, index=part.index, items=part.values)
-        is_all = row.stream is None or row.stream.purged or following >= row.stream.next
-        page.ended = row.status is Status.COMPLETED and is_all
+        is_exhausted = row.stream is None or row.stream.purged or next_offset >= row.stream.next
+        page.ended = row.status is Status.COMPLETED and is_exhausted
         return page
 
     @operation(READ, leader_of=_of_invocation, local_fallback=True, rest="GET /invocations/{invocation=id}/why")
@@ -309,7 +314,7 @@ class AdminServicer:
     async def RestartInvocation(self, request: pb.RestartInvocationRequest) -> pb.RestartInvocationResponse:
         invocation_id, partition = self._locate(request.id)
         row = _row(partition.storage, invocation_id, request.id)
-        return await restart(partition, partition.storage, self._node.catalog, row, self._fresh_ids(), request)
+        return await restart(partition, partition.storage, self._node.catalog, row, self._new_id(), request)
 
     @operation(OPERATE, audit=Audit.PER_ITEM)
     async def SteerInvocations(self, request: pb.SteerInvocationsRequest, caller: str) -> pb.SteerInvocationsResponse:
@@ -317,30 +322,29 @@ class AdminServicer:
             request,
             lambda method, one: self.execute(OPERATIONS[method], one, caller),
             lambda each: self._node.router.partition_of(_decode_id(each)),
-            self._steer_together,
+            self._steer_batch,
             partial(audit.record, caller),
         )
 
-    async def _steer_together(self, partition: int, request: pb.SteerInvocationsRequest) -> pb.SteerInvocationsResponse:
-        """Those of one partition, where it has its leader. Raises AdminError."""
+    async def _steer_batch(self, partition: int, request: pb.SteerInvocationsRequest) -> pb.SteerInvocationsResponse:
+        """Run a bulk request for the invocations of one partition on that partition's leader. Raises AdminError."""
         if self._node.router.alone:
-            return await steer_together(self._node.processors[partition], self._node.invokers.get(partition), request)
-        asked = request.SerializeToString()
-        answer = await at_leader(self._node.router, partition, STEER_TOGETHER, asked)
-        return pb.SteerInvocationsResponse.FromString(answer)
+            return await steer_batch(self._node.processors[partition], self._node.invokers.get(partition), request)
+        response = await at_leader(self._node.router, partition, STEER_BATCH, request.SerializeToString())
+        return pb.SteerInvocationsResponse.FromString(response)
 
-    async def _steered_together(self, request: bytes) -> bytes:
-        asked = pb.SteerInvocationsRequest.FromString(request)
-        _, partition = self._locate(asked.ids[0])
+    async def _serve_steer_batch(self, request: bytes) -> bytes:
+        batch = pb.SteerInvocationsRequest.FromString(request)
+        _, partition = self._locate(batch.ids[0])
         invoker = self._node.invokers.get(partition.partition)
-        return (await steer_together(partition, invoker, asked)).SerializeToString()
+        return (await steer_batch(partition, invoker, batch)).SerializeToString()
 
     # ------------------------------------------------------------ state
 
-    @operation(READ, leader_of=_first_with_state)
+    @operation(READ, leader_of=_of_state_page)
     async def ListState(self, request: pb.ListStateRequest) -> pb.ListStateResponse:
         _check_filter(request, "key")
-        partitions = await self._up_to_date()
+        partitions = await self._confirmed_partitions()
         return StateAdmin(partitions, self._node.router.partitions).list_state(self._node.catalog, request)
 
     @operation(ADMINISTER, leader_of=_of_key)
@@ -428,16 +432,16 @@ class AdminServicer:
     async def GetStatus(self, request: pb.GetStatusRequest) -> pb.StatusResponse:
         node = self._node
         if request.with_findings:
-            troubled, findings = await asyncio.gather(self._troubles(), self.cluster.problems())
+            problems, findings = await asyncio.gather(self._troubles(), self.cluster.problems())
         else:
-            troubled, findings = await self._troubles(), []
+            problems, findings = await self._troubles(), []
         return pb.StatusResponse(
             version=release(),
             node=node.name,
             cluster=node.cluster,
             partitions=[_partition_status(number, found) for number, found in sorted(node.processors.items())],
             started_at_ms=node.started_at_ms,
-            troubles=troubled.troubles,
+            troubles=problems.troubles,
             findings=findings,
         )
 
@@ -453,8 +457,8 @@ class AdminServicer:
 
     @operation(READ)
     async def GetClusterStatus(self, request: pb.GetClusterStatusRequest) -> pb.ClusterStatus:
-        status, troubled = await asyncio.gather(self.cluster.status(), self._troubles())
-        status.findings.extend(trouble_findings(troubled.troubles))
+        status, problems = await asyncio.gather(self.cluster.status(), self._troubles())
+        status.findings.extend(trouble_findings(problems.troubles))
         status.findings.sort(key=lambda finding: -finding.severity)
         return status
 
@@ -562,39 +566,41 @@ class AdminServicer:
     # ------------------------------------------------------------ queries of the web UI, and helpers
 
     async def history(self, minutes: int) -> tuple[int, list[Point], dict[str, Point]]:
-        """How invocations went, in the whole cluster: see `merged`. Raises InvalidRequest."""
+        """Return the merged invocation history of all nodes; see `merged`. Raises InvalidRequest."""
         if minutes not in RINGS:
-            raise InvalidRequest(f"minutes: {minutes}; what is remembered are the last {', '.join(map(str, RINGS))}")
-        heard = await ask_others(self._node, self._node.upkeep.others, HISTORY_OF_NODE, str(minutes).encode())
-        encoded = [self._node.history.encoded(minutes), *(each for each in heard.values() if each is not None)]
+            raise InvalidRequest(f"minutes must be one of {', '.join(map(str, RINGS))}, got {minutes}")
+        responses = await ask_others(self._node, self._node.upkeep.others, HISTORY_OF_NODE, str(minutes).encode())
+        encoded = [self._node.history.encoded(minutes), *(each for each in responses.values() if each is not None)]
         return merged(minutes, encoded, time.time())
 
-    async def _history_here(self, request: bytes) -> bytes:
+    async def _serve_history(self, request: bytes) -> bytes:
         return self._node.history.encoded(int(request))
 
     def change_mark(self) -> str:
-        """Another one whenever something has changed in the cluster, as far as this node hears of it. If it keeps only
-        some of the partitions, now and then without a reason."""
+        """Return a string that changes whenever this node observes a change in the cluster.
+
+        A node that hosts only some of the partitions can't observe the others, so its mark also changes periodically.
+        """
         processors, router, metadata = self._node.processors, self._node.router, self._node.metadata
         parts = [f"{number}.{each.applied_index}" for number, each in processors.items()]
-        unseen = int(time.time() // UNSEEN_SECONDS) if len(processors) < router.partitions else 0
+        unseen = int(time.time() // REMOTE_CHANGE_SECONDS) if len(processors) < router.partitions else 0
         led = sum(map(router.is_led, range(router.partitions)))
         alive = 0 if metadata is None else sum(row.alive for row in metadata.view.nodes.values())
         return "-".join((*parts, f"{led}.{alive}.{unseen}"))
 
-    async def _troubles_here(self, _: bytes) -> bytes:
+    async def _serve_troubles(self, _: bytes) -> bytes:
         return troubles_here(self._node).SerializeToString()
 
-    async def _up_to_date(self) -> dict[int, PartitionProcessor]:
-        """The partitions that are here, as far as they are known to lack nothing that was acknowledged."""
-        loop, asked = asyncio.get_running_loop(), {}
+    async def _confirmed_partitions(self) -> dict[int, PartitionProcessor]:
+        """Return the local partitions that are confirmed to contain everything that has been acknowledged."""
+        loop, pending = asyncio.get_running_loop(), {}
         for number, processor in self._node.processors.items():
-            asked[number] = loop.create_future()
+            pending[number] = loop.create_future()
             try:
-                processor.confirm(partial(_resolve, asked[number]))
+                processor.confirm(partial(_resolve, pending[number]))
             except LogError as error:
-                _resolve(asked[number], error)
-        return {number: self._node.processors[number] for number, future in asked.items() if await future is None}
+                _resolve(pending[number], error)
+        return {number: self._node.processors[number] for number, future in pending.items() if await future is None}
 
     def _locate(self, text: str) -> tuple[bytes, PartitionProcessor]:
         invocation_id = _decode_id(text)
@@ -652,8 +658,8 @@ def _partition_status(number: int, processor: PartitionProcessor) -> pb.Partitio
     )
 
 
-def _http_changed(http: HttpEndpoint | None, request: pb.MoveDeploymentRequest) -> HttpEndpoint | None:
-    """As it was, with what ``request`` says in its place. Raises InvalidRequest."""
+def _updated_http(http: HttpEndpoint | None, request: pb.MoveDeploymentRequest) -> HttpEndpoint | None:
+    """Return the HTTP options with the request's changes applied. Raises InvalidRequest."""
     changes: dict[str, Any] = {
         name: getattr(request, name) for name in ("http_1", "assume_role") if request.HasField(name)
     }
@@ -661,7 +667,7 @@ def _http_changed(http: HttpEndpoint | None, request: pb.MoveDeploymentRequest) 
         changes["headers"] = tuple(sorted(request.headers.values.items()))
     if http is None and not is_http(request.address):
         if any(changes.values()):
-            raise InvalidRequest("only requests to an endpoint over HTTP have headers, a version of HTTP or a role")
+            raise InvalidRequest("headers, the HTTP version and a role apply only to an endpoint over HTTP")
         return None
     return replace(http or HttpEndpoint(), **changes)
 

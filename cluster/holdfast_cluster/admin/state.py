@@ -1,8 +1,8 @@
-"""Reading and editing the state of virtual objects and workflows.
+"""Reads and edits the state of virtual objects and workflows.
 
-One answer is bounded in entries and in bytes; the page token names what comes next. A list of all keys shows the names
-of their state and no values. An edit is a command like any other: all of it is applied at once, in order with
-everything else that happens to the key. A handler that runs at that moment has its state already and goes on with it.
+A response is limited in entries and in bytes, and its page token marks where the next one starts. A list of all keys
+has the names of their state, but no values. An edit is an ordinary command: it is applied atomically, in order with all
+other changes to the key. A handler that is running at that time continues with the state that it already has.
 """
 
 from __future__ import annotations
@@ -25,18 +25,18 @@ from holdfast_partition_processor.model.scope import split
 from holdfast_partition_processor.model.tables import TableReader
 from holdfast_proto import admin_pb2
 
-ANSWER_BYTES_MAX = 2 * 1024 * 1024
-"""Values per answer; the default limit of gRPC clients is 4 MiB. One value that is larger comes alone."""
+RESPONSE_BYTES_MAX = 2 * 1024 * 1024
+"""Limit on the values in one response; gRPC clients accept 4 MiB by default. A larger value gets its own page."""
 NAMES_PER_KEY_MAX = 20
-"""In the list of all keys."""
+"""Limit on the state names shown for each key in a list of all keys."""
 VALUE_BYTES_MAX = 32 * 1024 * 1024
-"""As for a value that a handler sets: that of a frame."""
+"""The size of a frame, which also limits the values that handlers set."""
 EDITS_MAX = 1_000
 
 
 class StateAdmin:
     def __init__(self, processors: Mapping[int, PartitionProcessor], count: int) -> None:
-        """``count`` is the number of partitions of the cluster; those in ``processors`` are here."""
+        """``count`` is the cluster's number of partitions, and ``processors`` has those on this node."""
         self._processors = processors
         self._count = count
 
@@ -44,23 +44,25 @@ class StateAdmin:
         return partition_of(partition_key_of(service, key), self._count)
 
     def first_partition(self, request: admin_pb2.ListStateRequest) -> int:
-        """Where the answer begins. Raises InvalidRequest."""
+        """Return the partition in which the requested page starts. Raises InvalidRequest."""
         if request.key:
             return self.partition_of(request.service, request.key)
         return min(_decode_token(request.page_token)[0], self._count - 1)
 
     def list_state(self, catalog: Catalog, request: admin_pb2.ListStateRequest) -> admin_pb2.ListStateResponse:
-        """Raises InvalidRequest, and NotFound or Refused for a service that can't have state and has none either."""
+        """Return a page of state. Raises InvalidRequest; NotFound or Refused if there is none and the service can't
+        have any.
+        """
         if not request.service:
             raise InvalidRequest("service is empty; state is listed by service")
         size = page_size(request.page_size)
-        answer = self._of_key(request, size) if request.key else self._all_keys(request, size)
-        if not answer.objects and not request.page_token:
+        response = self._list_one_key(request, size) if request.key else self._list_all_keys(request, size)
+        if not response.objects and not request.page_token:
             _check_keyed(catalog, request.service)
-        return answer
+        return response
 
     async def edit_state(self, catalog: Catalog, request: admin_pb2.EditStateRequest) -> None:
-        """Raises InvalidRequest, NotFound, Refused, NoRoom, Unavailable."""
+        """Apply an edit. Raises InvalidRequest, NotFound, Refused, NoRoom, Unavailable."""
         _check_keyed(catalog, request.service)
         _check_edit(request)
         if request.version:
@@ -71,53 +73,55 @@ class StateAdmin:
                     f"{found}, not {request.version[:40]}; read it again"
                 )
         changes = tuple((entry.name.encode(), entry.value) for entry in request.set)
-        gone = tuple(name.encode() for name in request.clear)
+        cleared = tuple(name.encode() for name in request.clear)
         await ask(
             self._partition(request.service, request.key),
-            lambda number: EditState(request.service, request.key, changes, gone, request.replace, number),
+            lambda number: EditState(request.service, request.key, changes, cleared, request.replace, number),
         )
 
     def _partition(self, service: str, key: str) -> PartitionProcessor:
         return self._processors[self.partition_of(service, key)]
 
-    def _of_key(self, request: admin_pb2.ListStateRequest, size: int) -> admin_pb2.ListStateResponse:
+    def _list_one_key(self, request: admin_pb2.ListStateRequest, size: int) -> admin_pb2.ListStateResponse:
         storage = self._partition(request.service, request.key).storage
-        shown = admin_pb2.ObjectState(key=request.key)
+        state = admin_pb2.ObjectState(key=request.key)
         if not request.page_token:
-            shown.version = state_version(storage, request.service, request.key)
-        left = ANSWER_BYTES_MAX
+            state.version = state_version(storage, request.service, request.key)
+        bytes_left = RESPONSE_BYTES_MAX
         _, start = _decode_token(request.page_token)
         for name, row in storage.scan(t.STATE, t.object_group(request.service, request.key), start, size + 1):
             value = t.state_value(row) or b""
-            if len(shown.entries) == size or (shown.entries and len(value) > left):
-                return admin_pb2.ListStateResponse(objects=[shown], next_page_token=_token(0, name))
-            left -= len(value)
-            shown.entries.add(name=_text(name), value=value)
-        return admin_pb2.ListStateResponse(objects=[shown] if shown.entries else [])
+            if len(state.entries) == size or (state.entries and len(value) > bytes_left):
+                return admin_pb2.ListStateResponse(objects=[state], next_page_token=_token(0, name))
+            bytes_left -= len(value)
+            state.entries.add(name=_text(name), value=value)
+        return admin_pb2.ListStateResponse(objects=[state] if state.entries else [])
 
-    def _all_keys(self, request: admin_pb2.ListStateRequest, size: int) -> admin_pb2.ListStateResponse:
-        answer = admin_pb2.ListStateResponse()
+    def _list_all_keys(self, request: admin_pb2.ListStateRequest, size: int) -> admin_pb2.ListStateResponse:
+        response = admin_pb2.ListStateResponse()
         prefix = t.service_prefix(request.service)
         first, start = _decode_token(request.page_token)
         for partition in range(first, self._count):
             if partition not in self._processors:
-                answer.next_page_token = _token(partition, b"")
-                return answer
+                response.next_page_token = _token(partition, b"")
+                return response
             storage = self._processors[partition].storage
             for group in storage.scan_groups(t.STATE, prefix, start):
-                if len(answer.objects) == size:
-                    answer.next_page_token = _token(partition, group)
-                    return answer
+                if len(response.objects) == size:
+                    response.next_page_token = _token(partition, group)
+                    return response
                 names = [name for name, _ in storage.scan(t.STATE, group, limit=NAMES_PER_KEY_MAX)]
                 entries = [admin_pb2.StateEntry(name=_text(name)) for name in names]
-                answer.objects.add(key=t.key_of_group(request.service, group), entries=entries)
+                response.objects.add(key=t.key_of_group(request.service, group), entries=entries)
             start = b""
-        return answer
+        return response
 
 
 def state_version(storage: TableReader, service: str, key: str) -> str:
-    """Changes with each name and value. What a running handler is about to store is not in it, as it is not in any
-    other view of the state. Restate's command line computes it by itself, so it has to be made like this."""
+    """Return a hash of all names and values of a key's state, without the pending writes of a running handler.
+
+    Restate's command line computes the same hash, so the algorithm is fixed.
+    """
     digest = hashlib.sha256()
     for number, (name, row) in enumerate(storage.scan(t.STATE, t.object_group(service, key))):
         digest.update(b"%b\x01%b\x02%b\x03" % (number.to_bytes(8, "big"), name, t.state_value(row) or b""))
@@ -137,7 +141,8 @@ def _check_keyed(catalog: Catalog, service: str) -> None:
 def _check_edit(request: admin_pb2.EditStateRequest) -> None:
     if not request.key:
         raise InvalidRequest("key is empty; state is edited one key at a time")
-    if request.set and (key_bytes := len(split(request.key)[1].encode())) > KEY_BYTES_MAX:  # no call could read it
+    # No call could read that state.
+    if request.set and (key_bytes := len(split(request.key)[1].encode())) > KEY_BYTES_MAX:
         raise InvalidRequest(f"key has {key_bytes:,} bytes, the limit is {KEY_BYTES_MAX:,}")
     edits = len(request.set) + len(request.clear)
     if edits > EDITS_MAX:
@@ -151,9 +156,9 @@ def _check_edit(request: admin_pb2.EditStateRequest) -> None:
             raise InvalidRequest(
                 f"state name {name[:40]!r} has {size:,} bytes, allowed are 1 to {STATE_KEY_BYTES_MAX:,}"
             )
-    twice = {name for name in names if names.count(name) > 1 or name in request.clear} if len(names) else set()
-    if twice:
-        raise InvalidRequest(f"state {min(twice)!r} is named twice in set and clear")
+    duplicates = {name for name in names if names.count(name) > 1 or name in request.clear} if len(names) else set()
+    if duplicates:
+        raise InvalidRequest(f"state {min(duplicates)!r} is named twice in set and clear")
     for entry in request.set:
         if len(entry.value) > VALUE_BYTES_MAX:
             raise InvalidRequest(
@@ -162,7 +167,7 @@ def _check_edit(request: admin_pb2.EditStateRequest) -> None:
 
 
 def _text(name: bytes) -> str:
-    """SDKs name state by strings, but the protocol has bytes."""
+    """Decode a state name. SDKs use strings, but the protocol allows any bytes."""
     return name.decode(errors="backslashreplace")
 
 
@@ -171,7 +176,7 @@ def _token(partition: int, start: bytes) -> str:
 
 
 def _decode_token(token: str) -> tuple[int, bytes]:
-    """Partition and where to go on. Raises InvalidRequest."""
+    """Return the partition and the position at which a page starts. Raises InvalidRequest."""
     if not token:
         return 0, b""
     try:
@@ -179,5 +184,5 @@ def _decode_token(token: str) -> tuple[int, bytes]:
     except (binascii.Error, ValueError):
         raw = b""
     if len(raw) < 2:
-        raise InvalidRequest(f"page_token {token[:40]!r} is not one that ListState gave")
+        raise InvalidRequest(f"page_token {token[:40]!r} was not returned by ListState")
     return int.from_bytes(raw[:2], "big"), raw[2:]

@@ -98,7 +98,7 @@ async def list_invocations(
     offset: Annotated[int, Query("The number of rows to skip.", OFFSET_MAX)] = 0,
 ) -> Reply[Rows]:
     """Return the rows of sys_invocation that match the filter, by default the newest first."""
-    where = _filter(request, but=_PRESENTATION).where_clause()
+    where = _filter(request, ignored=_PRESENTATION).where_clause()
     if not re.fullmatch(r"[a-z_]+(,[a-z_]+)*", columns):
         raise InvalidRequest(f"columns={columns[:80]}: expected a comma-separated list of columns of sys_invocation")
     term = _SORTS.get(sort.removeprefix("-"))
@@ -117,10 +117,12 @@ async def count_invocations(request: RestRequest) -> Reply[Rows]:
     return await query_reply(request, statement)
 
 
-def _filter(request: RestRequest, but: tuple[str, ...] = ()) -> InvocationFilter:
-    """Parse all query parameters except those named in ``but``. Raises InvalidRequest."""
+def _filter(request: RestRequest, ignored: tuple[str, ...] = ()) -> InvocationFilter:
+    """Parse all query parameters except those named in ``ignored``. Raises InvalidRequest."""
     try:
-        return InvocationFilter.parse([each for each in request.query if each[0] not in but], int(time.time() * 1000))
+        return InvocationFilter.parse(
+            [each for each in request.query if each[0] not in ignored], int(time.time() * 1000)
+        )
     except InvalidFilter as error:
         raise InvalidRequest(str(error)) from None
 

@@ -1,1 +1,1 @@
-"""Tokens, certificates and who may do what."""
+"""Tokens, permissions and certificates."""

@@ -1,4 +1,4 @@
-"""Holds the listeners' requests to the tokens. Without [security] tokens nothing of this is in their way."""
+"""Checks the tokens of HTTP and gRPC requests. If no tokens are configured, no guard is installed."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from holdfast_cluster.security.permissions import Permission
 from holdfast_cluster.security.tokens import TOKEN, Refusal, Tokens
 
 WHO = b"x-holdfast-who"
-"""Where the handler finds the name of the token, if it decides itself what each request needs."""
+"""The header in which the guard passes the token's name to a handler whose permissions depend on the request."""
 OPERATOR_METADATA = "x-holdfast-operator"
 """With this gRPC metadata, Attach and Signal reach private invocations, and need an operator's token."""
 
@@ -23,7 +23,7 @@ Needed = Permission | Callable[[Request], Permission]
 
 
 def guard_http(handler: Handler, tokens: Tokens | None, needed: Needed, *open_targets: bytes) -> Handler:
-    """``open_targets`` need no token, and neither does OPTIONS, which browsers ask without one."""
+    """Wrap a handler with the token check. ``open_targets`` need no token, nor do browsers' OPTIONS requests."""
     return handler if tokens is None else _HttpGuard(handler, tokens, needed, open_targets)
 
 
@@ -50,7 +50,7 @@ class _HttpGuard(Screening):
         if request.method == b"OPTIONS" or request.target in self._open_targets:
             return False
         tokens, needed = self._tokens, self._needed
-        # Taken out: what is left is stored with the invocation, and shown to its handler.
+        # The header is removed, because the remaining ones are stored with the invocation and shown to its handler.
         raw = request.headers.pop(b"authorization", None)
         given = None if raw is None else raw.decode("latin-1")
         permission = needed if isinstance(needed, Permission) else needed(request)
@@ -59,8 +59,8 @@ class _HttpGuard(Screening):
             raise Refused(*refusal.value)
         if callable(needed) and given is not None and (named := TOKEN.search(given)):
             request.headers[WHO] = named[1].encode()
-        if request.head is not None:  # the token is a part of it, but may expire or be taken away
-            request.head.is_allowed = lambda: tokens.wrong_with(given, permission) is None
+        if request.head is not None:  # A cached head includes the token, which may later expire or be revoked.
+            request.head.is_allowed = lambda: tokens.peek_refusal(given, permission) is None
         return True
 
 
@@ -78,7 +78,7 @@ METHOD_KINDS: dict[tuple[bool, bool], Callable[..., Any]] = {
     (True, False): grpc.stream_unary_rpc_method_handler,
     (True, True): grpc.stream_stream_rpc_method_handler,
 }
-"""By whether requests and answers are streams."""
+"""gRPC's handler factories, by whether the request and the response are streams."""
 
 
 _HEALTH_PREFIX = "/grpc.health.v1.Health/"

@@ -1,4 +1,4 @@
-"""What [security] of the configuration stands for, for the listeners of a node."""
+"""Loads the certificates, tokens and keys that the [security] section of the configuration names."""
 
 from __future__ import annotations
 
@@ -19,18 +19,18 @@ logger = logging.getLogger(__name__)
 
 
 class Security(msgspec.Struct, frozen=True):
-    """None: off."""
+    """A node's security material. A field that is None means that the feature is off."""
 
     clients: Tls | None
     nodes: Tls | None
     endpoints: Tls
-    """Used for those that are registered with TLS."""
+    """Used for the endpoints that are registered with TLS."""
     tokens: Tokens | None
     identity: RequestIdentity | None
-    """Signs what is asked of endpoints over HTTP."""
+    """Signs the requests to HTTP endpoints."""
 
     def endpoint_context(self) -> ssl.SSLContext:
-        """For the next connection to an endpoint over HTTPS, whose certificate must name its host."""
+        """Return the context for a new connection to an HTTPS endpoint, whose certificate must name its host."""
         context = self.endpoints.material.client
         context.check_hostname = True
         return context

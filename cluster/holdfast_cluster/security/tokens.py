@@ -1,12 +1,12 @@
-"""Who may do what: roles, what they permit, and what a token looks like.
+"""Bearer tokens, and the file that lists their hashes and roles.
 
 ::
 
     hf_prometheus_Jx0aC…          the token, known to its holder only
-       └─ name ──┘ └ secret       its entry in the file: [prometheus] role = "read-only", sha256 = "…" of all of it
+       └─ name ──┘ └ secret       its entry in the file: [prometheus] role = "read-only", sha256 = "…" of the token
 
-A token has 256 random bits, so a plain hash tells nothing about it. Its name finds the entry; so only hashes are
-compared, one for each request and in constant time, and log lines can say who it was.
+A token has 256 random bits, so an unsalted hash reveals nothing about it. The name selects the entry, so each request
+needs one constant-time comparison of hashes, and log lines can identify the caller.
 """
 
 from __future__ import annotations
@@ -38,23 +38,23 @@ SHA256 = re.compile(r"[0-9a-f]{64}")
 
 
 class BadEntry(ValueError):
-    """Names the entry, and what is wrong with it."""
+    """An entry of the file is invalid. The message names the entry and the problem."""
 
 
 class Entry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     role: str
     sha256: str
     expires: datetime | None = None
-    """With a time zone."""
+    """Always has a time zone."""
 
 
 def check_entries(entries: Mapping[str, Entry]) -> None:
     """Raises BadEntry."""
     for name, entry in entries.items():
         if not NAME.fullmatch(name):
-            raise BadEntry(f"[{name}]: a name has 1 to 41 of a-z, 0-9 and -, and does not begin with -")
+            raise BadEntry(f"[{name}]: a name has 1 to 41 characters from a-z, 0-9 and -, and does not start with -")
         if entry.role not in ROLES:
-            raise BadEntry(f"[{name}] role = {entry.role!r}: there are {', '.join(ROLES)}")
+            raise BadEntry(f"[{name}] role = {entry.role!r}: expected one of {', '.join(ROLES)}")
         if not SHA256.fullmatch(entry.sha256):
             raise BadEntry(f"[{name}] sha256: must have 64 hexadecimal digits, in lower case")
 
@@ -64,7 +64,7 @@ def digest(token: str) -> str:
 
 
 def find(entries: Mapping[str, Entry], authorization: str) -> Entry | None:
-    """For the value of an Authorization header."""
+    """Return the entry of the token in an Authorization header, or None if the token is unknown."""
     scheme, _, token = authorization.partition(" ")
     match = TOKEN.fullmatch(token.strip()) if scheme.lower() == "bearer" else None
     entry = entries.get(match[1]) if match is not None else None
@@ -76,20 +76,20 @@ def find(entries: Mapping[str, Entry], authorization: str) -> Entry | None:
 
 logger = logging.getLogger(__name__)
 
-LOOK_SECONDS = 1.0
-"""The file is looked at this often, when there are requests."""
+RELOAD_INTERVAL_SECONDS = 1.0
+"""Minimum interval between two checks of the file for changes. Requests trigger the checks."""
 
 
-LINE_SECONDS = 10.0
-"""Between two log lines about refused requests."""
+LOG_INTERVAL_SECONDS = 10.0
+"""Minimum interval between two log lines about refused requests."""
 
 
 class TokensError(OSError):
-    """The file can't be used. The message is for people."""
+    """The file of tokens can't be used. The message explains why."""
 
 
 class Refusal(Enum):
-    """Status of HTTP, and why."""
+    """Why a request is refused: the HTTP status and the message."""
 
     UNKNOWN = (401, "a known token is needed: Authorization: Bearer hf_...")
     EXPIRED = (401, "this token has expired: ask for a new one")
@@ -97,32 +97,34 @@ class Refusal(Enum):
 
 
 class Tokens:
+    """The tokens in a file, which is reloaded when it changes."""
+
     def __init__(self, path: str) -> None:
         """Raises TokensError."""
         self.refused = Counter[Refusal]()
         self._path = path
-        self._stamp = self._look()
+        self._stamp = self._stat()
         self._entries = self._read()
         self._problem = ""
-        self._next_look = time.monotonic() + LOOK_SECONDS
-        self._next_line = 0.0
-        self._untold = 0
+        self._next_reload = time.monotonic() + RELOAD_INTERVAL_SECONDS
+        self._next_log = 0.0
+        self._unlogged = 0
 
     def role(self, authorization: str) -> str | None:
-        """Of who has this token; None: it is unknown."""
+        """Return the role of a token, or None if it is unknown."""
         entry = find(self._current(), authorization)
         return None if entry is None else entry.role
 
     def refusal(self, authorization: str | None, needed: Permission) -> Refusal | None:
-        """None: go on."""
-        refusal = self.wrong_with(authorization, needed)
+        """Return why a request is refused, or None if it is allowed. A refusal is counted and logged."""
+        refusal = self.peek_refusal(authorization, needed)
         if refusal is not None:
             self.refused[refusal] += 1
-            self._tell(refusal, authorization)
+            self._log_refusal(refusal, authorization)
         return refusal
 
-    def wrong_with(self, authorization: str | None, needed: Permission) -> Refusal | None:
-        """The same, for who asks `refusal` next."""
+    def peek_refusal(self, authorization: str | None, needed: Permission) -> Refusal | None:
+        """Return the same as `refusal`, without counting or logging it."""
         entry = find(self._current(), authorization) if authorization else None
         if entry is None:
             return Refusal.UNKNOWN
@@ -130,28 +132,28 @@ class Tokens:
             return Refusal.EXPIRED
         return None if needed in ROLES[entry.role] else Refusal.FORBIDDEN
 
-    def _tell(self, refusal: Refusal, authorization: str | None) -> None:
-        """At a limited rate, whatever comes. Of a token only its name is shown."""
-        self._untold += 1
+    def _log_refusal(self, refusal: Refusal, authorization: str | None) -> None:
+        """Log a refusal, at a limited rate. Only the token's name is logged."""
+        self._unlogged += 1
         now = time.monotonic()
-        if now < self._next_line:
+        if now < self._next_log:
             return
         named = TOKEN.search(authorization or "")
         who = f"with a token of {named[1]!r}" if named else "without a token"
-        more = f"; {self._untold - 1} more were refused since the last such line" if self._untold > 1 else ""
+        more = f"; {self._unlogged - 1} more were refused since the last such line" if self._unlogged > 1 else ""
         logger.warning("a request %s was refused: %s%s", who, refusal.value[1], more)
-        self._untold, self._next_line = 0, now + LINE_SECONDS
+        self._unlogged, self._next_log = 0, now + LOG_INTERVAL_SECONDS
 
     def _current(self) -> dict[str, Entry]:
         now = time.monotonic()
-        if now >= self._next_look:
-            self._next_look = now + LOOK_SECONDS
+        if now >= self._next_reload:
+            self._next_reload = now + RELOAD_INTERVAL_SECONDS
             self._refresh()
         return self._entries
 
     def _refresh(self) -> None:
         try:
-            stamp = self._look()
+            stamp = self._stat()
             if stamp != self._stamp:
                 self._entries, self._stamp = self._read(), stamp
                 logger.info("%d tokens were read again from %s", len(self._entries), self._path)
@@ -159,24 +161,27 @@ class Tokens:
         except TokensError as error:
             if self._problem != str(error):
                 self._problem = str(error)
-                logger.error("%s; of the tokens from before those count that the file still has", error)
-            self._entries = self._still_there()
+                logger.error("%s; the earlier tokens remain valid if the file still contains them", error)
+            self._entries = self._entries_still_in_file()
 
-    def _still_there(self) -> dict[str, Entry]:
-        """To take a token back must work also when there is a mistake in the file that is left."""
+    def _entries_still_in_file(self) -> dict[str, Entry]:
+        """Return the earlier entries whose hashes the file still contains, so that revoking works even if it is
+        invalid.
+        """
         try:
-            content = Path(self._path).read_bytes().replace(b"\0", b"").lower()  # UTF-16, too
+            # Removing zero bytes also handles UTF-16.
+            content = Path(self._path).read_bytes().replace(b"\0", b"").lower()
         except OSError:
-            return self._entries  # perhaps it is being replaced
+            return self._entries  # The file may be in the middle of being replaced.
         return {name: entry for name, entry in self._entries.items() if entry.sha256.encode() in content}
 
-    def _look(self) -> tuple[int, int, int]:
+    def _stat(self) -> tuple[int, int, int]:
         try:
             status = os.stat(self._path)
         except OSError as error:
             raise TokensError(f"security.tokens: {self._path} can't be read: {error.strerror}") from error
         if status.st_mode & stat.S_IWOTH:
-            what = "every user of this machine may write it, and so make tokens"
+            what = "every user of this machine may write it, and so create tokens"
             raise TokensError(f"security.tokens: {self._path}: {what}; chmod o-w {self._path}")
         return status.st_ino, status.st_mtime_ns, status.st_size
 
@@ -189,7 +194,7 @@ def read_entries(path: str) -> dict[str, Entry]:
     try:
         found = parse_toml(read(path))
         for name, table in found.items():
-            _complete(name, table)
+            _normalize_entry(name, table)
         entries = msgspec.convert(found, dict[str, Entry])
         check_entries(entries)
     except OSError as error:
@@ -199,10 +204,10 @@ def read_entries(path: str) -> dict[str, Entry]:
     return entries
 
 
-def _complete(name: str, table: object) -> None:
-    """As people type an entry. Raises BadEntry."""
+def _normalize_entry(name: str, table: object) -> None:
+    """Validate an entry, and normalize the spelling of its values in place. Raises BadEntry."""
     if not isinstance(table, dict):
-        raise BadEntry(f"{name} stands outside of an entry, which begins with its name, as in [prometheus]")
+        raise BadEntry(f"{name} is outside of an entry, which starts with its name, as in [prometheus]")
     for needed in ("role", "sha256"):
         if not isinstance(table.get(needed), str):
             raise BadEntry(f"[{name}] has no {needed}; `holdfast token` writes whole entries")
@@ -213,7 +218,7 @@ def _complete(name: str, table: object) -> None:
     try:
         moment = datetime.fromisoformat(str(expires))
     except ValueError:
-        raise BadEntry(f"[{name}] expires = {str(expires)[:40]!r}: a date, as in 2027-01-31") from None
+        raise BadEntry(f"[{name}] expires = {str(expires)[:40]!r}: expected a date, as in 2027-01-31") from None
     table["expires"] = moment if moment.tzinfo is not None else moment.replace(tzinfo=UTC)
 
 
@@ -222,11 +227,11 @@ def make_token(name: str) -> str:
 
 
 def add_entry(path: str, name: str, entry: str) -> None:
-    """To the end of the file, which is made if there is none. Nodes see all of it or nothing. Raises TokensError."""
+    """Append an entry atomically, creating the file if necessary. Raises TokensError."""
     before = ""
     if os.path.exists(path):
         if name in read_entries(path):
-            raise TokensError(f"{path} has a token {name!r} already: remove its entry first, or take another name")
+            raise TokensError(f"{path} has a token {name!r} already: remove its entry first, or choose another name")
         before = read(path)
     separator = "\n" if before else ""
     new = f"{path}.new"

@@ -1,4 +1,4 @@
-"""A node made of the real state machine over tables in memory: a command is applied as soon as it is submitted."""
+"""A fake node with the real state machine over in-memory tables. It applies a command as soon as it is submitted."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ class Log:
 
 
 class Partition:
-    """``refuse`` is raised instead of taking a command; ``silent`` takes it and never applies it."""
+    """A partition processor. If ``refuse`` is set, `submit` raises it; if ``silent`` is set, it drops the command."""
 
     def __init__(self, number: int, node: MemoryNode) -> None:
         self.partition = number
@@ -115,7 +115,7 @@ class Partition:
 
 @dataclass
 class FakeDiscovery:
-    """What endpoints answer. Counts the questions."""
+    """Returns the manifest, or raises the error, that is set for an address, and records the addresses."""
 
     manifests: dict[str, Manifest | Exception] = field(default_factory=dict)
     asked: list[str] = field(default_factory=list)
@@ -133,8 +133,8 @@ class FakeDiscovery:
 
 
 @dataclass(frozen=True)
-class Found:
-    """A manifest as discovery gives it."""
+class FakeManifest:
+    """A manifest as discovery returns it."""
 
     services: tuple[Service, ...]
     sdk: str = "test/1"
@@ -180,13 +180,13 @@ class MemoryNode:
         return self.partitions
 
     async def spread_catalog(self) -> None:
-        """There is no other node."""
+        """Do nothing, because there are no other nodes."""
 
     def _deployment_id(self) -> str:
         self._ids += 1
         return f"dp_{self._ids}"
 
-    # ------------------------------------------------------------ arranging
+    # ------------------------------------------------------------ test setup
 
     def deploy(self, id: str, *services: Service) -> None:
         deployment = Deployment(id, f"{id}:1", self.now_ms, "test/1", 6, 6, services)

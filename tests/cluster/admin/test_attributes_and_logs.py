@@ -1,4 +1,4 @@
-"""What people know an invocation by, and what it has logged: from the handler to whoever looks for it."""
+"""Search attributes and handler logs, from the handler to each interface that shows them."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def sold(real, key):
     return invocation
 
 
-def test_the_list_finds_it(real, key, sold):
+def test_the_command_line_filters_by_attribute(real, key, sold):
     found = real.json("invocations", "list", "--attribute", f"customer={key}")["invocations"]
     assert [(item["id"], item["attributes"]) for item in found] == [(sold, {"customer": key, "amount": "12.5"})]
     both = ("invocations", "list", "--attribute", f"customer={key}", "--attribute")
@@ -40,13 +40,13 @@ def test_the_list_finds_it(real, key, sold):
         "id IN (SELECT id FROM sys_attributes WHERE name = 'customer' AND value = '{key}')",
     ],
 )
-def test_sql_finds_it(real, key, sold, condition):
+def test_sql_filters_by_attribute(real, key, sold, condition):
     found = rows(real, f"SELECT id, attributes FROM sys_invocation i WHERE {condition.format(key=key)}")
     assert [(row["id"], json.loads(row["attributes"])) for row in found] == [(sold, {"customer": key, "amount": 12.5})]
     assert rows(real, f"SELECT count(*) AS n FROM sys_invocation i WHERE {condition.format(key=key)}") == [{"n": 1}]
 
 
-async def test_callers_may_say_it_whatever_the_handler_is_written_in(real, key):
+async def test_a_caller_sets_attributes_with_a_header(real, key):
     async with Client(real.address) as client:
         given = client.options(
             headers={"X-Holdfast-Attributes": f"order={key}&cents=12&note=a%26b+c&gift=true&zip=007"}
@@ -64,7 +64,7 @@ async def test_callers_may_say_it_whatever_the_handler_is_written_in(real, key):
             assert refused.value.code == 400
 
 
-async def test_clients_find_it(real, key, sold):
+async def test_the_client_finds_invocations_by_attribute(real, key, sold):
     async with Client(real.address) as client:
         (found,) = await client.find(customer=key, amount=12.5)
         assert (found.id, found.service, found.handler, found.key) == (sold, "greeter", "sell", None)
@@ -78,12 +78,12 @@ async def test_clients_find_it(real, key, sold):
             await client.find()
 
 
-def test_programs_without_asyncio_find_it(real, key, sold):
+def test_the_sync_client_finds_invocations_by_attribute(real, key, sold):
     with SyncClient(real.address) as client:
         assert [found.id for found in client.find(customer=key)] == [sold]
 
 
-def test_what_it_logged_is_shown_with_it(real, key, sold):
+def test_logs_are_shown_on_request_and_in_sql(real, key, sold):
     logs = real.json("invocations", "describe", sold, "--logs")["logs"]
     assert [(line["level"], line["logger"], line["text"]) for line in logs] == [
         ("info", "holdfast.greeter", f"sells to {key}"),

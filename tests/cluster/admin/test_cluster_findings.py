@@ -1,4 +1,4 @@
-"""What `holdfast cluster status` says about nodes that are not there."""
+"""The findings of `holdfast cluster status` about nodes that are starting, unreachable or not yet members."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ NOW_MS = 1_000_000
 NAMES = ("node-1", "node-2", "node-3")
 
 
-def said(*, alive: bool, node_3: pb.ClusterNode) -> list[tuple[int, str]]:
-    """Of a cluster whose first two nodes are well; ``alive``: the third one's replica answers the leader."""
+def reported(*, alive: bool, node_3: pb.ClusterNode) -> list[tuple[int, str]]:
+    """Return the findings with two healthy nodes and ``node_3``, whose replica answers the leader if ``alive``."""
     replicas = [pb.Replica(node=name, voter=True, alive=alive or name != "node-3") for name in NAMES]
-    there = [pb.ClusterNode(name=name, alive=True, admin_address="127.0.0.1:9070") for name in NAMES[:2]]
+    healthy = [pb.ClusterNode(name=name, alive=True, admin_address="127.0.0.1:9070") for name in NAMES[:2]]
     status = pb.ClusterStatus(
         controller="node-1",
         replication=3,
-        nodes=[*there, node_3],
+        nodes=[*healthy, node_3],
         partitions=[pb.Partition(partition=0, leader="node-1", replicas=replicas)],
     )
     return [
@@ -24,29 +24,29 @@ def said(*, alive: bool, node_3: pb.ClusterNode) -> list[tuple[int, str]]:
     ]
 
 
-def test_a_founder_that_has_not_said_where_it_is_is_not_called_silent() -> None:
+def test_a_founder_without_published_addresses_is_reported_as_starting() -> None:
     founder = pb.ClusterNode(name="node-3", since_ms=NOW_MS - 2_000)
-    assert said(alive=True, node_3=founder) == [(pb.Finding.NOTE, "node-3 is starting")]
+    assert reported(alive=True, node_3=founder) == [(pb.Finding.NOTE, "node-3 is starting")]
 
 
-def test_a_node_that_can_not_be_reached_is_silent() -> None:
+def test_an_unreachable_node_is_reported_as_silent() -> None:
     lost = pb.ClusterNode(name="node-3", since_ms=NOW_MS - 2_000, admin_address="127.0.0.1:9090")
     never_seen = pb.ClusterNode(name="node-3", since_ms=NOW_MS - 2_000)
-    words = "node-3 has been silent for 2 s; its 1 partition goes on with 2 of 3 replicas; "
+    words = "node-3 has been silent for 2 s; its 1 partition continues with 2 of 3 replicas; "
     words += "there is no other node to rebuild them on"
     for node in (lost, never_seen):
-        assert said(alive=False, node_3=node) == [(pb.Finding.WARNING, words)]
+        assert reported(alive=False, node_3=node) == [(pb.Finding.WARNING, words)]
 
 
-def test_a_node_that_only_the_controller_does_not_see_is_not_called_silent() -> None:
+def test_a_node_that_only_the_controller_cannot_reach_is_not_reported_as_silent() -> None:
     nodes = [pb.ClusterNode(name=name, alive=True, admin_address="127.0.0.1:9070") for name in NAMES]
     status = pb.ClusterStatus(controller="node-1", replication=3, nodes=nodes)
     [found] = findings(status, now_ms=NOW_MS, replace_after_ms=60_000, seen_by={"node-3": "node-2"})
     words = "node-3 is not connected with node-1, which coordinates, but with node-2"
-    assert found.message == f"{words}: look at the network between the first two"
+    assert found.message == f"{words}: check the network between the first two"
 
 
-def test_a_cluster_that_should_grow_and_does_not_is_not_called_well() -> None:
+def test_a_stalled_join_and_missing_replicas_are_warnings() -> None:
     nodes = [pb.ClusterNode(name=name, alive=True, admin_address="127.0.0.1:9070") for name in NAMES]
     partition = pb.Partition(partition=0, leader="node-1", replicas=[pb.Replica(node="node-1", voter=True, alive=True)])
     status = pb.ClusterStatus(controller="node-1", replication=3, nodes=nodes, partitions=[partition])

@@ -19,64 +19,66 @@ from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.model.command import HandlerOptions, HttpEndpoint, ServiceType
 from holdfast_proto.endpoint_pb2 import Options
 
-from .conftest import Found, MemoryNode, service
+from .conftest import FakeManifest, MemoryNode, service
 
 ENDPOINT = "127.0.0.1:9080"
 
 
 @pytest.mark.parametrize("spelling", [ENDPOINT, f"grpc://{ENDPOINT}", f"grpc://{ENDPOINT}/"])
-async def test_the_same_endpoint_again_is_unchanged_also_while_it_is_away(node: MemoryNode, spelling: str) -> None:
-    node.discovery.manifests[ENDPOINT] = Found((service("greeter"),))
+async def test_registering_an_endpoint_again_changes_nothing_even_if_it_is_down(
+    node: MemoryNode, spelling: str
+) -> None:
+    node.discovery.manifests[ENDPOINT] = FakeManifest((service("greeter"),))
     await node.deployment_admin.register(ENDPOINT)
-    done = await node.deployment_admin.register(spelling)
-    assert (done.outcome, done.deployment.id) == (RegistrationOutcome.UNCHANGED, "dp_1")
-    assert not done.notes
+    registration = await node.deployment_admin.register(spelling)
+    assert (registration.outcome, registration.deployment.id) == (RegistrationOutcome.UNCHANGED, "dp_1")
+    assert not registration.notes
     node.discovery.manifests[ENDPOINT] = DiscoveryError("it is away", UNREACHABLE)
-    done = await node.deployment_admin.register(spelling)
-    assert (done.outcome, done.deployment.id) == (RegistrationOutcome.UNCHANGED, "dp_1")
-    assert "can't be asked" in done.notes[0]
+    registration = await node.deployment_admin.register(spelling)
+    assert (registration.outcome, registration.deployment.id) == (RegistrationOutcome.UNCHANGED, "dp_1")
+    assert "can't be discovered" in registration.notes[0]
 
 
-async def test_who_has_a_mistake_in_new_code_at_a_known_address_is_told(node: MemoryNode) -> None:
-    node.discovery.manifests[ENDPOINT] = Found((service("greeter"),))
+async def test_an_invalid_manifest_at_a_registered_address_is_refused(node: MemoryNode) -> None:
+    node.discovery.manifests[ENDPOINT] = FakeManifest((service("greeter"),))
     await node.deployment_admin.register(ENDPOINT)
     node.discovery.manifests[ENDPOINT] = DiscoveryError("the manifest is refused: '{inptu.x}' is no template")
     with pytest.raises(Refused, match="inptu"):
         await node.deployment_admin.register(ENDPOINT)
 
 
-async def test_force_asks_again_and_keeps_id_and_metadata(node: MemoryNode) -> None:
-    node.discovery.manifests[ENDPOINT] = Found((service("greeter"),))
+async def test_force_rediscovers_and_retains_id_and_metadata(node: MemoryNode) -> None:
+    node.discovery.manifests[ENDPOINT] = FakeManifest((service("greeter"),))
     await node.deployment_admin.register(ENDPOINT, metadata={"team": "a"})
-    node.discovery.manifests[ENDPOINT] = Found((service("greeter"), service("extra")))
-    done = await node.deployment_admin.register(ENDPOINT, force=True)
-    assert (done.outcome, done.deployment.id) == (RegistrationOutcome.OVERWRITTEN, "dp_1")
+    node.discovery.manifests[ENDPOINT] = FakeManifest((service("greeter"), service("extra")))
+    registration = await node.deployment_admin.register(ENDPOINT, force=True)
+    assert (registration.outcome, registration.deployment.id) == (RegistrationOutcome.OVERWRITTEN, "dp_1")
     assert node.catalog.services["greeter"].revision == 2
     assert node.catalog.services["extra"].revision == 1
-    assert done.deployment.metadata == (("team", "a"),)
+    assert registration.deployment.metadata == (("team", "a"),)
 
 
-async def test_who_goes_on_with_other_code_is_counted(node: MemoryNode) -> None:
-    node.discovery.manifests[ENDPOINT] = Found((service("greeter"),))
+async def test_overwriting_reports_the_invocations_that_continue_with_new_code(node: MemoryNode) -> None:
+    node.discovery.manifests[ENDPOINT] = FakeManifest((service("greeter"),))
     await node.deployment_admin.register(ENDPOINT)
     node.effects(node.invoke(1))
-    done = await node.deployment_admin.register(ENDPOINT, force=True, dry_run=True)
-    assert "1 invocation begun by dp_1 goes on with this code" in done.notes[-1]
+    registration = await node.deployment_admin.register(ENDPOINT, force=True, dry_run=True)
+    assert "1 invocation started by dp_1 continues with this code" in registration.notes[-1]
 
 
-async def test_who_asks_for_longer_retentions_than_the_node_allows_is_told(node: MemoryNode) -> None:
+async def test_a_retention_above_the_nodes_maximum_is_capped_with_a_note(node: MemoryNode) -> None:
     node.catalog = Catalog.of((), Settings(journal_retention_max_ms=3_600_000, idempotency_retention_max_ms=5_000))
     greeter = replace(
         service("greeter"), options=HandlerOptions(journal_retention_ms=7_200_000, idempotency_retention_ms=5_000)
     )
-    node.discovery.manifests[ENDPOINT] = Found((greeter,))
-    said = ("greeter asks for journal_retention 2h, the node allows 1h (services.journal_retention_max)",)
-    assert (await node.deployment_admin.register(ENDPOINT)).notes == said
-    assert (await node.deployment_admin.move("dp_1", ENDPOINT)).notes == said
+    node.discovery.manifests[ENDPOINT] = FakeManifest((greeter,))
+    notes = ("greeter asks for journal_retention 2h, the node allows 1h (services.journal_retention_max)",)
+    assert (await node.deployment_admin.register(ENDPOINT)).notes == notes
+    assert (await node.deployment_admin.move("dp_1", ENDPOINT)).notes == notes
     assert node.catalog.resolve("greeter", "run").settings.journal_retention_ms == 3_600_000
 
 
-async def test_options_that_do_nothing_are_noted_and_refuse_no_deployment(node: MemoryNode) -> None:
+async def test_ineffective_options_are_noted_but_not_refused(node: MemoryNode) -> None:
     greeter = replace(service("greeter"), options=HandlerOptions(enable_lazy_state=True, idempotency_retention_ms=5))
     signup = service("signup", ServiceType.WORKFLOW)
     (run,) = signup.handlers
@@ -85,9 +87,9 @@ async def test_options_that_do_nothing_are_noted_and_refuse_no_deployment(node: 
         options=HandlerOptions(enable_lazy_state=True, idempotency_retention_ms=5, workflow_completion_retention_ms=5),
         handlers=(replace(run, options=HandlerOptions(idempotency_retention_ms=5)),),
     )
-    node.discovery.manifests[ENDPOINT] = Found((greeter, signup))
-    done = await node.deployment_admin.register(ENDPOINT)
-    assert done.notes == (
+    node.discovery.manifests[ENDPOINT] = FakeManifest((greeter, signup))
+    registration = await node.deployment_admin.register(ENDPOINT)
+    assert registration.notes == (
         "greeter: lazy_state does nothing here, it is for the state of virtual objects and workflows",
         "signup/run: idempotency_retention does nothing here, it is for calls with an idempotency key; "
         "a workflow's main handler has workflow_completion_retention",
@@ -95,8 +97,8 @@ async def test_options_that_do_nothing_are_noted_and_refuse_no_deployment(node: 
     assert sorted(node.catalog.services) == ["greeter", "signup"]
 
 
-async def test_two_registrations_of_one_address_at_once_make_one_deployment(node: MemoryNode) -> None:
-    node.discovery.manifests[ENDPOINT] = Found((service("greeter"),))
+async def test_concurrent_registrations_of_one_address_create_one_deployment(node: MemoryNode) -> None:
+    node.discovery.manifests[ENDPOINT] = FakeManifest((service("greeter"),))
     first, second = await asyncio.gather(
         node.deployment_admin.register(ENDPOINT), node.deployment_admin.register(ENDPOINT)
     )
@@ -130,14 +132,14 @@ async def test_an_overlong_role_is_refused(node: MemoryNode) -> None:
         await node.deployment_admin.register("http://a:1", http=HttpEndpoint(assume_role="a" * 3_000))
 
 
-async def test_an_endpoint_out_of_reach_is_refused_in_its_own_words(node: MemoryNode) -> None:
+async def test_an_unreachable_endpoint_is_refused_with_the_discovery_error(node: MemoryNode) -> None:
     node.discovery.manifests[ENDPOINT] = DiscoveryError("can't be reached: connection refused")
     with pytest.raises(Refused, match="connection refused"):
         await node.deployment_admin.register(ENDPOINT)
 
 
-async def test_who_is_in_its_first_attempt_is_counted_once(node: MemoryNode) -> None:
-    """Whether something of it is stored or not."""
+async def test_an_invocation_in_its_first_attempt_is_counted_once(node: MemoryNode) -> None:
+    """One of the two invocations has stored effects, and the other has none."""
     node.deploy("dp_1", service("greeter"))
     begun = {node.invoke(1), node.invoke(2)}
     node.effects(min(begun))
@@ -148,38 +150,38 @@ async def test_who_is_in_its_first_attempt_is_counted_once(node: MemoryNode) -> 
 @pytest.mark.parametrize(
     ("refusal", "expected"), [(NotLeader(0, "node-2"), Unavailable), (LogFull("no space"), NoRoom)]
 )
-async def test_what_the_log_refuses_is_told(
+async def test_errors_of_the_log_become_admin_errors(
     node: MemoryNode, refusal: NotLeader | LogFull, expected: type[Exception]
 ) -> None:
-    node.discovery.manifests[ENDPOINT] = Found((service("greeter"),))
+    node.discovery.manifests[ENDPOINT] = FakeManifest((service("greeter"),))
     node.partitions[0].refuse = refusal
     with pytest.raises(expected, match=str(refusal)):
         await node.deployment_admin.register(ENDPOINT)
 
 
-async def test_a_command_that_is_never_applied_does_not_hold_the_operator_for_ever(node: MemoryNode) -> None:
+async def test_a_command_that_is_never_applied_times_out(node: MemoryNode) -> None:
     from holdfast_partition_processor.model.command import RemoveDeployment
 
     node.partitions[0].silent = True
     with pytest.raises(Unavailable, match="may still"):
         await commands.ask(node.partitions[0], lambda number: RemoveDeployment("dp_1", number), seconds_max=0.01)
-    assert node.partitions[0].waiters.take_request(1) is None, "nobody waits any more"
+    assert node.partitions[0].waiters.take_request(1) is None, "the waiter was removed"
 
 
-async def test_a_moved_deployment_keeps_id_and_revisions_and_must_offer_what_it_did(node: MemoryNode) -> None:
+async def test_a_move_retains_the_id_and_requires_the_same_services(node: MemoryNode) -> None:
     node.deploy("dp_old", service("greeter"))
     node.deploy("dp_new", service("greeter"))
-    node.discovery.manifests["moved:1"] = Found((service("other"),))
+    node.discovery.manifests["moved:1"] = FakeManifest((service("other"),))
     with pytest.raises(Refused, match="service 'greeter' is missing"):
         await node.deployment_admin.move("dp_old", "moved:1")
-    node.discovery.manifests["moved:1"] = Found((service("greeter"), service("other")))
+    node.discovery.manifests["moved:1"] = FakeManifest((service("greeter"), service("other")))
     planned = await node.deployment_admin.move("dp_old", "moved:1", dry_run=True)
     assert planned.deployment.address == "moved:1"
     assert node.catalog.deployments["dp_old"].address == "dp_old:1"
     await node.deployment_admin.move("dp_old", "moved:1")
     assert node.catalog.deployments["dp_old"].address == "moved:1"
     assert node.catalog.services["greeter"].deployment.id == "dp_new"
-    node.discovery.manifests["dp_new:1"] = Found((service("greeter"), service("other")))
+    node.discovery.manifests["dp_new:1"] = FakeManifest((service("greeter"), service("other")))
     with pytest.raises(Refused, match="registered as dp_new"):
         await node.deployment_admin.move("dp_old", "dp_new:1")
 
@@ -196,10 +198,10 @@ async def test_a_moved_deployment_keeps_id_and_revisions_and_must_offer_what_it_
             InvalidRequest,
             "signup/run: idempotency_retention does nothing here, it is for calls with an idempotency key",
         ),
-        (("greeter", "", Options(), ["speed"]), InvalidRequest, "reset holds 'speed', the options are inactivity"),
+        (("greeter", "", Options(), ["speed"]), InvalidRequest, "'speed'; the options are inactivity"),
     ],
 )
-async def test_bad_settings_are_named(
+async def test_invalid_settings_are_refused(
     node: MemoryNode, arguments: tuple[str, str, Options, list[str]], error: type[Exception], words: str
 ) -> None:
     node.deploy("dp_1", service("greeter"), service("signup", ServiceType.WORKFLOW))
@@ -208,14 +210,14 @@ async def test_bad_settings_are_named(
     assert words in str(raised.value)
 
 
-async def test_settings_of_a_service_need_to_count_for_one_type_of_its_handlers_only(node: MemoryNode) -> None:
+async def test_a_service_setting_is_accepted_if_it_applies_to_any_handler_type(node: MemoryNode) -> None:
     node.deploy("dp_1", service("signup", ServiceType.WORKFLOW))
     await node.deployment_admin.configure("signup", "", Options(idempotency_retention_ms=5, enable_lazy_state=True), [])
     await node.deployment_admin.configure("signup", "run", Options(workflow_completion_retention_ms=5), [])
     assert node.catalog.resolve("signup", "run").settings.workflow_completion_retention_ms == 5
 
 
-async def test_a_setting_that_does_nothing_can_be_reset(node: MemoryNode) -> None:
+async def test_an_ineffective_setting_can_be_reset(node: MemoryNode) -> None:
     """It may have been set while the service was of another type."""
     node.deploy("dp_1", service("greeter", ServiceType.VIRTUAL_OBJECT))
     await node.deployment_admin.configure("greeter", "", Options(enable_lazy_state=True), [])
@@ -224,7 +226,7 @@ async def test_a_setting_that_does_nothing_can_be_reset(node: MemoryNode) -> Non
     assert node.catalog.overrides["greeter"] == HandlerOptions(journal_retention_ms=5)
 
 
-async def test_the_latest_answer_counts_to_which_state_is_sent(node: MemoryNode) -> None:
+async def test_the_later_of_lazy_state_and_eager_state_wins(node: MemoryNode) -> None:
     counter = service("counter", ServiceType.VIRTUAL_OBJECT)
     code = HandlerOptions(enable_lazy_state=True, eager_state=("total",))
     node.deploy("dp_1", replace(counter, options=code))

@@ -1,4 +1,4 @@
-"""What `ExplainInvocation` says, cause by cause, and along the way from one invocation to the next."""
+"""The causes that ExplainInvocation reports, and how it follows them from one invocation to the next."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def suspend(**waiting: list[int] | list[str]) -> StoredFrame:
     return StoredFrame(M.SUSPENSION, pb.SuspensionMessage(**waiting).SerializeToString())  # type: ignore[arg-type]
 
 
-def test_timers_and_signals_are_named_with_what_would_end_the_wait(node: MemoryNode) -> None:
+def test_timers_and_signals_are_explained_with_their_remedies(node: MemoryNode) -> None:
     waiting = node.invoke(1)
     sleep = pb.SleepCommandMessage(wake_up_time=NOW_MS + 60_000, result_completion_id=1)
     frames = (
@@ -67,7 +67,7 @@ def test_timers_and_signals_are_named_with_what_would_end_the_wait(node: MemoryN
     assert "it waits for the signal 'go'" in signal
 
 
-def test_failures_say_what_went_wrong_and_when_it_is_tried_again(node: MemoryNode) -> None:
+def test_failures_are_explained_with_their_error_and_next_attempt(node: MemoryNode) -> None:
     failing = node.invoke(1)
     refused = Failure(503, "connection refused")
     node.of(failing).submit(AttemptFailed(failing, 1, refused, Retry(NOW_MS + 60_000)))
@@ -79,17 +79,17 @@ def test_failures_say_what_went_wrong_and_when_it_is_tried_again(node: MemoryNod
     (words,) = sentences(node, failing)
     assert words.startswith("an operator paused it → `holdfast invocations resume inv_1")
 
-    homeless = node.invoke(3)
+    orphaned = node.invoke(3)
     removed = Failure(404, "deployment 'dp_1' is not registered")
-    node.of(homeless).submit(AttemptFailed(homeless, 1, removed, Retry(NOW_MS + 60_000)))
-    (words,) = sentences(node, homeless)
+    node.of(orphaned).submit(AttemptFailed(orphaned, 1, removed, Retry(NOW_MS + 60_000)))
+    (words,) = sentences(node, orphaned)
     assert "or move it to the code that is deployed now: `holdfast invocations resume inv_1" in words
 
     slow = node.invoke(4)
     silent = Failure(504, "the endpoint did not suspend: no frame for 600 s after it was asked to")
     node.of(slow).submit(AttemptFailed(slow, 1, silent, Retry(NOW_MS + 60_000)))
     (words,) = sentences(node, slow)
-    assert "what takes so long belongs in a step, or needs more time: `holdfast services configure " in words
+    assert "or allow more time: `holdfast services configure " in words
 
     used_up = node.invoke(2)
     node.of(used_up).submit(AttemptFailed(used_up, 1, refused, Pause()))
@@ -98,7 +98,7 @@ def test_failures_say_what_went_wrong_and_when_it_is_tried_again(node: MemoryNod
     assert "--on latest" in words
 
 
-def test_the_way_is_followed_through_calls_and_locks_over_partitions(node: MemoryNode) -> None:
+def test_causes_are_followed_through_calls_and_locks_across_partitions(node: MemoryNode) -> None:
     holder = node.invoke(1, "counter", key="k")
     node.effects(holder, suspend(waiting_signals=[17]))
     behind = node.invoke(2, "counter", key="k")
@@ -106,7 +106,7 @@ def test_the_way_is_followed_through_calls_and_locks_over_partitions(node: Memor
     node.effects(caller, call(1, "counter", "k"), suspend(waiting_completions=[2]))
     partition = node.of(caller)
     for _, message in list(partition.storage.scan(t.OUTBOX, node.of(holder).partition.to_bytes(2, "big"))):
-        node.of(holder).submit(message)  # as the outbox ships it
+        node.of(holder).submit(message)  # Deliver the message in place of the outbox.
     explanation = explained(node, caller)
     first, callee, last = explanation.invocations
     assert first.causes[0].text.startswith("it waits for its call of counter/k/run")
@@ -117,7 +117,7 @@ def test_the_way_is_followed_through_calls_and_locks_over_partitions(node: Memor
     assert not explanation.deadlock
 
 
-def test_invocations_that_wait_for_each_other_are_told(node: MemoryNode) -> None:
+def test_a_deadlock_is_detected(node: MemoryNode) -> None:
     first, second = node.invoke(1, "counter", key="a"), node.invoke(2, "counter", key="b")
     for caller, key in ((first, "b"), (second, "a")):
         node.effects(caller, call(1, "counter", key), suspend(waiting_completions=[2]))
@@ -138,7 +138,7 @@ def test_a_partition_without_leader_is_the_first_cause(node: MemoryNode) -> None
     assert "its handler runs" in causes[1].text
 
 
-def test_thousands_of_calls_are_counted(node: MemoryNode) -> None:
+def test_causes_beyond_the_limit_are_counted(node: MemoryNode) -> None:
     caller = node.invoke(1)
     calls = [call(2 * number + 1, "counter", f"k{number}") for number in range(300)]
     results = [2 * number + 2 for number in range(300)]

@@ -10,8 +10,8 @@ import grpc
 import grpc.aio
 import pytest
 
-from holdfast_cluster.admin import servicer as admin_grpc
-from holdfast_cluster.admin.invocations import listing as invocation_listing
+from holdfast_cluster.admin import servicer
+from holdfast_cluster.admin.invocations import listing
 from holdfast_cluster.admin.servicer import AdminServicer
 from holdfast_cluster.routing.router import Router
 from holdfast_partition_processor.model import tables as t
@@ -48,12 +48,12 @@ async def admin(node: MemoryNode) -> AsyncIterator[AdminAsyncStub]:
 
 
 async def listed(admin: AdminAsyncStub, **filters: Any) -> list[str]:
-    """Ids of all pages, and that no page is too long."""
+    """Return the ids of all pages, and check that no page is too long."""
     found: list[str] = []
     token = ""
     for _ in range(1_000):
         answer = await admin.ListInvocations(admin_pb2.ListInvocationsRequest(**filters, page_token=token))
-        assert len(answer.invocations) <= filters.get("page_size", invocation_listing.PAGE_DEFAULT)
+        assert len(answer.invocations) <= filters.get("page_size", listing.PAGE_DEFAULT)
         found += [item.id for item in answer.invocations]
         token = answer.next_page_token
         if not token:
@@ -81,11 +81,11 @@ async def test_pages_hold_every_invocation_once(node: MemoryNode, admin: AdminAs
     assert sorted(await listed(admin, page_size=size)) == texts(ids)
 
 
-async def test_a_page_that_looked_at_enough_rows_ends_although_it_found_nothing(
+async def test_a_page_ends_at_the_limit_of_examined_rows_even_if_it_is_empty(
     node: MemoryNode, admin: AdminAsyncStub, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(invocation_listing, "ROWS_PER_PAGE_MAX", 5)
-    monkeypatch.setattr(invocation_listing, "ROWS_PER_TURN", 2)
+    monkeypatch.setattr(listing, "ROWS_PER_PAGE_MAX", 5)
+    monkeypatch.setattr(listing, "ROWS_PER_ITERATION", 2)
     for number in range(30):
         node.invoke(number)
     wanted = node.invoke(77, handler="other")
@@ -95,9 +95,7 @@ async def test_a_page_that_looked_at_enough_rows_ends_although_it_found_nothing(
     assert await listed(admin, handler="other") == [encode_invocation_id(wanted)]
 
 
-async def test_invocations_that_come_or_go_between_pages_disturb_no_other(
-    node: MemoryNode, admin: AdminAsyncStub
-) -> None:
+async def test_an_invocation_added_between_pages_hides_no_other(node: MemoryNode, admin: AdminAsyncStub) -> None:
     ids = [node.invoke(number) for number in range(10)]
     first = await admin.ListInvocations(admin_pb2.ListInvocationsRequest(page_size=4))
     node.invoke(99)
@@ -122,7 +120,9 @@ async def listed_from(admin: AdminAsyncStub, token: str) -> list[str]:
         ({"created_after_ms": 5, "created_before_ms": 5}, ["created_after_ms", "5"]),
     ],
 )
-async def test_bad_filters_are_named(admin: AdminAsyncStub, request_fields: dict[str, Any], words: list[str]) -> None:
+async def test_invalid_filters_are_refused_with_their_name_and_value(
+    admin: AdminAsyncStub, request_fields: dict[str, Any], words: list[str]
+) -> None:
     asking = admin.ListInvocations(admin_pb2.ListInvocationsRequest(**request_fields))
     details = await refused(asking, grpc.StatusCode.INVALID_ARGUMENT)
     for word in words:
@@ -155,7 +155,7 @@ PURGE: Steer = lambda stub: stub.PurgeInvocation  # noqa: E731
 PAUSE: Steer = lambda stub: stub.PauseInvocation  # noqa: E731
 
 
-async def test_paused_ones_are_found_without_a_look_at_all_others(node: MemoryNode, admin: AdminAsyncStub) -> None:
+async def test_paused_invocations_are_listed_from_the_leaders_index(node: MemoryNode, admin: AdminAsyncStub) -> None:
     node.deploy("dp_1", service("greeter"))
     ids = [node.invoke(number) for number in range(1, 6)]
     for paused in ids[:3]:
@@ -163,7 +163,7 @@ async def test_paused_ones_are_found_without_a_look_at_all_others(node: MemoryNo
         node.effects(paused, frame(M.SUSPENSION, pb.SuspensionMessage(waiting_signals=[17])))
     for partition in node.partitions.values():
         partition.known_to_stall = []
-    for known in ids[1:4]:  # the first one it does not know of, the last one goes on just then
+    for known in ids[1:4]:  # The index lacks the first paused invocation, and has one that is not paused.
         node.of(known).known_to_stall.append(t.sortable_id(known))  # type: ignore[union-attr]
     request = admin_pb2.ListInvocationsRequest(statuses=[admin_pb2.PAUSED], page_size=1)
     found = []
@@ -207,14 +207,16 @@ async def test_restart_needs_a_completed_invocation_and_its_journal(node: Memory
 
 
 @pytest.mark.parametrize("rpc", [CANCEL, KILL, PURGE, PAUSE])
-async def test_unknown_and_malformed_ids_are_told_apart(node: MemoryNode, admin: AdminAsyncStub, rpc: Steer) -> None:
+async def test_an_unknown_id_is_not_found_and_a_malformed_one_is_invalid(
+    node: MemoryNode, admin: AdminAsyncStub, rpc: Steer
+) -> None:
     unknown = admin_pb2.InvocationRequest(id=encode_invocation_id(bytes(24)))
     assert unknown.id in await refused(rpc(admin)(unknown), grpc.StatusCode.NOT_FOUND)
     malformed = admin_pb2.InvocationRequest(id="inv_0")
     assert "inv_0" in await refused(rpc(admin)(malformed), grpc.StatusCode.INVALID_ARGUMENT)
 
 
-async def test_a_bug_of_ours_is_told_without_our_insides(node: MemoryNode, admin: AdminAsyncStub) -> None:
+async def test_an_internal_error_reveals_no_details(node: MemoryNode, admin: AdminAsyncStub) -> None:
     node.processors.clear()
     node.cluster = None  # type: ignore[assignment]
     node.name = 7  # type: ignore[assignment]
@@ -222,11 +224,11 @@ async def test_a_bug_of_ours_is_told_without_our_insides(node: MemoryNode, admin
     assert details == "GetStatus failed; the node's log has the details"
 
 
-async def test_on_a_cluster_without_a_leader_any_node_says_that_this_is_why(
+async def test_without_a_leader_explain_answers_locally_and_cancel_is_unavailable(
     node: MemoryNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(admin_grpc, "ELECTION_SECONDS_MAX", 0.05)
-    monkeypatch.setattr(admin_grpc, "SECONDS_MAX", 0.05)
+    monkeypatch.setattr(servicer, "ELECTION_SECONDS_MAX", 0.05)
+    monkeypatch.setattr(servicer, "SECONDS_MAX", 0.05)
     node.router = Router(PARTITIONS, alone=False)
     for partition in node.partitions.values():
         partition.is_leading = False
@@ -236,10 +238,10 @@ async def test_on_a_cluster_without_a_leader_any_node_says_that_this_is_why(
         explanation = await admin.ExplainInvocation(admin_pb2.InvocationRequest(id=waiting))
         assert "knows no leader of its partition" in explanation.invocations[0].causes[0].text
         asking = admin.CancelInvocation(admin_pb2.InvocationRequest(id=waiting))
-        assert "has no leader: most of the nodes that keep it" in await refused(asking, grpc.StatusCode.UNAVAILABLE)
+        assert "has no leader" in await refused(asking, grpc.StatusCode.UNAVAILABLE)
 
 
-async def test_each_of_many_hears_what_became_of_it(node: MemoryNode, admin: AdminAsyncStub) -> None:
+async def test_a_bulk_request_reports_the_outcome_of_each_invocation(node: MemoryNode, admin: AdminAsyncStub) -> None:
     ids = [node.invoke(number) for number in range(20)]
     for ended in ids[:10]:
         node.of(ended).submit(Kill(ended))

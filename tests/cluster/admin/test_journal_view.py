@@ -1,4 +1,4 @@
-"""Frames in words."""
+"""The descriptions of journal frames."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def value(text: str) -> pb.Value:
         (M.RUN_COMPLETION, pb.Notification(completion_id=1, value=pb.Value(content=b"\xff\x00")), "(2 bytes)"),
     ],
 )
-def test_details_are_words(code: int, message: Any, detail: str) -> None:
+def test_a_frame_is_summarized(code: int, message: Any, detail: str) -> None:
     assert describe(code, message.SerializeToString()).detail == detail
 
 
@@ -53,20 +53,20 @@ def test_type_names() -> None:
 
 
 @pytest.mark.parametrize("code", [code for code in M if is_command(code)])
-def test_every_command_has_words(code: int) -> None:
+def test_every_command_type_has_a_formatter(code: int) -> None:
     assert "bytes)" not in describe(code, b"").detail
 
 
 @pytest.mark.parametrize("code", [*M, 0x0499, 0xBEEF])
 @pytest.mark.parametrize("body", [b"", b"\xff\xff\xff", b"\x0a\xff", bytes(range(64))])
-def test_whatever_is_stored_is_shown_somehow(code: int, body: bytes) -> None:
+def test_unknown_and_malformed_frames_are_described_without_an_error(code: int, body: bytes) -> None:
     shown = entry(3, encode_frame(code, body), 5, lambda number: False)
     assert shown.index == 3
     assert shown.raw == body
     assert len(shown.detail) <= 200
 
 
-def test_a_command_is_open_until_its_notification_is_there() -> None:
+def test_a_command_is_open_until_its_notification_arrives() -> None:
     frame = encode_frame(M.RUN, pb.RunCommandMessage(result_completion_id=4).SerializeToString())
     assert not entry(1, frame, 0, lambda number: False).completed
     assert entry(1, frame, 0, lambda number: number == 4).completed

@@ -49,7 +49,7 @@ async def test_set_clear_and_replace(node: MemoryNode, state: StateAdmin) -> Non
     assert entries(node, state) == {"c": b"3"}
 
 
-async def test_other_keys_are_left_alone(node: MemoryNode, state: StateAdmin) -> None:
+async def test_an_edit_does_not_affect_other_keys(node: MemoryNode, state: StateAdmin) -> None:
     await edit(node, state, "k", a=b"1")
     await edit(node, state, "k2", a=b"2")
     clear = admin_pb2.EditStateRequest(service="counter", key="k", replace=True)
@@ -58,7 +58,7 @@ async def test_other_keys_are_left_alone(node: MemoryNode, state: StateAdmin) ->
 
 
 @pytest.mark.parametrize("size", [1, 2, 100])
-async def test_pages_hold_everything_once(node: MemoryNode, state: StateAdmin, size: int) -> None:
+async def test_pages_contain_each_entry_and_key_once(node: MemoryNode, state: StateAdmin, size: int) -> None:
     await edit(node, state, "k", **{f"n{number}": b"%d" % number for number in range(7)})
     assert len(entries(node, state, size=size)) == 7
     for number in range(9):
@@ -75,10 +75,10 @@ async def test_pages_hold_everything_once(node: MemoryNode, state: StateAdmin, s
     assert sorted(keys) == ["k", *(f"key-{number}" for number in range(9))]
 
 
-async def test_an_answer_is_bounded_in_bytes_but_one_value_always_fits(
+async def test_a_response_is_limited_in_bytes_but_one_value_always_fits(
     node: MemoryNode, state: StateAdmin, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(state_admin, "ANSWER_BYTES_MAX", 100)
+    monkeypatch.setattr(state_admin, "RESPONSE_BYTES_MAX", 100)
     await edit(node, state, a=b"x" * 500, b=b"y" * 60, c=b"z" * 60)
     first = state.list_state(node.catalog, admin_pb2.ListStateRequest(service="counter", key="k"))
     assert [entry.name for entry in first.objects[0].entries] == ["a"]

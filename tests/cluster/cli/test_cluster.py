@@ -98,7 +98,7 @@ def test_a_local_cluster_shows_its_state_survives_a_kill_and_stops_in_order(loca
     assert "nothing" in again.stdout, again
     for arguments, code, expected in (
         ((), 3, "node-9 holds no partition"),
-        (("--partition", "0"), 2, "'node-9' does not keep partition 0; node-1, node-2, node-3 do"),
+        (("--partition", "0"), 2, "'node-9' does not host partition 0; node-1, node-2, node-3 do"),
     ):
         unknown = local.run("cluster", "snapshot", "--node", "node-9", *arguments)
         assert (unknown.returncode, unknown.stdout) == (code, "")
@@ -110,7 +110,7 @@ def test_a_local_cluster_shows_its_state_survives_a_kill_and_stops_in_order(loca
     os.kill(killed, signal.SIGKILL)
     # Read the log, because on a busy machine a command may take longer to start than the node is down.
     warning = local.until(lambda: re.search(f"warning: {name} has been silent for .*", local.log.read_text()))
-    assert "its 4 partitions go on with 2 of 3 replicas" in warning[0]
+    assert "its 4 partitions continue with 2 of 3 replicas" in warning[0]
     local.until(lambda: not local.warnings())
     assert f"{name} was killed by SIGKILL" in local.log.read_text()
     assert pid_of(local.data / name) != killed

@@ -128,7 +128,7 @@ def test_the_list_shows_why_invocations_are_stalled(real: RealNode, key: str, wa
     shown = {
         row[0]: " ".join(row[2:]) for row in rows(real.done("invocations", "list", "--since", "1m", "--limit", "1000"))
     }
-    assert f"waits for its turn: {waiting} holds desk/{key}" in shown[behind]
+    assert f"waits for its object: {waiting} holds desk/{key}" in shown[behind]
     assert shown[failing].startswith("backing_off")
     assert "next attempt in" in shown[failing]
     assert "bad luck" in shown[failing]

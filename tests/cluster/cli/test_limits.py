@@ -31,7 +31,7 @@ def test_a_limit_is_changed_while_calls_wait(real: RealNode) -> None:
     eventually(lambda: usage(real, "worker/hold") == (1, 3), "one runs")
     pending = real.json("invocations", "list", "--status", "pending", "--service", "worker")["invocations"]
     why = real.done("invocations", "why", pending[0]["id"])
-    assert "the limit worker/hold has no room for it: 1 at once, and 1 run; 2 others wait" in why
+    assert "the limit worker/hold has no permit for it: 1 at once, and 1 run; 2 others wait" in why
     real.done("limits", "set", "worker/hold", "--at-once", "3", "--description", "a better machine")
     eventually(lambda: usage(real, "worker/hold") == (3, 1), "three run")
     assert "a better machine" in real.done("limits", "list")
@@ -66,9 +66,9 @@ def test_a_misspelt_handler_name_causes_a_warning(real: RealNode) -> None:
 def test_steps_wait_for_permits(real: RealNode) -> None:
     ids = [send(real, "free/turn") for _ in range(3)]
     eventually(lambda: usage(real, "lathe") == (1, 2), "one runs")
-    assert real.done("invocations", "list", "--service", "free").count("waits for room for a step under the") == 2
+    assert real.done("invocations", "list", "--service", "free").count("waits for a step's permit of the") == 2
     why = {one: real.done("invocations", "why", one) for one in ids}
-    waits = "the limit lathe has no room for its step 'sleep': 1 at once, and 1 run; 1 others wait"
+    waits = "the limit lathe has no permit for its step 'sleep': 1 at once, and 1 run; 1 others wait"
     assert sorted(waits in text for text in why.values()) == [False, True, True]
     kill(real, [one for one, text in why.items() if waits not in text])
     eventually(lambda: usage(real, "lathe") == (1, 1), "the next one runs")
@@ -95,7 +95,7 @@ def test_rules_over_http(real: RealNode) -> None:
         assert (rules["tenant:*"]["at_once"], rules["tenant:*"]["rate"]) == (2, "60/m")
         assert admin.delete("/limits/rules/tenant:*").status_code == 204
         assert admin.delete("/limits/rules/tenant:*").status_code == 404
-        for body, problem in (({"rate": "often"}, "not a rate"), ({"at_once": -1}, "from 0 on"), ({"x": 1}, "`x`")):
+        for body, problem in (({"rate": "often"}, "not a rate"), ({"at_once": -1}, "from 0 to"), ({"x": 1}, "`x`")):
             refused = admin.put("/limits/rules/bank", json=body)
             assert refused.status_code in (400, 422)
             assert problem in refused.json()["message"]

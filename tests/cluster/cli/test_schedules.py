@@ -135,7 +135,7 @@ def test_schedules_are_managed_over_rest(real: RealNode, key: str) -> None:
     assert request("POST", "/schedules", schedule | {"crom": "x"})[0] == 422
     assert request("DELETE", f"/schedules/{key}")[0] == 204
     assert request("GET", f"/schedules/{key}")[0] == 404
-    assert "docs/admin-api.md" in request("GET", f"/shedules/{key}")[1]["message"]
+    assert "/openapi" in request("GET", f"/shedules/{key}")[1]["message"]
 
 
 def test_start_is_a_time_in_the_zone_that_the_cron_line_names(real: RealNode, key: str) -> None:

@@ -64,7 +64,7 @@ def test_no_kind_of_secret_is_shown(ask):
         (
             "/kafka-clusters",
             {"name": "a", "properties": {"bootstrap.servers": "b:1", "sasl.kerberos.kinit.cmd": "touch x"}},
-            "sasl.kerberos.kinit.cmd runs something",
+            "sasl.kerberos.kinit.cmd executes code",
         ),
     ],
 )

@@ -1,4 +1,4 @@
-"""The REST interface on a running node: what Restate's clients and the web UI ask of it."""
+"""The REST interface of a running node, as Restate's clients and the web UI use it."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.waiting import eventually
 
 
 def deployed(ask, prefix=""):
-    """Other tests may have more on this node."""
+    """Return the test app's deployment. Other tests may have registered more on this node."""
     latest = ask("GET", f"{prefix}/services/counter")[1]["deployment_id"]
     (deployment,) = [each for each in ask("GET", f"{prefix}/deployments")[1]["deployments"] if each["id"] == latest]
     return deployment
@@ -20,11 +20,11 @@ def deployed(ask, prefix=""):
 def paused(real, ask, why):
     invocation_id = real.json("send", "greeter/give_up", json.dumps(why))["invocation_id"]
 
-    def rests():
+    def is_paused():
         about = ask("GET", f"/invocations/{invocation_id}/why")[1]
         return about["invocations"][0]["invocation"]["status"] == "paused"
 
-    eventually(rests, "it gives up")
+    eventually(is_paused, "it gives up")
     return invocation_id
 
 
@@ -40,7 +40,7 @@ def test_clients_of_every_version_find_deployments_and_services(ask, prefix):
     assert service["state_preload_policy"] == "All"
 
 
-def test_a_known_deployment_is_not_made_twice(ask):
+def test_registering_a_known_deployment_returns_it(ask):
     deployment = deployed(ask)
     status, answer = ask("POST", "/deployments", {"uri": deployment["uri"], "force": None, "use_http_11": None})
     assert (status, answer["id"]) == (200, deployment["id"])
@@ -50,17 +50,17 @@ def test_a_known_deployment_is_not_made_twice(ask):
     assert ask("GET", "/deployments/dp_nothing")[0] == 404
 
 
-def test_what_a_registration_would_bring_is_told_in_full(ask):
-    """Restate's command line shows it before it asks whether to go on."""
+def test_a_dry_run_registration_returns_the_full_services(ask):
+    """Restate's command line shows them before it asks for confirmation."""
     deployment = deployed(ask)
-    there = ask("GET", f"/deployments/{deployment['id']}")[1]["services"]
+    registered = ask("GET", f"/deployments/{deployment['id']}")[1]["services"]
     planned = ask("POST", "/deployments", {"uri": deployment["uri"], "force": True, "dry_run": True})[1]["services"]
     types = {service["name"]: service["ty"] for service in planned}
     assert (types["greeter"], types["counter"], types["publish"]) == ("Service", "VirtualObject", "Workflow")
-    assert [each | {"revision": each["revision"] + 1} for each in there] == planned
+    assert [each | {"revision": each["revision"] + 1} for each in registered] == planned
 
 
-def test_a_workflow_is_kept_as_long_as_its_run_says(real, ask):
+def test_a_workflow_shows_the_retention_of_its_run_handler(real, ask):
     real.done("services", "configure", "publish/run", "workflow_completion_retention=2h")
     try:
         assert ask("GET", "/services/publish")[1]["workflow_completion_retention"] == "2h"
@@ -70,8 +70,8 @@ def test_a_workflow_is_kept_as_long_as_its_run_says(real, ask):
     assert ask("GET", "/services/counter")[1]["workflow_completion_retention"] is None
 
 
-def test_only_an_endpoint_over_http_is_sent_headers(ask):
-    """Clients say the defaults too, of whatever deployment."""
+def test_headers_are_accepted_only_for_an_http_endpoint(ask):
+    """Clients also send the default values, for any kind of deployment."""
     deployment = deployed(ask)
     path, plain = f"/deployments/{deployment['id']}", {"use_http_11": False, "additional_headers": {}, "dry_run": True}
     assert ask("PATCH", path, plain)[0] == 200
@@ -81,14 +81,14 @@ def test_only_an_endpoint_over_http_is_sent_headers(ask):
     assert ask("POST", "/v2/deployments", {"uri": deployment["uri"], "force": False})[0] == 409
 
 
-def test_a_service_is_configured_and_set_back(ask):
+def test_a_service_setting_is_overridden_and_reset(ask):
     status, service = ask("PATCH", "/services/publish", {"journal_retention": "3 days", "public": None})
     assert (status, service["journal_retention"]) == (200, "3d")
     assert ask("PATCH", "/services/publish", {"journal_retention": "soon"})[0] == 422
     assert ask("PATCH", "/services/publish", {"journal_retention": "default"})[1]["journal_retention"] == "1d"
 
 
-def test_a_misspelt_field_is_named_and_one_of_a_newer_client_left_alone(ask):
+def test_a_misspelt_field_is_refused_and_an_unrelated_one_is_ignored(ask):
     status, answer = ask("PATCH", "/services/greeter", {"inactivity_timeuot": "5s"})
     assert (status, answer["message"]) == (
         422,
@@ -119,7 +119,7 @@ def test_an_edit_of_state_that_changed_meanwhile_is_refused(real, ask, key):
     assert ask("GET", f"/services/counter/state?key={key}")[1]["entries"] == [{"name": "value", "text": "7"}]
 
 
-def test_invocations_are_steered_one_by_one_and_together(real, ask, key):
+def test_invocations_are_controlled_singly_and_in_batches(real, ask, key):
     first, second = paused(real, ask, key), paused(real, ask, key)
     assert ask("PATCH", f"/invocations/{first}/purge")[0] == 409
     assert ask("PATCH", f"/invocations/{first}/cancel")[0] in (200, 202)
@@ -132,10 +132,10 @@ def test_invocations_are_steered_one_by_one_and_together(real, ask, key):
     assert ask("PATCH", f"/invocations/{answer['new_invocation_id']}/kill")[0] == 200
     assert ask("PATCH", f"/invocations/{second}/explode")[0] == 404
     assert ask("PATCH", f"/invocations/{second}/resume?deployment=nothing")[0] == 400
-    assert ask("DELETE", f"/invocations/{second}?mode=Kill")[0] == 202  # which says no more than that it came
+    assert ask("DELETE", f"/invocations/{second}?mode=Kill")[0] == 202  # This status only confirms receipt.
 
 
-def test_what_has_not_begun_is_neither_resumed_nor_restarted(real, ask, key):
+def test_a_delayed_invocation_cannot_be_resumed_or_restarted(real, ask, key):
     later = real.json("send", f"counter/{key}/add", "1", "--delay", "1h")["invocation_id"]
     for verb in ("resume", "restart-as-new", "restart-as-new?from=1"):
         assert ask("PATCH", f"/invocations/{later}/{verb}")[0] == 425, verb
@@ -143,8 +143,8 @@ def test_what_has_not_begun_is_neither_resumed_nor_restarted(real, ask, key):
     assert ask("PATCH", f"/invocations/{later}/kill")[0] == 200
 
 
-def test_what_runs_or_waits_is_paused_and_resumed_as_restate_does(real, ask, key):
-    """It answers 202 as long as there is something to do, and 200 for what runs already."""
+def test_pause_and_resume_return_restates_statuses(real, ask, key):
+    """The status is 202 while there is something left to do, and 200 if the invocation is already in that state."""
     waiting = real.json("send", f"desk/{key}/wait", '"x"')["invocation_id"]
     awaited = eventually(lambda: ask("GET", f"/invocations/{waiting}/journal")[1]["awaiting"], "it waits")
     for query in ("", "?deployment=latest", "?deployment=keep"):
@@ -161,7 +161,7 @@ def test_what_runs_or_waits_is_paused_and_resumed_as_restate_does(real, ask, key
     real.done("awakeables", "resolve", awaited[0]["id"], '"done"')
 
 
-def test_a_restart_keeps_the_commands_up_to_one(real, ask, key):
+def test_a_restart_from_a_command_is_refused_only_past_the_last_one(real, ask, key):
     done = real.json("send", f"counter/{key}/add", "5")["invocation_id"]
     eventually(lambda: ask("PATCH", f"/invocations/{done}/restart-as-new?from=2")[0] == 200, "it has ended")
     listed = ask("GET", f"/invocations/{done}/journal")[1]["journal"]
@@ -195,7 +195,7 @@ def test_a_failure_is_shown_with_its_traceback_and_a_long_journal_in_pages(real,
     assert second["next"] is None
 
 
-def test_an_awaited_awakeable_is_data(real, ask, key):
+def test_the_journal_lists_an_awaited_awakeable(real, ask, key):
     invocation_id = real.json("send", f"desk/{key}/wait", '"x"')["invocation_id"]
     awaited = eventually(lambda: ask("GET", f"/invocations/{invocation_id}/journal")[1]["awaiting"], "it waits")
     assert awaited[0]["type"] == "awakeable"
@@ -216,19 +216,19 @@ def test_the_last_minutes_are_counted_by_handler(real, ask):
     assert ask("GET", "/metrics/history?minutes=0")[0] == 400
 
 
-def test_whoever_looks_on_hears_of_the_next_change(real, ask, key):
+def test_the_change_mark_advances_after_a_call(real, ask, key):
     mark = ask("GET", "/changes")[1]["mark"]
     real.done("call", f"counter/{key}/add", "1")
     assert ask("GET", f"/changes?after={mark}")[1]["mark"] != mark
 
 
-def test_pages_of_other_origins_change_nothing(real, ask):
+def test_cross_origin_changes_are_refused(real, ask):
     assert ask("PATCH", "/services/greeter", {}, origin=f"http://127.0.0.1:{real.admin}")[0] == 200
     assert ask("PATCH", "/services/greeter", {}, origin="https://evil.example")[0] == 403
     assert ask("PATCH", "/services/greeter", {}, **{"sec-fetch-site": "cross-site"})[0] == 403
 
 
-def test_what_is_not_there_and_what_is_no_json(ask, real):
+def test_unknown_paths_and_methods_and_malformed_json_are_refused(ask, real):
     assert ask("GET", "/nothing")[0] == 404
     assert ask("DELETE", "/services")[0] == 405
     connection = http.client.HTTPConnection("127.0.0.1", real.admin, timeout=10)
@@ -237,7 +237,7 @@ def test_what_is_not_there_and_what_is_no_json(ask, real):
     connection.close()
 
 
-def test_the_log_says_who_changed_what_and_no_values(real, ask, key):
+def test_the_audit_log_names_the_caller_and_the_change_but_no_values(real, ask, key):
     invocation_id = paused(real, ask, key)
     real.done("invocations", "kill", invocation_id)
     ask("PATCH", f"/invocations/{invocation_id}/cancel")
@@ -250,7 +250,7 @@ def test_the_log_says_who_changed_what_and_no_values(real, ask, key):
     assert "private" not in edit
 
 
-def test_a_dry_run_names_what_it_would_hit_and_leaves_it_alone(real, ask, key):
+def test_a_dry_run_lists_the_selected_invocations_without_changing_them(real, ask, key):
     invocation_id = paused(real, ask, key)
     condition = f"last_failure like '%{key}'"
     assert real.done("invocations", "kill", "--where", condition, "--dry-run") == invocation_id
@@ -258,7 +258,7 @@ def test_a_dry_run_names_what_it_would_hit_and_leaves_it_alone(real, ask, key):
     assert ask("GET", f"/invocations/{invocation_id}/why")[1]["invocations"][0]["invocation"]["status"] == "paused"
 
 
-def test_with_json_a_failure_is_a_document(real):
-    told = real.cli("invocations", "describe", "inv_1" + "0" * 33, "--json")
-    error = json.loads(told.err)["error"]
-    assert (told.code, error["kind"], error["exit_code"]) == (3, "not_found", 3)
+def test_the_command_line_reports_an_error_as_json(real):
+    result = real.cli("invocations", "describe", "inv_1" + "0" * 33, "--json")
+    error = json.loads(result.err)["error"]
+    assert (result.code, error["kind"], error["exit_code"]) == (3, "not_found", 3)

@@ -1,4 +1,4 @@
-"""Restate's own command line and its client for TypeScript, unmodified, on a node of ours."""
+"""Restate's unmodified command line and TypeScript client, run against a Holdfast node."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ console.log(JSON.stringify([...results, refused]));
 
 @pytest.fixture
 def restate(real, tmp_path):
-    """What ``restate ARGUMENTS`` prints; it has to succeed."""
+    """A function that runs ``restate ARGUMENTS``, asserts that it succeeds, and returns its output."""
     program = command_line() / "node_modules" / ".bin" / "restate"
     environment = {
         **os.environ,
@@ -53,7 +53,7 @@ def restate(real, tmp_path):
     return run
 
 
-def test_what_there_is_is_listed_and_described(real, restate, key):
+def test_services_deployments_and_state_are_listed_and_described(real, restate, key):
     real.done("call", f"counter/{key}/add", "5")
     assert "virtual object" in restate("services", "list")
     assert "JSON integer" in restate("services", "describe", "counter")
@@ -107,7 +107,7 @@ def test_rules_for_scopes_are_set_and_removed(restate, key):
     restate("rules", "delete", f"{key}/*")
 
 
-def test_kafka_is_subscribed_to(restate):
+def test_kafka_clusters_and_subscriptions_are_managed(restate):
     restate("kafka-clusters", "create", "main", "bootstrap.servers=127.0.0.1:9", "sasl.password=secret")
     assert "127.0.0.1:9" in restate("kafka-clusters", "describe", "main")
     restate("kafka-clusters", "patch", "main", "--set", "client.id=shop")

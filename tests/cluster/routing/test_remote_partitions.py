@@ -194,7 +194,7 @@ async def test_an_unrepeatable_operation_is_not_sent_to_the_next_leader(nodes: N
     await until(lambda: bool(began))
     nodes.network.crash("b")
     await nodes.elect("c")
-    with pytest.raises(Unavailable, match="may have"):
+    with pytest.raises(Unavailable, match="may still have been applied"):
         await asyncio.wait_for(asked, 5)
     assert began == ["RestartInvocation"]
 

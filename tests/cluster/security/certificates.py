@@ -1,4 +1,4 @@
-"""Certificates as an operator would have them: files of one authority, and what can be wrong with them."""
+"""A certificate authority for tests, which writes valid or expired certificates to files."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class Authority:
         self._ca.cert_pem.write_to_path(self.file)
 
     def files(self, *names: str, begins_in: timedelta = -DAY, ends_in: timedelta = DAY, into: str = "") -> TlsFiles:
-        """A certificate for ``names``; ``into``: replaces the files that were made under that name."""
+        """Issue a certificate for ``names``. With ``into``, replace the files that were written under that name."""
         now = datetime.now(UTC)
         issued = self._ca.issue_cert(*names, not_before=now + begins_in, not_after=now + ends_in)
         stem = self._directory / (into or f"{'-'.join(names)}-{len(list(self._directory.iterdir()))}")

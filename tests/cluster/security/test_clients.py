@@ -1,4 +1,4 @@
-"""A real node that others may reach: over TLS, and with a token whose role allows it."""
+"""A real node that requires TLS, and a token whose role permits the request."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def guarded(node_and_app: RealNode) -> Iterator[Guarded]:
             node.process.stop()
 
 
-def test_a_command_may_do_what_its_role_allows(guarded: Guarded) -> None:
+def test_commands_are_limited_by_the_tokens_role(guarded: Guarded) -> None:
     assert guarded.cli("read-only", "status").code == 0
     refused = guarded.cli("read-only", "call", "greeter/greet", '"Ada"')
     assert (refused.code, "role" in refused.err) == (1, True)
@@ -97,16 +97,16 @@ def test_a_command_may_do_what_its_role_allows(guarded: Guarded) -> None:
     assert (unknown.code, "--token-file" in unknown.err) == (1, True)
 
 
-def test_an_expired_token_is_told_so(guarded: Guarded) -> None:
+def test_an_expired_token_is_reported_as_expired(guarded: Guarded) -> None:
     short = guarded.node.done("token", "short", "--role", "admin", "--expires", "1s", "--file", str(guarded.tokens))
     eventually(lambda: "expired" in guarded.cli(short, "status").err, "it has ended")
     assert guarded.cli(short, "status").code == 1
 
 
-def test_a_command_without_tls_is_told_so(guarded: Guarded, tmp_path: Path) -> None:
+def test_a_command_with_a_wrong_or_missing_authority_reports_it(guarded: Guarded, tmp_path: Path) -> None:
     guarded.node.environment = {"HOLDFAST_CA": Authority(tmp_path).file}
-    told = guarded.node.cli("status")
-    assert (told.code, "no TLS connection" in told.err) == (4, True), told
+    result = guarded.node.cli("status")
+    assert (result.code, "no TLS connection" in result.err) == (4, True), result
     guarded.node.environment = {}
     assert "pass --ca" in guarded.node.cli("status").err
 
@@ -129,7 +129,7 @@ async def test_probes_need_no_token_and_metrics_do(guarded: Guarded) -> None:
     assert (await guarded.http(port, "GET", "/metrics", "ingress")).status == 403
     page = (await guarded.http(port, "GET", "/metrics", "read-only")).body.decode()
     [ends] = re.findall(r'^holdfast_certificate_expires_timestamp_seconds\{for="clients"\} (\S+)', page, re.MULTILINE)
-    assert abs(float(ends) - time.time() - 86_400) < 3_600, "a day, as it was made"
+    assert abs(float(ends) - time.time() - 86_400) < 3_600, "the certificate was issued for one day"
 
 
 async def test_python_clients_take_credentials(guarded: Guarded, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -198,7 +198,7 @@ def test_clients_in_forked_processes_take_credentials(guarded: Guarded) -> None:
     assert "was connected in another process" in inherited
 
 
-async def test_plaintext_ends_at_the_door_with_one_line(guarded: Guarded) -> None:
+async def test_plaintext_connections_are_closed_and_logged_once(guarded: Guarded) -> None:
     for _ in range(3):
         async with connect(guarded.node.http) as client:
             client.request("GET", "/restate/health")
@@ -211,11 +211,11 @@ async def test_plaintext_ends_at_the_door_with_one_line(guarded: Guarded) -> Non
     )
 
 
-def test_a_token_counts_until_its_entry_is_removed(guarded: Guarded) -> None:
+def test_a_token_is_valid_until_its_entry_is_removed(guarded: Guarded) -> None:
     late = guarded.node.done("token", "late", "--role", "read-only", "--file", str(guarded.tokens))
     eventually(lambda: guarded.cli(late, "status").code == 0, "the node knows it")
-    kept = guarded.tokens.read_text().partition("\n[late]")[0]
-    guarded.tokens.with_suffix(".new").write_text(kept)
+    remaining = guarded.tokens.read_text().partition("\n[late]")[0]
+    guarded.tokens.with_suffix(".new").write_text(remaining)
     os.replace(guarded.tokens.with_suffix(".new"), guarded.tokens)
     eventually(lambda: guarded.cli(late, "status").code == 1, "the node has forgotten it")
     assert guarded.cli("read-only", "status").code == 0
@@ -229,13 +229,13 @@ async def tell(ctx: Context) -> str:
     return "only to nodes"
 
 
-async def test_endpoints_and_nodes_show_each_other_certificates(guarded: Guarded, real: RealNode) -> None:
+async def test_endpoints_and_nodes_verify_each_others_certificates(guarded: Guarded, real: RealNode) -> None:
     files = guarded.files
     certificate = Certificate(files.certificate, files.key, nodes_ca=files.ca)
     async with Endpoint([secret], certificate=certificate).running("127.0.0.1:0") as port:
         for address in (f"grpcs://localhost:{port}", f"grpcs://127.0.0.1:{port}"):
-            told = await asyncio.to_thread(guarded.cli, "operator", "deployments", "register", address, "--force")
-            assert told.code == 0, told
+            result = await asyncio.to_thread(guarded.cli, "operator", "deployments", "register", address, "--force")
+            assert result.code == 0, result
             async with Client(guarded.node.address, credentials=guarded.credentials("ingress")) as client:
                 assert await client.call_by_name("secret", "tell") == "only to nodes"
         for address in (f"grpcs://localhost:{port}", f"localhost:{port}"):
@@ -243,20 +243,20 @@ async def test_endpoints_and_nodes_show_each_other_certificates(guarded: Guarded
             assert (refused.code, "can't be reached" in refused.err) == (1, True), "this node has no certificate"
 
 
-def test_a_failed_handshake_leaves_no_lines_of_grpc(guarded: Guarded) -> None:
-    """They would stand amid log lines that programs read."""
+def test_grpc_does_not_log_a_failed_handshake(guarded: Guarded) -> None:
+    """Its lines would break the format of the log, which programs parse."""
     guarded.node.environment = {}
     for _ in range(2):
         assert guarded.node.cli("status").code == 4
     assert "Handshake failed" not in guarded.node.process.log.read_text()
 
 
-def test_an_app_that_wants_certificates_of_nodes_does_not_serve_without_its_own() -> None:
+def test_an_app_that_verifies_nodes_needs_its_own_certificate() -> None:
     with pytest.raises(ValueError, match="HOLDFAST_CERTIFICATE"):
         Certificate.from_environment({"HOLDFAST_NODES_CA": "nodes-ca.crt"})
 
 
-def test_a_certificate_gives_credentials_to_a_grpc_server_of_your_own(guarded: Guarded) -> None:
+def test_a_certificate_provides_credentials_for_a_users_grpc_server(guarded: Guarded) -> None:
     files = guarded.files
     server = grpc.server(ThreadPoolExecutor(1))
     health_pb2_grpc.add_HealthServicer_to_server(health.HealthServicer(), server)

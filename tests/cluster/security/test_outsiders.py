@@ -137,8 +137,8 @@ def test_a_clients_text_forges_no_line_of_any_command_or_of_the_apps_log(node):
         f"invocations describe {paused} --logs",
         f"invocations signal {paused} go 1 --dry-run",
     ):
-        told = node.cli(*command.split())
-        assert_not_forged(told.out + told.err, command)
+        result = node.cli(*command.split())
+        assert_not_forged(result.out + result.err, command)
     assert_not_forged((node.directory / "app.log").read_bytes().decode(), "the app's log")
 
 

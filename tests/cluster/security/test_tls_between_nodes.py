@@ -1,4 +1,4 @@
-"""Nodes talk only to nodes that show the right certificate, and say once why not to others."""
+"""Nodes connect only to nodes with a valid certificate, and log the reason for a refusal once."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ KINDS = [TcpTransport, GrpcTransport]
 Change = Callable[[Authority, Path], TlsFiles | None]
 
 
-class Heard:
+class PeerRecorder:
     def __init__(self) -> None:
         self.connected: list[str] = []
 
@@ -46,17 +46,17 @@ class Heard:
 @asynccontextmanager
 async def pair(
     kind: type[NetworkTransport], dialler: TlsFiles | None, listener: TlsFiles | None
-) -> AsyncIterator[tuple[Heard, Heard]]:
+) -> AsyncIterator[tuple[PeerRecorder, PeerRecorder]]:
     """Node a dials node b."""
     a = kind("c", "a", options=OPTIONS, tls=Tls(dialler) if dialler else None)
     b = kind("c", "b", options=OPTIONS, tls=Tls(listener) if listener else None)
-    heard = Heard(), Heard()
+    recorders = PeerRecorder(), PeerRecorder()
     a.connect("b", f"127.0.0.1:{await b.listen('127.0.0.1')}")
     await a.listen("127.0.0.1")
-    b.start(heard[1], b"b")
-    a.start(heard[0], b"a")
+    b.start(recorders[1], b"b")
+    a.start(recorders[0], b"a")
     try:
-        yield heard
+        yield recorders
     finally:
         await asyncio.gather(a.close(), b.close())
 
@@ -83,7 +83,7 @@ WRONG: dict[str, tuple[Change, str]] = {
 
 
 @pytest.mark.parametrize("what", WRONG)
-async def test_who_dials_with_a_bad_certificate_stays_outside(
+async def test_a_dialling_node_with_a_bad_certificate_is_refused(
     what: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO)
@@ -91,17 +91,17 @@ async def test_who_dials_with_a_bad_certificate_stays_outside(
     authority = Authority(tmp_path)
     async with pair(TcpTransport, change(authority, tmp_path), authority.files("b")) as (a, b):
         await until(lambda: words in caplog.text)
-        await asyncio.sleep(0.2)  # it goes on trying
+        await asyncio.sleep(0.2)  # The dialler retries meanwhile.
         assert (a.connected, b.connected) == ([], [])
     assert caplog.text.count(words) == 1
 
 
 @pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.parametrize("what", sorted(set(WRONG) - {"no certificate"}))  # to listen, one is needed
-async def test_nobody_is_told_anything_by_a_node_with_a_bad_certificate(
+@pytest.mark.parametrize("what", sorted(set(WRONG) - {"no certificate"}))  # A listener always has one.
+async def test_a_listening_node_with_a_bad_certificate_is_refused(
     kind: type[NetworkTransport], what: str, tmp_path: Path
 ) -> None:
-    """Here it is the one that was dialled, and the dialler that must notice."""
+    """The dialling node must detect the problem."""
     change, _ = WRONG[what]
     authority = Authority(tmp_path)
     async with pair(kind, authority.files("a"), change(authority, tmp_path)) as (a, b):
@@ -110,9 +110,7 @@ async def test_nobody_is_told_anything_by_a_node_with_a_bad_certificate(
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_files_that_change_count_from_the_next_connection_on(
-    kind: type[NetworkTransport], tmp_path: Path
-) -> None:
+async def test_changed_files_apply_to_the_next_connection(kind: type[NetworkTransport], tmp_path: Path) -> None:
     authority = Authority(tmp_path)
     expired = authority.files("a", begins_in=-2 * DAY, ends_in=-DAY, into="node-a")
     async with pair(kind, expired, authority.files("b")) as (a, b):
@@ -133,11 +131,11 @@ async def test_an_authority_that_is_no_longer_listed_is_no_longer_trusted(
         async with pair(TcpTransport, old.files("a"), listener) as (late, _):
             await until(lambda: "its certificate is refused: self-signed certificate in" in caplog.text)
             assert late.connected == []
-        assert (a.connected, b.connected) == (["b"], ["a"]), "a connection that is there goes on"
+        assert (a.connected, b.connected) == (["b"], ["a"]), "an established connection stays open"
 
 
-async def test_the_authority_changes_in_three_rounds_and_nobody_is_shut_out(tmp_path: Path) -> None:
-    """As docs/runbook.md says; each round ends with the nodes meeting anew."""
+async def test_the_authority_is_rotated_in_three_rounds_without_losing_a_connection(tmp_path: Path) -> None:
+    """Follows docs/runbook.md. The nodes connect again after each change."""
     old, new = Authority(tmp_path), Authority(tmp_path, "new")
     nodes = [
         replace(old.files(name, into=name), ca=shutil.copy(old.file, f"{tmp_path}/{name}-ca.pem")) for name in "ab"
@@ -158,7 +156,7 @@ async def test_the_authority_changes_in_three_rounds_and_nobody_is_shut_out(tmp_
     for change in rounds:
         for name, node in zip("ab", nodes, strict=True):
             change(name, node)
-            await meet()  # also while only one of them has changed
+            await meet()  # They also connect while only one of them has changed.
 
 
 def test_a_half_replaced_pair_of_files_changes_nothing(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -172,14 +170,14 @@ def test_a_half_replaced_pair_of_files_changes_nothing(tmp_path: Path, caplog: p
 
 
 @pytest.mark.parametrize("year", [2031, 2049, 2050, 2149])
-def test_the_end_of_a_certificate_is_known(year: int, tmp_path: Path) -> None:
-    """From 2050 on it is written in another way."""
+def test_the_expiry_of_a_certificate_is_parsed(year: int, tmp_path: Path) -> None:
+    """X.509 encodes times differently from 2050 on."""
     end = datetime(year, 5, 17, 12, 30, tzinfo=UTC)
     files = Authority(tmp_path).files("a", ends_in=end - datetime.now(UTC))
     assert abs(Tls(files).material.expires_at - end.timestamp()) < 5
 
 
-def test_files_that_can_not_be_used_are_named(tmp_path: Path) -> None:
+def test_unusable_files_are_reported(tmp_path: Path) -> None:
     good = Authority(tmp_path).files("a")
     with pytest.raises(TlsError, match="absent can't be read: No such file"):
         Tls(replace(good, key=str(tmp_path / "absent")))

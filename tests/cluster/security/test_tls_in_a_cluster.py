@@ -1,4 +1,4 @@
-"""Three real nodes that trust nobody without a certificate, and one that has the wrong one."""
+"""Real nodes that require certificates from each other, and a node that has a wrong one."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ def settings(authority: Authority, *names: str) -> list[str]:
     ]
 
 
-def test_nodes_serve_together_and_shut_out_a_stranger(tmp_path: Path) -> None:
+def test_a_node_with_another_nodes_certificate_cannot_join(tmp_path: Path) -> None:
     authority = Authority(tmp_path)
     cluster = Cluster(tmp_path, settings=settings(authority, "node-1", "node-2", "node-3"))
-    # The third has a certificate that is good, but for somebody else.
+    # The third node's certificate is valid, but issued for a different node.
     stranger = with_settings(cluster.nodes[2], settings(authority, "node-4"))
     try:
         for node in (*cluster.nodes[:2], stranger):
@@ -49,7 +49,7 @@ def test_nodes_serve_together_and_shut_out_a_stranger(tmp_path: Path) -> None:
         cluster.close()
 
 
-def test_a_certificate_alone_makes_no_member(tmp_path: Path) -> None:
+def test_a_valid_certificate_does_not_make_a_node_a_member(tmp_path: Path) -> None:
     authority = Authority(tmp_path)
     names = ("node-1", "node-2", "node-3", "node-4")
     with serving_nodes(Cluster(tmp_path, settings=settings(authority, *names))) as cluster:
@@ -57,16 +57,16 @@ def test_a_certificate_alone_makes_no_member(tmp_path: Path) -> None:
         cluster.add(*settings(authority, *names))
         newcomer = cluster.nodes[3]
         words = "node 'node-4' is not a member of this cluster: `holdfast cluster add node-4` lets it in"
-        eventually(lambda: words in newcomer.log.read_text(), "it is told what to do", 60, newcomer)
+        eventually(lambda: words in newcomer.log.read_text(), "the newcomer logs the remedy", 60, newcomer)
         assert "node-4" not in {row["name"] for row in cli(address, "nodes")}
         cli(address, "cluster", "add", "node-4")
-        eventually(lambda: there(address, "node-4"), "it takes part", 60, first)
+        eventually(lambda: is_alive(address, "node-4"), "it takes part", 60, first)
         newcomer.stop()
-        eventually(lambda: not there(address, "node-4"), "it is missed", 60, first)
+        eventually(lambda: not is_alive(address, "node-4"), "it is missed", 60, first)
         cli(address, "cluster", "remove", "node-4", "--yes", "--force")
         newcomer.start()
         eventually(lambda: "was removed from this cluster" in newcomer.log.read_text(), "it stays out", 60, newcomer)
-        assert not there(address, "node-4")
+        assert not is_alive(address, "node-4")
 
 
 @contextmanager
@@ -86,10 +86,10 @@ def cli(address: str, *arguments: str) -> Any:
     return json.loads(subprocess.run(command, check=True, capture_output=True, timeout=60).stdout)
 
 
-def there(address: str, name: str) -> bool:
+def is_alive(address: str, name: str) -> bool:
     return any(row["name"] == name and row["alive"] for row in cli(address, "nodes"))
 
 
 def with_settings(node: Process, settings: list[str]) -> Process:
-    """Later ones count."""
+    """Return the node's process with more settings, which override the earlier ones."""
     return Process(node.name, [*node.command, *(part for each in settings for part in ("--set", each))], node.log)

@@ -1,4 +1,4 @@
-"""The file of tokens: what counts, and what still does when there is a mistake in it."""
+"""The file of tokens: which tokens are valid, including while the file has an error."""
 
 import logging
 
@@ -25,7 +25,7 @@ def entry(token, role="admin", *more):
 
 @pytest.fixture
 def file(tmp_path, monkeypatch):
-    monkeypatch.setattr(module, "LOOK_SECONDS", 0.0)
+    monkeypatch.setattr(module, "RELOAD_INTERVAL_SECONDS", 0.0)
     path = tmp_path / "tokens.toml"
     path.write_text(entry(ADA) + entry(BOB))
     return path
@@ -35,7 +35,7 @@ def refusal(tokens, token):
     return tokens.refusal(f"Bearer {token}", Permission.READ)
 
 
-def test_a_token_that_was_taken_out_is_over_though_the_file_has_a_mistake(file):
+def test_a_removed_token_is_revoked_even_if_the_file_is_invalid(file):
     tokens = Tokens(str(file))
     file.write_text(entry(ADA) + "[carl\n")
     assert refusal(tokens, ADA) is None, "no outage because of a typing error"
@@ -46,12 +46,12 @@ def test_a_token_that_was_taken_out_is_over_though_the_file_has_a_mistake(file):
     ("expires", "refused"),
     [("2020-01-31", Refusal.EXPIRED), ("2120-01-31T08:00:00Z", None), ("'2020-01-31'", Refusal.EXPIRED)],
 )
-def test_a_token_ends_when_its_entry_says_so(file, expires, refused):
+def test_a_token_expires_at_the_time_in_its_entry(file, expires, refused):
     file.write_text(entry(ADA, "Read-Only", f"expires = {expires}"))
     assert refusal(Tokens(str(file)), ADA) is refused
 
 
-def test_a_file_that_everybody_may_write_makes_no_tokens(file):
+def test_a_world_writable_file_is_refused(file):
     file.chmod(0o666)
     with pytest.raises(TokensError, match=r"every user of this machine may write it.*chmod o-w"):
         Tokens(str(file))
@@ -61,17 +61,17 @@ def test_a_file_that_everybody_may_write_makes_no_tokens(file):
     ("content", "words"),
     [
         ("[ada]\nrole = 'admin'\n", r"\[ada\] has no sha256"),
-        ("role = 'admin'\n", "role stands outside of an entry"),
-        (entry(ADA, "admin", "expires = 'soon'"), "expires = 'soon': a date, as in 2027-01-31"),
+        ("role = 'admin'\n", "role is outside of an entry"),
+        (entry(ADA, "admin", "expires = 'soon'"), "expires = 'soon': expected a date, as in 2027-01-31"),
     ],
 )
-def test_mistakes_are_named(file, content, words):
+def test_errors_in_the_file_are_reported(file, content, words):
     file.write_text(content)
     with pytest.raises(TokensError, match=words):
         Tokens(str(file))
 
 
-def test_a_request_that_is_known_by_its_head_needs_a_token_that_still_counts(file):
+def test_a_request_with_a_cached_head_needs_a_token_that_is_still_valid(file):
     tokens, seen = Tokens(str(file)), []
 
     def handler(request, responder):
@@ -84,10 +84,10 @@ def test_a_request_that_is_known_by_its_head_needs_a_token_that_still_counts(fil
     file.write_text(entry(ADA))
     assert not first.head.fast_path(b"3", None)
     assert seen == [b"2"]
-    assert not tokens.refused.total(), "whoever handles all of it counts it"
+    assert not tokens.refused.total(), "the refusal is counted by the ordinary path, which handles the request next"
 
 
-def test_refusals_leave_few_lines_and_no_secret(file, caplog):
+def test_refusals_are_logged_at_a_limited_rate_and_without_the_secret(file, caplog):
     caplog.set_level(logging.WARNING)
     tokens = Tokens(str(file))
     stranger = make_token("eve")

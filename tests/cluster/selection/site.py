@@ -43,7 +43,7 @@ class Site:
         return {row["id"]: row["status"] for row in rows if row["id"] in ids}
 
     def wait_for(self, ids, **counts):
-        """Wait until so many of the invocations have each status."""
+        """Wait until the given number of the invocations has each status."""
         wanted = {name.replace("_", "-"): count for name, count in counts.items()}
         eventually(lambda: Counter(self.statuses(ids).values()) == wanted, f"the invocations are {wanted}", 60)
 

@@ -143,9 +143,9 @@ def test_a_filter_that_is_empty_unknown_or_repeated_is_refused(site, labels, bad
     parameters, name = [("status", "suspended"), *bad], bad[0][0]
     before = site.statuses(labels["ada"])
     for command in ("list", "kill", "cancel", "purge", "pause", "resume", "restart"):
-        told = site.node.cli("invocations", command, *options_of(parameters), *["--yes"] * (command != "list"))
-        assert (told.code, told.out) == (2, ""), command
-        assert name in told.err
+        result = site.node.cli("invocations", command, *options_of(parameters), *["--yes"] * (command != "list"))
+        assert (result.code, result.out) == (2, ""), command
+        assert name in result.err
     for path in ("/invocations", "/invocations/count"):
         status, answer = site.request("GET", f"{path}?{urlencode(parameters)}")
         assert status == 400
@@ -187,9 +187,9 @@ def test_grpc_refuses_an_empty_filter(site, method, message):
     ],
 )
 def test_other_commands_refuse_an_empty_value(site, command):
-    told = site.node.cli(*(word.strip("'") for word in command.split()))
-    assert told.code == 2
-    assert "is empty" in told.err
+    result = site.node.cli(*(word.strip("'") for word in command.split()))
+    assert result.code == 2
+    assert "is empty" in result.err
 
 
 @pytest.mark.parametrize(

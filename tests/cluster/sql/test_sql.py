@@ -66,7 +66,7 @@ def test_an_invocation_is_found_by_its_id_with_what_happened_to_it(real, key, pa
     assert row["target"] == "greeter/give_up"
     assert row["last_failure"] == f"ValueError: {key}"
     assert row["completed_at"] is None
-    assert row["waiting_for"] == ["somebody who resumes, cancels or kills it"]
+    assert row["waiting_for"] == ["an operator to resume, cancel or kill it"]
     events = rows(real, f"select event_type, event_json from sys_journal_events where id = '{paused}'")
     assert [event["event_type"] for event in events] == ["TransientError", "Paused"]
     assert key in events[0]["event_json"]

@@ -1,4 +1,4 @@
-"""The cluster for its operators: who is there, who keeps what, and changes to it. Any node can be asked."""
+"""Reports and changes the cluster's nodes and the placement of its partitions. Any node can serve these requests."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ from holdfast_partition_processor.model import tables as t
 from holdfast_proto import admin_pb2 as pb
 
 ANSWER_SECONDS_MAX = 3.0
-"""For what a leader knows of its partition; one that does not answer is shown without a leader."""
+"""Longest wait for a leader's report on its partition. After that, the partition is shown without a leader."""
 RUNNING_COUNTED_MAX = 100_000
-"""A status answer counts no further."""
+"""A status response stops counting a partition's running invocations here."""
 STOPPED_SECONDS_MAX = 5.0
-"""Until it is noticed that a node was stopped."""
+"""Longest wait for the cluster to notice that a node has been stopped."""
 ATTEMPTS_MAX = 5
-"""When others change the rows at the same time."""
+"""Limit on the attempts to change a placement while other changes interfere."""
 
 _STATES = {
     NodeState.ACTIVE: pb.ClusterNode.ACTIVE,
@@ -49,7 +49,7 @@ class ClusterAdmin:
     def __init__(self, node: AdminNode) -> None:
         self._node = node
 
-    # ------------------------------------------------------------ looking
+    # ------------------------------------------------------------ status
 
     async def status(self) -> pb.ClusterStatus:
         try:
@@ -59,7 +59,9 @@ class ClusterAdmin:
                 raise
             metadata = self._node.metadata
         view = metadata.view if metadata.view.founded else metadata.expected
-        partitions = await asyncio.gather(*(self._ask(number) for number in range(self._node.router.partitions)))
+        partitions = await asyncio.gather(
+            *(self._partition_report(number) for number in range(self._node.router.partitions))
+        )
         leads = Counter(partition.leader for partition in partitions)
         keeps = Counter(replica.node for partition in partitions for replica in partition.replicas)
         status = pb.ClusterStatus(
@@ -87,8 +89,8 @@ class ClusterAdmin:
             return [pb.Finding(severity=pb.Finding.ERROR, message=str(error))]
         return [finding for finding in status.findings if finding.severity != pb.Finding.NOTE]
 
-    async def _ask(self, number: int) -> pb.Partition:
-        """What its leader says; nothing but the number when none does."""
+    async def _partition_report(self, number: int) -> pb.Partition:
+        """Return the leader's report on a partition, or only the partition's number if no leader responds."""
         router, request = self._node.router, pb.PartitionRequest(partition=number)
         if not router.is_led(number):
             return pb.Partition(partition=number)
@@ -102,9 +104,9 @@ class ClusterAdmin:
             return pb.Partition(partition=number)
 
     def partition(self, request: pb.PartitionRequest) -> pb.Partition:
-        """Of a partition that this node leads."""
+        """Report on a partition that this node leads."""
         number = self.check_partition(request.partition)
-        assert self._node.log is not None, "it leads"
+        assert self._node.log is not None, "a leader has a log"
         replica = self._node.log.group(number)
         try:
             progress = replica.member_progress()
@@ -131,7 +133,7 @@ class ClusterAdmin:
             going_on=reconciler.going_on.get(number, "") if reconciler is not None else "",
         )
 
-    # ------------------------------------------------------------ changing
+    # ------------------------------------------------------------ changes
 
     async def set_node_state(self, request: pb.SetNodeStateRequest) -> pb.ClusterNode:
         if request.state not in _FROM_STATES:
@@ -143,9 +145,9 @@ class ClusterAdmin:
         if row is None:
             raise NotFound(f"there is no node {request.node[:80]!r}; there are {', '.join(metadata.view.nodes)}")
         if state is NodeState.DRAINING:
-            self._check_others(metadata, request.node)
+            self._check_drainable(metadata, request.node)
         elif state is NodeState.REMOVED and not request.force:
-            await self._check_empty(metadata, row.name)
+            await self._check_removable(metadata, row.name)
         try:
             await metadata.set_state(request.node, state)
         except NotCoordinated as error:
@@ -154,25 +156,25 @@ class ClusterAdmin:
 
     async def _expect(self, metadata: Metadata, name: str) -> pb.ClusterNode:
         if re.fullmatch(NODE_NAME, name) is None:
-            raise InvalidRequest(f"node: {name[:80]!r} can't be the name of a node")
+            raise InvalidRequest(f"node: {name[:80]!r} is not a valid node name")
         try:
             await metadata.expect(name)
         except NotCoordinated as error:
             raise Unavailable(str(error)) from error
         return _node_message(NodeRow(name, Addresses(""), alive=False), 0, 0)
 
-    def _check_others(self, metadata: Metadata, name: str) -> None:
+    def _check_drainable(self, metadata: Metadata, name: str) -> None:
         others = [row for row in metadata.view.nodes.values() if row.name != name]
         if not any(row.alive and row.state is NodeState.ACTIVE for row in others):
-            raise Refused(f"{name} can't be drained: there is no other active node that could take what it keeps")
+            raise Refused(f"{name} can't be drained: there is no other active node that could take its partitions")
 
-    async def _check_empty(self, metadata: Metadata, name: str) -> None:
+    async def _check_removable(self, metadata: Metadata, name: str) -> None:
         status = await self.status()
-        kept = [each.partition for each in status.partitions if any(item.node == name for item in each.replicas)]
-        if kept:
+        hosted = [each.partition for each in status.partitions if any(item.node == name for item in each.replicas)]
+        if hosted:
             raise Refused(
-                f"{name} still keeps {len(kept)} of {len(status.partitions)} partitions: drain it first, or use "
-                "force when it is lost for good"
+                f"{name} still hosts {len(hosted)} of {len(status.partitions)} partitions: drain it first, or use "
+                "force if it is permanently lost"
             )
         deadline = time.monotonic() + STOPPED_SECONDS_MAX
         while (row := metadata.view.nodes[name]).alive or row.seen_by:
@@ -185,7 +187,7 @@ class ClusterAdmin:
         if not request.HasField("replication"):
             return pb.ClusterSettings(replication=metadata.view.replication)
         if not 1 <= request.replication <= REPLICATION_MAX:
-            raise InvalidRequest(f"replication: {request.replication}; 1 to {REPLICATION_MAX} are possible")
+            raise InvalidRequest(f"replication must be from 1 to {REPLICATION_MAX}, got {request.replication}")
         try:
             await metadata.set_replication(request.replication)
         except NotCoordinated as error:
@@ -198,23 +200,25 @@ class ClusterAdmin:
             raise InvalidRequest("leader and target are empty: there is nothing to change")
         for _ in range(ATTEMPTS_MAX):
             view = metadata.view
-            wish = view.placements.get(number)
-            if wish is None:
-                raise Unavailable(f"who keeps partition {number} is not known yet")
+            placement = view.placements.get(number)
+            if placement is None:
+                raise Unavailable(f"the placement of partition {number} is not known yet")
             try:
-                await metadata.set_placements({number: _changed(wish, request, view.nodes)}, seen=view.version)
+                await metadata.set_placements(
+                    {number: _changed_placement(placement, request, view.nodes)}, seen=view.version
+                )
             except StaleView:
-                await asyncio.sleep(0.1)  # until the newer one is here
+                await asyncio.sleep(0.1)  # Wait for the newer view.
             except NotCoordinated as error:
                 raise Unavailable(str(error)) from error
             else:
-                return await self._ask(number)
+                return await self._partition_report(number)
         raise Unavailable("the cluster is changing; try again")
 
     # ------------------------------------------------------------
 
     async def _metadata(self) -> Metadata:
-        """A node that has just started is ready before it knows its cluster."""
+        """Return the cluster's metadata, waiting briefly: a node that has just started is ready before it has any."""
         deadline = time.monotonic() + ANSWER_SECONDS_MAX
         while (metadata := self._node.metadata) is None or not metadata.view.founded:
             if time.monotonic() > deadline:
@@ -228,25 +232,25 @@ class ClusterAdmin:
         return number
 
 
-def _changed(
-    wish: DesiredPlacement, request: pb.PlacePartitionRequest, nodes: Mapping[str, NodeRow]
+def _changed_placement(
+    placement: DesiredPlacement, request: pb.PlacePartitionRequest, nodes: Mapping[str, NodeRow]
 ) -> DesiredPlacement:
-    voters, leader = set(wish.voters), request.leader or wish.leader
-    listed = ", ".join(wish.voters)
+    voters, leader = set(placement.voters), request.leader or placement.leader
+    listed = ", ".join(placement.voters)
     if request.target:
-        there = request.source
-        if there not in voters:
-            raise InvalidRequest(f"source: {there[:80]!r} does not keep partition {request.partition}; {listed} do")
+        source = request.source
+        if source not in voters:
+            raise InvalidRequest(f"source: {source[:80]!r} does not host partition {request.partition}; {listed} do")
         if request.target in voters:
-            raise InvalidRequest(f"target: {request.target} keeps partition {request.partition} already")
+            raise InvalidRequest(f"target: {request.target} hosts partition {request.partition} already")
         row = nodes.get(request.target)
         if row is None or row.state is not NodeState.ACTIVE or not row.alive:
-            raise Refused(f"target: {request.target[:80]!r} is not an active node that is there; see `holdfast nodes`")
-        voters = voters - {there} | {request.target}
-        leader = request.target if leader == there else leader
+            raise Refused(f"target: {request.target[:80]!r} is not an active, running node; see `holdfast nodes`")
+        voters = voters - {source} | {request.target}
+        leader = request.target if leader == source else leader
     if leader and leader not in voters:
-        raise InvalidRequest(f"leader: {leader[:80]!r} does not keep partition {request.partition}; {listed} do")
-    held = not request.balance and (bool(request.leader) or (wish.held and leader == wish.leader))
+        raise InvalidRequest(f"leader: {leader[:80]!r} does not host partition {request.partition}; {listed} do")
+    held = not request.balance and (bool(request.leader) or (placement.held and leader == placement.leader))
     return DesiredPlacement(tuple(sorted(voters)), leader, held)
 
 
@@ -271,20 +275,19 @@ def _now_ms() -> int:
 
 
 TROUBLES_OF_NODE = "TroublesOfNode"
-"""Among the methods of `Administer`: what one node says of itself."""
+"""The internal method that returns the problems that one node observes."""
 
 
 async def cluster_troubles(node: AdminNode, others: AdminNodes | None) -> pb.ListTroublesResponse:
-    """What needs somebody: every node says what it knows, and the same trouble is told once. ``others``: None on a
-    cluster of one."""
-    heard = await ask_others(node, others, TROUBLES_OF_NODE)
-    said = [
+    """Collect the problems of all nodes, and merge duplicates. ``others`` is None in a cluster of one node."""
+    responses = await ask_others(node, others, TROUBLES_OF_NODE)
+    reports = [
         troubles_here(node),
-        *(pb.ListTroublesResponse.FromString(each) for each in heard.values() if each is not None),
+        *(pb.ListTroublesResponse.FromString(each) for each in responses.values() if each is not None),
     ]
     return pb.ListTroublesResponse(
-        troubles=merged(trouble for of_one in said for trouble in of_one.troubles),
-        silent=[name for name, each in heard.items() if each is None],
+        troubles=merged(trouble for report in reports for trouble in report.troubles),
+        silent=[name for name, each in responses.items() if each is None],
     )
 
 
@@ -293,7 +296,7 @@ def troubles_here(node: AdminNode) -> pb.ListTroublesResponse:
 
 
 def merged(troubles: Iterable[pb.Trouble]) -> list[pb.Trouble]:
-    """The worst kind first, then what has lasted longest."""
+    """Merge the reports of the same problem, and sort the result by kind, the worst first, and then by age."""
     found: dict[Key, pb.Trouble] = {}
     for trouble in troubles:
         key = trouble_key(trouble)

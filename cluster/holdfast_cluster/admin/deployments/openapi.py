@@ -1,7 +1,7 @@
-"""What clients in other languages are generated from: an OpenAPI document of services, as the HTTP ingress offers them.
+"""Builds the OpenAPI document for calling services through the HTTP ingress, from which clients can be generated.
 
-The JSON schemas are those of the endpoints. Each is a document of its own there, with its definitions inside; here they
-stand together under ``components``, and references point to them.
+The JSON schemas come from the endpoints, where each is self-contained, with its own definitions. Here the definitions
+are merged under ``components``, and references are rewritten to point there.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ DELAY: Json = {"name": "delay", "in": "query", "description": "like 10s, 2h or P
 
 
 def document(services: Iterable[admin_pb2.Service]) -> Json:
-    """Of all that clients may call."""
+    """Return the document for all public handlers of the services."""
     schemas = _Schemas()
     paths: Json = {}
     shown = list(services)
@@ -52,24 +52,24 @@ def document(services: Iterable[admin_pb2.Service]) -> Json:
         for handler in service.manifest.handlers:
             if handler.name not in private:
                 paths.update(_paths(service.manifest, handler, schemas))
-    _tell_apart([path["post"] for path in paths.values()])
+    _deduplicate_ids([path["post"] for path in paths.values()])
     if len(shown) == 1:
-        about = {"title": shown[0].manifest.name, "version": str(shown[0].revision)}
+        info = {"title": shown[0].manifest.name, "version": str(shown[0].revision)}
         if shown[0].manifest.documentation:
-            about["description"] = shown[0].manifest.documentation
+            info["description"] = shown[0].manifest.documentation
     else:
         versions = ", ".join(f"{each.manifest.name} {each.revision}" for each in shown)
-        about = {"title": "Holdfast services", "version": versions or "0"}
+        info = {"title": "Holdfast services", "version": versions or "0"}
     return {
         "openapi": "3.1.0",
-        "info": about,
+        "info": info,
         "paths": paths,
         "components": {"schemas": schemas.named},
     }
 
 
-def _tell_apart(operations: list[Json]) -> None:
-    """An id may stand once: ``add_send`` is a handler's name, too."""
+def _deduplicate_ids(operations: list[Json]) -> None:
+    """Number duplicate operation ids. They occur when a service has both the handlers ``add`` and ``add_send``."""
     taken: set[str] = set()
     for operation in operations:
         name, number = operation["operationId"], 1
@@ -80,48 +80,48 @@ def _tell_apart(operations: list[Json]) -> None:
 
 
 class _Schemas:
-    """Those of all handlers, by names that are unique."""
+    """Collects the schema definitions of all handlers under unique names."""
 
     def __init__(self) -> None:
         self.named: Json = {"Error": ERROR, "Accepted": ACCEPTED}
 
     def add(self, text: str) -> Json:
-        """The schema, with its definitions moved to the others."""
+        """Move a schema's definitions to the shared ones, and return the schema with its references rewritten."""
         schema: Json = parse_json(text) if text else {}
         definitions: Json = schema.pop("$defs", {})
         names = {name: self._name(name, definition) for name, definition in definitions.items()}
         for name, definition in definitions.items():
-            self.named[names[name]] = _pointed(definition, names)
-        pointed: Json = _pointed(schema, names)
-        return pointed
+            self.named[names[name]] = _rewrite_references(definition, names)
+        rewritten: Json = _rewrite_references(schema, names)
+        return rewritten
 
     def _name(self, wanted: str, definition: Json) -> str:
-        """Most handlers of an app share their types; two that have only the name in common are told apart."""
+        """Choose a definition's name. Equal definitions share it; a different one with the same name gets a number."""
         name, number = wanted, 1
-        while name in self.named and self.named[name] != _pointed(definition, {wanted: name}):
+        while name in self.named and self.named[name] != _rewrite_references(definition, {wanted: name}):
             number += 1
             name = f"{wanted}{number}"
         self.named.setdefault(name, {})
         return name
 
 
-def _pointed(schema: Any, names: dict[str, str]) -> Any:
-    """With references into the document, also where a discriminator names types."""
+def _rewrite_references(schema: Any, names: dict[str, str]) -> Any:
+    """Rewrite a schema's references to point into the document, including those in a discriminator's mapping."""
     if isinstance(schema, str) and schema.startswith(DEFINITION):
         name = schema.removeprefix(DEFINITION)
         return f"#/components/schemas/{names.get(name, name)}"
     if isinstance(schema, list):
-        return [_pointed(item, names) for item in schema]
+        return [_rewrite_references(item, names) for item in schema]
     if not isinstance(schema, dict):
         return schema
-    pointed = {key: _pointed(value, names) for key, value in schema.items()}
+    rewritten = {key: _rewrite_references(value, names) for key, value in schema.items()}
     if "prefixItems" in schema and "maxItems" in schema and schema.get("items") is False:
-        del pointed["items"]  # of a tuple: it says nothing new, and some generators take no boolean for a schema
-    return pointed
+        del rewritten["items"]  # It is redundant in a tuple, and some generators reject a boolean as a schema.
+    return rewritten
 
 
 def _paths(service: endpoint_pb2.ServiceManifest, handler: endpoint_pb2.HandlerManifest, schemas: _Schemas) -> Json:
-    """To call the handler, and to send."""
+    """Return the paths for calling the handler and for sending to it."""
     from holdfast_proto import endpoint_pb2
 
     keyed = service.type != endpoint_pb2.SERVICE
@@ -138,16 +138,16 @@ def _paths(service: endpoint_pb2.ServiceManifest, handler: endpoint_pb2.HandlerM
         result["content"] = {handler.output.content_type: {"schema": schemas.add(handler.output.json_schema)}}
     name = f"{service.name}_{handler.name}"
     call = {**common, "operationId": name, "parameters": parameters, "responses": {"200": result, "default": _ERROR}}
-    answers = {"202": _answer("it is durable, and starts", "Accepted"), "default": _ERROR}
-    send = {**common, "operationId": f"{name}_send", "parameters": [*parameters, DELAY], "responses": answers}
+    responses = {"202": _response("the invocation is durable and will start", "Accepted"), "default": _ERROR}
+    send = {**common, "operationId": f"{name}_send", "parameters": [*parameters, DELAY], "responses": responses}
     return {path: {"post": call}, f"{path}/send": {"post": send}}
 
 
-def _answer(description: str, schema: str) -> Json:
+def _response(description: str, schema: str) -> Json:
     return {
         "description": description,
         "content": {JSON_TYPE: {"schema": {"$ref": f"#/components/schemas/{schema}"}}},
     }
 
 
-_ERROR = _answer("refused by the node, or the failure of the handler", "Error")
+_ERROR = _response("refused by the node, or the failure of the handler", "Error")

@@ -1,14 +1,14 @@
-"""Registering and removing deployments.
+"""Registers, moves, configures and removes deployments.
 
-What is deployed stands in the log of partition 0, and is handed to whoever needs it as a `Catalog`. Registering means:
-ask the endpoint what it runs, decide what that would change, have the decision in the log, wait until it is applied::
+Deployments are stored in the log of partition 0, and other components read them as a `Catalog`. A registration
+discovers the endpoint's services, plans the change, appends it to the log, and waits until it is applied::
 
-    discover ─▶ plan ─┬─ it runs what it ran before, no force ───────▶ UNCHANGED
-                      ├─ dry run ────────────────────────────────────▶ what would be
-                      └─ RegisterDeployment ─▶ applied ──────────────▶ CREATED (new id) or OVERWRITTEN (id kept)
+    discover ─▶ plan ─┬─ same services as before, no force ──────────▶ UNCHANGED
+                      ├─ dry run ────────────────────────────────────▶ the plan
+                      └─ RegisterDeployment ─▶ applied ──────────────▶ CREATED (new id) or OVERWRITTEN (same id)
 
-One at a time: a plan is made against the catalog, which must not change until it is applied. Should it all the same
-(another leader registered meanwhile), `apply` numbers the revisions in the order of the log.
+Changes are serialized, because a plan is valid only for the catalog that it was made against. If another leader
+registers something meanwhile, `apply` numbers the revisions in log order.
 """
 
 from __future__ import annotations
@@ -91,7 +91,7 @@ class DeploymentAdmin:
         self._http = http
         self._clock_ms = clock_ms
         self._random_id = random_id
-        self._one_at_a_time = asyncio.Lock()
+        self._lock = asyncio.Lock()
 
     async def register(
         self,
@@ -103,8 +103,10 @@ class DeploymentAdmin:
         metadata: Mapping[str, str] | None = None,
         http: HttpEndpoint | None = None,
     ) -> Registration:
-        """``http`` says how to reach what is spoken to over HTTP. Raises InvalidRequest, Refused (endpoint out of reach
-        or incompatible), NoRoom, Unavailable."""
+        """Register the endpoint at an address. ``http`` has the options for an endpoint that is reached over HTTP.
+
+        Raises InvalidRequest, Refused (the endpoint is unreachable or incompatible), NoRoom, Unavailable.
+        """
         target = _normal_address(address)
         given = _checked_metadata(metadata or {})
         known = self._host.catalog.by_address(target)
@@ -113,19 +115,19 @@ class DeploymentAdmin:
             manifest = await self._manifest(target, http or (known.http if known is not None else None), registered)
         except Refused as error:
             cause = error.__cause__
-            is_away = isinstance(cause, DiscoveryError) and cause.code == UNREACHABLE
-            if known is None or force or not is_away:
+            is_unreachable = isinstance(cause, DiscoveryError) and cause.code == UNREACHABLE
+            if known is None or force or not is_unreachable:
                 raise
-            note = f"it is registered, but can't be asked at present what it runs: {error}"
+            note = f"it is registered, but its services can't be discovered at present: {error}"
             return Registration(RegistrationOutcome.UNCHANGED, known, (note,))
-        async with self._one_at_a_time:
+        async with self._lock:
             known = self._host.catalog.by_address(target)
-            kept = given or (known.metadata if known is not None else ())
-            planned = self._with_doubts(self._plan(manifest, target, force, breaking, kept))
+            new_metadata = given or (known.metadata if known is not None else ())
+            planned = self._note_option_warnings(self._plan(manifest, target, force, breaking, new_metadata))
             if planned.outcome is RegistrationOutcome.UNCHANGED:
                 return planned
             if known is not None:
-                planned = await self._with_heirs(planned)
+                planned = await self._note_inherited_invocations(planned)
             if dry_run:
                 return planned
             reply = await self._change(lambda request: RegisterDeployment(planned.deployment, request))
@@ -144,16 +146,19 @@ class DeploymentAdmin:
         dry_run: bool = False,
         change_http: Callable[[HttpEndpoint | None], HttpEndpoint | None] = lambda http: http,
     ) -> Registration:
-        """Raises NotFound, InvalidRequest, Refused (out of reach, or another endpoint), NoRoom, Unavailable."""
+        """Move a deployment to another address.
+
+        Raises NotFound, InvalidRequest, Refused (the endpoint is unreachable or incompatible), NoRoom, Unavailable.
+        """
         target = _normal_address(address)
         manifest = await self._manifest(target, change_http(self.deployment(deployment_id).http))
-        async with self._one_at_a_time:
+        async with self._lock:
             deployment = self.deployment(deployment_id)
             try:
                 planned = plan_move(self._host.catalog, deployment, manifest, target, force)
             except IncompatibleDeployment as error:
                 raise Refused(error.message) from error
-            planned = await self._with_heirs(self._with_doubts(planned))
+            planned = await self._note_inherited_invocations(self._note_option_warnings(planned))
             if dry_run:
                 return planned
             reply = await self._change(lambda request: RegisterDeployment(planned.deployment, request, is_move=True))
@@ -173,20 +178,22 @@ class DeploymentAdmin:
             changes = read_options(name, given)
         except OptionRefused as error:
             raise InvalidRequest(str(error)) from error
-        for idle in ineffective_options(name, changes, types or HANDLER_TYPES[registered.service.type]):
-            raise InvalidRequest(idle)
+        for warning in ineffective_options(name, changes, types or HANDLER_TYPES[registered.service.type]):
+            raise InvalidRequest(warning)
         known = HandlerOptions.__struct_fields__
         for option in (dropped := set(reset)) - set(known):
-            raise InvalidRequest(f"reset holds {option[:80]!r}, the options are {', '.join(known)}")
-        async with self._one_at_a_time:
+            raise InvalidRequest(f"reset has the unknown option {option[:80]!r}; the options are {', '.join(known)}")
+        async with self._lock:
             before = self._host.catalog.overrides.get(name, HandlerOptions())
             merged = _merged(before, changes, dropped)
             await self._change(lambda request: ConfigureService(name, merged, request))
 
     async def remove(self, deployment_id: str, *, force: bool = False) -> None:
-        """Raises NotFound, Refused while the deployment is in use, NoRoom, Unavailable. ``force`` removes it all the
-        same: invocations that are pinned to it fail their attempts from then on, and have to be killed."""
-        async with self._one_at_a_time:
+        """Remove a deployment. Raises NotFound, Refused while it is in use, NoRoom, Unavailable.
+
+        ``force`` removes it even then. The invocations that are pinned to it fail every attempt, and have to be killed.
+        """
+        async with self._lock:
             deployment = self.deployment(deployment_id)
             if not force:
                 await self._check_unused(deployment)
@@ -209,36 +216,38 @@ class DeploymentAdmin:
         return found
 
     def latest_of(self, deployment: Deployment) -> list[str]:
-        """The services whose new invocations go to ``deployment``."""
+        """Return the services whose new invocations go to ``deployment``."""
         services = self._host.catalog.services
         return [item.name for item in deployment.services if services[item.name].deployment.id == deployment.id]
 
     async def count(self, deployments: Sequence[Deployment]) -> list[int]:
-        """How many invocations each of them has to finish."""
+        """Count the unfinished invocations of each deployment."""
         host, ids = self._host, [item.id for item in deployments]
         if host.router.alone:
-            return await count_here(host.processors, host.invokers, ids)
+            return await _count_local(host.processors, host.invokers, ids)
         return await count_everywhere(host.router, ids)
 
     async def _change(self, command_of: Callable[[int], Command]) -> Reply:
-        """Returns when all nodes know of it that can be reached: whoever calls a new service finds it anywhere."""
+        """Apply a command, and wait until all reachable nodes have the result, so that any of them can call a new
+        service.
+        """
         reply = await ask(self._host.processors[CATALOG_PARTITION], command_of)
         await self._host.spread_catalog()
         return reply
 
-    async def _with_heirs(self, planned: Registration) -> Registration:
-        """Says how many invocations go on with code that did not begin them."""
+    async def _note_inherited_invocations(self, planned: Registration) -> Registration:
+        """Add a note on how many invocations will continue with different code than they started with."""
         count = (await self.count([planned.deployment]))[0]
         if not count:
             return planned
-        who, go = (f"{count:,} invocations", "go") if count > 1 else ("1 invocation", "goes")
-        begun = f"{who} begun by {planned.deployment.id} {go} on with this code"
-        note = f"{begun}; `holdfast invocations check APP` tells whether they can"
+        subject, verb = (f"{count:,} invocations", "continue") if count > 1 else ("1 invocation", "continues")
+        affected = f"{subject} started by {planned.deployment.id} {verb} with this code"
+        note = f"{affected}; `holdfast invocations check APP` checks whether they can"
         return replace(planned, notes=(*planned.notes, note))
 
-    def _with_doubts(self, planned: Registration) -> Registration:
-        """Says which options do nothing, and which retentions are shorter than the code asks for."""
-        notes = _doubts(self._host.catalog.defaults, planned.deployment.services)
+    def _note_option_warnings(self, planned: Registration) -> Registration:
+        """Add notes on options that have no effect, and on retentions that the node caps."""
+        notes = _option_warnings(self._host.catalog.defaults, planned.deployment.services)
         return replace(planned, notes=(*planned.notes, *notes))
 
     async def _manifest(self, target: str, http: HttpEndpoint | None, registered: Iterable[Service] = ()) -> Manifest:
@@ -251,7 +260,7 @@ class DeploymentAdmin:
             return await self._discover(target, timeout_s=DISCOVERY_SECONDS_MAX, registered=registered)
         except DiscoveryError as error:
             refused = Refused(f"[{error.code}] {error}" if error.code and is_http(target) else str(error))
-            refused.http_status = 400 if error.code in (RESERVED, UNFIT) else 500  # as Restate's own API answers
+            refused.http_status = 400 if error.code in (RESERVED, UNFIT) else 500  # The statuses of Restate's API.
             raise refused from error
 
     def _plan(self, manifest: Manifest, target: str, force: bool, breaking: bool, metadata: Metadata) -> Registration:
@@ -283,12 +292,12 @@ class DeploymentAdmin:
 def _merged(before: HandlerOptions, changes: HandlerOptions, dropped: Iterable[str]) -> HandlerOptions:
     given = {name: value for name in changes.__struct_fields__ if (value := getattr(changes, name)) is not None}
     if changes.enable_lazy_state is not None:
-        dropped = {*dropped, "eager_state"}  # Both say which state is sent; the latest answer counts.
+        dropped = {*dropped, "eager_state"}  # Both options select the state that is sent, and the later one wins.
     return msgspec.structs.replace(before, **{**dict.fromkeys(dropped), **given})
 
 
-def _doubts(settings: Settings, services: Iterable[Service]) -> Iterator[str]:
-    """Options that do nothing are no reason to refuse a deployment: older SDKs let them pass."""
+def _option_warnings(settings: Settings, services: Iterable[Service]) -> Iterator[str]:
+    """Yield warnings about options. Ineffective ones are not refused, because older SDKs accept them."""
     for service in services:
         yield from ineffective_options(service.name, service.options, HANDLER_TYPES[service.type])
         yield from _capped(settings, service.name, service.options)
@@ -299,18 +308,20 @@ def _doubts(settings: Settings, services: Iterable[Service]) -> Iterator[str]:
 
 
 def _capped(settings: Settings, name: str, options: HandlerOptions) -> Iterator[str]:
-    for option, most in settings.retentions_max.items():
-        asked = getattr(options, option)
-        if asked is not None and asked > most:
+    for option, maximum in settings.retentions_max.items():
+        requested = getattr(options, option)
+        if requested is not None and requested > maximum:
             word = option.removesuffix("_ms")
-            limit = f"the node allows {format_duration(most)} (services.{word}_max)"
-            yield f"{name} asks for {word} {format_duration(asked)}, {limit}"
+            limit = f"the node allows {format_duration(maximum)} (services.{word}_max)"
+            yield f"{name} asks for {word} {format_duration(requested)}, {limit}"
 
 
 def _normal_address(address: str) -> str:
-    """One spelling per endpoint, because an address is what a deployment is known by."""
+    """Normalize an address, because it identifies a deployment. Raises InvalidRequest."""
     if not address:
-        raise InvalidRequest("address is empty; it is host:port, grpcs://host:port for TLS, http://... or unix:/path")
+        raise InvalidRequest(
+            "address is empty; expected host:port, grpcs://host:port for TLS, http://... or unix:/path"
+        )
     try:
         return normal_http_address(address) if is_http(address) else normal_address(address)
     except MalformedAddress as error:
@@ -341,33 +352,33 @@ def _unknown(deployment_id: str) -> NotFound:
 
 
 COUNT_INVOCATIONS = "CountInvocations"
-"""Among the methods of `Administer`; clients ask for it by way of the deployments."""
+"""The internal method that counts one partition's unfinished invocations by deployment."""
 
 
-async def count_here(
+async def _count_local(
     partitions: Mapping[int, PartitionProcessor], invokers: Mapping[int, Invoker], deployments: Sequence[str]
 ) -> list[int]:
-    """Of these partitions, for each deployment id."""
+    """Count the unfinished invocations of each deployment in the given partitions."""
     leading = [invoker for number, invoker in invokers.items() if number in partitions]
-    begun = [set[bytes]().union(*(invoker.begun_at(each) for invoker in leading)) for each in deployments]
-    others = await count_pinned([partition.storage for partition in partitions.values()], set[bytes]().union(*begun))
-    return [len(ids) + others[each] for each, ids in zip(deployments, begun, strict=True)]
+    started = [set[bytes]().union(*(invoker.begun_at(each) for invoker in leading)) for each in deployments]
+    others = await count_pinned([partition.storage for partition in partitions.values()], set[bytes]().union(*started))
+    return [len(ids) + others[each] for each, ids in zip(deployments, started, strict=True)]
 
 
 async def count_everywhere(router: Router, deployments: Sequence[str]) -> list[int]:
-    """Raises Unavailable when a partition has no leader."""
+    """Count the unfinished invocations of each deployment in all partitions. Raises Unavailable."""
 
-    async def of(partition: int) -> list[int]:
+    async def count_in(partition: int) -> list[int]:
         request = msgspec.json.encode((partition, deployments))
         return msgspec.json.decode(await at_leader(router, partition, COUNT_INVOCATIONS, request), type=list[int])
 
-    counts = await asyncio.gather(*map(of, range(router.partitions)))
-    return [sum(of_one) for of_one in zip(*counts, strict=True)]
+    counts = await asyncio.gather(*map(count_in, range(router.partitions)))
+    return [sum(by_partition) for by_partition in zip(*counts, strict=True)]
 
 
 async def answer_count(
     partitions: Mapping[int, PartitionProcessor], invokers: Mapping[int, Invoker], request: bytes
 ) -> bytes:
-    """What `count_everywhere` asks of the leader of one partition."""
+    """Serve the request that `count_everywhere` sends to a partition's leader."""
     partition, deployments = msgspec.json.decode(request, type=tuple[int, list[str]])
-    return msgspec.json.encode(await count_here({partition: partitions[partition]}, invokers, deployments))
+    return msgspec.json.encode(await _count_local({partition: partitions[partition]}, invokers, deployments))

@@ -1,4 +1,4 @@
-"""Deployments and services as admin.proto shows them."""
+"""Converts deployments and services to the messages of admin.proto."""
 
 from __future__ import annotations
 
@@ -42,7 +42,6 @@ PROBE_SECONDS_MAX = 1.0
 
 
 def deployment_message(catalog: Catalog, deployment: Deployment) -> admin_pb2.Deployment:
-    """``latest`` of a service revision is told by the catalog."""
     return admin_pb2.Deployment(
         id=deployment.id,
         address=deployment.address,
@@ -62,7 +61,7 @@ def deployment_message(catalog: Catalog, deployment: Deployment) -> admin_pb2.De
 
 
 def _http(http: HttpEndpoint) -> admin_pb2.HttpEndpoint:
-    """Values of headers may be secrets."""
+    """Convert the options without the values of headers, which may be secrets."""
     return admin_pb2.HttpEndpoint(
         headers={name: "" for name, _ in http.headers},
         http_1=http.http_1,
@@ -74,7 +73,7 @@ def _http(http: HttpEndpoint) -> admin_pb2.HttpEndpoint:
 async def add_endpoint_states(
     endpoints: EndpointWatch, catalog: Catalog, shown: Iterable[admin_pb2.Deployment]
 ) -> None:
-    """Whether they answer, as this node finds. Those that nobody has called yet are tried first."""
+    """Fill in whether each endpoint responds to this node. Endpoints that were never contacted are probed first."""
     found = [(item, catalog.deployments[item.id]) for item in shown]
     unknown = [deployment for _, deployment in found if endpoints.health(deployment).up is None]
     for deployment in unknown:
@@ -110,7 +109,7 @@ def service_message(catalog: Catalog, registered: RegisteredService) -> admin_pb
 
 
 def offered(catalog: Catalog, deployment: Deployment) -> list[admin_pb2.Service]:
-    """What it offers, whether that is the latest, older, or not registered yet."""
+    """Return a deployment's services, whether it is the latest, an older one, or not registered yet."""
     alone = Catalog.of([deployment], catalog.defaults, catalog.overrides)
     return [service_message(alone, item) for item in alone.services.values()]
 
@@ -160,7 +159,7 @@ def _payload(rule: PayloadRule) -> ep.Payload:
 
 
 def options_message(options: HandlerOptions | Settings, type: HandlerType | None = None) -> ep.Options:
-    """Only what is set: an absent field leaves it to a wider setting. With ``type``, only what counts for it."""
+    """Convert the options that are set; an absent one is inherited. With ``type``, omit those that don't apply."""
     message = ep.Options()
     for name in HandlerOptions.__struct_fields__:
         value = getattr(options, name)

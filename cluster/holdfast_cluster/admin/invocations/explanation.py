@@ -1,11 +1,11 @@
-"""Why an invocation does not get on, followed from one invocation to the next: who calls waits for the callee, who
-wants a virtual object waits for the one that holds it.
+"""Explains why an invocation makes no progress, by following what it waits for: a caller waits for its callee, and a
+call queued on a virtual object waits for the object's holder.
 
-Each is explained once, however many wait for it. When the way leads back to one that it came through, all on the way
-wait for each other, and nothing but a person can end that.
+Each invocation is explained once, however many wait for it. A cycle of invocations that each wait only for the next is
+a deadlock, which only an operator can resolve.
 
-A handler that waits stays at its endpoint for a while before it is suspended. What it waits for are then the commands
-of its journal that have no result.
+A waiting handler stays at its endpoint for a while before it is suspended. During that time, it is taken to wait for
+the commands in its journal that have no result.
 """
 
 from __future__ import annotations
@@ -38,28 +38,30 @@ from holdfast_proto.identifiers import encode_awakeable_id, encode_invocation_id
 
 INVOCATIONS_MAX = 50
 CAUSES_MAX = 20
-"""Of one invocation. One that made thousands of calls waits for all of them."""
+"""Limit on the causes listed for one invocation, which may wait for thousands of calls."""
 
 
 Limits = Callable[[str], LimitState | None]
-"""How it stands under one, if that is kept on this node."""
+"""Returns the state of a limit, or None if its partition is not on this node."""
 
 
 def explain(
     partitions: Mapping[int, PartitionProcessor], attempts: Mapping[int, Invoker], count: int, row: Invocation
 ) -> pb.Explanation:
-    """``count`` is the number of partitions of the cluster; those in ``partitions`` are on this node."""
+    """Explain an invocation. ``count`` is the cluster's number of partitions, and ``partitions`` has those on this
+    node.
+    """
 
     def limit(name: str) -> LimitState | None:
-        kept = limit_id(name)
-        partition = partitions.get(partition_of_id(kept, count))
-        return None if partition is None else partition.storage.get(t.LIMITS, b"", kept)
+        row_key = limit_id(name)
+        partition = partitions.get(partition_of_id(row_key, count))
+        return None if partition is None else partition.storage.get(t.LIMITS, b"", row_key)
 
     explanation = pb.Explanation()
-    only_cause: dict[bytes, bytes] = {}  # where the way leads on from an invocation that waits for one thing alone
-    seen, following = {row.id}, deque([row.id])
-    while following and len(explanation.invocations) < INVOCATIONS_MAX:
-        invocation_id = following.popleft()
+    only_cause: dict[bytes, bytes] = {}  # For each invocation with a single cause, the invocation that it waits for.
+    seen, queue = {row.id}, deque([row.id])
+    while queue and len(explanation.invocations) < INVOCATIONS_MAX:
+        invocation_id = queue.popleft()
         number = partition_of_id(invocation_id, count)
         partition = partitions.get(number)
         found = None if partition is None else _row(partition.storage, invocation_id)
@@ -78,8 +80,8 @@ def explain(
         for cause in causes:
             if cause.leads_to and cause.leads_to not in seen:
                 seen.add(cause.leads_to)
-                following.append(cause.leads_to)
-    explanation.deadlock.extend(map(encode_invocation_id, _circle(only_cause, row.id)))
+                queue.append(cause.leads_to)
+    explanation.deadlock.extend(map(encode_invocation_id, _find_cycle(only_cause, row.id)))
     return explanation
 
 
@@ -101,25 +103,25 @@ def _cause_message(cause: Cause) -> pb.Cause:
     return pb.Cause(text=cause.text, since_ms=cause.since_ms, remedy=cause.remedy, leads_to=leads_to)
 
 
-def _circle(only_cause: Mapping[bytes, bytes], start: bytes) -> list[bytes]:
-    way: list[bytes] = []
-    here = start
-    while here in only_cause:
-        if here in way:
-            return way[way.index(here) :]
-        way.append(here)
-        here = only_cause[here]
+def _find_cycle(only_cause: Mapping[bytes, bytes], start: bytes) -> list[bytes]:
+    path: list[bytes] = []
+    current = start
+    while current in only_cause:
+        if current in path:
+            return path[path.index(current) :]
+        path.append(current)
+        current = only_cause[current]
     return []
 
 
 INBOX_COUNTED_MAX = 1_000
 FAILURE_CHARACTERS_MAX = 500
-SILENT = 504
-"""With this fails an attempt that is cut because nothing is heard of it: the invoker says so."""
+SILENCE_CODE = 504
+"""The failure code with which the invoker aborts an attempt that has been silent for too long."""
 
 
 class Cause(msgspec.Struct, frozen=True):
-    """``text`` is a sentence without its full stop. ``remedy`` is empty when freeing ``leads_to`` is what helps."""
+    """One reason for waiting. ``text`` has no full stop, and ``remedy`` is empty if ``leads_to`` must be unblocked."""
 
     text: str
     since_ms: int
@@ -130,41 +132,40 @@ class Cause(msgspec.Struct, frozen=True):
 def causes_of(
     row: Invocation, storage: TableReader, attempt: Attempt | None, limit: Limits, *, is_leading: bool
 ) -> Iterator[Cause]:
-    """``attempt`` is the one under way; only the node that leads the partition has it. A completed invocation has no
-    causes."""
+    """Yield the reasons why an invocation waits. ``attempt`` is its current attempt, which only the leader has."""
     name = encode_invocation_id(row.id)
     match row.status:
         case Status.SCHEDULED:
-            begins = f"it is to begin at {time_words(row.execute_at_ms)}"
-            yield Cause(begins, row.status_ms, "it starts at that time; `cancel` ends it before")
+            text = f"it is scheduled to start at {time_words(row.execute_at_ms)}"
+            yield Cause(text, row.status_ms, "it starts at that time; `cancel` ends it before")
         case Status.INBOXED:
-            yield _lock(row, storage)
+            yield _lock_cause(row, storage)
         case Status.LIMITED:
-            yield _limit(limit_waited_for(row), "it", row.status_ms, limit)
+            yield _limit_cause(limit_waited_for(row), "it", row.status_ms, limit)
         case Status.BACKING_OFF:
             text = f"{_last_failure(row)}; the next attempt is due at {time_words(row.next_retry_ms)}"
             yield Cause(text, row.status_ms, _remedy(row, f"`holdfast invocations resume {name}"))
         case Status.PAUSED:
-            yield _pause(row, name)
+            yield _pause_cause(row, name)
         case Status.SUSPENDED:
-            yield from _suspension(row, storage, row.waiting or Waiting())
+            yield from _suspension_causes(row, storage, row.waiting or Waiting())
         case Status.INVOKED:
             if is_leading and (attempt is None or attempt.phase in (Phase.QUEUED, Phase.WAITING)):
-                yield _beginning(row, attempt)
+                yield _not_started_cause(row, attempt)
             else:
                 if attempt is not None and attempt.note:
-                    text = f"its steps don't begin: {attempt.note}"
+                    text = f"its steps can't start: {attempt.note}"
                     remedy = "end what holds the threads, or serve the app with more of them (step_threads)"
                     yield Cause(text, row.modified_ms, remedy)
-                yield from _handler(row, storage, None if attempt is None else attempt.awaited, limit)
+                yield from _running_causes(row, storage, None if attempt is None else attempt.awaited, limit)
         case Status.COMPLETED:
             return
 
 
-def _lock(row: Invocation, storage: TableReader) -> Cause:
+def _lock_cause(row: Invocation, storage: TableReader) -> Cause:
     group = t.object_group(row.target.service, row.target.key or "")
     lock = storage.get(t.LOCKS, b"", group)
-    assert lock is not None, "who waits, waits for somebody"
+    assert lock is not None, "an object with an inbox is locked"
     before = 0
     for sub, _ in storage.scan(t.INBOX, group, limit=INBOX_COUNTED_MAX):
         if int.from_bytes(sub, "big") >= row.inbox_sequence:
@@ -176,28 +177,28 @@ def _lock(row: Invocation, storage: TableReader) -> Cause:
     return Cause(text, row.status_ms, leads_to=lock.holder)
 
 
-def _limit(name: str, whom: str, since_ms: int, limit: Limits) -> Cause:
+def _limit_cause(name: str, subject: str, since_ms: int, limit: Limits) -> Cause:
     state = limit(name)
-    text = f"the limit {name} has no room for {whom}"
+    text = f"the limit {name} has no permit for {subject}"
     if state is not None:
         before = state.waiting - 1
         text += f": {format_limit(state.limit)}, and {state.used:,} run; {before:,} others wait"
-    remedy = f"it starts when there is room; to let more run: `holdfast limits set {shlex.quote(name)} --at-once N`"
+    remedy = f"it starts when a permit is free; to let more run: `holdfast limits set {shlex.quote(name)} --at-once N`"
     return Cause(text, since_ms, remedy)
 
 
 def _remedy(row: Invocation, resume: str) -> str:
-    """For what backs off. Some failures come again in each attempt until somebody does something."""
+    """Return the remedy for an invocation that backs off. Some failures recur until an operator intervenes."""
     code = None if row.last_failure is None else row.last_failure.failure.code
     if code == UNKNOWN_TARGET:
         return f"register what is missing, or move it to the code that is deployed now: {resume} --on latest`"
-    if code == SILENT:
+    if code == SILENCE_CODE:
         longer = f"`holdfast services configure {row.target.service}/{row.target.handler} abort_timeout=1h`"
-        return f"it is retried automatically; what takes so long belongs in a step, or needs more time: {longer}"
+        return f"it is retried automatically; move the slow work into a step, or allow more time: {longer}"
     return f"it is retried automatically; {resume} --on latest` does so now, on the latest deployment"
 
 
-def _pause(row: Invocation, name: str) -> Cause:
+def _pause_cause(row: Invocation, name: str) -> Cause:
     resume = f"holdfast invocations resume {name}"
     if row.pause_requested:
         remedy = f"`{resume}` continues it; --on latest also moves it to the latest deployment"
@@ -216,33 +217,33 @@ def _last_failure(row: Invocation) -> str:
 # ---------------------------------------------------------------- running
 
 
-def _beginning(row: Invocation, attempt: Attempt | None) -> Cause:
+def _not_started_cause(row: Invocation, attempt: Attempt | None) -> Cause:
     if attempt is None:
-        return Cause("its next attempt is about to begin", row.status_ms, "it starts in a moment")
+        return Cause("its next attempt is about to start", row.status_ms, "it starts in a moment")
     if attempt.phase is Phase.QUEUED:
-        text = "as many attempts run as this partition may have (invoker.concurrent_attempts_max)"
-        return Cause(text, row.status_ms, "it begins when another one ends or is suspended")
+        text = "its partition runs the maximum number of attempts (invoker.concurrent_attempts_max)"
+        return Cause(text, row.status_ms, "it starts when another attempt ends or is suspended")
     if attempt.resolved is None:
-        text = "its object has much state, and that of other large objects is being read"
+        text = "its object has a large state, and the states of other large objects are being read first"
         return Cause(
             text, row.status_ms, "it starts in a moment; `eager_state` or `lazy_state` send less with each call"
         )
     deployment = attempt.resolved.deployment
     last = f"; {_last_failure(row)}" if row.retry_count else ""
-    text = f"there is no session with {deployment.id} ({deployment.address}) yet, or no room in it{last}"
-    return Cause(text, row.status_ms, "it begins when the endpoint answers: see that it runs and can be reached")
+    text = f"there is no session with {deployment.id} ({deployment.address}) yet, or the session is full{last}"
+    return Cause(text, row.status_ms, "it starts when the endpoint answers: check that it runs and can be reached")
 
 
-def _handler(
+def _running_causes(
     row: Invocation, storage: TableReader, signals: protocol_pb2.Future | None, limit: Limits
 ) -> Iterator[Cause]:
-    """Its handler is at work, or waits there for results. ``signals`` are those for which it says that it waits."""
+    """Yield the causes for an attempt at its endpoint. ``signals`` are those that its handler reports awaiting."""
     if row.pause_requested:
-        yield Cause("an operator pauses it as soon as it has to wait", row.modified_ms, "`resume` takes that back")
+        yield Cause("an operator pauses it as soon as it has to wait", row.modified_ms, "`resume` withdraws the pause")
     awaited = open_commands(row, storage)
-    told = signals or protocol_pb2.Future()
-    yield from _signals(row, row.modified_ms, told.waiting_signals, told.waiting_named_signals)
-    if not (awaited or told.waiting_signals or told.waiting_named_signals):
+    reported = signals or protocol_pb2.Future()
+    yield from _signal_causes(row, row.modified_ms, reported.waiting_signals, reported.waiting_named_signals)
+    if not (awaited or reported.waiting_signals or reported.waiting_named_signals):
         where = f" at deployment {row.deployment}" if row.deployment else ""
         text = f"its handler runs{where}, attempt {row.attempt}"
         yield Cause(text, row.status_ms, "nothing to do; if it hangs, its abort_timeout ends the attempt")
@@ -252,10 +253,10 @@ def _handler(
         if number in failures:
             yield _failed_step(row, command.shown.name, failures[number])
         if number in waits:
-            whom, step = f"its step {command.shown.name!r}", waits[number]
-            yield _limit(step.name, whom, step.waits_since_ms, limit)
+            subject, step = f"its step {command.shown.name!r}", waits[number]
+            yield _limit_cause(step.name, subject, step.waits_since_ms, limit)
         elif number not in failures:
-            yield _command(row, storage, command)
+            yield _command_cause(row, storage, command)
 
 
 def _failed_step(row: Invocation, name: str, step: FailedStep) -> Cause:
@@ -268,19 +269,23 @@ def _failed_step(row: Invocation, name: str, step: FailedStep) -> Cause:
 # ---------------------------------------------------------------- what handlers wait for
 
 
-def _suspension(row: Invocation, storage: TableReader, waiting: Waiting) -> Iterator[Cause]:
+def _suspension_causes(row: Invocation, storage: TableReader, waiting: Waiting) -> Iterator[Cause]:
     found = open_commands(row, storage, waiting.completions)
     for number in waiting.completions:
         command = found.get(number)
-        yield _command(row, storage, command) if command else Cause(f"it waits for completion {number}", row.status_ms)
-    yield from _signals(row, row.status_ms, waiting.signals, waiting.named_signals)
+        yield (
+            _command_cause(row, storage, command)
+            if command
+            else Cause(f"it waits for completion {number}", row.status_ms)
+        )
+    yield from _signal_causes(row, row.status_ms, waiting.signals, waiting.named_signals)
 
 
-def _signals(row: Invocation, since_ms: int, numbers: Iterable[int], names: Iterable[str]) -> Iterator[Cause]:
+def _signal_causes(row: Invocation, since_ms: int, numbers: Iterable[int], names: Iterable[str]) -> Iterator[Cause]:
     for index in numbers:
         if index >= SIGNAL_FIRST_AWAKEABLE:
             awakeable = encode_awakeable_id(row.id, index)
-            remedy = f"whoever has its id can complete it, or `holdfast awakeables resolve {awakeable} VALUE`"
+            remedy = f"any client that has its id can complete it, or `holdfast awakeables resolve {awakeable} VALUE`"
             yield Cause(f"it waits for its awakeable {awakeable}", since_ms, remedy)
         elif index != SIGNAL_CANCEL:
             yield Cause(f"it waits for signal {index}", since_ms, "another handler has to send it")
@@ -290,7 +295,7 @@ def _signals(row: Invocation, since_ms: int, numbers: Iterable[int], names: Iter
         yield Cause(f"it waits for the signal {name!r}", since_ms, remedy)
 
 
-def _command(row: Invocation, storage: TableReader, command: OpenCommand) -> Cause:
+def _command_cause(row: Invocation, storage: TableReader, command: OpenCommand) -> Cause:
     since, shown = command.appended_ms, command.shown
     match command.code:
         case MessageType.SLEEP:

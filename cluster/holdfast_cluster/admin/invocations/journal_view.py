@@ -1,7 +1,7 @@
-"""A journal as an operator reads it: each frame with its type, its name and what it says, in words.
+"""Describes the frames of a journal for operators: the type, the name and a summary of each.
 
-One function per kind of message, found by the frame's code. Nothing here fails because of what is stored: a frame that
-can't be read is shown as such, and a code of a newer release by its number.
+Each message type has a formatter, which is selected by the frame's code. Stored data never causes an error here: an
+unreadable frame is shown as such, and a code from a newer release is shown as a number.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ _KNOWN_CODES = frozenset(int(code) for code in MessageType)
 
 
 class Described(msgspec.Struct, frozen=True):
-    """``completion_id`` is that of a command's result, or the one that a notification completes; 0: none."""
+    """A frame's name and summary. ``completion_id`` links a command to its notification; it is 0 if there is none."""
 
     name: str
     detail: str
@@ -46,7 +46,7 @@ class Described(msgspec.Struct, frozen=True):
 
 
 def type_name(code: int) -> str:
-    """ "Command: Run", "Notification: Sleep"."""
+    """Return a name such as "Command: Run" or "Notification: Sleep"."""
     kind = "Command" if is_command(code) else "Notification" if is_notification(code) else "Message"
     if code not in _KNOWN_CODES:
         return f"{kind}: type 0x{code:04x}"
@@ -55,7 +55,7 @@ def type_name(code: int) -> str:
 
 
 def entry(index: int, raw: bytes, appended_ms: int, is_completed: Callable[[int], bool]) -> admin_pb2.JournalEntry:
-    """``raw`` is a frame with its header; ``is_completed`` says whether a completion id has its notification."""
+    """Describe a frame, given with its header. ``is_completed`` returns whether a completion id has its result."""
     code = HEADER.unpack_from(raw)[0]
     body = raw[HEADER_BYTES:]
     shown = describe(code, body)
@@ -99,7 +99,7 @@ def describe(code: int, body: bytes) -> Described:
 
 
 def signal_words(invocation_id: bytes, index: int) -> str:
-    """A signal that an invocation waits for."""
+    """Describe a signal that an invocation waits for."""
     if index >= SIGNAL_FIRST_AWAKEABLE:
         return f"awakeable {encode_awakeable_id(invocation_id, index)}"
     return "cancellation" if index == SIGNAL_CANCEL else f"signal {index}"
@@ -124,7 +124,7 @@ def _notification(code: int, message: pb.Notification) -> Described:
 
 
 def _result(message: Any) -> str:
-    """Of any message whose results are a oneof with the usual names."""
+    """Describe the result in any message that has a oneof ``result`` with the usual field names."""
     if getattr(message, "dropped_bytes", 0):
         return f"a value of {message.dropped_bytes:,} bytes, not kept after the end"
     match message.WhichOneof("result"):
@@ -208,9 +208,9 @@ def _attributes(message: pb.SetAttributesCommandMessage) -> str:
     )
 
 
-_Words = Callable[[Any], str]
+_Formatter = Callable[[Any], str]
 
-_COMMANDS: Mapping[int, _Words] = {
+_COMMANDS: Mapping[int, _Formatter] = {
     M.INPUT: _input,
     M.OUTPUT: _result,
     M.GET_LAZY_STATE: lambda m: _key(m.key),
@@ -237,7 +237,7 @@ assert _COMMANDS.keys() == COMMAND_MESSAGES.keys(), "every command has a descrip
 
 
 LOOK_BACK_FRAMES_MAX = 2_000
-"""How much of a journal is read to find what an invocation waits for: what is not completed is near its end."""
+"""Limit on the frames that are searched for open commands, which are usually near the end of the journal."""
 
 
 class OpenCommand(msgspec.Struct, frozen=True):
@@ -250,7 +250,7 @@ class OpenCommand(msgspec.Struct, frozen=True):
 def open_commands(
     row: Invocation, storage: TableReader, wanted: Collection[int] | None = None
 ) -> dict[int, OpenCommand]:
-    """By completion id, in the order of the journal. ``wanted``: only those."""
+    """Return the commands without a result, by completion id, in journal order. ``wanted`` restricts the ids."""
     sub = t.sortable_id(row.id)
     found: dict[int, OpenCommand] = {}
     first = max(0, row.journal_length - LOOK_BACK_FRAMES_MAX)

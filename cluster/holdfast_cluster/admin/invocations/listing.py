@@ -1,12 +1,12 @@
-"""Lists of invocations: all partitions, filtered, a page at a time.
+"""Lists the invocations of all partitions, filtered, one page at a time.
 
-Order: partition by partition, by id within each. Ids of fresh invocations begin with their time, so those come oldest
-first; ids that were computed (workflow runs, idempotency keys) are spread among them. The order never changes, so a
-page token, which names the place of the last row that was looked at, stays good whatever happens in between, with
-other filters too. Whoever wants the newest first has to read all pages: the tables can't know all orders.
+The order is by partition, and by id within each. Generated ids start with their time, so those invocations come oldest
+first; hashed ids (workflow runs, idempotency keys) are spread among them. The order never changes, so a page token,
+which is the position of the next row to examine, remains valid whatever happens in between, even with other filters.
+The tables have no other order, so a caller that needs the newest first has to read all pages.
 
-The work per page is bounded by rows looked at, not by rows found: a page may come with few invocations or none and a
-token all the same. Every few hundred rows the event loop gets its turn, because it also serves everybody else.
+A page's work is limited by the rows examined, not by the rows found, so a page may have few or no invocations and still
+have a token. The scan yields to the event loop every few hundred rows.
 """
 
 from __future__ import annotations
@@ -39,9 +39,9 @@ from holdfast_proto.text import attribute_text
 PAGE_DEFAULT = 100
 PAGE_MAX = 1_000
 ROWS_PER_PAGE_MAX = 20_000
-"""Rows looked at for one page: some 100 ms of a core."""
-ROWS_PER_TURN = 250
-"""Rows looked at before the event loop goes on with other things: about a millisecond."""
+"""Limit on the rows examined for one page, which take about 100 ms of CPU time."""
+ROWS_PER_ITERATION = 250
+"""Rows examined before yielding to the event loop, which take about a millisecond."""
 TOKEN_CHARACTERS_MAX = 200
 
 _ALL, _RUNNING = b"i", b"r"
@@ -49,7 +49,7 @@ _STATUS_NAMES = {number: name.lower() for name, number in admin_pb2.InvocationSt
 
 
 class Position(msgspec.Struct, frozen=True):
-    """The next row to look at. ``running``: of the RUNNING table, which a filter for running ones reads instead."""
+    """The next row to examine. ``running`` selects the RUNNING table, which is scanned for a filter on running ones."""
 
     partition: int = 0
     sub: bytes = b""
@@ -68,7 +68,7 @@ class Position(msgspec.Struct, frozen=True):
         except (binascii.Error, ValueError):
             raw = b""
         if len(raw) < 3 or raw[:1] not in (_ALL, _RUNNING):
-            raise InvalidRequest(f"page_token {token[:40]!r} is not one that ListInvocations gave")
+            raise InvalidRequest(f"page_token {token[:40]!r} was not returned by ListInvocations")
         return Position(int.from_bytes(raw[1:3], "big"), raw[3:], raw[:1] == _RUNNING)
 
 
@@ -78,15 +78,17 @@ async def list_invocations(
     request: admin_pb2.ListInvocationsRequest,
     invokers: Mapping[int, Invoker] | None = None,
 ) -> admin_pb2.ListInvocationsResponse:
-    """``count`` is the number of partitions of the cluster; the page ends before the first that is not in
-    ``partitions``. Raises InvalidRequest."""
+    """Return one page. Raises InvalidRequest.
+
+    ``count`` is the cluster's number of partitions. The page ends before the first one that is not in ``partitions``.
+    """
     size = page_size(request.page_size)
     conditions = _filter_of(request).conditions()
     only = _only_partition(request, count)
     position = _start(request, only)
     at_rest = bool(request.statuses) and set(request.statuses) <= {admin_pb2.PAUSED, admin_pb2.BACKING_OFF}
     attribute = next((t.attribute_group(*each) for each in request.attributes.items()), None)
-    named = _named(request.ids, count)
+    named = _keys_by_partition(request.ids, count)
     found: list[admin_pb2.Invocation] = []
     budget = ROWS_PER_PAGE_MAX
     while position.partition < count and (only is None or position.partition == only):
@@ -94,7 +96,7 @@ async def list_invocations(
             return admin_pb2.ListInvocationsResponse(invocations=found, next_page_token=position.token())
         partition = partitions[position.partition]
         storage, invoker = partition.storage, (invokers or {}).get(position.partition)
-        limit = min(ROWS_PER_TURN, budget)
+        limit = min(ROWS_PER_ITERATION, budget)
         if request.ids:
             subs = [sub for sub in named[position.partition] if sub >= position.sub][:limit]
             rows = [(sub, storage.get(t.INVOCATIONS, b"", sub)) for sub in subs]
@@ -122,25 +124,25 @@ async def list_invocations(
     return admin_pb2.ListInvocationsResponse(invocations=found)
 
 
-async def count_pinned(storages: Sequence[Storage], but: Set[bytes]) -> Counter[str]:
-    """How many invocations that are not completed run at a deployment and at no other, by its id. Not ``but`` these."""
+async def count_pinned(storages: Sequence[Storage], excluded: Set[bytes]) -> Counter[str]:
+    """Count the unfinished invocations that are pinned to each deployment, except the ``excluded`` ids."""
     count: Counter[str] = Counter()
     for storage in storages:
-        async for rows in _in_turns(storage):
+        async for rows in _scan_in_batches(storage):
             live = [row for row in rows if row.status is not Status.COMPLETED]
-            count.update([row.deployment for row in live if row.id not in but])
+            count.update([row.deployment for row in live if row.id not in excluded])
     return count
 
 
-def page_size(asked: int) -> int:
-    """Raises InvalidRequest."""
-    if asked > PAGE_MAX:
-        raise InvalidRequest(f"page_size is {asked:,}, the limit is {PAGE_MAX:,}")
-    return asked or PAGE_DEFAULT
+def page_size(requested: int) -> int:
+    """Validate a requested page size, and return the default for 0. Raises InvalidRequest."""
+    if requested > PAGE_MAX:
+        raise InvalidRequest(f"page_size is {requested:,}, the limit is {PAGE_MAX:,}")
+    return requested or PAGE_DEFAULT
 
 
 def first_partition(request: admin_pb2.ListInvocationsRequest, count: int) -> int:
-    """Where the page begins. Raises InvalidRequest."""
+    """Return the partition in which the requested page starts. Raises InvalidRequest."""
     return min(_start(request, _only_partition(request, count)).partition, count - 1)
 
 
@@ -157,14 +159,14 @@ def _start(request: admin_pb2.ListInvocationsRequest, only: int | None) -> Posit
 
 
 def _only_partition(request: admin_pb2.ListInvocationsRequest, partitions: int) -> int | None:
-    """All invocations of one key live in one partition."""
+    """Return the only partition that can match, if the request names a key."""
     if request.service and request.key:
         return partition_of(partition_key_of(request.service, request.key), partitions)
     return None
 
 
-def _named(ids: Sequence[str], partitions: int) -> dict[int, list[bytes]]:
-    """By partition, in the order of the table. Raises InvalidRequest."""
+def _keys_by_partition(ids: Sequence[str], partitions: int) -> dict[int, list[bytes]]:
+    """Return the table keys of the ids, sorted and grouped by partition. Raises InvalidRequest."""
     if len(ids) > PAGE_MAX:
         raise InvalidRequest(f"there are {len(ids):,} ids, the limit is {PAGE_MAX:,}")
     found: dict[int, list[bytes]] = {number: [] for number in range(partitions)}
@@ -184,7 +186,7 @@ def _filter_of(request: admin_pb2.ListInvocationsRequest) -> InvocationFilter:
     for number in request.statuses:
         if number not in _STATUS_NAMES:
             known = ", ".join(admin_pb2.InvocationStatus.keys()[1:])
-            raise InvalidRequest(f"statuses holds {number}, known are {known}")
+            raise InvalidRequest(f"statuses has the unknown value {number}; expected {known}")
     given = {field.name: value for field, value in request.ListFields()}
     try:
         return InvocationFilter(
@@ -221,8 +223,11 @@ def _read_column(row: Invocation, attempt: Attempt | None, column: str) -> Any:
 def _next_rows(
     partition: PartitionProcessor, position: Position, limit: int, at_rest: bool, attribute: bytes | None
 ) -> list[tuple[bytes, Invocation | None]]:
-    """``at_rest``: only those that are paused or back off are wanted, which the leader knows by heart. ``attribute``:
-    only those of this group are."""
+    """Read the next candidate rows through the narrowest index.
+
+    ``at_rest`` selects paused and backing-off invocations, which the leader has in memory. ``attribute`` selects one
+    group of the attribute index.
+    """
     storage = partition.storage
     if attribute is not None:
         having = storage.scan(t.ATTRIBUTES, attribute, position.sub, limit)
@@ -235,10 +240,10 @@ def _next_rows(
     return [(sub, storage.get(t.INVOCATIONS, b"", t.sortable_id(sub))) for sub in subs]
 
 
-async def _in_turns(storage: Storage) -> AsyncIterator[Iterator[Invocation]]:
-    """All rows, some at a time, with the event loop's other work in between."""
+async def _scan_in_batches(storage: Storage) -> AsyncIterator[Iterator[Invocation]]:
+    """Yield all rows in batches, and let the event loop run between them."""
     start = b""
-    while rows := list(storage.scan(t.INVOCATIONS, b"", start, ROWS_PER_TURN)):
+    while rows := list(storage.scan(t.INVOCATIONS, b"", start, ROWS_PER_ITERATION)):
         yield (row for _, row in rows)
         start = rows[-1][0] + b"\x00"
         await asyncio.sleep(0)

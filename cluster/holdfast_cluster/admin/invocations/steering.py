@@ -1,5 +1,8 @@
-"""What operators do to invocations: cancel, kill, pause, resume, restart, purge. Each is a command in the log of its
-partition, and its answer says what applying it found. Many go there together."""
+"""Cancels, kills, pauses, resumes, restarts and purges invocations, singly or in bulk.
+
+Each action is a command in the log of the invocation's partition, whose reply reports the outcome. The commands of a
+bulk request are submitted in batches.
+"""
 
 from __future__ import annotations
 
@@ -39,11 +42,11 @@ from holdfast_proto.identifiers import decode_invocation_id, encode_invocation_i
 T = TypeVar("T")
 
 KEEP, LATEST = "keep", "latest"
-MANY_MAX = 1_000
-TOGETHER = 100
-"""As many are steered in one turn of the event loop: more would make calls wait."""
-MOMENT_SECONDS = 0.2
-_OF_ONE = re.compile(r"(Cancel|Kill|Pause|Resume|Restart|Purge|PurgeJournalOf)Invocation")
+IDS_MAX = 1_000
+BATCH_SIZE = 100
+"""Invocations processed in one loop iteration. More would delay calls."""
+BATCH_WAIT_SECONDS = 0.2
+_SINGLE_METHODS = re.compile(r"(Cancel|Kill|Pause|Resume|Restart|Purge|PurgeJournalOf)Invocation")
 
 
 COMMANDS: Mapping[str, Callable[[bytes, int], Command]] = {
@@ -53,24 +56,26 @@ COMMANDS: Mapping[str, Callable[[bytes, int], Command]] = {
     "PurgeInvocation": Purge,
     "PurgeJournalOfInvocation": partial(Purge, journal_only=True),
 }
-"""By rpc: what needs no more than the invocation's id and a number for the reply."""
+"""The command for each rpc that needs only the invocation's id and a request number."""
 TOO_EARLY = 425
 AT_REST = frozenset({Status.BACKING_OFF, Status.SUSPENDED, Status.PAUSED})
 ENDED = frozenset({Status.COMPLETED})
 DONE_ALREADY = 200
-"""Of what runs and is to be resumed: for Restate's clients that is no error."""
+"""The HTTP status for resuming an invocation that is running, which is not an error for Restate's clients."""
 
 
 async def steer(
     partition: PartitionProcessor, text: str, command_of: Callable[[int], Command], early: int = 0
 ) -> pb.InvocationResponse:
-    """``text`` is the invocation's id as it was asked for, ``early`` the HTTP status when it has not started. Raises
-    AdminError."""
-    return _told(await ask(partition, command_of), text, early)
+    """Submit a command for one invocation, and convert its reply. Raises AdminError.
+
+    ``text`` is the id as the request spelled it, and ``early`` the HTTP status if the invocation has not started.
+    """
+    return _response_of(await ask(partition, command_of), text, early)
 
 
-def _told(reply: Reply, text: str, early: int = 0) -> pb.InvocationResponse:
-    """Raises AdminError."""
+def _response_of(reply: Reply, text: str, early: int = 0) -> pb.InvocationResponse:
+    """Convert a reply to the rpc's response. Raises AdminError."""
     if reply.outcome is Outcome.APPENDED:
         return pb.InvocationResponse(outcome=pb.InvocationResponse.APPENDED)
     if reply.outcome is not Outcome.DONE:
@@ -81,9 +86,9 @@ def _told(reply: Reply, text: str, early: int = 0) -> pb.InvocationResponse:
 async def resume(
     partition: PartitionProcessor, catalog: Catalog, row: Invocation, request: pb.ResumeInvocationRequest
 ) -> pb.InvocationResponse:
-    """Raises AdminError."""
-    wish = request.deployment or KEEP
-    deployment = "" if wish == KEEP else _deployment(catalog, row, wish, AT_REST)
+    """Start an invocation's next attempt, optionally on another deployment. Raises AdminError."""
+    requested = request.deployment or KEEP
+    deployment = "" if requested == KEEP else _deployment(catalog, row, requested, AT_REST)
     return await steer(partition, request.id, lambda number: ResumeInvocation(row.id, deployment, number), TOO_EARLY)
 
 
@@ -95,8 +100,10 @@ async def restart(
     fresh_id: bytes,
     request: pb.RestartInvocationRequest,
 ) -> pb.RestartInvocationResponse:
-    """A journal that is kept was written by the code of its deployment, so it stays there unless told otherwise.
-    Raises AdminError."""
+    """Run a completed invocation again with a new id. Raises AdminError.
+
+    If a part of the journal is copied, the default is the same deployment, because its code wrote that journal.
+    """
     deployment = _deployment(catalog, row, request.deployment or (KEEP if request.keep_through else LATEST), ENDED)
     new_id = row.id[:PARTITION_KEY_BYTES] + fresh_id[PARTITION_KEY_BYTES:]
     calls = tuple(_resolved(catalog, row, lost_calls(storage, row, request.keep_through)))
@@ -117,10 +124,10 @@ def _resolved(
         try:
             yield call.result_completion_id, catalog.call_of(call, key, may_be_empty=row.protocol > 0)
         except CatalogError as error:
-            raise Refused(f"it can't make its call of {call.service_name} again: {error.message}") from error
+            raise Refused(f"the call of {call.service_name} can't be repeated: {error.message}") from error
 
 
-async def steer_together(
+async def steer_batch(
     partition: PartitionProcessor, invoker: Invoker | None, request: pb.SteerInvocationsRequest
 ) -> pb.SteerInvocationsResponse:
     """Apply the method to invocations of one partition, which this node leads, except to those of later waves.
@@ -138,7 +145,7 @@ async def steer_together(
             partition.unfreeze(due.values())
     for text, reply in zip(due, replies, strict=True):
         try:
-            found[text] = pb.SteeredInvocation(outcome=_told(reply, text).outcome)
+            found[text] = pb.SteeredInvocation(outcome=_response_of(reply, text).outcome)
         except AdminError as error:
             found[text] = _refused(error)
     return pb.SteerInvocationsResponse(invocations=[found[text] for text in request.ids])
@@ -146,25 +153,32 @@ async def steer_together(
 
 async def steer_many(
     request: pb.SteerInvocationsRequest,
-    do: Callable[[str, Any], Awaitable[Any]],
+    execute: Callable[[str, Any], Awaitable[Any]],
     partition_of: Callable[[str], int],
-    together: Callable[[int, pb.SteerInvocationsRequest], Awaitable[pb.SteerInvocationsResponse]],
-    note: Callable[..., None],
+    run_batch: Callable[[int, pb.SteerInvocationsRequest], Awaitable[pb.SteerInvocationsResponse]],
+    audit: Callable[..., None],
 ) -> pb.SteerInvocationsResponse:
-    """``do``: the answer of an rpc to a request, which it notes. ``together``: see `steer_together`. ``note``: what was
-    asked for. Raises InvalidRequest."""
+    """Serve SteerInvocations. Raises InvalidRequest.
+
+    Args:
+        execute: Runs and audits the rpc with the given name, for one invocation.
+        run_batch: Runs `steer_batch` on a partition's leader.
+        audit: Writes an audit entry.
+    """
     method, ids = request.method, request.ids
-    if not _OF_ONE.fullmatch(method):
-        raise InvalidRequest(f"method {method[:80]!r} does nothing to an invocation; CancelInvocation, for one, does")
-    if len(ids) > MANY_MAX:
-        raise InvalidRequest(f"there are {len(ids):,} ids, the limit is {MANY_MAX:,}")
+    if not _SINGLE_METHODS.fullmatch(method):
+        raise InvalidRequest(
+            f"method {method[:80]!r} can't be applied to invocations; use one such as CancelInvocation"
+        )
+    if len(ids) > IDS_MAX:
+        raise InvalidRequest(f"there are {len(ids):,} ids, the limit is {IDS_MAX:,}")
     message: type[Any] = getattr(pb, pb.DESCRIPTOR.services_by_name["Admin"].methods_by_name[method].input_type.name)
     known = message.DESCRIPTOR.fields_by_name
-    more = {field.name: value for field, value in request.ListFields() if field.name in known}
+    options = {field.name: value for field, value in request.ListFields() if field.name in known}
 
     async def one(invocation_id: str) -> pb.SteeredInvocation:
         try:
-            answer = await do(method, message(id=invocation_id, **more))
+            answer = await execute(method, message(id=invocation_id, **options))
         except AdminError as error:
             return _refused(error)
         if isinstance(answer, pb.RestartInvocationResponse):
@@ -178,17 +192,17 @@ async def steer_many(
     runs_all_waves = not request.wave and method in ENDING_METHODS and len(unique) > 1
     remaining, wave = unique, 1 if runs_all_waves else request.wave
     while remaining:
-        answers = await _steer_wave(method, remaining, wave, partition_of, together)
+        answers = await _steer_wave(method, remaining, wave, partition_of, run_batch)
         postponed = {each: answer.later_wave for each, answer in answers.items() if answer.later_wave}
         if not runs_all_waves:
             postponed = {}  # The caller runs the later waves.
         found.update((each, answer) for each, answer in answers.items() if each not in postponed)
         remaining, wave = list(postponed), min(postponed.values(), default=0)
     if done := [each for each, answer in found.items() if not answer.status and not answer.later_wave]:
-        note(method, pb.SteerInvocationsRequest(ids=done))
+        audit(method, pb.SteerInvocationsRequest(ids=done))
     for each, answer in found.items():
         if answer.status:
-            note(method, message(id=each), answer.message)
+            audit(method, message(id=each), answer.message)
     rest = [each for each in unique if each not in found]
     found.update(zip(rest, await each_of(rest, one), strict=True))
     return pb.SteerInvocationsResponse(invocations=[found[each] for each in ids])
@@ -199,17 +213,17 @@ async def _steer_wave(
     ids: list[str],
     wave: int,
     partition_of: Callable[[str], int],
-    together: Callable[[int, pb.SteerInvocationsRequest], Awaitable[pb.SteerInvocationsResponse]],
+    run_batch: Callable[[int, pb.SteerInvocationsRequest], Awaitable[pb.SteerInvocationsResponse]],
 ) -> dict[str, pb.SteeredInvocation]:
     """Run one wave in all partitions at once. The result leaves out malformed ids, and the ids of partitions whose
     leader runs a release that only takes one invocation at a time."""
     found: dict[str, pb.SteeredInvocation] = {}
 
     async def in_partition(partition: int, ids: list[str]) -> None:
-        for start in range(0, len(ids), TOGETHER):
-            asked = pb.SteerInvocationsRequest(method=method, ids=ids[start : start + TOGETHER], wave=wave)
+        for start in range(0, len(ids), BATCH_SIZE):
+            batch = pb.SteerInvocationsRequest(method=method, ids=ids[start : start + BATCH_SIZE], wave=wave)
             try:
-                found.update(zip(asked.ids, (await together(partition, asked)).invocations, strict=True))
+                found.update(zip(batch.ids, (await run_batch(partition, batch)).invocations, strict=True))
             except EarlierRelease:
                 return
             except AdminError as error:
@@ -221,8 +235,8 @@ async def _steer_wave(
         with suppress(InvalidRequest):
             parts.setdefault(partition_of(each), []).append(each)
     async with asyncio.TaskGroup() as tasks:
-        for partition, those in parts.items():
-            tasks.create_task(in_partition(partition, those))
+        for partition, partition_ids in parts.items():
+            tasks.create_task(in_partition(partition, partition_ids))
     return found
 
 
@@ -231,32 +245,37 @@ def _refused(error: AdminError) -> pb.SteeredInvocation:
 
 
 async def each_of(ids: Sequence[str], steer_one: Callable[[str], Coroutine[Any, Any, T]]) -> list[T]:
-    """Some at a time; the next have their turn after a moment at the latest, so that those whose partition has no
-    leader hold up no others."""
-    begun: list[asyncio.Task[T]] = []
+    """Run ``steer_one`` for each id, in batches.
+
+    The next batch starts after a short wait at the latest, so that a partition without a leader does not block the
+    rest.
+    """
+    started: list[asyncio.Task[T]] = []
     async with asyncio.TaskGroup() as tasks:
-        for start in range(0, len(ids), TOGETHER):
-            begun += [tasks.create_task(steer_one(each)) for each in ids[start : start + TOGETHER]]
-            await asyncio.wait(begun[start:], timeout=MOMENT_SECONDS)
-    return [task.result() for task in begun]
+        for start in range(0, len(ids), BATCH_SIZE):
+            started += [tasks.create_task(steer_one(each)) for each in ids[start : start + BATCH_SIZE]]
+            await asyncio.wait(started[start:], timeout=BATCH_WAIT_SECONDS)
+    return [task.result() for task in started]
 
 
 def no_invocation(text: str) -> NotFound:
     return NotFound(f"there is no invocation {text}; it may have been purged after its retention")
 
 
-def _deployment(catalog: Catalog, row: Invocation, wish: str, suits: frozenset[Status]) -> str:
-    """The id of the deployment that is meant, which runs the invocation's handler. ``suits``: where the invocation
-    would be sent there, so that only the deployment is wrong."""
+def _deployment(catalog: Catalog, row: Invocation, requested: str, valid_statuses: frozenset[Status]) -> str:
+    """Resolve the requested deployment, which must have the invocation's handler, to its id. Raises Refused.
+
+    ``valid_statuses`` are those in which the action would succeed, so that an error is due to the deployment alone.
+    """
     service, handler = row.target.service, row.target.handler
     try:
-        if wish == LATEST or (wish == KEEP and not row.deployment):
+        if requested == LATEST or (requested == KEEP and not row.deployment):
             return catalog.resolve(service, handler).deployment.id
-        return catalog.resolve_at(row.deployment if wish == KEEP else wish, service, handler).deployment.id
+        return catalog.resolve_at(row.deployment if requested == KEEP else requested, service, handler).deployment.id
     except CatalogError as error:
-        refused = Refused(f"it can't run there: {error.message}")
+        refused = Refused(f"the invocation can't run on that deployment: {error.message}")
         early = row.status in (Status.SCHEDULED, Status.INBOXED)
-        refused.http_status = TOO_EARLY if early else 400 if row.status in suits else 0
+        refused.http_status = TOO_EARLY if early else 400 if row.status in valid_statuses else 0
         raise refused from error
 
 
@@ -273,7 +292,7 @@ def _refuse(reply: Reply, text: str, early: int) -> NoReturn:
             refused.http_status = early
             raise refused
         case Outcome.RUNNING:
-            refused = Refused(f"invocation {text} is running; pause it first to have it begin another attempt")
+            refused = Refused(f"invocation {text} is running; pause it first to make it start another attempt")
             refused.http_status = DONE_ALREADY
             raise refused
         case Outcome.GONE:
@@ -285,4 +304,4 @@ def _refuse(reply: Reply, text: str, early: int) -> NoReturn:
             invalid.http_status = 422 if reply.detail == WORKFLOW_REFUSED else 0
             raise invalid
         case _:
-            raise AssertionError(f"no such reply to a command of an operator: {reply}")
+            raise AssertionError(f"unexpected reply to an operator's command: {reply}")

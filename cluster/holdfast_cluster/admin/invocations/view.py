@@ -1,8 +1,7 @@
-"""Invocations as admin.proto shows them: the row in the words of an operator, what an invocation waits for, and its
-journal, as much of it as one answer holds.
+"""Converts an invocation to the messages of admin.proto: its row, what it waits for, and a page of its journal.
 
-The words come in two depths. A list must cost the same however long the journals are, so it names completions by their
-number; the detail of one invocation looks into the journal for the commands that they belong to.
+What it waits for is described at two levels of detail. The cost of a list must not depend on the length of journals, so
+a list names completions by number. The detail of one invocation searches the journal for their commands.
 """
 
 from __future__ import annotations
@@ -59,7 +58,7 @@ _VERBS: dict[int, str] = {
 
 def _invoked_by_id(row: Invocation) -> str:
     if row.by is InvokedBy.INGRESS:
-        return ""  # a request of a client has a number of its own there, by which nodes tell it from others
+        return ""  # The field holds an internal request number, which nodes use for deduplication.
     return row.by_id.decode() if row.by is InvokedBy.SCHEDULE else encode_invocation_id(row.by_id)
 
 
@@ -108,13 +107,13 @@ def invocation_message(
 
 
 def waiting_briefly(row: Invocation, storage: TableReader) -> list[str]:
-    """Reads at most one more row."""
+    """Describe what an invocation waits for, reading at most one more row."""
     return _waiting(row, storage, lambda waiting: [f"completion {number}" for number in waiting.completions])
 
 
 def waiting_in_words(row: Invocation, storage: TableReader) -> list[str]:
-    """Reads the end of the journal."""
-    return _waiting(row, storage, lambda waiting: _completions_in_words(row, storage, waiting.completions))
+    """Describe what an invocation waits for, naming the commands. This reads the end of the journal."""
+    return _waiting(row, storage, lambda waiting: _describe_completions(row, storage, waiting.completions))
 
 
 def _waiting(row: Invocation, storage: TableReader, completions: Callable[[Waiting], list[str]]) -> list[str]:
@@ -122,16 +121,16 @@ def _waiting(row: Invocation, storage: TableReader, completions: Callable[[Waiti
         case Status.SCHEDULED:
             return [f"its start at {time_words(row.execute_at_ms)}"]
         case Status.INBOXED:
-            return [_lock_words(row, storage)]
+            return [_describe_lock(row, storage)]
         case Status.LIMITED:
-            return [f"room under the limit {limit_waited_for(row)}"]
+            return [f"a permit of the limit {limit_waited_for(row)}"]
         case Status.INVOKED:
             names = dict.fromkeys(step.name for step in row.steps if step.waits_since_ms)
-            return [f"room for a step under the limit {name}" for name in names]
+            return [f"a step's permit of the limit {name}" for name in names]
         case Status.BACKING_OFF:
             return [f"its next attempt at {time_words(row.next_retry_ms)}"]
         case Status.PAUSED:
-            return ["somebody who resumes, cancels or kills it"]
+            return ["an operator to resume, cancel or kill it"]
         case Status.SUSPENDED if row.waiting is not None:
             signals = [signal_words(row.id, number) for number in row.waiting.signals if number != SIGNAL_CANCEL]
             named = [f"signal {name!r}" for name in row.waiting.named_signals]
@@ -141,25 +140,25 @@ def _waiting(row: Invocation, storage: TableReader, completions: Callable[[Waiti
 
 
 def limit_waited_for(row: Invocation) -> str:
-    """Its name, of an invocation that is LIMITED."""
-    assert row.flow is not None, "somebody said that it comes under limits"
+    """Return the name of the limit that a LIMITED invocation waits for."""
+    assert row.flow is not None, "a LIMITED invocation has limits"
     return row.flow.uses[row.permits_held].name
 
 
-def _lock_words(row: Invocation, storage: TableReader) -> str:
-    """Who is in its way. An inboxed invocation is one of an exclusive handler, so its object has a lock."""
+def _describe_lock(row: Invocation, storage: TableReader) -> str:
+    """Name the holder of the object. An invocation in an inbox has an exclusive handler, so its object has a lock."""
     assert row.target.type is HandlerType.EXCLUSIVE, row.target
     lock = storage.get(t.LOCKS, b"", t.object_group(row.target.service, row.target.key or ""))
     holder = encode_invocation_id(lock.holder) if lock is not None else "another invocation"
-    return f"its turn: {holder} holds {row.target.service}/{row.target.key}"
+    return f"its object: {holder} holds {row.target.service}/{row.target.key}"
 
 
-def _completions_in_words(row: Invocation, storage: TableReader, completions: tuple[int, ...]) -> list[str]:
+def _describe_completions(row: Invocation, storage: TableReader, completions: tuple[int, ...]) -> list[str]:
     found = open_commands(row, storage, completions)
-    return [_command_words(found[number]) if number in found else f"completion {number}" for number in completions]
+    return [_describe_command(found[number]) if number in found else f"completion {number}" for number in completions]
 
 
-def _command_words(command: OpenCommand) -> str:
+def _describe_command(command: OpenCommand) -> str:
     verb, name, detail = _VERBS.get(command.code, type_name(command.code)), command.shown.name, command.shown.detail
     about = f"{name!r}" if name and not detail else f"{name!r}, {detail}" if name else detail
     return shortened(f"{verb} {about}".strip())
@@ -174,9 +173,9 @@ def _failure(row: Invocation) -> pb.Failure | None:
 
 ENTRIES_MAX = 1_000
 ENTRY_BYTES_MAX = 64 * 1024
-"""Bodies above this are described but not shown."""
-ANSWER_BYTES_MAX = 2 * 1024 * 1024
-"""Bodies per answer; the default limit of gRPC clients is 4 MiB."""
+"""Larger bodies are described but not included."""
+RESPONSE_BYTES_MAX = 2 * 1024 * 1024
+"""Limit on the bodies in one response; gRPC clients accept 4 MiB by default."""
 OUTPUT_BYTES_MAX = 1024 * 1024
 
 
@@ -185,10 +184,10 @@ def invocation_detail(
     partition: int,
     row: Invocation,
     request: admin_pb2.GetInvocationRequest,
-    told: pb.Future | None = None,
+    reported: pb.Future | None = None,
     attempt: Attempt | None = None,
 ) -> admin_pb2.InvocationDetail:
-    """``told``: what its handler says that it waits for. Raises InvalidRequest."""
+    """Build the response to GetInvocation. ``reported`` is what the handler reports awaiting. Raises InvalidRequest."""
     if request.page_size > ENTRIES_MAX:
         raise InvalidRequest(f"page_size is {request.page_size:,}, the limit is {ENTRIES_MAX:,}")
     invocation = invocation_message(row, partition, waiting_in_words(row, storage), attempt)
@@ -199,7 +198,7 @@ def invocation_detail(
     if not request.journal_from:
         detail.events.extend(map(_event, events_of(storage, row.id)))
         detail.stacktrace = _stacktrace(storage, row)
-        detail.awaiting.extend(_awaited(row, told))
+        detail.awaiting.extend(_awaited(row, reported))
         if request.logs and row.logged is not None:
             detail.logs.extend(log_lines(storage, row.id))
             detail.logs_cut = row.logged.first > 0
@@ -207,11 +206,11 @@ def invocation_detail(
     return detail
 
 
-def _awaited(row: Invocation, told: pb.Future | None) -> Iterator[admin_pb2.Awaited]:
+def _awaited(row: Invocation, reported: pb.Future | None) -> Iterator[admin_pb2.Awaited]:
     if row.status is Status.SUSPENDED and row.waiting is not None:
         numbers, names = row.waiting.signals, row.waiting.named_signals
-    elif row.status is Status.INVOKED and told is not None:
-        numbers, names = tuple(told.waiting_signals), tuple(told.waiting_named_signals)
+    elif row.status is Status.INVOKED and reported is not None:
+        numbers, names = tuple(reported.waiting_signals), tuple(reported.waiting_named_signals)
     else:
         return
     for number in numbers:
@@ -224,7 +223,7 @@ def _awaited(row: Invocation, told: pb.Future | None) -> Iterator[admin_pb2.Awai
 
 
 def _stacktrace(storage: TableReader, row: Invocation) -> str:
-    """Of the failure that is its result, or of the last attempt. It is no part of a result: callers are not told."""
+    """Return the traceback of the final failure or of the last attempt. Callers don't receive it."""
     if row.status is not Status.COMPLETED:
         return "" if row.last_failure is None else dict(row.last_failure.failure.metadata).get("stacktrace", "")
     output = storage.get(t.JOURNAL, t.sortable_id(row.id), row.output_index.to_bytes(4, "big"))
@@ -234,16 +233,16 @@ def _stacktrace(storage: TableReader, row: Invocation) -> str:
 
 
 def log_lines(storage: TableReader, invocation_id: bytes) -> Iterator[admin_pb2.LogLine]:
-    """In the order in which they came."""
-    for _, kept in storage.scan(t.LOGS, t.sortable_id(invocation_id)):
+    """Yield an invocation's log lines in the order in which they arrived."""
+    for _, stored in storage.scan(t.LOGS, t.sortable_id(invocation_id)):
         try:
-            lines = ep.LogLines.FromString(kept.lines).lines
+            lines = ep.LogLines.FromString(stored.lines).lines
         except DecodeError:
-            continue  # whoever sent it made it up; nobody looked at it when it was stored
+            continue  # Log lines are stored without validation, so an endpoint may have sent malformed ones.
         for line in lines:
             level = logging.getLevelName(line.level).lower()
             yield admin_pb2.LogLine(
-                at_ms=line.at_ms, level=level, logger=line.logger, text=line.text, attempt=kept.attempt
+                at_ms=line.at_ms, level=level, logger=line.logger, text=line.text, attempt=stored.attempt
             )
 
 
@@ -266,15 +265,15 @@ def _add_journal(
     def is_completed(completion_id: int) -> bool:
         return storage.get(t.COMPLETED_COMMANDS, t.sortable_id(row.id), completion_id.to_bytes(4, "big")) is not None
 
-    left = ANSWER_BYTES_MAX
+    bytes_left = RESPONSE_BYTES_MAX
     for sub, frame in storage.scan(t.JOURNAL, t.sortable_id(row.id), first.to_bytes(4, "big"), size + 1):
         index = int.from_bytes(sub, "big")
         shown_bytes = len(frame.raw) if len(frame.raw) - HEADER_BYTES <= entry_bytes_max else 0
-        if len(detail.journal) == size or (detail.journal and shown_bytes > left):
+        if len(detail.journal) == size or (detail.journal and shown_bytes > bytes_left):
             detail.next_journal_from = index
             return
         entry = entry_message(index, frame.raw, frame.appended_ms, is_completed)
         if not shown_bytes:
             entry.raw = b""
-        left -= shown_bytes
+        bytes_left -= shown_bytes
         detail.journal.append(entry)

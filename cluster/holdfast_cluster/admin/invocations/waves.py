@@ -39,7 +39,7 @@ class Wave(IntEnum):
     WAITS_FOR_INVOKER = 5
     """These hold their object and all permits, and wait for a slot in the invoker."""
     WAITS_FOR_ENDPOINT = 6
-    """These also hold a slot, and wait for room in a session, or for the permit of a step."""
+    """These also hold a slot, and wait for capacity in a session, or for the permit of a step."""
     LAST = 7
 
 
@@ -53,7 +53,7 @@ def later_waves(
         return {}
     rows = [row for row in map(partition.invocation, ids) if row is not None]
     waves = {row.id: _wave_of(row, None if invoker is None else invoker.attempt(row.id)) for row in rows}
-    later = {invocation_id: int(its) for invocation_id, its in waves.items() if its > wave}
+    later = {invocation_id: int(own) for invocation_id, own in waves.items() if own > wave}
     if method == "KillInvocation":
         partition.freeze([row.id for row in rows if row.has_started and row.status is not Status.COMPLETED])
     return later

@@ -1,4 +1,4 @@
-"""Schedules as JSON documents and as options: what the REST interface and the command line have in common."""
+"""Converts schedules from and to JSON documents, for both the REST interface and the command line."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ MISSED = tuple(name.lower() for name in ep.Schedule.Missed.keys())  # noqa: SIM1
 
 
 class BadSchedule(ValueError):
-    """The message names the field."""
+    """A schedule is invalid. The message names the field."""
 
 
 class NewSchedule(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
-    """As people write it: durations like "5 min", times in ISO 8601."""
+    """A schedule as users write it, with durations such as "5 min" and times in ISO 8601."""
 
     name: str = ""
     target: str
@@ -87,42 +87,44 @@ class ScheduleRunDocument(TypedDict):
     due: list[str | None]
 
 
-def schedule_of(wish: NewSchedule) -> ep.Schedule:
-    """Raises BadSchedule."""
-    parts = wish.target.strip("/").split("/")
+def schedule_of(schedule: NewSchedule) -> ep.Schedule:
+    """Convert a schedule to its protobuf message. Raises BadSchedule."""
+    parts = schedule.target.strip("/").split("/")
     if len(parts) < 2 or not all((parts[0], parts[-1])):
-        raise BadSchedule(f"target {wish.target[:80]!r} is neither SERVICE/HANDLER nor SERVICE/KEY/HANDLER")
+        raise BadSchedule(f"target {schedule.target[:80]!r} is neither SERVICE/HANDLER nor SERVICE/KEY/HANDLER")
     for field in ("time_zone", "start", "end", "jitter", "overlap", "missed", "missed_age"):
-        if (text := getattr(wish, field)) is not None and not text.strip():
+        if (text := getattr(schedule, field)) is not None and not text.strip():
             raise BadSchedule(f"{field} is empty; give it a value, or leave it out")
-    missed_age_ms = _duration("missed_age", wish.missed_age)
-    if wish.missed_age is not None and missed_age_ms == 0:
+    missed_age_ms = _duration("missed_age", schedule.missed_age)
+    if schedule.missed_age is not None and missed_age_ms == 0:
         raise BadSchedule("missed_age must be above zero; to catch up no runs, set missed to none")
     try:
-        zone = (wish.time_zone or "").strip() or (cron_time_zone(wish.cron) if wish.cron else "")
+        zone = (schedule.time_zone or "").strip() or (cron_time_zone(schedule.cron) if schedule.cron else "")
     except BadRecurrence as error:
         raise BadSchedule(str(error)) from None
     return ep.Schedule(
-        name=wish.name,
+        name=schedule.name,
         service=parts[0],
         handler=parts[-1],
         key="/".join(parts[1:-1]) if len(parts) > 2 else None,
-        input=bytes(wish.input),
-        cron=wish.cron or "",
-        every_ms=_duration("every", wish.every),
+        input=bytes(schedule.input),
+        cron=schedule.cron or "",
+        every_ms=_duration("every", schedule.every),
         time_zone=zone,
-        start_ms=moment_ms("start", wish.start, zone) if wish.start else 0,
-        end_ms=moment_ms("end", wish.end, zone) if wish.end else 0,
-        jitter_ms=_duration("jitter", wish.jitter),
-        overlap=ep.Schedule.Overlap.Value(_one_of("overlap", wish.overlap, OVERLAPS)),
-        missed=ep.Schedule.Missed.Value(_one_of("missed", wish.missed, MISSED)),
+        start_ms=moment_ms("start", schedule.start, zone) if schedule.start else 0,
+        end_ms=moment_ms("end", schedule.end, zone) if schedule.end else 0,
+        jitter_ms=_duration("jitter", schedule.jitter),
+        overlap=ep.Schedule.Overlap.Value(_one_of("overlap", schedule.overlap, OVERLAPS)),
+        missed=ep.Schedule.Missed.Value(_one_of("missed", schedule.missed, MISSED)),
         missed_age_ms=missed_age_ms,
     )
 
 
 def moment_ms(field: str, text: str, time_zone: str) -> int:
-    """A time without an offset is one of ``time_zone``, or else of UTC. A day ends with its last moment. Raises
-    BadSchedule."""
+    """Parse a time to milliseconds since 1970. Raises BadSchedule.
+
+    A time without an offset is in ``time_zone``, or else in UTC. A date that ends a period means its last millisecond.
+    """
     text = text.strip()
     try:
         moment = datetime.fromisoformat(text)
@@ -139,7 +141,7 @@ def moment_ms(field: str, text: str, time_zone: str) -> int:
 
 
 def period_end_ms(field: str, text: str, time_zone: str) -> int:
-    """Of a period in the past; 0, which is now, for the day that is not over yet. Raises BadSchedule."""
+    """Parse the end of a past period. Return 0, which means now, for the current day. Raises BadSchedule."""
     end_ms = moment_ms(field, text, time_zone)
     return 0 if moment_ms("from", text, time_zone) <= time.time() * 1000 < end_ms else end_ms
 
@@ -154,14 +156,14 @@ def schedule_document(state: pb.ScheduleState) -> ScheduleDocument:
         "key": given.key if given.HasField("key") else None,
         "input": value_of(given.input),
         "cron": given.cron or None,
-        "every": _words(given.every_ms),
+        "every": _duration_text(given.every_ms),
         "time_zone": given.time_zone or None,
         "start": time_text(given.start_ms),
         "end": time_text(given.end_ms),
-        "jitter": _words(given.jitter_ms),
+        "jitter": _duration_text(given.jitter_ms),
         "overlap": enum_name(ep.Schedule.Overlap.DESCRIPTOR, given.overlap),
         "missed": enum_name(ep.Schedule.Missed.DESCRIPTOR, given.missed),
-        "missed_age": _words(given.missed_age_ms),
+        "missed_age": _duration_text(given.missed_age_ms),
         "in_code": state.in_code,
         "paused": state.paused,
         "created_at": time_text(state.created_at_ms),
@@ -182,11 +184,11 @@ def schedule_document(state: pb.ScheduleState) -> ScheduleDocument:
     }
 
 
-def run_document(answer: pb.RunScheduleResponse) -> ScheduleRunDocument:
+def run_document(response: pb.RunScheduleResponse) -> ScheduleRunDocument:
     return {
-        "outcome": enum_name(pb.RunScheduleResponse.Outcome.DESCRIPTOR, answer.outcome) if answer.outcome else None,
-        "invocation_id": answer.invocation_id or None,
-        "due": [time_text(due) for due in answer.due_ms],
+        "outcome": enum_name(pb.RunScheduleResponse.Outcome.DESCRIPTOR, response.outcome) if response.outcome else None,
+        "invocation_id": response.invocation_id or None,
+        "due": [time_text(due) for due in response.due_ms],
     }
 
 
@@ -195,14 +197,14 @@ def target_of(schedule: ep.Schedule) -> str:
 
 
 def time_text(milliseconds: int) -> str | None:
-    """0 is no time."""
+    """Format a time in ISO 8601, or return None for 0."""
     if not milliseconds:
         return None
     text = datetime.fromtimestamp(milliseconds / 1000, UTC).isoformat(timespec="milliseconds")
     return text.replace(".000", "").replace("+00:00", "Z")
 
 
-def _words(milliseconds: int) -> str | None:
+def _duration_text(milliseconds: int) -> str | None:
     return format_duration(milliseconds) if milliseconds else None
 
 
@@ -216,5 +218,5 @@ def _duration(field: str, text: str | None) -> int:
 def _one_of(field: str, text: str | None, known: tuple[str, ...]) -> str:
     given = (text or known[0]).strip().lower()
     if given not in known:
-        raise BadSchedule(f"{field}: {given[:80]!r} is none of {', '.join(known)}")
+        raise BadSchedule(f"{field} must be one of {', '.join(known)}, got {given[:80]!r}")
     return given.upper()

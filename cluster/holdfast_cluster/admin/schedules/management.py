@@ -1,7 +1,7 @@
-"""Schedules as operators see and change them.
+"""Creates, lists, pauses, runs and deletes schedules.
 
-A schedule lives in the partition that its name belongs to, and all that is done to it is a command in that partition's
-log. Those that stand in the code of a service can be paused, run and looked at here, and changed only there.
+A schedule is stored in the partition of its name, and each change is a command in that partition's log. A schedule that
+is declared in a service's code can be viewed, paused and run here, but changed only in the code.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ from holdfast_proto.identifiers import decode_invocation_id, encode_invocation_i
 from holdfast_proto.recurrence import BadRecurrence, Recurrence, misleading
 
 NEXT, NEXT_MAX = 10, 100
-"""Due times in an answer: each takes a twentieth of a millisecond."""
+"""The default and maximum number of due times in a response. Each takes about 50 microseconds to compute."""
 
 DELIVERY_SECONDS_MAX = 5.0
 
@@ -55,7 +55,7 @@ class ScheduleAdmin:
     def __init__(
         self, processors: Mapping[int, PartitionProcessor], count: int, catalog: Callable[[], Catalog]
     ) -> None:
-        """``count`` is the number of partitions of the cluster; those in ``processors`` are here."""
+        """``count`` is the cluster's number of partitions, and ``processors`` has those on this node."""
         self._processors = processors
         self._count = count
         self._catalog = catalog
@@ -64,11 +64,11 @@ class ScheduleAdmin:
         return partition_of_id(schedule_id(name), self._count)
 
     def first_partition(self, request: pb.ListSchedulesRequest) -> int:
-        """Where the answer begins. Raises InvalidRequest."""
+        """Return the partition in which the requested page starts. Raises InvalidRequest."""
         return _decode_token(request.page_token, self._count)[0]
 
     async def put(self, request: pb.PutScheduleRequest) -> pb.ScheduleState:
-        """Raises AdminError."""
+        """Create or replace a schedule. Raises AdminError."""
         spec = self._spec(request)
         self._call(spec)
         partition = self._partition(spec.name)
@@ -81,18 +81,19 @@ class ScheduleAdmin:
             partition,
             lambda number: PutSchedule(schedule_id(spec.name), spec, must_be_new=must_be_new, request=number),
         )
-        if reply.outcome is Outcome.CONFLICT and self._row(spec.name).spec != spec:  # else it was made just so before
+        # An identical schedule means that this is a retry.
+        if reply.outcome is Outcome.CONFLICT and self._row(spec.name).spec != spec:
             raise Refused(f"there is a schedule {spec.name!r} already; use replace to change it")
         return self.get(spec.name, NEXT)
 
     def get(self, name: str, next: int) -> pb.ScheduleState:
-        """Raises NotFound, InvalidRequest."""
+        """Return a schedule with ``next`` due times. Raises NotFound, InvalidRequest."""
         if next > NEXT_MAX:
             raise InvalidRequest(f"next: {next:,} due times are wanted, the limit is {NEXT_MAX:,}")
         return schedule_state(self._row(name), next)
 
     async def list(self, request: pb.ListSchedulesRequest) -> pb.ListSchedulesResponse:
-        """Of one partition; the token leads to the next. Read beside the event loop. Raises InvalidRequest."""
+        """Return a page from one partition, which is read in a worker thread. Raises InvalidRequest."""
         size = page_size(request.page_size)
         partition, start = _decode_token(request.page_token, self._count)
         view = await self._processors[partition].view()
@@ -108,9 +109,7 @@ class ScheduleAdmin:
         """Raises AdminError."""
         reply = await self._ask(name, lambda number: DropSchedule(schedule_id(name), request=number))
         if reply.outcome is Outcome.CONFLICT:
-            raise Refused(
-                f"schedule {name!r} stands in the code of {reply.detail}, and goes with it; it can be paused here"
-            )
+            raise Refused(f"schedule {name!r} is declared in the code of {reply.detail}; remove it there, or pause it")
 
     async def pause(self, name: str, paused: bool) -> pb.ScheduleState:
         """Raises AdminError."""
@@ -118,19 +117,20 @@ class ScheduleAdmin:
         return self.get(name, NEXT)
 
     async def run(self, request: pb.RunScheduleRequest) -> pb.RunScheduleResponse:
-        """Raises AdminError."""
+        """Start one run now, or one for each due time of a past period. Raises AdminError."""
         row = self._row(request.name)
         due: tuple[int, ...] = ()
         if request.from_ms or request.until_ms:
             now_ms = self._partition(request.name).clock_ms()
-            due = await asyncio.to_thread(_due, row, request.from_ms, request.until_ms, now_ms)  # there may be many
+            # There may be many due times.
+            due = await asyncio.to_thread(_due, row, request.from_ms, request.until_ms, now_ms)
         if request.dry_run:
             return pb.RunScheduleResponse(due_ms=due)
         call = self._call(row.spec)
         reply = await self._ask(request.name, lambda number: RunSchedule(row.id, due, call, number))
         if reply.outcome is Outcome.CONFLICT:
             raise Refused(
-                f"the last run of {request.name!r} still goes on: {reply.detail}; this schedule never has two at a time"
+                f"the last run of {request.name!r} is still active: {reply.detail}; this schedule allows no overlap"
             )
         if reply.outcome is Outcome.INVALID:
             raise Refused(f"schedule {request.name!r}: {reply.detail}")
@@ -197,23 +197,23 @@ class ScheduleAdmin:
 
 
 def _due(row: Schedule, from_ms: int, until_ms: int, now_ms: int) -> tuple[int, ...]:
-    """Of a period that is over. Raises InvalidRequest."""
+    """Return the due times in a past period. Raises InvalidRequest."""
     until_ms = until_ms or now_ms
     if not 0 < from_ms <= until_ms <= now_ms:
         raise InvalidRequest(
-            "a period is from one time until a later one, and both are over: later times run as scheduled"
+            "from must not be later than until, and both must be in the past: later times run as scheduled"
         )
     times = recurrence_of(row.spec).between(from_ms - 1, until_ms)
     due = tuple(islice(times, WAITING_MAX + 1))
     if len(due) > WAITING_MAX:
-        raise InvalidRequest(f"{row.spec.name!r} was due more than {WAITING_MAX:,} times then; do it in parts")
+        raise InvalidRequest(f"{row.spec.name!r} was due more than {WAITING_MAX:,} times then; split the period")
     if not due:
         raise InvalidRequest(f"{row.spec.name!r} was not due between from and until")
     return due
 
 
 def _page(storage: TableReader, start: bytes, size: int, service: str) -> tuple[list[pb.ScheduleState], bytes | None]:
-    """And where the next page begins."""
+    """Return a page of schedules, and the key at which the next page starts."""
     found: list[pb.ScheduleState] = []
     for sub, row in storage.scan(t.SCHEDULES, b"", start):
         if len(found) == size:
@@ -224,7 +224,7 @@ def _page(storage: TableReader, start: bytes, size: int, service: str) -> tuple[
 
 
 def schedule_state(row: Schedule, next: int) -> pb.ScheduleState:
-    """With so many of its next due times."""
+    """Convert a schedule's row to its message, with ``next`` due times."""
     problem = row.problem
     try:
         times = _next(row, recurrence_of(row.spec), next)
@@ -256,7 +256,7 @@ def _next(row: Schedule, recurrence: Recurrence, count: int) -> list[int]:
     if row.paused:
         return []
     if count == 1 and row.next_ms:
-        return [row.next_ms]  # a list may be long
+        return [row.next_ms]  # Lists can be long, so they use the stored time.
     return list(islice(recurrence.between(row.done_ms, t.TIME_MS_MAX), count))
 
 
@@ -269,7 +269,7 @@ def _token(partition: int, start: bytes) -> str:
 
 
 def _decode_token(token: str, count: int) -> tuple[int, bytes]:
-    """One of ``count`` partitions, and where to go on there. Raises InvalidRequest."""
+    """Return the partition and the key at which a page starts. Raises InvalidRequest."""
     if not token:
         return 0, b""
     partition, _, start = token.partition(".")
@@ -278,4 +278,4 @@ def _decode_token(token: str, count: int) -> tuple[int, bytes]:
             return int(partition), bytes.fromhex(start)
     except ValueError:
         pass
-    raise InvalidRequest(f"page_token {token[:40]!r} is not one that ListSchedules gave")
+    raise InvalidRequest(f"page_token {token[:40]!r} was not returned by ListSchedules")

@@ -1,4 +1,7 @@
-"""Stores how far each Kafka subscription has read, as a document of partition 0; sources/kafka_start.py says why."""
+"""Stores how far each Kafka subscription has read, as a document of partition 0.
+
+A bookmark outlives the consumer group's offset; `holdfast_cluster.sources.kafka` uses it to choose where to resume.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What `holdfast kafka` is to read, as the cluster keeps it: documents of partition 0."""
+"""Stores the Kafka clusters and subscriptions that `holdfast kafka` reads, as documents of partition 0."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ _CLUSTER, _SUBSCRIPTION = "kafka/cluster/", "kafka/subscription/"
 
 
 class KafkaAdmin:
-    """At the leader of partition 0."""
+    """Runs on the leader of partition 0."""
 
     def __init__(self, processors: Mapping[int, PartitionProcessor], catalog: Callable[[], Catalog]) -> None:
         self._processors = processors
         self._catalog = catalog
-        self._one_at_a_time = asyncio.Lock()
+        self._lock = asyncio.Lock()
 
     def plan(self) -> pb.KafkaPlan:
         found, storage = pb.KafkaPlan(), self._processors[CATALOG_PARTITION].storage
@@ -39,8 +39,8 @@ class KafkaAdmin:
         return found
 
     async def change(self, request: pb.ChangeKafkaPlanRequest) -> pb.KafkaPlan:
-        """What it was changed to. Raises InvalidRequest, NotFound, Refused, NoRoom, Unavailable."""
-        async with self._one_at_a_time:
+        """Apply one change, and return the entry that was stored, if any. Raises AdminError."""
+        async with self._lock:
             plan = self.plan()
             clusters = {item.name: item for item in plan.clusters}
             subscriptions = {item.id: item for item in plan.subscriptions}
@@ -49,7 +49,7 @@ class KafkaAdmin:
                     cluster = _checked_cluster(request.put_cluster)
                     if request.create and cluster.name in clusters:
                         raise Refused(f"there is a Kafka cluster {cluster.name!r} already")
-                    await self._keep(_CLUSTER + cluster.name, cluster.SerializeToString(), len(clusters))
+                    await self._store(_CLUSTER + cluster.name, cluster.SerializeToString(), len(clusters))
                     return pb.KafkaPlan(clusters=[cluster])
                 case "remove_cluster":
                     name = request.remove_cluster
@@ -57,36 +57,36 @@ class KafkaAdmin:
                         raise NotFound(f"there is no Kafka cluster {name[:80]!r}")
                     users = [id for id, item in subscriptions.items() if _parsed(item).cluster == name]
                     if users and not request.force:
-                        raise Refused(f"{name!r} is named by {len(users)} subscriptions, {users[0]} for one; see force")
-                    await self._keep(_CLUSTER + name, None)
+                        raise Refused(f"{name!r} is used by {len(users)} subscriptions, such as {users[0]}; use force")
+                    await self._store(_CLUSTER + name, None)
                 case "put_subscription":
                     subscription = request.put_subscription
-                    _check_harmless(subscription.options)
+                    _check_no_commands(subscription.options)
                     self._check_sink(_parsed(subscription))
                     if request.create and subscription.id in subscriptions:
                         raise Refused(f"there is a subscription {subscription.id!r} already")
                     content = subscription.SerializeToString()
-                    await self._keep(_SUBSCRIPTION + subscription.id, content, len(subscriptions))
+                    await self._store(_SUBSCRIPTION + subscription.id, content, len(subscriptions))
                     return pb.KafkaPlan(subscriptions=[subscription])
                 case "remove_subscription":
                     if request.remove_subscription not in subscriptions:
                         raise NotFound(f"there is no subscription {request.remove_subscription[:80]!r}")
-                    await self._keep(_SUBSCRIPTION + request.remove_subscription, None)
+                    await self._store(_SUBSCRIPTION + request.remove_subscription, None)
                 case _:
                     raise InvalidRequest("there is no change in this request")
             return pb.KafkaPlan()
 
-    async def _keep(self, name: str, content: bytes | None, others: int = 0) -> None:
+    async def _store(self, name: str, content: bytes | None, others: int = 0) -> None:
         if len(name) > t.DOCUMENT_NAME_BYTES_MAX or not name.isascii():
-            raise InvalidRequest(f"a name has up to {t.DOCUMENT_NAME_BYTES_MAX} letters, digits and signs of ASCII")
+            raise InvalidRequest(f"a name must be ASCII, with at most {t.DOCUMENT_NAME_BYTES_MAX} characters")
         if content is not None and len(content) > ENTRY_BYTES_MAX:
-            raise InvalidRequest(f"this has {len(content):,} bytes, the limit is {ENTRY_BYTES_MAX:,}")
+            raise InvalidRequest(f"the entry has {len(content):,} bytes, the limit is {ENTRY_BYTES_MAX:,}")
         if others >= ENTRIES_MAX:
-            raise Refused(f"there are {others:,} of them already, which is the limit")
+            raise Refused(f"there are {others:,} such entries already, which is the limit")
         await ask(self._processors[CATALOG_PARTITION], lambda request: PutDocument(name, content, request))
 
     def _check_sink(self, subscription: Subscription) -> None:
-        """Raises InvalidRequest."""
+        """Raise InvalidRequest unless the subscription's handlers are registered."""
         for handler in (subscription.sink, subscription.refused):
             if not isinstance(handler, str):
                 try:
@@ -98,7 +98,7 @@ class KafkaAdmin:
 def _checked_cluster(cluster: pb.KafkaCluster) -> pb.KafkaCluster:
     if not cluster.name:
         raise InvalidRequest("the cluster has no name")
-    _check_harmless(cluster.properties)
+    _check_no_commands(cluster.properties)
     try:
         properties = cluster_of(cluster.name, dict(cluster.properties))
     except Unreadable as error:
@@ -106,10 +106,10 @@ def _checked_cluster(cluster: pb.KafkaCluster) -> pb.KafkaCluster:
     return pb.KafkaCluster(name=cluster.name, properties=properties, created_at_ms=cluster.created_at_ms)
 
 
-def _check_harmless(properties: Mapping[str, str]) -> None:
+def _check_no_commands(properties: Mapping[str, str]) -> None:
     for name in COMMANDS:
         if name in properties:
-            raise InvalidRequest(f"{name} runs something where `holdfast kafka` does, so it can stand in its file only")
+            raise InvalidRequest(f"{name} executes code, so it is allowed only in the file of `holdfast kafka`")
 
 
 def _parsed(subscription: pb.KafkaSubscription) -> Subscription:

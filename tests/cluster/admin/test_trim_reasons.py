@@ -1,4 +1,4 @@
-"""What keeps entries in a log that an operator trimmed."""
+"""The reason that is reported when a trimmed log still has entries."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from holdfast_proto import admin_pb2 as pb
         (101, 100, 100, 100, "b", ""),
         (101, 100, 120, 120, "b", "the newest snapshot ends at 100"),
         (81, 100, 120, 80, "b", "b has the log only up to 80"),
-        (51, 100, 120, 50, "", "no more than up to 50 was asked for"),
+        (51, 100, 120, 50, "", "the request was limited to entries up to 50"),
     ],
 )
-def test_what_holds_a_log_back_is_said(
+def test_the_reason_for_remaining_entries_is_reported(
     first: int, snapshot: int, last: int, up_to: int, slowest: str, why: str
 ) -> None:
     trimmed = pb.ReplicaTrim(first_index=first, snapshot_index=snapshot, last_index=last)

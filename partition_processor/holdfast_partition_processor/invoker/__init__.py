@@ -1,1 +1,1 @@
-"""Attempts: starts handlers, feeds them their journal and takes their effects."""
+"""Runs attempts: starts handlers at their endpoints, sends them their journals, and proposes their effects."""

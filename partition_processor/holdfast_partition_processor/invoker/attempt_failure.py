@@ -1,6 +1,7 @@
-"""How an attempt failed, and the command that says so: words, and what comes next by the endpoint's wish or policy.
+"""Describes the failure of an attempt, applies the retry policy, and builds the AttemptFailed command.
 
-What follows a failed attempt is another one after a growing pause, or the end of the retries::
+Unless the endpoint asks for something else, a failed attempt is retried after a growing delay until the policy is
+exhausted::
 
     failed before    0        1        2      ...    max_attempts - 1
     then             initial  x factor x factor²     pause or give up
@@ -18,36 +19,43 @@ from holdfast_proto import protocol_pb2 as pb
 
 SILENT = 504
 MESSAGE_CHARACTERS_MAX = 4_000
-"""Of a failure's text: it is part of the invocation's row, which is written with each step."""
+"""Longest failure message. It is part of the invocation's row, which is rewritten with each step."""
 STACKTRACE_CHARACTERS_MAX = 2_000
-"""The end of it, which names the place."""
+"""Only the end of a longer stack trace is stored, because it names the location."""
 GENERIC = 500
 JITTER = 0.3
-"""A delay grows by up to this share, so that invocations that failed together do not come back together. It never
-shrinks: an endpoint is given at least the pause that was configured."""
+"""A delay grows by up to this fraction, so that invocations that failed together are not retried together. It never
+shrinks: an endpoint gets at least the configured delay.
+"""
 JITTER_TOGETHER = 4.0
-"""The same for attempts that ended together, with their session. One of them may be what ends the endpoint's process
-each time: spread out, the others are done before it comes again. Once is a restart, and nobody's fault."""
+"""The jitter for attempts that failed together with their session. One of them may be crashing the endpoint's process;
+when they are spread out, the others finish before it runs again. It applies from the second failure, because a single
+one is usually a restart.
+"""
 DELAY_MS_MAX = 365 * 86_400_000
-"""Longest pause that an endpoint may ask for: a year. Its invocation can be resumed or cancelled before."""
+"""Longest delay that an endpoint may ask for: a year. The invocation can be resumed or cancelled earlier."""
 FIXED_DELAY = "retry_delay_ms"
 """Metadata key of a failure whose retry delay is owed to the endpoint. A reconnection must not shorten that delay."""
 
 
 class Failed(msgspec.Struct, frozen=True):
-    """``then`` and ``delay_ms`` are wishes of the endpoint; ``related`` is the command it happened at: index, name,
-    message type."""
+    """A failure before the retry policy is applied.
+
+    ``then`` and ``delay_ms`` override the policy. ``related`` is the index, name and message type of the command at
+    which the attempt failed.
+    """
 
     failure: Failure
     then: Retry | Pause | GiveUp | None = None
     delay_ms: int | None = None
     related: tuple[int, str, int] = (-1, "", -1)
     reached: bool = True
-    """Whether the attempt got to its endpoint."""
+    """Whether the attempt reached its endpoint."""
     together: bool = False
-    """Whether all others on its session failed with it."""
+    """Whether all other attempts on its session failed with it."""
     limited: bool = True
-    """Whether the invocation's policy may end the retries. The endpoint does it when a step has a policy of its own."""
+    """Whether the handler's policy may end the retries. False for a step with its own policy, which the app enforces.
+    """
     declined: bool = False
     """Whether the endpoint, or the platform in front of it, declined to start the handler, as when it throttles."""
     detached: bool = False
@@ -57,7 +65,7 @@ class Failed(msgspec.Struct, frozen=True):
 
 
 class FrameRefused(Exception):
-    """What the endpoint sent can't be stored; the attempt fails with this."""
+    """The endpoint sent a frame that can't be stored, which fails the attempt."""
 
     def __init__(self, code: int, message: str, related: tuple[int, str, int] = (-1, "", -1)) -> None:
         super().__init__(message)
@@ -65,10 +73,11 @@ class FrameRefused(Exception):
 
 
 def of_error(error: pb.ErrorMessage, *, over_http: bool) -> Failed:
-    """An Error frame. A failure that becomes the invocation's result carries no stack trace to its callers.
+    """Describe an Error frame. A failure that becomes the invocation's result carries no stack trace to its callers.
 
     Restate's SDKs, which are served ``over_http``, have no KEEP_TRYING. They name the next delay exactly when they
-    apply a retry policy themselves, so such an error does not count against the invocation's policy."""
+    apply a retry policy themselves, so such an error does not count against the invocation's policy.
+    """
     then: Pause | GiveUp | None = None
     if error.behavior == pb.PAUSE:
         then = Pause()
@@ -103,9 +112,11 @@ def has_fixed_delay(invocation: Invocation) -> bool:
 
 
 def of_long_journal(journal_bytes: int, limit: int) -> Failed:
-    """The invocation is paused: the cause is mostly an endless loop, which a retry would not end."""
+    """Describe an oversized journal. It pauses the invocation: the usual cause is an endless loop, so a retry is
+    futile.
+    """
     what = f"its journal has {journal_bytes:,} bytes, the limit is {limit:,} (invoker.journal_max)"
-    advice = "begin anew with ctx.checkpoint, or hand parts of the work to others"
+    advice = "start a new journal with ctx.checkpoint, or move parts of the work to other handlers"
     return Failed(Failure(413, f"{what}; {advice}"), then=Pause())
 
 
@@ -116,7 +127,7 @@ def of_silence(quiet_ms: int, settings: Settings) -> Failed:
 
 
 def of_reset(reset: ep.Reset) -> Failed:
-    return Failed(Failure(reset.code or GENERIC, f"the endpoint gave the attempt up: {reset.message}"))
+    return Failed(Failure(reset.code or GENERIC, f"the endpoint reset the attempt: {reset.message}"))
 
 
 def command(
@@ -130,7 +141,7 @@ def command(
     now_ms: int,
     jitter: float,
 ) -> AttemptFailed:
-    """``progressed``: the attempt stored a command, so its failure is the first one again."""
+    """Build the command for a failure. If the attempt has ``progressed``, its failure counts as the first one."""
     failed_before = 0 if progressed else invocation.retry_count
     decided = failed.then or decide(
         settings,
@@ -152,7 +163,7 @@ def command(
         invocation.attempt,
         Failure(failed.failure.code, failed.failure.message[:MESSAGE_CHARACTERS_MAX], metadata),
         decided,
-        deployment if failed.reached else "",  # a call that no app has received may still go to a newer one
+        deployment if failed.reached else "",  # A call that no app has received may still go to a newer one.
         *failed.related,
         invocation.incarnation,
         failed.reached,
@@ -174,12 +185,16 @@ def decide(
     limited: bool = True,
     together: bool = False,
 ) -> Retry | Pause | GiveUp:
-    """``failed_before`` counts the failed attempts since the last stored command, ``jitter`` is in [0, 1).
-    ``asked_delay_ms`` is what the endpoint wished for this once; it replaces the pause, not the limit of attempts.
+    """Return what follows a failure.
 
-    Not ``limited`` are attempts that never reached their endpoint. They lengthen the pauses but use nothing up: an
-    endpoint that is down over night must not end what would run well in the morning. Nor are those that failed in a
-    step with limits of its own, so that the handler comes to what it does at their end. ``free_before`` counts both."""
+    ``failed_before`` counts the failed attempts since the last stored command, and ``jitter`` is in [0, 1).
+    ``asked_delay_ms`` is a delay that the endpoint requested. It replaces the policy's delay, but not its attempt
+    limit.
+
+    Two kinds of failure are not ``limited``: they lengthen the delays but use up no attempts, and ``free_before``
+    counts them. The first never reached the endpoint, because an overnight outage must not end work that would succeed
+    in the morning. The second happened in a step with its own policy, whose exhaustion the handler must get to see.
+    """
     assert 0 <= jitter < 1
     if limited and failed_before - free_before + 1 >= settings.retry_max_attempts:
         return GiveUp() if settings.retry_on_max_attempts == "kill" else Pause()
@@ -195,7 +210,7 @@ def decide(
 
 
 def interval_ms(settings: Settings, failed_before: int) -> float:
-    """Without jitter."""
+    """Return the policy's delay after this many earlier failures, without jitter."""
     try:
         grown = settings.retry_initial_interval_ms * settings.retry_factor**failed_before
     except OverflowError:

@@ -1,4 +1,4 @@
-"""What opens an attempt at an endpoint: who is to run, with which state, and what its journal holds so far."""
+"""Builds the first frames of an attempt: the handler to run, its object's state, and the journal so far."""
 
 from __future__ import annotations
 
@@ -30,27 +30,30 @@ _OPEN, _START = int(MessageType.OPEN), int(MessageType.START)
 
 
 class EagerState(msgspec.Struct, frozen=True):
-    """Of the object that the handler is for; ``NO_STATE`` for a service."""
+    """The state that is sent with the start of an attempt; `NO_STATE` for a service."""
 
     entries: Sequence[tuple[bytes, bytes]]
     partial: bool
-    """There may be more."""
+    """Whether the object may have further entries."""
     absent: Sequence[bytes] = ()
-    """Names that were to be sent, and have no value."""
+    """Requested names that have no value."""
     expiring: Sequence[tuple[bytes, int]] = ()
     """Name and expiry time of the entries that have a time to live."""
 
 
 NO_STATE = EagerState((), partial=True)
 EAGER_ROWS_MAX = 10_000
-"""Values that are sent with the start of an attempt, however small: all other attempts wait while they are read."""
+"""Most values sent with the start of an attempt, however small, because reading them blocks the event loop."""
 
 
 def eager_state(
     rows: Iterable[tuple[bytes, bytes | Expiring]], names: Sequence[bytes] | None, bytes_max: int
 ) -> EagerState:
-    """``rows`` are all that the object has, or, unless ``names`` is None, all that it has of those. Of a large object
-    they are not all read: small values behind large ones are looked for as long as those are no more than is sent."""
+    """Select the state that fits into ``bytes_max``.
+
+    ``rows`` are all of the object's entries or, if ``names`` is given, those with these names. Values that don't fit
+    are skipped in favour of smaller ones, until the skipped bytes exceed ``bytes_max`` too.
+    """
     absent: list[bytes] = []
     if names is not None:
         rows = list(rows)
@@ -75,7 +78,7 @@ def eager_state(
 
 
 class OpeningHost(Protocol):
-    """What opening an attempt needs of its partition."""
+    """The operations of the partition that opening an attempt needs."""
 
     def now_ms(self) -> int: ...
 
@@ -221,11 +224,11 @@ def resolve_handler(row: Invocation, catalog: Catalog) -> ResolvedHandler:
 
 
 def frame_count(frames: bytes) -> int:
-    """Of a journal, which may hold longer ones than an endpoint takes: that is found out when they are sent."""
+    """Count the frames of a journal. Frames that exceed the endpoint's limit are detected later, when they are sent."""
     return sum(1 for _ in decode_frames(frames, body_bytes_max=len(frames)))
 
 
 def frame_body(frames: bytes, index: int) -> bytes:
-    """Of one entry of a journal that has it."""
+    """Return the body of the journal entry at ``index``, which must exist."""
     _, _, start, end = next(islice(decode_frames(frames, body_bytes_max=len(frames)), index, None))
     return frames[start:end]

@@ -3,21 +3,25 @@
 from __future__ import annotations
 
 import asyncio
+from collections import OrderedDict, deque
 from collections.abc import Callable, Mapping
 from itertools import islice
 
 from holdfast_partition_processor.invoker.attempt import QUEUED, WAITING, Attempt
-from holdfast_partition_processor.invoker.crowding import Line
 from holdfast_partition_processor.invoker.host import InvokerHost
 from holdfast_partition_processor.machine.invocation.lifecycle import EXPIRED
 from holdfast_partition_processor.model.command import AttemptFailed, FromInvoker, GiveUp, WithdrawAttempt
+from holdfast_partition_processor.model.flow import LOW_PRIORITY_INTERVAL, PRIORITY_DEFAULT
 
 WITHDRAWN_AT_ONCE = 1_024
-"""Most attempts withdrawn in one turn of the event loop, because they have expired or come under a new limit."""
+"""Most attempts withdrawn in one loop iteration because they have expired or come under a new limit."""
 
 
 class AttemptQueue:
-    """``attempts`` are all that are not over. ``withdraw`` abandons an attempt for a reason, and submits a command."""
+    """Starts queued attempts when slots become free.
+
+    ``attempts`` has all unfinished attempts. ``withdraw`` abandons an attempt for a reason, and submits a command.
+    """
 
     def __init__(
         self,
@@ -28,7 +32,7 @@ class AttemptQueue:
         withdraw: Callable[[Attempt, str, FromInvoker], None],
     ) -> None:
         self.line = Line()
-        """Attempts in phase QUEUED, or over meanwhile."""
+        """The attempts in phase QUEUED. Those that were abandoned meanwhile are skipped when they are next."""
         self._host = host
         self._attempts = attempts
         self._has_slot = has_slot
@@ -37,7 +41,9 @@ class AttemptQueue:
         self._is_advancing = False
 
     def advance(self) -> None:
-        """Begin as many attempts as there are slots for. One that fails at once calls this again, without recursion."""
+        """Start as many attempts as there are slots. One that fails immediately calls this again, which does not
+        recurse.
+        """
         if self._is_advancing:
             return
         self._is_advancing = True
@@ -78,3 +84,66 @@ class AttemptQueue:
             return False
         self._withdraw(attempt, "its limits have changed", WithdrawAttempt(row.id, row.attempt, row.incarnation))
         return True
+
+
+class Line:
+    """Attempts that wait for a slot. Services are served round robin, so the backlog of one delays no other.
+
+    Within a service, the order is that of a limit's queue. Attempts whose steps wait for permits hold their slots, so
+    priority and fairness would otherwise be lost in this queue.
+    """
+
+    __slots__ = ("_lines",)
+
+    def __init__(self) -> None:
+        self._lines: dict[str, _ServiceLine] = {}  # By service, in round-robin order. None is empty.
+
+    def __bool__(self) -> bool:
+        return bool(self._lines)
+
+    def add(self, attempt: Attempt) -> None:
+        service = attempt.invocation.target.service
+        if service not in self._lines:
+            self._lines[service] = _ServiceLine()
+        self._lines[service].add(attempt)
+
+    def take(self) -> Attempt:
+        """Remove and return the next attempt. The queue must not be empty."""
+        service = next(iter(self._lines))
+        line = self._lines.pop(service)
+        attempt = line.take()
+        if line.queues:
+            self._lines[service] = line
+        return attempt
+
+    def clear(self) -> None:
+        self._lines.clear()
+
+
+class _ServiceLine:
+    """Orders attempts by priority, and round robin between fairness keys. Lower priorities get a share."""
+
+    __slots__ = ("_taken", "queues")
+
+    def __init__(self) -> None:
+        self.queues: dict[int, OrderedDict[str, deque[Attempt]]] = {}  # By priority and key. None is empty.
+        self._taken = 0
+
+    def add(self, attempt: Attempt) -> None:
+        flow = attempt.invocation.flow
+        priority, key = (PRIORITY_DEFAULT, "") if flow is None else (flow.priority, flow.key)
+        self.queues.setdefault(priority, OrderedDict()).setdefault(key, deque()).append(attempt)
+
+    def take(self) -> Attempt:
+        self._taken += 1
+        priority, *lower = sorted(self.queues)
+        if lower and self._taken % LOW_PRIORITY_INTERVAL == 0:
+            priority = lower[self._taken // LOW_PRIORITY_INTERVAL % len(lower)]
+        by_key = self.queues[priority]
+        key, queue = by_key.popitem(last=False)
+        attempt = queue.popleft()
+        if queue:
+            by_key[key] = queue
+        elif not by_key:
+            del self.queues[priority]
+        return attempt

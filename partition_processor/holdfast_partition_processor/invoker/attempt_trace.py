@@ -1,14 +1,14 @@
-"""What a trace tells of an attempt, and of the beginning and the end of its invocation.
+"""The OpenTelemetry spans of an attempt, and of the start and the end of its invocation.
 
 ::
 
-    span in the input's headers (of the ingress, or of the attempt that calls)
-     └ invocation-start      from its acceptance until its first attempt began
-        ├ invocation-attempt   each: what the handler and its steps trace, and those that it calls, are below it
-        └ invocation-end       at its result
+    span in the input's headers (of the ingress, or of the calling attempt)
+     └ invocation-start      from the invocation's acceptance until its first attempt started
+        ├ invocation-attempt   one for each attempt; parent of the handler's own spans and of its callees
+        └ invocation-end       at the result
 
-All are told when the command that ends an attempt is applied, so by one leader, once: an attempt that died with its
-leader is run again by the next one under the same number, and then that is the one that is told.
+Spans are exported when the command that ends an attempt is applied, so exactly one leader exports each. An attempt that
+was lost with its leader runs again under the same number, and only that run is exported.
 """
 
 from __future__ import annotations
@@ -38,20 +38,20 @@ from holdfast_proto.framing import is_command
 from holdfast_proto.identifiers import encode_invocation_id
 
 EVENTS_MAX = 128
-"""Of one span, as OpenTelemetry's own limit is."""
+"""Most events of one span, which is OpenTelemetry's default limit."""
 _START, _END = 0, -1
-"""Their spans' numbers, beside those of attempts."""
+"""The numbers from which the ids of the start and end spans are derived. Attempts use their own numbers."""
 _LIFECYCLE = "restate.invocation.lifecycle."
 
 
 def name_of(what: str, target: Target) -> str:
-    """Without the key: names of spans are grouped by."""
+    """Return a span's name. It omits the object's key, because tracing tools group spans by name."""
     path = f"{target.service}/{target.handler}" if target.key is None else f"{target.service}/{{key}}/{target.handler}"
     return f"{what} {path}"
 
 
 def attributes_of(invocation_id: bytes, target: Target) -> Attributes:
-    """Of each span that a node makes."""
+    """Return the attributes that every span of a node has."""
     path = (target.service, target.handler) if target.key is None else (target.service, target.key, target.handler)
     return (
         ("restate.invocation.id", encode_invocation_id(invocation_id)),
@@ -62,7 +62,7 @@ def attributes_of(invocation_id: bytes, target: Target) -> Attributes:
 
 
 class About(NamedTuple):
-    """An invocation that belongs to a trace, and the span above it."""
+    """An invocation that belongs to a trace. ``origin`` is the context of its parent span."""
 
     origin: TraceContext
     id: bytes
@@ -70,7 +70,7 @@ class About(NamedTuple):
     created_ms: int
 
     def named(self, number: int) -> TraceContext:
-        """Of one of its spans, see `span_id_of`."""
+        """Return the context of one of the invocation's spans; see `span_id_of`."""
         origin, span_id = self.origin, span_id_of(self.id, self.created_ms, number)
         return TraceContext(origin.trace_id, span_id, origin.flags, origin.state)
 
@@ -79,6 +79,8 @@ _RETURNED = (StoredFrame(int(M.OUTPUT), b""),)
 
 
 class AttemptTrace:
+    """Collects the spans of one attempt until its last command is applied."""
+
     __slots__ = (
         "__weakref__", "_about", "_attempt", "_began_ns", "_dropped", "_events", "_output", "_spans", "_told",
         "context",
@@ -86,7 +88,7 @@ class AttemptTrace:
 
     def __init__(self, spans: Spans, about: About, attempt: int = 1, earlier_output: bytes | None = None) -> None:
         self.context = about.named(attempt)
-        """Of the attempt's span."""
+        """The context of the attempt's span."""
         self._spans = spans
         self._about = about
         self._attempt = attempt
@@ -100,7 +102,7 @@ class AttemptTrace:
     def begin(
         cls, spans: Spans, invocation: Invocation, journal: bytes, earlier_output: bytes | None = None
     ) -> AttemptTrace | None:
-        """None: it belongs to no trace."""
+        """Start the trace of an attempt. Return None if the invocation belongs to no trace."""
         origin = context_of(journal)
         if origin is None:
             return None
@@ -112,6 +114,7 @@ class AttemptTrace:
         return context_headers(self.context)
 
     def stores(self, frames: tuple[StoredFrame, ...]) -> None:
+        """Add a span event for each command among the frames."""
         if not self.context.sampled:
             return
         for frame in frames:
@@ -133,13 +136,13 @@ class AttemptTrace:
         self._told.clear()
 
     def tell(self) -> None:
-        """The command that ends the attempt is applied."""
+        """Export the spans, because the command that ends the attempt is applied."""
         told, self._told = self._told, []
         for span in told:
             self._spans.add(span)
 
     def end(self, last: Effects | AttemptFailed, resolved: ResolvedHandler | None) -> None:
-        """The attempt is over with ``last``: `tell` will be called when that is applied, if it ever is."""
+        """Prepare the spans for an attempt that ends with ``last``. `export` is called if that command is applied."""
         if not self.context.sampled:
             return
         failure: Failure | None
@@ -154,7 +157,7 @@ class AttemptTrace:
             self._conclude(resolved, None, None, False)
 
     def stop(self, failure: Failure, resolved: ResolvedHandler | None) -> None:
-        """Somebody has ended the invocation, whatever its attempt says."""
+        """Export the spans of an invocation that was killed or cancelled, whatever the outcome of its attempt."""
         if self.context.sampled:
             self._told.clear()
             self._conclude(resolved, failure.message, failure, True)
@@ -163,7 +166,9 @@ class AttemptTrace:
     def _conclude(
         self, resolved: ResolvedHandler | None, error: str | None, failure: Failure | None, over: bool
     ) -> None:
-        """``error`` is of the attempt, ``failure`` of the invocation, if it is ``over``."""
+        """Prepare the spans. ``error`` is the attempt's; ``failure`` is the invocation's, and matters only if it is
+        ``over``.
+        """
         now_ns, around = time.time_ns(), _Around(self._about)
         if self._attempt == 1:
             self._told.append(around.start(self._began_ns))
@@ -178,7 +183,7 @@ class AttemptTrace:
             self._told.append(around.end(failure, now_ns))
 
     def _failure(self) -> Failure | None:
-        """None: it ended well."""
+        """Return the failure in the handler's Output, or None if it succeeded."""
         if self._output is None:
             return None
         message = pb.OutputCommandMessage.FromString(self._output)
@@ -186,18 +191,18 @@ class AttemptTrace:
 
 
 def tell_stopped(spans: Spans, stopped: InvocationStopped) -> None:
-    """One that was ended while no attempt of it was under way."""
+    """Export the spans of an invocation that was killed or cancelled while it had no attempt."""
     origin, invocation, now_ns = context_of(stopped.input), stopped.invocation, time.time_ns()
     if origin is None or not origin.sampled:
         return
     around = _Around(About(origin, invocation.id, invocation.target, invocation.created_ms))
-    if invocation.attempt <= (invocation.status is Status.INVOKED):  # else it was told with its first attempt
+    if invocation.attempt <= (invocation.status is Status.INVOKED):  # Otherwise its first attempt exported this.
         spans.add(around.start(now_ns))
     spans.add(around.end(stopped.failure, now_ns))
 
 
 class _Around:
-    """The spans of an invocation that are not those of its attempts."""
+    """Builds the invocation-start and invocation-end spans."""
 
     __slots__ = ("_about", "_context", "attributes", "id")
 
@@ -205,11 +210,11 @@ class _Around:
         self._about = about
         self._context = about.named(_START)
         self.id = self._context.span_id
-        """Of the first, under which all others are."""
+        """The id of the start span, which is the parent of all others."""
         self.attributes = attributes_of(about.id, about.target)
 
     def start(self, until_ns: int) -> Span:
-        # The time of its acceptance is known in whole milliseconds: not before that of the span above it.
+        # The creation time is in whole milliseconds. It is rounded up so that the span does not precede its parent.
         created_ns = min(self._about.created_ms * 1_000_000 + 999_999, until_ns)
         name, parent_id = name_of("invocation-start", self._about.target), self._about.origin.span_id
         return Span(self._context, parent_id, name, CONSUMER, created_ns, until_ns, self.attributes)
@@ -229,7 +234,7 @@ class _Around:
 
 
 def _deployment(resolved: ResolvedHandler | None) -> Attributes:
-    """None: it came to none."""
+    """Return the attributes of the attempt's deployment; none if the handler could not be resolved."""
     if resolved is None:
         return ()
     deployment = resolved.deployment
@@ -244,7 +249,7 @@ _COMMANDS = {int(code): (("command", code.name.replace("_", " ").lower()),) for 
 
 
 def _command(frame: StoredFrame) -> Attributes:
-    """What it does, and to whom."""
+    """Return the attributes of a command's event: its type, and the name of its step or callee."""
     if frame.type == M.RUN:
         return *_COMMANDS[frame.type], ("name", pb.RunCommandMessage.FromString(frame.body).name)
     if frame.resolved is not None:

@@ -42,7 +42,7 @@ class FailurePolicy:
 
     def count_failure(self, reason: FailureClass, invocation: Invocation, command: AttemptFailed) -> None:
         self._counts.failures[reason] += 1
-        if command.reached:  # Otherwise it says nothing about the handler.
+        if command.reached:  # Otherwise the handler is not at fault.
             self._counts.of(invocation.target).count_failure(command.failure.message, self._host.now_ms())
         if self._counts.on_failed is not None:
             self._counts.on_failed(invocation, command)

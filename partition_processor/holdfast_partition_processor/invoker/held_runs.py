@@ -31,7 +31,7 @@ class HeldRuns:
         self._timer: asyncio.TimerHandle | None = None
 
     def hold(self, attempt: Attempt, received: Received) -> bool:
-        """Hold what a flush brought if it only leads up to a step, and return whether it is held."""
+        """Hold the frames of a flush if they only lead up to a step, and return whether they are held."""
         frames = received.stored
         if not 0 < len(frames) <= HELD_FRAMES_MAX or frames[-1].type != _RUN or received.size > HELD_BYTES_MAX:
             return False

@@ -1,4 +1,4 @@
-"""What an invoker needs of its partition and of the node's sessions."""
+"""The interfaces through which an invoker uses its partition and the node's sessions."""
 
 from __future__ import annotations
 
@@ -13,10 +13,12 @@ from holdfast_proto.session import Session, StreamUser
 
 
 class InvokerHost(OpeningHost, PipelineHost, Protocol):
-    """What an invoker may ask of its partition."""
+    """The operations of the partition that an invoker needs."""
 
     def submit(self, command: FromInvoker, applied: Callable[[], None] | None = None) -> None:
-        """``applied`` is called when it is. Raises NotLeader, Overloaded, LogFull: then nothing was taken."""
+        """Submit a command, and call ``applied`` when it is applied. Raises NotLeader, Overloaded or LogFull if the
+        command was not accepted.
+        """
 
     def is_frozen(self, invocation_id: bytes) -> bool: ...
 
@@ -27,11 +29,11 @@ class InvokerHost(OpeningHost, PipelineHost, Protocol):
         """Return whether the partition's rules set one of the invocation's limits to 0."""
 
     def read_journal(self, invocation_id: bytes, entries: int) -> bytes | None:
-        """The first so many frames; None when there are fewer."""
+        """Return the first ``entries`` frames of the journal, or None if it has fewer."""
 
 
 class Sessions(Protocol):
-    """What an invoker needs of `EndpointSessions`."""
+    """The operations of `EndpointSessions` that an invoker needs."""
 
     def open(self, address: str, user: StreamUser) -> None: ...
     def withdraw(self, address: str, user: StreamUser) -> None: ...

@@ -8,10 +8,10 @@ from holdfast_proto.framing import PROTOCOL_VERSION_MAX
 
 
 class InvokerOptions(msgspec.Struct, frozen=True):
-    concurrent_attempts_max: int = 1_000  # per partition leader; more wait their turn
-    eager_state_bytes_max: int = 1024 * 1024  # state sent with the start of an attempt; the rest is read on demand
-    journal_bytes_max: int = 512 * 1024 * 1024  # of one invocation; it is read into memory for each attempt
-    tick_seconds: float = 1.0  # timeouts of attempts are looked at this often, all in one go
-    hold_seconds: float = 0.05  # until the log is asked again after it refused
-    run_hold_seconds: float = 0.025  # the interval of `HeldRuns`; 0: Run commands are not held
-    protocol_max: int = PROTOCOL_VERSION_MAX  # that new invocations speak with endpoints over HTTP
+    concurrent_attempts_max: int = 1_000  # The slots of one partition leader. Further attempts are queued.
+    eager_state_bytes_max: int = 1024 * 1024  # State sent with the start of an attempt; the rest is read on demand.
+    journal_bytes_max: int = 512 * 1024 * 1024  # Per invocation, because each attempt reads the journal into memory.
+    tick_seconds: float = 1.0  # The interval at which the timeouts of all attempts are checked.
+    hold_seconds: float = 0.05  # The delay before a command that the log refused is submitted again.
+    run_hold_seconds: float = 0.025  # The interval of `HeldRuns`; 0 disables holding.
+    protocol_max: int = PROTOCOL_VERSION_MAX  # The highest version that new invocations use with HTTP endpoints.

@@ -33,14 +33,14 @@ from holdfast_proto.session import MIB, FrameTooLarge, SessionStream
 DEPTH_MAX = 64
 """Most calls sent behind one holder. The holder's answer may wait while the app runs them."""
 JOURNAL_BYTES_MAX = MIB
-"""Most bytes of input sent behind one holder; the app keeps them in memory until their turn."""
+"""Most bytes of input sent behind one holder; the app holds them in memory until their calls run."""
 DROPPED = 499
 _CONFIRM = encode_frame(MessageType.CONFIRM, b"")
 _RESET = MessageType.RESET.to_bytes(2, "big")
 
 
 class PipelineHost(Protocol):
-    """What pipelines ask of their partition."""
+    """The operations of the partition that pipelines need."""
 
     def read_inbox(self, holder: Invocation, count: int) -> tuple[int, Iterable[Invocation]] | None:
         """See `machine.virtual_object.read_inbox`."""
@@ -50,7 +50,7 @@ class PipelineHost(Protocol):
 
 
 class PipelineOwner(AttemptOwner, Protocol):
-    """What pipelines ask of their invoker."""
+    """The operations of the invoker that pipelines need."""
 
     def may_follow(self, attempt: Attempt, predecessor: Attempt) -> bool: ...
     def send_opening(self, attempt: Attempt, predecessor: int) -> None: ...
@@ -101,12 +101,12 @@ class Pipeline:
         self._pipelines = pipelines
         self._invoker = pipelines.invoker
         self._group = t.object_group(target.service, target.key or "")
-        self._current = holder  # the latest attempt that got the slot
+        self._current = holder  # The latest attempt that got the slot.
         self._waiting: deque[Attempt] = deque()
         self._speculative: deque[Attempt] = deque()
-        self._unread: dict[Attempt, list[bytes]] = {}  # what arrived for attempts that this pipeline owns
+        self._unread: dict[Attempt, list[bytes]] = {}  # Data that arrived for attempts that this pipeline owns.
         self._is_releasing = False
-        self._advanced = 0  # how many attempts have followed the holder
+        self._advanced = 0  # The number of attempts that have followed the holder.
 
     @property
     def catalog(self) -> Callable[[], Catalog]:
@@ -138,7 +138,7 @@ class Pipeline:
             holder.on_over = self._advance
 
     def _advance(self, has_ended: bool) -> None:
-        """The current attempt is over. ``has_ended``: its End was proposed, so that its successor may follow."""
+        """Pass the slot of the finished attempt to its successor if its End was proposed (``has_ended``)."""
         pipelines, previous = self._pipelines, self._current
         service = previous.invocation.target.service
         if not self._waiting:

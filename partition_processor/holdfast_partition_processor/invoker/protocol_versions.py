@@ -1,13 +1,13 @@
-"""What differs between the versions of the service protocol that endpoints over HTTP speak.
+"""Chooses the version of the service protocol for endpoints over HTTP, and adapts frames to it.
 
-=====  ==============================================================================================
-V5     failures have no metadata, Start has no seed of random numbers
-V6     what journals are written in; sessions over gRPC speak it too
-V7     Start names the idempotency key; an outcome that was proposed with a request for acknowledgement is
-       acknowledged instead of sent back; suspensions are trees of futures, see `machine.suspension`
-=====  ==============================================================================================
+::
 
-An invocation keeps the version that its first attempt had: its journal is replayed to code that expects it.
+    V5   Failures have no metadata, and Start has no random seed.
+    V6   The format of journals, and the version of sessions over gRPC.
+    V7   Start has the idempotency key. A step outcome can be acknowledged instead of sent back.
+         Suspensions are trees of futures; see `machine.invocation.suspension`.
+
+An invocation stays with the version of its first attempt, because its journal is replayed to code that expects it.
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ WITH_ACKS = 7
 
 
 def choose_version(invocation: Invocation, deployment: Deployment, version_max: int) -> int:
-    """Of the next attempt. Raises CatalogError."""
+    """Return the protocol version for the invocation's next attempt. Raises CatalogError if there is no common one."""
     low, high = deployment.min_protocol_version, deployment.max_protocol_version
     if deployment.http is None:
         low_ours, wanted = PROTOCOL_VERSION, PROTOCOL_VERSION
     else:
         low_ours, wanted = PROTOCOL_VERSION_MIN, min(high, version_max)
-    if invocation.commands > 1:  # its journal has more than the input
+    if invocation.commands > 1:  # The journal has more than the input.
         wanted = invocation.protocol or (PROTOCOL_VERSION if invocation.deployment else wanted)
     if not max(low, low_ours) <= wanted <= high:
         spoken = f"deployment {deployment.id} speaks protocol {low} to {high}"
@@ -47,8 +47,8 @@ def choose_version(invocation: Invocation, deployment: Deployment, version_max: 
 
 
 def without_metadata(frames: bytes) -> bytes:
-    """For V5."""
-    if b"\x1a" not in frames:  # the tag of a failure's metadata
+    """Remove the metadata from the failures in notifications, for V5."""
+    if b"\x1a" not in frames:  # This byte is the tag of a failure's metadata field.
         return frames
     parts: list[bytes] = []
     for code, flags, start, end in decode_frames(frames, body_bytes_max=len(frames)):

@@ -1,4 +1,4 @@
-"""Watches open attempts for silence: asks an inactive one to suspend, and fails one that does not.
+"""Enforces the inactivity and abort timeouts: asks an inactive attempt to suspend, and fails one that does not.
 
 Time is counted in ticks, not read from a clock, so that a period in which this process did not run (paused, overloaded)
 is not held against the endpoints.
@@ -13,7 +13,7 @@ from holdfast_partition_processor.invoker.attempt import OPEN, Attempt
 from holdfast_partition_processor.invoker.attempt_failure import Failed, of_silence
 
 SEARCH_AFTER_MS = 1_000
-"""After this much silence of a permit holder, and whenever the silence has doubled, look for a queued callee."""
+"""A permit holder's queued callee is searched for after this much inactivity, and whenever it has doubled."""
 
 
 class SilenceWatch:
@@ -71,7 +71,7 @@ class SilenceWatch:
             self._half_close(attempt)
         elif attempt.invocation.permits_held and attempt.may_await_call and not attempt.has_open_step:
             if 2 * quiet_ms < attempt.next_search_ms:
-                attempt.next_search_ms = 0  # The silence of the previous search has ended.
+                attempt.next_search_ms = 0  # The attempt has been active since the previous search.
             if quiet_ms >= max(SEARCH_AFTER_MS, attempt.next_search_ms):
                 attempt.next_search_ms = 2 * quiet_ms
                 self._find_queued_call(attempt)

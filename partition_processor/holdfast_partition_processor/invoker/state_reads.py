@@ -1,8 +1,7 @@
-"""State that is read for handlers that begin: of large objects only so much in one turn of the
-event loop.
+"""Limits how much state of large objects is read for starting attempts in one loop iteration.
 
-An object with a thousand values takes milliseconds. Hundreds of them in one turn would hold up heartbeats and all other
-clients for seconds, so the rest begin in the next turns, in their order. Small objects never wait for that.
+Reading an object with a thousand values takes milliseconds. Hundreds of them in one iteration would delay heartbeats
+and all other clients for seconds, so further attempts start in later iterations, in order. Small objects never wait.
 """
 
 from __future__ import annotations
@@ -12,22 +11,22 @@ from collections import deque
 from collections.abc import Callable, Iterable
 
 VALUE_BYTES = 512
-"""To read one more value takes as long as so many more bytes."""
+"""The fixed cost of reading one value, expressed in bytes."""
 SMALL_BYTES_MAX = 32 * VALUE_BYTES
 TURN_BYTES_MAX = 1_000 * VALUE_BYTES
-"""Of one partition; the last object may exceed it."""
+"""The budget of one partition in one loop iteration. The last object may exceed it."""
 
 
 class StateReads:
     def __init__(self) -> None:
         self.is_crowded = False
-        """Enough was read in this turn."""
+        """Whether the budget of this loop iteration is used up."""
         self._loop = asyncio.get_running_loop()
         self._bytes = 0
         self._waiting: deque[Callable[[], None]] = deque()
 
     def count(self, values: int, size: int) -> None:
-        """The state of one object was read."""
+        """Charge the state of one object to the budget, unless it is small."""
         size += values * VALUE_BYTES
         if size > SMALL_BYTES_MAX:
             if not self._bytes:
@@ -36,8 +35,8 @@ class StateReads:
             self.is_crowded = self._bytes >= TURN_BYTES_MAX
 
     def later(self, begin: Callable[[], None]) -> None:
-        """Call that when there is room again."""
-        assert self.is_crowded, "else nobody would"
+        """Call ``start`` in a later loop iteration that has budget left."""
+        assert self.is_crowded, "only an exhausted budget schedules the next iteration"
         self._waiting.append(begin)
 
     def _next_turn(self) -> None:
@@ -46,12 +45,12 @@ class StateReads:
             while self._waiting and not self.is_crowded:
                 self._waiting.popleft()()
         finally:
-            if self._waiting and not self._bytes:  # one has raised
+            if self._waiting and not self._bytes:  # A callback has raised.
                 self._loop.call_soon(self._next_turn)
 
 
 def is_large(state: Iterable[tuple[bytes, bytes]]) -> bool:
-    """Reads no more than a small one has."""
+    """Return whether the state exceeds `SMALL_BYTES_MAX`, reading no more than that."""
     size = 0
     for name, value in state:
         size += VALUE_BYTES + len(name) + len(value)

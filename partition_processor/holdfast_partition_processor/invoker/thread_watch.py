@@ -48,7 +48,7 @@ def stop_detached_steps(invocation: Invocation, session: Session) -> None:
 
 
 class _Watch:
-    """Implements `StreamUser`. Whatever the app sends ends the watch, and so does the loss of the session."""
+    """Implements `StreamUser`. Any frame from the app ends the watch, and so does the loss of the session."""
 
     def __init__(
         self, invocation_id: bytes, step: int, on_ended: Callable[[_Watch], None], stop_created_ms: int | None = None

@@ -1,1 +1,1 @@
-"""What only the leader of a partition does: proposals, timers, outbox, answers."""
+"""The processor of a partition, and the duties of its leader: proposals, timers, the outbox and responses."""

@@ -1,7 +1,7 @@
-"""Looks into the calendar when a schedule's timer goes off: which times are due, and when comes the next?
+"""Computes a schedule's due times, and its next wake-up, when its timer fires.
 
-Only the leader does. What it finds stands in the log, so `apply` needs no time zone database, and replicas whose
-databases differ agree all the same.
+Only the leader does this, and the result is recorded in the log. So `apply` needs no time zone database, and replicas
+with different databases still agree.
 
 ::
 
@@ -38,15 +38,15 @@ from holdfast_proto.recurrence import BadRecurrence, Recurrence
 logger = logging.getLogger(__name__)
 
 RUNS_AT_ONCE = 50
-"""The next are begun when these are: a year's may be made up for."""
+"""Most runs started by one command. A catch-up may cover a year, so it proceeds in batches."""
 BACKLOG_POLL_MS = 5_000
 """How long a catch-up pauses when the schedule's list of waiting runs is full."""
 LOOK_AGAIN_MS = 60_000
-"""For a time zone that this node does not know: the next leader may."""
+"""The retry delay for a schedule that can't be planned, for example in a time zone that only other nodes know."""
 
 
 def call_of(catalog: Catalog, spec: ScheduleSpec) -> ResolvedCall:
-    """How a schedule's runs are called. Raises CatalogError."""
+    """Resolve the call that a schedule's runs make. Raises CatalogError."""
     target = spec.target
     idempotency_key = None if target.type is HandlerType.WORKFLOW_RUN else "due"
     call = catalog.call(target.service, target.handler, target.key, idempotency_key)
@@ -60,7 +60,7 @@ class Calendar:
         self._catalog = catalog
 
     def look(self, woke_ms: int, schedule_id: bytes) -> ScheduleFired | None:
-        """None: it is gone."""
+        """Return the command for a schedule whose timer has fired, or None if the schedule was deleted."""
         row = self._storage.get(t.SCHEDULES, b"", schedule_id)
         if row is None:
             return None
@@ -72,7 +72,7 @@ class Calendar:
             if row.call is None:
                 return _postponed(row, woke_ms, now, problem)
         except CatalogError:
-            pass  # its run will say so, and wait for the handler
+            pass  # The run reports the missing handler, and waits for it.
         try:
             found = find_due(row, now)
         except Exception as error:
@@ -80,7 +80,7 @@ class Calendar:
                 logger.exception("schedule %s can't be planned", row.spec.name)
             return _postponed(row, woke_ms, now, str(error))
         wake_ms = found.next_ms and found.next_ms + delay_of(row)
-        if _overflows(row, found):  # The due times stay in the calendar, where they take no room.
+        if _overflows(row, found):  # The due times are not recorded; the next plan computes them again.
             found, wake_ms = Due((), False, row.done_ms, found.due[0], None), now + BACKLOG_POLL_MS
         return ScheduleFired(
             row.id,
@@ -98,7 +98,7 @@ class Calendar:
 
 
 def _postponed(row: Schedule, woke_ms: int, now_ms: int, problem: str) -> ScheduleFired:
-    """Return a command that starts nothing and keeps the due times for the next look."""
+    """Return a command that starts nothing and leaves the due times to the next plan."""
     return ScheduleFired(
         row.id, row.version, woke_ms, (), False, row.done_ms, 0, now_ms + LOOK_AGAIN_MS, problem=problem
     )
@@ -115,13 +115,13 @@ class Due(NamedTuple):
 
 
 def find_due(row: Schedule, now_ms: int) -> Due:
-    """Raises BadRecurrence."""
+    """Return the due times to run now, by the schedule's policy for missed runs. Raises BadRecurrence."""
     spec, recurrence = row.spec, recurrence_of(row.spec)
-    now_ms = max(now_ms - delay_of(row), row.done_ms)  # a clock that was set back repeats nothing
+    now_ms = max(now_ms - delay_of(row), row.done_ms)  # A clock that was set back repeats nothing.
     oldest_ms = max(row.done_ms, now_ms - spec.missed_age_ms) if spec.missed_age_ms else row.done_ms
     if spec.missed is Missed.ALL:
         due = tuple(islice(recurrence.between(oldest_ms, now_ms), RUNS_AT_ONCE + 2))
-        if len(due) == RUNS_AT_ONCE + 2:  # so that never a single one is left, which would not know of the others
+        if len(due) == RUNS_AT_ONCE + 2:  # Never leave a single one: it would not be marked as part of a catch-up.
             due = due[:RUNS_AT_ONCE]
             next_ms = recurrence.after(due[-1])
             return Due(due, True, due[-1], next_ms or 0, _gap(recurrence, row.done_ms, due[0]))
@@ -140,7 +140,7 @@ def _overflows(row: Schedule, found: Due) -> bool:
 
 
 def _gap(recurrence: Recurrence, done_ms: int, until_ms: int) -> tuple[int, int] | None:
-    """First and last due time between both."""
+    """Return the first and the last due time strictly between the two times, or None if there is none."""
     first = recurrence.after(done_ms)
     if first is None or first >= until_ms:
         return None

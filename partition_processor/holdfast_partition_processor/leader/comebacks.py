@@ -1,9 +1,8 @@
-"""Lets invocations go on as soon as the endpoint is back that they could not reach.
+"""Retries invocations as soon as the endpoint that they could not reach is back.
 
-An invocation that fails is tried again after growing pauses, so one that waited through an outage would wait on for as
-long again. Its pause is cut short here: its retry timer is fired before it is due. What an outage added to the pause is
-forgotten, what failures of the handler itself added to it is not: else a handler that ends its process would do so
-again at once.
+Back-offs grow, so an invocation that waited through an outage would wait about as long again after it. Its retry timer
+is therefore fired early. Only the part of the back-off that the outage caused is skipped. The part caused by the
+handler's own failures remains, or a handler that crashes its process would do so again immediately.
 """
 
 from __future__ import annotations
@@ -25,11 +24,11 @@ from holdfast_partition_processor.model.tables import TimerKind
 
 WOKEN_AT_ONCE = 256
 PAUSE_SECONDS = 0.01
-"""Between so many and the next: an app that has just started is given its work bit by bit."""
+"""The pause between two batches of retries, so that an app that has just started gets its work gradually."""
 
 
 class EndpointComebacks:
-    """Of one partition, for one term."""
+    """Lives for one term of a partition's leader."""
 
     def __init__(
         self,
@@ -40,11 +39,11 @@ class EndpointComebacks:
         self._processor = processor
         self._catalog = catalog
         self._endpoints = endpoints
-        self._cut_off: dict[str, dict[bytes, None]] = {}  # by address, in order
+        self._cut_off: dict[str, dict[bytes, None]] = {}  # Invocation ids by endpoint address, in order.
         self._closed = False
 
     def add(self, row: Invocation) -> None:
-        """It backs off, and its endpoint was not there."""
+        """Register an invocation that is backing off because its endpoint was unreachable."""
         resolved = self._resolve(row)
         if resolved is None or has_fixed_delay(row):
             return
@@ -57,12 +56,12 @@ class EndpointComebacks:
         self._endpoints.when_up(resolved.deployment, partial(self._back, address))
 
     def drop(self, invocation_id: bytes) -> None:
-        """It does not wait any more."""
+        """Forget an invocation that is not backing off any more."""
         for cut_off in self._cut_off.values():
             cut_off.pop(invocation_id, None)
 
     def waiting(self, address: str) -> int:
-        """How many go on when there is a session with that endpoint."""
+        """Return how many invocations will be retried when this endpoint is reachable."""
         return len(self._cut_off.get(address, ()))
 
     def close(self) -> None:
@@ -90,7 +89,7 @@ class EndpointComebacks:
             later(PAUSE_SECONDS, self._wake, cut_off)
 
     def _fire(self, row: Invocation) -> None:
-        """If it still backs off after the same attempt, its timer has a row; else this means nothing."""
+        """Fire the retry timer. The command has no effect unless the invocation is still in the same back-off."""
         if not self._closed:
             try:
                 self._processor.submit(TimerFired(row.next_retry_ms, t.timer(TimerKind.RETRY, row.id, row.attempt)))
@@ -98,12 +97,12 @@ class EndpointComebacks:
                 self.close()
 
     def _own_pause_ms(self, row: Invocation) -> int:
-        """After as many failures as were not those of the outage."""
+        """Return the back-off for the invocation's failures without those that the outage caused."""
         failures, resolved = row.retry_count - row.unreached, self._resolve(row)
         return int(interval_ms(resolved.settings, failures - 1)) if failures > 0 and resolved is not None else 0
 
     def _resolve(self, row: Invocation) -> ResolvedHandler | None:
-        """Where its next attempt goes; None when nobody has its handler."""
+        """Return the handler for the invocation's next attempt, or None if no deployment has it."""
         catalog, target = self._catalog(), row.target
         try:
             if row.deployment:

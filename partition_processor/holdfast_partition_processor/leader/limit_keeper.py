@@ -1,18 +1,17 @@
-"""Looks after the limits that a led partition keeps.
+"""Maintains the limits whose state a led partition stores.
 
-**When operators or new code change them.** When the catalog has changed, and when leadership begins, the catalog's
-rules are copied into the partition's log. The limits in use are then compared with the rules, a page at a time, so that
-a queue does not wait for the next call or release to notice the change.
+**Changed rules.** When the catalog has changed, and when leadership starts, the catalog's rules are copied into the
+partition's log. The limits in use are then compared with the rules, a page at a time, so that a queue does not wait for
+the next call or release to notice the change.
 
-**When leadership begins.** Permits that were retained for threads are released: the sessions on which the previous
-leader watched those threads are gone.
+**Retained permits.** When leadership starts, permits that were retained for threads are released: the sessions on which
+the previous leader watched those threads are gone.
 
-**When there is always somebody more urgent.** The queue of a limit is strict about priorities, so what is less urgent
-could wait for ever. Of each `LOW_PRIORITY_INTERVAL` that are served
-one is somebody who is less urgent: he leaves the queue, and comes
-back at its head. If he got room meanwhile, he has it twice for a moment, and gives one back. Where a rate says when he
-may begin he comes back among the most urgent, as one more who takes turns with them: at the head he would hold up those
-who have begun and only go on.
+**Starvation.** A limit's queue is strictly ordered by priority, so a low priority could wait forever. For every
+`LOW_PRIORITY_INTERVAL` waiters served, one of a lower priority is promoted: it leaves the queue and re-enters at the
+head. If it got its permit meanwhile, it briefly holds two and returns one. A waiter that counts for a rate re-enters at
+the highest waiting priority instead, under its own fairness key, because at the head it would delay invocations that
+only resume.
 """
 
 from __future__ import annotations
@@ -43,9 +42,9 @@ LOOKED_AT_ONCE = 100
 UPGRADE_POLL_SECONDS = 1.0
 """How often to check whether all nodes can read the rules, while some can't."""
 LESS_URGENT = "\0less urgent"
-"""With whom they take turns, as if it were a tenant."""
+"""The fairness key under which promoted waiters share the highest priority, like one more tenant."""
 LIMITS_MAX = 10_000
-"""Whose turns are counted; all are forgotten when there are more."""
+"""Most limits whose served waiters are counted. All counts are cleared when there are more."""
 
 
 class LimitKeeper:
@@ -55,11 +54,11 @@ class LimitKeeper:
         self._processor = processor
         self._storage = processor.storage
         self._flows = flows
-        self._book: RuleBook | None = None  # the rules in the tables, when they were last read
+        self._book: RuleBook | None = None  # The rules in the tables, as last read.
         self._proposed_version = 0
         self._looking: asyncio.Handle | None = None
         self._upgrade_poll: asyncio.Handle | None = None
-        self._served: dict[bytes, int] = {}  # by limit, since somebody less urgent was
+        self._served: dict[bytes, int] = {}  # By limit, the waiters served since the last promotion.
 
     def start(self) -> None:
         for release in all_releases(self._storage):
@@ -105,8 +104,8 @@ class LimitKeeper:
         self._served[limit] = count % LOW_PRIORITY_INTERVAL
 
     def _prefer_less_urgent(self, limit: bytes, count: int) -> None:
-        """So many of those who wait for longest."""
-        firsts: list[tuple[int, int]] = []  # of each priority: since when the next one waits
+        """Promote up to ``count`` waiters of the lower priority whose first waiter has waited longest."""
+        firsts: list[tuple[int, int]] = []  # For each priority, since when its first waiter has waited.
         priority = PRIORITY_FIRST
         while found := list(self._storage.scan(t.LIMIT_QUEUE, limit, bytes((priority,)), 1)):
             ((place, waiter),) = found
@@ -141,7 +140,7 @@ class LimitKeeper:
             self._looking = asyncio.get_running_loop().call_soon(self._look, rows[-1][0] + b"\x00")
 
     def _change(self, limit: bytes, state: LimitState) -> ChangeLimit | None:
-        """Return the command that brings a limit's row up to date, or None if the row is."""
+        """Return the command that brings a limit's row up to date, or None if it is up to date."""
         if self._book is not None:
             current = with_current_rule(self._book, self._storage, limit, state)
             return None if current is state else ChangeLimit(limit, current.version, current.rule, current.declared)

@@ -1,6 +1,6 @@
-"""The newest invocations of a led partition: no table is ordered by time, and to sort a million rows takes long.
+"""Tracks the newest invocations of a led partition, so that queries for them need not sort a million rows.
 
-What begins now is written down; what was there before comes from the rows that a new leader reads once.
+Invocations of the current term are recorded as they are created. Earlier ones come from the new leader's first scan.
 """
 
 from __future__ import annotations
@@ -13,24 +13,25 @@ from holdfast_partition_processor.model.invocation import Invocation
 
 KEPT = 2_000
 NOT_KNOWN = 1 << 62
-"""No invocation began later."""
+"""A time that is later than the creation of any invocation."""
 Began = tuple[int, bytes]
-"""When, and which."""
+"""An invocation's creation time and id."""
 
 
 class RecentInvocations:
     def __init__(self) -> None:
         self._fresh: deque[Began] = deque(maxlen=KEPT)
-        self._older: list[Began] = []  # a heap, the oldest first
+        self._older: list[Began] = []  # A heap of the newest rows from the scan, the oldest first.
         self.is_read = False
-        """Whether all rows were looked at that were there before."""
+        """Whether the first scan has covered all rows."""
 
     def began(self, row: Invocation) -> None:
-        """Whatever does not run yet may come again: only in the moment in which it was made it is new."""
+        """Record a new invocation. One that has not started may be reported again, which is ignored."""
         if row.created_ms == row.modified_ms:
             self._fresh.append((row.created_ms, row.id))
 
     def found(self, row: Invocation) -> None:
+        """Record a row from the first scan."""
         if len(self._older) < KEPT:
             heapq.heappush(self._older, (row.created_ms, row.id))
         elif row.created_ms > self._older[0][0]:
@@ -38,7 +39,7 @@ class RecentInvocations:
 
     @property
     def complete_after_ms(self) -> int:
-        """None is missing here that began later; -1: these are all."""
+        """The time after which no created invocation is missing here; -1 if none is missing at all."""
         if len(self._fresh) == KEPT or (self._fresh and not self.is_read):
             return self._fresh[0][0]
         if not self.is_read:
@@ -46,14 +47,16 @@ class RecentInvocations:
         return self._older[0][0] if len(self._older) == KEPT else -1
 
     def after(self, began_ms: int) -> list[bytes] | None:
-        """Which began later than that. None: not all of them are here."""
+        """Return the ids of the invocations created after this time, or None if some may be missing here."""
         if began_ms < self.complete_after_ms:
             return None
         return list({each: None for began, each in chain(self._fresh, self._older) if began > began_ms})
 
     def newest(self, limit: int) -> tuple[int, list[Began]]:
-        """About so many if there are more, in no order, some of them twice; before them the time after which none is
-        missing among them, -1: these are all."""
+        """Return a time, and about ``limit`` of the newest invocations, unordered and possibly with duplicates.
+
+        They include all invocations created after that time. It is -1 if they are all that exist.
+        """
         if limit < len(self._fresh):
             found = list(islice(reversed(self._fresh), limit))
             return found[-1][0], found

@@ -1,7 +1,7 @@
-"""The invocations of a led partition that don't get on: paused, or failing again and again.
+"""Tracks the invocations of a led partition that make no progress, because they are paused or fail repeatedly.
 
-In memory, so that looking costs nothing: read once from the tables when leadership begins, a few rows at a time, and
-kept up to date by actions from then on. Who failed because an endpoint was not there is told to `EndpointComebacks`.
+They are held in memory, so that queries are cheap. A new leader reads them from the tables, a few rows at a time, and
+actions keep them up to date. Those that could not reach their endpoint are passed to `RetryOnReconnect`.
 """
 
 from __future__ import annotations
@@ -21,17 +21,19 @@ if TYPE_CHECKING:
     from holdfast_partition_processor.leader.comebacks import EndpointComebacks
 
 FAILED_LONG = 5
-"""Attempts in a row. With the usual policy that is after some 15 s: what heals by itself mostly has by then."""
+"""Consecutive failures from which an invocation is failing persistently. With the default policy that takes about 15 s,
+by when most transient faults are over.
+"""
 RESTS_LONG_MS = 60_000
-"""Until the next attempt: nobody will wait for that without a word, be it after the first one."""
+"""A back-off of this length counts as a persistent failure, even after the first attempt."""
 ROWS_PER_TURN = 250
 _UNDER_WAY = (Status.INVOKED, Status.LIMITED)
 PAUSE_SECONDS = 0.005
-"""Between two turns: a new leader has other things to do."""
+"""The pause between two pages of the first scan, which leaves a new leader time for requests."""
 
 
 class HandlerStalls:
-    """Of one handler: since when, by invocation id, the longest first."""
+    """The stalled invocations of one handler. Each dictionary maps an invocation id to the time at which it stalled."""
 
     __slots__ = ("cut_off", "failing", "failing_long", "paused")
 
@@ -40,14 +42,14 @@ class HandlerStalls:
         self.failing: dict[bytes, int] = {}
         self.failing_long: dict[bytes, int] = {}
         self.cut_off: dict[bytes, int] = {}
-        """Their endpoint can't be reached; they have not failed themselves."""
+        """Invocations that have failed only because their endpoint can't be reached."""
 
     @property
     def none(self) -> bool:
         return not (self.paused or self.failing or self.failing_long or self.cut_off)
 
     def put(self, row: Invocation) -> None:
-        """What is being tried again right now is still failing."""
+        """Classify a changed invocation. One whose retry is running still counts as failing."""
         was_long = row.id in self.failing_long
         began = max(kept.pop(row.id, 0) for kept in (self.failing, self.failing_long, self.cut_off))
         if row.status is Status.PAUSED:
@@ -66,11 +68,11 @@ class HandlerStalls:
 
 
 class StalledInvocations:
-    """For one term."""
+    """Lives for one term of a partition's leader."""
 
     def __init__(self, storage: Storage, comebacks: EndpointComebacks | None = None) -> None:
         self.handlers: dict[tuple[str, str], HandlerStalls] = {}
-        """By service and handler; only those that have any."""
+        """By service and handler. Handlers without stalled invocations have no entry."""
         self._storage = storage
         self.comebacks = comebacks
         self.recent = RecentInvocations()
@@ -99,8 +101,9 @@ class StalledInvocations:
                 self.comebacks.drop(row.id)
 
     def first(self, start: bytes, count: int) -> list[bytes] | None:
-        """Of all that are paused or back off so many, by their place in INVOCATIONS, from ``start`` on. None:
-        not all are known yet."""
+        """Return up to ``count`` INVOCATIONS keys of stalled invocations, from ``start`` on, or None during the first
+        scan.
+        """
         if self._reading is not None:
             return None
         kept = (
@@ -116,7 +119,7 @@ class StalledInvocations:
             self._reading.cancel()
         self.handlers.clear()
         self.schedules.close()
-        self.recent = RecentInvocations()  # from here on others begin, of which nobody tells
+        self.recent = RecentInvocations()  # It would miss the invocations that later leaders create.
         if self.comebacks is not None:
             self.comebacks.close()
 

@@ -1,13 +1,13 @@
-"""Fires timers: proposes a command when the time of a row of the TIMERS table has come.
+"""Fires timers: proposes a command when a row of the TIMERS table is due.
 
 ::
 
     ── due ──▶ | in memory: a heap          | horizon | only in the table, read when the heap runs empty |
 
-A timer fires by a command in the log and is gone when that is applied, so it can't be lost or doubled, whatever the
-clock does: a jump makes it late or early by the jump. One batch of due timers is in the log's hands at a time.
+A timer fires through a command in the log, and applying that command deletes its row. So it is never lost or doubled,
+and a clock jump only makes it early or late. One batch of due timers is in the log at a time.
 
-Those that only clean up stand aside: whatever else is due goes before them, and calls that come in do too.
+Cleanup timers are deferred: other due timers and incoming calls go first.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ from holdfast_partition_processor.model.command import ScheduleFired, TimerFired
 from holdfast_partition_processor.model.tables import Storage, TimerKind
 
 IN_MEMORY = 8_192
-"""Timers that are held at most, the rest stays in the table; half as many are read at once."""
+"""Most timers held in memory; the rest stay in the table. Half as many are read at once."""
 FIRED_AT_ONCE = 64
-"""The next follow when these are applied: when hundreds of thousands are due, calls have their turn in between."""
+"""The size of a batch. The next follows when it is applied, so that calls are served while a large backlog is due."""
 SCHEDULES_AT_ONCE = 4
-"""Of those: to look into the calendar takes a twentieth of a millisecond, and all partitions may do so in one turn."""
+"""Most schedules in a batch. Planning one takes 0.05 ms, and all partitions may do so in the same loop iteration."""
 CLEANING = frozenset(
     (
         *(TimerKind.PURGE, TimerKind.PURGE_JOURNAL, TimerKind.PURGE_OBJECT, TimerKind.PURGE_STREAM),
@@ -37,21 +37,21 @@ CLEANING = frozenset(
 )
 CLEANED_AT_ONCE = 16
 CLEANING_PAUSE_SECONDS = 0.005
-"""After so many, while other work comes in."""
+"""The pause between two batches of cleanup timers while other commands arrive."""
 CLEANING_LATE_MS_MAX = 60_000
-"""Later than that they go on as fast as all others: what is to be removed must not gather for ever."""
+"""Cleanup timers that are this late fire at full speed, so that expired data can't accumulate without bound."""
 ASIDE_AT_ONCE = 2_048
-"""So many are put aside in one turn of the event loop."""
+"""Most cleanup timers deferred in one loop iteration."""
 CLEANING_HELD_MAX = 100_000
-"""Timers that stand aside. Behind more of them nothing else is looked for."""
+"""Most deferred cleanup timers. Beyond this, the search for other due timers behind them stops."""
 SLEEP_SECONDS_MAX = 10.0
-"""How late a wall clock that was set forward, or a machine that slept, is noticed."""
+"""The longest sleep, which bounds how late a forward jump of the clock is noticed."""
 
 DUE_BYTES = 8
 
 
 class SubmitTimer(Protocol):
-    """Raises NotLeader, nothing else. ``durable`` is called when the command was applied."""
+    """Submits a command, and calls ``durable`` when it is applied. Raises only NotLeader."""
 
     def __call__(self, command: TimerFired | ScheduleFired, durable: Callable[[], None] | None = None) -> None: ...
 
@@ -66,23 +66,24 @@ class TimerService:
         plan: Callable[[int, bytes], ScheduleFired | None] = lambda due_ms, schedule_id: None,
         taken: Callable[[], int] = lambda: 0,
     ) -> None:
-        """``plan`` says what a schedule's timer leads to; None: the schedule is gone. ``taken`` is how many commands
-        the partition took so far, those of timers too."""
+        """``plan`` returns the command for a schedule's timer, or None if the schedule was deleted. ``accepted``
+        returns how many commands the partition has accepted so far, including those of timers.
+        """
         self._window = in_memory // 2
         self._storage = storage
         self._clock_ms = clock_ms
         self._submit = submit
         self._plan = plan
         self._loop = asyncio.get_running_loop()
-        self._heap: list[bytes] = []  # keys of rows
-        self._held: set[bytes] = set()  # the same
-        self._horizon: bytes | None = b""  # rows from this key on are only in the table; None: there are none
-        self._cleaning: deque[bytes] = deque()  # keys that are due, and stand aside
+        self._heap: list[bytes] = []  # Keys of TIMERS rows.
+        self._held: set[bytes] = set()  # The keys in `_heap`.
+        self._horizon: bytes | None = b""  # Rows from this key on are only in the table; None if there are none.
+        self._cleaning: deque[bytes] = deque()  # The keys of deferred cleanup timers that are due.
         self._taken = taken
         self._taken_before = 0
         self._wake: asyncio.TimerHandle | None = None
         self._wake_ms = 0
-        self._firing = False  # a batch is on its way through the log
+        self._firing = False  # A batch is in the log and not applied yet.
         self._closed = False
 
     def start(self) -> None:
@@ -90,7 +91,7 @@ class TimerService:
         self._sleep()
 
     def set(self, due_ms: int, timer: bytes) -> None:
-        """A row was put."""
+        """Schedule a row that was just added to the table."""
         key = due_ms.to_bytes(DUE_BYTES, "big") + timer
         if key in self._held or (self._horizon is not None and key >= self._horizon):
             return
@@ -117,7 +118,7 @@ class TimerService:
         self._horizon = self._heap[-1] + b"\x00" if len(self._heap) == self._window else None
 
     def _sleep(self) -> None:
-        """Until the soonest is due."""
+        """Schedule `_fire` for the earliest timer."""
         if self._wake is not None:
             self._wake.cancel()
             self._wake = None
@@ -130,7 +131,7 @@ class TimerService:
             self._wake = self._loop.call_later(seconds, self._fire)
 
     def _pause(self) -> float:
-        """Before the next clean-up."""
+        """Return the delay before the next batch of cleanup timers."""
         taken, self._taken_before = self._taken_before, self._taken()
         is_late = self._is_late(self._clock_ms())
         return 0.0 if is_late or self._taken_before <= taken else CLEANING_PAUSE_SECONDS
@@ -151,10 +152,10 @@ class TimerService:
             self._submit(commands[-1], self._fired)
             self._taken_before = self._taken()
         except NotLeader:
-            self.close()  # the next leader reads them from the table
+            self.close()  # The next leader reads the timers from the table.
 
     def _fired(self) -> None:
-        """The batch is applied, its rows are gone."""
+        """Continue after a batch is applied and its rows are deleted."""
         self._firing = False
         if not self._closed:
             if not self._heap and self._horizon is not None:
@@ -183,7 +184,7 @@ class TimerService:
                     break
                 continue
             if self._storage.get(t.TIMERS, b"", key) is None:
-                continue  # the invocation did without it
+                continue  # The timer was dropped.
             if key[DUE_BYTES] == TimerKind.SCHEDULE:
                 schedules += 1
                 woke = self._plan(due_ms, t.parts_of_timer(key[DUE_BYTES:])[1])

@@ -1,5 +1,4 @@
-"""Who on this node waits for what: for the reply to a command, or for the result of an invocation,
-or for more of its stream."""
+"""The requests on this node that wait for a command's reply, an invocation's result, or more items of its stream."""
 
 from __future__ import annotations
 
@@ -10,22 +9,23 @@ from holdfast_partition_processor.model.action import InvocationCompleted, Reply
 
 
 class Waiter(Protocol):
-    """Called on the event loop's thread. Each of its waits ends with exactly one of these."""
+    """Waits for a reply or a result. Each wait ends with exactly one of these calls, on the event loop's thread."""
 
     def replied(self, reply: Reply) -> None: ...
 
     def completed(self, result: InvocationCompleted) -> None: ...
 
     def lost(self, error: LogError) -> None:
-        """Nothing more will be heard: this replica does not lead any more, or closes, or the command was refused after
-        all (LogFull). Unless it was refused, what was asked may still happen. Called once, whatever it waits for."""
+        """End all waits of this waiter: the replica has lost leadership or closed, or the log refused the command
+        (LogFull). Unless it was refused, the command may still take effect.
+        """
 
 
 class Reader(Protocol):
-    """Of a stream. The same holds for it."""
+    """Waits for an invocation's stream. Each wait ends with exactly one of these calls."""
 
     def grew(self) -> None:
-        """There are more items, or the invocation has ended."""
+        """Handle new items in the stream, or the end of the invocation."""
 
     def lost(self, error: LogError) -> None: ...
 
@@ -35,7 +35,7 @@ class Waiters:
         self._requests: dict[int, Waiter] = {}
         self.invocations: dict[bytes, list[Waiter]] = {}
         self.readers: dict[bytes, list[Reader]] = {}
-        """Of streams, by invocation."""
+        """The readers of streams, by invocation id."""
         self._last_request = 0
 
     def next_request(self, waiter: Waiter) -> int:
@@ -65,7 +65,7 @@ class Waiters:
         return self.invocations.pop(invocation_id, [])
 
     def take_all(self) -> list[Waiter | Reader]:
-        """Everybody, once each."""
+        """Remove and return all waiters and readers, each once."""
         everybody: dict[int, Waiter | Reader] = {id(waiter): waiter for waiter in self._requests.values()}
         for waiting in self.invocations.values():
             everybody.update((id(waiter), waiter) for waiter in waiting)

@@ -6,7 +6,8 @@ from types import SimpleNamespace
 from typing import Any
 
 from holdfast_partition_processor.invoker.attempt import Phase
-from holdfast_partition_processor.invoker.crowding import Crowding, Line
+from holdfast_partition_processor.invoker.attempt_queue import Line
+from holdfast_partition_processor.invoker.crowding import Crowding
 from holdfast_partition_processor.model.flow import Flow
 
 PLACES = 3

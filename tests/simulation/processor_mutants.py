@@ -47,8 +47,8 @@ PROCESSOR_MUTANTS = (
         "confirmed-before-durable",
         "the steps of a queued call start when its predecessor's End is proposed",
         f"{PROCESSOR}.invoker.pipeline",
-        "        self._invoker.place(attempt)\n",
-        "        self._invoker.place(attempt)\n        attempt.stream.send(_CONFIRM)\n",
+        "        self._invoker.assign_slot(attempt)\n",
+        "        self._invoker.assign_slot(attempt)\n        attempt.stream.send(_CONFIRM)\n",
         HOT_KEY,
     ),
     mutant(
@@ -120,7 +120,7 @@ PROCESSOR_MUTANTS = (
         "a leader begins its work before it knows what earlier leaders acknowledged",
         f"{PROCESSOR}.leader.processor",
         "        self._elected_term = term\n",
-        "        self._elected_term = term\n        self._begin_leading()\n",
+        "        self._elected_term = term\n        self._start_leading()\n",
         LEADERSHIP,
     ),
     mutant(

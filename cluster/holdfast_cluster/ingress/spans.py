@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from holdfast_cluster.tracing.sampler import Sampler
-from holdfast_partition_processor.invoker.attempt_trace import attributes_of, name_of
+from holdfast_partition_processor.invoker.attempt_trace import span_attributes, span_name
 from holdfast_partition_processor.model.command import Target
 from holdfast_partition_processor.model.trace import (
     SAMPLED,
@@ -62,8 +62,8 @@ class RequestSpan:
 
     def end(self, invocation_id: bytes, error: str | None) -> None:
         span = Span(
-            self._context, self._parent_id, name_of("ingress", self._target), SERVER, self._started_ns, time.time_ns(),
-            attributes_of(invocation_id, self._target), error,
+            self._context, self._parent_id, span_name("ingress", self._target), SERVER, self._started_ns,
+            time.time_ns(), span_attributes(invocation_id, self._target), error,
         )  # fmt: skip
         self._spans.add(span)
 

@@ -97,8 +97,8 @@ class Attention:
 
     def _waiting(self, address: str) -> int:
         """Count the invocations that are waiting for the endpoint to become reachable."""
-        comebacks = (each.comebacks for each in self._node.stalled.values())
-        return sum(each.waiting(address) for each in comebacks if each is not None)
+        reconnects = (each.reconnects for each in self._node.stalled.values())
+        return sum(each.waiting(address) for each in reconnects if each is not None)
 
     def _unreachable(self) -> Iterator[pb.Trouble]:
         for deployment in self.in_use():
@@ -133,9 +133,9 @@ class Attention:
             paused = [(partition, each.paused) for partition, each in found if each.paused]
             if paused:
                 yield self._stalled(pb.Trouble.PAUSED, name, paused)
-            long = [(partition, each.failing_long) for partition, each in found if each.failing_long]
+            long = [(partition, each.failing_persistently) for partition, each in found if each.failing_persistently]
             attempts = failing.get(name)
-            under_way = sum(len(each.failing) + len(each.failing_long) for _, each in found)
+            under_way = sum(len(each.failing) + len(each.failing_persistently) for _, each in found)
             if attempts is not None and (under_way or (not paused and _is_recent(attempts.failing_since_ms))):
                 trouble = self._stalled(pb.Trouble.FAILING, name, long)
                 trouble.invocations, trouble.since_ms = under_way, attempts.failing_since_ms

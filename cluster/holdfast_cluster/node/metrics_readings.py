@@ -179,7 +179,9 @@ def _handlers(node: MeteredNode) -> Iterator[Reading]:
         for name, stalls in partition.handlers.items():
             label = labels.get(name) or (name if len(labels) < HANDLERS_MAX else ("other", "other"))
             for state, ids in zip(
-                STALLED_STATES, (stalls.paused, stalls.failing, stalls.failing_long, stalls.cut_off), strict=True
+                STALLED_STATES,
+                (stalls.paused, stalls.failing, stalls.failing_persistently, stalls.unreachable),
+                strict=True,
             ):
                 stalled[*label, state] += len(ids)
     for labelled, count in ended.items():

@@ -71,9 +71,9 @@ from holdfast_partition_processor.endpoints.http_endpoints import HttpEndpoints,
 from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.invoker.options import InvokerOptions
 from holdfast_partition_processor.leader.clock import SteadyClock
-from holdfast_partition_processor.leader.comebacks import EndpointComebacks
-from holdfast_partition_processor.leader.leadership import Host, LeaderDuties
+from holdfast_partition_processor.leader.leadership import LeaderDuties, LeaderHost
 from holdfast_partition_processor.leader.processor import PartitionProcessor, ProcessorOptions
+from holdfast_partition_processor.leader.retry_on_reconnect import RetryOnReconnect
 from holdfast_partition_processor.leader.stalled import StalledInvocations
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION, CatalogRows
 from holdfast_partition_processor.model.counts import AttemptCounts
@@ -407,11 +407,11 @@ class Node:
         )
 
     def _stalled(self, processor: PartitionProcessor) -> StalledInvocations:
-        comebacks = EndpointComebacks(processor, lambda: self.catalog, self.endpoints)
-        self.stalled[processor.partition] = stalled = StalledInvocations(processor.storage, comebacks)
+        reconnects = RetryOnReconnect(processor, lambda: self.catalog, self.endpoints)
+        self.stalled[processor.partition] = stalled = StalledInvocations(processor.storage, reconnects)
         return stalled
 
-    def _invoker(self, partition: int, host: Host) -> Invoker:
+    def _invoker(self, partition: int, host: LeaderHost) -> Invoker:
         config = self.config.invoker
         options = InvokerOptions(
             concurrent_attempts_max=config.concurrent_attempts_max,

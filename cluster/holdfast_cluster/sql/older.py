@@ -25,11 +25,11 @@ from holdfast_cluster.routing.admin_error import Unavailable
 from holdfast_cluster.sql.beginnings import Alike, narrow
 from holdfast_cluster.sql.pages import Filter, all_pass
 from holdfast_cluster.sql.rows import Part
-from holdfast_partition_processor.leader.recent import NOT_KNOWN, Began
+from holdfast_partition_processor.leader.recent import END_OF_TIME_MS, Creation
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.tables.count_cache import KindCounts
 
-NO_MORE = -NOT_KNOWN
+NO_MORE = -END_OF_TIME_MS
 SECONDS_MAX = 3.0
 """So long the tables are held open."""
 _began = attrgetter("created_ms")
@@ -55,7 +55,7 @@ class Aged(msgspec.Struct, frozen=True, array_like=True):
     that began before, the newest first, when each one did whose place is a multiple of ``every``."""
 
     since_ms: int
-    began: list[Began]
+    began: list[Creation]
     later: int = 0
     marks: list[int] = []
 
@@ -117,7 +117,7 @@ def read_older(part: Part, asked: Older) -> Aged:
     ends.sort(key=itemgetter(0), reverse=True)
     since = _since(ends, asked.count, asked.oldest)
     among = {(place, behind) for last, _, place, behind in ends if last > since}
-    rows: set[Began] = set()
+    rows: set[Creation] = set()
     for place, behind in sorted(among):
         for end, some in part.view.bulk(t.INVOCATIONS, b"", place, kinds.type):
             moments = [-row.created_ms if asked.oldest else row.created_ms for row in some]

@@ -38,7 +38,7 @@ from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.catalog.flow_rules import format_rate
 from holdfast_partition_processor.endpoints.http_uri import as_uri
 from holdfast_partition_processor.leader.processor import PartitionProcessor
-from holdfast_partition_processor.leader.recent import NOT_KNOWN, Began
+from holdfast_partition_processor.leader.recent import END_OF_TIME_MS, Creation
 from holdfast_partition_processor.model.flow import SCOPE
 from holdfast_partition_processor.model.ids import partition_key_of, partition_of, partition_of_id
 from holdfast_partition_processor.model.scope import split as split_scope
@@ -160,10 +160,10 @@ class Queries:
         answer = await at_leader(self._node.router, number, OLDER_INVOCATIONS, question, seconds_max=ANSWER_SECONDS_MAX)
         return msgspec.msgpack.decode(answer, type=Aged)
 
-    async def newest(self, limit: int) -> tuple[int, set[Began]]:
+    async def newest(self, limit: int) -> tuple[int, set[Creation]]:
         """Of all partitions: none is missing that began after the time. Raises AdminError."""
 
-        async def of(number: int) -> tuple[int, list[Began]]:
+        async def of(number: int) -> tuple[int, list[Creation]]:
             if self.leads(number):
                 await self._confirmed(number)
                 return self._node.stalled[number].recent.newest(limit)
@@ -171,7 +171,7 @@ class Queries:
             answer = await at_leader(
                 self._node.router, number, NEWEST_INVOCATIONS, asked, seconds_max=ANSWER_SECONDS_MAX
             )
-            return msgspec.msgpack.decode(answer, type=tuple[int, list[Began]])
+            return msgspec.msgpack.decode(answer, type=tuple[int, list[Creation]])
 
         if not self._node.router.ready:
             raise Unavailable("a partition has no leader")  # to wait for it is up to those who read its rows
@@ -286,7 +286,7 @@ class _Query:
 
         bounds = wanted(filters)
         after_ms = -1 if bounds.after_ms is None else bounds.after_ms
-        before_ms = NOT_KNOWN if bounds.before_ms is None else bounds.before_ms
+        before_ms = END_OF_TIME_MS if bounds.before_ms is None else bounds.before_ms
         alike = tuple(item for item in filters if ROWS[table].alike(frozenset({item.column})) is not None)
         asked = Older(table, before_ms, 0, alike)
         if oldest:

@@ -17,7 +17,7 @@ from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 
-SILENT = 504
+ABORT_TIMED_OUT = 504
 MESSAGE_CHARACTERS_MAX = 4_000
 """Longest failure message. It is part of the invocation's row, which is rewritten with each step."""
 STACKTRACE_CHARACTERS_MAX = 2_000
@@ -72,7 +72,7 @@ class FrameRefused(Exception):
         self.failed = Failed(Failure(code, message), related=related)
 
 
-def of_error(error: pb.ErrorMessage, *, over_http: bool) -> Failed:
+def from_error(error: pb.ErrorMessage, *, over_http: bool) -> Failed:
     """Describe an Error frame. A failure that becomes the invocation's result carries no stack trace to its callers.
 
     Restate's SDKs, which are served ``over_http``, have no KEEP_TRYING. They name the next delay exactly when they
@@ -98,7 +98,7 @@ def of_error(error: pb.ErrorMessage, *, over_http: bool) -> Failed:
     )
 
 
-def of_decline(failure: Failure, delay_ms: int | None) -> Failed:
+def from_decline(failure: Failure, delay_ms: int | None) -> Failed:
     """Describe an attempt whose handler was never started. It uses up neither the invocation's attempts nor a step's.
 
     A delay of zero is replaced by the policy's back-off: these retries have no limit, so they must not spin."""
@@ -111,7 +111,7 @@ def has_fixed_delay(invocation: Invocation) -> bool:
     return last is not None and FIXED_DELAY in dict(last.failure.metadata)
 
 
-def of_long_journal(journal_bytes: int, limit: int) -> Failed:
+def from_long_journal(journal_bytes: int, limit: int) -> Failed:
     """Describe an oversized journal. It pauses the invocation: the usual cause is an endless loop, so a retry is
     futile.
     """
@@ -120,13 +120,13 @@ def of_long_journal(journal_bytes: int, limit: int) -> Failed:
     return Failed(Failure(413, f"{what}; {advice}"), then=Pause())
 
 
-def of_silence(quiet_ms: int, settings: Settings) -> Failed:
+def from_inactivity(quiet_ms: int, settings: Settings) -> Failed:
     limits = f"inactivity_timeout {settings.inactivity_timeout_ms} ms, abort_timeout {settings.abort_timeout_ms} ms"
     what = f"the endpoint did not suspend: no frame for {quiet_ms / 1000:g} s after it was asked to ({limits})"
-    return Failed(Failure(SILENT, what))
+    return Failed(Failure(ABORT_TIMED_OUT, what))
 
 
-def of_reset(reset: ep.Reset) -> Failed:
+def from_reset(reset: ep.Reset) -> Failed:
     return Failed(Failure(reset.code or GENERIC, f"the endpoint reset the attempt: {reset.message}"))
 
 

@@ -60,15 +60,15 @@ def eager_state(
         there = {name for name, _ in rows}
         absent = [name for name in names if name not in there]
     fitting: list[tuple[bytes, bytes]] = []
-    room, left_out = bytes_max, 0
+    budget, left_out = bytes_max, 0
     expiring: list[tuple[bytes, int]] = []
     for name, row in rows:
         if left_out > bytes_max or len(fitting) == EAGER_ROWS_MAX:
             return EagerState(fitting, True, absent, expiring)
         value = row if isinstance(row, bytes) else row.value
         size = len(name) + len(value)
-        if size <= room:
-            room -= size
+        if size <= budget:
+            budget -= size
             fitting.append((name, value))
             if not isinstance(row, bytes):
                 expiring.append((name, row.until_ms))
@@ -123,7 +123,7 @@ class Opener:
         key = split(row.target.key)[1] if row.target.key else ""
         trace = None
         if self._spans is not None:
-            attempt.trace = AttemptTrace.begin(self._spans, row, journal, attempt.earlier_output)
+            attempt.trace = AttemptTrace.start(self._spans, row, journal, attempt.earlier_output)
             trace = None if attempt.trace is None else attempt.trace.context
         start = _start_frame(attempt, text_id, key, state, now_ms)
         if isinstance(attempt.stream, HttpStream):

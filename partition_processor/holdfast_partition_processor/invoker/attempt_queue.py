@@ -28,15 +28,15 @@ class AttemptQueue:
         host: InvokerHost,
         attempts: Mapping[bytes, Attempt],
         has_slot: Callable[[], bool],
-        begin: Callable[[Attempt], None],
+        start: Callable[[Attempt], None],
         withdraw: Callable[[Attempt, str, FromInvoker], None],
     ) -> None:
-        self.line = Line()
+        self.waiting = FairQueue()
         """The attempts in phase QUEUED. Those that were abandoned meanwhile are skipped when they are next."""
         self._host = host
         self._attempts = attempts
         self._has_slot = has_slot
-        self._begin = begin
+        self._start = start
         self._withdraw = withdraw
         self._is_advancing = False
 
@@ -49,12 +49,12 @@ class AttemptQueue:
         self._is_advancing = True
         withdrawn = 0
         try:
-            while self.line and self._has_slot():
-                attempt = self.line.take()
+            while self.waiting and self._has_slot():
+                attempt = self.waiting.take()
                 if self._attempts.get(attempt.invocation.id) is not attempt:
                     continue
                 if not (self.expire(attempt) or self._requeue(attempt)):
-                    self._begin(attempt)
+                    self._start(attempt)
                 elif (withdrawn := withdrawn + 1) == WITHDRAWN_AT_ONCE:
                     asyncio.get_running_loop().call_soon(self.advance)
                     break
@@ -86,41 +86,41 @@ class AttemptQueue:
         return True
 
 
-class Line:
+class FairQueue:
     """Attempts that wait for a slot. Services are served round robin, so the backlog of one delays no other.
 
     Within a service, the order is that of a limit's queue. Attempts whose steps wait for permits hold their slots, so
     priority and fairness would otherwise be lost in this queue.
     """
 
-    __slots__ = ("_lines",)
+    __slots__ = ("_services",)
 
     def __init__(self) -> None:
-        self._lines: dict[str, _ServiceLine] = {}  # By service, in round-robin order. None is empty.
+        self._services: dict[str, _ServiceQueue] = {}  # By service, in round-robin order. None is empty.
 
     def __bool__(self) -> bool:
-        return bool(self._lines)
+        return bool(self._services)
 
     def add(self, attempt: Attempt) -> None:
         service = attempt.invocation.target.service
-        if service not in self._lines:
-            self._lines[service] = _ServiceLine()
-        self._lines[service].add(attempt)
+        if service not in self._services:
+            self._services[service] = _ServiceQueue()
+        self._services[service].add(attempt)
 
     def take(self) -> Attempt:
         """Remove and return the next attempt. The queue must not be empty."""
-        service = next(iter(self._lines))
-        line = self._lines.pop(service)
-        attempt = line.take()
-        if line.queues:
-            self._lines[service] = line
+        service = next(iter(self._services))
+        waiting = self._services.pop(service)
+        attempt = waiting.take()
+        if waiting.queues:
+            self._services[service] = waiting
         return attempt
 
     def clear(self) -> None:
-        self._lines.clear()
+        self._services.clear()
 
 
-class _ServiceLine:
+class _ServiceQueue:
     """Orders attempts by priority, and round robin between fairness keys. Lower priorities get a share."""
 
     __slots__ = ("_taken", "queues")

@@ -44,13 +44,13 @@ _START, _END = 0, -1
 _LIFECYCLE = "restate.invocation.lifecycle."
 
 
-def name_of(what: str, target: Target) -> str:
+def span_name(what: str, target: Target) -> str:
     """Return a span's name. It omits the object's key, because tracing tools group spans by name."""
     path = f"{target.service}/{target.handler}" if target.key is None else f"{target.service}/{{key}}/{target.handler}"
     return f"{what} {path}"
 
 
-def attributes_of(invocation_id: bytes, target: Target) -> Attributes:
+def span_attributes(invocation_id: bytes, target: Target) -> Attributes:
     """Return the attributes that every span of a node has."""
     path = (target.service, target.handler) if target.key is None else (target.service, target.key, target.handler)
     return (
@@ -61,7 +61,7 @@ def attributes_of(invocation_id: bytes, target: Target) -> Attributes:
     )
 
 
-class About(NamedTuple):
+class TracedInvocation(NamedTuple):
     """An invocation that belongs to a trace. ``origin`` is the context of its parent span."""
 
     origin: TraceContext
@@ -69,51 +69,50 @@ class About(NamedTuple):
     target: Target
     created_ms: int
 
-    def named(self, number: int) -> TraceContext:
+    def span_context(self, number: int) -> TraceContext:
         """Return the context of one of the invocation's spans; see `span_id_of`."""
         origin, span_id = self.origin, span_id_of(self.id, self.created_ms, number)
         return TraceContext(origin.trace_id, span_id, origin.flags, origin.state)
-
-
-_RETURNED = (StoredFrame(int(M.OUTPUT), b""),)
 
 
 class AttemptTrace:
     """Collects the spans of one attempt until its last command is applied."""
 
     __slots__ = (
-        "__weakref__", "_about", "_attempt", "_began_ns", "_dropped", "_events", "_output", "_spans", "_told",
-        "context",
+        "__weakref__", "_attempt", "_dropped", "_events", "_invocation", "_output", "_pending_spans", "_spans",
+        "_started_ns", "context",
     )  # fmt: skip
 
-    def __init__(self, spans: Spans, about: About, attempt: int = 1, earlier_output: bytes | None = None) -> None:
-        self.context = about.named(attempt)
+    def __init__(
+        self, spans: Spans, traced: TracedInvocation, attempt: int = 1, earlier_output: bytes | None = None
+    ) -> None:
+        self.context = traced.span_context(attempt)
         """The context of the attempt's span."""
         self._spans = spans
-        self._about = about
+        self._invocation = traced
         self._attempt = attempt
         self._output = earlier_output
-        self._began_ns = time.time_ns()
+        self._started_ns = time.time_ns()
         self._events: list[SpanEvent] = []
         self._dropped = 0
-        self._told: list[Span] = []
+        self._pending_spans: list[Span] = []
 
     @classmethod
-    def begin(
+    def start(
         cls, spans: Spans, invocation: Invocation, journal: bytes, earlier_output: bytes | None = None
     ) -> AttemptTrace | None:
         """Start the trace of an attempt. Return None if the invocation belongs to no trace."""
         origin = context_of(journal)
         if origin is None:
             return None
-        about = About(origin, invocation.id, invocation.target, invocation.created_ms)
-        return cls(spans, about, invocation.attempt, earlier_output)
+        traced = TracedInvocation(origin, invocation.id, invocation.target, invocation.created_ms)
+        return cls(spans, traced, invocation.attempt, earlier_output)
 
     @property
     def for_callees(self) -> bytes:
         return context_headers(self.context)
 
-    def stores(self, frames: tuple[StoredFrame, ...]) -> None:
+    def record_commands(self, frames: tuple[StoredFrame, ...]) -> None:
         """Add a span event for each command among the frames."""
         if not self.context.sampled:
             return
@@ -129,16 +128,16 @@ class AttemptTrace:
 
     def restart(self) -> None:
         """Start the span now: the attempt has waited in its app for the calls ahead of it."""
-        self._began_ns = time.time_ns()
+        self._started_ns = time.time_ns()
 
     def discard(self) -> None:
         """Export no spans for the attempt, because its commands are ignored."""
-        self._told.clear()
+        self._pending_spans.clear()
 
-    def tell(self) -> None:
+    def export(self) -> None:
         """Export the spans, because the command that ends the attempt is applied."""
-        told, self._told = self._told, []
-        for span in told:
+        spans, self._pending_spans = self._pending_spans, []
+        for span in spans:
             self._spans.add(span)
 
     def end(self, last: Effects | AttemptFailed, resolved: ResolvedHandler | None) -> None:
@@ -159,9 +158,9 @@ class AttemptTrace:
     def stop(self, failure: Failure, resolved: ResolvedHandler | None) -> None:
         """Export the spans of an invocation that was killed or cancelled, whatever the outcome of its attempt."""
         if self.context.sampled:
-            self._told.clear()
+            self._pending_spans.clear()
             self._conclude(resolved, failure.message, failure, True)
-            self.tell()
+            self.export()
 
     def _conclude(
         self, resolved: ResolvedHandler | None, error: str | None, failure: Failure | None, over: bool
@@ -169,18 +168,18 @@ class AttemptTrace:
         """Prepare the spans. ``error`` is the attempt's; ``failure`` is the invocation's, and matters only if it is
         ``over``.
         """
-        now_ns, around = time.time_ns(), _Around(self._about)
+        now_ns, outer = time.time_ns(), _InvocationSpans(self._invocation)
         if self._attempt == 1:
-            self._told.append(around.start(self._began_ns))
-        attributes = (*around.attributes, ("restate.invocation.attempt", self._attempt), *_deployment(resolved))
-        self._told.append(
+            self._pending_spans.append(outer.start(self._started_ns))
+        attributes = (*outer.attributes, ("restate.invocation.attempt", self._attempt), *_deployment(resolved))
+        self._pending_spans.append(
             Span(
-                self.context, around.id, name_of("invocation-attempt", self._about.target), INTERNAL, self._began_ns,
-                now_ns, attributes, error, tuple(self._events), self._dropped,
+                self.context, outer.id, span_name("invocation-attempt", self._invocation.target), INTERNAL,
+                self._started_ns, now_ns, attributes, error, tuple(self._events), self._dropped,
             )
         )  # fmt: skip
         if over:
-            self._told.append(around.end(failure, now_ns))
+            self._pending_spans.append(outer.end(failure, now_ns))
 
     def _failure(self) -> Failure | None:
         """Return the failure in the handler's Output, or None if it succeeded."""
@@ -190,33 +189,33 @@ class AttemptTrace:
         return Failure(message.failure.code, message.failure.message) if message.HasField("failure") else None
 
 
-def tell_stopped(spans: Spans, stopped: InvocationStopped) -> None:
+def export_stopped(spans: Spans, stopped: InvocationStopped) -> None:
     """Export the spans of an invocation that was killed or cancelled while it had no attempt."""
     origin, invocation, now_ns = context_of(stopped.input), stopped.invocation, time.time_ns()
     if origin is None or not origin.sampled:
         return
-    around = _Around(About(origin, invocation.id, invocation.target, invocation.created_ms))
+    outer = _InvocationSpans(TracedInvocation(origin, invocation.id, invocation.target, invocation.created_ms))
     if invocation.attempt <= (invocation.status is Status.INVOKED):  # Otherwise its first attempt exported this.
-        spans.add(around.start(now_ns))
-    spans.add(around.end(stopped.failure, now_ns))
+        spans.add(outer.start(now_ns))
+    spans.add(outer.end(stopped.failure, now_ns))
 
 
-class _Around:
+class _InvocationSpans:
     """Builds the invocation-start and invocation-end spans."""
 
-    __slots__ = ("_about", "_context", "attributes", "id")
+    __slots__ = ("_context", "_invocation", "attributes", "id")
 
-    def __init__(self, about: About) -> None:
-        self._about = about
-        self._context = about.named(_START)
+    def __init__(self, traced: TracedInvocation) -> None:
+        self._invocation = traced
+        self._context = traced.span_context(_START)
         self.id = self._context.span_id
         """The id of the start span, which is the parent of all others."""
-        self.attributes = attributes_of(about.id, about.target)
+        self.attributes = span_attributes(traced.id, traced.target)
 
     def start(self, until_ns: int) -> Span:
         # The creation time is in whole milliseconds. It is rounded up so that the span does not precede its parent.
-        created_ns = min(self._about.created_ms * 1_000_000 + 999_999, until_ns)
-        name, parent_id = name_of("invocation-start", self._about.target), self._about.origin.span_id
+        created_ns = min(self._invocation.created_ms * 1_000_000 + 999_999, until_ns)
+        name, parent_id = span_name("invocation-start", self._invocation.target), self._invocation.origin.span_id
         return Span(self._context, parent_id, name, CONSUMER, created_ns, until_ns, self.attributes)
 
     def end(self, failure: Failure | None, now_ns: int) -> Span:
@@ -229,8 +228,8 @@ class _Around:
                 ("restate.invocation.error.code", failure.code),
                 ("error.message", failure.message),
             )
-        name, error = name_of("invocation-end", self._about.target), None if failure is None else failure.message
-        return Span(self._about.named(_END), self.id, name, INTERNAL, now_ns, now_ns, attributes, error)
+        name, error = span_name("invocation-end", self._invocation.target), None if failure is None else failure.message
+        return Span(self._invocation.span_context(_END), self.id, name, INTERNAL, now_ns, now_ns, attributes, error)
 
 
 def _deployment(resolved: ResolvedHandler | None) -> Attributes:

@@ -54,7 +54,7 @@ class PipelineOwner(AttemptOwner, Protocol):
 
     def may_follow(self, attempt: Attempt, predecessor: Attempt) -> bool: ...
     def send_opening(self, attempt: Attempt, predecessor: int) -> None: ...
-    def place(self, attempt: Attempt) -> None: ...
+    def assign_slot(self, attempt: Attempt) -> None: ...
     def discard(self, attempt: Attempt) -> None: ...
 
 
@@ -115,11 +115,11 @@ class Pipeline:
     def fill(self, interruptions: int, queued: Iterable[Invocation]) -> None:
         """Open a stream for each queued call, up to the first one that has to start in the ordinary way."""
         holder = last = self._current
-        room = JOURNAL_BYTES_MAX
+        budget = JOURNAL_BYTES_MAX
         for row in queued:
             stream = cast(SessionStream, last.stream)
-            room -= row.journal_bytes
-            if room < 0 or row.attempt or row.commands > 1 or not stream.accepts_successor:
+            budget -= row.journal_bytes
+            if budget < 0 or row.attempt or row.commands > 1 or not stream.accepts_successor:
                 break
             started = replace(row, status=Status.INVOKED, attempt=1)
             attempt = Attempt(self, started, None, row.journal_length, 1, False, interruptions=interruptions)
@@ -135,7 +135,7 @@ class Pipeline:
             last = attempt
         if self._waiting:
             self._pipelines.by_object[self._group] = self
-            holder.on_over = self._advance
+            holder.on_finished = self._advance
 
     def _advance(self, has_ended: bool) -> None:
         """Pass the slot of the finished attempt to its successor if its End was proposed (``has_ended``)."""
@@ -152,10 +152,10 @@ class Pipeline:
         self._advanced += 1
         if not self._waiting and service in pipelines.depths:
             pipelines.depths[service] = min(DEPTH_MAX, max(pipelines.depths[service], 2 * self._advanced))
-        attempt.on_over = self._advance
+        attempt.on_finished = self._advance
         self._speculative.append(attempt)
         pipelines.speculative[attempt.invocation.id] = self
-        self._invoker.place(attempt)
+        self._invoker.assign_slot(attempt)
         if not pipelines.host.is_proposing(previous.invocation.id):
             attempt.owner = self._invoker
             self._release()

@@ -13,13 +13,13 @@ from collections.abc import Callable, Iterable
 VALUE_BYTES = 512
 """The fixed cost of reading one value, expressed in bytes."""
 SMALL_BYTES_MAX = 32 * VALUE_BYTES
-TURN_BYTES_MAX = 1_000 * VALUE_BYTES
+ITERATION_BYTES_MAX = 1_000 * VALUE_BYTES
 """The budget of one partition in one loop iteration. The last object may exceed it."""
 
 
 class StateReads:
     def __init__(self) -> None:
-        self.is_crowded = False
+        self.is_exhausted = False
         """Whether the budget of this loop iteration is used up."""
         self._loop = asyncio.get_running_loop()
         self._bytes = 0
@@ -30,23 +30,23 @@ class StateReads:
         size += values * VALUE_BYTES
         if size > SMALL_BYTES_MAX:
             if not self._bytes:
-                self._loop.call_soon(self._next_turn)
+                self._loop.call_soon(self._next_iteration)
             self._bytes += size
-            self.is_crowded = self._bytes >= TURN_BYTES_MAX
+            self.is_exhausted = self._bytes >= ITERATION_BYTES_MAX
 
-    def later(self, begin: Callable[[], None]) -> None:
+    def later(self, start: Callable[[], None]) -> None:
         """Call ``start`` in a later loop iteration that has budget left."""
-        assert self.is_crowded, "only an exhausted budget schedules the next iteration"
-        self._waiting.append(begin)
+        assert self.is_exhausted, "only an exhausted budget schedules the next iteration"
+        self._waiting.append(start)
 
-    def _next_turn(self) -> None:
-        self._bytes, self.is_crowded = 0, False
+    def _next_iteration(self) -> None:
+        self._bytes, self.is_exhausted = 0, False
         try:
-            while self._waiting and not self.is_crowded:
+            while self._waiting and not self.is_exhausted:
                 self._waiting.popleft()()
         finally:
             if self._waiting and not self._bytes:  # A callback has raised.
-                self._loop.call_soon(self._next_turn)
+                self._loop.call_soon(self._next_iteration)
 
 
 def is_large(state: Iterable[tuple[bytes, bytes]]) -> bool:

@@ -121,7 +121,7 @@ class StepRetries:
         report.suspends = bool(report.due_ms) and self._is_idle and (self._attempt.half_closed or self._must_suspend())
         body = report.SerializeToString()
         added = len(body) - len(frame.body)
-        self._attempt.beside_bytes += added
+        self._attempt.non_journal_bytes += added
         if added > 0:
             received.size += added
             self._added_bytes += added
@@ -134,7 +134,7 @@ class StepRetries:
         AttemptFailed, so its error is removed from the report."""
         attempt, policy = self._attempt, self._policy
         error = pb.ErrorMessage.FromString(report.error)
-        failed = attempt_failure.of_error(error, over_http=False)
+        failed = attempt_failure.from_error(error, over_http=False)
         invocation = replace(attempt.invocation, retry_count=report.failures - 1, unreached=0, failed_in_steps=0)
         command = policy.decide(attempt, failed, invocation, progressed=False)
         if not isinstance(command.then, Retry):
@@ -222,7 +222,7 @@ class StepRetries:
             return
         if self._is_idle and self._final is not None:
             self._owner.fail_in_step(attempt, self._final)
-        elif attempt.must_leave or (self._is_idle and self._must_suspend()):
+        elif attempt.must_suspend or (self._is_idle and self._must_suspend()):
             self._owner.half_close(attempt)
         elif self._due and self._policy.is_stopped(attempt.invocation):
             while self._due:

@@ -11,28 +11,28 @@ from itertools import chain, islice
 
 from holdfast_partition_processor.model.invocation import Invocation
 
-KEPT = 2_000
-NOT_KNOWN = 1 << 62
+RETAINED_MAX = 2_000
+END_OF_TIME_MS = 1 << 62
 """A time that is later than the creation of any invocation."""
-Began = tuple[int, bytes]
+Creation = tuple[int, bytes]
 """An invocation's creation time and id."""
 
 
 class RecentInvocations:
     def __init__(self) -> None:
-        self._fresh: deque[Began] = deque(maxlen=KEPT)
-        self._older: list[Began] = []  # A heap of the newest rows from the scan, the oldest first.
-        self.is_read = False
+        self._created: deque[Creation] = deque(maxlen=RETAINED_MAX)
+        self._older: list[Creation] = []  # A heap of the newest rows from the scan, the oldest first.
+        self.is_scanned = False
         """Whether the first scan has covered all rows."""
 
-    def began(self, row: Invocation) -> None:
+    def created(self, row: Invocation) -> None:
         """Record a new invocation. One that has not started may be reported again, which is ignored."""
         if row.created_ms == row.modified_ms:
-            self._fresh.append((row.created_ms, row.id))
+            self._created.append((row.created_ms, row.id))
 
     def found(self, row: Invocation) -> None:
         """Record a row from the first scan."""
-        if len(self._older) < KEPT:
+        if len(self._older) < RETAINED_MAX:
             heapq.heappush(self._older, (row.created_ms, row.id))
         elif row.created_ms > self._older[0][0]:
             heapq.heapreplace(self._older, (row.created_ms, row.id))
@@ -40,25 +40,25 @@ class RecentInvocations:
     @property
     def complete_after_ms(self) -> int:
         """The time after which no created invocation is missing here; -1 if none is missing at all."""
-        if len(self._fresh) == KEPT or (self._fresh and not self.is_read):
-            return self._fresh[0][0]
-        if not self.is_read:
-            return NOT_KNOWN
-        return self._older[0][0] if len(self._older) == KEPT else -1
+        if len(self._created) == RETAINED_MAX or (self._created and not self.is_scanned):
+            return self._created[0][0]
+        if not self.is_scanned:
+            return END_OF_TIME_MS
+        return self._older[0][0] if len(self._older) == RETAINED_MAX else -1
 
-    def after(self, began_ms: int) -> list[bytes] | None:
+    def after(self, created_ms: int) -> list[bytes] | None:
         """Return the ids of the invocations created after this time, or None if some may be missing here."""
-        if began_ms < self.complete_after_ms:
+        if created_ms < self.complete_after_ms:
             return None
-        return list({each: None for began, each in chain(self._fresh, self._older) if began > began_ms})
+        return list({each: None for created, each in chain(self._created, self._older) if created > created_ms})
 
-    def newest(self, limit: int) -> tuple[int, list[Began]]:
+    def newest(self, limit: int) -> tuple[int, list[Creation]]:
         """Return a time, and about ``limit`` of the newest invocations, unordered and possibly with duplicates.
 
         They include all invocations created after that time. It is -1 if they are all that exist.
         """
-        if limit < len(self._fresh):
-            found = list(islice(reversed(self._fresh), limit))
+        if limit < len(self._created):
+            found = list(islice(reversed(self._created), limit))
             return found[-1][0], found
-        found = heapq.nlargest(limit, chain(self._fresh, self._older))
+        found = heapq.nlargest(limit, chain(self._created, self._older))
         return max(self.complete_after_ms, found[-1][0] if len(found) == limit else -1), found

@@ -25,7 +25,7 @@ SWEEP_INTERVAL_MS = 60_000
 """How often expired reports are removed. After an outage there may be one for each of 100,000 schedules."""
 MISSED_COUNTED_MAX = 100
 """Most missed runs of a cron line that are counted for one outage, because each takes a calendar look-up."""
-ROWS_PER_TURN = 100
+ROWS_PER_PAGE = 100
 PAUSE_SECONDS = 0.005
 """Pause between two pages of the first scan, which leaves a new leader time for requests."""
 
@@ -94,10 +94,10 @@ class ScheduleWatch:
             del self._reports[key]
 
     def _read(self, start: bytes) -> None:
-        rows = list(self._storage.scan(t.SCHEDULES, b"", start, ROWS_PER_TURN))
+        rows = list(self._storage.scan(t.SCHEDULES, b"", start, ROWS_PER_PAGE))
         for _, row in rows:
             self.changed(ScheduleChanged(None, row))
-        if len(rows) == ROWS_PER_TURN:
+        if len(rows) == ROWS_PER_PAGE:
             self._reading = asyncio.get_running_loop().call_later(PAUSE_SECONDS, self._read, rows[-1][0] + b"\x00")
 
 

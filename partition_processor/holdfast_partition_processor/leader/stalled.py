@@ -9,25 +9,22 @@ from __future__ import annotations
 import asyncio
 import heapq
 from itertools import chain
-from typing import TYPE_CHECKING
 
 from holdfast_partition_processor.leader.recent import RecentInvocations
+from holdfast_partition_processor.leader.retry_on_reconnect import RetryOnReconnect
 from holdfast_partition_processor.leader.schedule_watch import ScheduleWatch
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.tables import Storage
 
-if TYPE_CHECKING:
-    from holdfast_partition_processor.leader.comebacks import EndpointComebacks
-
-FAILED_LONG = 5
+PERSISTENT_FAILURES_MIN = 5
 """Consecutive failures from which an invocation is failing persistently. With the default policy that takes about 15 s,
 by when most transient faults are over.
 """
-RESTS_LONG_MS = 60_000
+PERSISTENT_BACK_OFF_MS = 60_000
 """A back-off of this length counts as a persistent failure, even after the first attempt."""
-ROWS_PER_TURN = 250
-_UNDER_WAY = (Status.INVOKED, Status.LIMITED)
+ROWS_PER_PAGE = 250
+_ACTIVE = (Status.INVOKED, Status.LIMITED)
 PAUSE_SECONDS = 0.005
 """The pause between two pages of the first scan, which leaves a new leader time for requests."""
 
@@ -35,46 +32,49 @@ PAUSE_SECONDS = 0.005
 class HandlerStalls:
     """The stalled invocations of one handler. Each dictionary maps an invocation id to the time at which it stalled."""
 
-    __slots__ = ("cut_off", "failing", "failing_long", "paused")
+    __slots__ = ("failing", "failing_persistently", "paused", "unreachable")
 
     def __init__(self) -> None:
         self.paused: dict[bytes, int] = {}
         self.failing: dict[bytes, int] = {}
-        self.failing_long: dict[bytes, int] = {}
-        self.cut_off: dict[bytes, int] = {}
+        self.failing_persistently: dict[bytes, int] = {}
+        self.unreachable: dict[bytes, int] = {}
         """Invocations that have failed only because their endpoint can't be reached."""
 
     @property
-    def none(self) -> bool:
-        return not (self.paused or self.failing or self.failing_long or self.cut_off)
+    def is_empty(self) -> bool:
+        return not (self.paused or self.failing or self.failing_persistently or self.unreachable)
 
     def put(self, row: Invocation) -> None:
         """Classify a changed invocation. One whose retry is running still counts as failing."""
-        was_long = row.id in self.failing_long
-        began = max(kept.pop(row.id, 0) for kept in (self.failing, self.failing_long, self.cut_off))
+        was_long = row.id in self.failing_persistently
+        since_ms = max(group.pop(row.id, 0) for group in (self.failing, self.failing_persistently, self.unreachable))
         if row.status is Status.PAUSED:
             self.paused.setdefault(row.id, row.status_ms)
             return
         self.paused.pop(row.id, None)
-        retried = began or row.failed_steps
-        if row.status is Status.BACKING_OFF or (row.status in _UNDER_WAY and row.retry_count and retried):
+        retried = since_ms or row.failed_steps
+        if row.status is Status.BACKING_OFF or (row.status in _ACTIVE and row.retry_count and retried):
             own_failures = row.retry_count - row.unreached
             if not own_failures:
-                kept = self.cut_off
+                group = self.unreachable
             else:
-                long = own_failures >= FAILED_LONG or row.next_retry_ms - row.status_ms >= RESTS_LONG_MS
-                kept = self.failing_long if long or was_long else self.failing
-            kept[row.id] = began or row.status_ms
+                long = (
+                    own_failures >= PERSISTENT_FAILURES_MIN
+                    or row.next_retry_ms - row.status_ms >= PERSISTENT_BACK_OFF_MS
+                )
+                group = self.failing_persistently if long or was_long else self.failing
+            group[row.id] = since_ms or row.status_ms
 
 
 class StalledInvocations:
     """Lives for one term of a partition's leader."""
 
-    def __init__(self, storage: Storage, comebacks: EndpointComebacks | None = None) -> None:
+    def __init__(self, storage: Storage, reconnects: RetryOnReconnect | None = None) -> None:
         self.handlers: dict[tuple[str, str], HandlerStalls] = {}
         """By service and handler. Handlers without stalled invocations have no entry."""
         self._storage = storage
-        self.comebacks = comebacks
+        self.reconnects = reconnects
         self.recent = RecentInvocations()
         self.schedules = ScheduleWatch(storage)
         self._reading: asyncio.TimerHandle | asyncio.Handle | None = None
@@ -85,20 +85,20 @@ class StalledInvocations:
 
     def changed(self, row: Invocation) -> None:
         if not row.has_started and row.status is not Status.COMPLETED:
-            self.recent.began(row)
+            self.recent.created(row)
             return
         name = row.target.service, row.target.handler
         stalls = self.handlers.get(name)
         if stalls is None:
             stalls = self.handlers[name] = HandlerStalls()
         stalls.put(row)
-        if stalls.none:
+        if stalls.is_empty:
             del self.handlers[name]
-        if self.comebacks is not None:
+        if self.reconnects is not None:
             if row.status is Status.BACKING_OFF and row.unreached:
-                self.comebacks.add(row)
+                self.reconnects.add(row)
             elif row.status is not Status.INVOKED:
-                self.comebacks.drop(row.id)
+                self.reconnects.drop(row.id)
 
     def first(self, start: bytes, count: int) -> list[bytes] | None:
         """Return up to ``count`` INVOCATIONS keys of stalled invocations, from ``start`` on, or None during the first
@@ -106,12 +106,12 @@ class StalledInvocations:
         """
         if self._reading is not None:
             return None
-        kept = (
+        groups = (
             ids
             for stalls in self.handlers.values()
-            for ids in (stalls.paused, stalls.failing, stalls.failing_long, stalls.cut_off)
+            for ids in (stalls.paused, stalls.failing, stalls.failing_persistently, stalls.unreachable)
         )
-        subs = map(t.sortable_id, chain.from_iterable(kept))
+        subs = map(t.sortable_id, chain.from_iterable(groups))
         return heapq.nsmallest(count, (sub for sub in subs if sub >= start))
 
     def close(self) -> None:
@@ -120,16 +120,16 @@ class StalledInvocations:
         self.handlers.clear()
         self.schedules.close()
         self.recent = RecentInvocations()  # It would miss the invocations that later leaders create.
-        if self.comebacks is not None:
-            self.comebacks.close()
+        if self.reconnects is not None:
+            self.reconnects.close()
 
     def _read(self, start: bytes) -> None:
-        rows = list(self._storage.scan(t.INVOCATIONS, b"", start, ROWS_PER_TURN))
+        rows = list(self._storage.scan(t.INVOCATIONS, b"", start, ROWS_PER_PAGE))
         for _, row in rows:
             self.recent.found(row)
             if row.status is Status.PAUSED or row.status is Status.BACKING_OFF:
                 self.changed(row)
-        more = len(rows) == ROWS_PER_TURN
+        more = len(rows) == ROWS_PER_PAGE
         later = asyncio.get_running_loop().call_later
-        self.recent.is_read = not more
+        self.recent.is_scanned = not more
         self._reading = later(PAUSE_SECONDS, self._read, rows[-1][0] + b"\x00") if more else None

@@ -29,20 +29,20 @@ FIRED_AT_ONCE = 64
 """The size of a batch. The next follows when it is applied, so that calls are served while a large backlog is due."""
 SCHEDULES_AT_ONCE = 4
 """Most schedules in a batch. Planning one takes 0.05 ms, and all partitions may do so in the same loop iteration."""
-CLEANING = frozenset(
+CLEANUP_KINDS = frozenset(
     (
         *(TimerKind.PURGE, TimerKind.PURGE_JOURNAL, TimerKind.PURGE_OBJECT, TimerKind.PURGE_STREAM),
         TimerKind.EXPIRE_STATE,
     )
 )
-CLEANED_AT_ONCE = 16
-CLEANING_PAUSE_SECONDS = 0.005
+CLEANUP_AT_ONCE = 16
+CLEANUP_PAUSE_SECONDS = 0.005
 """The pause between two batches of cleanup timers while other commands arrive."""
-CLEANING_LATE_MS_MAX = 60_000
+CLEANUP_LATE_MS_MAX = 60_000
 """Cleanup timers that are this late fire at full speed, so that expired data can't accumulate without bound."""
-ASIDE_AT_ONCE = 2_048
+DEFERRED_AT_ONCE = 2_048
 """Most cleanup timers deferred in one loop iteration."""
-CLEANING_HELD_MAX = 100_000
+DEFERRED_MAX = 100_000
 """Most deferred cleanup timers. Beyond this, the search for other due timers behind them stops."""
 SLEEP_SECONDS_MAX = 10.0
 """The longest sleep, which bounds how late a forward jump of the clock is noticed."""
@@ -64,7 +64,7 @@ class TimerService:
         submit: SubmitTimer,
         in_memory: int = IN_MEMORY,
         plan: Callable[[int, bytes], ScheduleFired | None] = lambda due_ms, schedule_id: None,
-        taken: Callable[[], int] = lambda: 0,
+        accepted: Callable[[], int] = lambda: 0,
     ) -> None:
         """``plan`` returns the command for a schedule's timer, or None if the schedule was deleted. ``accepted``
         returns how many commands the partition has accepted so far, including those of timers.
@@ -78,9 +78,9 @@ class TimerService:
         self._heap: list[bytes] = []  # Keys of TIMERS rows.
         self._held: set[bytes] = set()  # The keys in `_heap`.
         self._horizon: bytes | None = b""  # Rows from this key on are only in the table; None if there are none.
-        self._cleaning: deque[bytes] = deque()  # The keys of deferred cleanup timers that are due.
-        self._taken = taken
-        self._taken_before = 0
+        self._deferred: deque[bytes] = deque()  # The keys of deferred cleanup timers that are due.
+        self._accepted = accepted
+        self._accepted_before = 0
         self._wake: asyncio.TimerHandle | None = None
         self._wake_ms = 0
         self._firing = False  # A batch is in the log and not applied yet.
@@ -122,7 +122,7 @@ class TimerService:
         if self._wake is not None:
             self._wake.cancel()
             self._wake = None
-        if self._cleaning and not self._closed:
+        if self._deferred and not self._closed:
             self._wake_ms = 0
             self._wake = self._loop.call_later(self._pause(), self._fire)
         elif self._heap and not self._closed:
@@ -132,12 +132,12 @@ class TimerService:
 
     def _pause(self) -> float:
         """Return the delay before the next batch of cleanup timers."""
-        taken, self._taken_before = self._taken_before, self._taken()
+        accepted, self._accepted_before = self._accepted_before, self._accepted()
         is_late = self._is_late(self._clock_ms())
-        return 0.0 if is_late or self._taken_before <= taken else CLEANING_PAUSE_SECONDS
+        return 0.0 if is_late or self._accepted_before <= accepted else CLEANUP_PAUSE_SECONDS
 
     def _is_late(self, now_ms: int) -> bool:
-        return now_ms - int.from_bytes(self._cleaning[0][:DUE_BYTES], "big") > CLEANING_LATE_MS_MAX
+        return now_ms - int.from_bytes(self._deferred[0][:DUE_BYTES], "big") > CLEANUP_LATE_MS_MAX
 
     def _fire(self) -> None:
         self._wake = None
@@ -150,7 +150,7 @@ class TimerService:
             for command in commands[:-1]:
                 self._submit(command)
             self._submit(commands[-1], self._fired)
-            self._taken_before = self._taken()
+            self._accepted_before = self._accepted()
         except NotLeader:
             self.close()  # The next leader reads the timers from the table.
 
@@ -165,7 +165,7 @@ class TimerService:
     def _take_due(self) -> list[TimerFired | ScheduleFired]:
         now = self._clock_ms()
         due: list[TimerFired | ScheduleFired] = []
-        schedules = aside = 0
+        schedules = deferred = 0
         while len(due) < FIRED_AT_ONCE and schedules < SCHEDULES_AT_ONCE:
             if not self._heap:
                 if self._horizon is None:
@@ -177,25 +177,25 @@ class TimerService:
                 break
             key = heapq.heappop(self._heap)
             self._held.discard(key)
-            if key[DUE_BYTES] in CLEANING:
-                self._cleaning.append(key)
-                aside += 1
-                if aside == ASIDE_AT_ONCE or len(self._cleaning) >= CLEANING_HELD_MAX:
+            if key[DUE_BYTES] in CLEANUP_KINDS:
+                self._deferred.append(key)
+                deferred += 1
+                if deferred == DEFERRED_AT_ONCE or len(self._deferred) >= DEFERRED_MAX:
                     break
                 continue
             if self._storage.get(t.TIMERS, b"", key) is None:
                 continue  # The timer was dropped.
             if key[DUE_BYTES] == TimerKind.SCHEDULE:
                 schedules += 1
-                woke = self._plan(due_ms, t.parts_of_timer(key[DUE_BYTES:])[1])
-                if woke is not None:
-                    due.append(woke)
+                fired = self._plan(due_ms, t.parts_of_timer(key[DUE_BYTES:])[1])
+                if fired is not None:
+                    due.append(fired)
             else:
                 due.append(TimerFired(due_ms, key[DUE_BYTES:]))
-        if self._cleaning:
-            room = FIRED_AT_ONCE if self._is_late(now) else CLEANED_AT_ONCE
-            while self._cleaning and len(due) < room:
-                key = self._cleaning.popleft()
+        if self._deferred:
+            batch_size = FIRED_AT_ONCE if self._is_late(now) else CLEANUP_AT_ONCE
+            while self._deferred and len(due) < batch_size:
+                key = self._deferred.popleft()
                 if key[DUE_BYTES] == TimerKind.PURGE or self._storage.get(t.TIMERS, b"", key) is not None:
                     due.append(TimerFired(int.from_bytes(key[:DUE_BYTES], "big"), key[DUE_BYTES:]))
         return due

@@ -66,13 +66,13 @@ class Waiters:
 
     def take_all(self) -> list[Waiter | Reader]:
         """Remove and return all waiters and readers, each once."""
-        everybody: dict[int, Waiter | Reader] = {id(waiter): waiter for waiter in self._requests.values()}
+        unique: dict[int, Waiter | Reader] = {id(waiter): waiter for waiter in self._requests.values()}
         for waiting in self.invocations.values():
-            everybody.update((id(waiter), waiter) for waiter in waiting)
+            unique.update((id(waiter), waiter) for waiter in waiting)
         for readers in self.readers.values():
-            everybody.update((id(reader), reader) for reader in readers)
+            unique.update((id(reader), reader) for reader in readers)
         self._requests, self.invocations, self.readers = {}, {}, {}
-        return list(everybody.values())
+        return list(unique.values())
 
 
 def _forget(all_waiting: dict[bytes, list[Any]], invocation_id: bytes, waiter: object) -> None:

@@ -23,7 +23,7 @@ from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.invoker.host import Sessions
 from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.invoker.options import InvokerOptions
-from holdfast_partition_processor.leader.leadership import Host, LeaderDuties
+from holdfast_partition_processor.leader.leadership import LeaderDuties, LeaderHost
 from holdfast_partition_processor.leader.ordered_sender import Courier
 from holdfast_partition_processor.leader.processor import PartitionProcessor, ProcessorOptions
 from holdfast_partition_processor.model.counts import AttemptCounts
@@ -161,7 +161,7 @@ class Assembly:
             catalog=lambda: ground.catalog,
         )
 
-    def _invoker(self, partition: int, host: Host) -> Invoker:
+    def _invoker(self, partition: int, host: LeaderHost) -> Invoker:
         ground = self._ground
         options = InvokerOptions(concurrent_attempts_max=ground.around.settings.attempts_max, tick_seconds=0.1)
         dice = ground.around.dice("invoker", ground.name, partition)

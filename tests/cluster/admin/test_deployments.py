@@ -143,7 +143,7 @@ async def test_an_invocation_in_its_first_attempt_is_counted_once(node: MemoryNo
     node.deploy("dp_1", service("greeter"))
     begun = {node.invoke(1), node.invoke(2)}
     node.effects(min(begun))
-    node.invokers[0] = cast(Invoker, SimpleNamespace(begun_at=lambda deployment: begun))
+    node.invokers[0] = cast(Invoker, SimpleNamespace(invocations_at=lambda deployment: begun))
     assert await node.deployment_admin.count([node.catalog.deployments["dp_1"]]) == [2]
 
 

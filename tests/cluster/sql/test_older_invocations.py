@@ -14,7 +14,7 @@ from holdfast_cluster.sql.older import NO_MORE, Aged, Older, read_older
 from holdfast_cluster.sql.pages import Filter
 from holdfast_cluster.sql.query import _Query
 from holdfast_cluster.sql.rows import id_text
-from holdfast_partition_processor.leader.recent import NOT_KNOWN
+from holdfast_partition_processor.leader.recent import END_OF_TIME_MS
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import Failure, HandlerType, InvokedBy, Target
 from holdfast_partition_processor.model.invocation import Invocation, Status
@@ -73,7 +73,7 @@ async def test_pages_are_those_of_a_sorted_list(tmp_path, monkeypatch):
             oldest = drawn.random() < 0.3
             if oldest:
                 every = {(-began, its) for began, its in every}
-            passed, since_ms, count, end = 0, NOT_KNOWN, drawn.choice((1, 7, 100)), NOT_KNOWN + 1
+            passed, since_ms, count, end = 0, END_OF_TIME_MS, drawn.choice((1, 7, 100)), END_OF_TIME_MS + 1
             while since_ms > NO_MORE:
                 answer = await asked(store, Older("sys_invocation", since_ms + 1, count, filters, end, 9, oldest))
                 began = sorted((began for began, _ in every), reverse=True)

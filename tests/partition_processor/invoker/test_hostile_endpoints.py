@@ -40,13 +40,13 @@ def call(**fields: object) -> bytes:
 
 
 BAD_FRAMES = {
-    "garbage bytes": (b"\xde\xad\xbe\xef" * 5, "garbage"),
+    "garbage bytes": (b"\xde\xad\xbe\xef" * 5, "malformed frame"),
     "half a header": (output() + b"\x04", "1 bytes left at offset"),
     "truncated frame": (output()[:-2], "ends 2 bytes after the data"),
     "unknown control type": (frame(0xFC99), "0xfc99 is not one that an endpoint may send"),
     "message only nodes send": (frame(M.START, pb.StartMessage()), "0x0000 is not one that an endpoint may send"),
     "body that does not decode": (struct.pack(">HHI", M.OUTPUT, 0, 3) + b"\xff\xff\xff", "the body of 3 bytes"),
-    "broken error message": (struct.pack(">HHI", M.ERROR, 0, 3) + b"\xff\xff\xff", "broken message"),
+    "broken error message": (struct.pack(">HHI", M.ERROR, 0, 3) + b"\xff\xff\xff", "undecodable message"),
     "length over the limit": (struct.pack(">HHI", M.OUTPUT, 0, FRAME_BYTES_MAX + 1), f"the limit is {FRAME_BYTES_MAX}"),
     "frame after End": (output() + end() + run(1), "0x0411 after the end of the attempt"),
     "frame after Error": (error("x") + output(), "0x0401 after the end of the attempt"),
@@ -55,7 +55,7 @@ BAD_FRAMES = {
     "outcome proposed twice": (run(1) + propose(1) + propose(1), "step 1 was proposed before"),
     "outcome of no step": (propose(9), "step 9 belongs to no durable step"),
     "outcome for a call": (call() + propose(2), "step 2 belongs to no durable step"),
-    "two results": (output() + output(), "there is an Output already"),
+    "two results": (output() + output(), "already has one"),
     "end without a result": (run(1) + end(), "there was no Output before it"),
     "suspension on nothing": (
         run(1) + frame(M.SUSPENSION, pb.SuspensionMessage(waiting_completions=[1, 7])),
@@ -217,7 +217,7 @@ async def test_the_output_of_an_earlier_attempt_stands(bench: Bench, said: bytes
     bench.start(replace(row, output_index=1))
     (failed,) = await bench.commands(row.id)
     assert isinstance(failed, AttemptFailed)
-    assert "there is an Output already" in failed.failure.message
+    assert "already has one" in failed.failure.message
 
 
 async def test_session_closed_without_end(bench: Bench) -> None:

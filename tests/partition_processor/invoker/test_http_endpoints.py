@@ -397,16 +397,16 @@ async def test_an_abandoned_attempt_is_reset_and_one_that_waits_is_forgotten(ben
 # ---------------------------------------------------------------- lies
 
 SESSION_WORDS = {
-    "unknown control type": "0xfc99 is none of the service protocol",
+    "unknown control type": "0xfc99 is not part of the service protocol",
     "half a header": "within a message",
     "truncated frame": "within a message",
     "garbage bytes": "a message of type 0xdead",
 }
 STEERING = {
-    "reset of a session": (frame(M.RESET, ep.Reset(code=1, message="x")), "0xfc03 is none of the service protocol"),
-    "credit of a session": (frame(M.CREDIT, ep.Credit(bytes=1 << 40)), "0xfc04 is none of the service protocol"),
-    "half-close of a session": (frame(M.HALF_CLOSE), "0xfc02 is none of the service protocol"),
-    "last custom type": (frame(0xFFFF), "0xffff is none of the service protocol"),
+    "reset of a session": (frame(M.RESET, ep.Reset(code=1, message="x")), "0xfc03 is not part of the service protocol"),
+    "credit of a session": (frame(M.CREDIT, ep.Credit(bytes=1 << 40)), "0xfc04 is not part of the service protocol"),
+    "half-close of a session": (frame(M.HALF_CLOSE), "0xfc02 is not part of the service protocol"),
+    "last custom type": (frame(0xFFFF), "0xffff is not part of the service protocol"),
     "End without Output": (end(), ""),
     "largest completion id": (run(2**32 - 1), ""),
 }
@@ -625,7 +625,7 @@ async def test_who_says_endlessly_what_it_waits_for_is_cut_off(bench: Bench) -> 
     bench.make_invoker(InvokerOptions(tick_seconds=5))
     victim = bench.row("bad")
     bench.start(victim, INPUT)
-    assert "and nothing else" in (await bench.failure(victim.id)).failure.message
+    assert "AwaitingOn frames in a row" in (await bench.failure(victim.id)).failure.message
 
 
 async def test_an_error_of_the_handler_is_what_it_says(bench: Bench) -> None:

@@ -10,7 +10,7 @@ import pytest
 from holdfast_log.types import LogFull, NotLeader, Overloaded
 from holdfast_partition_processor.invoker.attempt import Phase
 from holdfast_partition_processor.invoker.options import InvokerOptions
-from holdfast_partition_processor.invoker.state_reads import TURN_BYTES_MAX, VALUE_BYTES
+from holdfast_partition_processor.invoker.state_reads import ITERATION_BYTES_MAX, VALUE_BYTES
 from holdfast_partition_processor.model.action import ForwardNotifications, SuspendAttempt
 from holdfast_partition_processor.model.command import AttemptFailed, Effects, HandlerOptions, HandlerType
 from holdfast_proto import endpoint_pb2 as ep
@@ -282,7 +282,7 @@ async def test_large_states_are_read_over_many_iterations_of_the_event_loop(benc
     if connected:
         await bench.commands(bench.start(bench.row(), INPUT))
     bench.endpoint.scripts["add"] = hangs
-    values = TURN_BYTES_MAX // VALUE_BYTES // 10
+    values = ITERATION_BYTES_MAX // VALUE_BYTES // 10
     rows = [bench.row("add", "counter", str(number), HandlerType.EXCLUSIVE) for number in range(300)]
     for row in rows:
         bench.host.state["counter", row.target.key] = [(b"%d" % number, b"") for number in range(values)]

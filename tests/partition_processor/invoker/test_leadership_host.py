@@ -10,7 +10,7 @@ import pytest
 from holdfast_log.types import NotLeader
 from holdfast_partition_processor.invoker.attempt_opening import EAGER_ROWS_MAX, eager_state
 from holdfast_partition_processor.leader import leadership
-from holdfast_partition_processor.leader.leadership import Host
+from holdfast_partition_processor.leader.leadership import LeaderHost
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import Effects, StoredFrame
@@ -38,9 +38,9 @@ class Recorder:
             self.applied.append(durable)
 
 
-def host() -> tuple[Host, Recorder]:
+def host() -> tuple[LeaderHost, Recorder]:
     recorder = Recorder()
-    return Host(cast(PartitionProcessor, recorder)), recorder
+    return LeaderHost(cast(PartitionProcessor, recorder)), recorder
 
 
 def effects(sizes: list[int]) -> Effects:

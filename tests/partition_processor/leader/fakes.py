@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 
 from holdfast_log.types import Entry, EntryKind, LogBehind, LogConsumer, LogError, NotLeader, SnapshotHooks
-from holdfast_partition_processor.leader.leadership import Host
+from holdfast_partition_processor.leader.leadership import LeaderHost
 from holdfast_partition_processor.model.action import (
     EffectsStored,
     ForwardNotifications,
@@ -140,7 +140,7 @@ class FakeLog:
 class FakeInvoker:
     """Runs nothing; ``respond`` may answer an attempt with commands."""
 
-    def __init__(self, host: Host, respond: Callable[[Host, StartAttempt], None] | None = None) -> None:
+    def __init__(self, host: LeaderHost, respond: Callable[[LeaderHost, StartAttempt], None] | None = None) -> None:
         self.host = host
         self.started: list[StartAttempt] = []
         self.aborted: list[bytes] = []

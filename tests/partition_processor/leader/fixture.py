@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from holdfast_log.types import Entry
-from holdfast_partition_processor.leader.leadership import Host, LeaderDuties
+from holdfast_partition_processor.leader.leadership import LeaderDuties, LeaderHost
 from holdfast_partition_processor.leader.processor import PartitionProcessor, ProcessorOptions
 from holdfast_partition_processor.model.command import Deployment
 from holdfast_partition_processor.tables.memory_store import MemoryStore
@@ -40,7 +40,7 @@ class Fixture:
         self.processor.start()
 
     def duties(self, processor: PartitionProcessor) -> LeaderDuties:
-        def invoker(host: Host) -> FakeInvoker:
+        def invoker(host: LeaderHost) -> FakeInvoker:
             self.invokers.append(FakeInvoker(host))
             return self.invokers[-1]
 

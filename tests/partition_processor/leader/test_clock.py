@@ -52,7 +52,7 @@ def test_whoever_leads_next_goes_on_with_the_time_of_the_one_before():
         old, new = Machine(), Machine(10 * HOUR + wrong)
         clock_ms = PartitionClock(new.clock_ms)
         for _ in range(8):
-            clock_ms.heard(old.clock_ms())
+            clock_ms.observe(old.clock_ms())
             old.wait(1_000)
             new.wait(1_000)
         clock_ms.lead(alone=False)
@@ -68,7 +68,7 @@ def test_after_a_restart_the_wall_clock_says_how_long_it_took_unless_it_went_bac
     machine = Machine(10 * HOUR + passed)
     clock_ms = PartitionClock(machine.clock_ms)
     for number in range(-3_000, 0):
-        clock_ms.heard(10 * HOUR + 10 * number)
+        clock_ms.observe(10 * HOUR + 10 * number)
         machine.wait(10 / speed)
     clock_ms.lead(alone)
     took = 30_000 / speed
@@ -79,12 +79,12 @@ def test_after_a_restart_of_all_nodes_the_last_entries_come_late_and_say_nothing
     """What they say is known from the tables at once, the rest only when a leader is elected."""
     machine = Machine(11 * HOUR)
     clock_ms = PartitionClock(machine.clock_ms)
-    clock_ms.heard(10 * HOUR)
+    clock_ms.observe(10 * HOUR)
     machine.wait(6_000)
     for number in range(1_200):  # the tables were 12 s behind
-        clock_ms.heard(10 * HOUR + 10 * number)
+        clock_ms.observe(10 * HOUR + 10 * number)
     machine.wait(6_000)
-    clock_ms.heard(10 * HOUR + 12_000)
+    clock_ms.observe(10 * HOUR + 12_000)
     clock_ms.lead(alone=False)
     assert clock_ms() == 11 * HOUR + 12_000
 

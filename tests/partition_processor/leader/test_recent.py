@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 
-from holdfast_partition_processor.leader.recent import KEPT, NOT_KNOWN, RecentInvocations
+from holdfast_partition_processor.leader.recent import END_OF_TIME_MS, RETAINED_MAX, RecentInvocations
 from holdfast_partition_processor.model.command import HandlerType, InvokedBy, Target
 from holdfast_partition_processor.model.invocation import Invocation, Status
 
@@ -21,21 +21,21 @@ def row(number, created_ms, modified_ms=None):
 def test_none_is_missing_after_the_time_that_it_names():
     """Those from before are read late, and old ones that still wait come up again."""
     rng = random.Random(3)
-    before = [row(number, 1_000 + number // 2) for number in range(rng.randrange(KEPT * 2))]
+    before = [row(number, 1_000 + number // 2) for number in range(rng.randrange(RETAINED_MAX * 2))]
     recent, there = RecentInvocations(), list(before)
     assert recent.after(0) is None
-    assert recent.complete_after_ms == NOT_KNOWN
+    assert recent.complete_after_ms == END_OF_TIME_MS
     unread = list(before)
-    for number in range(10_000, 10_000 + KEPT * 2):
+    for number in range(10_000, 10_000 + RETAINED_MAX * 2):
         now_ms = number
         if rng.random() < 0.1:
             old = rng.choice(there)
-            recent.began(row(int.from_bytes(old.id, "big"), old.created_ms, now_ms))
+            recent.created(row(int.from_bytes(old.id, "big"), old.created_ms, now_ms))
         there.append(row(number, now_ms))
-        recent.began(there[-1])
+        recent.created(there[-1])
         if unread and rng.random() < 0.5:
             recent.found(unread.pop())
-        recent.is_read = not unread
+        recent.is_scanned = not unread
         if number % 50 == 0:
             after_ms = recent.complete_after_ms
             found = recent.after(after_ms)
@@ -47,6 +47,6 @@ def test_none_is_missing_after_the_time_that_it_names():
 def test_few_are_all():
     recent = RecentInvocations()
     recent.found(row(1, 5))
-    recent.is_read = True
-    recent.began(row(2, 7))
+    recent.is_scanned = True
+    recent.created(row(2, 7))
     assert sorted(recent.after(-1)) == [row(1, 5).id, row(2, 7).id]

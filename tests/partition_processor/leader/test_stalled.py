@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.invoker.attempt_failure import FIXED_DELAY
-from holdfast_partition_processor.leader.comebacks import EndpointComebacks
 from holdfast_partition_processor.leader.leadership import LeaderDuties
-from holdfast_partition_processor.leader.stalled import FAILED_LONG, StalledInvocations
+from holdfast_partition_processor.leader.retry_on_reconnect import RetryOnReconnect
+from holdfast_partition_processor.leader.stalled import PERSISTENT_FAILURES_MIN, StalledInvocations
 from holdfast_partition_processor.model.command import (
     AttemptFailed,
     Deployment,
@@ -40,15 +40,15 @@ class Watched(Fixture):
         catalog = Catalog.of([deployment])
 
         def stalled(processor):
-            comebacks = EndpointComebacks(processor, lambda: catalog, self.sessions)
-            self.stalled = StalledInvocations(processor.storage, comebacks)
+            reconnects = RetryOnReconnect(processor, lambda: catalog, self.sessions)
+            self.stalled = StalledInvocations(processor.storage, reconnects)
             return self.stalled
 
         return LeaderDuties(processor, invoker=FakeInvoker, courier=lambda *_: None, stalled=stalled)
 
     def counts(self):
         stalls = self.stalled.handlers.get(HANDLER)
-        return None if stalls is None else (len(stalls.paused), len(stalls.failing), len(stalls.failing_long))
+        return None if stalls is None else (len(stalls.paused), len(stalls.failing), len(stalls.failing_persistently))
 
     def fired(self):
         return [command for command in self.log.commands() if isinstance(command, TimerFired)]
@@ -86,16 +86,16 @@ async def test_what_fails_and_what_is_paused_is_counted_until_it_gets_on():
     await submit(f, failed(1, 1, Pause()), failed(2, 1, Retry(9_000)))
     assert f.counts() == (1, 1, 0)
     began = f.stalled.handlers[HANDLER].failing[invocation_id(2)]
-    for attempt in range(2, FAILED_LONG + 1):
+    for attempt in range(2, PERSISTENT_FAILURES_MIN + 1):
         f.now_ms += 10_000
         due = f.processor.invocation(invocation_id(2)).next_retry_ms
         await submit(f, TimerFired(due, b"\x02" + invocation_id(2) + (attempt - 1).to_bytes(4, "big")))
         assert f.counts()[1] == 1, "it fails also while it is being tried again"
         await submit(f, failed(2, attempt, Retry(f.now_ms + 9_000)))
     assert f.counts() == (1, 0, 1)
-    assert f.stalled.handlers[HANDLER].failing_long[invocation_id(2)] == began
+    assert f.stalled.handlers[HANDLER].failing_persistently[invocation_id(2)] == began
     due = f.processor.invocation(invocation_id(2)).next_retry_ms
-    await submit(f, TimerFired(due, b"\x02" + invocation_id(2) + FAILED_LONG.to_bytes(4, "big")))
+    await submit(f, TimerFired(due, b"\x02" + invocation_id(2) + PERSISTENT_FAILURES_MIN.to_bytes(4, "big")))
     attempt = f.processor.invocation(invocation_id(2)).attempt
     done = output(type("Started", (), {"invocation": f.processor.invocation(invocation_id(2))}))
     assert done.attempt == attempt
@@ -155,7 +155,7 @@ async def test_what_ends_its_endpoint_each_time_waits_as_long_as_its_own_failure
     await f.commit()
     assert len(f.fired()) == 1, "not yet: half a second, as after its first failure"
     f.now_ms += 600
-    f.stalled.comebacks.add(f.processor.invocation(invocation_id(1)))
+    f.stalled.reconnects.add(f.processor.invocation(invocation_id(1)))
     f.sessions.up()
     await f.commit()
     assert len(f.fired()) == 2

@@ -207,11 +207,11 @@ async def test_clean_up_holds_up_nothing_that_is_due_behind_it() -> None:
     assert len(f.fired) == 3 * WINDOW + 1
 
 
-@pytest.mark.parametrize(("late_ms", "at_once"), [(0, timers.CLEANED_AT_ONCE), (100_000, FIRED_AT_ONCE)])
+@pytest.mark.parametrize(("late_ms", "at_once"), [(0, timers.CLEANUP_AT_ONCE), (100_000, FIRED_AT_ONCE)])
 async def test_clean_up_is_patient_while_calls_come_in_but_not_for_ever(late_ms: int, at_once: int) -> None:
     f = Fixture(automatic=False)
     calls = iter(range(1_000))
-    f.service = TimerService(f.storage, f.clock_ms, f.submit, taken=lambda: next(calls))
+    f.service = TimerService(f.storage, f.clock_ms, f.submit, accepted=lambda: next(calls))
     now = f.clock_ms()
     for number in range(200):
         f.put(now - late_ms - 1, purge(number))

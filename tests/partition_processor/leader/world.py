@@ -11,7 +11,7 @@ from functools import partial
 from pathlib import Path
 
 from holdfast_log.types import Entry, EntryKind, NotLeader
-from holdfast_partition_processor.leader.leadership import Host, LeaderDuties
+from holdfast_partition_processor.leader.leadership import LeaderDuties, LeaderHost
 from holdfast_partition_processor.leader.processor import PartitionProcessor, ProcessorOptions
 from holdfast_partition_processor.machine.journal.commands import LOCAL_CALLS_MAX
 from holdfast_partition_processor.machine.state_machine import StateMachine
@@ -96,7 +96,7 @@ class Handlers:
     def __init__(self, rng: random.Random) -> None:
         self.rng = rng
 
-    def respond(self, host: Host, action: StartAttempt) -> None:
+    def respond(self, host: LeaderHost, action: StartAttempt) -> None:
         loop = asyncio.get_running_loop()
         command = self._answer(action)
 

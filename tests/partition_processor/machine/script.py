@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterable
 import msgspec
 
 from holdfast_partition_processor.catalog.catalog import Catalog
-from holdfast_partition_processor.leader.calendar import Calendar
+from holdfast_partition_processor.leader.schedule_planner import SchedulePlanner
 from holdfast_partition_processor.machine.invocation.restart import lost_calls
 from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model import command as c
@@ -317,8 +317,8 @@ class World:
         (name,), options = options_of(words)
         row = self._storage.get(t.SCHEDULES, b"", self._ids[name])
         assert row is not None
-        calendar = Calendar(self._storage, lambda: self._now_ms, lambda: Catalog.of(()))
-        found = calendar.look(int(options.get("at", row.wake_ms)), row.id)
+        calendar = SchedulePlanner(self._storage, lambda: self._now_ms, lambda: Catalog.of(()))
+        found = calendar.plan(int(options.get("at", row.wake_ms)), row.id)
         assert found is not None
         return msgspec.structs.replace(found, version=int(options.get("version", row.version)))
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from holdfast_partition_processor.catalog.catalog import Catalog
-from holdfast_partition_processor.leader.calendar import Calendar
+from holdfast_partition_processor.leader.schedule_planner import SchedulePlanner
 from holdfast_partition_processor.machine.journal.notification import completion
 from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model import command as c
@@ -34,7 +34,7 @@ class Partition:
         self.changes: list[ScheduleChanged] = []
         self.failure: c.Failure | None = None
         self._machine = StateMachine(self.storage, 0, 1)
-        self._calendar = Calendar(self.storage, lambda: self.now_ms, lambda: Catalog.of(()))
+        self._calendar = SchedulePlanner(self.storage, lambda: self.now_ms, lambda: Catalog.of(()))
         self._duration_ms, self._format = duration_ms, format
         self._index = self._ends_ms = 0
         self.apply(c.PutSchedule(ID, c.ScheduleSpec("s", target, b"", every_ms=PERIOD, **spec)))
@@ -60,7 +60,7 @@ class Partition:
         while (at_ms := min(self.row.wake_ms, self._ends_ms if self.row.running else until_ms + 1)) <= until_ms:
             self.now_ms = max(self.now_ms, at_ms)
             if self.row.wake_ms <= self.now_ms:  # After an outage, timers fire before a run can end.
-                self.apply(self._calendar.look(self.row.wake_ms, ID))
+                self.apply(self._calendar.plan(self.row.wake_ms, ID))
             else:
                 sink = c.ResponseSink(ID, self.row.running, RUN_ENDED, self.row.incarnation)
                 self.apply(c.InvocationResponse(sink, completion(sink.completion_id, None, self.failure)))

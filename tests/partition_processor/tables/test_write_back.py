@@ -56,7 +56,7 @@ async def test_closing_writes_the_tables_back_and_fails_the_waiters(tmp_path: Pa
     await f.commit()
     f.processor.wait_for(invocation_id(1), waiter)
     await f.processor.close()
-    assert [str(error) for error in waiter.errors] == ["partition 0 is stopped on this node: it closes"]
+    assert [str(error) for error in waiter.errors] == ["partition 0 is stopped on this node: it is closing"]
     assert f.invokers[-1].closed
     store = LmdbStore.open(tmp_path, partition=0)
     assert store.durable_index == 2

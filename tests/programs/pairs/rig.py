@@ -38,9 +38,9 @@ from holdfast_log.wal.identity import NodeIdentity
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.invoker.options import InvokerOptions
-from holdfast_partition_processor.leader.comebacks import EndpointComebacks
 from holdfast_partition_processor.leader.leadership import LeaderDuties
 from holdfast_partition_processor.leader.processor import PartitionProcessor
+from holdfast_partition_processor.leader.retry_on_reconnect import RetryOnReconnect
 from holdfast_partition_processor.leader.stalled import StalledInvocations
 from holdfast_partition_processor.machine.deployments import CatalogRows
 from holdfast_partition_processor.model import tables as t
@@ -353,7 +353,7 @@ class _Node(EngineNode):
             processor,
             invoker=lambda host: Invoker(host, app, catalog, InvokerOptions(), self._rng),
             courier=self._router.deliver,
-            stalled=lambda _: StalledInvocations(processor.storage, EndpointComebacks(processor, catalog, app)),
+            stalled=lambda _: StalledInvocations(processor.storage, RetryOnReconnect(processor, catalog, app)),
             catalog=catalog,
         )
 

@@ -360,7 +360,7 @@ async def _count_local(
 ) -> list[int]:
     """Count the unfinished invocations of each deployment in the given partitions."""
     leading = [invoker for number, invoker in invokers.items() if number in partitions]
-    started = [set[bytes]().union(*(invoker.begun_at(each) for invoker in leading)) for each in deployments]
+    started = [set[bytes]().union(*(invoker.invocations_at(each) for invoker in leading)) for each in deployments]
     others = await count_pinned([partition.storage for partition in partitions.values()], set[bytes]().union(*started))
     return [len(ids) + others[each] for each, ids in zip(deployments, started, strict=True)]
 

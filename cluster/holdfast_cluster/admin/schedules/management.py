@@ -22,9 +22,9 @@ from holdfast_partition_processor.catalog.schedule_options import (
     replace_schedule,
     schedule_message,
 )
-from holdfast_partition_processor.leader.calendar import call_of
 from holdfast_partition_processor.leader.outbox import IN_FLIGHT_MAX, REPORT_SECONDS
 from holdfast_partition_processor.leader.processor import PartitionProcessor
+from holdfast_partition_processor.leader.schedule_planner import call_of
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome, Reply
 from holdfast_partition_processor.model.command import (

@@ -10,13 +10,13 @@ import asyncio
 from collections.abc import Callable, Mapping
 
 from holdfast_partition_processor.invoker.attempt import OPEN, Attempt
-from holdfast_partition_processor.invoker.attempt_failure import Failed, of_silence
+from holdfast_partition_processor.invoker.attempt_failure import Failed, from_inactivity
 
 SEARCH_AFTER_MS = 1_000
 """A permit holder's queued callee is searched for after this much inactivity, and whenever it has doubled."""
 
 
-class SilenceWatch:
+class InactivityMonitor:
     """Checks ``attempts`` at each tick, and then calls ``on_tick``.
 
     ``find_queued_call`` is for a permit holder that may be waiting for a queued call; see `machine.queued_calls`."""
@@ -53,7 +53,7 @@ class SilenceWatch:
         for attempt in list(self._attempts.values()):
             if attempt.phase is OPEN and attempt.stream is not None:
                 attempt.stream.settle()
-                attempt.awaits = 0
+                attempt.awaiting_frames = 0
                 self._check(attempt)
         self._on_tick()
 
@@ -66,7 +66,7 @@ class SilenceWatch:
         quiet_ms = self.now_ms - attempt.quiet_since_ms
         if attempt.half_closed:
             if quiet_ms >= settings.abort_timeout_ms:
-                self._fail(attempt, of_silence(quiet_ms, settings))
+                self._fail(attempt, from_inactivity(quiet_ms, settings))
         elif quiet_ms >= settings.inactivity_timeout_ms:
             self._half_close(attempt)
         elif attempt.invocation.permits_held and attempt.may_await_call and not attempt.has_open_step:

@@ -38,16 +38,16 @@ from holdfast_partition_processor.model.flow import (
 )
 from holdfast_partition_processor.model.release import COMMAND_FORMATS
 
-LOOKED_AT_ONCE = 100
+LIMITS_PER_PAGE = 100
 UPGRADE_POLL_SECONDS = 1.0
 """How often to check whether all nodes can read the rules, while some can't."""
-LESS_URGENT = "\0less urgent"
+PROMOTED_KEY = "\0less urgent"
 """The fairness key under which promoted waiters share the highest priority, like one more tenant."""
 LIMITS_MAX = 10_000
 """Most limits whose served waiters are counted. All counts are cleared when there are more."""
 
 
-class LimitKeeper:
+class LimitMaintenance:
     """Lives for one term of a partition's leader."""
 
     def __init__(self, processor: PartitionProcessor, flows: Callable[[], FlowRules]) -> None:
@@ -56,7 +56,7 @@ class LimitKeeper:
         self._flows = flows
         self._book: RuleBook | None = None  # The rules in the tables, as last read.
         self._proposed_version = 0
-        self._looking: asyncio.Handle | None = None
+        self._scan: asyncio.Handle | None = None
         self._upgrade_poll: asyncio.Handle | None = None
         self._served: dict[bytes, int] = {}  # By limit, the waiters served since the last promotion.
 
@@ -69,10 +69,10 @@ class LimitKeeper:
         """Propose the catalog's rules at once, so that they precede the calls that arrive after the change."""
         self.close()
         self._propose_rules()
-        self._start_looking()
+        self._start_scan()
 
     def close(self) -> None:
-        for handle in (self._looking, self._upgrade_poll):
+        for handle in (self._scan, self._upgrade_poll):
             if handle is not None:
                 handle.cancel()
 
@@ -86,24 +86,24 @@ class LimitKeeper:
             return
         self._proposed_version = rules.version
         try:
-            self._processor.submit(UpdateLimitRules(rules), self._start_looking)
+            self._processor.submit(UpdateLimitRules(rules), self._start_scan)
         except NotLeader:
             return  # The next leader proposes the rules when it starts.
 
-    def _start_looking(self) -> None:
-        if self._looking is not None:
-            self._looking.cancel()
-        self._looking = asyncio.get_running_loop().call_soon(self._look, b"")
+    def _start_scan(self) -> None:
+        if self._scan is not None:
+            self._scan.cancel()
+        self._scan = asyncio.get_running_loop().call_soon(self._scan_page, b"")
 
     def served(self, action: LimitServed) -> None:
         limit, count = action.limit, self._served.pop(action.limit, 0) + action.count
         if count >= LOW_PRIORITY_INTERVAL:
-            self._prefer_less_urgent(limit, count // LOW_PRIORITY_INTERVAL)
+            self._promote(limit, count // LOW_PRIORITY_INTERVAL)
         if len(self._served) >= LIMITS_MAX:
             self._served.clear()
         self._served[limit] = count % LOW_PRIORITY_INTERVAL
 
-    def _prefer_less_urgent(self, limit: bytes, count: int) -> None:
+    def _promote(self, limit: bytes, count: int) -> None:
         """Promote up to ``count`` waiters of the lower priority whose first waiter has waited longest."""
         firsts: list[tuple[int, int]] = []  # For each priority, since when its first waiter has waited.
         priority = PRIORITY_FIRST
@@ -119,7 +119,7 @@ class LimitKeeper:
         for place, waiter in list(self._storage.scan(t.LIMIT_QUEUE, limit, bytes((priority,)), count)):
             if place[0] == priority:
                 to, key = (
-                    (firsts[0][1], LESS_URGENT) if waiter.counts and state.limit.has_rate else (PRIORITY_RESUMED, "")
+                    (firsts[0][1], PROMOTED_KEY) if waiter.counts and state.limit.has_rate else (PRIORITY_RESUMED, "")
                 )
                 again = TakeLimit(limit, waiter.id, use, to, key, waiter.counts, waiter.step)
                 try:
@@ -127,17 +127,17 @@ class LimitKeeper:
                 except NotLeader:
                     return
 
-    def _look(self, start: bytes) -> None:
-        self._looking = None
+    def _scan_page(self, start: bytes) -> None:
+        self._scan = None
         if not self._processor.is_leading:
             return
         self._book = read_rules(self._storage, self._book)
-        rows = list(self._storage.scan(t.LIMITS, b"", start, LOOKED_AT_ONCE))
+        rows = list(self._storage.scan(t.LIMITS, b"", start, LIMITS_PER_PAGE))
         for limit, state in rows:
             if (change := self._change(limit, state)) is not None:
                 self._processor.submit(change)
-        if len(rows) == LOOKED_AT_ONCE:
-            self._looking = asyncio.get_running_loop().call_soon(self._look, rows[-1][0] + b"\x00")
+        if len(rows) == LIMITS_PER_PAGE:
+            self._scan = asyncio.get_running_loop().call_soon(self._scan_page, rows[-1][0] + b"\x00")
 
     def _change(self, limit: bytes, state: LimitState) -> ChangeLimit | None:
         """Return the command that brings a limit's row up to date, or None if it is up to date."""

@@ -41,7 +41,7 @@ RUNS_AT_ONCE = 50
 """Most runs started by one command. A catch-up may cover a year, so it proceeds in batches."""
 BACKLOG_POLL_MS = 5_000
 """How long a catch-up pauses when the schedule's list of waiting runs is full."""
-LOOK_AGAIN_MS = 60_000
+REPLAN_MS = 60_000
 """The retry delay for a schedule that can't be planned, for example in a time zone that only other nodes know."""
 
 
@@ -53,13 +53,13 @@ def call_of(catalog: Catalog, spec: ScheduleSpec) -> ResolvedCall:
     return catalog.within_limits(call, pb.InputCommandMessage.FromString(spec.input).value.content)
 
 
-class Calendar:
+class SchedulePlanner:
     def __init__(self, storage: Storage, clock_ms: Callable[[], int], catalog: Callable[[], Catalog]) -> None:
         self._storage = storage
         self._clock_ms = clock_ms
         self._catalog = catalog
 
-    def look(self, woke_ms: int, schedule_id: bytes) -> ScheduleFired | None:
+    def plan(self, fired_ms: int, schedule_id: bytes) -> ScheduleFired | None:
         """Return the command for a schedule whose timer has fired, or None if the schedule was deleted."""
         row = self._storage.get(t.SCHEDULES, b"", schedule_id)
         if row is None:
@@ -70,7 +70,7 @@ class Calendar:
         except FlowRefused as error:  # Runs continue under the limits that they had, but never without any.
             problem = error.message
             if row.call is None:
-                return _postponed(row, woke_ms, now, problem)
+                return _postponed(row, fired_ms, now, problem)
         except CatalogError:
             pass  # The run reports the missing handler, and waits for it.
         try:
@@ -78,14 +78,14 @@ class Calendar:
         except Exception as error:
             if not isinstance(error, BadRecurrence):
                 logger.exception("schedule %s can't be planned", row.spec.name)
-            return _postponed(row, woke_ms, now, str(error))
+            return _postponed(row, fired_ms, now, str(error))
         wake_ms = found.next_ms and found.next_ms + delay_of(row)
         if _overflows(row, found):  # The due times are not recorded; the next plan computes them again.
             found, wake_ms = Due((), False, row.done_ms, found.due[0], None), now + BACKLOG_POLL_MS
         return ScheduleFired(
             row.id,
             row.version,
-            woke_ms,
+            fired_ms,
             found.due,
             found.queued,
             found.done_ms,
@@ -97,11 +97,9 @@ class Calendar:
         )
 
 
-def _postponed(row: Schedule, woke_ms: int, now_ms: int, problem: str) -> ScheduleFired:
+def _postponed(row: Schedule, fired_ms: int, now_ms: int, problem: str) -> ScheduleFired:
     """Return a command that starts nothing and leaves the due times to the next plan."""
-    return ScheduleFired(
-        row.id, row.version, woke_ms, (), False, row.done_ms, 0, now_ms + LOOK_AGAIN_MS, problem=problem
-    )
+    return ScheduleFired(row.id, row.version, fired_ms, (), False, row.done_ms, 0, now_ms + REPLAN_MS, problem=problem)
 
 
 class Due(NamedTuple):

@@ -21,7 +21,7 @@ FREEZE_SECONDS = 30.0
 """The longest time that an interrupted kill delays an invocation. Each wave of a kill renews the freeze."""
 
 
-class Freezer:
+class FrozenInvocations:
     def __init__(self) -> None:
         self._held: dict[bytes, list[Callable[[], None]]] = {}
         """The frozen invocations, each with the actions that are held back, in order."""

@@ -22,12 +22,12 @@ from holdfast_partition_processor.model.command import TimerFired
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.tables import TimerKind
 
-WOKEN_AT_ONCE = 256
+RETRIED_AT_ONCE = 256
 PAUSE_SECONDS = 0.01
 """The pause between two batches of retries, so that an app that has just started gets its work gradually."""
 
 
-class EndpointComebacks:
+class RetryOnReconnect:
     """Lives for one term of a partition's leader."""
 
     def __init__(
@@ -39,7 +39,7 @@ class EndpointComebacks:
         self._processor = processor
         self._catalog = catalog
         self._endpoints = endpoints
-        self._cut_off: dict[str, dict[bytes, None]] = {}  # Invocation ids by endpoint address, in order.
+        self._waiting: dict[str, dict[bytes, None]] = {}  # Invocation ids by endpoint address, in order.
         self._closed = False
 
     def add(self, row: Invocation) -> None:
@@ -48,45 +48,45 @@ class EndpointComebacks:
         if resolved is None or has_fixed_delay(row):
             return
         address = resolved.deployment.address
-        cut_off = self._cut_off.get(address)
-        if cut_off is not None:
-            cut_off[row.id] = None
+        waiting = self._waiting.get(address)
+        if waiting is not None:
+            waiting[row.id] = None
             return
-        self._cut_off[address] = {row.id: None}
-        self._endpoints.when_up(resolved.deployment, partial(self._back, address))
+        self._waiting[address] = {row.id: None}
+        self._endpoints.when_up(resolved.deployment, partial(self._on_reachable, address))
 
     def drop(self, invocation_id: bytes) -> None:
         """Forget an invocation that is not backing off any more."""
-        for cut_off in self._cut_off.values():
-            cut_off.pop(invocation_id, None)
+        for waiting in self._waiting.values():
+            waiting.pop(invocation_id, None)
 
     def waiting(self, address: str) -> int:
         """Return how many invocations will be retried when this endpoint is reachable."""
-        return len(self._cut_off.get(address, ()))
+        return len(self._waiting.get(address, ()))
 
     def close(self) -> None:
         self._closed = True
-        self._cut_off.clear()
+        self._waiting.clear()
 
-    def _back(self, address: str) -> None:
-        self._wake(self._cut_off.pop(address, {}))
+    def _on_reachable(self, address: str) -> None:
+        self._wake(self._waiting.pop(address, {}))
 
-    def _wake(self, cut_off: dict[bytes, None]) -> None:
+    def _wake(self, waiting: dict[bytes, None]) -> None:
         if self._closed:
             return
         now, later = self._processor.clock_ms(), asyncio.get_running_loop().call_later
-        for invocation_id in list(islice(cut_off, WOKEN_AT_ONCE)):
-            del cut_off[invocation_id]
+        for invocation_id in list(islice(waiting, RETRIED_AT_ONCE)):
+            del waiting[invocation_id]
             row = self._processor.invocation(invocation_id)
             if row is None or row.status is not Status.BACKING_OFF or has_fixed_delay(row):
                 continue
-            due = row.status_ms + self._own_pause_ms(row)
+            due = row.status_ms + self._own_back_off_ms(row)
             if due <= now:
                 self._fire(row)
             elif due < row.next_retry_ms:
                 later((due - now) / 1000, self._fire, row)
-        if cut_off:
-            later(PAUSE_SECONDS, self._wake, cut_off)
+        if waiting:
+            later(PAUSE_SECONDS, self._wake, waiting)
 
     def _fire(self, row: Invocation) -> None:
         """Fire the retry timer. The command has no effect unless the invocation is still in the same back-off."""
@@ -96,7 +96,7 @@ class EndpointComebacks:
             except NotLeader:
                 self.close()
 
-    def _own_pause_ms(self, row: Invocation) -> int:
+    def _own_back_off_ms(self, row: Invocation) -> int:
         """Return the back-off for the invocation's failures without those that the outage caused."""
         failures, resolved = row.retry_count - row.unreached, self._resolve(row)
         return int(interval_ms(resolved.settings, failures - 1)) if failures > 0 and resolved is not None else 0

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 from typing import Any
 
 from holdfast_partition_processor.invoker.attempt import Phase
-from holdfast_partition_processor.invoker.attempt_queue import Line
-from holdfast_partition_processor.invoker.crowding import Crowding
+from holdfast_partition_processor.invoker.attempt_queue import FairQueue
+from holdfast_partition_processor.invoker.idle_preemption import IdlePreemption
 from holdfast_partition_processor.model.flow import Flow
 
 PLACES = 3
@@ -20,7 +20,7 @@ class Attempt(SimpleNamespace):
     def __init__(self, number: int, *, works: bool) -> None:
         super().__init__(
             invocation=SimpleNamespace(id=number.to_bytes(24, "big"), attempt=1),
-            phase=Phase.OPEN, half_closed=False, news=0, stored_bytes=0, submitted_bytes=0, has_open_step=works,
+            phase=Phase.OPEN, half_closed=False, activity=0, stored_bytes=0, submitted_bytes=0, has_open_step=works,
         )  # fmt: skip
 
 
@@ -35,8 +35,8 @@ def test_those_that_only_wait_are_asked_to_leave() -> None:
     def later(_: float, look: Any) -> Any:
         looks.append(look)
 
-    crowding = Crowding(attempts, lambda: IN_LINE, lambda: True, asked.append, later)
-    crowding.grew()
+    crowding = IdlePreemption(attempts, lambda: IN_LINE, lambda: True, asked.append, later)
+    crowding.on_queued()
     looks.pop()()
     assert asked == [], "they may have just come"
     looks.pop()()
@@ -44,7 +44,7 @@ def test_those_that_only_wait_are_asked_to_leave() -> None:
 
 
 def test_the_line_of_a_service_is_ordered_like_the_queue_of_a_limit() -> None:
-    line = Line()
+    line = FairQueue()
     for key, priority in [("low", 4), *[("big", 3)] * 12, ("small", 3), ("urgent", 2)]:
         invocation = SimpleNamespace(target=SimpleNamespace(service="worker"), flow=Flow((), priority, key))
         line.add(SimpleNamespace(invocation=invocation))

@@ -12,11 +12,11 @@ from collections.abc import Callable, Mapping
 from holdfast_log.runtime.scheduler import Timer
 from holdfast_partition_processor.invoker.attempt import Attempt, Phase
 
-LOOK_SECONDS = 0.05
+POLL_INTERVAL_SECONDS = 0.05
 """An attempt without activity between two polls counts as idle."""
 
 
-class Crowding:
+class IdlePreemption:
     """Polls the attempts that hold a slot while others are queued.
 
     ``is_full`` returns whether the queue is caused by a lack of slots, rather than by the log.
@@ -24,53 +24,53 @@ class Crowding:
 
     def __init__(
         self,
-        placed: Mapping[bytes, Attempt],
-        in_line: Callable[[], int],
+        active: Mapping[bytes, Attempt],
+        queued: Callable[[], int],
         is_full: Callable[[], bool],
-        ask_to_leave: Callable[[Attempt], None],
+        half_close: Callable[[Attempt], None],
         later: Callable[[float, Callable[[], None]], Timer],
     ) -> None:
-        self._placed = placed
-        self._in_line = in_line
+        self._active = active
+        self._queued = queued
         self._is_full = is_full
-        self._ask_to_leave = ask_to_leave
+        self._half_close = half_close
         self._later = later
         self._timer: Timer | None = None
         # Attempt number, activity and stored bytes at the last poll.
         self._seen: dict[bytes, tuple[int, int, int]] = {}
 
-    def grew(self) -> None:
+    def on_queued(self) -> None:
         """Start polling, because an attempt was queued."""
         if self._timer is None:
-            self._timer = self._later(LOOK_SECONDS, self._look)
+            self._timer = self._later(POLL_INTERVAL_SECONDS, self._poll)
 
     def close(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         self._timer = None
-        in_line = self._in_line()
-        if not in_line:
+        queued = self._queued()
+        if not queued:
             self._seen = {}
             return
-        self.grew()
+        self.on_queued()
         if self._is_full():
-            self._make_room(in_line)
+            self._preempt(queued)
 
-    def _make_room(self, wanted: int) -> None:
+    def _preempt(self, wanted: int) -> None:
         seen, self._seen = self._seen, {}
-        for attempt in list(self._placed.values()):
-            if wanted and _may_wait(attempt):
-                state = (attempt.invocation.attempt, attempt.news, attempt.stored_bytes)
+        for attempt in list(self._active.values()):
+            if wanted and _may_be_idle(attempt):
+                state = (attempt.invocation.attempt, attempt.activity, attempt.stored_bytes)
                 if seen.get(attempt.invocation.id) == state:
-                    self._ask_to_leave(attempt)
+                    self._half_close(attempt)
                     wanted -= 1
                 else:
                     self._seen[attempt.invocation.id] = state
 
 
-def _may_wait(attempt: Attempt) -> bool:
+def _may_be_idle(attempt: Attempt) -> bool:
     """Return whether the attempt is open, all its frames are stored, and none of its steps runs."""
     return (
         attempt.phase is Phase.OPEN

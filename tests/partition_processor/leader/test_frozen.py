@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 
-from holdfast_partition_processor.leader import freezer as module
-from holdfast_partition_processor.leader.freezer import Freezer
+from holdfast_partition_processor.leader import frozen as module
+from holdfast_partition_processor.leader.frozen import FrozenInvocations
 
 
 async def test_held_actions_run_in_order_when_the_freeze_expires(monkeypatch):
     monkeypatch.setattr(module, "FREEZE_SECONDS", 0.01)
-    freezer, done = Freezer(), asyncio.Queue()
+    freezer, done = FrozenInvocations(), asyncio.Queue()
     freezer.freeze([b"a"])
     freezer.freeze([b"b"])
     for invocation_id, action in (b"a", "start"), (b"b", "other"), (b"a", "result"), (b"c", "not frozen"):
@@ -20,7 +20,7 @@ async def test_held_actions_run_in_order_when_the_freeze_expires(monkeypatch):
 
 
 async def test_the_actions_of_a_killed_invocation_do_not_reach_a_later_one_with_its_id():
-    freezer, done = Freezer(), []
+    freezer, done = FrozenInvocations(), []
     freezer.freeze([b"a"])
     freezer.run(b"a", done.append, "start of the killed one")
     freezer.discard(b"a")

@@ -8,10 +8,10 @@ import pytest
 from msgspec.structs import replace
 
 from holdfast_partition_processor.catalog.catalog import Catalog, FlowRefused
-from holdfast_partition_processor.leader.calendar import (
-    LOOK_AGAIN_MS,
+from holdfast_partition_processor.leader.schedule_planner import (
+    REPLAN_MS,
     RUNS_AT_ONCE,
-    Calendar,
+    SchedulePlanner,
     find_due,
 )
 from holdfast_partition_processor.model import tables as t
@@ -86,11 +86,11 @@ def test_a_schedule_that_can_not_be_planned_says_so_and_is_looked_at_again(monke
     """And raises nothing: whoever fires timers fires those of sleeps and retries, too."""
     storage, row = MemoryStorage(), hourly()
     storage.put(t.SCHEDULES, b"", row.id, row)
-    calendar = Calendar(storage, lambda: BEGAN + HOUR, lambda: Catalog.of(()))
-    monkeypatch.setattr("holdfast_partition_processor.leader.calendar.find_due", lambda *_: 1 // 0)
-    woke = calendar.look(BEGAN, row.id)
+    calendar = SchedulePlanner(storage, lambda: BEGAN + HOUR, lambda: Catalog.of(()))
+    monkeypatch.setattr("holdfast_partition_processor.leader.schedule_planner.find_due", lambda *_: 1 // 0)
+    woke = calendar.plan(BEGAN, row.id)
     assert woke is not None
-    assert (woke.due, woke.done_ms, woke.wake_ms) == ((), row.done_ms, BEGAN + HOUR + LOOK_AGAIN_MS)
+    assert (woke.due, woke.done_ms, woke.wake_ms) == ((), row.done_ms, BEGAN + HOUR + REPLAN_MS)
     assert "zero" in woke.problem
 
 
@@ -98,9 +98,9 @@ def test_a_time_zone_that_only_this_node_does_not_know_ends_nothing() -> None:
     storage, row = MemoryStorage(), hourly()
     row = replace(row, spec=replace(row.spec, every_ms=0, cron="0 7 * * *", time_zone="Mars/Olympus"))
     storage.put(t.SCHEDULES, b"", row.id, row)
-    woke = Calendar(storage, lambda: BEGAN + HOUR, lambda: Catalog.of(())).look(BEGAN, row.id)
+    woke = SchedulePlanner(storage, lambda: BEGAN + HOUR, lambda: Catalog.of(())).plan(BEGAN, row.id)
     assert woke is not None
-    assert (woke.done_ms, woke.wake_ms) == (row.done_ms, BEGAN + HOUR + LOOK_AGAIN_MS)
+    assert (woke.done_ms, woke.wake_ms) == (row.done_ms, BEGAN + HOUR + REPLAN_MS)
     assert "Mars/Olympus" in woke.problem
 
 
@@ -117,9 +117,9 @@ def test_a_run_whose_limits_refuse_its_input_never_starts_without_limits(monkeyp
     def refuse(*_: object) -> None:
         raise FlowRefused("no value for {input.tenant}")
 
-    monkeypatch.setattr("holdfast_partition_processor.leader.calendar.call_of", refuse)
+    monkeypatch.setattr("holdfast_partition_processor.leader.schedule_planner.call_of", refuse)
     storage, new = MemoryStorage(), hourly()
     for row, due in ((new, ()), (replace(new, call=ResolvedCall(new.spec.target)), (BEGAN + HOUR,))):
         storage.put(t.SCHEDULES, b"", row.id, row)
-        woke = Calendar(storage, lambda: BEGAN + HOUR, lambda: Catalog.of(())).look(BEGAN, row.id)
+        woke = SchedulePlanner(storage, lambda: BEGAN + HOUR, lambda: Catalog.of(())).plan(BEGAN, row.id)
         assert (woke.due, woke.problem) == (due, "no value for {input.tenant}")

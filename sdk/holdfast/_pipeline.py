@@ -11,7 +11,8 @@ from collections import deque
 from collections.abc import Callable
 from typing import Protocol
 
-from holdfast._handler.attempt import Attempt, Surroundings
+from holdfast._handler.attempt import Attempt
+from holdfast._handler.environment import AttemptEnvironment
 from holdfast._handler.state import StateSnapshot
 
 DECLINED = 409
@@ -38,11 +39,11 @@ class Link:
 class Pipelines:
     """The pipelines of one session."""
 
-    def __init__(self, surroundings: Surroundings, on_started: Callable[[], object]) -> None:
+    def __init__(self, environment: AttemptEnvironment, on_started: Callable[[], object]) -> None:
         self.ready: deque[tuple[Attempt, StateSnapshot]] = deque()
         """Attempts whose predecessor has ended, with its state. They wait for `start_ready`."""
-        self._loop = surroundings.loop
-        self._slices = surroundings.slices
+        self._loop = environment.loop
+        self._slices = environment.slices
         self._on_started = on_started
         self._last_id = 0
         self._last = Link()

@@ -33,8 +33,8 @@ from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, ParamSpec, Self, cast, overload
 
-from holdfast._handler.failure import final_cause
-from holdfast._handler.steps import BEGUN
+from holdfast._handler.diagnostics.failure import final_cause
+from holdfast._handler.steps.executor import STARTED_STEPS
 from holdfast._handler.threads import describe
 from holdfast.context import Context, Future
 from holdfast.errors import Cancelled, TerminalError
@@ -68,19 +68,19 @@ class Saga:
         self._registered.append((name, partial(start, action, *args, **kwargs)))
 
     def _enter(self) -> None:
-        self._outer_steps = BEGUN.get()
-        BEGUN.set(self._started_steps)
+        self._outer_steps = STARTED_STEPS.get()
+        STARTED_STEPS.set(self._started_steps)
 
     def _exit(self, error: BaseException | None) -> Future[None] | None:
         """Leave the block. Return a future for the steps that must end before the compensations run, if any."""
-        BEGUN.set(self._outer_steps)
+        STARTED_STEPS.set(self._outer_steps)
         if self._outer_steps is not None:
             self._outer_steps += self._started_steps
         if error is None or not _is_final(error):
             self._registered.clear()
         if not self._registered or not self._started_steps:
             return None
-        return cast("HandlerContext", self._ctx).end_of(self._started_steps)
+        return cast("HandlerContext", self._ctx).abandon_steps(self._started_steps)
 
     def _record_outcome(self, problem: TerminalError | None) -> None:
         """Record the outcome of the last registered compensation. If a second cancellation interrupted it, it stays

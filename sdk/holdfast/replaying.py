@@ -19,12 +19,13 @@ from typing import Any, Literal
 
 from google.protobuf.message import Message
 
-from holdfast._handler.attempt import Attempt, Surroundings
-from holdfast._handler.journal import Journal, SignalWaiter, Waiter
-from holdfast._handler.location import caller
-from holdfast._handler.mismatch import describe
+from holdfast._handler.attempt import Attempt
+from holdfast._handler.diagnostics.location import caller
+from holdfast._handler.environment import AttemptEnvironment
+from holdfast._handler.journal.journal import Journal, SignalWaiter, Waiter
+from holdfast._handler.journal.mismatch import describe
 from holdfast._handler.registration import ServiceBase
-from holdfast._handler.steps import Step, StepDone, StepExecutor
+from holdfast._handler.steps.executor import Step, StepDone, StepExecutor
 from holdfast._handler.threads import WorkerThreads
 from holdfast.codec import MARK, Codec, CodecFailed
 from holdfast.discovery import check_services, handlers_of
@@ -142,7 +143,7 @@ class _Replay:
         loop = asyncio.get_running_loop()
         self._outcome = loop.create_future()
         threads = WorkerThreads(loop, "holdfast-handler", 1)
-        surroundings = Surroundings(
+        environment = AttemptEnvironment(
             loop,
             _NoSteps(loop, threads, self._would_run),
             threads,
@@ -153,7 +154,7 @@ class _Replay:
         logger = logging.getLogger("holdfast")
         disabled, logger.disabled = logger.disabled, True  # Its messages about attempts and nodes would mislead.
         try:
-            loop.call_soon(self._start_attempt, surroundings)
+            loop.call_soon(self._start_attempt, environment)
             end, message = await self._outcome
         finally:
             if self._attempt is not None:
@@ -169,7 +170,7 @@ class _Replay:
         self._journal = _TracedJournal(invocation_id, command_bytes_max)
         return self._journal
 
-    def _start_attempt(self, surroundings: Surroundings) -> None:
+    def _start_attempt(self, environment: AttemptEnvironment) -> None:
         """Feed the recording to a new attempt. This runs as a callback, because a handler must not run in a task."""
         invocation, entries = self._recording.invocation, self._recording.journal
         opening = ep.Open(
@@ -195,7 +196,7 @@ class _Replay:
         try:
             if self._codec is None and any(MARK in entry.raw for entry in entries):
                 raise CodecFailed(_NO_CODEC)
-            self._attempt = attempt = Attempt(self._definition, opening, self, surroundings)
+            self._attempt = attempt = Attempt(self._definition, opening, self, environment)
             attempt.receive(MessageType.START, start.SerializeToString())
             if dropped := next(filter(_lacks_its_value, entries), None):
                 what = f"entry {dropped.index} read a large state value, which is not retained after completion"

@@ -8,9 +8,9 @@ import logging
 from collections.abc import Iterable
 from typing import Any
 
-from holdfast._handler.attempt import Surroundings
+from holdfast._handler.environment import AttemptEnvironment
 from holdfast._handler.registration import ServiceBase
-from holdfast._handler.steps import StepExecutor
+from holdfast._handler.steps.executor import StepExecutor
 from holdfast._handler.threads import WorkerThreads
 from holdfast._session import Session
 from holdfast.handler import Handler
@@ -147,7 +147,7 @@ class Bench:
         self.threads = WorkerThreads(loop, "bench", 4)
         self.steps = StepExecutor(loop, self.threads)
         handlers = {(s.name, h.name): h for s in services for h in s.handlers.values()}
-        self.app = Session(handlers, Surroundings(loop, self.steps, self.threads, **around), "app")
+        self.app = Session(handlers, AttemptEnvironment(loop, self.steps, self.threads, **around), "app")
         self.node = NodeSession(Limits(log_level=logging.INFO), "node")
         self.calls = 0
 

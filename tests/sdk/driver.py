@@ -15,9 +15,10 @@ from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 from typing import Any, ParamSpec, TypeVar
 
-from holdfast._handler.attempt import Attempt, Surroundings
+from holdfast._handler.attempt import Attempt
+from holdfast._handler.environment import AttemptEnvironment
 from holdfast._handler.registration import ServiceBase
-from holdfast._handler.steps import StepExecutor
+from holdfast._handler.steps.executor import StepExecutor
 from holdfast._handler.threads import WorkerThreads
 from holdfast._values.wire import from_failure, to_failure
 from holdfast.errors import TerminalError
@@ -105,7 +106,7 @@ class Driver:
         retries: int = 0,
         eager_state: Collection[bytes] | None = None,
         handler_threads: int = 8,
-        leaves_at_once: bool = True,
+        suspends_eagerly: bool = True,
     ) -> None:
         self.handlers = {(s.name, h.name): h for s in services for h in s.handlers.values()}
         self.replay = replay
@@ -124,12 +125,12 @@ class Driver:
         self.handler_threads = WorkerThreads(self._loop, "driver-handler", handler_threads)
         steps = StepExecutor(self._loop, self._threads)
         steps.now_ms = lambda: self.now_ms  # the elapsed time of retries must not mix real and virtual milliseconds
-        self._surroundings = Surroundings(
+        self._environment = AttemptEnvironment(
             self._loop,
             steps,
             self.handler_threads,
             lambda: self.now_ms,
-            leaves_at_once=leaves_at_once,
+            suspends_eagerly=suspends_eagerly,
         )
 
     # ---------------------------------------------------------------- for tests
@@ -200,7 +201,7 @@ class Driver:
             retry_count_since_last_stored_entry=record.failures,
             duration_since_last_stored_entry=self.now_ms - record.failed_at_ms if record.failures else 0,
         )
-        stream.attempt = attempt = Attempt(definition, opening, stream, self._surroundings)
+        stream.attempt = attempt = Attempt(definition, opening, stream, self._environment)
         attempt.receive(M.START, start.SerializeToString())
         for code, body in journal:
             attempt.receive(code, body)

@@ -183,7 +183,7 @@ async def test_child_forked_in_a_step_exits_instead_of_serving(make_driver: Make
 async def test_exhausted_thread_pool_logs_the_functions_that_hold_it(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(threads, "FULL_SECONDS", 0.05)
+    monkeypatch.setattr(threads, "STARVATION_WARNING_SECONDS", 0.05)
     go = Event()
 
     def hang() -> None:
@@ -615,16 +615,16 @@ async def test_node_clock_does_not_depend_on_the_apps_wall_clock() -> None:
     behind_ms, node_ms, passed_ms = 3_600_000, 1_700_000_000_000, 0
     clock = NodeClock(lambda: node_ms - behind_ms, lambda: 5_000 + passed_ms)
     assert clock.now_ms() == node_ms - behind_ms, "a node of an older release does not send its time"
-    clock.heard(node_ms)
+    clock.observe(node_ms)
     passed_ms, behind_ms = 800, 0
     assert clock.now_ms() == node_ms + 800
-    clock.heard(node_ms + 300)  # The message was delayed by half a second.
+    clock.observe(node_ms + 300)  # The message was delayed by half a second.
     assert clock.now_ms() == node_ms + 800
     passed_ms = 5_000
-    clock.heard(node_ms + 900)  # A handler blocked the process for four seconds.
+    clock.observe(node_ms + 900)  # A handler blocked the process for four seconds.
     assert clock.now_ms() == node_ms + 5_000
     passed_ms = 20_000
-    clock.heard(node_ms - 50_000)  # The node's clock was set back.
+    clock.observe(node_ms - 50_000)  # The node's clock was set back.
     assert clock.now_ms() == node_ms - 50_000
 
 

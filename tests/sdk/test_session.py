@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 import pytest
 
 from holdfast import Context, ObjectContext, Service, VirtualObject
-from holdfast._handler.attempt import Surroundings
-from holdfast._handler.steps import StepExecutor
+from holdfast._handler.environment import AttemptEnvironment
+from holdfast._handler.steps.executor import StepExecutor
 from holdfast._handler.threads import WorkerThreads
 from holdfast._session import Session
 from holdfast_proto import endpoint_pb2 as ep
@@ -103,7 +103,7 @@ class Pair:
         loop = asyncio.get_running_loop()
         self.limits = limits
         self.threads = WorkerThreads(loop, "pair", 4)
-        around = Surroundings(loop, StepExecutor(loop, self.threads), self.threads)
+        around = AttemptEnvironment(loop, StepExecutor(loop, self.threads), self.threads)
         handlers = {(s.name, h.name): h for s in (echo, box) for h in s.handlers.values()}
         self.sdk = Session(handlers, around, "sdk")
         self.node = NodeSession(limits, "node")

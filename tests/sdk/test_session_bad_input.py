@@ -12,8 +12,8 @@ import grpc.aio
 import pytest
 
 from holdfast import Context, Endpoint, Service
-from holdfast._handler.attempt import Surroundings
-from holdfast._handler.steps import StepExecutor
+from holdfast._handler.environment import AttemptEnvironment
+from holdfast._handler.steps.executor import StepExecutor
 from holdfast._handler.threads import WorkerThreads
 from holdfast._session import Session
 from holdfast_proto import endpoint_pb2 as ep
@@ -88,7 +88,7 @@ def threads() -> Iterator[list[WorkerThreads]]:
 def make_session(threads: list[WorkerThreads]) -> Session:
     loop = asyncio.get_running_loop()
     threads.append(WorkerThreads(loop, "bad", 2))
-    around = Surroundings(loop, StepExecutor(loop, threads[-1]), threads[-1])
+    around = AttemptEnvironment(loop, StepExecutor(loop, threads[-1]), threads[-1])
     handlers = {("greeter", handler.name): handler for handler in greeter.handlers.values()}
     return Session(handlers, around, "sdk")
 

@@ -26,7 +26,7 @@ from holdfast_cluster.routing.messages import Administer, Administered, Answer, 
 from holdfast_cluster.routing.router import Router
 from holdfast_log.node.log_node import LogNode
 from holdfast_partition_processor.catalog.catalog import Catalog
-from holdfast_partition_processor.endpoints.endpoint_watch import EndpointWatch
+from holdfast_partition_processor.endpoints.watch import EndpointWatch
 from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.leader.stalled import StalledInvocations

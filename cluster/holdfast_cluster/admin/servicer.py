@@ -66,7 +66,7 @@ from holdfast_cluster.routing.local_leader import STREAM_PAGE_BYTES
 from holdfast_cluster.security.permissions import Permission
 from holdfast_log.types import LogError
 from holdfast_partition_processor.catalog.registration import Registration, RegistrationOutcome
-from holdfast_partition_processor.endpoints.http_uri import is_http
+from holdfast_partition_processor.endpoints.http.uri import is_http
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
 from holdfast_partition_processor.machine.invocation.queries import read_stream

@@ -51,7 +51,7 @@ from holdfast_log.runtime.latency import LatencyCounts
 from holdfast_log.types import LogError, LogFull, NotLeader
 from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError, ResolvedHandler, UnknownService
 from holdfast_partition_processor.catalog.flow_rules import CALL_HEADERS, CallFlowOptions, headers_of
-from holdfast_partition_processor.endpoints.http_uri import is_http
+from holdfast_partition_processor.endpoints.http.uri import is_http
 from holdfast_partition_processor.leader.ordered_sender import Courier
 from holdfast_partition_processor.model.command import (
     Cancel,

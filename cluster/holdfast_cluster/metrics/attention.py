@@ -17,7 +17,7 @@ from typing import Protocol
 
 from holdfast_cluster.metrics.problem_messages import BY_OPERATOR, describe_trouble, remedy, resolved_message
 from holdfast_partition_processor.catalog.catalog import Catalog
-from holdfast_partition_processor.endpoints.endpoint_watch import EndpointWatch
+from holdfast_partition_processor.endpoints.watch import EndpointWatch
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.leader.schedule_watch import Condition
 from holdfast_partition_processor.leader.stalled import HandlerStalls, StalledInvocations

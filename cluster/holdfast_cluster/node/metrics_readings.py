@@ -23,8 +23,8 @@ from holdfast_log.node.replica import Replica
 from holdfast_log.runtime.latency import LatencyCounts
 from holdfast_log.types import public_log_group
 from holdfast_partition_processor.catalog.catalog import Catalog
-from holdfast_partition_processor.endpoints.endpoint_sessions import EndpointSessions
-from holdfast_partition_processor.endpoints.endpoint_watch import EndpointWatch
+from holdfast_partition_processor.endpoints.grpc.sessions import EndpointSessions
+from holdfast_partition_processor.endpoints.watch import EndpointWatch
 from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.leader.stalled import StalledInvocations

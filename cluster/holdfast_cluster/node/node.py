@@ -64,10 +64,10 @@ from holdfast_cluster.ui.pages import Pages
 from holdfast_log.node.log_node import LogNode
 from holdfast_partition_processor.catalog.catalog import Catalog, Settings
 from holdfast_partition_processor.endpoints.discovery import discover
-from holdfast_partition_processor.endpoints.endpoint_session import SessionOptions
-from holdfast_partition_processor.endpoints.endpoint_sessions import EndpointSessions
-from holdfast_partition_processor.endpoints.endpoint_watch import EndpointWatch
-from holdfast_partition_processor.endpoints.http_endpoints import HttpEndpoints, Surroundings
+from holdfast_partition_processor.endpoints.grpc.session import SessionOptions
+from holdfast_partition_processor.endpoints.grpc.sessions import EndpointSessions
+from holdfast_partition_processor.endpoints.http.endpoints import HttpEndpoints, HttpEnvironment
+from holdfast_partition_processor.endpoints.watch import EndpointWatch
 from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.invoker.options import InvokerOptions
 from holdfast_partition_processor.leader.clock import SteadyClock
@@ -130,7 +130,7 @@ class Node:
         self.traces: Exporter | None
         self.traces, tracing = open_traces(os.environ, self.name, self.cluster)
         self.http_endpoints = HttpEndpoints(
-            Surroundings(
+            HttpEnvironment(
                 cluster=self.cluster,
                 identity=self.security.identity,
                 tls=tls,

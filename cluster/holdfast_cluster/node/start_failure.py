@@ -9,7 +9,7 @@ import socket
 from holdfast_cluster.config.config import Config
 from holdfast_cluster.security.tokens import TokensError
 from holdfast_log.runtime.tls import TlsError
-from holdfast_partition_processor.endpoints.request_identity import IdentityError
+from holdfast_partition_processor.endpoints.http.request_identity import IdentityError
 from holdfast_proto.text import format_address
 
 

@@ -14,8 +14,8 @@ from holdfast_cluster.rest.services import Note, ServiceDocument, service_docume
 from holdfast_cluster.routing.admin_error import AdminError, InvalidRequest, NotFound, Refused, WrongShape
 from holdfast_cluster.sql.rows import time_text
 from holdfast_partition_processor.endpoints.discovery import DiscoveryError
-from holdfast_partition_processor.endpoints.http_discovery import check_headers
-from holdfast_partition_processor.endpoints.http_uri import as_uri
+from holdfast_partition_processor.endpoints.http.discovery import check_headers
+from holdfast_partition_processor.endpoints.http.uri import as_uri
 from holdfast_proto import admin_pb2 as pb
 
 ROUTES = Routes()

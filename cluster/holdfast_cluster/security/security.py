@@ -13,7 +13,7 @@ from holdfast_cluster.config.config import Config
 from holdfast_cluster.config.rules import unprotected
 from holdfast_cluster.security.tokens import Tokens
 from holdfast_log.runtime.tls import Tls, TlsFiles
-from holdfast_partition_processor.endpoints.request_identity import RequestIdentity
+from holdfast_partition_processor.endpoints.http.request_identity import RequestIdentity
 
 logger = logging.getLogger(__name__)
 

@@ -18,7 +18,7 @@ from google.protobuf.message import DecodeError
 
 from holdfast_cluster.admin.invocations.journal_view import type_name
 from holdfast_partition_processor.catalog.catalog import Catalog
-from holdfast_partition_processor.endpoints.http_stream import REFUSED
+from holdfast_partition_processor.endpoints.http.stream import REFUSED
 from holdfast_partition_processor.machine.journal.notification import is_completion, name_of_signal
 from holdfast_partition_processor.model.command import Failure, HandlerType, ServiceType
 from holdfast_partition_processor.model.ids import idempotent_id, workflow_id

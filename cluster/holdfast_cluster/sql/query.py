@@ -36,7 +36,7 @@ from holdfast_cluster.sql.rows import ROWS, Part, id_text, signed, time_text
 from holdfast_log.types import LogError, NotLeader
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.catalog.flow_rules import format_rate
-from holdfast_partition_processor.endpoints.http_uri import as_uri
+from holdfast_partition_processor.endpoints.http.uri import as_uri
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.leader.recent import END_OF_TIME_MS, Creation
 from holdfast_partition_processor.model.flow import SCOPE

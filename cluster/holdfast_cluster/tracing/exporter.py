@@ -29,7 +29,7 @@ from google.protobuf.message import DecodeError
 from msgspec.structs import replace
 
 from holdfast_cluster.tracing.otel import TracingOptions
-from holdfast_partition_processor.endpoints.retry_after import retry_after_ms
+from holdfast_partition_processor.endpoints.http.retry_after import retry_after_ms
 from holdfast_partition_processor.model.trace import Attributes, Span
 from holdfast_proto import otlp_pb2 as pb
 from holdfast_proto.text import one_line

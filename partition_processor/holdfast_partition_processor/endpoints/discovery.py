@@ -15,12 +15,12 @@ from holdfast_partition_processor.catalog.flow_rules import BadFlow, read_declar
 from holdfast_partition_processor.catalog.handler_options import OptionRefused, read_options
 from holdfast_partition_processor.catalog.registration import protocol_versions
 from holdfast_partition_processor.catalog.schedule_options import ScheduleRefused, read_schedule, schedule_message
-from holdfast_partition_processor.endpoints.endpoint_address import (
+from holdfast_partition_processor.endpoints.address import (
     MakeTls,
     MalformedAddress,
     connect,
-    whole_place,
-    why_not,
+    describe_os_error,
+    parse_address,
 )
 from holdfast_partition_processor.model.command import (
     Handler,
@@ -102,38 +102,38 @@ async def discover(
     `DiscoverRequest`. Raises DiscoveryError."""
     inputs = {spec.name: schedule_message(spec).input for service in registered for spec in service.schedules}
     try:
-        place = whole_place(address)
+        place = parse_address(address)
     except MalformedAddress as error:
         raise DiscoveryError(str(error)) from error
     target, protocol = place.name, None
     try:
         async with asyncio.timeout(timeout_s):
             protocol = await connect(place, tls)
-            question = ep.DiscoverRequest(schedule_inputs=inputs).SerializeToString()
-            answer = await unary_call(protocol, _DISCOVER_METHOD, place.known_as, question, place.secure)
+            request = ep.DiscoverRequest(schedule_inputs=inputs).SerializeToString()
+            response = await unary_call(protocol, _DISCOVER_METHOD, place.server_authority, request, place.secure)
     except (CallFailed, OSError) as error:
-        raise DiscoveryError(_words(target, error, timeout_s), UNREACHABLE) from error
+        raise DiscoveryError(_describe_failure(target, error, timeout_s), UNREACHABLE) from error
     finally:
         if protocol is not None:
             protocol.close()
-    if len(answer) > MANIFEST_BYTES_MAX:
-        raise DiscoveryError(f"the manifest of {target} has {len(answer)} bytes, the limit is {MANIFEST_BYTES_MAX}")
+    if len(response) > MANIFEST_BYTES_MAX:
+        raise DiscoveryError(f"the manifest of {target} has {len(response)} bytes, the limit is {MANIFEST_BYTES_MAX}")
     try:
-        return validate(ep.DiscoverResponse.FromString(answer))
+        return validate(ep.DiscoverResponse.FromString(response))
     except DecodeError as error:
         raise DiscoveryError(
-            f"{target} answered {len(answer)} bytes that are not a DiscoverResponse: {error}"
+            f"{target} answered {len(response)} bytes that are not a DiscoverResponse: {error}"
         ) from error
     except DiscoveryError as error:
         raise DiscoveryError(f"the manifest of {target} is refused: {error}") from error
 
 
-def _words(target: str, error: CallFailed | OSError, timeout_s: float) -> str:
+def _describe_failure(target: str, error: CallFailed | OSError, timeout_s: float) -> str:
     if isinstance(error, TimeoutError):
         return f"{target} did not answer within {timeout_s:g} s"
     others = "" if "/" in target else f" An app with one of Restate's SDKs is registered as http://{target}"
     if isinstance(error, OSError) or error.code is Code.UNAVAILABLE:
-        reason = error.details if isinstance(error, CallFailed) else why_not(error)
+        reason = error.details if isinstance(error, CallFailed) else describe_os_error(error)
         more = others if "does not speak HTTP/2" in reason else ""
         return f"{target} can't be reached: {reason}; is the endpoint running, and is that its gRPC port?{more}"
     if error.code is Code.UNIMPLEMENTED:
@@ -145,18 +145,18 @@ def _words(target: str, error: CallFailed | OSError, timeout_s: float) -> str:
     return f"{target} refused discovery: {error}"
 
 
-def validate(answer: ep.DiscoverResponse, http: HttpEndpoint | None = None) -> Manifest:
+def validate(response: ep.DiscoverResponse, http: HttpEndpoint | None = None) -> Manifest:
     """Raises DiscoveryError."""
-    low, high = answer.min_protocol_version, answer.max_protocol_version
+    low, high = response.min_protocol_version, response.max_protocol_version
     spoken = protocol_versions(http)
     if low > high or high < spoken[0] or low > spoken[-1]:
         own = " to ".join(map(str, sorted({spoken[0], spoken[-1]})))
         message = f"min_protocol_version {low} to max_protocol_version {high}: this node speaks {own}"
         raise DiscoveryError(message, PROTOCOL_VERSIONS)
-    _check_count("services", len(answer.services), SERVICES_MAX)
-    services = tuple(_service(service) for service in answer.services)
+    _check_count("services", len(response.services), SERVICES_MAX)
+    services = tuple(_service(service) for service in response.services)
     _check_unique("services", (service.name for service in services))
-    return Manifest(answer.sdk[:SDK_CHARACTERS_MAX], low, high, services, http)
+    return Manifest(response.sdk[:SDK_CHARACTERS_MAX], low, high, services, http)
 
 
 def _service(manifest: ep.ServiceManifest) -> Service:

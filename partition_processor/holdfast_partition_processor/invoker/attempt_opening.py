@@ -9,7 +9,7 @@ from typing import Protocol
 import msgspec
 
 from holdfast_partition_processor.catalog.catalog import Catalog, ResolvedHandler, Settings, UnknownDeployment
-from holdfast_partition_processor.endpoints.http_stream import HttpStream, trace_fields
+from holdfast_partition_processor.endpoints.http.stream import HttpStream, trace_fields
 from holdfast_partition_processor.invoker.attempt import Attempt
 from holdfast_partition_processor.invoker.attempt_trace import AttemptTrace
 from holdfast_partition_processor.invoker.protocol_versions import WITH_ACKS, WITHOUT_METADATA, without_metadata

@@ -14,7 +14,7 @@ from itertools import islice
 
 from holdfast_log.types import NotLeader
 from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError, ResolvedHandler
-from holdfast_partition_processor.endpoints.endpoint_watch import EndpointWatch
+from holdfast_partition_processor.endpoints.watch import EndpointWatch
 from holdfast_partition_processor.invoker.attempt_failure import has_fixed_delay, interval_ms
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model import tables as t

@@ -16,37 +16,39 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Callable, Sequence
-from contextvars import Context, copy_context
-from dataclasses import dataclass, field, replace
+from collections.abc import Sequence
 from enum import Enum, auto
-from threading import Lock, get_ident
+from threading import Lock
 from typing import Any, Protocol
 
-from holdfast._handler import commands
-from holdfast._handler.async_runner import AsyncRunner
-from holdfast._handler.attempt_steps import AttemptSteps, restore_failures
 from holdfast._handler.calls import Cancellation
-from holdfast._handler.clock import HandlerClock, NodeClock, monotonic_ms, wall_ms
+from holdfast._handler.clock import HandlerClock
 from holdfast._handler.context import HandlerContext
+from holdfast._handler.diagnostics.failure import (
+    describe_next_action,
+    error_message,
+    final_cause,
+    raised_at,
+    with_advice,
+)
 from holdfast._handler.emitter import Emitter
-from holdfast._handler.failure import FailureLog, advised, error_message, final_cause, raised_at, what_follows
+from holdfast._handler.environment import AttemptEnvironment
 from holdfast._handler.interception import Interception
 from holdfast._handler.invocation import Invocation
-from holdfast._handler.journal import BegunAnew, Journal, ProtocolError
-from holdfast._handler.loop import enter_handlers, leave_handlers
+from holdfast._handler.journal import commands
+from holdfast._handler.journal.journal import CheckpointTaken, ProtocolError
+from holdfast._handler.journal.signals import SignalIds, awaiting_frame
 from holdfast._handler.payloads import AttemptPayloads
-from holdfast._handler.runner import Outcome, Runner
-from holdfast._handler.signals import SignalIds, awaiting_frame
+from holdfast._handler.runners.async_runner import AsyncRunner
+from holdfast._handler.runners.loop import enter_handlers, exit_handlers
+from holdfast._handler.runners.runner import Outcome, Runner
+from holdfast._handler.runners.thread_runner import ThreadRunner
 from holdfast._handler.state import StateSnapshot
-from holdfast._handler.steps import Step, StepExecutor
-from holdfast._handler.telemetry import Telemetry
-from holdfast._handler.thread_runner import ThreadRunner
-from holdfast._handler.threads import WorkerThreads
-from holdfast._handler.time_slices import TimeSlices
+from holdfast._handler.steps.attempt_steps import AttemptSteps, restore_failures
+from holdfast._handler.steps.executor import Step
 from holdfast._sdk_logger import SdkLogger
 from holdfast._values import wire
-from holdfast.codec import Codec, CodecFailed
+from holdfast.codec import CodecFailed
 from holdfast.errors import Cancelled, InvalidValue, RetryableError, TerminalError
 from holdfast.handler import HandlerDefinition, HandlerType
 from holdfast.limit import for_nodes
@@ -71,18 +73,14 @@ _START, _INPUT, _OUTPUT = MessageType.START, MessageType.INPUT, MessageType.OUTP
 _EXCLUSIVE = HandlerType.EXCLUSIVE
 _STEP_ACK = MessageType.PROPOSE_RUN_COMPLETION_ACK
 KNOWN_ENTRIES_MAX = 10_000_000
-LEAVE_MS_MAX = 5_000
+SUSPEND_GRACE_MS = 5_000
 """So long after it was asked to leave an attempt may go on that never waits for anything but the node's own answers: to
 leave would cost more than to stay."""
-HOLD_SECONDS = 0.02
-"""A step that takes longer than one to two of these intervals is seen under way, by its command."""
-HOLD_TURNS = 4
-"""Of the event loop, which a step takes that waits for nothing: on a busy loop time alone does not tell."""
-_FIRST_ITEM = Lock()
+_EMITTER_LOCK = Lock()
 """Steps in several threads may begin to emit at the same time."""
 
 
-class Stream(Protocol):
+class AttemptSink(Protocol):
     """Where an attempt's frames go."""
 
     @property
@@ -97,88 +95,16 @@ class Stream(Protocol):
         ...
 
 
-class HeldCommands:
-    """The attempts whose commands wait for the result of a step. All go on together: a timer for each would cost as
-    much as what is saved."""
-
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._loop = loop
-        self._recent: dict[Attempt, None] = {}
-        self._older: dict[Attempt, None] = {}  # These go on when the current interval ends.
-        self._is_scheduled = False
-
-    def add(self, attempt: Attempt, is_traced: bool) -> None:
-        """A traced attempt waits for less than one interval, because a step's span starts with its command."""
-        (self._older if is_traced else self._recent)[attempt] = None
-        if not self._is_scheduled:
-            self._schedule()
-
-    def discard(self, attempt: Attempt) -> None:
-        self._recent.pop(attempt, None)
-        self._older.pop(attempt, None)
-
-    def _schedule(self) -> None:
-        self._is_scheduled = True
-        self._loop.call_later(HOLD_SECONDS, self._let_go, HOLD_TURNS)
-
-    def _let_go(self, turns: int) -> None:
-        if turns and self._older:
-            self._loop.call_soon(self._let_go, turns - 1)
-            return
-        expired, self._older, self._recent, self._is_scheduled = self._older, self._recent, {}, False
-        if self._older:
-            self._schedule()
-        for attempt in expired:
-            attempt.let_go()
-
-
-@dataclass(frozen=True, slots=True)
-class Surroundings:
-    """What attempts of one process share."""
-
-    loop: asyncio.AbstractEventLoop
-    steps: StepExecutor
-    handler_threads: WorkerThreads
-    wall_ms: Callable[[], int] = wall_ms
-    on_failure: Callable[[Invocation, BaseException, Step | None], None] = lambda invocation, error, step: None
-    """Is told what each attempt failed with that is to be tried again, and in which step, if it was one."""
-    codec: Codec | None = None
-    telemetry: Telemetry | None = None
-    journal: Callable[[str, int], Journal] = Journal
-    monotonic_ms: Callable[[], int] = monotonic_ms
-    leaves_at_once: bool = False
-    """Handlers that were asked to leave do so at each await, whatever it costs: for tests, where each is a replay."""
-    held: HeldCommands = field(init=False)
-    slices: TimeSlices = field(init=False)
-    failures: FailureLog = field(default_factory=FailureLog)
-    context: Context = field(default_factory=copy_context)
-    """Handlers begin with the context variables that the program had set when it began to serve them."""
-    clock: NodeClock = field(init=False)
-    thread: int = field(default_factory=get_ident)
-    """That of the loop."""
-
-    def __post_init__(self) -> None:
-        object.__setattr__(self, "held", HeldCommands(self.loop))
-        object.__setattr__(self, "slices", TimeSlices(self.loop, self.monotonic_ms))
-        object.__setattr__(self, "clock", NodeClock(self.wall_ms, self.monotonic_ms))
-
-    def for_node(self) -> Surroundings:
-        """The same, for attempts of one node: each has a clock of its own."""
-        surroundings = replace(self)
-        object.__setattr__(surroundings, "slices", self.slices)
-        return surroundings
-
-
 PATH_HEADER = "x-restate-ingress-path"
 
 
 class Phase(Enum):
     LOADING = auto()
     RUNNING = auto()
-    OVER = auto()
+    ENDED = auto()
 
 
-LOADING, RUNNING, OVER = Phase.LOADING, Phase.RUNNING, Phase.OVER
+LOADING, RUNNING, ENDED = Phase.LOADING, Phase.RUNNING, Phase.ENDED
 
 
 class Attempt:
@@ -188,24 +114,24 @@ class Attempt:
         "_context",
         "_definition",
         "_emitter",
+        "_entries_left",
+        "_environment",
         "_held",
         "_inherited",
         "_invocation",
         "_is_speculative",
         "_is_traced",
         "_journal",
-        "_leave_by_ms",
-        "_left",
         "_may_adopt",
         "_opening",
         "_payloads",
         "_replayed",
+        "_reported_signals",
         "_runner",
         "_start",
         "_steps",
         "_stream",
-        "_surroundings",
-        "_told_signals",
+        "_suspend_by_ms",
         "final_state",
         "is_queued",
         "phase",
@@ -215,28 +141,28 @@ class Attempt:
         self,
         definition: HandlerDefinition,
         opening: ep.Open,
-        stream: Stream,
-        surroundings: Surroundings,
+        stream: AttemptSink,
+        environment: AttemptEnvironment,
         frame_bytes_max: int = FRAME_BYTES_MAX,
         log_level: int = 0,
     ) -> None:
         self._definition = definition
         self._opening: ep.Open | None = opening
         self._stream = stream
-        self._surroundings = surroundings
+        self._environment = environment
         invocation_id, is_queued = opening.invocation_id, opening.predecessor != 0
-        self._journal = journal = surroundings.journal(invocation_id, frame_bytes_max)
-        self._payloads = None if surroundings.codec is None else AttemptPayloads(surroundings.codec)
+        self._journal = journal = environment.journal(invocation_id, frame_bytes_max)
+        self._payloads = None if environment.codec is None else AttemptPayloads(environment.codec)
         if self._payloads is not None:
             log_level = 0  # what a codec hides may stand in the log
         self._invocation = Invocation(
             definition.service, definition.name, opening.key, invocation_id, opening.attempt, journal, log_level
         )
         self._start: pb.StartMessage | None = None
-        self._left = 0  # known entries that have not come yet
+        self._entries_left = 0  # known entries that have not come yet
         self._replayed = 0  # notifications that were replayed at the last sign of life
-        self._leave_by_ms: int | None = None  # the node asked to leave
-        self._told_signals: SignalIds = ((), ())  # that the handler waits for
+        self._suspend_by_ms: int | None = None  # the node asked to leave
+        self._reported_signals: SignalIds = ((), ())  # that the handler waits for
         self._held: list[bytes] = []  # commands that wait for the result of a step
         self._steps: AttemptSteps | None = None  # made with the first one
         self._may_adopt = not is_queued  # until the handler rests for the first time
@@ -250,7 +176,7 @@ class Attempt:
         self._inherited: StateSnapshot | None = None
         self.final_state: StateSnapshot | None = None
         """Set when an exclusive handler has ended with End."""
-        surroundings.clock.heard(opening.node_time_ms)
+        environment.clock.observe(opening.node_time_ms)
 
     # ---------------------------------------------------------------- from the node
 
@@ -282,11 +208,11 @@ class Attempt:
 
     def half_close(self) -> None:
         """The node asks to leave as soon as the handler must wait and no step runs."""
-        self._leave_by_ms = self._surroundings.monotonic_ms() + LEAVE_MS_MAX
+        self._suspend_by_ms = self._environment.monotonic_ms() + SUSPEND_GRACE_MS
 
     def advance(self) -> None:
         """Let the handler go on with what was received."""
-        self.advance_all((self,), self._surroundings.loop)
+        self.advance_all((self,), self._environment.loop)
 
     @staticmethod
     def advance_all(attempts: Sequence[Attempt], loop: asyncio.AbstractEventLoop) -> None:
@@ -296,22 +222,22 @@ class Attempt:
         prepared = [(attempt, runner) for attempt in attempts if (runner := attempt._prepare()) is not None]
         if not prepared:
             return
-        rested: list[Attempt] = []
+        blocked: list[Attempt] = []
         broken: list[tuple[Attempt, Exception]] = []
         entered = enter_handlers()
         try:
             for attempt, runner in prepared:
                 try:
                     if attempt.phase is RUNNING and runner.run():
-                        rested.append(attempt)
+                        blocked.append(attempt)
                 except Exception as error:  # noqa: BLE001 - it is reported
                     broken.append((attempt, error))
         finally:
-            leave_handlers(loop, entered)
+            exit_handlers(loop, entered)
         for attempt, problem in broken:
-            attempt._break(problem)
-        for attempt in rested:
-            attempt._rested()
+            attempt._fail_unexpectedly(problem)
+        for attempt in blocked:
+            attempt._on_blocked()
 
     def _prepare(self) -> AsyncRunner | None:
         """Return the runner of an ``async def`` handler that can go on. One in a thread goes on by itself."""
@@ -321,32 +247,32 @@ class Attempt:
             if self._emitter is not None:
                 self._emitter.flush()
             if self._runner is None:
-                self._begin()
+                self._start_handler()
             elif type(self._runner) is ThreadRunner:
                 self._runner.advance()
         except Exception as error:  # noqa: BLE001 - it is reported
-            self._break(error)
+            self._fail_unexpectedly(error)
         return self._runner if type(self._runner) is AsyncRunner else None
 
     def abort(self, detach: bool = False) -> None:
         """End without sending anything, as the stream is gone. With ``detach``, steps run on for the next attempt."""
-        if self.phase is not OVER:
-            self._over(detach)
+        if self.phase is not ENDED:
+            self._close(detach)
 
     def stop_detached_steps(self) -> None:
-        self._surroundings.steps.detached.stop(self._invocation.id, self._invocation.created_ms)
+        self._environment.steps.detached.stop(self._invocation.id, self._invocation.created_ms)
 
     def supersede(self, session: object) -> None:
-        if session is self._surroundings:
+        if session is self._environment:
             return  # Within one session, the node ends an attempt itself.
         error = pb.ErrorMessage(code=503, message="another attempt of the invocation has reached this process")
-        self._over(detach=True)
+        self._close(detach=True)
         self._stream.end([], encode_frame(MessageType.ERROR, error.SerializeToString()))
 
     @property
-    def resting(self) -> bool:
+    def is_blocked(self) -> bool:
         """Whether the handler waits, or has not begun."""
-        return self._runner is None or self._runner.resting
+        return self._runner is None or self._runner.is_blocked
 
     # ---------------------------------------------------------------- beginning
 
@@ -355,9 +281,9 @@ class Attempt:
             if code != _START:
                 raise ProtocolError(f"message type 0x{code:04x} instead of the start message")
             self._start = pb.StartMessage.FromString(body)
-            self._left = self._start.known_entries
-            if not 1 <= self._left <= KNOWN_ENTRIES_MAX:
-                raise ProtocolError(f"{self._left} known entries; at least the input must be there")
+            self._entries_left = self._start.known_entries
+            if not 1 <= self._entries_left <= KNOWN_ENTRIES_MAX:
+                raise ProtocolError(f"{self._entries_left} known entries; at least the input must be there")
             return
         if not self._invocation.raw_id:
             if code != _INPUT:
@@ -367,8 +293,8 @@ class Attempt:
             self._journal.load(code, body)
         else:
             raise ProtocolError(f"message type 0x{code:04x} among the known entries")
-        self._left -= 1
-        if self._left == 0:
+        self._entries_left -= 1
+        if self._entries_left == 0:
             self.phase = RUNNING
 
     def _take_input(self, start: pb.StartMessage, message: pb.InputCommandMessage) -> None:
@@ -385,17 +311,22 @@ class Attempt:
         self._is_traced = opening.traceparent != ""
         if self._is_traced:
             invocation.trace_id = opening.traceparent.split("-")[1]
-        if self._surroundings.telemetry is not None:
-            self._surroundings.telemetry.begin(invocation, opening)
+        if self._environment.telemetry is not None:
+            self._environment.telemetry.begin(invocation, opening)
 
-    def _begin(self) -> None:
+    def _start_handler(self) -> None:
         start, opening = self._start, self._opening
         assert start is not None
         assert opening is not None
-        definition, journal, invocation, around = self._definition, self._journal, self._invocation, self._surroundings
+        definition, journal, invocation, environment = (
+            self._definition,
+            self._journal,
+            self._invocation,
+            self._environment,
+        )
         if opening.awakeables:
             journal.skip_awakeables(opening.awakeables)
-        clock = HandlerClock(journal, around.clock)
+        clock = HandlerClock(journal, environment.clock)
         cancellation = Cancellation(journal)
         runner: AsyncRunner | ThreadRunner
         if definition.is_async:
@@ -405,18 +336,18 @@ class Attempt:
                 invocation,
                 journal,
                 cancellation,
-                around.handler_threads,
-                self._rested,
+                environment.handler_threads,
+                self._on_blocked,
                 self._must_yield,
                 definition.function,
             )
-        context = HandlerContext(definition, invocation, journal, runner, clock, around.clock, cancellation)
+        context = HandlerContext(definition, invocation, journal, runner, clock, environment.clock, cancellation)
         context.state_sent = (start, opening)
         if self._inherited is not None:
             context.inherit_state(self._inherited)
         context.retried = (start.retry_count_since_last_stored_entry, start.duration_since_last_stored_entry)
         self._runner, self._context, self._start = runner, context, None
-        invocation.attempt_under_way = self
+        invocation.active_attempt = self
         try:
             if not (invocation.body or journal.has_commands):
                 name = argument_in_url(definition, invocation.raw_headers)
@@ -424,9 +355,9 @@ class Attempt:
                     raise InvalidValue(f"`{name}` stands behind the ? of the URL; arguments go into the body, as JSON")
             args, kwargs = definition.resolved()[0].decode(invocation.body)
         except InvalidValue as error:
-            words = f"input of {definition.path} is not valid: {error}"
+            text = f"input of {definition.path} is not valid: {error}"
             # What has got on has been valid before: then it is the code that has changed, and that can be mended.
-            problem = InvalidValue(words) if journal.has_commands else TerminalError(words, code=400)
+            problem = InvalidValue(text) if journal.has_commands else TerminalError(text, code=400)
             self._finish(Outcome(error=problem))
             return
         function = definition.function
@@ -434,25 +365,25 @@ class Attempt:
         if definition.interceptors:
             context.interception = Interception(definition, invocation, args[1:], kwargs)
             function, args, kwargs = context.interception.handler(context), [], {}
-        variables = around.context.copy()
+        variables = environment.context.copy()
         if invocation.trace is not None:
             variables.run(invocation.trace.enter)
         runner.start(function, args, kwargs, variables)
 
     def _must_yield(self) -> bool:
-        return self._surroundings.slices.must_yield(self.advance)
+        return self._environment.slices.must_yield(self.advance)
 
     # ---------------------------------------------------------------- the handler rests
 
-    def _rested(self) -> None:
+    def _on_blocked(self) -> None:
         """The handler has seen everything there is, or has ended."""
-        if self.phase is not OVER:
+        if self.phase is not ENDED:
             try:
-                self._rest()
+                self._process_blocked()
             except Exception as error:  # noqa: BLE001 - it is reported
-                self._break(error)
+                self._fail_unexpectedly(error)
 
-    def _rest(self) -> None:
+    def _process_blocked(self) -> None:
         journal, context, runner = self._journal, self._context, self._runner
         assert runner is not None
         assert context is not None
@@ -463,7 +394,7 @@ class Attempt:
         if outcome is None:
             journal.check_all_issued(ends=False)
         if journal.failure is not None:
-            if isinstance(journal.failure, BegunAnew):
+            if isinstance(journal.failure, CheckpointTaken):
                 self._end(encode_frame(MessageType.CHECKPOINT, journal.failure.checkpoint.SerializeToString()))
             else:
                 self.fail(journal.failure)
@@ -487,17 +418,17 @@ class Attempt:
             self._create_steps().start(steps)
         if adopts and self._steps is not None:
             self._steps.resume_adopted()
-        if self._leave_by_ms is not None or runner.wanted:
-            self._leave_if_wished()
+        if self._suspend_by_ms is not None or runner.should_suspend:
+            self._suspend_if_idle()
             if self.phase is not RUNNING:
                 return
-        if journal.signals is not None and (awaited := journal.signals.awaited_ids()) != self._told_signals:
-            self._told_signals = awaited
+        if journal.signals is not None and (awaited := journal.signals.awaited_ids()) != self._reported_signals:
+            self._reported_signals = awaited
             self._stream.send([awaiting_frame(awaited)])
 
     def _create_steps(self) -> AttemptSteps:
         if self._steps is None:
-            executor, journal = self._surroundings.steps, self._journal
+            executor, journal = self._environment.steps, self._journal
             is_acknowledged = self._opening is not None and self._opening.features >= ACK_FEATURES
             results = journal.proposed if is_acknowledged else None
             self._steps = AttemptSteps(self, executor, self._invocation, journal.command_bytes_max, results)
@@ -510,7 +441,7 @@ class Attempt:
         recorded = self._opening.failed_steps if context.new_steps else ()
         if recorded:
             restore_failures(context.new_steps, recorded)
-        detached = self._surroundings.steps.detached.take(self._invocation, self._surroundings)
+        detached = self._environment.steps.detached.take(self._invocation, self._environment)
         if detached:
             context.new_steps = self._create_steps().adopt(detached, context.new_steps)
         if recorded and self.node_retries_steps:
@@ -527,27 +458,27 @@ class Attempt:
         self._send([encode_frame(MessageType.STEP_REPORT, report.SerializeToString())])
 
     def step_stopped(self) -> None:
-        if self._runner is not None and (self._leave_by_ms is not None or self._runner.wanted):
-            self._leave_if_wished()
+        if self._runner is not None and (self._suspend_by_ms is not None or self._runner.should_suspend):
+            self._suspend_if_idle()
 
     def propose(self, frame: bytes) -> None:
         """Send the result of a step; it reaches the handler once it is recorded."""
         if self._emitter is not None:
             self._emitter.flush()
         self._send([frame])
-        if self._runner is not None and (self._leave_by_ms is not None or self._runner.wanted):
-            self._leave_if_wished()
+        if self._runner is not None and (self._suspend_by_ms is not None or self._runner.should_suspend):
+            self._suspend_if_idle()
 
     @property
     def emitter(self) -> Emitter:
         """Raises RetryableError when the node can't store what is emitted."""
-        with _FIRST_ITEM:
+        with _EMITTER_LOCK:
             if self._emitter is None:
                 assert self._opening is not None, "the attempt is under way"
                 self.check_features("emit something")
                 opening = self._opening
                 self._emitter = Emitter(
-                    self, self._surroundings.loop, self._surroundings.thread, opening.items, opening.step_items
+                    self, self._environment.loop, self._environment.thread, opening.items, opening.step_items
                 )
                 self._emitter.kept_ms = self._definition.stream_kept_ms
             return self._emitter
@@ -565,15 +496,15 @@ class Attempt:
     def hides_values(self) -> bool:
         return self._payloads is not None
 
-    def run_again(self, step: Step) -> None:
+    def retract_items(self, step: Step) -> None:
         emitter, opening = self._emitter, self._opening
         if emitter.has_step_items if emitter is not None else opening is not None and opening.step_items:
             self.emitter.add(step.completion_id, None)
 
-    def tell_limit(self, step: Step, wanted: bool) -> None:
+    def send_limit_request(self, step: Step, acquire: bool) -> None:
         self.check_features("run a step under a limit of the whole cluster")
         assert step.limit is not None
-        limit = json.dumps(for_nodes(step.limit)) if wanted else ""
+        limit = json.dumps(for_nodes(step.limit)) if acquire else ""
         message = ep.StepLimit(step=step.completion_id, limit=limit)
         self._send([encode_frame(MessageType.STEP_LIMIT, message.SerializeToString())])
 
@@ -588,7 +519,7 @@ class Attempt:
         reports = (ep.StepLimit(step=step.completion_id, thread_runs=True) for step in steps)
         return [encode_frame(MessageType.STEP_LIMIT, report.SerializeToString()) for report in reports]
 
-    def show_life(self) -> None:
+    def send_heartbeat(self) -> None:
         """A step or a replay may take long, in silence: the node must not take the handler for stuck. To be called
         each second, on the event loop, so that a process which does not go on says nothing."""
         if self._invocation.logged:
@@ -599,7 +530,7 @@ class Attempt:
         if self._steps is not None:
             self._steps.release_recorded()
         if self._steps:
-            stuck = self._surroundings.steps.stuck
+            stuck = self._environment.steps.stuck
             message = pb.AwaitingOnMessage(executing_side_effects=True, note=stuck) if stuck else None
             self._stream.send(
                 [EXECUTING if message is None else encode_frame(MessageType.AWAITING_ON, message.SerializeToString())]
@@ -612,14 +543,14 @@ class Attempt:
             self._held += frames
         else:
             self._held = frames
-            self._surroundings.held.add(self, self._is_traced)
+            self._environment.held.add(self, self._is_traced)
 
     def _take_held(self) -> list[bytes]:
         held, self._held = self._held, []
-        self._surroundings.held.discard(self)
+        self._environment.held.discard(self)
         return held
 
-    def let_go(self) -> None:
+    def send_held(self) -> None:
         """Send what was held, if it is still here."""
         if self._held:
             self._send([])
@@ -640,15 +571,15 @@ class Attempt:
     def _log_lines(self) -> bytes:
         return encode_frame(MessageType.LOG, self._invocation.take_lines())
 
-    def _leave_if_wished(self) -> None:
+    def _suspend_if_idle(self) -> None:
         """Suspend, as the node or another handler asks for it, if nothing is under way here."""
         runner = self._runner
         if runner is None:
             return  # A step that failed at once has ended the attempt.
-        if runner.resting and (self._steps is None or self._steps.is_idle):
-            around = self._surroundings
-            in_time = self._leave_by_ms is None or around.monotonic_ms() < self._leave_by_ms
-            if around.leaves_at_once or not in_time or not self._awaits_proposal():
+        if runner.is_blocked and (self._steps is None or self._steps.is_idle):
+            environment = self._environment
+            in_time = self._suspend_by_ms is None or environment.monotonic_ms() < self._suspend_by_ms
+            if environment.suspends_eagerly or not in_time or not self._awaits_proposal():
                 self.suspend()
 
     def _awaits_proposal(self) -> bool:
@@ -668,8 +599,8 @@ class Attempt:
     def _finish(self, outcome: Outcome) -> None:
         error = outcome.error
         assert self._context is not None
-        left = self._context.new_steps
-        if left and error is None and (names := ", ".join(step.name for step in left if not step.is_settled)):
+        unstarted = self._context.new_steps
+        if unstarted and error is None and (names := ", ".join(step.name for step in unstarted if not step.is_settled)):
             logger.warning(
                 "%s has ended without waiting for %s: it did not run. Write %s",
                 self._invocation.path,
@@ -678,7 +609,7 @@ class Attempt:
             )
         output: pb.OutputCommandMessage | bytes | None
         try:
-            output = self._answer(outcome.value) if error is None else self._failure(error)
+            output = self._encode_result(outcome.value) if error is None else self._terminal_output(error)
         except TerminalError as problem:
             output, error = pb.OutputCommandMessage(failure=wire.to_failure(problem)), problem
         if output is None:
@@ -690,12 +621,12 @@ class Attempt:
         except TerminalError as problem:  # it is too large
             self._output(pb.OutputCommandMessage(failure=wire.to_failure(problem)), problem)
 
-    def _answer(self, value: Any) -> bytes:
+    def _encode_result(self, value: Any) -> bytes:
         """Encode the Output command. Raises TerminalError."""
         definition = self._definition
         return commands.output(wire.write_value(definition.output, value, f"result of {definition.path}"))
 
-    def _failure(self, error: BaseException) -> pb.OutputCommandMessage | None:
+    def _terminal_output(self, error: BaseException) -> pb.OutputCommandMessage | None:
         """None: it is no final one."""
         terminal = final_cause(error)
         if terminal is None and self._journal.cancel_pending:
@@ -717,14 +648,14 @@ class Attempt:
         if journal.failure is not None:
             self.fail(journal.failure)
         else:
-            if self._surroundings.telemetry is not None:
+            if self._environment.telemetry is not None:
                 failure = None if isinstance(output, bytes) else output.failure.message
-                self._surroundings.telemetry.end(self._invocation, failure)
+                self._environment.telemetry.end(self._invocation, failure)
             self._end(END)
 
     def fail(self, error: BaseException, step: Step | None = None, retry_ms: int | None = None) -> None:
         """End this attempt; the node tries again, or waits for somebody, see `error_message`."""
-        message = self.describe_failure(advised(error), step, retry_ms)
+        message = self.describe_failure(with_advice(error), step, retry_ms)
         self._end(encode_frame(MessageType.ERROR, message.SerializeToString()))
 
     def describe_failure(self, error: BaseException, step: Step | None, retry_ms: int | None) -> pb.ErrorMessage:
@@ -732,13 +663,13 @@ class Attempt:
         message = error_message(error, step, retry_ms, gives_up=definition.gives_up)
         where = definition.path if step is None else f"step {step.name} of {definition.path}"
         what = invocation.path if step is None else f"step {step.name} of {invocation.path}"
-        self._surroundings.failures.report(where, f"{what} ({invocation.id})", error, what_follows(message))
-        self._surroundings.on_failure(invocation, error, step)
+        self._environment.failures.report(where, f"{what} ({invocation.id})", error, describe_next_action(message))
+        self._environment.on_failure(invocation, error, step)
         return message
 
-    def _break(self, error: Exception) -> None:
+    def _fail_unexpectedly(self, error: Exception) -> None:
         """Something was raised where nobody expects it: nobody would hear of this attempt any more."""
-        if self.phase is OVER:
+        if self.phase is ENDED:
             logger.error("%s (%s) raised at its end", self._invocation.path, self._invocation.id, exc_info=error)
             return
         try:
@@ -761,7 +692,7 @@ class Attempt:
             frames = [self._log_lines(), *frames]
         if last is END and self._context is not None and self._definition.type is _EXCLUSIVE:
             self.final_state = self._context.snapshot_state()
-        self._over()
+        self._close()
         if self._payloads is not None:
             try:
                 *frames, last = self._payloads.encode([*frames, last])
@@ -770,10 +701,10 @@ class Attempt:
                 frames, last = [], encode_frame(MessageType.ERROR, error_message(error).SerializeToString())
         self._stream.end(frames, last)
 
-    def _over(self, detach: bool = False) -> None:
-        self.phase = OVER
+    def _close(self, detach: bool = False) -> None:
+        self.phase = ENDED
         runner, steps = self._runner, self._steps
-        self._invocation.attempt_under_way = None
+        self._invocation.active_attempt = None
         if self._emitter is not None:
             self._emitter.close()
             self._emitter = None

@@ -14,10 +14,10 @@ from typing import Any
 from google.protobuf.message import Message
 
 from holdfast._handler.clock import NodeClock
+from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.invocation import Invocation
-from holdfast._handler.journal import Journal
-from holdfast._handler.location import caller
-from holdfast._handler.runner import Runner
+from holdfast._handler.journal.journal import Journal
+from holdfast._handler.runners.runner import Runner
 from holdfast._values import wire
 from holdfast._values.target import checked_handler, result_target
 from holdfast._values.wire import IDEMPOTENCY_KEY_BYTES_MAX, OBJECT_KEY_BYTES_MAX, validate_name
@@ -56,18 +56,18 @@ class Calls:
 
     def attach(self, invocation: Any, type: Any, idempotency_key: str | None) -> Any:
         target, serde = _result_of(invocation, type, idempotency_key)
-        number = self._number()
+        number = self._next_completion_id()
         message = pb.AttachInvocationCommandMessage(result_completion_id=number, **target)
         return self._issue(MessageType.ATTACH_INVOCATION, message, number, wire.value_decoder(serde, "the result"))
 
     def output(self, invocation: Any, type: Any, idempotency_key: str | None) -> Any:
         target, serde = _result_of(invocation, type, idempotency_key)
-        number = self._number()
+        number = self._next_completion_id()
         message = pb.GetInvocationOutputCommandMessage(result_completion_id=number, **target)
         decode = wire.optional_decoder(serde, "the result", None)
         return self._issue(MessageType.GET_INVOCATION_OUTPUT, message, number, decode)
 
-    def _number(self) -> int:
+    def _next_completion_id(self) -> int:
         self._journal.check()
         return self._journal.completion_id()
 
@@ -161,7 +161,7 @@ class Calls:
             handler_name=definition.name,
             parameter=parameter,
             key=handler.key or "",
-            invoke_time=self._begins_ms(delay),
+            invoke_time=self._invoke_time_ms(delay),
             idempotency_key=idempotency_key,
             headers=self._headers(headers),
             invocation_id_notification_idx=number,
@@ -171,7 +171,7 @@ class Calls:
         journal.wait(number, invocation_id)
         return SentCall(invocation_id)
 
-    def _begins_ms(self, delay: When | None) -> int:
+    def _invoke_time_ms(self, delay: When | None) -> int:
         """0: at once. Whether there is a delay must be the same on replay, so a point in time always is one."""
         if delay is None:
             return 0
@@ -255,12 +255,12 @@ def encoded_argument(definition: HandlerDefinition, args: tuple[Any, ...], kwarg
 class Cancellation:
     """Keeps the calls of one attempt."""
 
-    __slots__ = ("_calls", "_journal", "carried_out")
+    __slots__ = ("_calls", "_journal", "executed")
 
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
         self._calls: list[CallFuture[Any]] = []
-        self.carried_out = False
+        self.executed = False
 
     def track(self, call: CallFuture[Any]) -> None:
         self._calls.append(call)
@@ -269,11 +269,11 @@ class Cancellation:
         """Whether the ids of all calls under way are known."""
         return all(call.done() or call.invocation_id.done() for call in self._calls)
 
-    def carry_out(self) -> bool:
+    def execute(self) -> bool:
         """Cancel the calls, and raise Cancelled where the handler waits. False when it waits for nothing durable."""
         journal = self._journal
         journal.cancel_requested = False
-        self.carried_out = True
+        self.executed = True
         for call in self._calls:
             if not call.done():
                 signal_cancel(journal, call.invocation_id.result())

@@ -14,7 +14,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-from holdfast._handler.journal import Journal, Waiter
+from holdfast._handler.journal.journal import Journal, Waiter
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType
 
@@ -22,7 +22,7 @@ NOW = "now"
 _SLEEP = MessageType.SLEEP
 
 
-FRESH_MS = 10_000
+SAMPLE_AGE_MS_MAX = 10_000
 """What a node says of its time may come late, when a handler holds this process up: of what it said within this time
 the latest counts. It is no longer, as the node's clock may be put back."""
 
@@ -38,30 +38,30 @@ def monotonic_ms() -> int:
 class NodeClock:
     """The time of one node. One of an older release does not say it; then it has to be ours."""
 
-    __slots__ = ("_ahead_ms", "_heard_ms", "_monotonic_ms", "_wall_ms")
+    __slots__ = ("_monotonic_ms", "_offset_ms", "_sampled_ms", "_wall_ms")
 
     def __init__(self, wall_ms: Callable[[], int] = wall_ms, monotonic_ms: Callable[[], int] = monotonic_ms) -> None:
         self._wall_ms = wall_ms
         self._monotonic_ms = monotonic_ms
-        self._ahead_ms: int | None = None  # of the monotonic clock
-        self._heard_ms = 0
+        self._offset_ms: int | None = None  # of the monotonic clock
+        self._sampled_ms = 0
 
-    def heard(self, node_time_ms: int) -> None:
+    def observe(self, node_time_ms: int) -> None:
         """0: it did not say."""
         if node_time_ms:
             now_ms = self._monotonic_ms()
-            ahead_ms = node_time_ms - now_ms
-            if self._ahead_ms is None or ahead_ms >= self._ahead_ms or now_ms - self._heard_ms > FRESH_MS:
-                self._ahead_ms, self._heard_ms = ahead_ms, now_ms
+            offset_ms = node_time_ms - now_ms
+            if self._offset_ms is None or offset_ms >= self._offset_ms or now_ms - self._sampled_ms > SAMPLE_AGE_MS_MAX:
+                self._offset_ms, self._sampled_ms = offset_ms, now_ms
 
     def now_ms(self) -> int:
-        return self._wall_ms() if self._ahead_ms is None else self._ahead_ms + self._monotonic_ms()
+        return self._wall_ms() if self._offset_ms is None else self._offset_ms + self._monotonic_ms()
 
 
 class HandlerClock:
     """Timers and the time of one attempt. All times in milliseconds."""
 
-    __slots__ = ("_asked_at", "_journal", "_node", "_now_ms", "_origin_ms", "_time_ms")
+    __slots__ = ("_journal", "_node", "_now_ms", "_origin_ms", "_read_at", "_time_ms")
 
     def __init__(self, journal: Journal, node: NodeClock) -> None:
         self._journal = journal
@@ -69,7 +69,7 @@ class HandlerClock:
         self._time_ms = 0  # on the handler's clock
         self._origin_ms: int | None = None  # real time at which the handler's clock was at 0
         self._now_ms = 0
-        self._asked_at = -1  # number of notifications seen when the time was last asked for
+        self._read_at = -1  # number of notifications seen when the time was last asked for
 
     def time_ms(self) -> int:
         return self._time_ms
@@ -94,9 +94,9 @@ class HandlerClock:
         Recorded as a sleep that is over when it begins: of all commands only Sleep holds a time that replay does not
         compare, and so hands back.
         """
-        if self._asked_at != self._journal.delivered:
+        if self._read_at != self._journal.delivered:
             self._now_ms = self._issue(self._node.now_ms(), None, NOW)
-            self._asked_at = self._journal.delivered
+            self._read_at = self._journal.delivered
             self._reached(self._now_ms)
         return self._now_ms
 

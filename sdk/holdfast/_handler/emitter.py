@@ -17,16 +17,16 @@ from collections.abc import Awaitable, Generator
 from threading import Condition, Lock, get_ident
 from typing import Any, Protocol, cast
 
-from holdfast._handler.invocation import CURRENT, EmittedItems, Emitting, current
-from holdfast._handler.location import caller
-from holdfast._handler.steps import Step, step_cancelled
+from holdfast._handler.diagnostics.location import caller
+from holdfast._handler.invocation import CURRENT, ActiveAttempt, EmittedItems, current
+from holdfast._handler.steps.executor import Step, step_cancelled
 from holdfast._values import wire
 from holdfast.errors import TerminalError, UsageError
 from holdfast.serde import Serde, serde_of
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.framing import MessageType, encode_frame
 
-GATHER_SECONDS = 0.01
+FLUSH_INTERVAL_SECONDS = 0.01
 """Between two flushes: a model that gives hundreds of tokens a second costs a hundred frames."""
 PENDING_BYTES_MAX = 256 * 1024
 """With so much on the way to the node whoever emits has to wait."""
@@ -114,14 +114,14 @@ class Emitter:
     async def wait(self) -> None:
         """The same, on the process's event loop."""
         while self.is_full and not self._closed:
-            room = self._loop.create_future()
-            self._waiting.append(room)
-            await room
+            drained = self._loop.create_future()
+            self._waiting.append(drained)
+            await drained
 
     # ---------------------------------------------------------------- on the process's event loop
 
     def _schedule(self) -> None:
-        seconds = self._flushed_at + GATHER_SECONDS - self._loop.time()
+        seconds = self._flushed_at + FLUSH_INTERVAL_SECONDS - self._loop.time()
         if seconds <= 0 or self.is_full:
             self._loop.call_soon(self._due)
         else:
@@ -146,9 +146,9 @@ class Emitter:
             self._changed.notify_all()
         self._flushed_at = self._loop.time()
         waiting, self._waiting = self._waiting, []
-        for room in waiting:
-            if not room.done():
-                room.set_result(None)
+        for drained in waiting:
+            if not drained.done():
+                drained.set_result(None)
         values = [value for _, value in pending if value is not None]
         if len(values) == len(pending) and size <= FRAME_BYTES and len({step for step, _ in pending}) == 1:
             step, _ = pending[0]  # as nearly always
@@ -181,12 +181,12 @@ class Emitter:
         with self._changed:
             self._closed = True
             self._changed.notify_all()
-        for room in self._waiting:
-            if not room.done():
-                room.set_result(None)
+        for drained in self._waiting:
+            if not drained.done():
+                drained.set_result(None)
 
 
-def written(item: Any, serde: Serde[Any] | None) -> bytes:
+def serialize_item(item: Any, serde: Serde[Any] | None) -> bytes:
     """Raises TerminalError."""
     chosen = serde if serde is not None else serde_of(item)
     try:
@@ -194,8 +194,8 @@ def written(item: Any, serde: Serde[Any] | None) -> bytes:
     except (ValueError, TypeError):
         content = wire.write_value(chosen, item, "an emitted item")  # which says what is wrong
     if len(content) > ITEM_BYTES_MAX:
-        words = f"an emitted item has {len(content):,} bytes, the limit is {ITEM_BYTES_MAX:,}"
-        raise TerminalError(f"{words}: store it elsewhere, and emit where", code=413)
+        message = f"an emitted item has {len(content):,} bytes, the limit is {ITEM_BYTES_MAX:,}"
+        raise TerminalError(f"{message}: store it elsewhere, and emit where", code=413)
     return content
 
 
@@ -214,52 +214,52 @@ def emit(item: Any, /, *, serde: Serde[Any] | None = None) -> Awaitable[None]:
     invocation, is_handler, step = CURRENT.get()
     if invocation is None or is_handler:
         invocation, is_handler = current()
-        cure = "a handler emits by ctx.emit" if is_handler else "whatever else runs has no stream"
-        raise UsageError(f"emit is for functions given to ctx.run, {cure}, in {caller()}")
-    content = written(item, serde)
+        remedy = "a handler emits by ctx.emit" if is_handler else "whatever else runs has no stream"
+        raise UsageError(f"emit is for functions given to ctx.run, {remedy}, in {caller()}")
+    content = serialize_item(item, serde)
     if step_cancelled():
-        return _TAKEN
+        return _ACCEPTED
     with _ADOPTION:
         if invocation.emitted is None:
             invocation.emitted = {}
-        kept = invocation.emitted.get(step) or invocation.emitted.setdefault(step, EmittedItems())
-        kept.size += len(content) + ITEM_OVERHEAD_BYTES
-        if kept.size <= RESENT_BYTES_MAX:
-            kept.values.append(content)
+        retained = invocation.emitted.get(step) or invocation.emitted.setdefault(step, EmittedItems())
+        retained.size += len(content) + ITEM_OVERHEAD_BYTES
+        if retained.size <= RESENT_BYTES_MAX:
+            retained.values.append(content)
         else:
-            kept.values.clear()
-        attempt = invocation.attempt_under_way
+            retained.values.clear()
+        attempt = invocation.active_attempt
         if attempt is None:
-            return _TAKEN
+            return _ACCEPTED
         emitter = attempt.emitter
         emitter.add(step, content)
     if not emitter.is_full:
-        return _TAKEN
+        return _ACCEPTED
     if get_ident() != emitter.thread:
         emitter.wait_in_thread()
-        return _TAKEN
-    return _TakenLater(emitter)
+        return _ACCEPTED
+    return _Backpressure(emitter)
 
 
-def move_items(steps: list[Step], attempt: Emitting) -> list[Step]:
+def move_items(steps: list[Step], attempt: ActiveAttempt) -> list[Step]:
     """Send everything that detached steps have emitted, and will emit, through ``attempt``.
 
     Return the steps for which that is possible. The others have emitted more than was kept."""
     moved: list[Step] = []
     with _ADOPTION:
         for step in steps:
-            kept = (step.invocation.emitted or {}).get(step.completion_id)
-            if kept is not None:
-                if kept.size > RESENT_BYTES_MAX:
+            retained = (step.invocation.emitted or {}).get(step.completion_id)
+            if retained is not None:
+                if retained.size > RESENT_BYTES_MAX:
                     continue
-                for value in (None, *kept.values):
+                for value in (None, *retained.values):
                     attempt.emitter.add(step.completion_id, value)
-            step.invocation.attempt_under_way = attempt
+            step.invocation.active_attempt = attempt
             moved.append(step)
     return moved
 
 
-class _Taken:
+class _Accepted:
     """There is room for more: who awaits it goes on."""
 
     __slots__ = ()
@@ -268,7 +268,7 @@ class _Taken:
         return _NOTHING
 
 
-class _TakenLater:
+class _Backpressure:
     """Is waited for until there is room."""
 
     __slots__ = ("_emitter",)
@@ -280,5 +280,5 @@ class _TakenLater:
         return self._emitter.wait().__await__()
 
 
-_TAKEN = _Taken()
+_ACCEPTED = _Accepted()
 _NOTHING = cast("Generator[Any, Any, None]", iter(()))

@@ -7,9 +7,9 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Literal
 
+from holdfast._handler.diagnostics.location import await_location, raise_location
 from holdfast._handler.invocation import Invocation
-from holdfast._handler.location import awaiting, raised
-from holdfast._handler.resources import OpenResources, needed_by
+from holdfast._handler.steps.resources import OpenResources, needed_by
 from holdfast.context import Context
 from holdfast.errors import DefinitionError, NotDurable
 from holdfast.handler import HandlerDefinition
@@ -98,8 +98,8 @@ def _run_here(proceed: Callable[[], Any]) -> Any:
     except RuntimeError as error:
         if "event loop" not in str(error):
             raise
-        raise _no_loop(raised(error)) from error
-    where = awaiting(coroutine)
+        raise _no_loop(raise_location(error)) from error
+    where = await_location(coroutine)
     coroutine.close()
     raise _no_loop(where)
 

@@ -8,7 +8,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Protocol
 
-from holdfast._handler.journal import Journal
+from holdfast._handler.journal.journal import Journal
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.asyncio_internals import running_loop
@@ -23,7 +23,7 @@ LOGGED_BYTES_MAX = 48 * 1024
 """Of what is logged, at once: with one more line it fits into what a node takes."""
 
 
-class Emitting(Protocol):
+class ActiveAttempt(Protocol):
     """An attempt, for what it runs."""
 
     @property
@@ -49,8 +49,8 @@ class Invocation:
         "_headers",
         "_journal",
         "_trace_id",
+        "active_attempt",
         "attempt",
-        "attempt_under_way",
         "body",
         "created_ms",
         "emitted",
@@ -88,7 +88,7 @@ class Invocation:
         self.input: pb.InputCommandMessage | None = None
         self._headers: Mapping[str, str] | None = None
         self.body = b""
-        self.attempt_under_way: Emitting | None = None
+        self.active_attempt: ActiveAttempt | None = None
         """None once the attempt is over."""
         self._trace_id = ""
         self.trace: Trace | None = None

@@ -40,11 +40,11 @@ Convert = Callable[[Codec, bytes], bytes]
 class AttemptPayloads:
     """Of one attempt."""
 
-    __slots__ = ("_answers_coded", "_codec")
+    __slots__ = ("_codec", "_encodes_output")
 
     def __init__(self, codec: Codec) -> None:
         self._codec = codec
-        self._answers_coded = False
+        self._encodes_output = False
 
     def decode(self, code: int, body: bytes) -> bytes:
         """A frame's body as the attempt sees it. Raises CodecFailed, DecodeError."""
@@ -64,7 +64,7 @@ class AttemptPayloads:
         _convert(message, _PAYLOADS[code], codec, decode)
         if code in (*_CALLS, MessageType.INPUT):
             coded = _take_header(message)
-            self._answers_coded |= code == MessageType.INPUT and (coded or _is_scheduled(message))
+            self._encodes_output |= code == MessageType.INPUT and (coded or _is_scheduled(message))
         return message.SerializeToString()
 
     def encode(self, frames: list[bytes]) -> list[bytes]:
@@ -73,7 +73,7 @@ class AttemptPayloads:
 
     def _encode(self, frame: bytes) -> bytes:
         code, flags, _ = HEADER.unpack_from(frame)
-        if code == MessageType.ITEMS and self._answers_coded:
+        if code == MessageType.ITEMS and self._encodes_output:
             items = ep.Items.FromString(frame[HEADER_BYTES:])
             items.values[:] = [encode(self._codec, value) for value in items.values]
             return encode_frame(code, items.SerializeToString())
@@ -81,7 +81,7 @@ class AttemptPayloads:
             checkpoint = ep.Checkpoint.FromString(frame[HEADER_BYTES:])
             checkpoint.input = encode(self._codec, checkpoint.input)
             return encode_frame(code, checkpoint.SerializeToString())
-        if code not in _PAYLOADS or (code == MessageType.OUTPUT and not self._answers_coded):
+        if code not in _PAYLOADS or (code == MessageType.OUTPUT and not self._encodes_output):
             return frame
         kind = pb.ProposeRunCompletionMessage if code == MessageType.PROPOSE_RUN_COMPLETION else COMMAND_MESSAGES[code]
         message = kind.FromString(frame[HEADER_BYTES:])

@@ -21,7 +21,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
 from holdfast._handler.invocation import CURRENT, Invocation
-from holdfast._handler.steps import Step, StepDone
+from holdfast._handler.steps.executor import Step, StepDone
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 
@@ -39,7 +39,7 @@ class Telemetry:
     def __init__(self, provider: TracerProvider) -> None:
         self._tracer = provider.get_tracer("holdfast")
         self._ids = _KnownIds(getattr(self._tracer, "id_generator", None))
-        if self._ids.usual is not None:
+        if self._ids.default is not None:
             self._tracer.id_generator = self._ids  # type: ignore[attr-defined]  # the API does not know ids; its SDK does
 
     @staticmethod
@@ -54,7 +54,7 @@ class Telemetry:
     def begin(self, invocation: Invocation, opening: ep.Open) -> None:
         """Say to which trace an invocation belongs: to none when nobody traces here, and its caller does not either."""
         if opening.traceparent or opening.untraced:
-            invocation.trace = Trace(None, self._given(invocation, opening), None)
+            invocation.trace = Trace(None, self._context_from_node(invocation, opening), None)
             return
         if not self.traces(invocation.raw_headers):
             return
@@ -70,9 +70,9 @@ class Telemetry:
 
     def traces(self, headers: Iterable[pb.Header]) -> bool:
         """Whether a call that comes with these belongs to a trace, as far as the node does not say."""
-        return self._ids.usual is not None or any(header.key == TRACEPARENT for header in headers)
+        return self._ids.default is not None or any(header.key == TRACEPARENT for header in headers)
 
-    def _given(self, invocation: Invocation, opening: ep.Open) -> SpanContext:
+    def _context_from_node(self, invocation: Invocation, opening: ep.Open) -> SpanContext:
         """By the node."""
         from opentelemetry.trace import SpanContext, get_current_span
         from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
@@ -154,16 +154,16 @@ class Trace:
 class _KnownIds:
     """An id generator that is told one id now and then."""
 
-    def __init__(self, usual: Any) -> None:
-        self.usual = usual
+    def __init__(self, default: Any) -> None:
+        self.default = default
         self.next: SpanContext | None = None
 
     def generate_span_id(self) -> int:
-        span_id: int = self.usual.generate_span_id() if self.next is None else self.next.span_id
+        span_id: int = self.default.generate_span_id() if self.next is None else self.next.span_id
         return span_id
 
     def generate_trace_id(self) -> int:
-        trace_id: int = self.usual.generate_trace_id() if self.next is None else self.next.trace_id
+        trace_id: int = self.default.generate_trace_id() if self.next is None else self.next.trace_id
         return trace_id
 
     def is_trace_id_random(self) -> bool:

@@ -15,10 +15,10 @@ from queue import SimpleQueue
 from threading import Event, Lock, Thread, get_ident
 from typing import Any, NoReturn
 
-from holdfast._handler.location import innermost
+from holdfast._handler.diagnostics.location import innermost
 from holdfast._sdk_logger import SdkLogger
 
-FULL_SECONDS = 3.0
+STARVATION_WARNING_SECONDS = 3.0
 """When no thread came free for so long though work waits for one, it is said who holds them; then again, each time
 after twice the time."""
 HOLDERS_SHOWN_MAX = 5
@@ -29,12 +29,12 @@ logger = SdkLogger()
 class Job:
     """Work that was handed to threads, until it has ended."""
 
-    __slots__ = ("function", "has_ended", "on_end", "since", "unwanted")
+    __slots__ = ("abandoned", "function", "has_ended", "on_end", "since")
 
     def __init__(self, function: Callable[..., Any], since: float) -> None:
         self.function = function
         self.since = since
-        self.unwanted = False
+        self.abandoned = False
         """Nobody waits for its end any more."""
         self.has_ended = False
         self.on_end: list[Callable[[], None]] = []
@@ -59,7 +59,7 @@ class WorkerThreads:
         self._waking = False
         self._lock = Lock()
         self._ended = 0  # jobs
-        self._looks = False
+        self._is_monitoring = False
         self.stuck = ""
         """Who holds all threads, while that is so for long."""
 
@@ -90,9 +90,9 @@ class WorkerThreads:
             if self._threads < self._threads_max:
                 self._threads += 1
                 Thread(target=self._serve, name=f"{self._name}-{self._threads}", daemon=True).start()
-            elif not self._looks:
-                self._looks = True
-                self._loop.call_later(FULL_SECONDS, self._look, self._ended, FULL_SECONDS)
+            elif not self._is_monitoring:
+                self._is_monitoring = True
+                self._loop.call_later(STARVATION_WARNING_SECONDS, self._look, self._ended, STARVATION_WARNING_SECONDS)
         self._queue.put(run)
         return job
 
@@ -136,12 +136,12 @@ class WorkerThreads:
     def _look(self, ended: int, seconds: float) -> None:
         """Work that waits while others come to their end is a queue, and no trouble."""
         if not self.waiting:
-            self._looks, self.stuck = False, ""
+            self._is_monitoring, self.stuck = False, ""
             return
         if self._ended != ended:
-            self.stuck, seconds = "", FULL_SECONDS
+            self.stuck, seconds = "", STARVATION_WARNING_SECONDS
         else:
-            self.stuck = self._holders()
+            self.stuck = self._describe_holders()
             logger.warning(
                 "%s, and none came free for %.0f s; %d more wait for one. A function that hangs keeps its thread, also "
                 "when its step has timed out: give a timeout to what it waits for, let long loops ask "
@@ -153,19 +153,19 @@ class WorkerThreads:
             seconds *= 2
         self._loop.call_later(seconds, self._look, self._ended, seconds)
 
-    def _holders(self) -> str:
+    def _describe_holders(self) -> str:
         now, held = self._loop.time(), list(self._jobs)[: self._threads_max]
         names = Counter(describe(job.function) for job in held)
         shown = ", ".join(f"{name} ({count})" for name, count in names.most_common(HOLDERS_SHOWN_MAX))
-        given_up = sum(job.unwanted for job in held)
-        unwanted = f", {given_up} of which nobody waits for any more" if given_up else ""
+        abandoned_count = sum(job.abandoned for job in held)
+        abandoned = f", {abandoned_count} of which nobody waits for any more" if abandoned_count else ""
         return (
             f"all {self._threads_max} threads of {self._name} are held, the longest for {now - held[0].since:.0f} s, "
-            f"by {shown}{unwanted}"
+            f"by {shown}{abandoned}"
         )
 
 
-def end_child(error: BaseException | None) -> NoReturn:
+def exit_forked_child(error: BaseException | None) -> NoReturn:
     """Where a function has called ``os.fork`` and its child comes back: that is no second app. It ends as programs
     do."""
     code = error.code if isinstance(error, SystemExit) else error
@@ -187,7 +187,7 @@ def describe(function: Any) -> str:
     return name
 
 
-LOOK_SECONDS = 0.5
+POLL_INTERVAL_SECONDS = 0.5
 BLOCKED_SECONDS_MIN = 2.0
 """An event loop that does not come by for so long is reported, once for each time that it is blocked."""
 
@@ -200,7 +200,7 @@ class BlockedLoopWatch:
         self._loop_thread = get_ident()
         self._seen_at = time.monotonic()
         self._stopped = Event()
-        self._timer = loop.call_soon(self._come_by)
+        self._timer = loop.call_soon(self._tick)
         self._thread = Thread(target=self._look, name="holdfast-watch", daemon=True)
         self._thread.start()
 
@@ -208,17 +208,17 @@ class BlockedLoopWatch:
         self._stopped.set()
         self._timer.cancel()
 
-    def _come_by(self) -> None:
+    def _tick(self) -> None:
         self._seen_at = time.monotonic()
-        self._timer = self._loop.call_later(LOOK_SECONDS, self._come_by)
+        self._timer = self._loop.call_later(POLL_INTERVAL_SECONDS, self._tick)
 
     def _look(self) -> None:
         """In a thread of its own. It needs the interpreter lock a little while twice a second, no more."""
         reported = 0.0
-        looked_at = time.monotonic()
-        while not self._stopped.wait(LOOK_SECONDS):
+        polled_at = time.monotonic()
+        while not self._stopped.wait(POLL_INTERVAL_SECONDS):
             now, seen_at = time.monotonic(), self._seen_at
-            awake, looked_at = now - looked_at < BLOCKED_SECONDS_MIN, now
+            awake, polled_at = now - polled_at < BLOCKED_SECONDS_MIN, now
             if now - seen_at < BLOCKED_SECONDS_MIN or seen_at == reported or not awake:
                 continue  # not `awake`: the whole process was stopped, which is nobody's fault here
             reported = seen_at

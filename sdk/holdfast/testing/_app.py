@@ -12,11 +12,11 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Any
 
-from holdfast._handler.attempt import Surroundings
+from holdfast._handler.environment import AttemptEnvironment
 from holdfast._handler.invocation import Invocation
 from holdfast._handler.registration import ServiceBase
-from holdfast._handler.resources import OpenResources
-from holdfast._handler.steps import Cancellable, Step, StepDone, StepExecutor
+from holdfast._handler.steps.executor import Cancellable, Step, StepDone, StepExecutor
+from holdfast._handler.steps.resources import OpenResources
 from holdfast._handler.telemetry import Telemetry
 from holdfast._handler.threads import WorkerThreads
 from holdfast._schedule_inputs import with_encoded_inputs
@@ -72,7 +72,7 @@ class EngineApp:
         self._threads = [EngineThreads(loop, f"holdfast-{what}", wake) for what in ("handler", "step")]
         self.steps = EngineSteps(loop, self._threads[1], clock, lambda step: self._maybe_crash(step), resources, wake)
         telemetry = self.steps.watch = Telemetry.installed()
-        self._surroundings = Surroundings(
+        self._environment = AttemptEnvironment(
             loop,
             self.steps,
             self._threads[0],
@@ -81,7 +81,7 @@ class EngineApp:
             codec,
             telemetry,
             monotonic_ms=clock.now_ms,
-            leaves_at_once=replays,
+            suspends_eagerly=replays,
         )
         self._wake = wake
         self._crash_rate = crash_rate
@@ -91,7 +91,7 @@ class EngineApp:
     def serve(self, services: Iterable[ServiceBase]) -> tuple[ep.DiscoverResponse, str]:
         """Serve ``services`` at a new address, and return their manifest and that address. Raises DefinitionError."""
         checked = check_services(services)
-        answer = with_encoded_inputs(manifest(checked), self._surroundings.codec)
+        answer = with_encoded_inputs(manifest(checked), self._environment.codec)
         if self._replays:
             _suspend_at_every_await(answer)
         address = f"{HOST}:{FIRST_PORT + len(self._served)}"
@@ -112,7 +112,7 @@ class EngineApp:
             self._start_session(served)
 
     def _start_session(self, served: _Served) -> None:
-        served.session = session = Session(served.handlers, self._surroundings, sdk_name(), self._wake)
+        served.session = session = Session(served.handlers, self._environment, sdk_name(), self._wake)
         served.node = node = NodeSession(Limits(log_level=logging.INFO), self._process.name, self._wake)
         for one, other in ((session, node), (node, session)):
             hello = one.take()
@@ -132,16 +132,16 @@ class EngineApp:
                 moved = True
         return moved
 
-    def show_life(self) -> None:
+    def send_heartbeat(self) -> None:
         """Send heartbeats for steps that wait for a retry, before time advances. Time stands still while a
         step runs."""
         for served in self._served.values():
-            served.session.show_life()
+            served.session.send_heartbeat()
 
     @property
     def is_idle(self) -> bool:
         """Whether no step and no handler thread is running."""
-        return not self.steps.running and all(served.session.resting for served in self._served.values())
+        return not self.steps.running and all(served.session.is_blocked for served in self._served.values())
 
     def disconnect(self) -> None:
         """Close the sessions. Handlers unwind, and running steps are detached to wait for the next attempt."""
@@ -151,7 +151,7 @@ class EngineApp:
     def crash(self) -> None:
         """Simulate a crash: running handlers and steps are lost, and the node sees its sessions fail."""
         self.disconnect()
-        self._surroundings.steps.detached.stop_all()
+        self._environment.steps.detached.stop_all()
         self.cut_sessions()
 
     def cut_sessions(self) -> None:
@@ -165,7 +165,7 @@ class EngineApp:
 
     def close(self) -> None:
         self.disconnect()
-        self._surroundings.steps.detached.stop_all()
+        self._environment.steps.detached.stop_all()
         for threads in self._threads:
             threads.close()
 

@@ -17,10 +17,10 @@ from typing import Any, TypeVar
 
 from holdfast._client.connection import Connection, next_offset
 from holdfast._client.ingress import check_size
-from holdfast._handler.failure import in_words
+from holdfast._handler.diagnostics.failure import summarize_error
 from holdfast._handler.invocation import Invocation
 from holdfast._handler.registration import ServiceBase
-from holdfast._handler.steps import Step
+from holdfast._handler.steps.executor import Step
 from holdfast.codec import Codec
 from holdfast.errors import JournalMismatch, NotDurable, RetryableError, UsageError
 from holdfast.ingress_errors import CallTimeout, Unavailable
@@ -181,7 +181,7 @@ class EngineDriver:
         return min(due, default=None)
 
     def _go_to(self, at_ms: int) -> None:
-        self.app.show_life()
+        self.app.send_heartbeat()
         self._exchange()
         self.clock.go_to(at_ms)
         self.clock.fire()
@@ -263,7 +263,7 @@ class EngineDriver:
         again = step is None and repr(error) == repr(before) and not isinstance(error, RetryableError)
         if again or isinstance(error, JournalMismatch | NotDurable | UsageError):
             self._reported.add(invocation.id)
-            failed = HandlerFailed(f"{invocation.path}: {in_words(error)}")
+            failed = HandlerFailed(f"{invocation.path}: {summarize_error(error)}")
             failed.__cause__ = error
             self._fail_waiters(failed)
 

@@ -12,8 +12,8 @@ from click.testing import CliRunner
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
 from holdfast_cluster.cli.node.identity import identity
-from holdfast_partition_processor.endpoints.request_identity import (
-    SIGNED_AGAIN_SECONDS,
+from holdfast_partition_processor.endpoints.http.request_identity import (
+    TOKEN_REUSE_SECONDS,
     IdentityError,
     RequestIdentity,
     base58,
@@ -58,7 +58,7 @@ def test_requests_are_signed_for_their_path_and_key_and_the_key_file_is_reloaded
     public: Ed25519PublicKey = signing._key.public_key()
     public.verify(base64.urlsafe_b64decode(signature + b"=="), head + b"." + claims)
     assert signing.fields("/invoke/Counter/add", "k")[1][1] == token, "signatures are cached"
-    now[0] += SIGNED_AGAIN_SECONDS
+    now[0] += TOKEN_REUSE_SECONDS
     assert signing.fields("/invoke/Counter/add", "k")[1][1] != token, "and renewed before they expire"
     path.write_bytes(make_key())
     now[0] += 2

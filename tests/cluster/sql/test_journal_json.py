@@ -15,7 +15,7 @@ from holdfast_cluster.sql.journal_json import (
     whole_json,
 )
 from holdfast_partition_processor.catalog.catalog import Catalog
-from holdfast_partition_processor.endpoints.http_stream import REFUSED
+from holdfast_partition_processor.endpoints.http.stream import REFUSED
 from holdfast_partition_processor.machine.invocation.suspension import parse
 from holdfast_partition_processor.model.command import Failure
 from holdfast_proto import protocol_pb2 as pb

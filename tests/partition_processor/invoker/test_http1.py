@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
-from holdfast_partition_processor.endpoints.http1 import Http1Link
-from holdfast_partition_processor.endpoints.http_endpoints import HttpEndpoints, Surroundings
+from holdfast_partition_processor.endpoints.http.endpoints import HttpEndpoints, HttpEnvironment
+from holdfast_partition_processor.endpoints.http.http1 import Http1Link
 from holdfast_partition_processor.model.command import HttpEndpoint
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType as M
@@ -83,7 +83,7 @@ def test_a_connection_that_the_server_closes_is_not_offered_to_the_next_request(
 @pytest.mark.parametrize("attempt_memory_bytes", [64 * 1024, 512 * 1024, 8 * 1024 * 1024])
 async def test_responses_of_any_size_share_one_connection(bench, attempt_memory_bytes):
     await bench.http.close()
-    bench.http = HttpEndpoints(Surroundings(attempt_memory_bytes=attempt_memory_bytes))
+    bench.http = HttpEndpoints(HttpEnvironment(attempt_memory_bytes=attempt_memory_bytes))
     bench.make_invoker()
     async with Http1Server() as server:
         bench.use(HttpEndpoint(http_1=True, bidirectional=False), address=server.url)

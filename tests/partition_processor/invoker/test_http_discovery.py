@@ -13,10 +13,10 @@ import pytest
 from holdfast_partition_processor.catalog.handler_options import YEAR_MS
 from holdfast_partition_processor.endpoints import discovery
 from holdfast_partition_processor.endpoints.discovery import DiscoveryError, Manifest
-from holdfast_partition_processor.endpoints.http_client import HttpOptions
-from holdfast_partition_processor.endpoints.http_discovery import discover_http
-from holdfast_partition_processor.endpoints.http_endpoints import HttpEndpoints, Surroundings
-from holdfast_partition_processor.endpoints.http_uri import as_uri, normal_http_address
+from holdfast_partition_processor.endpoints.http.client import HttpOptions
+from holdfast_partition_processor.endpoints.http.discovery import discover_http
+from holdfast_partition_processor.endpoints.http.endpoints import HttpEndpoints, HttpEnvironment
+from holdfast_partition_processor.endpoints.http.uri import as_uri, normal_http_address
 from holdfast_partition_processor.model.command import HandlerType, HttpEndpoint, ServiceType
 from holdfast_proto.http2 import Head, Http2Protocol, Http2Stream, Receiver, response_block
 
@@ -41,7 +41,7 @@ class Answering:
         self.status, self.kind, self.body = 200, KIND, b""
         self.ends, self.endless, self.silent = True, False, False
         self.heads: list[Head] = []
-        self.http = HttpEndpoints(Surroundings(options=HttpOptions(connect_timeout_s=2)))
+        self.http = HttpEndpoints(HttpEnvironment(options=HttpOptions(connect_timeout_s=2)))
 
     async def start(self) -> None:
         self.server = await asyncio.get_running_loop().create_server(
@@ -220,7 +220,7 @@ async def test_a_server_of_http_1_is_told_from_one_that_is_away() -> None:
 
     listener = await asyncio.start_server(old, "127.0.0.1", 0)
     address = f"http://127.0.0.1:{listener.sockets[0].getsockname()[1]}"
-    http = HttpEndpoints(Surroundings(options=HttpOptions(connect_timeout_s=2)))
+    http = HttpEndpoints(HttpEnvironment(options=HttpOptions(connect_timeout_s=2)))
     with pytest.raises(DiscoveryError, match=r"HTTP/1\.1, not in HTTP/2") as refused:
         await discover_http(http, address, HttpEndpoint())
     assert refused.value.code == discovery.OVER_HTTP_1

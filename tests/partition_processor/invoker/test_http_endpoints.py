@@ -15,10 +15,11 @@ from msgspec.structs import replace
 from msgspec.structs import replace as replace_of
 
 from holdfast_partition_processor.catalog.catalog import Catalog
-from holdfast_partition_processor.endpoints import http_endpoints, http_stream
-from holdfast_partition_processor.endpoints.http_client import HttpOptions
-from holdfast_partition_processor.endpoints.http_endpoints import HttpEndpoints, Surroundings
-from holdfast_partition_processor.endpoints.http_stream import HttpStream
+from holdfast_partition_processor.endpoints.http import endpoints as http_endpoints
+from holdfast_partition_processor.endpoints.http import stream as http_stream
+from holdfast_partition_processor.endpoints.http.client import HttpOptions
+from holdfast_partition_processor.endpoints.http.endpoints import HttpEndpoints, HttpEnvironment
+from holdfast_partition_processor.endpoints.http.stream import HttpStream
 from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.invoker.options import InvokerOptions
 from holdfast_partition_processor.model.action import ForwardNotifications
@@ -178,7 +179,7 @@ async def bench() -> AsyncIterator[Bench]:
     server = Server()
     await server.start()
     options = HttpOptions(connect_timeout_s=2.0, back_off_initial_s=0.02, back_off_max_s=0.05)
-    http = HttpEndpoints(Surroundings(cluster="shop", options=options), random.Random(1))
+    http = HttpEndpoints(HttpEnvironment(cluster="shop", options=options), random.Random(1))
     made = Bench(server, http)
     yield made
     for invoker in made.invokers:
@@ -660,7 +661,7 @@ async def test_over_tls_the_endpoint_chooses_the_version_of_http(bench: Bench, o
         listener = await loop.create_server(bench.server._connection, "127.0.0.1", 0, ssl=server)
     else:
         listener = await asyncio.start_server(old, "127.0.0.1", 0, ssl=server)
-    bench.http.surroundings = replace_of(bench.http.surroundings, tls=lambda: client)
+    bench.http.environment = replace_of(bench.http.environment, tls=lambda: client)
     address = f"https://localhost:{listener.sockets[0].getsockname()[1]}"
     bench.use(HttpEndpoint(bidirectional=False), address=address)
     for _ in range(3):

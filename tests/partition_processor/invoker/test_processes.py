@@ -12,16 +12,16 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from holdfast_partition_processor.endpoints.endpoint_address import (
+from holdfast_partition_processor.endpoints.address import (
+    AddressFamilies,
     MalformedAddress,
-    Numbers,
     host_and_port,
-    place_at,
+    literal_address,
     resolve,
-    single_place,
+    resolved_address,
 )
-from holdfast_partition_processor.endpoints.endpoint_session import SessionOptions
-from holdfast_partition_processor.endpoints.endpoint_sessions import EndpointSessions
+from holdfast_partition_processor.endpoints.grpc.session import SessionOptions
+from holdfast_partition_processor.endpoints.grpc.sessions import EndpointSessions
 from holdfast_proto.session import SessionStream
 from tests.waiting import until
 
@@ -57,13 +57,13 @@ class User:
 class Names:
     """What the host name stands for now; an exception is raised instead."""
 
-    families: Numbers = field(default_factory=list)
+    families: AddressFamilies = field(default_factory=list)
     error: Exception | None = None
     asked: int = 0
     during: Any = None
     """Called once, in the next look-up."""
 
-    async def __call__(self, host: str, port: int) -> Numbers:
+    async def __call__(self, host: str, port: int) -> AddressFamilies:
         assert host == "pool.test"
         self.asked += 1
         during, self.during = self.during, None
@@ -227,7 +227,7 @@ async def test_when_none_can_be_reached_those_who_wait_are_told(pool: Pool) -> N
     ],
 )
 async def test_a_name_that_stands_for_nothing_is_named(
-    pool: Pool, families: Numbers, error: Exception | None, words: str
+    pool: Pool, families: AddressFamilies, error: Exception | None, words: str
 ) -> None:
     pool.names.families, pool.names.error = families, error
     (user,) = pool.open(1)
@@ -285,16 +285,16 @@ async def test_look_ups_resume_after_the_last_stream_ended_during_one() -> None:
 
 def test_what_an_address_stands_for() -> None:
     for address in ("127.0.0.1:80", "grpc://10.0.0.1:9080", "[::1]:9080", "unix:/run/app.sock"):
-        place = single_place(address)
+        place = literal_address(address)
         assert place is not None
         assert (place.authority, place.name) == ("", address)
-    assert single_place("app.default.svc:9080") is None
+    assert literal_address("app.default.svc:9080") is None
     assert host_and_port("grpc://app:9080") == ("app", 9080)
-    place = place_at("grpc://app:9080", "10.0.0.7")
+    place = resolved_address("grpc://app:9080", "10.0.0.7")
     assert (place.target, place.authority, place.name) == ("10.0.0.7:9080", "app:9080", "grpc://app:9080 (10.0.0.7)")
-    assert place_at("app:9080", "fd00::7").target == "[fd00::7]:9080"
+    assert resolved_address("app:9080", "fd00::7").target == "[fd00::7]:9080"
     with pytest.raises(MalformedAddress):
-        single_place("nonsense")
+        literal_address("nonsense")
 
 
 async def test_a_real_lookup_gives_one_family_at_a_time() -> None:

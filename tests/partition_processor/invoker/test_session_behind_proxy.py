@@ -13,7 +13,7 @@ import pytest
 from holdfast import Service
 from holdfast.endpoint import Endpoint
 from holdfast_partition_processor.catalog.catalog import Catalog
-from holdfast_partition_processor.endpoints.endpoint_sessions import EndpointSessions
+from holdfast_partition_processor.endpoints.grpc.sessions import EndpointSessions
 from holdfast_proto import grpc_wire
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType as M

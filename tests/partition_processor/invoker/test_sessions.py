@@ -7,18 +7,18 @@ import random
 
 import pytest
 
-from holdfast_partition_processor.endpoints import endpoint_session
-from holdfast_partition_processor.endpoints.endpoint_address import (
+from holdfast_partition_processor.endpoints.address import (
     KEEPALIVE_MS,
-    PATIENT_KEEPALIVE_MS,
+    SLOW_KEEPALIVE_MS,
     MakeTls,
     MalformedAddress,
-    Place,
+    ProcessAddress,
     connect,
     normal_address,
 )
-from holdfast_partition_processor.endpoints.endpoint_session import SessionOptions
-from holdfast_partition_processor.endpoints.endpoint_sessions import EndpointSessions
+from holdfast_partition_processor.endpoints.grpc import session as endpoint_session
+from holdfast_partition_processor.endpoints.grpc.session import SessionOptions
+from holdfast_partition_processor.endpoints.grpc.sessions import EndpointSessions
 from holdfast_partition_processor.model.command import AttemptFailed, Effects
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.framing import MessageType as M
@@ -148,7 +148,7 @@ async def test_an_endpoint_that_forbids_pings_is_pinged_less_after_that(
 ) -> None:
     asked: list[int] = []
 
-    async def recorded(place: Place, make_tls: MakeTls, keepalive_ms: int) -> Http2Protocol:
+    async def recorded(place: ProcessAddress, make_tls: MakeTls, keepalive_ms: int) -> Http2Protocol:
         asked.append(keepalive_ms)
         return await connect(place, make_tls, keepalive_ms)
 
@@ -162,7 +162,7 @@ async def test_an_endpoint_that_forbids_pings_is_pinged_less_after_that(
     await bench.failure(row.id)
     bench.start(after, INPUT)
     await bench.commands(after.id)
-    assert asked == [KEEPALIVE_MS, PATIENT_KEEPALIVE_MS]
+    assert asked == [KEEPALIVE_MS, SLOW_KEEPALIVE_MS]
 
 
 async def test_ids_used_up_leads_to_a_new_session_beside_the_old_one(bench: Bench) -> None:

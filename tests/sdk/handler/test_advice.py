@@ -208,7 +208,7 @@ async def test_a_handler_that_polls_without_end_is_stopped_and_told_what_to_do(
     make_driver: MakeDriver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It would hold up the whole process, for ever."""
-    monkeypatch.setattr("holdfast._handler.loop.RESTLESS_SECONDS_MAX", 0.2)
+    monkeypatch.setattr("holdfast._handler.runners.loop.BUSY_LOOP_SECONDS_MAX", 0.2)
 
     async def handler(ctx: Context) -> None:
         future: Future[None] = ctx.sleep(1)
@@ -217,7 +217,7 @@ async def test_a_handler_that_polls_without_end_is_stopped_and_told_what_to_do(
 
     made, target = service(handler)
     error = await failure(make_driver(made), target)
-    assert "goes round without ever waiting for something durable" in error.message
+    assert "without awaiting a durable operation" in error.message
     assert "test_advice.py:" in error.message
 
 
@@ -237,7 +237,7 @@ async def test_a_handler_that_cancels_itself_is_told_what_may_have_done_it(make_
 async def test_code_that_blocks_the_event_loop_is_named_in_the_log(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("holdfast._handler.threads.LOOK_SECONDS", 0.02)
+    monkeypatch.setattr("holdfast._handler.threads.POLL_INTERVAL_SECONDS", 0.02)
     monkeypatch.setattr("holdfast._handler.threads.BLOCKED_SECONDS_MIN", 0.2)
     watch = BlockedLoopWatch(asyncio.get_running_loop())
     await asyncio.sleep(0.3)

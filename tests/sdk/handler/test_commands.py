@@ -2,7 +2,7 @@
 
 import pytest
 
-from holdfast._handler import commands
+from holdfast._handler.journal import commands
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import REQUESTED_ACK, MessageType, encode_frame
 

@@ -14,7 +14,7 @@ import anyio
 import pytest
 
 from holdfast import Context, ObjectContext, Service, SharedContext, TerminalError, VirtualObject
-from holdfast._handler.time_slices import SLICE_MS
+from holdfast._handler.runners.time_slices import SLICE_MS
 from holdfast.serde import JsonSerde
 from holdfast.testing import Engine, HandlerFailed
 from holdfast_proto import protocol_pb2 as pb
@@ -79,7 +79,7 @@ async def test_replays_share_one_time_slice_in_each_iteration_and_other_calls_ru
     greeting = bench.begin(app.greet)
     bench.exchange()
     assert greeting.output == b'"hello"'
-    assert not bench.app.resting
+    assert not bench.app.is_blocked
     await bench.settle(*replays)
     assert [call.output for call in replays] == [b"1225"] * 3
     assert [len(call.commands) for call in replays] == [1] * 3, "only the output is new"
@@ -93,7 +93,7 @@ async def test_a_replay_that_makes_progress_shows_life_and_does_not_suspend_midw
     bench.exchange()
     bench.app.drain()
     for _ in range(2):
-        bench.app.show_life()
+        bench.app.send_heartbeat()
         bench.exchange()
     assert call.signs_of_life == 1
     await bench.settle(call)
@@ -190,7 +190,7 @@ async def test_each_task_of_a_suspended_handler_unwinds_in_its_own_context(group
 
 async def test_creating_a_task_does_not_compare_it_with_those_alive(monkeypatch):
     compared = []
-    monkeypatch.setattr("holdfast._handler.loop.DurableTask.__eq__", lambda a, b: compared.append(1) or a is b)
+    monkeypatch.setattr("holdfast._handler.runners.loop.DurableTask.__eq__", lambda a, b: compared.append(1) or a is b)
 
     async def handler(ctx: Context) -> None:
         await asyncio.gather(*[asyncio.create_task(asyncio.sleep(0)) for _ in range(500)])

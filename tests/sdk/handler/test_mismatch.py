@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from holdfast import Context, Service
-from holdfast._handler.mismatch import same
+from holdfast._handler.journal.mismatch import same
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType as M
 from tests.sdk import programs as p

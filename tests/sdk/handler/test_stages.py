@@ -7,8 +7,8 @@ from unittest.mock import Mock
 import pytest
 
 from holdfast import Context
-from holdfast._handler.async_runner import AsyncRunner
-from holdfast._handler.attempt import HeldCommands
+from holdfast._handler.held_commands import HeldCommands
+from holdfast._handler.runners.async_runner import AsyncRunner
 from holdfast._session import STAGED_ATTEMPTS_MAX
 from holdfast_proto.framing import MessageType as M
 from tests.sdk.bench import Bench
@@ -71,9 +71,9 @@ def test_a_held_command_is_released_at_the_end_of_its_last_interval(is_traced, i
     held.add(fast, is_traced)
     held.discard(fast)
     for _ in range(intervals):
-        slow.let_go.assert_not_called()
+        slow.send_held.assert_not_called()
         callback, *args = timers.pop()
         callback(*args)
-    slow.let_go.assert_called_once()
-    fast.let_go.assert_not_called()
+    slow.send_held.assert_called_once()
+    fast.send_held.assert_not_called()
     assert not timers

@@ -12,8 +12,8 @@ from unittest.mock import Mock
 import pytest
 
 from holdfast import Context, Limit, RetryPolicy, Service, StepLimit, TerminalError, needs
-from holdfast._handler.attempt_steps import AttemptSteps
-from holdfast._handler.steps import Step
+from holdfast._handler.steps.attempt_steps import AttemptSteps
+from holdfast._handler.steps.executor import Step
 from tests.sdk.driver import MakeDriver
 
 SOON = 0.02
@@ -150,7 +150,7 @@ async def test_a_thread_that_is_given_up_keeps_its_place_until_it_ends(make_driv
 async def test_a_result_over_the_limit_is_a_terminal_error_that_names_it(make_driver: MakeDriver) -> None:
     made, target = handler(lambda ctx: ctx.step(name="read")("x".__mul__, 2_000).result())
     driver = make_driver(made)
-    driver._surroundings.steps.result_bytes_max = 1_000
+    driver._environment.steps.result_bytes_max = 1_000
     with pytest.raises(TerminalError, match=r"'read' has 2,002 bytes, the limit is 1,000 \(step_result_bytes_max") as e:
         await driver.call(target)
     assert e.value.code == 413
@@ -190,8 +190,8 @@ def test_a_step_that_is_given_up_before_its_turn_leaves_its_limit() -> None:
     done(limited, None, OSError("busy"))
     _, again = executor.call_later.call_args.args
     again()
-    assert [call.kwargs["wanted"] for call in owner.tell_limit.call_args_list] == [True, False, True]
+    assert [call.kwargs["acquire"] for call in owner.send_limit_request.call_args_list] == [True, False, True]
     undo = step(3, after=frozenset({1}))
     steps.start([undo])
-    assert owner.tell_limit.call_args.kwargs == {"wanted": False}
+    assert owner.send_limit_request.call_args.kwargs == {"wanted": False}
     assert executor.start.call_args.args[0] is undo

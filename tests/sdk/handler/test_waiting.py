@@ -341,7 +341,7 @@ async def test_a_handler_that_is_to_leave_does_not_do_so_for_an_answer_that_come
         return total
 
     made, target = service(handler)
-    driver = make_driver(made, leaves_at_once=False)
+    driver = make_driver(made, suspends_eagerly=False)
     record = driver.begin(target)
     while record.running is None:  # noqa: ASYNC110
         await asyncio.sleep(0)

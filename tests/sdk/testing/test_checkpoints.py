@@ -8,7 +8,7 @@ import logging
 import pytest
 
 from holdfast import Cancelled, Context, ObjectContext, Service, VirtualObject
-from holdfast._handler import journal
+from holdfast._handler.journal import journal
 from holdfast.testing import Engine
 
 lives = Service("lives")
@@ -169,7 +169,7 @@ async def test_a_long_journal_is_warned_of(monkeypatch: pytest.MonkeyPatch, capl
         for _ in range(20):
             await ctx.run(int)
 
-    monkeypatch.setattr(journal, "LONG_COMMANDS", 10)
+    monkeypatch.setattr(journal, "LONG_JOURNAL_COMMANDS", 10)
     with caplog.at_level(logging.WARNING, "holdfast"):
         async with Engine([long]) as engine:
             await engine.call(loop)

@@ -68,7 +68,7 @@ async def start(engine: Engine, handler, gate: Gate):
 async def flush(engine: Engine) -> None:
     for served in engine._driver.app._served.values():
         for attempt in served.session._attempts:
-            attempt.let_go()
+            attempt.send_held()
     await pass_time(engine, 0)
 
 
@@ -87,7 +87,7 @@ async def interrupt(engine: Engine, how: str) -> None:
 @pytest.mark.parametrize("kind", ["waits", "blocks"])
 @pytest.mark.parametrize("how", ["node", "session", "unnoticed"])
 @pytest.mark.parametrize("replay", ["always", "never"])
-async def test_a_running_step_is_not_run_again(kind, how, replay) -> None:
+async def test_a_running_step_is_not_retract_items(kind, how, replay) -> None:
     gate = Gate()
     service, do = serving(getattr(gate, kind))
     async with Engine([service], replay=replay) as engine:

@@ -130,7 +130,7 @@ async def test_slow_handlers_do_not_hold_up_the_answers_ahead_of_them():
     async with Engine([account.service], replay="never") as engine:
         calls = await account.queue(engine, "a", "b", "c", "d")
         (served,) = engine._driver.app._served.values()
-        served.session.surroundings.slices._monotonic_ms = lambda: 1_000 * len(account.bodies)
+        served.session.environment.slices._monotonic_ms = lambda: 1_000 * len(account.bodies)
         loop, iterations = asyncio.get_running_loop(), []
 
         def watch():
@@ -200,7 +200,7 @@ async def test_a_call_that_is_ended_after_it_ran_speculatively_has_no_effect(ope
         assert account.steps == []
 
 
-async def test_calls_that_ran_on_the_state_of_a_killed_holder_run_again():
+async def test_calls_that_ran_on_the_state_of_a_killed_holder_retract_items():
     account = Account()
     async with Engine([account.service], replay="never") as engine:
         calls = await account.queue(engine, "a", "b", "c step")

@@ -94,7 +94,7 @@ async def test_a_stream_ends_with_the_failure_of_its_invocation():
             await anext(stream)
 
 
-async def test_a_step_that_is_run_again_takes_back_what_it_emitted():
+async def test_a_step_that_is_retract_items_takes_back_what_it_emitted():
     tries.clear()
     async with Engine([service]) as engine:
         handle = await engine.send(chat, "a b c")

@@ -13,7 +13,7 @@ from functools import partial
 from unittest.mock import patch
 
 from holdfast import RetryPolicy, Service, VirtualObject, Workflow, endpoint, serve
-from holdfast._handler.attempt import Surroundings
+from holdfast._handler.environment import AttemptEnvironment
 from holdfast.handler import HandlerOptions
 from tests.system.model import calls, steps, types
 
@@ -27,7 +27,7 @@ def services(suffix: str, options: HandlerOptions) -> list[Service | VirtualObje
 
 # A handler that is asked to suspend normally still waits for results that arrive immediately. Here it suspends for
 # those too.
-with patch.object(endpoint, "Surroundings", partial(Surroundings, leaves_at_once=True)):
+with patch.object(endpoint, "AttemptEnvironment", partial(AttemptEnvironment, suspends_eagerly=True)):
     serve(
         [
             *services("", {"retry": FAST}),

@@ -42,11 +42,11 @@ from holdfast_partition_processor.catalog.registration import (
     plan_move,
     plan_registration,
 )
+from holdfast_partition_processor.endpoints.address import MalformedAddress, check_length, normal_address
 from holdfast_partition_processor.endpoints.discovery import RESERVED, UNFIT, UNREACHABLE, DiscoveryError, discover
-from holdfast_partition_processor.endpoints.endpoint_address import MalformedAddress, check_length, normal_address
-from holdfast_partition_processor.endpoints.http_discovery import discover_http
-from holdfast_partition_processor.endpoints.http_endpoints import HttpEndpoints
-from holdfast_partition_processor.endpoints.http_uri import is_http, normal_http_address
+from holdfast_partition_processor.endpoints.http.discovery import discover_http
+from holdfast_partition_processor.endpoints.http.endpoints import HttpEndpoints
+from holdfast_partition_processor.endpoints.http.uri import is_http, normal_http_address
 from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION

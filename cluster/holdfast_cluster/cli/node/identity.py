@@ -26,7 +26,7 @@ def identity(path: str) -> None:
     from pathlib import Path
 
     from holdfast_cluster.cli.common.failure import FAILED, CommandFailed
-    from holdfast_partition_processor.endpoints.request_identity import IdentityError, make_key, public_key
+    from holdfast_partition_processor.endpoints.http.request_identity import IdentityError, make_key, public_key
 
     if is_dry_run() and not Path(path).exists():
         print_dry_run(f"create a key in {path}", as_json=False)

@@ -1,0 +1,1 @@
+"""gRPC sessions with the processes that run Holdfast's own SDK."""

@@ -1,0 +1,376 @@
+"""Sessions with service endpoints: one with each process that an address stands for, shared by all partitions.
+
+Theory of operation. `EndpointSessions.open` asks for a stream at an address. If a session is up and has room, the
+stream is there before the call returns, on the session with the fewest; else the asker waits in line, in order, and
+sessions are connected. When none can be, all who wait are told so (their retry policy decides when they come again),
+and the next try is not made before a growing, jittered pause is over. A session that is lost takes its streams with it
+and is connected again when somebody asks, or hopes for it (`when_up`). A session without streams is closed after a
+while.
+
+::
+
+    address ─▶ host name ─▶ numbers: one process each ─▶ one session each
+               (looked up again now and then, while there is something to do)
+
+A process whose number is not listed any more gets no new streams; what it has may end there.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+from collections import deque
+from collections.abc import Callable
+
+from holdfast_partition_processor.endpoints.address import (
+    MalformedAddress,
+    ProcessAddress,
+    Resolve,
+    host_and_port,
+    literal_address,
+    resolve,
+    resolved_address,
+)
+from holdfast_partition_processor.endpoints.grpc.process import EndpointProcess
+from holdfast_partition_processor.endpoints.grpc.session import SessionOptions
+from holdfast_partition_processor.endpoints.health import EndpointHealth
+from holdfast_proto.session import Session, StreamUser
+
+logger = logging.getLogger(__name__)
+
+UNAVAILABLE = 503
+STOPPING = "this node is stopping"
+BROADCASTS_MAX = 1_000
+"""Most broadcasts that wait for new sessions with one address; further ones reach only the sessions that are up."""
+PROCESSES_MAX = 64
+"""Of one address. A name that stands for more is a mistake, or wants a proxy in between."""
+
+
+class Endpoint:
+    """One address: its processes, and those who wait for room at one of them."""
+
+    def __init__(self, address: str, node: str, options: SessionOptions, rng: random.Random, resolver: Resolve) -> None:
+        self._address = address
+        self._node = node
+        self._options = options
+        self._rng = rng
+        self._resolver = resolver
+        self._loop = asyncio.get_running_loop()
+        self.waiting: deque[StreamUser] = deque()
+        self.health = EndpointHealth()
+        self._up_callbacks: list[Callable[[], None]] = []  # to be called when it is back
+        self._broadcasts: deque[Callable[[EndpointProcess], None]] = deque()  # called for each new session
+        self._probed = False  # somebody wants to know whether it answers
+        self.processes: dict[str, EndpointProcess] = {}  # by what is dialled, the unlisted ones included
+        self._up: list[EndpointProcess] = []  # listed, with a session
+        self._round_robin = 0  # of those with equally few streams, the next one in turn gets the next
+        self._resolving: asyncio.Task[None] | None = None
+        self._refresh: asyncio.TimerHandle | None = None
+        self._look_up_not_before = 0.0  # loop time
+        self._family = 0  # which of the families of numbers is used
+        self._admitting = False
+        self._by_name = False
+        self._stale = False  # nobody needed to know for a while where the processes are
+        self._closed = False
+
+    @property
+    def in_use(self) -> bool:
+        wanted = self.waiting or self._up_callbacks or self._probed or self._broadcasts
+        return bool(wanted) or any(process.streams for process in self._up)
+
+    @property
+    def processes_up(self) -> int:
+        return len(self._up)
+
+    def open(self, user: StreamUser) -> None:
+        if not self.waiting:
+            process = self._choose()
+            if process is not None:
+                assert process.session is not None
+                process.session.mux.open(user)
+                if self._stale or len(self._up) < len(self.processes):
+                    self._connect_missing()
+                return
+            for process in self.processes.values():
+                process.unreachable = False  # each is tried for those who wait from now on, before they are told
+        self.waiting.append(user)
+        self._connect_missing()
+
+    def when_up(self, call: Callable[[], None]) -> None:
+        """``call`` when there is a session. Until then it is tried again and again."""
+        if self._up:
+            self._loop.call_soon(call)
+        else:
+            self._up_callbacks.append(call)
+            self._connect_missing()
+
+    def broadcast(self, call: Callable[[Session], None], seconds: float, skip: Session | None) -> None:
+        """Call ``call`` with each session that is up, or comes up within ``seconds``; meanwhile, keep connecting."""
+        processes = list(self.processes.values())
+        skipped = [each for each in processes if each.session is not None and each.session.mux is skip]
+        if skip is not None and (len(processes) == 1 or not skipped):
+            return
+
+        def reach(process: EndpointProcess) -> None:
+            if process.session is not None and process not in skipped:
+                call(process.session.mux)
+
+        for process in processes:
+            reach(process)
+        if len(self._broadcasts) < BROADCASTS_MAX:
+            self._broadcasts.append(reach)
+            self._loop.call_later(seconds, self._broadcasts.remove, reach)
+        self._connect_missing()
+
+    def probe(self) -> None:
+        """Try once to connect, unless there is a session: `health` tells how it went."""
+        if not self._up and not self._probed:
+            self._probed = True
+            self._connect_missing()
+
+    def withdraw(self, user: StreamUser) -> None:
+        if user in self.waiting:  # else it is among those being turned away at this moment
+            self.waiting.remove(user)
+
+    def _choose(self) -> EndpointProcess | None:
+        """One with room, with the fewest streams."""
+        up = self._up
+        if len(up) == 1:
+            session = up[0].session
+            return up[0] if session is not None and session.mux.has_room else None
+        best, fewest = None, 0
+        self._round_robin += 1
+        for number in range(len(up)):
+            process = up[(self._round_robin + number) % len(up)]
+            session = process.session
+            if session is not None and session.mux.has_room and (best is None or session.load < fewest):
+                best, fewest = process, session.load
+        return best
+
+    # ------------------------------------------------------------ what processes tell
+
+    def on_up(self, process: EndpointProcess) -> None:
+        if process.listed and process not in self._up:
+            self._up.append(process)
+        self.health.reached()
+        self._probed = False
+        for broadcast in self._broadcasts:
+            broadcast(process)
+        self.on_room()
+        up_callbacks, self._up_callbacks = self._up_callbacks, []
+        for call in up_callbacks:
+            call()
+
+    def on_room(self) -> None:
+        """Let in who waits, in order, while there is room."""
+        if not self.waiting or self._admitting:
+            return  # A user that gives its stream back at once must not recurse into the loop below.
+        self._admitting = True
+        try:
+            while self.waiting and (process := self._choose()) is not None:
+                assert process.session is not None
+                process.session.mux.open(self.waiting.popleft())
+        finally:
+            self._admitting = False
+        if self.waiting:
+            self._connect_missing()
+
+    def on_unreachable(self, process: EndpointProcess, message: str) -> None:
+        listed = [each for each in self.processes.values() if each.listed]
+        if any(each.session is not None or not each.unreachable for each in listed):
+            return  # another one is there, or may be in a moment
+        if self._by_name:
+            self._family += 1
+            self._resolve_soon()
+        self._fail_waiters(message)
+
+    def on_down(self, process: EndpointProcess, lost: bool) -> None:
+        if process in self._up:
+            self._up.remove(process)
+        if lost and not self._up:
+            self.health.lost()
+        if not process.listed:
+            self._forget(process)
+        if self.waiting:
+            self._connect_missing()
+
+    def _fail_waiters(self, message: str) -> None:
+        """Those who wait now, not those who come while they are told."""
+        self._probed = False
+        if not self._closed:
+            self.health.unreachable(message)
+        waiting, self.waiting = self.waiting, deque()
+        for user in waiting:
+            user.lost(UNAVAILABLE, message)
+
+    # ------------------------------------------------------------ which processes there are
+
+    def _connect_missing(self) -> None:
+        if self._closed:
+            return
+        if not self.processes:
+            self._find_processes()
+        for process in self.processes.values():
+            if process.listed:
+                process.connect_soon()
+        if self._stale:
+            self._resolve_soon()
+        elif self._by_name and self._refresh is None and self._resolving is None:
+            self._refresh = self._loop.call_later(self._options.resolve_interval_s, self._on_refresh_timer)
+
+    def _find_processes(self) -> None:
+        try:
+            place = literal_address(self._address)
+        except MalformedAddress as error:
+            self._loop.call_soon(self._fail_waiters, str(error))
+            return
+        if place is not None:
+            self._set_processes([place])
+        else:
+            self._by_name = True
+            self._resolve_soon()
+
+    def _on_refresh_timer(self) -> None:
+        self._refresh = None
+        self._stale = not self.in_use
+        if not self._stale:
+            self._resolve_soon()
+
+    def _resolve_soon(self) -> None:
+        self._stale = False
+        if self._resolving is None and not self._closed:
+            self._resolving = self._loop.create_task(self._resolve())
+
+    async def _resolve(self) -> None:
+        host, port = host_and_port(self._address)
+        try:
+            await asyncio.sleep(max(0.0, self._look_up_not_before - self._loop.time()))
+            async with asyncio.timeout(self._options.connect_timeout_s):
+                families = await self._resolver(host, port)
+        except (OSError, UnicodeError, TimeoutError) as error:  # Unicode: a name that no lookup can be made of
+            families = []
+            self._look_up_not_before = self._loop.time() + self._options.back_off_max_s
+            problem = str(error) or f"no answer within {self._options.connect_timeout_s:g} s"
+            if self.health.up is not False:  # once
+                logger.warning("endpoint %s: %s can't be looked up: %s", self._address, host, problem)
+        else:
+            problem = "it stands for no address"
+            if not families:
+                self._look_up_not_before = self._loop.time() + self._options.back_off_max_s
+        finally:
+            self._resolving = None
+        if families:
+            ips = families[self._family % len(families)][:PROCESSES_MAX]
+            self._set_processes([resolved_address(self._address, number) for number in ips])
+        elif not self.processes:
+            self._fail_waiters(f"endpoint {self._address} can't be reached: {host}: {problem}")
+        if not self.in_use:
+            self._stale = True  # no timer is set, so the next stream has to start the next look-up
+        elif self.processes or self._up_callbacks:
+            self._connect_missing()
+
+    def _set_processes(self, places: list[ProcessAddress]) -> None:
+        """These are the processes now."""
+        targets = {place.target for place in places}
+        for place in places:
+            process = self.processes.get(place.target)
+            if process is None:
+                made = EndpointProcess(place, self._node, self._options, self._rng, self)
+                self.processes[place.target] = made
+            elif not process.listed:
+                process.listed = True
+                if process.session is not None:
+                    self._up.append(process)
+        for target, process in list(self.processes.items()):
+            if target in targets:
+                continue
+            if process in self._up:
+                self._up.remove(process)
+            process.retire()
+            self._forget(process)
+
+    def _forget(self, process: EndpointProcess) -> None:
+        """Unless there is something to remember, if only that it could not be reached a moment ago."""
+        if process.session is None and not process.streams and not process.must_wait:
+            self.processes.pop(process.place.target, None)
+
+    async def close(self) -> None:
+        self._closed = True
+        if self._refresh is not None:
+            self._refresh.cancel()
+        if self._resolving is not None:
+            self._resolving.cancel()
+            await asyncio.gather(self._resolving, return_exceptions=True)
+        self._fail_waiters(STOPPING)
+        await asyncio.gather(*(process.close(STOPPING) for process in list(self.processes.values())))
+
+
+class EndpointSessions:
+    """All sessions of a node. ``node`` is the name that endpoints see in their logs."""
+
+    def __init__(
+        self,
+        node: str,
+        options: SessionOptions | None = None,
+        rng: random.Random | None = None,
+        resolver: Resolve = resolve,
+    ) -> None:
+        self._node = node
+        self._options = options or SessionOptions()
+        self._rng = rng or random.Random()
+        self._resolver = resolver
+        self._endpoints: dict[str, Endpoint] = {}
+        self._closed = False
+
+    @property
+    def sessions(self) -> int:
+        """How many are up."""
+        processes = [each for endpoint in self._endpoints.values() for each in endpoint.processes.values()]
+        return sum(process.session is not None for process in processes)
+
+    def open(self, address: str, user: StreamUser) -> None:
+        """Ask for a stream. ``user`` is told `opened`, perhaps before this returns, or `lost`."""
+        assert not self._closed, "attempts end before the sessions are closed"
+        self._endpoint(address).open(user)
+
+    def broadcast(self, address: str, call: Callable[[Session], None], seconds: float, skip: Session | None) -> None:
+        """Call ``call`` with the session of each process at ``address`` that can be reached within ``seconds``, except
+        for the process at the other end of ``skip``."""
+        if not self._closed:
+            self._endpoint(address).broadcast(call, seconds, skip)
+
+    def processes_at(self, address: str) -> int:
+        """With how many there is a session."""
+        endpoint = self._endpoints.get(address)
+        return 0 if endpoint is None else endpoint.processes_up
+
+    def when_up(self, address: str, call: Callable[[], None]) -> None:
+        """``call`` once, when there is a session with the endpoint, which may be in this turn of the loop."""
+        if not self._closed:
+            self._endpoint(address).when_up(call)
+
+    def probe(self, address: str) -> None:
+        """Find out whether the endpoint answers, unless there is a session: `health` tells it soon."""
+        if not self._closed:
+            self._endpoint(address).probe()
+
+    def health(self, address: str) -> EndpointHealth:
+        endpoint = self._endpoints.get(address)
+        return EndpointHealth() if endpoint is None else endpoint.health
+
+    def _endpoint(self, address: str) -> Endpoint:
+        endpoint = self._endpoints.get(address)
+        if endpoint is None:
+            endpoint = Endpoint(address, self._node, self._options, self._rng, self._resolver)
+            self._endpoints[address] = endpoint
+        return endpoint
+
+    def withdraw(self, address: str, user: StreamUser) -> None:
+        """``user`` does not want the stream any more that it waits for."""
+        self._endpoints[address].withdraw(user)
+
+    async def close(self) -> None:
+        """End all sessions. Attempts that are still on them fail, so invokers are closed before."""
+        self._closed = True
+        await asyncio.gather(*(endpoint.close() for endpoint in self._endpoints.values()))

@@ -1,0 +1,263 @@
+"""Endpoints that are functions at AWS Lambda: each request becomes a call of its Invoke API, which answers as a whole.
+
+::
+
+    POST /invoke/S/h ─▶ {"path", "httpMethod", "headers", "body"} ─▶ Invoke, signed ─▶ {"statusCode", "headers", "body"}
+
+To `http_stream` and `fetch` this is a connection like any other that can't listen while it answers. Credentials come
+from botocore, by the chain that all of AWS's tools have (environment, profile, web identity, the machine's role). Where
+Invoke and STS are is told as those tools are: AWS_ENDPOINT_URL_LAMBDA, AWS_ENDPOINT_URL_STS, AWS_ENDPOINT_URL.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import os
+from base64 import b64decode, b64encode
+from collections.abc import Callable, Mapping
+from typing import Any
+from urllib.parse import quote
+
+from holdfast_partition_processor.endpoints.http.client import (
+    Connections,
+    Declined,
+    HttpFailed,
+    LinkUser,
+    Unreachable,
+    fetch,
+)
+from holdfast_partition_processor.endpoints.http.retry_after import retry_after_ms
+from holdfast_partition_processor.endpoints.http.uri import FunctionArn, Uri, parse_uri
+from holdfast_proto.http2 import ErrorCode, Head, Receiver, StreamLost
+from holdfast_proto.http2.headers import Fields
+
+logger = logging.getLogger(__name__)
+
+INVOKE_SECONDS_MAX = 16 * 60.0
+"""A function may run for 15 minutes."""
+ANSWER_BYTES_MAX = 16 * 1024 * 1024
+"""Lambda's own limit is 6 MB."""
+COMPRESSED_FROM_BYTES = 4 * 1024 * 1024
+UNPACKED_BYTES_MAX = 256 * 1024 * 1024
+ROLE_SESSION = "holdfast"
+MISSING = "functions at AWS Lambda need more packages: run pip install '.[aws]' in Holdfast's source folder"
+NOT_READY = frozenset(
+    {
+        "EC2ThrottledException", "ENILimitReachedException", "ENINotReadyException", "ResourceConflictException",
+        "ResourceNotReadyException", "SnapStartNotReadyException", "SubnetIPAddressLimitReachedException",
+    }
+)  # fmt: skip
+"""Errors of Invoke, other than 429, by which Lambda reports that it can't start the function yet."""
+
+Sign = Callable[[str, str, bytes], Mapping[str, str]]
+"""Region, URL and body of an Invoke; returns the headers to send. Blocks when credentials have to be renewed."""
+
+
+class Aws:
+    """The node's identity at AWS, and the functions that it reaches."""
+
+    def __init__(self, origin: Callable[[Uri], Connections]) -> None:
+        self._origin = origin
+        self._session: Any = None
+        self._roles: dict[tuple[str, str], Any] = {}
+
+    def function(self, arn: FunctionArn, role: str, compression: str) -> Function:
+        host = f"lambda.{arn.region}.amazonaws.com{'.cn' if arn.region.startswith('cn-') else ''}"
+        given = os.environ.get("AWS_ENDPOINT_URL_LAMBDA") or os.environ.get("AWS_ENDPOINT_URL")
+        uri = parse_uri(given or f"https://{host}")
+
+        def sign(url: str, body: bytes) -> Mapping[str, str]:
+            return self._signed(arn.region, role, url, body)
+
+        return Function(arn, uri, self._origin(uri), sign, compression)
+
+    def _signed(self, region: str, role: str, url: str, body: bytes) -> Mapping[str, str]:
+        """In a thread: credentials may have to be fetched."""
+        try:
+            from botocore.auth import SigV4Auth
+            from botocore.awsrequest import AWSRequest
+        except ImportError:
+            raise HttpFailed(MISSING) from None
+        request = AWSRequest("POST", url, {"content-type": "application/octet-stream"}, body)
+        SigV4Auth(self._credentials(region, role), "lambda", region).add_auth(request)
+        return dict(request.headers.items())
+
+    def _credentials(self, region: str, role: str) -> Any:
+        import botocore.session
+        from botocore.credentials import DeferredRefreshableCredentials, create_assume_role_refresher
+
+        if self._session is None:
+            self._session = botocore.session.Session()
+        if not role:
+            found = self._session.get_credentials()
+            if found is None:
+                raise HttpFailed("there are no AWS credentials: set AWS_ACCESS_KEY_ID, a profile or a role")
+            return found.get_frozen_credentials()
+        known = self._roles.get((region, role))
+        if known is None:
+            client = self._session.create_client("sts", region_name=region)
+            renew = create_assume_role_refresher(client, {"RoleArn": role, "RoleSessionName": ROLE_SESSION})
+            known = self._roles[region, role] = DeferredRefreshableCredentials(renew, "sts-assume-role")
+        return known.get_frozen_credentials()
+
+
+class Function:
+    """Connection and link at once: there is always room. See `http_client.Connections` and `Link`."""
+
+    one_way = True
+    leaving = False
+    closed = False
+    has_room = True
+
+    def __init__(
+        self, arn: FunctionArn, uri: Uri, origin: Connections, sign: Callable[[str, bytes], Mapping[str, str]],
+        compression: str,
+    ) -> None:  # fmt: skip
+        self._arn = arn
+        self._path = f"{uri.prefix}/2015-03-31/functions/{quote(arn.text, safe='')}/invocations"
+        self._url = f"{uri.scheme}://{uri.authority}{self._path}"
+        self._origin = origin
+        self._sign = sign
+        self._compresses = compression == "zstd" and _zstd() is not None
+        self._calls: set[asyncio.Task[None]] = set()
+
+    def connect(self, user: LinkUser) -> None:
+        user.connected(self)
+
+    def withdraw(self, user: LinkUser) -> None:
+        """Nobody waits."""
+
+    def request(
+        self, method: bytes, path: bytes, fields: Fields, receiver: Receiver, body: bytes, end: bool
+    ) -> FunctionCall:
+        assert end, "a function is told all at once"
+        call = FunctionCall(receiver)
+        call.task = asyncio.get_running_loop().create_task(self._call(method, path, fields, receiver, body, call))
+        self._calls.add(call.task)
+        call.task.add_done_callback(self._calls.discard)
+        return call
+
+    async def _call(
+        self, method: bytes, path: bytes, fields: Fields, receiver: Receiver, body: bytes, call: FunctionCall
+    ) -> None:
+        try:
+            head, response = await self._invoke(method, path, fields, body)
+        except Declined as error:
+            call.closed = True
+            receiver.on_lost(error)
+        except Unreachable as error:
+            call.closed = True
+            receiver.on_lost(Declined(str(error)))
+        except HttpFailed as error:
+            call.closed = True
+            receiver.on_lost(StreamLost(str(error), ErrorCode.CANCEL))
+        except Exception as error:  # without an answer, the attempt would wait until its time-out
+            logger.debug("%s can't be invoked", self._arn.text, exc_info=True)
+            call.closed = True
+            receiver.on_lost(StreamLost(f"it can't be invoked: {error}", ErrorCode.CANCEL))
+        else:
+            call.closed = True
+            receiver.on_head(head, not response)
+            if response:
+                receiver.on_data(response, True)
+
+    async def _invoke(self, method: bytes, path: bytes, fields: Fields, body: bytes) -> tuple[Head, bytes]:
+        headers = {name.decode(): value.decode() for name, value in fields}
+        if self._compresses:
+            headers["accept-encoding"] = "zstd"
+            if len(body) > COMPRESSED_FROM_BYTES:
+                headers["content-encoding"] = "zstd"
+                body = await asyncio.to_thread(_zstd().compress, body)
+        event = {
+            "path": path.decode(), "httpMethod": method.decode(), "headers": headers,
+            "body": b64encode(body).decode(), "isBase64Encoded": True,
+        }  # fmt: skip
+        payload = json.dumps(event, separators=(",", ":")).encode()
+        try:
+            signed = await asyncio.to_thread(self._sign, self._url, payload)
+        except Exception as error:  # botocore raises many kinds when it can't get credentials
+            logger.debug("the request to %s can't be signed", self._arn.text, exc_info=True)
+            raise Declined(f"it can't be invoked: {error}") from error
+        given = [(name.lower().encode(), value.encode()) for name, value in signed.items() if name.lower() != "host"]
+        response = await fetch(
+            self._origin, b"POST", self._path.encode(), given, payload,
+            timeout_s=INVOKE_SECONDS_MAX, body_bytes_max=ANSWER_BYTES_MAX,
+        )  # fmt: skip
+        return _read(response.head, response.body)
+
+
+class FunctionCall:
+    """See `http_client.Exchange`."""
+
+    def __init__(self, receiver: Receiver) -> None:
+        self.receiver = receiver
+        self.closed = False
+        self.task: asyncio.Task[None] | None = None
+
+    def send(self, data: bytes, end: bool = False) -> None:
+        """Nothing can be added."""
+
+    def consumed(self, size: int) -> None:
+        """It came as a whole."""
+
+    def reset(self, code: int = ErrorCode.CANCEL) -> None:
+        """The function runs on: nobody can stop it. What it answers is not listened to."""
+        if not self.closed and self.task is not None:
+            self.closed = True
+            self.task.cancel()
+
+
+def _read(head: Head, body: bytes) -> tuple[Head, bytes]:
+    """What the function answered. Raises Declined, HttpFailed."""
+    try:
+        response: Any = json.loads(body)
+    except (ValueError, RecursionError):
+        response = None
+    document: Mapping[str, Any] = response if isinstance(response, dict) else {}
+    if head.status != 200:
+        kind = head.headers.get(b"x-amzn-errortype", b"").decode(errors="replace").partition(":")[0]
+        detail = document.get("Message") or document.get("message") or body[:200].decode(errors="replace")
+        why = f"HTTP status {head.status}{f' {kind}' if kind else ''}: {detail}"
+        message, delay_ms = f"Lambda refuses to invoke it with {why}", retry_after_ms(head.headers)
+        if head.status == 429 or kind in NOT_READY or (head.status == 503 and delay_ms is not None):
+            raise Declined(message, head.status, delay_ms)
+        raise HttpFailed(message)
+    if b"x-amz-function-error" in head.headers:
+        detail = f"{document.get('errorType', 'Error')}: {document.get('errorMessage', 'it says nothing')}"
+        raise HttpFailed(f"the function failed before its handler answered: {detail[:1_000]}")
+    status, headers, text = document.get("statusCode"), document.get("headers") or {}, document.get("body") or ""
+    if not isinstance(status, int) or not isinstance(headers, dict) or not isinstance(text, str):
+        raise HttpFailed("the function answers in no way that an SDK's adapter does: is that its handler?")
+    try:
+        answered = b64decode(text, validate=True) if document.get("isBase64Encoded") else text.encode()
+    except ValueError as error:
+        raise HttpFailed("the function's answer is not in Base64") from error
+    fields = [(str(name).lower().encode(), str(value).encode()) for name, value in headers.items()]
+    if (b"content-encoding", b"zstd") in fields:
+        answered = _unpacked(answered)
+    return Head([(b":status", b"%d" % status), *fields]), answered
+
+
+def _zstd() -> Any:
+    try:
+        import zstandard
+    except ImportError:
+        return None
+    return zstandard
+
+
+def _unpacked(data: bytes) -> bytes:
+    """Raises HttpFailed."""
+    zstd = _zstd()
+    if zstd is None:
+        raise HttpFailed(MISSING)
+    try:
+        reader = zstd.ZstdDecompressor().stream_reader(data)
+        unpacked: bytes = reader.read(UNPACKED_BYTES_MAX + 1)
+    except zstd.ZstdError as error:
+        raise HttpFailed(f"the function's answer is not in zstd: {error}") from error
+    if len(unpacked) > UNPACKED_BYTES_MAX:
+        raise HttpFailed(f"the function's answer has more than {UNPACKED_BYTES_MAX} bytes")
+    return unpacked

@@ -1,0 +1,418 @@
+"""Connections to endpoints over HTTP, shared by all partitions.
+
+`Origin.connect` asks for room on a connection with one host and port. If there is some, it is given before the call
+returns; else who asks waits in line while another connection is made: HTTP/2 carries many requests at once, HTTP/1.1
+one. When none can be made, all who wait are told so, and the next try comes after a growing, jittered pause.
+
+A server that takes no more requests on a connection (GOAWAY) is ordinary: the connection ends with what it has, and
+another one is made.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+import ssl
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import Protocol, cast
+
+import msgspec
+
+from holdfast_partition_processor.endpoints.http.http1 import Http1Link
+from holdfast_partition_processor.endpoints.http.uri import Uri
+from holdfast_proto.http2 import ErrorCode, Head, Http2Protocol, Receiver, Settings, StreamLost, request_block
+from holdfast_proto.http2.headers import Fields
+
+logger = logging.getLogger(__name__)
+
+CONNECTING_MAX = 64
+"""Connections over HTTP/1.1 that one origin is asked for at once."""
+REOPENED_MAX = 6
+"""Times that a request is made again because a server did nothing with it."""
+Tls = Callable[[], ssl.SSLContext]
+"""Asked for with each connection, because certificates are renewed."""
+
+
+class HttpOptions(msgspec.Struct, frozen=True):
+    streams_max: int = 128  # on one connection; then another one is made
+    settings: Settings = Settings()
+    connect_timeout_s: float = 5.0
+    keepalive_s: float = 40.0  # a silent connection is asked whether it lives
+    keepalive_timeout_s: float = 20.0
+    idle_timeout_s: float = 300.0  # closed after this to twice this
+    idle_timeout_http_1_s: float = 4.0  # shorter than servers wait: they close a connection without warning
+    back_off_initial_s: float = 0.1
+    back_off_max_s: float = 2.0
+
+
+class Declined(StreamLost):
+    """The platform that hosts an endpoint did not start it, for a reason that is expected to pass."""
+
+    def __init__(self, message: str, status: int = 503, delay_ms: int | None = None) -> None:
+        super().__init__(message)
+        self.status = status
+        self.delay_ms = delay_ms
+
+
+class Exchange(Protocol):
+    """A request with its answer."""
+
+    @property
+    def closed(self) -> bool: ...
+    def send(self, data: bytes, end: bool = False) -> None: ...
+    def consumed(self, size: int) -> None: ...
+    def reset(self, code: int = ErrorCode.CANCEL) -> None: ...
+
+
+class Http2Link:
+    """Many requests at once."""
+
+    one_way = False
+
+    def __init__(self, uri: Uri, streams_max: int, on_room: Callable[[Http2Link], None], options: HttpOptions) -> None:
+        self.protocol = Http2Protocol(
+            None, options.settings, keepalive_s=options.keepalive_s, keepalive_timeout_s=options.keepalive_timeout_s
+        )
+        self._connection = self.protocol.connection
+        self._connection.on_room = self.protocol.on_closed = partial(on_room, self)
+        self._scheme, self._authority = uri.scheme.encode(), uri.authority.encode()
+        self._streams_max = streams_max
+        self._on_room = on_room
+        self.requests = 0
+
+    @property
+    def closed(self) -> bool:
+        return self._connection.closed or self._connection.leaving
+
+    @property
+    def leaving(self) -> bool:
+        return self._connection.leaving
+
+    def ping_if_busy(self) -> None:
+        """Some servers (hypercorn) forget what is under way when they leave, and hang up when they hear from us."""
+        if self._connection.streams and not self._connection.closed:
+            self._connection.ping()
+
+    @property
+    def busy(self) -> int:
+        return len(self._connection.streams)
+
+    @property
+    def has_room(self) -> bool:
+        return self._connection.has_room and len(self._connection.streams) < self._streams_max
+
+    def request(
+        self, method: bytes, path: bytes, fields: Fields, receiver: Receiver, body: bytes, end: bool
+    ) -> Exchange:
+        self.requests += 1
+        block = request_block(method, self._scheme, self._authority, path, fields)
+        stream = self._connection.open(block, receiver, end and not body)
+        if body:
+            stream.send(body, end)
+        return stream
+
+    def close(self, message: str) -> None:
+        self.protocol.close(message)
+
+
+class Link(Protocol):
+    """A connection that requests are made on."""
+
+    one_way: bool
+    """The request is complete before there is an answer."""
+
+    @property
+    def closed(self) -> bool: ...
+
+    @property
+    def leaving(self) -> bool:
+        """The other side takes no more requests on it."""
+
+    def request(
+        self, method: bytes, path: bytes, fields: Fields, receiver: Receiver, body: bytes, end: bool
+    ) -> Exchange: ...
+
+
+class LinkUser(Protocol):
+    def connected(self, link: Link) -> None:
+        """There is room on ``link``: begin one request now."""
+
+    def unreachable(self, message: str) -> None: ...
+
+
+class Connections(Protocol):
+    """What leads to an endpoint."""
+
+    def connect(self, user: LinkUser) -> None: ...
+    def withdraw(self, user: LinkUser) -> None: ...
+
+
+OwnLink = Http1Link | Http2Link
+
+
+class Origin:
+    """All connections with one host and port."""
+
+    def __init__(self, uri: Uri, http_1: bool, options: HttpOptions, tls: Tls, rng: random.Random) -> None:
+        self._uri = uri
+        self._http_1 = http_1
+        self._is_serial = http_1  # a connection carries one request at a time
+        self._options = options
+        self._tls = tls
+        self._rng = rng
+        self._loop = asyncio.get_running_loop()
+        self._links: list[OwnLink] = []
+        self._waiting: deque[LinkUser] = deque()
+        self._connecting: set[asyncio.Task[None]] = set()
+        self._failures = 0  # in a row
+        self._not_before = 0.0  # loop time of the next try to connect
+        self._idle: asyncio.TimerHandle | None = None
+        self._seen: dict[OwnLink, int] = {}  # requests that each had begun at the last look
+        self._closed = False
+
+    @property
+    def connections(self) -> int:
+        return len(self._links)
+
+    def connect(self, user: LinkUser) -> None:
+        if not self._waiting:
+            for link in self._links:
+                if link.has_room:
+                    user.connected(link)
+                    return
+        self._waiting.append(user)
+        self._connect_soon()
+
+    def withdraw(self, user: LinkUser) -> None:
+        if user in self._waiting:  # else it is being told at this moment
+            self._waiting.remove(user)
+
+    def close(self, message: str) -> None:
+        self._closed = True
+        if self._idle is not None:
+            self._idle.cancel()
+        for task in self._connecting:
+            task.cancel()
+        self._fail_waiters(message)
+        for link in list(self._links):
+            link.close(message)
+
+    # ------------------------------------------------------------ connecting
+
+    def _on_room(self, link: OwnLink) -> None:
+        """Of a link; or it is over."""
+        if link.closed and link in self._links:
+            self._links.remove(link)
+            if isinstance(link, Http2Link):
+                link.ping_if_busy()
+        waiting = self._waiting
+        while waiting and (free := next((each for each in self._links if each.has_room), None)) is not None:
+            waiting.popleft().connected(free)
+        if waiting:
+            self._connect_soon()
+
+    def _connect_soon(self) -> None:
+        wanted = min(len(self._waiting), CONNECTING_MAX) if self._is_serial else 1
+        while len(self._connecting) < wanted and not self._closed:
+            task = self._loop.create_task(self._connect())
+            self._connecting.add(task)
+            task.add_done_callback(self._connecting.discard)
+
+    async def _connect(self) -> None:
+        await asyncio.sleep(max(0.0, self._not_before - self._loop.time()))
+        if not self._waiting:
+            return
+        try:
+            async with asyncio.timeout(self._options.connect_timeout_s):
+                link = await self._dial()
+        except (OSError, UnicodeError, TimeoutError) as error:  # Unicode: a name that no lookup can be made of
+            reason = str(error) or f"no answer within {self._options.connect_timeout_s:g} s"
+            pause = min(self._options.back_off_initial_s * 2 ** min(self._failures, 16), self._options.back_off_max_s)
+            self._failures += 1
+            self._not_before = self._loop.time() + pause * (0.5 + self._rng.random())
+            self._fail_waiters(f"{self._uri} can't be reached: {reason}")
+            return
+        except Exception:  # a mistake of our own: who waits must not wait for ever
+            logger.exception("connecting to %s failed", self._uri)
+            self._fail_waiters(f"{self._uri} can't be reached; see the node's log")
+            return
+        self._failures = 0
+        self._links.append(link)
+        if self._idle is None:
+            self._watch_idle()
+        task = asyncio.current_task()
+        assert task is not None, "it runs as one"
+        self._connecting.discard(task)  # another one may be needed at once
+        self._on_room(link)
+
+    async def _dial(self) -> OwnLink:
+        """Over TLS the server chooses the version of HTTP."""
+        uri, links = self._uri, list[OwnLink]()
+
+        def choose(transport: asyncio.BaseTransport | None) -> asyncio.Protocol:
+            secured = None if transport is None else transport.get_extra_info("ssl_object")
+            chosen = None if secured is None else secured.selected_alpn_protocol()
+            if self._http_1 or (secured is not None and chosen != "h2"):
+                self._is_serial = True
+                links.append(
+                    link := Http1Link(uri.authority, self._options.settings.stream_window_bytes, self._on_room)
+                )
+                return link
+            links.append(other := Http2Link(uri, self._options.streams_max, self._on_room, self._options))
+            return other.protocol
+
+        if not uri.secure:
+            await self._loop.create_connection(lambda: choose(None), uri.host, uri.port)
+            return links[0]
+        context = self._tls()
+        context.set_alpn_protocols(["http/1.1"] if self._http_1 else ["h2", "http/1.1"])
+        await self._loop.create_connection(lambda: _AlpnSelector(choose), uri.host, uri.port, ssl=context)
+        return links[0]
+
+    def _fail_waiters(self, message: str) -> None:
+        """Those who wait now, not those who come while they are told."""
+        waiting, self._waiting = self._waiting, deque()
+        for user in waiting:
+            user.unreachable(message)
+
+    # ------------------------------------------------------------ idle connections
+
+    def _watch_idle(self) -> None:
+        seconds = self._options.idle_timeout_http_1_s if self._is_serial else self._options.idle_timeout_s
+        self._idle = self._loop.call_later(seconds, self._close_idle)
+
+    def _close_idle(self) -> None:
+        idle = [link for link in self._links if not link.busy and self._seen.get(link) == link.requests]
+        for link in idle:
+            link.close("it was idle")
+        self._seen = {link: link.requests for link in self._links}
+        self._idle = None
+        if self._links:
+            self._watch_idle()
+
+
+class _AlpnSelector(asyncio.Protocol):
+    """Stands in until TLS has agreed on a version of HTTP."""
+
+    def __init__(self, choose: Callable[[asyncio.BaseTransport], asyncio.Protocol]) -> None:
+        self._choose = choose
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        protocol = self._choose(transport)
+        cast("asyncio.Transport", transport).set_protocol(protocol)  # uvloop's has no such base class
+        protocol.connection_made(transport)
+
+
+# ------------------------------------------------------------ whole answers
+
+
+class HttpFailed(Exception):
+    """There is no usable answer. The message is for people."""
+
+    def __init__(self, message: str, code: int = 0) -> None:
+        super().__init__(message)
+        self.code = code
+        """Of HTTP/2, when the other side or we ended the exchange."""
+
+
+class Unreachable(HttpFailed):
+    """No connection could be made, so the request was not sent."""
+
+
+class FetchedResponse(msgspec.Struct, frozen=True):
+    head: Head
+    body: bytes
+    one_way: bool = False
+    """It came by a connection that can't carry both ways at once."""
+
+
+class _ResponseCollector(Receiver):
+    """Gathers one answer."""
+
+    def __init__(
+        self, origin: Connections, method: bytes, path: bytes, fields: Fields, body: bytes, body_bytes_max: int
+    ) -> None:
+        self._origin = origin
+        self._tries_left = REOPENED_MAX
+        self._request = (method, path, fields)
+        self._body = body
+        self._parts: list[bytes] = []
+        self._size = 0
+        self._body_bytes_max = body_bytes_max
+        self._head: Head | None = None
+        self._one_way = False
+        self.exchange: Exchange | None = None
+        self.response: asyncio.Future[FetchedResponse] = asyncio.get_running_loop().create_future()
+
+    def connected(self, link: Link) -> None:
+        self._one_way = link.one_way
+        self.exchange = link.request(*self._request, self, self._body, True)
+
+    def unreachable(self, message: str) -> None:
+        self._fail(Unreachable(message))
+
+    def on_head(self, head: Head, ended: bool) -> None:
+        self._head = head
+        if ended:
+            self._done()
+
+    def on_data(self, data: bytes, ended: bool) -> None:
+        self._size += len(data)
+        if self._size > self._body_bytes_max:
+            if self.exchange is not None:
+                self.exchange.reset()
+            self._fail(HttpFailed(f"it answers more than {self._body_bytes_max} bytes"))
+            return
+        self._parts.append(data)
+        if ended:
+            self._done()
+        elif self.exchange is not None:
+            self.exchange.consumed(len(data))
+
+    def on_trailers(self, head: Head) -> None:
+        self._done()
+
+    def on_lost(self, error: StreamLost) -> None:
+        if error.unprocessed and self._head is None and self._tries_left:
+            self._tries_left -= 1
+            self.exchange = None
+            self._origin.connect(self)
+        else:
+            self._fail(HttpFailed(str(error), error.code))
+
+    def _done(self) -> None:
+        assert self._head is not None, "a body has a head"
+        if not self.response.done():
+            self.response.set_result(FetchedResponse(self._head, b"".join(self._parts), self._one_way))
+
+    def _fail(self, error: HttpFailed) -> None:
+        if not self.response.done():
+            self.response.set_exception(error)
+
+
+async def fetch(
+    origin: Connections,
+    method: bytes,
+    path: bytes,
+    fields: Fields,
+    body: bytes = b"",
+    *,
+    timeout_s: float,
+    body_bytes_max: int,
+) -> FetchedResponse:
+    """The whole answer to one request. Raises HttpFailed."""
+    collector = _ResponseCollector(origin, method, path, fields, body, body_bytes_max)
+    origin.connect(collector)
+    try:
+        async with asyncio.timeout(timeout_s):
+            return await collector.response
+    except BaseException as error:
+        origin.withdraw(collector)
+        if collector.exchange is not None:
+            collector.exchange.reset()
+        if isinstance(error, TimeoutError):
+            raise HttpFailed(f"it did not answer within {timeout_s:g} s") from None
+        raise

@@ -1,0 +1,111 @@
+"""Asks an endpoint over HTTP what it runs: ``GET {uri}/discover``, answered in JSON."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+
+from msgspec.structs import replace
+
+from holdfast_partition_processor.endpoints.address import MalformedAddress
+from holdfast_partition_processor.endpoints.discovery import (
+    MANIFEST_BYTES_MAX,
+    ONE_WAY,
+    OVER_HTTP_1,
+    UNFIT,
+    UNREACHABLE,
+    UNREADABLE,
+    DiscoveryError,
+    Manifest,
+    validate,
+)
+from holdfast_partition_processor.endpoints.http.client import FetchedResponse, HttpFailed, fetch
+from holdfast_partition_processor.endpoints.http.endpoints import HttpEndpoints, common_fields
+from holdfast_partition_processor.endpoints.http.manifest import ACCEPT, ManifestError, MisplacedField, read_manifest
+from holdfast_partition_processor.endpoints.http.uri import is_arn
+from holdfast_partition_processor.model.command import HttpEndpoint
+
+HEADERS_MAX = 64
+HEADER_BYTES_MAX = 8 * 1024
+_NAME = re.compile(r"[!#$%&'*+.^_`|~0-9a-zA-Z-]+")
+_OURS = re.compile(
+    r"(?i)(x-restate-.*|host|connection|content-length|content-type|accept|transfer-encoding|te|upgrade)"
+)
+_MANIFEST_TYPE = re.compile(rb"application/vnd\.restate\.endpointmanifest\.v[1-5]\+json|application/json")
+
+
+async def discover_http(
+    endpoints: HttpEndpoints, address: str, wanted: HttpEndpoint, *, timeout_s: float = 10.0
+) -> Manifest:
+    """``wanted`` says how to reach it; the manifest's `http` is how to go on. Raises DiscoveryError."""
+    check_headers(wanted.headers)
+    try:
+        connections, prefix = endpoints.place(address, wanted)
+    except MalformedAddress as error:
+        raise DiscoveryError(str(error)) from error
+    shared = endpoints.environment
+    fields = [(b"accept", ACCEPT), *common_fields(shared.cluster, wanted.headers)]
+    if shared.identity is not None:
+        fields += shared.identity.fields("/discover")
+    path = f"{prefix}/discover".encode()
+    try:
+        response = await fetch(
+            connections, b"GET", path, fields, timeout_s=timeout_s, body_bytes_max=MANIFEST_BYTES_MAX
+        )
+    except HttpFailed as error:
+        raise _unreachable_error(address, error, wanted) from error
+    return manifest_of(address, response, wanted)
+
+
+def manifest_of(address: str, response: FetchedResponse, wanted: HttpEndpoint) -> Manifest:
+    """Raises DiscoveryError."""
+    if response.head.status != 200:
+        text = response.body[:200].decode(errors="replace")
+        detail = f"{address} answers GET /discover with HTTP status {response.head.status}: {text!r}"
+        advice = "is that where an SDK listens?"
+        if response.head.status in (401, 403):
+            advice = "does it expect signed requests (security.identity_key), or a header with a token?"
+        if response.head.status == 415:  # as gRPC servers answer, those of our own SDK too
+            advice = f"an app with Holdfast's own SDK is registered as {address.partition('://')[2].rstrip('/')}"
+        raise DiscoveryError(f"{detail}; {advice}", UNREACHABLE)
+    kind = response.head.headers.get(b"content-type", b"").partition(b";")[0].strip().lower()
+    if not _MANIFEST_TYPE.fullmatch(kind):
+        shown = kind.decode(errors="replace")[:80] or "nothing"
+        raise DiscoveryError(f"{address} answers GET /discover with {shown}, which is no manifest of an SDK")
+    sdk = response.head.headers.get(b"x-restate-server", b"").decode(errors="replace")
+    try:
+        found = read_manifest(response.body, "".join(character for character in sdk if character.isprintable()))
+        if found.bidirectional and response.one_way:
+            raise DiscoveryError(
+                f"{address} wants to hear of results while its handlers run (BIDI_STREAM), which "
+                f"{'Lambda' if is_arn(address) else 'HTTP/1.1'} can't do; serve it over HTTP/2, or have the SDK use "
+                "request-response",
+                ONE_WAY,
+            )
+        http = replace(wanted, bidirectional=found.bidirectional, compression=found.compression)
+        return validate(found.services, http)
+    except ManifestError as error:
+        code = UNFIT if isinstance(error, MisplacedField) else UNREADABLE
+        raise DiscoveryError(f"the manifest of {address} is refused: {error}", code) from error
+    except DiscoveryError as error:
+        raise DiscoveryError(f"the manifest of {address} is refused: {error}", error.code) from error
+
+
+def _unreachable_error(address: str, error: HttpFailed, wanted: HttpEndpoint) -> DiscoveryError:
+    if not wanted.http_1 and "does not speak HTTP/2" in str(error):
+        advice = "register it with --http1, or serve it over HTTP/2"
+        return DiscoveryError(f"{address} answers in HTTP/1.1, not in HTTP/2; {advice}", OVER_HTTP_1)
+    return DiscoveryError(f"{address} can't be discovered: {error}", UNREACHABLE)
+
+
+def check_headers(headers: Iterable[tuple[str, str]]) -> None:
+    """Raises DiscoveryError."""
+    given = list(headers)
+    if len(given) > HEADERS_MAX:
+        raise DiscoveryError(f"there are {len(given)} additional headers, the limit is {HEADERS_MAX}")
+    for name, value in given:
+        if len(name) > HEADER_BYTES_MAX or not _NAME.fullmatch(name) or _OURS.fullmatch(name):
+            raise DiscoveryError(f"{name[:80]!r} can't be an additional header")
+        if len(name) + len(value) > HEADER_BYTES_MAX or not value.isprintable() or value != value.strip():
+            limit = f"at most {HEADER_BYTES_MAX} characters, no line ends, no space around it"
+            raise DiscoveryError(f"the value of the additional header {name[:80]} can't be sent: {limit}")

@@ -1,0 +1,179 @@
+"""Endpoints over HTTP: SDKs of Restate in any language, on servers of their own or as functions at AWS Lambda.
+
+To the invoker this looks like `EndpointSessions`: it asks for a stream, and is told when there is one. Connections are
+shared by all that lies at the same host and port.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import ssl
+from collections.abc import Iterable
+
+import msgspec
+from msgspec.structs import replace
+
+from holdfast_partition_processor.endpoints.http.aws_lambda import Aws
+from holdfast_partition_processor.endpoints.http.client import Connections, HttpOptions, LinkUser, Origin, Tls
+from holdfast_partition_processor.endpoints.http.request_identity import RequestIdentity
+from holdfast_partition_processor.endpoints.http.stream import (
+    HttpStream,
+    HttpUser,
+    LargeFrames,
+    key_field,
+)
+from holdfast_partition_processor.endpoints.http.uri import Uri, is_arn, parse_arn, parse_uri
+from holdfast_partition_processor.model.command import Deployment, HttpEndpoint
+from holdfast_proto.http2 import Settings
+
+INVOCATION_TYPE = "application/vnd.restate.invocation.v{}"
+LINGER_SECONDS = 5.0
+"""An answer that does not end although its attempt is over is cut off after this to twice this."""
+ATTEMPT_MEMORY_BYTES = 512 * 1024
+"""What an endpoint may have sent for one attempt that is not dealt with."""
+FRAME_MEMORY_BYTES = 256 * 1024 * 1024
+"""For frames that don't fit into that."""
+CONNECTION_WINDOW_BYTES = 16 * 1024 * 1024
+
+
+class HttpEnvironment(msgspec.Struct, frozen=True):
+    """What all endpoints of a node share. ``cluster`` is the name that they are told."""
+
+    cluster: str = "holdfast"
+    identity: RequestIdentity | None = None
+    tls: Tls = ssl.create_default_context
+    options: HttpOptions = HttpOptions()
+    attempt_memory_bytes: int = ATTEMPT_MEMORY_BYTES
+    frame_memory_bytes: int = FRAME_MEMORY_BYTES
+
+
+class HttpTarget:
+    """The endpoint of one deployment, see `http_stream.Target`."""
+
+    def __init__(self, owner: HttpEndpoints, deployment: Deployment, http: HttpEndpoint) -> None:
+        self.deployment = deployment
+        self.name = deployment.address
+        self.bidirectional = http.bidirectional
+        self.large_frames = owner.large_frames
+        self._identity = owner.environment.identity
+        self._connections, self._prefix = owner.place(deployment.address, http)
+        self._shared = common_fields(owner.environment.cluster, http.headers)
+        self._heads: dict[tuple[str, str, int], tuple[bytes, list[tuple[bytes, bytes]]]] = {}
+        self.dequeued = owner.dequeued
+        self.linger = owner.linger
+        self.ended = owner.ended
+
+    def connect(self, user: LinkUser) -> None:
+        self._connections.connect(user)
+
+    def withdraw(self, user: LinkUser) -> None:
+        self._connections.withdraw(user)
+
+    def head(self, service: str, handler: str, key: str, version: int) -> tuple[bytes, list[tuple[bytes, bytes]]]:
+        head = self._heads.get((service, handler, version))
+        if head is None:
+            kind = INVOCATION_TYPE.format(version).encode()
+            common = [(b"content-type", kind), (b"accept", kind), *self._shared]
+            path = f"{self._prefix}/invoke/{service}/{handler}".encode()
+            head = self._heads[service, handler, version] = path, common
+        path, fields = head
+        if key:
+            fields = [*fields, key_field(key)]
+        if self._identity is not None:
+            fields = [*fields, *self._identity.fields(f"/invoke/{service}/{handler}", key)]
+        return path, fields
+
+
+class HttpEndpoints:
+    def __init__(self, environment: HttpEnvironment | None = None, rng: random.Random | None = None) -> None:
+        self.environment = environment or HttpEnvironment()
+        window = self.environment.attempt_memory_bytes
+        # Credit comes back by halves of the window, so what is no more than half of it always arrives.
+        self.large_frames = LargeFrames(self.environment.frame_memory_bytes, window // 2)
+        self._settings = Settings(
+            stream_window_bytes=window, connection_window_bytes=max(CONNECTION_WINDOW_BYTES, 2 * window)
+        )
+        self._rng = rng or random.Random()
+        self._loop = asyncio.get_running_loop()
+        self._origins: dict[tuple[str, str, int, bool], Origin] = {}
+        self._targets: dict[str, HttpTarget] = {}
+        self._opening: dict[HttpUser, HttpStream] = {}
+        self._lingering: set[HttpStream] = set()
+        self._sweeper: asyncio.TimerHandle | None = None
+        self._aws = Aws(lambda uri: self.origin(uri, http_1=True))
+        self._closed = False
+
+    @property
+    def connections(self) -> int:
+        return sum(origin.connections for origin in self._origins.values())
+
+    def open(self, deployment: Deployment, user: HttpUser) -> None:
+        """Ask for a stream. ``user`` is told `opened`, perhaps before this returns, or `lost`."""
+        assert not self._closed, "attempts end before their connections are closed"
+        target = self._target(deployment)
+        stream = self._opening[user] = HttpStream(target, user)
+        target.connect(stream)
+
+    def _target(self, deployment: Deployment) -> HttpTarget:
+        target = self._targets.get(deployment.id)
+        if target is None or target.deployment is not deployment:
+            assert deployment.http is not None, "the others have sessions"
+            target = self._targets[deployment.id] = HttpTarget(self, deployment, deployment.http)
+        return target
+
+    def withdraw(self, deployment: Deployment, user: HttpUser) -> None:
+        """``user`` does not want the stream any more that it waits for."""
+        stream = self._opening.pop(user, None)
+        if stream is not None:
+            stream.reset(0, "")
+
+    def dequeued(self, user: HttpUser) -> None:
+        """It is in line no longer."""
+        self._opening.pop(user, None)
+
+    def place(self, address: str, http: HttpEndpoint) -> tuple[Connections, str]:
+        """What leads there, and what stands before each path. Raises MalformedAddress."""
+        if is_arn(address):
+            return self._aws.function(parse_arn(address), http.assume_role, http.compression), ""
+        uri = parse_uri(address)
+        return self.origin(uri, http.http_1), uri.prefix
+
+    def origin(self, uri: Uri, http_1: bool) -> Origin:
+        place = uri.scheme, uri.host, uri.port, http_1
+        found = self._origins.get(place)
+        if found is None:
+            options, tls = replace(self.environment.options, settings=self._settings), self.environment.tls
+            found = self._origins[place] = Origin(uri, http_1, options, tls, self._rng)
+        return found
+
+    async def close(self) -> None:
+        self._closed = True
+        if self._sweeper is not None:
+            self._sweeper.cancel()
+        for origin in self._origins.values():
+            origin.close("this node is stopping")
+
+    # ------------------------------------------------------------ answers that do not end
+
+    def linger(self, stream: HttpStream) -> None:
+        self._lingering.add(stream)
+        if self._sweeper is None and not self._closed:
+            self._sweeper = self._loop.call_later(LINGER_SECONDS, self._sweep, frozenset())
+
+    def ended(self, stream: HttpStream) -> None:
+        self._lingering.discard(stream)
+
+    def _sweep(self, before: frozenset[HttpStream]) -> None:
+        for stream in self._lingering & before:
+            stream.reset(0, "")
+        self._lingering -= before
+        self._sweeper = None
+        if self._lingering and not self._closed:
+            self._sweeper = self._loop.call_later(LINGER_SECONDS, self._sweep, frozenset(self._lingering))
+
+
+def common_fields(cluster: str, headers: Iterable[tuple[str, str]]) -> list[tuple[bytes, bytes]]:
+    """Of each request to a deployment."""
+    named = (b"x-restate-cluster-name", cluster.encode())
+    return [named, *((name.lower().encode(), value.encode()) for name, value in headers)]

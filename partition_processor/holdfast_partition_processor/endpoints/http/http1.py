@@ -1,0 +1,195 @@
+"""A client's connection over HTTP/1.1: one request at a time, with the face that streams of HTTP/2 have."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import Callable
+from typing import cast
+
+import httptools
+
+from holdfast_proto.http2 import Head, Receiver, StreamLost
+from holdfast_proto.http2.headers import Fields
+
+HEADER_BYTES_MAX = 64 * 1024
+_HOP_BY_HOP_HEADERS = frozenset({b"connection", b"keep-alive", b"proxy-connection", b"transfer-encoding", b"upgrade"})
+
+
+class Http1Link(asyncio.Protocol):
+    """``on_room`` is called when the next request may begin, or never again. Reading pauses while more than
+    ``window_bytes`` of an answer are received and not consumed."""
+
+    one_way = True
+    leaving = False
+
+    def __init__(self, authority: str, window_bytes: int, on_room: Callable[[Http1Link], None]) -> None:
+        self._authority = authority.encode()
+        self._window_bytes = window_bytes
+        self._on_room = on_room
+        self._transport: asyncio.Transport | None = None
+        self._exchange: _Exchange | None = None
+        self._parser = httptools.HttpResponseParser(self)
+        self._fields: list[tuple[bytes, bytes]] = []
+        self._header_bytes = 0
+        self._until_close = False  # the answer's end is that of the connection
+        self._unconsumed = 0
+        self._lost = False
+        self._reusable = True  # False once the server has announced that it closes the connection
+        self._response_started = False  # anything of the answer
+        self.requests = 0
+
+    # ------------------------------------------------------------ for its user
+
+    @property
+    def closed(self) -> bool:
+        return self._lost
+
+    @property
+    def busy(self) -> int:
+        return int(self._exchange is not None)
+
+    @property
+    def has_room(self) -> bool:
+        return self._exchange is None and self._reusable and not self._lost
+
+    def request(
+        self, method: bytes, path: bytes, fields: Fields, receiver: Receiver, body: bytes, end: bool
+    ) -> _Exchange:
+        """All of it at once: HTTP/1.1 can't say more when the answer has begun."""
+        assert end, "a request over HTTP/1.1 is complete when it begins"
+        assert self.has_room, "look at has_room before"
+        assert self._transport is not None, "it is connected"
+        lines = [method + b" " + path + b" HTTP/1.1", b"host: " + self._authority]
+        lines += [name + b": " + value for name, value in fields]
+        if body or method != b"GET":
+            lines.append(b"content-length: %d" % len(body))
+        self._exchange = exchange = _Exchange(self, receiver)
+        self.requests += 1
+        self._response_started = False
+        self._transport.write(b"\r\n".join(lines) + b"\r\n\r\n" + body)
+        return exchange
+
+    def close(self, message: str) -> None:
+        self._end(StreamLost(message))
+        if self._transport is not None:
+            self._transport.abort()
+
+    # ------------------------------------------------------------ for its exchange
+
+    def consumed(self, size: int) -> None:
+        self._unconsumed -= size
+        if self._unconsumed <= self._window_bytes and self._transport is not None:
+            self._transport.resume_reading()
+
+    def abandon(self) -> None:
+        """The rest of an answer is in the way of the next: end the connection."""
+        self._exchange = None
+        self._lost = True
+        if self._transport is not None:
+            self._transport.abort()
+
+    # ------------------------------------------------------------ transport
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = transport = cast("asyncio.Transport", transport)
+        plain = transport.get_extra_info("socket")
+        if plain is not None:
+            plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+
+    def data_received(self, data: bytes) -> None:
+        if self._exchange is None:
+            self.close("it sent an answer without a request")
+            return
+        self._response_started = True
+        try:
+            self._parser.feed_data(data)
+        except (httptools.HttpParserError, httptools.HttpParserUpgrade) as error:
+            self.close(f"it does not answer in HTTP/1.1: {error}")
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        if self._until_close and exc is None:
+            self._complete()
+        # Servers close connections that were idle without warning, and a request may cross that on its way.
+        crossed = self.requests > 1 and not self._response_started
+        message = f"the connection was lost: {exc}" if exc else "it closed the connection"
+        self._end(StreamLost(message, unprocessed=crossed))
+        self._transport = None
+
+    def _end(self, error: StreamLost) -> None:
+        exchange, self._exchange = self._exchange, None
+        was_lost, self._lost = self._lost, True
+        if exchange is not None:
+            exchange.closed = True
+            exchange.receiver.on_lost(error)
+        if not was_lost:
+            self._on_room(self)
+
+    # ------------------------------------------------------------ parser
+
+    def on_message_begin(self) -> None:
+        self._fields, self._header_bytes = [], 0
+
+    def on_header(self, name: bytes, value: bytes) -> None:
+        self._header_bytes += len(name) + len(value)
+        if self._header_bytes > HEADER_BYTES_MAX:
+            raise ValueError(f"the headers have more than {HEADER_BYTES_MAX} bytes")
+        self._fields.append((name.lower(), value))
+
+    def on_headers_complete(self) -> None:
+        status = self._parser.get_status_code()
+        if status < 200 or self._exchange is None:
+            return
+        names = {name for name, _ in self._fields}
+        self._until_close = not names & {b"content-length", b"transfer-encoding"} and status not in (204, 304)
+        kept = [field for field in self._fields if field[0] not in _HOP_BY_HOP_HEADERS]
+        self._exchange.receiver.on_head(Head([(b":status", b"%d" % status), *kept]), False)
+
+    def on_body(self, data: bytes) -> None:
+        if self._exchange is not None:
+            self._unconsumed += len(data)
+            if self._unconsumed > self._window_bytes and self._transport is not None:
+                self._transport.pause_reading()
+            self._exchange.receiver.on_data(data, False)
+
+    def on_message_complete(self) -> None:
+        if self._parser.get_status_code() >= 200 and not self._until_close:
+            self._complete()
+
+    def _complete(self) -> None:
+        exchange, self._exchange = self._exchange, None
+        # The window belongs to one answer. Its exchange returns no credit after this, so reading must resume here.
+        self.consumed(self._unconsumed)
+        self._until_close = False
+        if exchange is None:
+            return
+        exchange.closed = True
+        self._reusable = self._parser.should_keep_alive()  # first, because the receiver may start another request
+        exchange.receiver.on_data(b"", True)
+        if not self._reusable:
+            self.close("it closes the connection")
+        elif self.has_room:
+            self._on_room(self)
+
+
+class _Exchange:
+    """One request with its answer."""
+
+    __slots__ = ("_link", "closed", "receiver")
+
+    def __init__(self, link: Http1Link, receiver: Receiver) -> None:
+        self._link = link
+        self.receiver = receiver
+        self.closed = False
+
+    def send(self, data: bytes, end: bool = False) -> None:
+        """There is nothing to add: see `Http1Link.request`."""
+
+    def consumed(self, size: int) -> None:
+        if not self.closed:
+            self._link.consumed(size)
+
+    def reset(self, code: int = 0) -> None:
+        if not self.closed:
+            self.closed = True
+            self._link.abandon()

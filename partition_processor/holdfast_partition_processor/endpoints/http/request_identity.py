@@ -1,0 +1,150 @@
+"""Signs what is asked of endpoints over HTTP, so that they can tell this cluster from anybody else who reaches them.
+
+Each request carries a JSON Web Token, signed with an Ed25519 key and good for a minute, that names the path and the key
+of the object. Endpoints know the public half, `publickeyv1_...`, and refuse what is not signed with it.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import time
+from base64 import urlsafe_b64encode
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+logger = logging.getLogger(__name__)
+
+SCHEME = (b"x-restate-signature-scheme", b"v1")
+VALID_SECONDS = 60
+TOKEN_REUSE_SECONDS = 30
+"""Until then a token is used for all that it fits: a signature takes as long as the rest of a request."""
+CACHED_TOKENS_MAX = 10_000
+POLL_INTERVAL_SECONDS = 1.0
+"""How often the key's file is looked at, while there are requests."""
+_BASE58 = "123456789ABCDEFGHJKLMNPQRSTUVWXYZabcdefghijkmnopqrstuvwxyz"
+
+
+class IdentityError(OSError):
+    """The key can't be used. The message names the file and the reason."""
+
+
+def make_key() -> bytes:
+    """A new private key, as a PEM file holds it."""
+    from cryptography.hazmat.primitives import serialization
+    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+    return Ed25519PrivateKey.generate().private_bytes(
+        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+    )
+
+
+def public_key(pem: bytes, path: str) -> str:
+    """What endpoints are told. Raises IdentityError."""
+    return _name(_read(pem, path))
+
+
+class RequestIdentity:
+    """``path`` is that of a PEM file; it is read again when it changes."""
+
+    def __init__(self, path: str, clock: Callable[[], float] = time.time) -> None:
+        """Raises IdentityError."""
+        self._path = path
+        self._clock = clock
+        self._stamp = self._stat()
+        self._checked_at = clock()
+        self._use(self._load())
+        self._tokens: dict[tuple[str, str], tuple[float, bytes]] = {}
+
+    def fields(self, path: str, key: str = "") -> tuple[tuple[bytes, bytes], ...]:
+        """Headers of a request. ``path`` is that of the URI, without its prefix."""
+        now = self._clock()
+        if not 0 <= now - self._checked_at < POLL_INTERVAL_SECONDS:
+            self._checked_at = now
+            self._reload_if_changed()
+        known = self._tokens.get((path, key))
+        if known is None or not 0 <= now - known[0] < TOKEN_REUSE_SECONDS:
+            if len(self._tokens) >= CACHED_TOKENS_MAX:
+                self._tokens.clear()
+            known = self._tokens[path, key] = now, self._sign(path, key, int(now))
+        return SCHEME, (b"x-restate-jwt-v1", known[1])
+
+    def _stat(self) -> tuple[int, int, int]:
+        try:
+            status = os.stat(self._path)
+        except OSError as error:
+            raise IdentityError(f"identity key {self._path} can't be read: {error.strerror}") from error
+        return status.st_ino, status.st_mtime_ns, status.st_size
+
+    def _reload_if_changed(self) -> None:
+        """What can't be used, perhaps because it is being written, is reported once; the key from before stays."""
+        try:
+            stamp = self._stat()
+            if stamp != self._stamp:
+                self._stamp = stamp
+                self._use(self._load())
+                self._tokens.clear()
+                logger.info("identity key %s was read again: requests are signed as %s", self._path, self.public_key)
+        except IdentityError as error:
+            if self._problem != str(error):
+                self._problem = str(error)
+                logger.error("%s; the key from before stays in use", error)
+        else:
+            self._problem = ""
+
+    _problem = ""
+
+    def _load(self) -> Ed25519PrivateKey:
+        try:
+            with open(self._path, "rb") as file:
+                pem = file.read()
+        except OSError as error:
+            raise IdentityError(f"identity key {self._path} can't be read: {error.strerror}") from error
+        return _read(pem, self._path)
+
+    def _use(self, key: Ed25519PrivateKey) -> None:
+        self._key = key
+        self.public_key = _name(key)
+        self._head = _base64({"typ": "JWT", "alg": "EdDSA", "kid": self.public_key})
+
+    def _sign(self, path: str, key: str, now: int) -> bytes:
+        claims: dict[str, str | int] = {"aud": path, "exp": now + VALID_SECONDS, "iat": now, "nbf": now - VALID_SECONDS}
+        if key:
+            claims["sub"] = key
+        signed = self._head + b"." + _base64(claims)
+        return signed + b"." + urlsafe_b64encode(self._key.sign(signed)).rstrip(b"=")
+
+
+def _read(pem: bytes, path: str) -> Ed25519PrivateKey:
+    from cryptography.exceptions import UnsupportedAlgorithm
+    from cryptography.hazmat.primitives import serialization
+    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+    try:
+        key = serialization.load_pem_private_key(pem, None)
+    except (ValueError, TypeError, UnsupportedAlgorithm) as error:
+        raise IdentityError(f"identity key {path} holds no private key without a password (PEM, PKCS#8)") from error
+    if not isinstance(key, Ed25519PrivateKey):
+        raise IdentityError(f"identity key {path} is not of the kind Ed25519; `holdfast identity` makes one")
+    return key
+
+
+def _name(key: Ed25519PrivateKey) -> str:
+    return f"publickeyv1_{base58(key.public_key().public_bytes_raw())}"
+
+
+def base58(data: bytes) -> str:
+    """As Bitcoin writes keys: no 0, O, I or l. Leading zero bytes are ones."""
+    number, text = int.from_bytes(data, "big"), ""
+    while number:
+        number, digit = divmod(number, 58)
+        text = _BASE58[digit] + text
+    return "1" * (len(data) - len(data.lstrip(b"\0"))) + text
+
+
+def _base64(value: dict[str, str | int] | dict[str, str]) -> bytes:
+    return urlsafe_b64encode(json.dumps(value, separators=(",", ":")).encode()).rstrip(b"=")

@@ -1,0 +1,478 @@
+"""One attempt at an endpoint over HTTP, with the face that streams of a session have.
+
+::
+
+    prepare    ─▶  POST {uri}/invoke/{service}/{handler}, its headers
+    frames     ─▶  the request's body        HalfClose ─▶ its end: nothing can follow
+    frames     ◀─  the answer's body         Reset     ◀─ whatever ends it before End, Suspension or Error
+
+An endpoint that can't listen while it answers (request-response) is sent all that is known, and the end.
+
+What has gone out is kept until the answer says something: a server that ends a connection tells which requests it did
+nothing with, or drops them, and those are made again elsewhere, as if nothing had been.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+from typing import Protocol
+from urllib.parse import quote
+
+from holdfast_partition_processor.endpoints.http.client import REOPENED_MAX, Declined, Exchange, Link, LinkUser
+from holdfast_partition_processor.endpoints.http.retry_after import retry_after_ms
+from holdfast_proto.framing import FRAME_BYTES_MAX, HEADER, HEADER_BYTES, MessageType
+from holdfast_proto.http2 import Head, Receiver, StreamLost
+from holdfast_proto.session import PROTOCOL_VIOLATION
+
+TOO_MANY_REQUESTS = 429
+UNAVAILABLE = 503
+REFUSAL_BYTES_MAX = 2_000
+"""Of the text that comes with a status which is not 200."""
+REFUSAL_SECONDS_MAX = 1.0
+REPLAY_BYTES_MAX = 64 * 1024
+"""Of a request whose answer has begun, but says nothing yet: it may have to be made again."""
+REOPENED_PAUSE_SECONDS = 0.05
+"""Before a request is made again, the second time; it doubles."""
+FRAMES_AT_ONCE = 100
+"""What a handler says beyond that waits until what it said before is stored: others get their turn in between."""
+REFUSED = "refused the invocation with HTTP status"
+"""In the message of a failure; the status follows."""
+_HALF_CLOSE = MessageType.HALF_CLOSE.to_bytes(2, "big")
+_ADVICE = {
+    401: "does it expect another identity of this node (security.identity_key)?",
+    404: "does it still have this handler?",
+    413: "the journal is too large for it",
+    415: "it does not speak this version of the protocol any more",
+}
+
+
+class HttpUser(Protocol):
+    """The attempt behind a stream. None of these may raise."""
+
+    def opened(self, stream: HttpStream) -> None: ...
+    def received(self, data: bytes) -> None: ...
+    def lost(
+        self, code: int, message: str, delay_ms: int | None = None, together: bool = True, declined: bool = False
+    ) -> None:
+        """``delay_ms``: how long the endpoint wants to be left alone. ``together``: all on its connection are lost.
+        ``declined``: the handler was not started, for a reason that is expected to pass."""
+
+
+class Target(Protocol):
+    """The endpoint of a deployment."""
+
+    @property
+    def name(self) -> str: ...
+    @property
+    def bidirectional(self) -> bool: ...
+    @property
+    def large_frames(self) -> LargeFrames: ...
+    def connect(self, user: LinkUser) -> None: ...
+    def withdraw(self, user: LinkUser) -> None: ...
+    def head(self, service: str, handler: str, key: str, version: int) -> tuple[bytes, list[tuple[bytes, bytes]]]:
+        """Return the path and the fields of a request. The first field is the content type, of the answer too."""
+
+    def dequeued(self, user: HttpUser) -> None:
+        """Who waited for a connection has one, or can't get any."""
+
+    def linger(self, stream: HttpStream) -> None:
+        """Its attempt is over, but not its answer: see that it ends."""
+
+    def ended(self, stream: HttpStream) -> None:
+        """That answer has ended."""
+
+
+class LargeFrames:
+    """Memory for frames that are larger than a stream's window, over all streams. An endpoint has as much as is left
+    for others: one that begins frames and never ends them holds up its own, but nobody else's."""
+
+    def __init__(self, bytes_max: int, from_bytes: int) -> None:
+        """``from_bytes``: what is smaller needs no room here."""
+        self.from_bytes = from_bytes
+        self._free = bytes_max
+        self._reserved: dict[str, int] = {}  # by the endpoint's name
+        self._waiting: deque[tuple[HttpStream, str, int]] = deque()
+
+    def reserve(self, stream: HttpStream, name: str, size: int) -> bool:
+        """False: `HttpStream.on_memory_reserved` is called when it is there."""
+        if self._fits(name, size):
+            return True
+        self._waiting.append((stream, name, size))
+        return False
+
+    def _fits(self, name: str, size: int) -> bool:
+        """Who has nothing always gets one."""
+        reserved = self._reserved.get(name, 0)
+        if reserved and reserved + size > self._free:
+            return False
+        self._reserved[name] = reserved + size
+        self._free -= size
+        return True
+
+    def release(self, name: str, size: int) -> None:
+        self._free += size
+        self._reserved[name] -= size
+        if not self._reserved[name]:
+            del self._reserved[name]
+        waiting, self._waiting = self._waiting, deque()
+        for stream, endpoint, wanted in waiting:
+            if stream.awaits_memory and self._fits(endpoint, wanted):
+                stream.on_memory_reserved(wanted)
+            elif stream.awaits_memory:
+                self._waiting.append((stream, endpoint, wanted))
+
+
+class HttpStream(Receiver):
+    __slots__ = (
+        "_ahead",
+        "_answered",
+        "_backlog",
+        "_credited",
+        "_delivering",
+        "_ends",
+        "_exchange",
+        "_fields",
+        "_held",
+        "_link",
+        "_missing",
+        "_parts",
+        "_path",
+        "_pending",
+        "_refusal",
+        "_reopened",
+        "_response_ended",
+        "_sent",
+        "_target",
+        "_unstored",
+        "_user",
+        "awaits_memory",
+        "ended",
+    )  # fmt: skip
+
+    def __init__(self, target: Target, user: HttpUser) -> None:
+        self._target = target
+        self._user: HttpUser | None = user
+        self._exchange: Exchange | None = None
+        self._link: Link | None = None
+        self._path = b""
+        self._fields: list[tuple[bytes, bytes]] = []
+        self._sent: list[bytes] = []  # the body so far, as long as it may be sent again
+        self._answered = False  # its user heard something
+        self._reopened = 0
+        self._refusal: _Refusal | None = None
+        self._parts: list[bytes] = []  # of a frame that is not complete
+        self._missing = 0  # bytes until more can be said of it
+        self._credited = False  # there is room for that frame: its beginning is credited, so that the rest comes
+        self._held = 0  # room taken for large frames
+        self._ahead = 0  # bytes that the endpoint has credit for although they are not dealt with
+        self._backlog: deque[tuple[bytes, int]] = deque()  # whole frames that wait, and how many
+        self._unstored = 0  # frames handed on since all before them was dealt with
+        self._pending = 0  # bytes of those that are not dealt with
+        self._delivering = False
+        self._ends = False  # behind the backlog there is nothing more
+        self._response_ended = False  # nothing more will come
+        self.ended = False
+        """The request is complete."""
+        self.awaits_memory = False
+
+    # ------------------------------------------------------------ for its user, as `session.SessionStream`
+
+    def prepare(self, service: str, handler: str, key: str, version: int, fields: list[tuple[bytes, bytes]]) -> None:
+        """Set the head of the request, with these further fields. Call it before the first `send`."""
+        self._path, common = self._target.head(service, handler, key, version)
+        self._fields = common + fields
+
+    def send(self, frames: bytes) -> None:
+        if self.ended:
+            return  # the next attempt has it in its journal
+        if frames[:2] == _HALF_CLOSE:
+            self.ended, frames = True, b""
+        elif not self._target.bidirectional:
+            self.ended = True
+        if not self._answered:
+            self._sent.append(frames)
+        if self._exchange is not None:
+            self._exchange.send(frames, self.ended)
+
+    def connected(self, link: Link) -> None:
+        """There is room for its request."""
+        if not self._path:
+            assert self._user is not None, "who gave up is not in line"
+            self._target.dequeued(self._user)
+            self._user.opened(self)
+            if self._user is None or not self._path:
+                return  # it had nothing to send
+        body = b"".join(self._sent)
+        self._link = link
+        self._exchange = link.request(b"POST", self._path, self._fields, self, body, self.ended)
+
+    def unreachable(self, message: str) -> None:
+        if self._user is not None:
+            self._target.dequeued(self._user)
+        self._lose(UNAVAILABLE, message)
+
+    def consumed(self, size: int) -> None:
+        """So many bytes of frames are dealt with."""
+        if self._held:
+            self._target.large_frames.release(self._target.name, self._held)
+            self._held = 0
+        paid = min(size, self._ahead)
+        self._ahead -= paid
+        if self._exchange is not None and size > paid:
+            self._exchange.consumed(size - paid)
+        self._pending -= size
+        if self._backlog:
+            self._deliver()
+
+    def settle(self) -> None:
+        """There is no credit to return."""
+
+    def granted(self, size: int) -> None:
+        """Credit frames are refused."""
+
+    def close(self) -> None:
+        """The attempt is over: End, Suspension or Error came."""
+        self._detach()
+        if self._exchange is None:
+            self._target.withdraw(self)
+            return
+        if not self.ended:
+            self.ended = True
+            self._exchange.send(b"", True)
+        if not self._response_ended:
+            self._target.linger(self)
+
+    def reset(self, code: int, message: str) -> None:
+        self._detach()
+        if self._exchange is None:
+            self._target.withdraw(self)
+        elif not self._response_ended:
+            self._exchange.reset()
+            self._response_ended = True
+
+    def _detach(self) -> None:
+        self._user = None
+        self._sent.clear()
+        self._parts.clear()
+        self._backlog.clear()
+        self.awaits_memory = False
+        if self._held:
+            self._target.large_frames.release(self._target.name, self._held)
+            self._held = 0
+
+    def _lose(
+        self, code: int, message: str, delay_ms: int | None = None, together: bool = False, declined: bool = False
+    ) -> None:
+        user = self._user
+        self._detach()
+        if user is not None:
+            user.lost(code, message, delay_ms, together, declined)
+
+    def _fail(self, code: int, message: str) -> None:
+        if not self._response_ended and self._exchange is not None:
+            self._exchange.reset()
+            self._response_ended = True
+        self._lose(code, message)
+
+    # ------------------------------------------------------------ the answer
+
+    def on_head(self, head: Head, ended: bool) -> None:
+        if head.status != 200 or sum(map(len, self._sent)) > REPLAY_BYTES_MAX:
+            self._answered = True
+            self._sent.clear()
+        wanted = self._fields[0][1]
+        kind = head.headers.get(b"content-type", b"")
+        if head.status != 200:
+            self._refusal = _Refusal(head, self._refused)
+        elif kind != wanted and (kind := kind.partition(b";")[0].strip().lower()) != wanted:
+            shown = kind.decode(errors="replace")[:80] or "nothing"
+            self._fail(PROTOCOL_VIOLATION, f"{self._target.name} answers {shown} where {wanted.decode()} was wanted")
+            return
+        if ended:
+            self._end()
+
+    def on_data(self, data: bytes, ended: bool) -> None:
+        if self._user is None or self._refusal is not None:
+            if self._refusal is not None:
+                self._refusal.add(data)
+            if not ended and self._exchange is not None:
+                self._exchange.consumed(len(data))
+        elif data:
+            self._split_frames(data)
+        if ended:
+            self._end_soon()
+
+    def on_trailers(self, head: Head) -> None:
+        self._end_soon()
+
+    def _end_soon(self) -> None:
+        if self._backlog:
+            self._ends = True
+        else:
+            self._end()
+
+    def on_lost(self, error: StreamLost) -> None:
+        left = self._link is not None and self._link.leaving  # then nothing more can come of the first request
+        may_reopen = not self._answered and self._user is not None and self._reopened < REOPENED_MAX
+        if may_reopen and (error.unprocessed or left):
+            self._exchange = None
+            pause = REOPENED_PAUSE_SECONDS * (2**self._reopened - 1)  # none at first: to leave is ordinary
+            self._reopened += 1
+            asyncio.get_running_loop().call_later(pause, self._reopen)
+            return
+        self._response_ended = True
+        self._target.ended(self)
+        if isinstance(error, Declined):
+            self._lose(error.status, f"{self._target.name}: {error}", error.delay_ms, declined=True)
+            return
+        together = self._link is not None and self._link.closed
+        self._lose(UNAVAILABLE, f"{self._target.name}: {error}", 0 if left else None, together)
+
+    def _reopen(self) -> None:
+        if self._user is not None:
+            self._target.connect(self)
+
+    def _end(self) -> None:
+        self._response_ended = True
+        if self._user is None:
+            self._target.ended(self)
+        elif self._refusal is not None:
+            self._refusal.complete()
+        elif self._parts:
+            self._lose(PROTOCOL_VIOLATION, f"{self._target.name} ended its answer within a message")
+        else:
+            self._lose(PROTOCOL_VIOLATION, f"{self._target.name} ended its answer without End, Suspension or Error")
+
+    def _refused(self, refusal: _Refusal) -> None:
+        status, text = refusal.status, refusal.text
+        detail = f"{self._target.name} {REFUSED} {status}"
+        if text:
+            detail += f": {text}"
+        if status in _ADVICE:
+            detail += f"; {_ADVICE[status]}"
+        if not self._response_ended and self._exchange is not None:
+            self._exchange.reset()
+            self._response_ended = True
+        self._lose(status if status >= 400 else PROTOCOL_VIOLATION, detail, refusal.delay_ms, declined=refusal.declined)
+
+    # ------------------------------------------------------------ frames
+
+    def _split_frames(self, data: bytes) -> None:
+        """Hand on all that is whole at once: it becomes one command."""
+        if self._missing:
+            self._parts.append(data)
+            self._missing -= len(data)
+            if self._missing > 0:
+                self._credit_ahead(len(data))
+                return
+            data = b"".join(self._parts)
+            self._parts.clear()
+            self._missing = 0
+            self._credited = self.awaits_memory = False
+        position, size, count, begin = 0, len(data), 0, 0
+        while size - position >= HEADER_BYTES:
+            code, _, length = HEADER.unpack_from(data, position)
+            if length > FRAME_BYTES_MAX:
+                what = f"a message of type 0x{code:04x} with {length} bytes, the limit is {FRAME_BYTES_MAX}"
+                self._fail(PROTOCOL_VIOLATION, f"{self._target.name} sent {what}")
+                return
+            end = position + HEADER_BYTES + length
+            if end > size:
+                self._missing = end - size
+                break
+            position = end
+            count += 1
+            if count == FRAMES_AT_ONCE:
+                self._backlog.append((data[begin:position], count))
+                begin, count = position, 0
+        if position < size:
+            rest = data[position:] if position else data
+            self._parts.append(rest)
+            if not self._missing:
+                self._missing = HEADER_BYTES - len(rest)
+            elif len(rest) + self._missing > self._target.large_frames.from_bytes:
+                self._reserve_memory(len(rest) + self._missing)
+        if count and not (begin or self._backlog or self._pending or self._delivering):
+            self._forward(data if position == size else data[:position], count)  # as nearly always
+        elif count:
+            self._backlog.append((data if not begin and position == size else data[begin:position], count))
+        if self._backlog:
+            self._deliver()
+
+    def _deliver(self) -> None:
+        """What comes at once is handed on at once, as it becomes one command."""
+        if self._delivering:
+            return
+        self._delivering = True
+        while self._backlog and self._user is not None:
+            frames, count = self._backlog[0]
+            if not self._pending:
+                self._unstored = 0
+            elif self._unstored + count > FRAMES_AT_ONCE:
+                break
+            self._backlog.popleft()
+            self._forward(frames, count)
+        self._delivering = False
+        if self._ends and not self._backlog:
+            self._end()
+
+    def _forward(self, frames: bytes, count: int) -> None:
+        assert self._user is not None, "nothing is gathered for nobody"
+        self._answered = True
+        self._sent.clear()
+        self._unstored = count if not self._pending else self._unstored + count
+        self._pending += len(frames)
+        self._user.received(frames)
+
+    def _reserve_memory(self, size: int) -> None:
+        if self._target.large_frames.reserve(self, self._target.name, size):
+            self.on_memory_reserved(size)
+        else:
+            self.awaits_memory = True
+
+    def on_memory_reserved(self, size: int) -> None:
+        """For a frame of this size."""
+        self.awaits_memory, self._credited = False, True
+        self._held += size
+        self._credit_ahead(sum(map(len, self._parts)))
+
+    def _credit_ahead(self, size: int) -> None:
+        if self._credited and self._exchange is not None:
+            self._ahead += size
+            self._exchange.consumed(size)
+
+
+class _Refusal:
+    """An answer that is no 200: its text may say why, and is waited for a moment."""
+
+    def __init__(self, head: Head, on_complete: Callable[[_Refusal], None]) -> None:
+        self.status = head.status
+        self._on_complete = on_complete
+        self._bytes = b""
+        self.delay_ms = retry_after_ms(head.headers) if head.status in (TOO_MANY_REQUESTS, UNAVAILABLE) else None
+        # A proxy also answers a bare 503 when the handler crashes its process, so that one counts as an attempt.
+        self.declined = head.status == TOO_MANY_REQUESTS or self.delay_ms is not None
+        self._timer = asyncio.get_running_loop().call_later(REFUSAL_SECONDS_MAX, self.complete)
+
+    def add(self, data: bytes) -> None:
+        self._bytes = (self._bytes + data[:REFUSAL_BYTES_MAX])[:REFUSAL_BYTES_MAX]
+
+    @property
+    def text(self) -> str:
+        text = self._bytes.decode(errors="replace").strip()
+        return "".join(character if character.isprintable() else " " for character in text)
+
+    def complete(self) -> None:
+        self._timer.cancel()
+        self._on_complete(self)
+
+
+def trace_fields(traceparent: str, tracestate: str = "") -> list[tuple[bytes, bytes]]:
+    fields = [(b"traceparent", traceparent.encode())]
+    return [*fields, (b"tracestate", tracestate.encode())] if tracestate else fields
+
+
+def key_field(key: str) -> tuple[bytes, bytes]:
+    return b"x-restate-service-key", quote(key, safe="").encode()

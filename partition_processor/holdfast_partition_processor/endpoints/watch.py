@@ -1,0 +1,93 @@
+"""Whether endpoints answer, whatever they speak, and a word when one is back."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from holdfast_partition_processor.endpoints.grpc.sessions import EndpointSessions
+from holdfast_partition_processor.endpoints.health import EndpointHealth
+from holdfast_partition_processor.endpoints.http.client import Link
+from holdfast_partition_processor.endpoints.http.endpoints import HttpEndpoints
+from holdfast_partition_processor.endpoints.http.uri import is_arn, parse_uri
+from holdfast_partition_processor.model.command import Deployment, HttpEndpoint
+
+RETRY_SECONDS = 0.1
+"""Connections make growing pauses of their own."""
+
+
+class EndpointWatch:
+    def __init__(self, sessions: EndpointSessions, http: HttpEndpoints) -> None:
+        self._sessions = sessions
+        self._http = http
+        self._probes: dict[str, _HttpProbe] = {}
+        self._closed = False
+
+    def health(self, deployment: Deployment) -> EndpointHealth:
+        if deployment.http is None:
+            return self._sessions.health(deployment.address)
+        return self._probe(deployment, deployment.http).health
+
+    def probe(self, deployment: Deployment) -> None:
+        """Find out whether it answers: `health` tells it soon."""
+        if self._closed:
+            return
+        if deployment.http is None:
+            self._sessions.probe(deployment.address)
+        else:
+            self._probe(deployment, deployment.http).try_now()
+
+    def when_up(self, deployment: Deployment, call: Callable[[], None]) -> None:
+        """``call`` once when it can be reached, which may be in this turn of the loop. Until then it is tried."""
+        if self._closed:
+            return
+        if deployment.http is None:
+            self._sessions.when_up(deployment.address, call)
+        else:
+            self._probe(deployment, deployment.http).when_up(call)
+
+    def close(self) -> None:
+        """Before the connections are closed."""
+        self._closed = True
+        for probe in self._probes.values():
+            probe.up_callbacks.clear()
+
+    def _probe(self, deployment: Deployment, http: HttpEndpoint) -> _HttpProbe:
+        probe = self._probes.get(deployment.address)
+        if probe is None:
+            probe = self._probes[deployment.address] = _HttpProbe(self._http, deployment.address, http.http_1)
+        return probe
+
+
+class _HttpProbe:
+    """Asks for a connection and does nothing with it. See `http_client.LinkUser`."""
+
+    def __init__(self, http: HttpEndpoints, address: str, http_1: bool) -> None:
+        self.health = EndpointHealth()
+        self.up_callbacks: list[Callable[[], None]] = []
+        self._http = http
+        self._address = address
+        self._http_1 = http_1
+        self._trying = False
+
+    def try_now(self) -> None:
+        if not self._trying and not is_arn(self._address):  # a function has no connection of its own
+            self._trying = True
+            self._http.origin(parse_uri(self._address), self._http_1).connect(self)
+
+    def when_up(self, call: Callable[[], None]) -> None:
+        self.up_callbacks.append(call)
+        self.try_now()
+
+    def connected(self, link: Link) -> None:
+        self._trying = False
+        self.health.reached()
+        up_callbacks, self.up_callbacks = self.up_callbacks, []
+        for call in up_callbacks:
+            call()
+
+    def unreachable(self, message: str) -> None:
+        self._trying = False
+        self.health.unreachable(message)
+        if self.up_callbacks:
+            asyncio.get_running_loop().call_later(RETRY_SECONDS, self.try_now)

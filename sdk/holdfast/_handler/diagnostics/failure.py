@@ -1,0 +1,224 @@
+"""How attempts fail: which errors end an invocation for good, because another attempt would come to the same, which
+wait for somebody who mends the program, and what is said about all of them."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import sys
+import time
+import traceback
+from difflib import get_close_matches
+from typing import TYPE_CHECKING, cast
+
+from holdfast._handler.diagnostics.location import raise_location, raised_by_sdk
+from holdfast._handler.runners.loop import BusyLoop
+from holdfast._sdk_logger import SdkLogger
+from holdfast._values.wire import format_error, terminal_cause, utf8_safe
+from holdfast.context import Context
+from holdfast.errors import (
+    InvalidValue,
+    JournalMismatch,
+    NotDurable,
+    RetryableError,
+    TerminalError,
+    UsageError,
+    text_of,
+)
+from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.framing import MessageType
+from holdfast_proto.quantity import BadQuantity
+
+if TYPE_CHECKING:
+    from holdfast._handler.steps.executor import Step
+
+logger = SdkLogger()
+
+TIMED_OUT = 504
+FAILED = 500
+JOURNAL_MISMATCH = 570
+STACKTRACE_CHARACTERS_MAX = 16_384
+MESSAGE_CHARACTERS_MAX = 8_192
+FINAL_STACKTRACE_CHARACTERS_MAX = 2_000
+SHOWN_CHARACTERS_MAX = 300
+"""Of an error that is logged once more, in one line."""
+PLACES_MAX = 1_000
+TRACEBACK_INTERVAL_SECONDS = 600.0
+"""A failure that comes again and again is logged with its trace this seldom."""
+
+_NOT_AWAITED = re.compile(r"""\b(AsyncFuture|BlockingFuture)\b|['"]coroutine['"]""")
+"""In Python's own words about something that can't be added, called, looked into, ..."""
+_MISUSE_TYPES = {TypeError, ValueError, BadQuantity}
+"""And none of the classes below: those have a meaning of their own."""
+_NEXT_ACTIONS = {
+    pb.RETRY: "will be tried again",
+    pb.KEEP_TRYING: "will be tried again",
+    pb.PAUSE: "is paused until somebody resumes it",
+    pb.FAIL: "is given up",
+}
+
+
+def final_cause(error: BaseException) -> TerminalError | None:
+    """What the caller is told; None for an error that is to be tried again.
+
+    A timeout that the handler has set itself (``asyncio.timeout``, ``asyncio.wait_for``) is recorded, and goes off in
+    each attempt. asyncio raises it from the cancellation by which it ends what took too long; others raise theirs from
+    something else, or from nothing.
+    """
+    if isinstance(error, TimeoutError) and isinstance(_timeout_cause(error), asyncio.CancelledError):
+        return TerminalError(text_of(error) or "timed out: the handler's own timeout went off", code=TIMED_OUT)
+    return terminal_cause(error)
+
+
+def _timeout_cause(error: TimeoutError) -> BaseException | None:
+    """Before Python 3.11.3, ``asyncio.timeout`` raises a bare TimeoutError without naming its cause."""
+    if sys.version_info < (3, 11, 3) and error.__cause__ is None and not error.args:
+        return error.__context__
+    return error.__cause__
+
+
+def is_programming_error(error: BaseException) -> bool:
+    """Whether the program has to be mended before another attempt can do better."""
+    if isinstance(error, BaseExceptionGroup):
+        return any(map(is_programming_error, cast("BaseExceptionGroup[BaseException]", error).exceptions))
+    return isinstance(error, UsageError | NotDurable) and not isinstance(error.__cause__, BusyLoop)
+
+
+def with_advice(error: BaseException) -> BaseException:
+    """Python's words for what was not awaited, and asyncio's for what works with its own futures and loops only, don't
+    help; ours do. What our functions refuse is a mistake in the line that calls them."""
+    text = text_of(error)
+    if isinstance(error, RuntimeError) and "attached to a different loop" in text:
+        improved: Exception = NotDurable("the handler awaited something of another event loop: wrap this in ctx.run")
+    elif isinstance(error, asyncio.InvalidStateError) and error.args == ("Result is not set.",):
+        improved = UsageError(
+            f"there is no result yet, in {raise_location(error)}: an `async def` handler awaits it; .result() waits "
+            "in a plain `def` handler only"
+        )
+    elif isinstance(error, TypeError | AttributeError) and (found := _NOT_AWAITED.search(text)) is not None:
+        if isinstance(error, UsageError):
+            return error
+        remedy = "wait for it with .result()" if found[1] == "BlockingFuture" else "write `await` before it"
+        improved = UsageError(f"a result was used before it was there, in {raise_location(error)}: {remedy} ({text})")
+    elif "await wasn't used with future" in text:
+        improved = UsageError(
+            f"a result was used before it was there, in {raise_location(error)}: write `await` before it"
+        )
+    elif _is_misuse(error, text):
+        improved = UsageError(f"{_with_public_names(error, text)}, in {raise_location(error)}")
+    else:
+        return error
+    improved.__cause__ = error
+    return improved.with_traceback(error.__traceback__)
+
+
+def _is_misuse(error: BaseException, text: str) -> bool:
+    """Whether Python or a function of ours says that the context, or what else we offer, can't be used like this."""
+    if type(error) in (TypeError, AttributeError) and "HandlerContext" in text:
+        return True
+    return type(error) in _MISUSE_TYPES and raised_by_sdk(error)
+
+
+def _with_public_names(error: BaseException, text: str) -> str:
+    """``text`` with the name that users know the context by, and the one that they may have meant."""
+    name = error.name if isinstance(error, AttributeError) else None
+    close = get_close_matches(name, dir(Context), 1, 0.75) if name else []
+    advice = f"; did you mean {close[0]}?" if close else ""
+    return text.replace("HandlerContext.", "ctx.").replace("'HandlerContext' object", "the context") + advice
+
+
+def error_message(
+    error: BaseException, step: Step | None = None, retry_ms: int | None = None, *, gives_up: bool = False
+) -> pb.ErrorMessage:
+    """``step`` is what failed, when it was not the handler itself; ``retry_ms`` replaces the node's back-off.
+    ``gives_up``: the handler's invocations fail rather than wait for somebody."""
+    if isinstance(error, JournalMismatch):
+        return pb.ErrorMessage(
+            code=JOURNAL_MISMATCH,
+            message=str(error),
+            related_command_index=error.command_index,
+            related_command_name=error.command_name,
+            related_command_type=error.command_type,
+        )
+    message = pb.ErrorMessage(
+        code=FAILED,
+        message=utf8_safe(summarize_error(error)[:MESSAGE_CHARACTERS_MAX]),
+        stacktrace=utf8_safe("".join(traceback.format_exception(error))[-STACKTRACE_CHARACTERS_MAX:]),
+        next_retry_delay=retry_ms,
+    )
+    if isinstance(error, RetryableError):
+        if error.after_ms is not None:
+            message.next_retry_delay = error.after_ms
+        if error.pause:
+            message.behavior = pb.PAUSE
+    elif is_programming_error(error):
+        message.behavior = pb.FAIL if gives_up else pb.PAUSE
+    if step is not None:
+        if step.retry is not None and step.retry.ends and not message.behavior:
+            message.behavior = pb.KEEP_TRYING
+        message.related_command_index = step.command_index
+        message.related_command_name = step.name
+        message.related_command_type = MessageType.RUN
+    return message
+
+
+def raised_at(error: BaseException) -> bytes:
+    """What stands behind an Output that is a failure, for people who look into the journal."""
+    trace = utf8_safe("".join(traceback.format_exception(error))[-FINAL_STACKTRACE_CHARACTERS_MAX:])
+    return pb.IssuedAt(place=utf8_safe(raise_location(error)), stacktrace=trace).SerializeToString()
+
+
+def summarize_error(error: BaseException) -> str:
+    """An exception group says nothing by itself: what counts is what is in it. Of a value that does not fit it is the
+    line that asks for it, which the value's own words can't name."""
+    if isinstance(error, BaseExceptionGroup):
+        group = cast("BaseExceptionGroup[BaseException]", error)
+        return f"{type(group).__name__} of " + "; ".join(
+            summarize_error(with_advice(member)) for member in group.exceptions
+        )
+    return (
+        f"{format_error(error)} (asked for in {raise_location(error)})"
+        if isinstance(error, InvalidValue)
+        else format_error(error)
+    )
+
+
+class FailureLog:
+    """Logs each failure with its trace once; what fails again in the same place is one line."""
+
+    def __init__(self) -> None:
+        self._logged_at: dict[tuple[str, type[BaseException], object], float] = {}  # when, by what and where
+
+    def report(self, where: str, what: str, error: BaseException, next_action: str) -> None:
+        """``where`` is the same for all that fail in this way, ``what`` is the one that did."""
+        now = time.monotonic()
+        failure = (where, type(error), _line(error))
+        logged_at = self._logged_at.get(failure)
+        if logged_at is not None and now - logged_at < TRACEBACK_INTERVAL_SECONDS:
+            text = " ".join(summarize_error(error).split())
+            shown = text if len(text) <= SHOWN_CHARACTERS_MAX else f"{text[:SHOWN_CHARACTERS_MAX]}..."
+            logger.warning("%s failed in the same place as before and %s: %s", what, next_action, shown)
+            return
+        if len(self._logged_at) >= PLACES_MAX:
+            self._logged_at.clear()
+        self._logged_at[failure] = now
+        text = text_of(error)
+        if len(text) > MESSAGE_CHARACTERS_MAX:  # such as a whole response: a log has no room for it
+            shown = f"{text[:SHOWN_CHARACTERS_MAX]}..."
+            logger.warning(
+                "%s failed and %s, in %s: %s: %s", what, next_action, raise_location(error), type(error).__name__, shown
+            )
+            return
+        logger.warning("%s failed and %s", what, next_action, exc_info=error)
+
+
+def describe_next_action(message: pb.ErrorMessage) -> str:
+    return _NEXT_ACTIONS[message.behavior]
+
+
+def _line(error: BaseException) -> object:
+    """Where it was raised."""
+    trace = error.__traceback__
+    while trace is not None and trace.tb_next is not None:
+        trace = trace.tb_next
+    return None if trace is None else (trace.tb_frame.f_code, trace.tb_lineno)

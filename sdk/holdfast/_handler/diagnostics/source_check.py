@@ -1,0 +1,210 @@
+"""Reads handlers before they are served, and warns of what would be another thing in each replay: clock, chance,
+IO, and the order of a set.
+
+A warning costs nothing at run time, names file and line, and may be wrong: so it is one, and no error. Calls are looked
+up as the handler would find them, also in functions of the user's that it calls; what is handed to ``ctx.run`` is not
+called here.
+"""
+
+from __future__ import annotations
+
+import ast
+import builtins
+import datetime
+import inspect
+import os
+import random
+import re
+import secrets
+import textwrap
+import time
+import uuid
+import warnings
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from pathlib import Path
+from types import FunctionType, ModuleType
+from typing import Any
+from weakref import WeakSet
+
+from holdfast._handler.diagnostics.location import is_user_code
+from holdfast.errors import ReplayWarning
+
+_CLOCK = "gives another time in each replay; ctx.now() gives the same"
+_RANDOMNESS = "gives something else in each replay; ctx.random and ctx.uuid() give the same"
+_IO = "happens again in each replay; call it by ctx.run, as in `await ctx.run(function, argument)`"
+_SLEEP = "waits again in each replay, and holds up its thread; ctx.sleep does not"
+_PROCESS = "gives something else in each process, so in a replay after a restart"
+_ORDER = "comes in another order in each process, so in a replay after a restart; that of sorted(...) stays"
+_RANDOM_SEEDED = ("seed", "getstate", "setstate")
+_KNOWN: dict[object, str] = {
+    **dict.fromkeys((time.time, time.time_ns, time.monotonic, time.monotonic_ns), _CLOCK),
+    **dict.fromkeys((time.perf_counter, time.perf_counter_ns, time.process_time), _CLOCK),
+    **dict.fromkeys((datetime.datetime.now, datetime.datetime.today, datetime.date.today), _CLOCK),
+    datetime.datetime.utcnow: _CLOCK,  # pyright: ignore[reportDeprecated]
+    **{
+        getattr(random, name): _RANDOMNESS
+        for name in random.__all__
+        if name not in _RANDOM_SEEDED and name[0].islower()
+    },
+    **{getattr(secrets, name): _RANDOMNESS for name in secrets.__all__ if name != "compare_digest"},
+    **dict.fromkeys((uuid.uuid1, uuid.uuid4, os.urandom), _RANDOMNESS),
+    **dict.fromkeys((builtins.open, builtins.input), _IO),
+    **dict.fromkeys((Path.open, Path.read_text, Path.read_bytes, Path.write_text, Path.write_bytes), _IO),
+    **dict.fromkeys((builtins.hash, builtins.id, os.getpid), _PROCESS),
+    time.sleep: _SLEEP,
+}
+_IO_MODULES = {"socket", "subprocess", "urllib.request"}
+_IO_LIBRARIES = {"aiohttp", "asyncpg", "boto3", "httpx", "psycopg", "requests", "urllib3"}
+"""Whose functions talk to somebody; their classes need not."""
+_CALL_DEPTH_MAX = 5
+
+_HINT = re.compile(r"(frozen)?set(?!\[int\])\b", re.IGNORECASE)
+
+_checked: WeakSet[Callable[..., Any]] = WeakSet()
+
+
+def warn_about_nondeterminism(functions: Iterable[Callable[..., Any]]) -> None:
+    """Once for each function."""
+    for function in functions:
+        if isinstance(function, FunctionType) and function not in _checked:
+            _checked.add(function)
+            _warn(function, function.__qualname__, 0)
+
+
+def _warn(function: FunctionType, handler: str, depth: int) -> None:
+    function = inspect.unwrap(function)  # of a decorated one the source is that of the function within
+    for line, name, called in _calls(function):
+        if (problem := _problem(called)) is not None:
+            warnings.warn_explicit(
+                f"{name} in handler {handler} {problem}",
+                ReplayWarning,
+                function.__code__.co_filename,
+                line,
+                module=function.__module__,
+                registry=function.__globals__.setdefault("__warningregistry__", {}),
+            )
+        elif isinstance(called, FunctionType) and called not in _checked and is_user_code(called.__code__.co_filename):
+            _checked.add(called)
+            if depth < _CALL_DEPTH_MAX:
+                _warn(called, handler, depth + 1)
+
+
+def _problem(called: object) -> str | None:
+    if called is _ORDER:
+        return _ORDER
+    try:
+        if called in _KNOWN:
+            return _KNOWN[called]
+    except TypeError:  # it has no hash
+        return None
+    if not isinstance(called, FunctionType):
+        return None
+    return _IO if called.__module__ in _IO_MODULES or called.__module__.partition(".")[0] in _IO_LIBRARIES else None
+
+
+def _calls(function: FunctionType) -> Iterator[tuple[int, str, object]]:
+    """Line, words and object of each call that the function itself makes, as far as they are known beforehand. A loop
+    over a set that waits for something or uses the context counts as a call of `_ORDER`."""
+    try:
+        lines, first = inspect.getsourcelines(function)
+        tree = ast.parse(textwrap.dedent("".join(lines)))
+    except (OSError, SyntaxError, TypeError):
+        return  # There is no source, or not of a whole statement, as for a lambda.
+    definition = tree.body[0]
+    if not isinstance(definition, ast.FunctionDef | ast.AsyncFunctionDef):
+        return
+    names = _names(function)
+    sets = _Sets(definition, names)
+    pending: list[ast.AST] = [*definition.body]
+    while pending:
+        node = pending.pop(0)
+        if isinstance(node, ast.Lambda | ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
+            continue  # Whoever calls it may well be a step.
+        if (found := sets.iterated_set(node)) is not None:
+            yield first + found.lineno - 1, ast.unparse(found), _ORDER
+        if isinstance(node, ast.Call) and (called := _resolve(node.func, names)) is not None:
+            yield first + node.lineno - 1, f"{ast.unparse(node.func)}()", called
+        pending.extend(ast.iter_child_nodes(node))
+
+
+def _names(function: FunctionType) -> dict[str, object]:
+    """What the function's free names stand for."""
+    code = function.__code__
+    known: dict[str, object] = {**vars(builtins), **function.__globals__}
+    for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
+        try:
+            known[name] = cell.cell_contents
+        except ValueError:  # it is set later
+            known.pop(name, None)
+    for name in (*code.co_varnames, *code.co_cellvars):
+        known.pop(name, None)
+    return known
+
+
+def _resolve(node: ast.expr, names: dict[str, object]) -> object | None:
+    """Only through modules and classes: to ask other objects for an attribute may run code. Paths have none that does,
+    and stand for their class."""
+    match node:
+        case ast.Name(id=name):
+            found = names.get(name)
+            return type(found) if isinstance(found, Path) else found
+        case ast.Attribute(value=value, attr=name):
+            owner = _resolve(value, names)
+            return getattr(owner, name, None) if isinstance(owner, ModuleType | type) else None
+        case ast.Call(func=value) | ast.BinOp(left=value, op=ast.Div()):  # Path("a") / "b"
+            made = _resolve(value, names)
+            return made if isinstance(made, type) and issubclass(made, Path) else None
+        case _:
+            return None
+
+
+class _Sets:
+    """What is surely a set in a function, but for those of numbers: their order is the same everywhere."""
+
+    def __init__(self, function: ast.FunctionDef | ast.AsyncFunctionDef, names: dict[str, object]) -> None:
+        self._names = names
+        parameters = [*function.args.posonlyargs, *function.args.args, *function.args.kwonlyargs]
+        self._context = parameters[0].arg if parameters else ""
+        hints = {each.arg: ast.unparse(each.annotation) for each in parameters if each.annotation is not None}
+        self._known = {name for name, hint in hints.items() if _HINT.match(hint)}
+        for node in ast.walk(function):
+            match node:
+                case ast.Assign(targets=[ast.Name(id=name)], value=value) if self._is_set(value):
+                    self._known.add(name)
+                case ast.Assign(targets=[ast.Name(id=name)]):
+                    self._known.discard(name)
+                case _:
+                    pass
+
+    def iterated_set(self, node: ast.AST) -> ast.expr | None:
+        """The set, if ``node`` is a loop over one in which the order counts."""
+        parts: Sequence[ast.AST]
+        match node:
+            case ast.For(iter=members, body=parts):
+                pass
+            case ast.ListComp(elt=each, generators=[loop]) | ast.GeneratorExp(elt=each, generators=[loop]):
+                members, parts = loop.iter, [each]
+            case _:
+                return None
+        return members if self._is_set(members) and any(map(self._depends_on_order, parts)) else None
+
+    def _depends_on_order(self, part: ast.AST) -> bool:
+        return any(
+            isinstance(node, ast.Await) or (isinstance(node, ast.Name) and node.id == self._context)
+            for node in ast.walk(part)
+        )
+
+    def _is_set(self, node: ast.expr) -> bool:
+        match node:
+            case ast.Set(elts=members):
+                return any(not isinstance(each, ast.Constant) or isinstance(each.value, str) for each in members)
+            case ast.SetComp():
+                return True
+            case ast.Call(func=ast.Name(id=name), args=[_]):
+                return self._names.get(name) is set or self._names.get(name) is frozenset
+            case ast.BinOp(left=left, op=ast.BitOr() | ast.BitAnd() | ast.Sub() | ast.BitXor(), right=right):
+                return self._is_set(left) or self._is_set(right)
+            case ast.Name(id=name):
+                return name in self._known
+            case _:
+                return False

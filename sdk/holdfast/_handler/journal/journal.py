@@ -1,0 +1,486 @@
+"""The journal of one attempt, from the handler's side. No IO: frames in, commands out.
+
+An attempt begins with what is recorded: commands and notifications, in journal order. The handler runs; each command it
+issues is compared with the next recorded one, and is new when there is none left. Notifications are handed over one at
+a time, in journal order, and each time the handler runs on until it rests. So what a handler does is a function of the
+notifications it has seen; this is why replay gives the same commands.
+
+::
+
+    server ──▶ recorded commands ──────▶ command(): same as recorded? ──▶ nothing to send
+                                                     └─ none left: new ──▶ out
+    server ──▶ notifications (a queue) ─▶ deliver_next() ─▶ the waiter with that id ─▶ handler runs on
+
+The caller's duties: `load` all known entries before the handler starts; run the handler until it rests before the
+first `deliver_next` and between two; send `out` whenever the handler rests; end the attempt when `failure` is set.
+
+Behind each command stands where in the handler's code it was issued, for the day when the code does something else: one
+more field of the same message, `IssuedAt` of protocol.proto. Whoever does not know that field skips it.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections import deque
+from collections.abc import Iterator
+from functools import lru_cache
+from threading import get_ident
+from typing import Any, Protocol
+
+from google.protobuf.message import Message
+
+from holdfast._handler.diagnostics.location import OWNERS, caller, innermost_frame
+from holdfast._handler.journal.mismatch import (
+    PATCHED,
+    describe,
+    explain_mismatch,
+    explain_missing,
+    format_place,
+    is_same,
+    same,
+)
+from holdfast._handler.journal.signals import Signals
+from holdfast._sdk_logger import SdkLogger
+from holdfast.errors import AttemptStopped, JournalMismatch, NotDurable, Suspended, TerminalError
+from holdfast_proto import endpoint_pb2 as ep
+from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.framing import (
+    FRAME_BYTES_MAX,
+    HEADER,
+    SIGNAL_CANCEL,
+    SIGNAL_FIRST_AWAKEABLE,
+    MessageType,
+    is_command,
+)
+from holdfast_proto.protocol_pb2 import IssuedAt
+
+logger = SdkLogger()
+
+_DEFERRABLE = frozenset(
+    (
+        *(MessageType.RUN, MessageType.SET_STATE, MessageType.CLEAR_STATE, MessageType.CLEAR_ALL_STATE),
+        *(MessageType.GET_EAGER_STATE, MessageType.GET_EAGER_STATE_KEYS, MessageType.SET_ATTRIBUTES),
+    )
+)
+"""Commands that are no news to anybody but the handler itself."""
+_pack_header = HEADER.pack
+_RUN_COMPLETION = MessageType.RUN_COMPLETION
+
+LONG_JOURNAL_COMMANDS = 10_000
+"""A handler that has done so much is told of checkpoints."""
+
+
+class CheckpointTaken(AttemptStopped):
+    """The handler has set a checkpoint."""
+
+    def __init__(self, checkpoint: ep.Checkpoint) -> None:
+        super().__init__("the handler goes on from its checkpoint: nothing that it does after that is recorded")
+        self.checkpoint = checkpoint
+
+
+class Waiter(Protocol):
+    """Somebody who wants a notification."""
+
+    @property
+    def awaited(self) -> bool:
+        """Whether the handler would go on if it came now."""
+        ...
+
+    def complete(self, notification: pb.Notification) -> None: ...
+
+    def fail(self, error: BaseException) -> None: ...
+
+
+class SignalWaiter(Waiter, Protocol):
+    noticed: bool
+    """Whether the handler has waited for the signal or looked at it since it arrived."""
+
+    def done(self) -> bool:
+        """Whether it takes nothing any more: a timeout went off, say."""
+        ...
+
+
+class ProtocolError(Exception):
+    """The server sent what it should not."""
+
+
+class Journal:
+    """See the module. An instance serves one attempt."""
+
+    __slots__ = (
+        "_awakeables",
+        "_completed",
+        "_next_completion_id",
+        "_patches",
+        "_position",
+        "_recorded",
+        "_recorded_count",
+        "_waiting",
+        "cancel_requested",
+        "cancels",
+        "closed",
+        "command_bytes_max",
+        "command_index",
+        "delivered",
+        "failure",
+        "invocation_id",
+        "known_left",
+        "notifications",
+        "out",
+        "owner",
+        "proposed",
+        "signals",
+        "urgent",
+    )
+
+    def __init__(self, invocation_id: str, command_bytes_max: int = FRAME_BYTES_MAX) -> None:
+        self.invocation_id = invocation_id
+        self.command_bytes_max = command_bytes_max
+        self.out: list[bytes] = []
+        """Frames to send: the caller takes them away."""
+        self.urgent = False
+        """Whether somebody waits for one of them: another handler, or a timer."""
+        self.proposed: dict[int, Any] = {}
+        """Decoded results of steps, by completion id, that the node will acknowledge instead of sending them back."""
+        self.failure: AttemptStopped | None = None
+        """Why this attempt can't go on. Once set, every command raises it."""
+        self.closed = False
+        """The attempt is over: whatever still runs of the handler is unwinding."""
+        self.cancel_requested = False
+        """The cancel signal was taken from the queue and is not yet raised in the handler."""
+        self.cancels = 0
+        """How many such signals there were."""
+        self.delivered = 0
+        """How many notifications the handler has seen."""
+        self.command_index: int = 0
+        """Index in the journal of the last command issued, counting the input as 0."""
+        self._recorded: list[tuple[int, bytes]] = []
+        self._recorded_count = 0
+        self._position: int = 0  # how many of them the handler has issued again
+        self.notifications: deque[pb.Notification | tuple[int, Any]] = deque()
+        """Notifications that the handler has not seen yet, in journal order. A pair is an item of `proposed`."""
+        self._completed: set[int] = set()  # ids whose notification was known at the start
+        self.known_left = 0
+        """How many of `notifications` were recorded before this attempt started."""
+        self._waiting: dict[int, Waiter] = {}
+        self.signals: Signals | None = None
+        """None until a signal arrives, or the handler asks for one."""
+        self._next_completion_id = 1
+        self._awakeables = SIGNAL_FIRST_AWAKEABLE
+        self._patches: dict[str, bool] = {}  # changes of the code: whether they count here
+        self.owner = 0
+        """The thread that may issue commands now; 0 while the handler rests."""
+
+    # ---------------------------------------------------------------- from the server
+
+    def load(self, code: int, body: bytes) -> None:
+        """Take a recorded entry, in journal order, before the handler starts."""
+        if is_command(code):
+            self._recorded.append((code, body))
+            self._recorded_count += 1
+            self._pass_patches()
+        else:
+            notification = self.receive(code, body)
+            self.known_left += 1
+            if notification.HasField("completion_id"):
+                self._completed.add(notification.completion_id)
+
+    def receive(self, code: int, body: bytes) -> pb.Notification:
+        """Put a notification into the queue. Raises DecodeError and ProtocolError."""
+        notification = pb.Notification.FromString(body)
+        if notification.WhichOneof("id") is None:
+            raise ProtocolError(f"notification of type 0x{code:04x} says not what it is for")
+        if code == _RUN_COMPLETION:
+            self.proposed.pop(notification.completion_id, None)
+        self.notifications.append(notification)
+        return notification
+
+    def acknowledge(self, body: bytes) -> None:
+        """Queue the result that a ProposeRunCompletionAck stands for. Raises DecodeError and ProtocolError."""
+        number = pb.Notification.FromString(body).completion_id  # Both messages have it in field 1.
+        if number not in self.proposed:
+            raise ProtocolError(f"step {number} is acknowledged, but no result of it is pending")
+        self.notifications.append((number, self.proposed.pop(number)))
+
+    def deliver_next(self) -> None:
+        """Hand the first of `notifications` to its waiter."""
+        notification = self.notifications.popleft()
+        self.delivered += 1
+        if self.known_left:
+            self.known_left -= 1
+        if isinstance(notification, tuple):
+            number, value = notification
+            future: Any = self._waiting.pop(number)  # A step's waiter is always a `DurableFuture`.
+            future.resolve(value)
+        elif (number := notification.completion_id) or notification.HasField("completion_id"):
+            self._deliver_completion(number, notification)
+        elif notification.signal_id == SIGNAL_CANCEL:
+            self.cancel_requested = True
+            self.cancels += 1
+        else:
+            self._create_signals().deliver(notification)
+
+    def _create_signals(self) -> Signals:
+        if self.signals is None:
+            self.signals = Signals()
+        return self.signals
+
+    def _deliver_completion(self, number: int, notification: pb.Notification) -> None:
+        if number >= self._next_completion_id:
+            self.check_all_issued(ends=False)  # finds the command that belongs to it, when that is recorded
+            if self.failure is None:
+                self._stop(explain_missing(self.invocation_id, f"a result (number {number}) of a command"), None)
+            return
+        waiter = self._waiting.pop(number, None)
+        if waiter is not None:  # else a duplicate, or a timer that nobody waits for any more
+            waiter.complete(notification)
+
+    # ---------------------------------------------------------------- from the handler
+
+    def completion_id(self) -> int:
+        """The number under which the server will answer the next command."""
+        number = self._next_completion_id
+        self._next_completion_id = number + 1
+        return number
+
+    def command(self, code: int, message: Message | bytes, place: bytes | None = None, depth: int = 1) -> bytes | None:
+        """Issue a command, which may be encoded already. Gives the recorded body when it was issued in an earlier
+        attempt, None when it is new. ``place`` is where, unless it is the line of the handler that runs now.
+        The search for that line skips ``depth`` callers, which must be ours."""
+        if self.owner != get_ident() or self.failure is not None or self.closed:
+            self.check()
+        body = message if isinstance(message, bytes) else message.SerializeToString()
+        position = self._position
+        if position < self._recorded_count:
+            return self._replay(code, message, body)
+        if place is None:
+            place = issued_at(depth + 2)
+        size = len(place) + len(body)
+        if size > self.command_bytes_max:
+            raise TerminalError(
+                f"{describe(code, b'')} holds {size} bytes, the limit is {self.command_bytes_max}", code=413
+            )
+        self._position = self.command_index = position + 1
+        if position == LONG_JOURNAL_COMMANDS:
+            logger.warning(
+                "%s has %d entries in its journal, which each attempt replays: ctx.checkpoint(state) lets it go on "
+                "with an empty one",
+                self.invocation_id,
+                position,
+            )
+        self.out.append(_pack_header(code, 0, size) + body + place)
+        if code not in _DEFERRABLE:
+            self.urgent = True
+        return None
+
+    def _replay(self, code: int, message: Message | bytes, body: bytes) -> bytes:
+        """Return the next recorded command. Raises JournalMismatch if the handler has issued another one."""
+        position = self._position
+        self._position = self.command_index = position + 1
+        recorded_code, recorded = self._recorded[position]
+        as_recorded = recorded_code == code and is_same(recorded, body)
+        if not as_recorded and not same(recorded_code, recorded, code, message):
+            text = explain_mismatch(self.invocation_id, position, recorded_code, recorded, code, body, caller())
+            raise self._stop(text, (position, code, describe(code, body)))
+        self._pass_patches()
+        return recorded
+
+    def peek(self) -> tuple[int, bytes] | None:
+        """Type and body of the next recorded command, None when the handler has caught up."""
+        self.check()
+        return self._recorded[self._position] if self._position < self._recorded_count else None
+
+    def wait(self, completion_id: int, waiter: Waiter) -> None:
+        self._waiting[completion_id] = waiter
+
+    def waiter(self, completion_id: int) -> Waiter | None:
+        """Whoever waits for this result, or did; None when it was handed over."""
+        return self._waiting.get(completion_id)
+
+    def awakeable(self, waiter: Waiter) -> int:
+        """The index of the signal that completes a new awakeable."""
+        self.check()
+        index = self._awakeables
+        self._awakeables = index + 1
+        self._create_signals().wait_for_awakeable(index, waiter)
+        return index
+
+    def signal(self, name: str, waiter: SignalWaiter) -> None:
+        """Give ``waiter`` the next signal of that name."""
+        self.check()
+        self._create_signals().wait_for_name(name, waiter)
+
+    def take_checkpoint(self, content: bytes) -> None:
+        """Nothing more is issued in this attempt; the next one has ``content`` as its input, and no other entries."""
+        self.check_all_issued(ends=True)
+        self.check()
+        checkpoint = ep.Checkpoint(
+            input=content,
+            awakeables=self._awakeables - SIGNAL_FIRST_AWAKEABLE,
+            cancels=self.cancels - self.cancel_requested,
+        )
+        if self.signals is not None:
+            self.signals.record_taken(checkpoint)
+        self.failure = CheckpointTaken(checkpoint)
+
+    def skip_awakeables(self, count: int) -> None:
+        """So many were made before the last checkpoint, and may still be completed."""
+        self._awakeables += count
+
+    def patched(self, change: str) -> bool:
+        """Whether this invocation came here first with code that asks for ``change``: see `Context.patched`.
+
+        It did when nothing is recorded from here on. That is written down, so that it is the same on replay: as a sleep
+        that is over when it begins, the one command that does nothing and whose name no handler chooses. When it did
+        not, nothing needs to be written: what is recorded next is the proof.
+        """
+        self.check()
+        known = self._patches.get(change)
+        if known is None:
+            known = self._patches[change] = self._position >= self._recorded_count
+            if known:
+                message = pb.SleepCommandMessage(result_completion_id=self.completion_id(), name=PATCHED + change)
+                self.command(MessageType.SLEEP, message)
+        return known
+
+    def _pass_patches(self) -> None:
+        """Take note of the changes that are recorded at this place. The code need not ask for them any more: so it may
+        forget about a change as soon as no invocation is older."""
+        while self._position < self._recorded_count:
+            code, body = self._recorded[self._position]
+            if code != MessageType.SLEEP or PATCHED.encode() not in body:
+                return
+            name = pb.SleepCommandMessage.FromString(body).name
+            if not name.startswith(PATCHED):
+                return
+            self._patches[name.removeprefix(PATCHED)] = True
+            self._position += 1
+            self._next_completion_id += 1
+
+    def has_result(self, completion_id: int) -> bool:
+        """Whether the result of this command is recorded, so that a step need not run."""
+        return completion_id in self._completed
+
+    @property
+    def cancel_pending(self) -> bool:
+        """Somebody has cancelled the invocation, and the handler does not know yet."""
+        return self.cancel_requested or any(
+            not isinstance(each, tuple) and each.signal_id == SIGNAL_CANCEL for each in self.notifications
+        )
+
+    # ---------------------------------------------------------------- whose turn it is
+
+    def enter(self) -> None:
+        """The handler runs now, in this thread. Only it may issue commands."""
+        self.owner = get_ident()
+
+    def leave(self) -> None:
+        """The handler rests."""
+        self.owner = 0
+
+    def check(self) -> None:
+        """Raise what keeps the handler from doing anything through its context now."""
+        if self.closed:
+            raise Suspended("this attempt is over: what runs now is only unwinding, and nothing of it is recorded")
+        if self.failure is not None:
+            raise self.failure
+        if self.owner != get_ident():
+            raise used_outside()
+
+    def close(self) -> None:
+        """The attempt is over. What waited here holds what the handler held, and that this: without a cycle all of it
+        goes now, and not when Python looks for such, which may be a hundred large bodies later."""
+        self.closed = True
+        self.signals = None
+        self._waiting.clear()
+        self.proposed.clear()
+        self.notifications.clear()
+
+    # ---------------------------------------------------------------- at rest
+
+    @property
+    def replaying(self) -> bool:
+        """Whether an earlier attempt has been here before."""
+        return self._position < self._recorded_count or self.known_left > 0
+
+    @property
+    def has_commands(self) -> bool:
+        """Whether an earlier attempt has recorded any: the handler has begun."""
+        return bool(self._recorded)
+
+    def check_all_issued(self, ends: bool) -> None:
+        """At rest with every recorded notification seen, or at its end, the handler must have issued every recorded
+        command again. Sets `failure` if not."""
+        if self._position < self._recorded_count and self.failure is None:
+            code, body = self._recorded[self._position]
+            does = "ends" if ends else "waits"
+            recorded = f"command {self._position + 1}, {describe(code, body)}{format_place(body)}"
+            what = f"{recorded}, but the code now {does} without it: a command"
+            self._stop(explain_missing(self.invocation_id, what), (self._position, code, describe(code, body)))
+
+    def awaited(self) -> Iterator[Waiter]:
+        """Everything that the handler waits for."""
+        for waiter in self._waiting.values():
+            if waiter.awaited:
+                yield waiter
+        if self.signals is not None:
+            yield from self.signals.awaited()
+
+    def suspension(self) -> pb.SuspensionMessage:
+        """What must happen before the handler can go on. A cancellation always wakes it."""
+        awakeables, names = self._create_signals().awaited_ids()
+        return pb.SuspensionMessage(
+            waiting_completions=[number for number, waiter in self._waiting.items() if waiter.awaited],
+            waiting_signals=[SIGNAL_CANCEL, *awakeables],
+            waiting_named_signals=names,
+        )
+
+    def take_out(self) -> list[bytes]:
+        out, self.out = self.out, []
+        self.urgent = False
+        return out
+
+    def _stop(self, text: str, command: tuple[int, int, str] | None) -> JournalMismatch:
+        position, code, name = command if command is not None else (self._position, 0, "")
+        failure = JournalMismatch(text, position + 1, code, name)
+        self.failure = failure
+        return failure
+
+
+def used_outside() -> NotDurable:
+    return NotDurable(
+        f"a context was used outside of its handler, in {caller()}: a function that is given to ctx.run, or a "
+        "thread or task of your own, must not use the context; do it in the handler, before or after"
+    )
+
+
+FILE_CHARACTERS_MAX = 60
+"""The end of a path says more than its beginning."""
+PLACES_MAX = 10_000
+"""Most source lines whose encoded field is cached."""
+
+
+def issued_at(depth: int) -> bytes:
+    """Return the `IssuedAt` field for the command that the handler issues right now. The innermost ``depth`` frames
+    are not looked at, which would make an object of each."""
+    frame = sys._getframe(depth)  # pyright: ignore[reportPrivateUsage]
+    code = frame.f_code
+    if not OWNERS[code.co_filename]:
+        found = innermost_frame(frame)
+        if found is None:
+            return b""
+        frame, code = found, found.f_code
+    return _place_field(code.co_filename, frame.f_lineno, code.co_name)
+
+
+@lru_cache(maxsize=PLACES_MAX)
+def _place_field(file: str, line: int, function: str) -> bytes:
+    place = f"{_imported_as(file)}:{line}, in {function}"
+    return IssuedAt(place=place.encode(errors="replace").decode()).SerializeToString()
+
+
+def _imported_as(file: str) -> str:
+    """Without the folder that Python found it in, so that it is the same on every machine."""
+    folders = [folder for folder in sys.path if folder and file.startswith(folder + os.sep)]
+    return file.removeprefix(max(folders, key=len, default="")).lstrip(os.sep)[-FILE_CHARACTERS_MAX:]

@@ -1,0 +1,218 @@
+"""Whether a command is the recorded one; and if not, words that help to find out why."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+from google.protobuf.message import DecodeError, Message
+
+from holdfast.errors import TERMINAL_CODE, TerminalError
+from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.framing import MessageType as M
+from holdfast_proto.journal_commands import COMMAND_MESSAGES
+
+_NAMES = {
+    M.OUTPUT: "the result",
+    M.GET_LAZY_STATE: "read state",
+    M.SET_STATE: "set state",
+    M.CLEAR_STATE: "clear state",
+    M.CLEAR_ALL_STATE: "clear all state",
+    M.GET_LAZY_STATE_KEYS: "list state",
+    M.GET_EAGER_STATE: "read state",
+    M.GET_EAGER_STATE_KEYS: "list state",
+    M.GET_PROMISE: "await promise",
+    M.PEEK_PROMISE: "peek promise",
+    M.COMPLETE_PROMISE: "complete promise",
+    M.SLEEP: "sleep",
+    M.CALL: "call",
+    M.ONE_WAY_CALL: "send",
+    M.SEND_SIGNAL: "signal",
+    M.RUN: "run",
+    M.ATTACH_INVOCATION: "attach",
+    M.GET_INVOCATION_OUTPUT: "get output",
+    M.COMPLETE_AWAKEABLE: "complete awakeable",
+    M.SET_ATTRIBUTES: "set attributes",
+}
+assert {*_NAMES, M.INPUT} == COMMAND_MESSAGES.keys(), "every command of a handler has a name"
+PATCHED = "patched "
+"""How the names of the sleeps begin that record changes of the code, see `Journal.patched`."""
+_IGNORED_FIELDS = {M.SLEEP: ("wake_up_time",), M.ONE_WAY_CALL: ("invoke_time",), M.SET_ATTRIBUTES: ("attributes",)}
+"""Fields that may differ: times, which are others now, and what is for people only."""
+_FAILURES: dict[type, str] = {
+    pb.SendSignalCommandMessage: "failure",
+    pb.CompleteAwakeableCommandMessage: "failure",
+    pb.CompletePromiseCommandMessage: "completion_failure",
+}
+_TRACING = ("traceparent", "tracestate", "baggage")
+"""Headers that say nothing to handlers, and come and go with a program's telemetry."""
+_PLACE = pb.IssuedAt(place="x").SerializeToString()[:-2]
+"""With which the last field of a command begins: where it was issued. That does not count, as code may move."""
+_SHOWN_CHARACTERS_MAX = 200
+
+
+def is_same(recorded: bytes, command: bytes) -> bool:
+    """Whether ``command`` is what was recorded, byte for byte. The answer is nearly always yes."""
+    return recorded.startswith(command) and (len(recorded) == len(command) or recorded.startswith(_PLACE, len(command)))
+
+
+def same(recorded_code: int, recorded: bytes, code: int, message: Message | bytes) -> bool:
+    """Whether ``message`` is what was recorded, up to the fields that may differ."""
+    if recorded_code != code:
+        return False
+    try:
+        before = COMMAND_MESSAGES[code].FromString(recorded)
+        if isinstance(message, bytes):
+            message = COMMAND_MESSAGES[code].FromString(message)
+    except DecodeError:
+        return False
+    ignored = _IGNORED_FIELDS.get(M(code), ())
+    if code == M.ONE_WAY_CALL and not _both_delayed(before, message):
+        return False
+    now = COMMAND_MESSAGES[code]()
+    now.CopyFrom(message)
+    before.DiscardUnknownFields()  # where it was issued
+    now.DiscardUnknownFields()  # the same, when it was made of what is recorded
+    for field in ignored:
+        before.ClearField(field)
+        now.ClearField(field)
+    for call in (before, now):
+        if isinstance(call, pb.CallCommandMessage | pb.OneWayCallCommandMessage):
+            kept = [header for header in call.headers if header.key not in _TRACING]
+            del call.headers[:]
+            call.headers.extend(kept)
+    return before == now or _same_json_value(before, now) or _same_failure(before, now)
+
+
+def _same_json_value(before: Message, now: Message) -> bool:
+    """Whether they differ only in how their value is written: releases did not always write 2.0 or True, where a whole
+    number is asked for, as they do now."""
+    (holder, field), (other, _) = _value_field(before), _value_field(now)
+    if holder is None or other is None:
+        return False
+    try:
+        if json.loads(getattr(holder, field)) != json.loads(getattr(other, field)):
+            return False
+    except (ValueError, RecursionError):
+        return False
+    setattr(other, field, getattr(holder, field))
+    return before == now
+
+
+def _value_field(command: Message) -> tuple[Any, str]:
+    """What holds the value that a command carries, and the name of its field there."""
+    match command:
+        case pb.CallCommandMessage() | pb.OneWayCallCommandMessage():
+            return command, "parameter"
+        case pb.SetStateCommandMessage():
+            return command.value, "content"
+        case pb.CompletePromiseCommandMessage() if command.HasField("completion_value"):
+            return command.completion_value, "content"
+        case pb.SendSignalCommandMessage() | pb.CompleteAwakeableCommandMessage() if command.HasField("value"):
+            return command.value, "content"
+        case _:
+            return None, ""
+
+
+def _same_failure(before: Any, now: Any) -> bool:
+    """Whether they differ only in what releases did not always record of a failure: a name where its message is empty,
+    and a code that was given as a text."""
+    field = _FAILURES.get(before.__class__)
+    if field is None or not (before.HasField(field) and now.HasField(field)):
+        return False
+    recorded, failure = getattr(before, field), getattr(now, field)
+    if not recorded.message and failure.message == TerminalError.__name__:
+        failure.message = ""
+    if recorded.code == TERMINAL_CODE:
+        failure.code = TERMINAL_CODE
+    return bool(before == now)
+
+
+def _both_delayed(before: Message, now: Message) -> bool:
+    assert isinstance(before, pb.OneWayCallCommandMessage)
+    assert isinstance(now, pb.OneWayCallCommandMessage)
+    return bool(before.invoke_time) == bool(now.invoke_time)
+
+
+def describe(code: int, body: bytes) -> str:
+    """A command as people would write it, such as ``run "charge"`` or ``call payments/refund``."""
+    name = _NAMES.get(M(code), M(code).name.lower()) if code in M.__members__.values() else f"type 0x{code:04x}"
+    if not body or code not in COMMAND_MESSAGES:
+        return name
+    try:
+        message = COMMAND_MESSAGES[code].FromString(body)
+    except DecodeError:
+        return f"{name} (which does not decode)"
+    match message:
+        case pb.CallCommandMessage() | pb.OneWayCallCommandMessage():
+            key = f"/{message.key}" if message.key else ""
+            return f"{name} {message.service_name}{key}/{message.handler_name}"
+        case pb.SendSignalCommandMessage():
+            return f"{name} {message.target_invocation_id}"
+        case pb.SleepCommandMessage() if message.name.startswith(PATCHED):
+            return f'{PATCHED}"{message.name.removeprefix(PATCHED)}"'
+        case _:
+            subject = getattr(message, "key", "") or getattr(message, "name", "")
+            text = subject.decode(errors="replace") if isinstance(subject, bytes) else subject
+            return f'{name} "{text}"' if text else name
+
+
+def explain_mismatch(
+    invocation_id: str, position: int, recorded_code: int, recorded: bytes, code: int, body: bytes, where: str
+) -> str:
+    """What differs, where, and what to do about it. ``position`` counts commands after the input, from 0."""
+    lines = [
+        f"The code does something else now than what the journal of {invocation_id} has recorded, at command "
+        f"{position + 1}.",
+        f"  recorded: {describe(recorded_code, recorded)}{format_place(recorded)}",
+        f"  now:      {describe(code, body)}  ({where})",
+        *(f"  {line}" for line in _differences(recorded_code, recorded, code, body)),
+        *_ADVICE,
+    ]
+    return "\n".join(lines)
+
+
+def format_place(recorded: bytes) -> str:
+    """Where it was issued, in the code as it was then. Empty for the result, which no line issues, and for what another
+    SDK recorded."""
+    try:
+        place = pb.IssuedAt.FromString(recorded).place
+    except DecodeError:
+        return ""
+    return f"  ({place})" if place else ""
+
+
+def explain_missing(invocation_id: str, what: str) -> str:
+    """The journal holds ``what``, which the code did not ask for."""
+    lines = [f"The journal of {invocation_id} has recorded {what} that the code does not issue any more.", *_ADVICE]
+    return "\n".join(lines)
+
+
+_ADVICE = (
+    "Nothing was changed. Either the code was changed under an invocation that had begun (serve the new code as a new",
+    "deployment, so that this one stays with the old, or ask ctx.patched which way to go), or the handler does not do",
+    "the same each time: look for the clock, random numbers, the order of a set, or a network call outside of ctx.run.",
+)
+
+
+def _differences(recorded_code: int, recorded: bytes, code: int, body: bytes) -> list[str]:
+    if recorded_code != code or code not in COMMAND_MESSAGES:
+        return []
+    try:
+        before, now = COMMAND_MESSAGES[code].FromString(recorded), COMMAND_MESSAGES[code].FromString(body)
+    except DecodeError:
+        return []
+    ignored = _IGNORED_FIELDS.get(M(code), ())
+    names = [field.name for field in COMMAND_MESSAGES[code].DESCRIPTOR.fields if field.name not in ignored]
+    return [
+        f"{name}: recorded {_value(getattr(before, name))}, now {_value(getattr(now, name))}"
+        for name in names
+        if getattr(before, name) != getattr(now, name)
+    ]
+
+
+def _value(value: object) -> str:
+    if isinstance(value, pb.Value):
+        value = value.content
+    text = value.decode(errors="replace") if isinstance(value, bytes) else str(value).strip()
+    return text if len(text) <= _SHOWN_CHARACTERS_MAX else f"{text[:_SHOWN_CHARACTERS_MAX]}... ({len(text)} characters)"

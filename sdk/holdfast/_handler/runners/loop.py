@@ -1,0 +1,442 @@
+"""The event loop of one invocation: asyncio for a handler, made durable.
+
+Everything in asyncio that only schedules works here as everywhere: tasks, gather, TaskGroup, timeout, sleep, Event,
+Queue. Callbacks run in the order in which they were scheduled, timers are durable sleeps, and there is no IO, so what
+happens is the same on replay. Whatever would do IO raises NotDurable, with advice.
+
+The loop does not run by itself: `run` runs what is ready, inside a callback of the process's loop, and returns when the
+handler rests.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import time
+from collections import deque
+from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
+from contextlib import suppress
+from contextvars import Context, copy_context
+from math import ceil
+from threading import get_ident
+from types import FrameType
+from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple, cast
+from weakref import WeakKeyDictionary
+
+import msgspec
+
+from holdfast._handler.clock import HandlerClock
+from holdfast._handler.diagnostics.location import await_location, caller, innermost_frame, is_user_code
+from holdfast._handler.runners.abandoned_generators import report_abandoned
+from holdfast._sdk_logger import SdkLogger
+from holdfast.errors import NotDurable, Suspended
+from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.asyncio_internals import (
+    CustomLoop,
+    abandon_task,
+    as_current_task,
+    interrupt_task,
+    leave_loop,
+    run_timer,
+    running_loop,
+    set_running_loop,
+    sleeping_future,
+)
+
+if TYPE_CHECKING:
+    from holdfast._handler.invocation import Invocation
+
+T = TypeVar("T")
+Ts = TypeVarTuple("Ts")
+
+BUSY_LOOP_SECONDS_MAX = 5.0
+"""A handler that goes round so long, over callbacks without end, is taken for one that will never rest: it holds up
+everything else in its process. (One long computation is not: that is one callback.)"""
+CALLBACKS_PER_CLOCK_CHECK = 16_384
+"""The clock is asked this seldom: nearly every handler rests after a few."""
+UNWIND_AWAITS_MAX = 1_000
+"""Most awaits that are interrupted in one coroutine while it unwinds. Only one that catches BaseException in a loop has
+more."""
+_UNWINDING = "this attempt is over: what runs now is only unwinding, and nothing of it is recorded"
+
+
+class BusyLoop(Exception):
+    """A handler does not come to rest; see `BUSY_LOOP_SECONDS_MAX`."""
+
+
+logger = SdkLogger()
+
+
+class DurableTask(asyncio.Task[T]):
+    """A task whose place in a set is the same on replay: asyncio keeps tasks in sets, and cancels in their order."""
+
+    number = 0
+    """Assigned after the constructor has run. That registers the task in one weak set for the whole process, where the
+    numbers of different invocations would collide, and the set remembers the hash that it has seen."""
+
+    def __hash__(self) -> int:
+        return self.number or id(self) >> 4
+
+
+class _Handle(msgspec.Struct, eq=False):
+    """What asyncio.Handle is, without what only asyncio's own loops need of it."""
+
+    call: tuple[Any, ...]  # the callback and its arguments
+    context: Context
+    is_cancelled: bool = False
+
+    def cancel(self) -> None:
+        self.is_cancelled = True
+
+    def cancelled(self) -> bool:
+        return self.is_cancelled
+
+
+class InvocationLoop(CustomLoop):
+    """See the module."""
+
+    def __init__(self, invocation: Invocation, clock: HandlerClock) -> None:
+        self.invocation = invocation
+        """Whose loop this is, for log records."""
+        self.paused = False
+        """Nothing more is run for now, but later, in the same order."""
+        self.ready: deque[_Handle] = deque()
+        self.last_number = 0
+        """Of the latest task or future. They are numbered in program order."""
+        self._clock = clock
+        self._main: asyncio.Task[Any] | None = None
+        self._tasks: dict[asyncio.Task[Any], Context] = {}  # The main task, and all others that are not done.
+        self._generators: WeakKeyDictionary[AsyncGenerator[Any, Any], Context] | None = None
+        self._thread = get_ident()
+        self._closed = False
+        self._reports_errors = True
+
+    # ---------------------------------------------------------------- for the runner
+
+    def start(self, coroutine: Coroutine[Any, Any, T], context: Context) -> asyncio.Task[T]:
+        """Create the handler's main task."""
+        self._main = task = DurableTask(coroutine, loop=self, name="handler", context=context)
+        task.number = self.invocation.random_seed | 1
+        self._tasks[task] = context
+        return task
+
+    def run(self) -> None:
+        """Run what is ready until nothing is, or the loop is `paused`. The caller has made this the running loop.
+        Raises Restless.
+
+        In Python 3.12 the frame of a coroutine that has ended keeps the frames that ran it (``f_back``), with the
+        variables that they had when they returned. So the error of a task holds this frame and those of the callers,
+        and none of them may return with a task in a variable: that would be a cycle, in which the handler's memory and
+        the report of an error that nobody retrieved wait for the collector."""
+        ready, left, deadline = self.ready, CALLBACKS_PER_CLOCK_CHECK, 0.0
+        while ready and not self.paused:
+            handle = ready.popleft()
+            try:
+                if not handle.is_cancelled:
+                    handle.context.run(*handle.call)
+            except (SystemExit, KeyboardInterrupt):
+                raise
+            except BaseException as error:  # noqa: BLE001 - as asyncio's own loop does
+                words = f"Exception in callback {handle.call[0]!r}"
+                self.call_exception_handler({"message": words, "exception": error})
+            finally:
+                del handle  # it holds a task
+            left -= 1
+            if not left:
+                left, now = CALLBACKS_PER_CLOCK_CHECK, time.monotonic()
+                deadline = deadline or now + BUSY_LOOP_SECONDS_MAX
+                if now > deadline:
+                    raise BusyLoop
+
+    def close(self, reports_errors: bool = False) -> None:
+        """Unwind all tasks and asynchronous generators of the handler.
+
+        Pass ``reports_errors`` if the handler has ended: a task's error that was not retrieved by then never will be.
+        """
+        self._closed = True
+        self._reports_errors = reports_errors
+        main, self._main = self._main, None
+        if main is not None and (len(self._tasks) > 1 or not main.done() or self._generators):
+            outer, entered = running_loop(), enter_handlers()
+            try:
+                set_running_loop(self)
+                self._unwind(main)
+            finally:
+                exit_handlers(outer, entered)
+        self._tasks.clear()
+        self.ready.clear()
+
+    def _unwind(self, main: asyncio.Task[Any]) -> None:
+        """Raise Suspended in each task, in the main task last. No callback runs, so no task sees another one end."""
+        tasks = self._tasks
+        tasks[main] = tasks.pop(main)
+        generators = list((self._generators or {}).items())  # They must stay alive until their turn.
+        while tasks:  # Code that unwinds may create further tasks.
+            for task, context in list(tasks.items()):
+                if not task.done():
+                    with as_current_task(task):
+                        context.run(_interrupt, task.get_coro())
+                        for generator, owner in generators:
+                            if owner is context:
+                                context.run(_close_generator, generator)
+                    abandon_task(task)
+                del tasks[task]
+            while generators:  # Those of tasks that are done remain.
+                generator, context = generators.pop()
+                context.run(_close_generator, generator)
+
+    def track_generator(self, generator: AsyncGenerator[Any, Any]) -> None:
+        """Remember in which context an asynchronous generator has to be closed."""
+        task = asyncio.current_task(self)
+        if task is not None and task in self._tasks:
+            if self._generators is None:
+                self._generators = WeakKeyDictionary()
+            self._generators[generator] = self._tasks[task]
+
+    # ---------------------------------------------------------------- scheduling
+
+    def call_soon(
+        self, callback: Callable[[*Ts], object], *args: *Ts, context: Context | None = None
+    ) -> asyncio.Handle:
+        handle = _Handle((callback, *args), copy_context() if context is None else context)
+        self.ready.append(handle)
+        return handle  # type: ignore[return-value]
+
+    def call_soon_threadsafe(
+        self, callback: Callable[[*Ts], object], *args: *Ts, context: Context | None = None
+    ) -> asyncio.Handle:
+        if get_ident() != self._thread:
+            raise _not_durable("a callback from another thread", caller())
+        return self.call_soon(callback, *args, context=context)
+
+    def call_later(
+        self, delay: float, callback: Callable[[*Ts], object], *args: *Ts, context: Context | None = None
+    ) -> asyncio.TimerHandle:
+        return self.call_at(self.time() + delay, callback, *args, context=context)
+
+    def call_at(
+        self, when: float, callback: Callable[[*Ts], object], *args: *Ts, context: Context | None = None
+    ) -> asyncio.TimerHandle:
+        handle = asyncio.TimerHandle(when, callback, args, self, context)
+        delay_ms = ceil(round(when * 1000 - self._clock.time_ms(), 3))
+        if delay_ms <= 0 or self._closed:  # A closed loop runs nothing, and must not record a sleep.
+            self.call_soon(run_timer, handle)
+        else:
+            timer = _Timer(handle, self, self._clock)
+            timer.due_ms = self._clock.sleep(delay_ms, timer)
+        return handle
+
+    def time(self) -> float:
+        if "anyio" in sys.modules and _starts_anyio_thread(sys._getframe(1)):  # pyright: ignore[reportPrivateUsage]
+            raise _not_durable("work in another thread (anyio.to_thread)", self.asked_by())
+        return self._clock.time_ms() / 1000
+
+    def create_future(self) -> asyncio.Future[Any]:
+        return asyncio.Future(loop=self)
+
+    def create_task(
+        self,
+        coro: Generator[Any, None, T] | Coroutine[Any, Any, T],
+        *,
+        name: object = None,
+        context: Context | None = None,
+        **options: Any,
+    ) -> asyncio.Task[T]:
+        made_by = sys._getframe(1)  # pyright: ignore[reportPrivateUsage]
+        if made_by.f_code.co_name in ("_ensure_future", "ensure_future"):
+            _check_order(made_by)
+        self.last_number = number = self.last_number + 1
+        if isinstance(coro, asyncio.Future):  # create_task(ctx.run(f))
+            coro = _awaited(cast("asyncio.Future[T]", coro))
+        if context is None:
+            context = copy_context()
+        if self._closed:
+            options = {}  # An eager task would run. This one is unwound before its first line.
+        task: DurableTask[T] = DurableTask(
+            coro, loop=self, name=str(name) if name else f"task-{number}", context=context, **options
+        )
+        task.number = number
+        self._tasks[task] = context
+        task.add_done_callback(self._tasks.pop)  # else nobody would hear of the error of one that nobody awaits
+        return task
+
+    # ---------------------------------------------------------------- about the loop
+
+    if not TYPE_CHECKING:
+        get_debug = staticmethod(bool)  # Always False. Each new future asks, and this is no call into Python.
+
+    def is_running(self) -> bool:
+        return running_loop() is self
+
+    def is_closed(self) -> bool:
+        return self._closed
+
+    def get_task_factory(self) -> None:
+        return None
+
+    def get_exception_handler(self) -> None:
+        return None
+
+    def default_exception_handler(self, context: dict[str, Any]) -> None:
+        self.call_exception_handler(context)
+
+    def call_exception_handler(self, context: dict[str, Any]) -> None:
+        """asyncio reports what nobody looked at, such as the error of a task that nobody awaited."""
+        if self._reports_errors and not self.invocation.replaying:
+            where = f"{self.invocation.path} ({self.invocation.id})"
+            logger.error("%s: %s", where, context.get("message"), exc_info=context.get("exception"))
+
+    async def shutdown_asyncgens(self) -> None:
+        """Nothing to do: the generators end with the handler."""
+
+    async def shutdown_default_executor(self, timeout: float | None = None) -> None:
+        """There is none."""
+
+    def asked_by(self) -> str:
+        """Return where the user's code asks for IO. A library may do its IO in a task of its own, as httpx does: then
+        the code that waits for it is not on the stack."""
+        frame = innermost_frame(sys._getframe(1))  # pyright: ignore[reportPrivateUsage]
+        if self._main is not None and (frame is None or not is_user_code(frame.f_code.co_filename)):
+            coroutine: Any = self._main.get_coro()
+            return await_location(coroutine)
+        return caller()
+
+
+def enter_handlers() -> Any:
+    """Prepare this thread for running the loops of handlers, each after `set_running_loop`. Pass the result to
+    `exit_handlers`."""
+    hooks = sys.get_asyncgen_hooks()
+    sys.set_asyncgen_hooks(_track_generator, report_abandoned)
+    return hooks, interrupt_task()
+
+
+def exit_handlers(outer: asyncio.AbstractEventLoop | None, entered: Any) -> None:
+    """Make ``outer`` the running loop again. (To ask which it was would cost a system call in Python 3.11.)"""
+    hooks, interrupted = entered
+    sys.set_asyncgen_hooks(*hooks)
+    leave_loop(outer, interrupted)
+
+
+class _Timer:
+    """A callback that waits for a durable sleep."""
+
+    __slots__ = ("_clock", "_handle", "_loop", "due_ms")
+
+    def __init__(self, handle: asyncio.TimerHandle, loop: InvocationLoop, clock: HandlerClock) -> None:
+        self._handle = handle
+        self._loop = loop
+        self._clock = clock
+        self.due_ms = 0
+
+    @property
+    def awaited(self) -> bool:
+        return not self._handle.cancelled()
+
+    def complete(self, notification: pb.Notification) -> None:
+        self._clock.slept(self.due_ms)
+        if not self._handle.cancelled():
+            self._loop.call_soon(run_timer, self._handle)
+
+    def fail(self, error: BaseException) -> None:
+        """Only ``asyncio.sleep`` is somebody waiting; a timeout is not."""
+        future = sleeping_future(self._handle)
+        if future is not None:
+            self._handle.cancel()
+            if not future.done():
+                future.set_exception(error)
+
+
+async def _awaited(future: asyncio.Future[T]) -> T:
+    return await future
+
+
+def _interrupt(coroutine: Any) -> None:
+    """Raise Suspended where the coroutine waits, and at each await of its cleanup code.
+
+    ``close()`` would not do: it leaves an inner coroutine that awaits in a ``finally`` to the garbage collector, which
+    finishes it in another context and prints a traceback."""
+    with suppress(BaseException):  # The result of an attempt that is over is of no interest, and neither is its error.
+        for _ in range(UNWIND_AWAITS_MAX):
+            coroutine.throw(Suspended(_UNWINDING))
+
+
+def _close_generator(generator: AsyncGenerator[Any, Any]) -> None:
+    closing: Any = generator.aclose()
+    with suppress(BaseException):  # As in `_interrupt`.
+        closing.send(None)
+        _interrupt(closing)
+
+
+def _track_generator(generator: AsyncGenerator[Any, Any]) -> None:
+    loop = running_loop()
+    if isinstance(loop, InvocationLoop):
+        loop.track_generator(generator)
+
+
+def _starts_anyio_thread(frame: FrameType) -> bool:
+    """Return whether anyio asks for the time on behalf of a new worker thread. It starts its threads without
+    ``run_in_executor``, and this is its only call of the loop before their function runs."""
+    asker = frame.f_back
+    return asker is not None and asker.f_code.co_qualname == "WorkerThread.__init__"
+
+
+def _check_order(made_by: FrameType) -> None:
+    """asyncio.as_completed begins coroutines in the order of a set, which is another one in each process. Everything
+    else in asyncio takes them in the order in which they are given; and tasks and futures have a hash of ours. Raises
+    NotDurable."""
+    frame = made_by.f_back
+    while frame is not None and frame.f_code.co_filename == made_by.f_code.co_filename:
+        if frame.f_code.co_qualname in _AS_COMPLETED:
+            raise NotDurable(
+                f"asyncio.as_completed takes coroutines in any order, in {caller()}: give it futures of the context or "
+                "tasks, as in `as_completed([asyncio.create_task(c) for c in coroutines])`"
+            )
+        frame = frame.f_back
+
+
+_AS_COMPLETED = ("as_completed", "_AsCompletedIterator.__init__")
+
+
+def _not_durable(what: str, where: str) -> NotDurable:
+    return NotDurable(
+        f"{what} does not survive a restart, in {where}: do it in a function and wrap this in ctx.run, "
+        "as in `await ctx.run(function, argument)`"
+    )
+
+
+def _refuse(name: str) -> Callable[..., Any]:
+    def refuse(self: InvocationLoop, *args: Any, **kwargs: Any) -> Any:
+        raise _not_durable(_IO[name], self.asked_by())
+
+    refuse.__name__ = name
+    return refuse
+
+
+_NETWORK, _SUBPROCESS, _FILES = "a network connection", "a subprocess", "watching a file descriptor"
+_IO = {
+    "run_in_executor": "work in another thread (run_in_executor, asyncio.to_thread)",
+    "set_default_executor": "an executor",
+    "run_forever": "running this event loop",
+    "run_until_complete": "running this event loop",
+    "stop": "stopping this event loop",
+    "set_debug": "debug mode of this event loop",
+    "set_task_factory": "a task factory",
+    "set_exception_handler": "an exception handler",
+    "add_signal_handler": "a signal handler",
+    "remove_signal_handler": "a signal handler",
+    **dict.fromkeys(("add_reader", "remove_reader", "add_writer", "remove_writer"), _FILES),
+    **dict.fromkeys(("connect_read_pipe", "connect_write_pipe"), "a pipe"),
+    **dict.fromkeys(("subprocess_shell", "subprocess_exec"), _SUBPROCESS),
+    **dict.fromkeys(
+        (
+            *("getaddrinfo", "getnameinfo", "create_connection", "create_server", "create_unix_connection"),
+            *("create_unix_server", "connect_accepted_socket", "create_datagram_endpoint", "start_tls", "sendfile"),
+            *("sock_recv", "sock_recv_into", "sock_recvfrom", "sock_recvfrom_into", "sock_sendall", "sock_sendto"),
+            *("sock_connect", "sock_accept", "sock_sendfile"),
+        ),
+        _NETWORK,
+    ),
+}
+for _name in _IO:
+    setattr(InvocationLoop, _name, _refuse(_name))
+InvocationLoop.__abstractmethods__ = frozenset()  # type: ignore[attr-defined]

@@ -1,0 +1,285 @@
+"""Runs a ``def`` handler in a thread. It rests when the thread blocks in ``future.result()``.
+
+::
+
+    event loop:  start ─────────────┐            rested ── deliver ──┐            rested (with the outcome)
+    thread:                         └─ handler ──┘ (blocked)         └─ handler ──┘
+
+Thread and event loop take turns: the journal belongs to the thread while the handler runs, to the event loop while it
+rests. A handler that rests holds its thread; when another one waits for a thread, it is suspended and gives it up.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Generator
+from contextvars import Context
+from enum import Enum, auto
+from threading import Lock
+from typing import Any, TypeVar
+
+from holdfast._handler.calls import Cancellation
+from holdfast._handler.diagnostics.location import caller
+from holdfast._handler.invocation import CURRENT, Invocation
+from holdfast._handler.journal.journal import Journal
+from holdfast._handler.runners.runner import DurableFuture, Outcome, SignalFuture, check_bool, check_eq, check_str
+from holdfast._handler.threads import Job, WorkerThreads
+from holdfast._values.wire import VOID, Decode, decode_none, from_failure
+from holdfast.errors import AttemptStopped, NotDurable, Suspended
+from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.asyncio_internals import running_loop
+
+T = TypeVar("T")
+
+
+class _State(Enum):
+    RUNNING = auto()  # or waiting for a thread
+    BLOCKED = auto()
+    ENDED = auto()
+
+
+class ThreadRunner:
+    """See `Runner`."""
+
+    __slots__ = (
+        "_awaits",
+        "_cancellation",
+        "_function",
+        "_invocation",
+        "_journal",
+        "_must_yield",
+        "_on_blocked",
+        "_state",
+        "_threads",
+        "_wake",
+        "_yielded",
+        "outcome",
+    )
+
+    def __init__(
+        self,
+        invocation: Invocation,
+        journal: Journal,
+        cancellation: Cancellation,
+        threads: WorkerThreads,
+        on_blocked: Callable[[], None],
+        must_yield: Callable[[], bool],
+        function: Callable[..., Any],
+    ) -> None:
+        self._invocation = invocation
+        self._journal = journal
+        self._cancellation = cancellation
+        self._threads = threads
+        self._on_blocked = on_blocked
+        self._must_yield = must_yield
+        self._yielded = False
+        self._function = function
+        self._state = _State.RUNNING
+        self._awaits: BlockingFuture[Any] | None = None
+        self._wake = Lock()  # held while the thread may not go on
+        self._wake.acquire()
+        self.outcome: Outcome | None = None
+
+    @property
+    def is_blocked(self) -> bool:
+        return self._state is not _State.RUNNING and not self._yielded
+
+    @property
+    def should_suspend(self) -> bool:
+        return self._state is _State.BLOCKED and self._threads.waiting > 0
+
+    def future(self, decode: Decode[T]) -> BlockingFuture[T]:
+        return BlockingFuture(decode, self)  # type: ignore[abstract]  # see `holdfast.context.Future`
+
+    def signal_future(self, decode: Decode[T]) -> BlockingSignalFuture[T]:
+        return BlockingSignalFuture(decode, self)  # type: ignore[abstract]
+
+    def yield_point(self) -> BlockingFuture[None]:
+        future = self.future(decode_none)
+        future.complete(VOID)
+        return future
+
+    def pause(self) -> None:
+        """It has waited in its thread."""
+
+    # ---------------------------------------------------------------- on the event loop
+
+    def start(self, function: Callable[..., Any], args: list[Any], kwargs: dict[str, Any], variables: Context) -> None:
+        def work(job: Job) -> None:
+            variables.run(CURRENT.set, (self._invocation, True, 0))
+            variables.run(self._run, function, args, kwargs)
+
+        self._threads.submit(work, self._ended, self._function)
+
+    def advance(self) -> None:
+        """Deliver the queued notifications.
+
+        ``on_blocked`` is called, now or later, whenever the handler blocks with none left, and when it ends. A replay
+        that must yield returns early, with `is_blocked` false.
+        """
+        if self._state is _State.RUNNING:
+            return  # What came waits in the journal until the handler rests.
+        journal = self._journal
+        while self._state is _State.BLOCKED and journal.failure is None and journal.notifications:
+            self._yielded = journal.known_left > 0 and self._must_yield()
+            if self._yielded:
+                return
+            journal.deliver_next()
+            if journal.cancel_requested and self._cancellation.ready():
+                journal.enter()
+                self._cancellation.execute()
+                journal.leave()
+            if self._awaits is not None and self._awaits.done():
+                self._state = _State.RUNNING
+                self._wake.release()
+                return
+        self._on_blocked()
+
+    def close(self) -> None:
+        self._journal.close()
+        if self._state is _State.ENDED:
+            self.outcome = None  # an error holds the handler's frames, which hold the context, which holds this
+        if self._state is _State.BLOCKED:
+            self._state = _State.RUNNING
+            self._wake.release()
+
+    def _thread_blocked(self) -> None:
+        if self._journal.closed:
+            self._wake.release()  # It came to rest while the attempt was ended.
+            return
+        self._state = _State.BLOCKED
+        self.advance()
+
+    def _ended(self) -> None:
+        self._state = _State.ENDED
+        if not self._journal.closed:
+            self._on_blocked()
+
+    # ---------------------------------------------------------------- in the handler's thread
+
+    def _run(self, function: Callable[..., Any], args: list[Any], kwargs: dict[str, Any]) -> None:
+        journal = self._journal
+        if journal.closed:
+            return
+        journal.enter()
+        try:
+            self.outcome = Outcome(value=function(*args, **kwargs))
+        except Suspended:
+            pass  # The attempt has ended before: nobody asks for the outcome.
+        except (Exception, AttemptStopped) as error:  # noqa: BLE001 - it is handed to the attempt
+            self.outcome = Outcome(error=error)
+        except BaseException as error:  # noqa: BLE001 - sys.exit() in a handler must not end the thread
+            self.outcome = Outcome(error=RuntimeError(f"the handler raised {type(error).__name__}"))
+        finally:
+            journal.leave()
+
+    def wait(self, future: BlockingFuture[Any]) -> None:
+        """Block until ``future`` is done."""
+        journal = self._journal
+        journal.check()
+        self._awaits = future
+        journal.leave()
+        self._threads.on_loop(self._thread_blocked)
+        self._wake.acquire()
+        self._awaits = None
+        journal.enter()
+        journal.check()
+
+    def awaits(self, future: BlockingFuture[Any]) -> bool:
+        return self._awaits is future
+
+
+class BlockingFuture(DurableFuture[T]):
+    """A future of a ``def`` handler."""
+
+    def __init__(self, decode: Decode[T], runner: ThreadRunner) -> None:
+        self._decode = decode
+        self._runner = runner
+        self._done = False
+        self._value: Any = None
+        self._error: BaseException | None = None
+
+    def result(self) -> T:
+        if not self._done:
+            self._runner.wait(self)
+        if self._error is not None:
+            raise self._error
+        value: T = self._value
+        return value
+
+    def done(self) -> bool:
+        return self._done
+
+    def cancel(self, msg: Any = None) -> bool:
+        if self._done:
+            return False
+        self.fail(asyncio.CancelledError(msg) if msg is not None else asyncio.CancelledError())
+        return True
+
+    # ---------------------------------------------------------------- as a waiter of the journal
+
+    @property
+    def awaited(self) -> bool:
+        return not self._done and self._runner.awaits(self)
+
+    def complete(self, notification: pb.Notification) -> None:
+        if self._done:
+            return
+        try:
+            if notification.HasField("failure"):
+                self._error = from_failure(notification.failure)
+            else:
+                self._value = self._decode(notification)
+        except Exception as error:  # noqa: BLE001 - a serde of the user's may raise anything; it belongs to the waiter
+            self._error = error
+        self._done = True
+
+    def resolve(self, value: T) -> None:
+        if not self._done:
+            self._value, self._done = value, True
+
+    def fail(self, error: BaseException) -> None:
+        if not self._done:
+            self._error = error
+            self._done = True
+
+    # ---------------------------------------------------------------- not yet a value
+
+    def __bool__(self) -> bool:
+        return check_bool(self, ".result()")
+
+    def __str__(self) -> str:
+        return check_str(self, ".result()")
+
+    def __eq__(self, other: object) -> bool:
+        return check_eq(self, other, ".result()")
+
+    __hash__ = object.__hash__
+
+    # ---------------------------------------------------------------- not a coroutine
+
+    def __await__(self) -> Generator[Any, Any, T]:
+        if running_loop() is not None:
+            raise _not_async()
+        return _blocked(self)  # awaited by an interceptor, in the handler's thread
+
+
+class BlockingSignalFuture(BlockingFuture[T], SignalFuture[T]):
+    """Records whether the handler has learned that the signal has arrived."""
+
+    def done(self) -> bool:
+        self.noticed |= self._done
+        return self._done
+
+    def result(self) -> T:
+        self.done()
+        return super().result()
+
+
+def _blocked(future: BlockingFuture[T]) -> Generator[Any, Any, T]:
+    yield from ()
+    return future.result()
+
+
+def _not_async() -> NotDurable:
+    return NotDurable(f"a plain `def` handler waits with .result(), not with await, in {caller()}")

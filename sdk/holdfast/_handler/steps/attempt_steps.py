@@ -1,0 +1,483 @@
+"""The durable steps that one attempt has under way: starting or adopting them, proposing results, retrying."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+from functools import partial
+from typing import Any, Protocol
+
+from holdfast._handler.diagnostics.failure import is_programming_error, with_advice
+from holdfast._handler.emitter import move_items
+from holdfast._handler.invocation import ActiveAttempt, Invocation
+from holdfast._handler.journal import commands
+from holdfast._handler.steps.detached import is_same_step
+from holdfast._handler.steps.executor import PROPOSAL_OVERHEAD_BYTES, Step, StepExecutor
+from holdfast._values import wire
+from holdfast.errors import RetryableError, TerminalError, UsageError
+from holdfast.retry_policy import RetryPolicy, to_ms
+from holdfast.serde import type_name
+from holdfast_proto import endpoint_pb2 as ep
+from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.framing import HEADER_BYTES, REQUESTED_ACK, MessageType, encode_frame
+
+
+class StepOwner(ActiveAttempt, Protocol):
+    """The attempt."""
+
+    def propose(self, frame: bytes) -> None: ...
+
+    def retract_items(self, step: Step) -> None:
+        """What it emitted before does not hold."""
+        ...
+
+    def send_limit_request(self, step: Step, acquire: bool) -> None:
+        """That it is to run under a limit of the whole cluster, or leaves that. Raises RetryableError."""
+        ...
+
+    def report_thread(self, step: Step) -> None:
+        """Tell the node that the step is over but its thread still runs, so that the thread keeps its permits."""
+        ...
+
+    def fail(self, error: BaseException, step: Step | None = None, retry_ms: int | None = None) -> None: ...
+
+    def describe_failure(self, error: BaseException, step: Step | None, retry_ms: int | None) -> pb.ErrorMessage:
+        """Log a failure, and return its message for the node."""
+        ...
+
+    def send_report(self, report: ep.StepReport) -> None: ...
+
+    def step_stopped(self) -> None:
+        """A step has stopped running without a result, so the attempt may be able to suspend."""
+        ...
+
+    def supersede(self, session: object) -> None:
+        """End the attempt and detach its steps, as another attempt has arrived over ``session``."""
+        ...
+
+    @property
+    def node_retries_steps(self) -> bool:
+        """Whether the node accepts StepReport frames."""
+        ...
+
+    @property
+    def hides_values(self) -> bool:
+        """Whether a codec keeps them from those who read the words of errors."""
+        ...
+
+
+PERMIT_REQUESTS_MAX = 100
+"""Steps of one attempt that have room under limits of the whole cluster, or wait for it there."""
+
+
+class AttemptSteps:
+    """See the module. A cancelled step never calls back, so nothing happens here once the attempt is over."""
+
+    __slots__ = (
+        "_adopted",
+        "_backing_off",
+        "_detached",
+        "_executing",
+        "_executor",
+        "_invocation",
+        "_owner",
+        "_permit_requests",
+        "_proposed",
+        "_results",
+        "_unrequested",
+        "_value_bytes_max",
+        "_waiting_for_others",
+    )  # fmt: skip
+
+    def __init__(
+        self,
+        owner: StepOwner,
+        executor: StepExecutor,
+        invocation: Invocation,
+        frame_bytes_max: int,
+        results: dict[int, Any] | None = None,
+    ) -> None:
+        """``results`` takes the decoded results by completion id, if the node only acknowledges them."""
+        self._results = results
+        self._owner = owner
+        self._executor = executor
+        self._invocation = invocation
+        self._detached = executor.detached
+        self._detached.owners[invocation.id] = owner.supersede
+        self._value_bytes_max = min(frame_bytes_max - PROPOSAL_OVERHEAD_BYTES, executor.result_bytes_max)
+        self._executing: set[Step] = set()
+        self._waiting_for_others: list[Step] = []  # until others have ended
+        self._permit_requests: dict[int, Step | None] = {}  # by completion id; None: it has room under its limit
+        self._unrequested: deque[Step] | None = None  # for that there are too many of those
+        self._proposed: deque[Step] = deque()  # whose results were sent, and may not be recorded yet
+        self._backing_off: dict[int, Step] = {}  # failed steps that wait for the node's permission to run again
+        self._adopted: list[Step] = []
+
+    def __bool__(self) -> bool:
+        """Whether a step runs, or waits to run again."""
+        return bool(self._executing)
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no step runs. Failed steps may be waiting for their retries."""
+        return len(self._executing) == len(self._backing_off)
+
+    @property
+    def awaiting_retry(self) -> list[int]:
+        """The completion ids of the failed steps whose results the handler still needs."""
+        return [number for number, step in self._backing_off.items() if not step.is_settled]
+
+    def continue_back_offs(self, issued: list[Step], recorded: Sequence[ep.StepReport]) -> list[Step]:
+        """Let the steps wait whose back-off from an earlier attempt is not over. Return the other issued steps."""
+        reports = {report.step: report for report in recorded if report.due_ms}
+        issued = [step for step in issued if not step.is_settled]
+        others = [step for step in issued if step.completion_id not in reports]
+        others_run = bool(others or self._executing)
+        for step in issued:
+            if (report := reports.get(step.completion_id)) is not None:
+                step.is_backing_off, step.started_ms = True, self._executor.now_ms()
+                self._executing.add(step)
+                self._backing_off[step.completion_id] = step
+                report.others_run = others_run
+                self._owner.send_report(report)
+        return others
+
+    def adopt(self, detached: list[Step], issued: list[Step]) -> list[Step]:
+        """Let detached steps stand in for the same steps among ``issued``, and cancel the other detached steps.
+
+        Return the issued steps that still have to be started."""
+        unmatched = {step.completion_id: step for step in issued}
+        same = [old for old in detached if (new := unmatched.get(old.completion_id)) and is_same_step(old, new)]
+        self._adopted = move_items(same, self._owner)
+        for step in set(detached).difference(self._adopted):
+            self._executor.cancel(step)
+        for step in self._adopted:
+            new = unmatched.pop(step.completion_id)
+            step.future, step.command_index, step.on_end = new.future, new.command_index, self._done
+            self._invocation.share_log(step.invocation)
+            self._executing.add(step)
+        return list(unmatched.values())
+
+    def resume_adopted(self) -> None:
+        """Report the adopted steps, and deliver the outcomes that they have by now. Their commands must be sent."""
+        if self._adopted and self._owner.node_retries_steps:
+            self._owner.send_report(ep.StepReport(resumed=True))
+        for step in self._adopted:
+            if step not in self._executing:
+                return  # The failure of another step has ended the attempt.
+            if step.proposal:  # Its decoded value is gone, so the node has to send it back.
+                step.proposal = encode_frame(MessageType.PROPOSE_RUN_COMPLETION, step.proposal[HEADER_BYTES:])
+                self._propose(step)
+            elif step.outcome is not None:
+                outcome, step.outcome = step.outcome, None
+                self._done(step, *outcome)
+            elif step.limit is not None and step.limit.name:
+                self._permit_requests[step.completion_id] = None
+                self._owner.send_limit_request(
+                    step, acquire=True
+                )  # The node has kept the permit, or counts the step again.
+
+    def start(self, steps: list[Step]) -> None:
+        self.release_recorded()
+        steps = [step for step in steps if not (step.after and self._must_wait(step))]
+        self._executing.update(steps)
+        for step in steps:
+            if step.cancelled:
+                continue  # by a step before it that failed at once
+            if step.again:
+                self._owner.retract_items(step)
+            self._start(step)
+
+    def _start(self, step: Step) -> None:
+        if step.limit is None or not step.limit.name:
+            self._execute(step)
+        elif len(self._permit_requests) < PERMIT_REQUESTS_MAX:
+            self._permit_requests[step.completion_id] = step
+            self._owner.send_limit_request(step, acquire=True)
+        elif self._unrequested is None:
+            self._unrequested = deque([step])
+        else:
+            self._unrequested.append(step)
+
+    def admitted(self, number: int) -> None:
+        """The node says that this one has room."""
+        step = self._permit_requests.get(number)
+        if step is not None:
+            self._permit_requests[number] = None
+            if not step.cancelled:
+                self._execute(step)
+
+    def _execute(self, step: Step) -> None:
+        step.on_end = self._done
+        self._executor.start(step, _deliver)
+
+    def _request_next_permit(self, step: Step) -> None:
+        """It has ended, or rests: one that was not asked for has its turn."""
+        if step.completion_id in self._permit_requests:
+            del self._permit_requests[step.completion_id]
+            while self._unrequested:
+                other = self._unrequested.popleft()
+                if not other.cancelled:
+                    self._start(other)
+                    break
+
+    def _release_permit(self, step: Step) -> None:
+        """It does not run now: others may, under its limit."""
+        if step.completion_id in self._permit_requests:
+            self._owner.send_limit_request(step, acquire=False)
+            self._request_next_permit(step)
+
+    def _must_wait(self, step: Step) -> bool:
+        """For others that run. They are not tried again: only their end is of interest."""
+        others = [each for each in self._executing if each.completion_id in step.after]
+        for other in others:
+            other.is_last_attempt = True
+            if other.is_backing_off:
+                self._executor.cancel(other)
+                self._executing.discard(other)
+                self._backing_off.pop(other.completion_id, None)
+                self._release_permit(other)
+        if all(other.is_backing_off for other in others):
+            return False
+        self._waiting_for_others.append(step)
+        return True
+
+    def _ended(self, step: Step) -> None:
+        self._executing.discard(step)
+        if self._permit_requests:
+            self._request_next_permit(step)
+        if self._waiting_for_others:
+            held, self._waiting_for_others = self._waiting_for_others, []
+            self.start(held)
+
+    def with_running_threads(self) -> list[Step]:
+        """Return the steps whose threads would outlive the attempt if it ended now, and were not reported yet."""
+        running = [step for step in self._executing if step.job and step.thread_runs and not step.job.abandoned]
+        return sorted(running, key=lambda step: step.completion_id)
+
+    def close(self, detach: bool) -> None:
+        """End with the attempt. Cancel all steps or, with ``detach``, only those that have not begun."""
+        if self._detached.owners.get(self._invocation.id) == self._owner.supersede:
+            del self._detached.owners[self._invocation.id]
+        for step in self._adopted:
+            step.invocation.active_attempt = None
+        retained = [step for step in self._proposed if not step.is_settled] if detach else []
+        for step in self._executing:
+            if detach and step.has_started and not step.is_backing_off:
+                retained.append(step)
+            else:
+                self._executor.cancel(step)
+        if retained:
+            self._detached.keep(self._invocation, retained)
+        self._unrequested = None
+        for steps in (
+            self._executing,
+            self._waiting_for_others,
+            self._permit_requests,
+            self._proposed,
+            self._backing_off,
+        ):
+            steps.clear()
+
+    @property
+    def proposed(self) -> list[int]:
+        """The completion ids of the results that were sent, and may not be recorded yet."""
+        return [step.completion_id for step in self._proposed]
+
+    def release_recorded(self) -> None:
+        """Forget the results that the handler has received. They are recorded in the order of their proposals."""
+        proposed = self._proposed
+        while proposed and proposed[0].is_settled:
+            _forget_items(proposed.popleft())
+
+    def _done(self, step: Step, value: Any, error: BaseException | None) -> None:
+        """A serde or an exception of the user's may fail where nobody expects it; then the step has failed with that.
+        Or else nobody would ever hear of it again."""
+        if step.job is not None and step.thread_runs:  # It has timed out.
+            self._owner.report_thread(step)
+        try:
+            if error is None:
+                self._succeeded(step, value)
+            else:
+                self._failed(step, with_advice(error))
+        except Exception as problem:  # noqa: BLE001 - it is reported
+            self._failed(step, with_advice(problem))
+
+    def _succeeded(self, step: Step, value: Any) -> None:
+        """Propose the result's bytes. The handler gets the value that a replay would decode from them."""
+        try:
+            content = step.serde.serialize(value)
+        except (ValueError, TypeError) as error:
+            self._propose_failure(step, wire.unserialisable(f"result of step {step.name!r}", error))
+            return
+        if len(content) > self._value_bytes_max:
+            message = (
+                f"result of step {step.name!r} has {len(content):,} bytes, the limit is {self._value_bytes_max:,} "
+                "(step_result_bytes_max of the endpoint): store it elsewhere, and return where"
+            )
+            self._propose_failure(step, TerminalError(message, code=413))
+            return
+        decoded, problem = wire.read_back(step.serde, content)
+        if problem:
+            kind = type(value).__name__
+            shown = kind if self._owner.hides_values else f"{repr(value)[: wire.SHOWN_CHARACTERS_MAX]} ({kind})"
+            raise UsageError(
+                f"step {step.name!r} returned {shown}, but declares {type_name(step.serde)}: {problem}. Nothing is "
+                "recorded: mend the function or its type hint, then it runs again"
+            )
+        flags = 0
+        if self._results is not None:
+            self._results[step.completion_id], flags = decoded, REQUESTED_ACK
+        step.proposal = commands.proposal_frame(step.completion_id, content, flags)
+        self._propose(step)
+
+    def _failed(self, step: Step, error: BaseException) -> None:
+        if (
+            is_programming_error(error) or (isinstance(error, RetryableError) and error.pause)
+        ) and not step.is_last_attempt:
+            self._owner.fail(error, step)
+            return
+        failure = wire.terminal_cause(error)
+        if failure is None:
+            failure = self._exhausted(step, error)
+        if failure is None:
+            self._schedule_retry(step, error)
+        else:
+            self._propose_failure(step, failure)
+
+    def _propose_failure(self, step: Step, failure: TerminalError) -> None:
+        proposal = pb.ProposeRunCompletionMessage(
+            result_completion_id=step.completion_id, failure=wire.to_failure(failure)
+        )
+        step.proposal = encode_frame(MessageType.PROPOSE_RUN_COMPLETION, proposal.SerializeToString())
+        self._propose(step)
+
+    def _propose(self, step: Step) -> None:
+        self._proposed.append(step)
+        self._ended(step)
+        self._owner.propose(step.proposal)
+        if self._backing_off:
+            self._report_if_idle()
+
+    def _exhausted(self, step: Step, error: BaseException) -> TerminalError | None:
+        """What the step fails with, when its policy allows no more executions, or nobody waits for its result."""
+        step.failures += 1
+        if not step.is_last_attempt and _may_retry(step, error, self._elapsed_ms(step)):
+            return None
+        message = wire.format_error(error)
+        return TerminalError(f"step {step.name!r} failed {step.failures} times, the last time with {message}")
+
+    def _schedule_retry(self, step: Step, error: BaseException) -> None:
+        """Report the failure. The node records it, and either calls `retry` when that is due or ends the attempt."""
+        if not self._owner.node_retries_steps:
+            self._retry_unrecorded(step, error)
+            return
+        if step.is_settled:  # A replay would not start it again either.
+            self._release_permit(step)
+            self._ended(step)
+            self._report_if_idle()
+            self._owner.step_stopped()
+            return
+        step.is_backing_off = True
+        self._backing_off[step.completion_id] = step
+        self._release_permit(step)
+        message = self._owner.describe_failure(error, step, self._own_delay_ms(step))
+        report = ep.StepReport(
+            step=step.completion_id,
+            failures=step.failures,
+            elapsed_ms=self._elapsed_ms(step),
+            error=message.SerializeToString(),
+            others_run=len(self._executing) > len(self._backing_off),
+        )
+        self._owner.send_report(report)
+        self._owner.step_stopped()
+
+    def retry(self, number: int) -> None:
+        """Run a failed step again, as the node allows it."""
+        step = self._backing_off.pop(number, None)
+        if step is None:
+            self._report_if_idle()
+            return
+        if step.is_settled:
+            self._ended(step)
+            self._report_if_idle()
+            return
+        self._restart(step)
+        self._start(step)
+
+    def _report_if_idle(self) -> None:
+        """Let the node know that only failed steps are left, so that ending the attempt would disturb nothing."""
+        if len(self._backing_off) < len(self._executing):
+            return
+        for step in [step for step in self._backing_off.values() if step.is_settled]:
+            del self._backing_off[step.completion_id]
+            self._ended(step)
+        if self._backing_off and len(self._backing_off) == len(self._executing):
+            self._owner.send_report(ep.StepReport())
+
+    def _restart(self, step: Step) -> None:
+        step.is_backing_off = step.has_started = False
+        _forget_items(step)
+        self._owner.retract_items(step)
+
+    def _retry_unrecorded(self, step: Step, error: BaseException) -> None:
+        """Retry for a node that records only failed attempts.
+
+        The attempt ends, unless other steps run: they must not be repeated, so the step is retried here."""
+        if len(self._executing) == 1:
+            self._owner.fail(error, step, self._own_delay_ms(step))
+            return
+        delay_ms = self._own_delay_ms(step)
+        if delay_ms is None:
+            delay_ms = RetryPolicy().delay_ms(step.failures)
+        if isinstance(error, RetryableError) and error.after_ms is not None:
+            delay_ms = error.after_ms
+        self._owner.describe_failure(error, step, delay_ms)
+        self._restart(step)
+        step.is_backing_off = True
+        self._release_permit(step)
+        step.task = self._executor.call_later(delay_ms, partial(self._start, step))
+
+    def _own_delay_ms(self, step: Step) -> int | None:
+        """Return the back-off by the step's own policy, if it has one. It ends no later than ``max_duration``."""
+        if step.retry is None:
+            return None
+        delay_ms = step.retry.delay_ms(step.failures)
+        if step.retry.max_duration is None:
+            return delay_ms
+        return max(0, min(delay_ms, to_ms(step.retry.max_duration) - self._elapsed_ms(step)))
+
+    def _elapsed_ms(self, step: Step) -> int:
+        return max(0, step.elapsed_ms + self._executor.now_ms() - step.started_ms)
+
+
+def restore_failures(steps: list[Step], recorded: Sequence[ep.StepReport]) -> None:
+    """Replace the invocation's failure count, which steps start with, by the counts that were recorded for each step.
+
+    The entry for step 0 has the number of crashes, which count for every other step that is run again."""
+    by_step = {report.step: report for report in recorded}
+    crashes = by_step[0].failures if 0 in by_step else 0
+    for step in steps:
+        report = by_step.get(step.completion_id)
+        if report is not None:
+            step.failures, step.elapsed_ms = report.failures, report.elapsed_ms
+        elif step.again:
+            step.failures, step.elapsed_ms = crashes, step.elapsed_ms if crashes else 0
+
+
+def _may_retry(step: Step, error: BaseException, elapsed_ms: int) -> bool:
+    """A delay that the error asks for can't be shortened, so it must end within the policy's ``max_duration``."""
+    requested_ms = (error.after_ms or 0) if isinstance(error, RetryableError) else 0
+    return step.retry is None or not step.retry.exhausted(step.failures, elapsed_ms + requested_ms)
+
+
+def _forget_items(step: Step) -> None:
+    if step.invocation.emitted is not None:
+        step.invocation.emitted.pop(step.completion_id, None)
+
+
+def _deliver(step: Step, value: Any, error: BaseException | None) -> None:
+    """Hand the outcome to the step's current owner, which may have changed since the step started."""
+    on_end, step.on_end = step.on_end, None
+    assert on_end is not None, "a running step has an owner"
+    on_end(step, value, error)

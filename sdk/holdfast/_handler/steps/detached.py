@@ -1,0 +1,130 @@
+"""Steps that outlive their attempt, until the next attempt of their invocation adopts them.
+
+::
+
+    attempt 1 ── session or leader lost ──▶ detached: the step runs on ── replay reaches it ──▶ attempt 2
+                                               └── kill, shutdown, or no attempt in time ──▶ cancelled
+
+A step that has ended is detached too, until its result is known to be recorded. Everything here runs on the process's
+event loop.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from holdfast._handler.invocation import Invocation
+from holdfast._sdk_logger import SdkLogger
+from holdfast_proto.framing import DETACHED_STEP_MS
+
+if TYPE_CHECKING:
+    from holdfast._handler.steps.executor import Cancellable, Step, StepExecutor
+
+logger = SdkLogger()
+
+RESULT_KEPT_MS = 600_000
+"""How long the results of detached steps are kept. Unlike a running step, a result can't duplicate any work."""
+INVOCATIONS_MAX = 10_000
+"""Most invocations with detached steps; the oldest is dropped to make room for another."""
+
+
+@dataclass(slots=True)
+class _Entry:
+    invocation: Invocation
+    steps: list[Step]
+    timer: Cancellable
+
+
+class DetachedSteps:
+    """The detached steps of one process."""
+
+    def __init__(self, executor: StepExecutor) -> None:
+        self._executor = executor
+        self._entries: dict[str, _Entry] = {}  # by invocation id
+        self.owners: dict[str, Callable[[object], None]] = {}
+        """By invocation id, the function that ends the attempt which runs its steps here and detaches them. The next
+        attempt may arrive before this process notices that the previous node is gone."""
+
+    def keep(self, invocation: Invocation, steps: list[Step]) -> None:
+        """Take over steps whose attempt is ending."""
+        self.stop(invocation.id)
+        if len(self._entries) >= INVOCATIONS_MAX:
+            self.stop(next(iter(self._entries)))
+        for step in steps:
+            step.on_end = _store_outcome
+            if step.future is not None and not step.future.done():
+                step.future = None  # Unwinding the handler cancels its futures, but the result is still wanted.
+        timer = self._executor.call_later(DETACHED_STEP_MS, partial(self._expire, invocation.id))
+        self._entries[invocation.id] = _Entry(invocation, steps, timer)
+
+    def take(self, invocation: Invocation, session: object) -> list[Step]:
+        """Remove and return the steps that earlier attempts of ``invocation`` have left in this process.
+
+        ``session`` identifies the session of the calling attempt."""
+        detach = self.owners.get(invocation.id)
+        if detach is not None:
+            detach(session)
+        entry = self._entries.get(invocation.id)
+        if entry is None:
+            return []
+        earlier = entry.invocation
+        # An id is used again after a purge, and completion ids after a checkpoint, which changes the seed.
+        if (earlier.created_ms, earlier.random_seed) != (invocation.created_ms, invocation.random_seed):
+            self.stop(invocation.id)
+            return []
+        del self._entries[invocation.id]
+        entry.timer.cancel()
+        return entry.steps
+
+    def stop(self, invocation_id: str, created_ms: int | None = None) -> None:
+        """Cancel an invocation's detached steps. ``created_ms`` protects a later invocation with the same id."""
+        entry = self._entries.get(invocation_id)
+        if entry is not None and created_ms in (None, entry.invocation.created_ms):
+            del self._entries[invocation_id]
+            entry.timer.cancel()
+            for step in entry.steps:
+                self._executor.cancel(step)
+
+    def stop_all(self) -> None:
+        for invocation_id in list(self._entries):
+            self.stop(invocation_id)
+
+    def _expire(self, invocation_id: str) -> None:
+        """Cancel the steps that still run, since their invocation probably continues in another process."""
+        entry = self._entries[invocation_id]
+        for step in entry.steps:
+            if step.outcome is None and not step.proposal:
+                logger.warning(
+                    "step %s of %s (%s) is cancelled: no attempt has reached this process for %d s",
+                    step.name,
+                    entry.invocation.path,
+                    invocation_id,
+                    DETACHED_STEP_MS // 1000,
+                )
+                self._executor.cancel(step)
+        entry.steps = [step for step in entry.steps if not step.cancelled]
+        entry.timer = self._executor.call_later(RESULT_KEPT_MS - DETACHED_STEP_MS, partial(self.stop, invocation_id))
+        if not entry.steps:
+            self.stop(invocation_id)
+
+
+def _store_outcome(step: Step, value: Any, error: BaseException | None) -> None:
+    step.outcome = (value, error)
+
+
+def is_same_step(detached: Step, issued: Step) -> bool:
+    """Return whether a step that the handler has issued is the detached step with the same completion id.
+
+    Replay has checked a recorded step. If the step's command was lost, then so may be a state read or a race that came
+    before it, and the handler may have decided differently this time."""
+    if detached.name != issued.name:
+        return False
+    if issued.again:
+        return True
+    try:
+        return (detached.function, detached.args, detached.kwargs) == (issued.function, issued.args, issued.kwargs)
+    except Exception:  # noqa: BLE001 - arguments that can't be compared, such as arrays, count as different
+        return False

@@ -26,7 +26,7 @@ def shortened(text: str, characters_max: int = DETAIL_CHARACTERS_MAX) -> str:
     return text if len(text) <= characters_max else text[: characters_max - 1] + "…"
 
 
-def value_words(value: bytes) -> str:
+def format_payload(value: bytes) -> str:
     """Return the value itself if it is short text, as JSON nearly always is, and otherwise its size."""
     if not value:
         return "(empty)"
@@ -47,18 +47,18 @@ def _text(value: bytes, *, cut: bool = False) -> str | None:
     return text if all(character.isprintable() or character in "\n\r\t" for character in text) else None
 
 
-def failure_words(failure: Failure | pb.Failure) -> str:
+def format_failure(failure: Failure | pb.Failure) -> str:
     return f"failed with {failure.code}: {failure.message}"
 
 
-def target_words(service: str, handler: str, key: str | None) -> str:
+def format_target(service: str, handler: str, key: str | None) -> str:
     """Format a target as `holdfast call` takes it. A key in a scope, which it can't call, is ``@scope/key``."""
     scope, name = split(key or "")
     key = f"@{scope}/{name}" if scope else key
     return f"{service}/{key}/{handler}" if key else f"{service}/{handler}"
 
 
-def time_words(milliseconds: int) -> str:
+def format_time(milliseconds: int) -> str:
     """Format a time in UTC, to the millisecond. A time that is out of range is shown as a number."""
     try:
         moment = datetime.fromtimestamp(milliseconds / 1000, UTC)

@@ -49,7 +49,7 @@ class NoLeader(Unavailable):
         )
 
 
-def refused_there(refused: Refused) -> AdminError:
+def error_from_refusal(refused: Refused) -> AdminError:
     """Convert another node's refusal to the exception that the node raised."""
     status = _STATUSES.get(refused.code, grpc.StatusCode.UNAVAILABLE)
     error = _ERRORS.get(status, AdminError)(refused.message)
@@ -82,7 +82,7 @@ async def at_leader(
     if isinstance(answer, Refused):
         if answer.message.startswith(UNKNOWN_METHOD):
             raise EarlierRelease(partition)
-        raise refused_there(answer)
+        raise error_from_refusal(answer)
     assert isinstance(answer, Administered), answer
     return answer.response
 

@@ -30,7 +30,7 @@ PROBES = (b"/health", b"/ready")
 _PREFIX = re.compile(rb"^/v[2-5](?=/)")
 
 
-class Watched(Protocol):
+class NodeStatus(Protocol):
     """The status that a node of any role reports about itself."""
 
     name: str
@@ -77,7 +77,7 @@ Fallback = Callable[[Request, Responder], bool]
 class AdminHttp:
     """Handles the requests of the admin port."""
 
-    def __init__(self, node: Watched, rest: Fallback = lambda request, responder: False) -> None:
+    def __init__(self, node: NodeStatus, rest: Fallback = lambda request, responder: False) -> None:
         self._node = node
         self._rest = rest
         self._readers: list[Responder] = []  # The requests that wait for the metrics page.

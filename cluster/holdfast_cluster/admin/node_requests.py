@@ -14,7 +14,7 @@ from typing import Protocol
 import grpc
 import msgspec
 
-from holdfast_cluster.admin.leader_requests import refused_there
+from holdfast_cluster.admin.leader_requests import error_from_refusal
 from holdfast_cluster.coordination.metadata import Metadata, NodeState
 from holdfast_cluster.metrics.attention import Attention
 from holdfast_cluster.metrics.history import History
@@ -73,7 +73,7 @@ class AdminNode(Protocol):
     def endpoints(self) -> EndpointWatch: ...
 
 
-class AdminNodes:
+class NodeRequests:
     """Sends admin requests to other nodes, and serves theirs. Implements `LinkReceiver`."""
 
     def __init__(self, links: Links, administration: Administration) -> None:
@@ -102,7 +102,7 @@ class AdminNodes:
         finally:
             del self._pending[number]
         if isinstance(received, Refused):
-            raise refused_there(received)
+            raise error_from_refusal(received)
         assert isinstance(received, Administered), received
         return received.response
 
@@ -150,8 +150,8 @@ class AdminNodes:
 ANSWER_SECONDS_MAX = 2.0
 
 
-async def ask_others(
-    node: AdminNode, others: AdminNodes | None, method: str, request: bytes = b""
+async def ask_other_nodes(
+    node: AdminNode, others: NodeRequests | None, method: str, request: bytes = b""
 ) -> dict[str, bytes | None]:
     """Run a method on all other nodes, and return their responses by node name.
 

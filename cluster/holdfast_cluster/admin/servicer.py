@@ -21,13 +21,13 @@ from msgspec.structs import replace
 
 from holdfast_cluster.admin import audit
 from holdfast_cluster.admin.cluster.findings import trouble_findings
-from holdfast_cluster.admin.cluster.maintenance import ReplicaUpkeep
+from holdfast_cluster.admin.cluster.maintenance import ReplicaMaintenance
 from holdfast_cluster.admin.cluster.membership import (
     RUNNING_COUNTED_MAX,
     TROUBLES_OF_NODE,
     ClusterAdmin,
     cluster_troubles,
-    troubles_here,
+    local_troubles,
 )
 from holdfast_cluster.admin.deployments.registry import COUNT_INVOCATIONS, DeploymentAdmin, answer_count
 from holdfast_cluster.admin.deployments.view import (
@@ -52,7 +52,7 @@ from holdfast_cluster.admin.invocations.steering import (
 from holdfast_cluster.admin.invocations.view import invocation_detail
 from holdfast_cluster.admin.leader_requests import SECONDS_MAX, UNKNOWN_METHOD, NoLeader, at_leader
 from holdfast_cluster.admin.limits import set_limit
-from holdfast_cluster.admin.node_requests import AdminNode, ask_others
+from holdfast_cluster.admin.node_requests import AdminNode, ask_other_nodes
 from holdfast_cluster.admin.operations import Audit, Operation, RequestT, ResponseT, operation, operations_of
 from holdfast_cluster.admin.schedules.management import ScheduleAdmin
 from holdfast_cluster.admin.sources.kafka_bookmarks import BookmarkStore
@@ -138,7 +138,7 @@ class ServedNode(AdminNode, Protocol):
     @property
     def deployment_admin(self) -> DeploymentAdmin: ...
     @property
-    def upkeep(self) -> ReplicaUpkeep: ...
+    def maintenance(self) -> ReplicaMaintenance: ...
 
 
 class AdminServicer:
@@ -155,7 +155,7 @@ class AdminServicer:
         self._schedules = ScheduleAdmin(node.processors, node.router.partitions, lambda: node.catalog)
         node.router.administration = self.administration
         self._new_id = IdGenerator(lambda: time.time_ns() // 1_000_000)
-        self.between_nodes: dict[str, Callable[[bytes], Awaitable[bytes]]] = {
+        self.internal_methods: dict[str, Callable[[bytes], Awaitable[bytes]]] = {
             COUNT_INVOCATIONS: partial(answer_count, node.processors, node.invokers),
             TROUBLES_OF_NODE: self._serve_troubles,
             HISTORY_OF_NODE: self._serve_history,
@@ -451,7 +451,7 @@ class AdminServicer:
         return await self._troubles()
 
     async def _troubles(self) -> pb.ListTroublesResponse:
-        return await cluster_troubles(self._node, self._node.upkeep.others)
+        return await cluster_troubles(self._node, self._node.maintenance.others)
 
     # ------------------------------------------------------------ the cluster
 
@@ -480,15 +480,15 @@ class AdminServicer:
 
     @operation(OPERATE, leader_of=_of_partition)
     async def SnapshotPartition(self, request: pb.SnapshotPartitionRequest) -> pb.SnapshotPartitionResponse:
-        return await self._node.upkeep.snapshot(request)
+        return await self._node.maintenance.snapshot(request)
 
     @operation(OPERATE, leader_of=_of_partition)
     async def TrimPartition(self, request: pb.TrimPartitionRequest) -> pb.TrimPartitionResponse:
-        return await self._node.upkeep.trim(request)
+        return await self._node.maintenance.trim(request)
 
     @operation(OPERATE, leader_of=_of_partition)
     async def VerifyPartition(self, request: pb.VerifyPartitionRequest) -> pb.VerifyPartitionResponse:
-        return await self._node.upkeep.verify(request)
+        return await self._node.maintenance.verify(request)
 
     # ------------------------------------------------------------ running operations
 
@@ -533,8 +533,8 @@ class AdminServicer:
 
     async def administration(self, method: str, request: bytes) -> bytes:
         """Run a request that a node has forwarded to this one as a partition's leader. Raises AdminError."""
-        if method in self.between_nodes:
-            return await self.between_nodes[method](request)
+        if method in self.internal_methods:
+            return await self.internal_methods[method](request)
         operation = OPERATIONS.get(method)
         if operation is None or operation.leader_of is None:
             raise InvalidRequest(f"{UNKNOWN_METHOD} {method[:80]!r}")
@@ -569,7 +569,9 @@ class AdminServicer:
         """Return the merged invocation history of all nodes; see `merged`. Raises InvalidRequest."""
         if minutes not in RINGS:
             raise InvalidRequest(f"minutes must be one of {', '.join(map(str, RINGS))}, got {minutes}")
-        responses = await ask_others(self._node, self._node.upkeep.others, HISTORY_OF_NODE, str(minutes).encode())
+        responses = await ask_other_nodes(
+            self._node, self._node.maintenance.others, HISTORY_OF_NODE, str(minutes).encode()
+        )
         encoded = [self._node.history.encoded(minutes), *(each for each in responses.values() if each is not None)]
         return merged(minutes, encoded, time.time())
 
@@ -589,7 +591,7 @@ class AdminServicer:
         return "-".join((*parts, f"{led}.{alive}.{unseen}"))
 
     async def _serve_troubles(self, _: bytes) -> bytes:
-        return troubles_here(self._node).SerializeToString()
+        return local_troubles(self._node).SerializeToString()
 
     async def _confirmed_partitions(self) -> dict[int, PartitionProcessor]:
         """Return the local partitions that are confirmed to contain everything that has been acknowledged."""

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Protocol
 
 from holdfast_cluster.admin.display import release
-from holdfast_cluster.admin.listener import Watched
+from holdfast_cluster.admin.listener import NodeStatus
 from holdfast_cluster.coordination.coordination import Coordination
 from holdfast_cluster.coordination.metadata import NodeState
 from holdfast_cluster.http.server import HttpServer
@@ -41,7 +41,7 @@ LIMITS_SCANNED_MAX = 1_000
 STALLED_STATES = ("paused", "backing_off", "failing", "cut_off")
 
 
-class MeteredLogServer(Watched, Protocol):
+class MeteredLogServer(NodeStatus, Protocol):
     """The components that every node has, whatever its role."""
 
     admin: HttpServer
@@ -101,7 +101,7 @@ def read_node(node: MeteredNode) -> list[Reading]:
     return readings
 
 
-def _any_node(node: Watched) -> Iterator[Reading]:
+def _any_node(node: NodeStatus) -> Iterator[Reading]:
     yield Reading(m.BUILD, 1, (release(), node.name, node.cluster))
     yield Reading(m.READY, node.readiness()[0])
     for audience, tls in (("clients", node.security.clients), ("nodes", node.security.nodes)):

@@ -26,11 +26,11 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from holdfast_cluster.admin.cluster.maintenance import ReplicaUpkeep
+from holdfast_cluster.admin.cluster.maintenance import ReplicaMaintenance
 from holdfast_cluster.admin.deployments.registry import DeploymentAdmin
 from holdfast_cluster.admin.listener import LIMITS as ADMIN_LIMITS
 from holdfast_cluster.admin.listener import PROBES, AdminHttp, role
-from holdfast_cluster.admin.node_requests import AdminNodes
+from holdfast_cluster.admin.node_requests import NodeRequests
 from holdfast_cluster.admin.servicer import AdminServicer
 from holdfast_cluster.config.config import GRPC_PORT, Config
 from holdfast_cluster.coordination.coordination import Coordination
@@ -150,16 +150,16 @@ class Node:
         self.http = HttpServer("ingress", serve_calls, _http_limits(config))
         self.grpc_ingress = GrpcIngress(self.ingress)
         self.public_logs = PublicLogs(public_log_options(config))
-        self.upkeep = ReplicaUpkeep(self)
+        self.maintenance = ReplicaMaintenance(self)
         log_servicer = LogServicer(self.public_logs, self._grpc_address)
         self.attention = Attention(self)
         administration = AdminServicer(self)
         self.queries = Queries(self, administration.cluster.status, config.invoker.protocol_max)
         administration.query = self.queries.answer
-        administration.between_nodes[READ_ROWS] = self.queries.rows_for_another
-        administration.between_nodes[NEWEST_INVOCATIONS] = self.queries.newest_for_another
-        administration.between_nodes[OLDER_INVOCATIONS] = self.queries.older_for_another
-        self._between_nodes = administration.between_nodes
+        administration.internal_methods[READ_ROWS] = self.queries.rows_for_another
+        administration.internal_methods[NEWEST_INVOCATIONS] = self.queries.newest_for_another
+        administration.internal_methods[OLDER_INVOCATIONS] = self.queries.older_for_another
+        self._internal_methods = administration.internal_methods
         services = ingress_service(self.grpc_ingress), admin_service(administration), log_service(log_servicer)
         self.grpc = GrpcServer(*services, tokens=tokens)
         rest = Rest(administration, self.queries, named=tokens is not None)
@@ -335,7 +335,7 @@ class Node:
             processor.start()
         if self._fabric is not None:
             self._remote = self._fabric.requests(self.router, self.grpc.port, self.deployments)
-            self.upkeep.others = AdminNodes(self._fabric.links, self._answer_node)
+            self.maintenance.others = NodeRequests(self._fabric.links, self._answer_node)
         if not self.router.alone:
             self.deployments.start()
         self.metadata = coordinate(
@@ -390,8 +390,8 @@ class Node:
 
     async def _answer_node(self, method: str, request: bytes) -> bytes:
         """Serve an admin request that a peer addressed to this node rather than to a leader. Raises AdminError."""
-        known = self._between_nodes.get(method)
-        return await (self.upkeep.here(method, request) if known is None else known(request))
+        known = self._internal_methods.get(method)
+        return await (self.maintenance.serve_local(method, request) if known is None else known(request))
 
     def _grpc_address(self, node: str) -> str:
         return "" if self._remote is None else self._remote.grpc_address(node)

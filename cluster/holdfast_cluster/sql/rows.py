@@ -13,9 +13,9 @@ from typing import Any
 
 import msgspec
 
-from holdfast_cluster.admin.display import target_words
+from holdfast_cluster.admin.display import format_target
 from holdfast_cluster.admin.invocations.journal_view import describe, type_name
-from holdfast_cluster.admin.invocations.view import is_ready, log_lines, waiting_in_words
+from holdfast_cluster.admin.invocations.view import is_ready, log_lines, waiting_in_detail
 from holdfast_cluster.sql.beginnings import Alike, enough_for
 from holdfast_cluster.sql.columns import Value
 from holdfast_cluster.sql.enumerations import INVOKED_BY, LIVE_STATUS, SERVICE_TYPES, STORED_STATUS
@@ -319,7 +319,7 @@ def _scope(_: Part, row: Invocation) -> str | None:
 
 
 def _target_of(target: Target) -> str:
-    return target_words(target.service, target.handler, target.key)
+    return format_target(target.service, target.handler, target.key)
 
 
 def _invoked_by_target(part: Part, row: Invocation) -> str | None:
@@ -468,7 +468,7 @@ _INVOCATION: dict[str, Read] = {
     "completion_result": _result,
     "completion_failure": _failure,
     "attempt": lambda _, row: row.attempt,
-    "waiting_for": lambda part, row: _document(waiting_in_words(row, part.view)),
+    "waiting_for": lambda part, row: _document(waiting_in_detail(row, part.view)),
     "attributes": lambda _, row: _document(dict(row.attributes)) if row.attributes else None,
 }
 
@@ -514,7 +514,7 @@ def _invoked_target(code: int, body: bytes) -> str | None:
         message = pb.OneWayCallCommandMessage.FromString(body)
     else:
         return None
-    return target_words(message.service_name, message.handler_name, message.key)
+    return format_target(message.service_name, message.handler_name, message.key)
 
 
 def _wake_up(code: int, body: bytes) -> str | None:

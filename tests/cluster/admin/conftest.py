@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from holdfast_cluster.admin.cluster.maintenance import ReplicaUpkeep
+from holdfast_cluster.admin.cluster.maintenance import ReplicaMaintenance
 from holdfast_cluster.admin.deployments.registry import DeploymentAdmin
 from holdfast_cluster.metrics.attention import Attention
 from holdfast_cluster.routing.router import Router
@@ -166,7 +166,7 @@ class MemoryNode:
         self.discovery = FakeDiscovery()
         self.invokers: dict[int, Invoker] = {}
         self.router = Router(PARTITIONS)
-        self.upkeep = ReplicaUpkeep(self)
+        self.maintenance = ReplicaMaintenance(self)
         self.stalled: dict[int, StalledInvocations] = {}
         self.attempts = AttemptCounts()
         self.attention = Attention(self)

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 import grpc
 import pytest
 
-from holdfast_cluster.admin.node_requests import AdminNodes
+from holdfast_cluster.admin.node_requests import NodeRequests
 from holdfast_cluster.routing.admin_error import AdminError, NoRoom, Unavailable
 from holdfast_cluster.routing.links import Channel, Links
 from holdfast_log.network.transport_memory import MemoryNetwork
@@ -49,7 +49,7 @@ async def links() -> AsyncIterator[dict[str, Links]]:
 
 async def test_responses_refusals_and_internal_errors_reach_the_caller(links: dict[str, Links]) -> None:
     asked = RecordingHandler()
-    a, _ = AdminNodes(links["a"], RecordingHandler()), AdminNodes(links["b"], asked)
+    a, _ = NodeRequests(links["a"], RecordingHandler()), NodeRequests(links["b"], asked)
     assert links["a"].send("b", Channel.ADMINISTRATION, [b"\x92\x63\x01"]), "a message of a later release"
     answers = await asyncio.gather(*(a.ask("b", 0, "Do", b"%d" % number) for number in range(3)))
     assert answers == [b"Do0", b"Do1", b"Do2"]
@@ -62,7 +62,7 @@ async def test_responses_refusals_and_internal_errors_reach_the_caller(links: di
 
 async def test_a_missing_or_disconnected_node_is_reported_immediately(links: dict[str, Links]) -> None:
     asked = RecordingHandler()
-    a, _ = AdminNodes(links["a"], RecordingHandler()), AdminNodes(links["b"], asked)
+    a, _ = NodeRequests(links["a"], RecordingHandler()), NodeRequests(links["b"], asked)
     with pytest.raises(Unavailable, match="c can't be reached"):
         await a.ask("c", 0, "Do", b"")
     waiting = asyncio.create_task(a.ask("b", 0, "Slow", b""))

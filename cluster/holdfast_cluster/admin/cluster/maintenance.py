@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 from holdfast_cluster.admin.leader_requests import UNKNOWN_METHOD
-from holdfast_cluster.admin.node_requests import AdminNode, AdminNodes
+from holdfast_cluster.admin.node_requests import AdminNode, NodeRequests
 from holdfast_cluster.routing.admin_error import AdminError, InvalidRequest, LeaderGone, NoRoom, Unavailable
 from holdfast_log.node.replica import Replica
 from holdfast_log.types import LogError, NotLeader
@@ -38,9 +38,9 @@ ReplicaResult = TypeVar("A", pb.ReplicaSnapshot, pb.ReplicaTrim, pb.ReplicaDiges
 MaintenanceRequest = pb.SnapshotPartitionRequest | pb.TrimPartitionRequest | pb.VerifyPartitionRequest
 
 
-class ReplicaUpkeep:
+class ReplicaMaintenance:
     def __init__(self, node: AdminNode) -> None:
-        self.others: AdminNodes | None = None
+        self.others: NodeRequests | None = None
         """None in a cluster of one node."""
         self._node = node
 
@@ -136,7 +136,7 @@ class ReplicaUpkeep:
 
     # ------------------------------------------------------------ on each replica
 
-    async def here(self, method: str, request: bytes) -> bytes:
+    async def serve_local(self, method: str, request: bytes) -> bytes:
         """Run the leader's request on this node's replica. Raises AdminError."""
         if method == "SnapshotPartition":
             return (

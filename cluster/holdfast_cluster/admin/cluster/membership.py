@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 
 from holdfast_cluster.admin.cluster.findings import findings
 from holdfast_cluster.admin.leader_requests import at_leader
-from holdfast_cluster.admin.node_requests import AdminNode, AdminNodes, ask_others
+from holdfast_cluster.admin.node_requests import AdminNode, NodeRequests, ask_other_nodes
 from holdfast_cluster.config.rules import NODE_NAME
 from holdfast_cluster.coordination.metadata import (
     REPLICATION_MAX,
@@ -278,11 +278,11 @@ TROUBLES_OF_NODE = "TroublesOfNode"
 """The internal method that returns the problems that one node observes."""
 
 
-async def cluster_troubles(node: AdminNode, others: AdminNodes | None) -> pb.ListTroublesResponse:
+async def cluster_troubles(node: AdminNode, others: NodeRequests | None) -> pb.ListTroublesResponse:
     """Collect the problems of all nodes, and merge duplicates. ``others`` is None in a cluster of one node."""
-    responses = await ask_others(node, others, TROUBLES_OF_NODE)
+    responses = await ask_other_nodes(node, others, TROUBLES_OF_NODE)
     reports = [
-        troubles_here(node),
+        local_troubles(node),
         *(pb.ListTroublesResponse.FromString(each) for each in responses.values() if each is not None),
     ]
     return pb.ListTroublesResponse(
@@ -291,7 +291,7 @@ async def cluster_troubles(node: AdminNode, others: AdminNodes | None) -> pb.Lis
     )
 
 
-def troubles_here(node: AdminNode) -> pb.ListTroublesResponse:
+def local_troubles(node: AdminNode) -> pb.ListTroublesResponse:
     return pb.ListTroublesResponse(troubles=node.attention.troubles())
 
 

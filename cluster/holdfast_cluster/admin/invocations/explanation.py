@@ -17,7 +17,7 @@ from itertools import islice
 
 import msgspec
 
-from holdfast_cluster.admin.display import failure_words, shortened, time_words
+from holdfast_cluster.admin.display import format_failure, format_time, shortened
 from holdfast_cluster.admin.invocations.journal_view import OpenCommand, open_commands
 from holdfast_cluster.admin.invocations.view import invocation_message, limit_waited_for
 from holdfast_partition_processor.catalog.flow_rules import format_limit
@@ -136,14 +136,14 @@ def causes_of(
     name = encode_invocation_id(row.id)
     match row.status:
         case Status.SCHEDULED:
-            text = f"it is scheduled to start at {time_words(row.execute_at_ms)}"
+            text = f"it is scheduled to start at {format_time(row.execute_at_ms)}"
             yield Cause(text, row.status_ms, "it starts at that time; `cancel` ends it before")
         case Status.INBOXED:
             yield _lock_cause(row, storage)
         case Status.LIMITED:
             yield _limit_cause(limit_waited_for(row), "it", row.status_ms, limit)
         case Status.BACKING_OFF:
-            text = f"{_last_failure(row)}; the next attempt is due at {time_words(row.next_retry_ms)}"
+            text = f"{_last_failure(row)}; the next attempt is due at {format_time(row.next_retry_ms)}"
             yield Cause(text, row.status_ms, _remedy(row, f"`holdfast invocations resume {name}"))
         case Status.PAUSED:
             yield _pause_cause(row, name)
@@ -211,7 +211,7 @@ def _last_failure(row: Invocation) -> str:
     if row.last_failure is None:
         return "its last attempt failed"
     times = f" ({row.retry_count} times in a row)" if row.retry_count > 1 else ""
-    return f"attempt {row.attempt} {shortened(failure_words(row.last_failure.failure), FAILURE_CHARACTERS_MAX)}{times}"
+    return f"attempt {row.attempt} {shortened(format_failure(row.last_failure.failure), FAILURE_CHARACTERS_MAX)}{times}"
 
 
 # ---------------------------------------------------------------- running
@@ -262,7 +262,7 @@ def _running_causes(
 def _failed_step(row: Invocation, name: str, step: FailedStep) -> Cause:
     text = f"its step {name!r} is retried after {step.failures} {'failure' if step.failures == 1 else 'failures'}"
     if row.last_failure is not None and row.last_failure.related_name == name:
-        text += f"; it last {shortened(failure_words(row.last_failure.failure), FAILURE_CHARACTERS_MAX)}"
+        text += f"; it last {shortened(format_failure(row.last_failure.failure), FAILURE_CHARACTERS_MAX)}"
     return Cause(text, step.since_ms, "see the app's log for the error; retries follow the retry policy")
 
 

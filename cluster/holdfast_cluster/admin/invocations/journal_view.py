@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 from google.protobuf.message import DecodeError
 
-from holdfast_cluster.admin.display import failure_words, listed, shortened, target_words, time_words, value_words
+from holdfast_cluster.admin.display import format_failure, format_payload, format_target, format_time, listed, shortened
 from holdfast_partition_processor.machine.journal.notification import completion_key
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.invocation import Invocation
@@ -50,8 +50,8 @@ def type_name(code: int) -> str:
     kind = "Command" if is_command(code) else "Notification" if is_notification(code) else "Message"
     if code not in _KNOWN_CODES:
         return f"{kind}: type 0x{code:04x}"
-    words = MessageType(code).name.removesuffix("_COMPLETION").split("_")
-    return f"{kind}: {''.join(word.capitalize() for word in words)}"
+    parts = MessageType(code).name.removesuffix("_COMPLETION").split("_")
+    return f"{kind}: {''.join(word.capitalize() for word in parts)}"
 
 
 def entry(index: int, raw: bytes, appended_ms: int, is_completed: Callable[[int], bool]) -> admin_pb2.JournalEntry:
@@ -85,8 +85,8 @@ def describe(code: int, body: bytes) -> Described:
     try:
         if is_notification(code):
             return _notification(code, pb.Notification.FromString(body))
-        words = _COMMANDS.get(code)
-        if words is None:
+        formatter = _COMMANDS.get(code)
+        if formatter is None:
             return Described("", f"({len(body):,} bytes)")
         message: Any = COMMAND_MESSAGES[code].FromString(body)
     except DecodeError as error:
@@ -95,10 +95,10 @@ def describe(code: int, body: bytes) -> Described:
     if code == M.ONE_WAY_CALL:
         completion_id = message.invocation_id_notification_idx
     name = message.entry_name if code == M.SEND_SIGNAL else message.name
-    return Described(name, words(message), completion_id)
+    return Described(name, formatter(message), completion_id)
 
 
-def signal_words(invocation_id: bytes, index: int) -> str:
+def format_signal(invocation_id: bytes, index: int) -> str:
     """Describe a signal that an invocation waits for."""
     if index >= SIGNAL_FIRST_AWAKEABLE:
         return f"awakeable {encode_awakeable_id(invocation_id, index)}"
@@ -129,9 +129,9 @@ def _result(message: Any) -> str:
         return f"a value of {message.dropped_bytes:,} bytes, not kept after the end"
     match message.WhichOneof("result"):
         case "value":
-            return value_words(message.value.content)
+            return format_payload(message.value.content)
         case "failure":
-            return failure_words(message.failure)
+            return format_failure(message.failure)
         case "invocation_id":
             invocation_id: str = message.invocation_id
             return invocation_id
@@ -155,7 +155,7 @@ def _key(key: bytes) -> str:
 
 
 def _input(message: pb.InputCommandMessage) -> str:
-    return value_words(message.value.content)
+    return format_payload(message.value.content)
 
 
 def _eager_state(message: pb.GetEagerStateCommandMessage) -> str:
@@ -165,18 +165,20 @@ def _eager_state(message: pb.GetEagerStateCommandMessage) -> str:
 
 def _complete_promise(message: pb.CompletePromiseCommandMessage) -> str:
     if message.WhichOneof("completion") == "completion_failure":
-        return f"{message.key}: {failure_words(message.completion_failure)}"
-    return f"{message.key}: {value_words(message.completion_value.content)}"
+        return f"{message.key}: {format_failure(message.completion_failure)}"
+    return f"{message.key}: {format_payload(message.completion_value.content)}"
 
 
 def _call(message: pb.CallCommandMessage) -> str:
-    return f"{target_words(message.service_name, message.handler_name, message.key)} {value_words(message.parameter)}"
+    return (
+        f"{format_target(message.service_name, message.handler_name, message.key)} {format_payload(message.parameter)}"
+    )
 
 
 def _one_way_call(message: pb.OneWayCallCommandMessage) -> str:
-    when = f" at {time_words(message.invoke_time)}" if message.invoke_time else ""
-    target = target_words(message.service_name, message.handler_name, message.key)
-    return f"{target}{when} {value_words(message.parameter)}"
+    when = f" at {format_time(message.invoke_time)}" if message.invoke_time else ""
+    target = format_target(message.service_name, message.handler_name, message.key)
+    return f"{target}{when} {format_payload(message.parameter)}"
 
 
 def _send_signal(message: pb.SendSignalCommandMessage) -> str:
@@ -193,7 +195,7 @@ def _other_invocation(message: pb.AttachInvocationCommandMessage | pb.GetInvocat
             return f"{message.workflow_target.workflow_name}/{message.workflow_target.workflow_key}"
         case "idempotent_request_target":
             request = message.idempotent_request_target
-            target = target_words(request.service_name, request.handler_name, request.service_key)
+            target = format_target(request.service_name, request.handler_name, request.service_key)
             return f"{target} with idempotency key {request.idempotency_key}"
         case _:
             return message.invocation_id
@@ -214,7 +216,7 @@ _COMMANDS: Mapping[int, _Formatter] = {
     M.INPUT: _input,
     M.OUTPUT: _result,
     M.GET_LAZY_STATE: lambda m: _key(m.key),
-    M.SET_STATE: lambda m: f"{_key(m.key)} = {value_words(m.value.content)}",
+    M.SET_STATE: lambda m: f"{_key(m.key)} = {format_payload(m.value.content)}",
     M.CLEAR_STATE: lambda m: _key(m.key),
     M.CLEAR_ALL_STATE: lambda m: "all state of the key",
     M.GET_LAZY_STATE_KEYS: lambda m: "",
@@ -223,7 +225,7 @@ _COMMANDS: Mapping[int, _Formatter] = {
     M.GET_PROMISE: lambda m: m.key,
     M.PEEK_PROMISE: lambda m: m.key,
     M.COMPLETE_PROMISE: _complete_promise,
-    M.SLEEP: lambda m: f"until {time_words(m.wake_up_time)}" if m.wake_up_time else "",
+    M.SLEEP: lambda m: f"until {format_time(m.wake_up_time)}" if m.wake_up_time else "",
     M.CALL: _call,
     M.ONE_WAY_CALL: _one_way_call,
     M.SEND_SIGNAL: _send_signal,

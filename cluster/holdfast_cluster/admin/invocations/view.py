@@ -11,8 +11,8 @@ from collections.abc import Callable, Iterator
 
 from google.protobuf.message import DecodeError
 
-from holdfast_cluster.admin.display import shortened, time_words
-from holdfast_cluster.admin.invocations.journal_view import OpenCommand, open_commands, signal_words, type_name
+from holdfast_cluster.admin.display import format_time, shortened
+from holdfast_cluster.admin.invocations.journal_view import OpenCommand, format_signal, open_commands, type_name
 from holdfast_cluster.admin.invocations.journal_view import entry as entry_message
 from holdfast_cluster.routing.admin_error import InvalidRequest
 from holdfast_partition_processor.invoker.attempt import Attempt, Phase
@@ -111,7 +111,7 @@ def waiting_briefly(row: Invocation, storage: TableReader) -> list[str]:
     return _waiting(row, storage, lambda waiting: [f"completion {number}" for number in waiting.completions])
 
 
-def waiting_in_words(row: Invocation, storage: TableReader) -> list[str]:
+def waiting_in_detail(row: Invocation, storage: TableReader) -> list[str]:
     """Describe what an invocation waits for, naming the commands. This reads the end of the journal."""
     return _waiting(row, storage, lambda waiting: _describe_completions(row, storage, waiting.completions))
 
@@ -119,7 +119,7 @@ def waiting_in_words(row: Invocation, storage: TableReader) -> list[str]:
 def _waiting(row: Invocation, storage: TableReader, completions: Callable[[Waiting], list[str]]) -> list[str]:
     match row.status:
         case Status.SCHEDULED:
-            return [f"its start at {time_words(row.execute_at_ms)}"]
+            return [f"its start at {format_time(row.execute_at_ms)}"]
         case Status.INBOXED:
             return [_describe_lock(row, storage)]
         case Status.LIMITED:
@@ -128,11 +128,11 @@ def _waiting(row: Invocation, storage: TableReader, completions: Callable[[Waiti
             names = dict.fromkeys(step.name for step in row.steps if step.waits_since_ms)
             return [f"a step's permit of the limit {name}" for name in names]
         case Status.BACKING_OFF:
-            return [f"its next attempt at {time_words(row.next_retry_ms)}"]
+            return [f"its next attempt at {format_time(row.next_retry_ms)}"]
         case Status.PAUSED:
             return ["an operator to resume, cancel or kill it"]
         case Status.SUSPENDED if row.waiting is not None:
-            signals = [signal_words(row.id, number) for number in row.waiting.signals if number != SIGNAL_CANCEL]
+            signals = [format_signal(row.id, number) for number in row.waiting.signals if number != SIGNAL_CANCEL]
             named = [f"signal {name!r}" for name in row.waiting.named_signals]
             return completions(row.waiting) + signals + named
         case _:
@@ -190,7 +190,7 @@ def invocation_detail(
     """Build the response to GetInvocation. ``reported`` is what the handler reports awaiting. Raises InvalidRequest."""
     if request.page_size > ENTRIES_MAX:
         raise InvalidRequest(f"page_size is {request.page_size:,}, the limit is {ENTRIES_MAX:,}")
-    invocation = invocation_message(row, partition, waiting_in_words(row, storage), attempt)
+    invocation = invocation_message(row, partition, waiting_in_detail(row, storage), attempt)
     detail = admin_pb2.InvocationDetail(invocation=invocation)
     if row.status is Status.COMPLETED and row.failure is None:
         output = storage.get(t.OUTPUT, t.sortable_id(row.id), b"") or b""

@@ -8,7 +8,7 @@ from typing import Any, TypedDict
 
 import msgspec
 
-from holdfast_cluster.admin.display import target_words
+from holdfast_cluster.admin.display import format_target
 from holdfast_cluster.admin.documents import enum_name, value_of
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import endpoint_pb2 as ep
@@ -193,7 +193,7 @@ def run_document(response: pb.RunScheduleResponse) -> ScheduleRunDocument:
 
 
 def target_of(schedule: ep.Schedule) -> str:
-    return target_words(schedule.service, schedule.handler, schedule.key if schedule.HasField("key") else None)
+    return format_target(schedule.service, schedule.handler, schedule.key if schedule.HasField("key") else None)
 
 
 def time_text(milliseconds: int) -> str | None:

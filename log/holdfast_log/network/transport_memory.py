@@ -124,8 +124,13 @@ class MemoryNetwork:
     def _deliver(self, connection: int, sender: str, to: str, parcels: list[Parcel], seconds: float) -> None:
         def arrive() -> None:
             receiver = self._nodes.get(to)
-            there = self._connections.get(frozenset((sender, to))) == connection
-            if receiver is not None and receiver.events is not None and there and (sender, to) not in self._silent:
+            same_connection = self._connections.get(frozenset((sender, to))) == connection
+            if (
+                receiver is not None
+                and receiver.events is not None
+                and same_connection
+                and (sender, to) not in self._silent
+            ):
                 receiver.events.on_messages(sender, parcels)
 
         self._scheduler.call_later(seconds + self._notice_seconds, arrive)

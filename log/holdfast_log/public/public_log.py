@@ -161,7 +161,7 @@ class PublicLog:
         self.grown.clear()
 
     def on_leader(self, term: int) -> None:
-        self._abandon_proposals(self._deposed())
+        self._abandon_proposals(self._deposed_error())
         self._led_term = term
         self.leader = None
 
@@ -169,7 +169,7 @@ class PublicLog:
         self._led_term = None
         self.leader = leader
         self._update_readable()
-        self._abandon_proposals(self._deposed())
+        self._abandon_proposals(self._deposed_error())
 
     def on_writable(self) -> None:
         self._flush()
@@ -232,7 +232,7 @@ class PublicLog:
             raise NotReady(f"this node has just become the leader of log {self.number} and is still reading it")
         raise LogNotLed(self.number, self.leader)
 
-    def _deposed(self) -> LogNotLed:
+    def _deposed_error(self) -> LogNotLed:
         return LogNotLed(self.number, self.leader, "; requests in flight may or may not have been appended")
 
     def _explain(self, error: LogError) -> LogError:

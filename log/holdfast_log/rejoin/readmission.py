@@ -44,14 +44,14 @@ class Readmission:
         voters = self._raft.configuration.voters.all()
         if self._raft.node in voters:
             self._trust.await_verdicts(voters - {self._raft.node})
-        self._apply()
+        self._update_voting_rights()
 
     @property
     def busy(self) -> bool:
         """Whether anything is pending that needs ticks."""
         trust, returning = self._trust, self._raft.configuration.returning
-        asks = trust.flagged or trust.awaited or trust.unanswered or self._is_learner
-        return bool(asks or trust.unsaved or trust.distrusted or returning)
+        waits = trust.flagged or trust.awaited or trust.unanswered or self._is_learner
+        return bool(waits or trust.unsaved or trust.distrusted or returning)
 
     @property
     def _is_learner(self) -> bool:
@@ -93,11 +93,11 @@ class Readmission:
             logger.critical("%s: node %s remembers more than this disk holds: %s", self._group, verdict.sender, detail,
                             extra=self._fields)  # fmt: skip
         may_vote = self._raft.vote_allowed
-        self._apply()
+        self._update_voting_rights()
         if self._raft.vote_allowed and not may_vote:
             self._raft.schedule_first_election()
 
-    def _apply(self) -> None:
+    def _update_voting_rights(self) -> None:
         self._raft.vote_allowed, self._raft.forgetful = self._trust.allowed, self._trust.forgetful
 
     def committed(self, configuration: Configuration) -> None:
@@ -107,7 +107,7 @@ class Readmission:
         if self._returning and node in configuration.voters.incoming and not configuration.joint:
             self._returning = False
             logger.info("%s: this node has caught up and is a voter", self._group, extra=self._fields)
-        self._apply()
+        self._update_voting_rights()
 
     # ------------------------------------------------------------ time
 
@@ -115,7 +115,7 @@ class Readmission:
         trust = self._trust
         trust.tick()
         if not self.busy:
-            self._apply()
+            self._update_voting_rights()
             return
         self._ticks += 1
         if self._ticks % RETRY_TICKS == 0:
@@ -125,7 +125,7 @@ class Readmission:
             logger.warning("%s is new on this node, which is waiting for %s to confirm that it lost no data: all "
                            "initial members of a group must be up at the same time once", self._group, missing,
                            extra=self._fields)  # fmt: skip
-        self._apply()
+        self._update_voting_rights()
 
     def _retry(self) -> None:
         trust, raft = self._trust, self._raft
@@ -158,7 +158,7 @@ class Readmission:
                 self._returning = raft.node not in settled.voters
                 for voter in raft.configuration.voters.all():  # any of them may lead next
                     self._send(self._trust.standing(raft.node, voter))
-                self._apply()
+                self._update_voting_rights()
 
         try:
             self._confirm_read(known)

@@ -80,6 +80,10 @@ class QueryParameter(msgspec.Struct, frozen=True):
         return text
 
 
+_DRY_RUN = QueryParameter("dry_run", bool, "")
+"""Routes ignore unknown query parameters, as Restate's do, except this one: ignoring it would make the change."""
+
+
 class Reply(msgspec.Struct, Generic[T], frozen=True):
     """The response of a route. ``T`` is a TypedDict, a protobuf message, a list of those, or None for no body."""
 
@@ -214,6 +218,7 @@ class Routes:
         else:
             assert operations, f"{method} {path} must take its permission from its operations"
             assert not redacted, f"{method} {path} does not only read"
+        changes_state = any(each.audit is not Audit.NONE for each in operations)
         is_open_to_readers = redacted or not operations
         permission = Permission.READ if is_open_to_readers else strictest(each.permission for each in operations)
 
@@ -223,6 +228,8 @@ class Routes:
 
             async def serve(request: RestRequest) -> Reply[Any]:
                 given = request.strict_query() if strict_query else dict(request.query)
+                if changes_state and "dry_run" not in query and _DRY_RUN.parse(given.get("dry_run")):
+                    raise InvalidRequest(f"{method} {path} has no query parameter dry_run; nothing was changed")
                 arguments = {argument: each.parse(given.get(each.name)) for argument, each in query.items()}
                 if "body" in hints:
                     arguments["body"] = request.decode_body(hints["body"])

@@ -262,3 +262,14 @@ def test_the_command_line_reports_an_error_as_json(real):
     result = real.cli("invocations", "describe", "inv_1" + "0" * 33, "--json")
     error = json.loads(result.err)["error"]
     assert (result.code, error["kind"], error["exit_code"]) == (3, "not_found", 3)
+
+
+def test_a_route_without_a_dry_run_refuses_the_parameter_instead_of_making_the_change(ask, key):
+    path = f"/schedules/{key}"
+    assert ask("PUT", path, {"target": f"counter/{key}/add", "input": 1, "cron": "0 0 29 2 *"})[0] == 200
+    for method, target in (("POST", f"{path}/run"), ("DELETE", path)):
+        status, error = ask(method, f"{target}?dry_run=true")
+        assert status == 400
+        assert "dry_run" in error["message"]
+    assert ask("GET", path)[1]["started"] == 0
+    assert ask("DELETE", f"{path}?dry_run=false")[0] == 204

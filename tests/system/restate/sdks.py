@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import fcntl
 import hashlib
+import os
 import shutil
 import subprocess
 import sys
@@ -49,8 +50,9 @@ def node_sdk() -> Path:
     home = _installed(
         "node", (HERE / "package.json").read_text(), ["npm", "install", "--no-audit", "--no-fund"], sources
     )
-    for source in sources:  # it finds its packages from where it lies
-        shutil.copy(source, home)
+    for source in sources:  # Node.js looks for packages next to the script
+        copy = shutil.copy(source, home / f"{source.name}.{os.getpid()}")
+        os.replace(copy, home / source.name)  # atomically, since another worker's endpoint may be reading it
     return home
 
 

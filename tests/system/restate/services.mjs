@@ -84,10 +84,10 @@ const calls = restate.service({
       return ctx.attach(await handle.invocationId, restate.serde.json);
     },
     sendLater: async (ctx, key) => {
-      ctx.objectSendClient(counter, key).add(5, restate.rpc.sendOpts({ delay: 100 }));
-      const before = await ctx.objectClient(counter, key).value();
-      await ctx.sleep(400);
-      return [before, await ctx.objectClient(counter, key).value()];
+      ctx.objectSendClient(counter, key).add(100, restate.rpc.sendOpts({ delay: 3600000 }));
+      const soon = ctx.objectSendClient(counter, key).add(5, restate.rpc.sendOpts({ delay: 100, idempotencyKey: key }));
+      const sum = await ctx.attach(await soon.invocationId, restate.serde.json);
+      return [sum, await ctx.objectClient(counter, key).value()];
     },
     cancelCallee: async (ctx) => {
       const call = ctx.serviceClient(calls).late({ ms: 60000, value: "never" });
@@ -138,14 +138,14 @@ const calls = restate.service({
         return error.message;
       });
     },
-    race: async (ctx) => RestatePromise.race([late(ctx, 9000, "slow"), late(ctx, 20, "fast")]),
-    any: async (ctx) => RestatePromise.any([late(ctx, 10, "broken", true), late(ctx, 60, "good"), late(ctx, 9000, "slow")]),
+    race: async (ctx) => RestatePromise.race([late(ctx, 90000, "slow"), late(ctx, 20, "fast")]),
+    any: async (ctx) => RestatePromise.any([late(ctx, 10, "broken", true), late(ctx, 60, "good"), late(ctx, 90000, "slow")]),
     allSettled: async (ctx) =>
       (await RestatePromise.allSettled([late(ctx, 60, "good"), late(ctx, 10, "broken", true)])).map(settled),
     nested: async (ctx) =>
       RestatePromise.race([
         RestatePromise.all([late(ctx, 30, "a"), late(ctx, 60, "b")]),
-        RestatePromise.all([late(ctx, 10, "c"), late(ctx, 9000, "d")]),
+        RestatePromise.all([late(ctx, 10, "c"), late(ctx, 90000, "d")]),
       ]),
     // what must be the same in each attempt
     same: async (ctx) => {

@@ -177,7 +177,7 @@ async def all_of_them(ctx: Context) -> list[str]:
 
 @calls.handler()
 async def race(ctx: Context) -> str:
-    match await restate.select(slow=late(ctx, 9_000, "slow"), fast=late(ctx, 20, "fast")):
+    match await restate.select(slow=late(ctx, 90_000, "slow"), fast=late(ctx, 20, "fast")):
         case [_, value]:
             return value
     return "no"

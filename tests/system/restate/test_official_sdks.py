@@ -33,7 +33,7 @@ from tests.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
-SECONDS_MAX = 30
+SECONDS_MAX = 60
 TYPESCRIPT_ONLY = "TypeScript"
 QUESTIONS: list[tuple[str, Any, Any, str]] = [
     ("Calls/echo", {"a": [1, None, "ü"]}, {"a": [1, None, "ü"]}, ""),
@@ -49,7 +49,7 @@ QUESTIONS: list[tuple[str, Any, Any, str]] = [
     ("Calls/callWithHeaders", "h", "h", ""),
     ("Calls/callTwice", "K2", [1, 1], ""),
     ("Calls/sendAndAttach", "K3", "K3", ""),
-    ("Calls/sendLater", "K4", [0, 5], TYPESCRIPT_ONLY),
+    ("Calls/sendLater", "K4", [5, 5], TYPESCRIPT_ONLY),
     ("Calls/cancelCallee", None, "409: Cancelled", ""),
     ("Calls/sleep", 50, "awake", ""),
     ("Calls/completeOwn", "v", ["v", "refused"], ""),

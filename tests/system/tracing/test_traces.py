@@ -204,9 +204,9 @@ def test_what_an_operator_kills_ends_its_trace(started: bool, site: Site, collec
     with site.admin() as admin:
         admin.KillInvocation(admin_pb2.InvocationRequest(id=invocation), timeout=10)
     start = "ingress shop/patient > invocation-start shop/patient"
+    eventually(lambda: f"{start} > invocation-end shop/patient" in collector.tree(trace_id), "the last span")
     spans = complete(collector, trace_id, 6 if started else 3)
     assert (f"{start} > invocation-attempt shop/patient" in spans) is started
-    assert f"{start} > invocation-end shop/patient" in spans
     assert only(collector, trace_id, "invocation-end shop/patient").words == "killed"
 
 

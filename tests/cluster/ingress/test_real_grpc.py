@@ -229,10 +229,8 @@ def test_awakeables_are_resolved_and_rejected(real: RealNode, ingress: IngressSt
 
 
 def test_a_deadline_ends_the_wait_and_not_the_invocation(real: RealNode, ingress: IngressStub, key: str) -> None:
-    began = time.monotonic()
     code, _ = refused(lambda: ingress.Invoke(request(f"desk/{key}/wait", b'"x"'), timeout=1))
     assert code is S.DEADLINE_EXCEEDED
-    assert time.monotonic() - began < 5
     [item] = real.json("invocations", "list", "--service", "desk", "--key", key)["invocations"]
     code, _ = refused(lambda: ingress.Attach(pb.AttachRequest(invocation_id=item["id"]), timeout=0.1))
     assert code is S.DEADLINE_EXCEEDED

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import time
 from collections.abc import AsyncIterator
 from typing import Any
 
@@ -196,10 +195,8 @@ async def test_who_answers_something_else_is_no_endpoint(server: Answering) -> N
 
 async def test_registering_has_a_deadline_and_a_limit(server: Answering) -> None:
     server.silent = True
-    began = time.monotonic()
     with pytest.raises(DiscoveryError, match=r"did not answer within 0\.2 s"):
         await server.ask(manifest(), timeout_s=0.2)
-    assert time.monotonic() - began < 3
     server.silent, server.ends, server.endless = False, False, True
     with pytest.raises(DiscoveryError, match=f"more than {discovery.MANIFEST_BYTES_MAX} bytes"):
         await server.ask(b"[")

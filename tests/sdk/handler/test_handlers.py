@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
-import time
+import threading
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import date, datetime
@@ -458,13 +458,13 @@ async def test_wrong_arguments_of_a_step_fail_the_attempt_clearly(make_driver: M
 
 
 async def test_a_plain_step_runs_beside_the_event_loop(make_driver: MakeDriver) -> None:
-    async def handler(ctx: Context) -> None:
-        await asyncio.gather(*(ctx.run(time.sleep, 0.5) for _ in range(5)))
+    barrier = threading.Barrier(5, timeout=60)  # opens only if all five steps run at the same time
+
+    async def handler(ctx: Context) -> list[int]:
+        return sorted(await asyncio.gather(*(ctx.run(barrier.wait) for _ in range(5))))
 
     made, target = service(handler)
-    before = time.monotonic()
-    await make_driver(made).call(target)
-    assert time.monotonic() - before < 2.4
+    assert await make_driver(made).call(target) == [0, 1, 2, 3, 4]
 
 
 async def test_a_step_that_uses_the_context_is_told_so(make_driver: MakeDriver) -> None:

@@ -110,7 +110,7 @@ async def note_header(ctx: Context, name: str) -> None:
 
 
 @greeter.handler
-async def tells(ctx: Context, words: list[str], pause: float = 0.0) -> int:
+async def emit_words(ctx: Context, words: list[str], pause: float = 0.0) -> int:
     for word in words:
         await ctx.emit(word)
         if pause:
@@ -139,7 +139,7 @@ async def asks(ctx: Context, name: str) -> str:
 
 
 @greeter.handler
-async def hears(ctx: Context) -> str:
+async def wait_for_news(ctx: Context) -> str:
     return await ctx.signal("news", str)
 
 
@@ -241,7 +241,7 @@ async def note(what: str) -> str:
 
 
 @desk.handler(inactivity_timeout=0)
-async def hear(ctx: ObjectContext, name: str) -> str:
+async def wait_for_signal(ctx: ObjectContext, name: str) -> str:
     return await ctx.signal(name, str)
 
 
@@ -331,7 +331,7 @@ async def nap_and_add(ctx: Context, key: str) -> int:
     return await ctx.call(add[key], 1)
 
 
-@job.handler(name="tell")
+@job.handler
 async def add_one_way(ctx: Context, key: str) -> None:
     """Add one to a counter with a one-way call."""
     ctx.send(add[key], 1)
@@ -390,7 +390,7 @@ async def hold_freely(ctx: Context) -> None:
 
 
 @free.handler
-async def turn(ctx: Context) -> None:
+async def hold_in_step(ctx: Context) -> None:
     await ctx.step(limit=Limit(1, "lathe"))(asyncio.sleep, 3_600)
 
 

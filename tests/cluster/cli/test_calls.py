@@ -40,7 +40,7 @@ def test_a_failed_call_prints_the_failure_on_stderr_and_exits_with_1(real: RealN
 
 
 def test_emitted_items_are_printed_one_per_line(real: RealNode) -> None:
-    command = "call", "greeter/tells", '{"words": ["a", "b"]}', "--stream"
+    command = "call", "greeter/emit_words", '{"words": ["a", "b"]}', "--stream"
     assert real.done(*command) == '"a"\n"b"\n2'
     lines = real.done(*command, "--json").split("\n", 2)
     assert [json.loads(line) for line in lines[:2]] == [{"item": "a"}, {"item": "b"}]
@@ -160,7 +160,7 @@ def test_awakeables_are_resolved_with_json_and_rejected_with_a_message(real: Rea
 
 
 def test_signals_are_sent_with_json_and_rejected_with_a_message(real: RealNode, key: str) -> None:
-    invocation = real.done("send", f"desk/{key}/hear", '"news"')
+    invocation = real.done("send", f"desk/{key}/wait_for_signal", '"news"')
     remedy = f"holdfast invocations signal {invocation} news VALUE"
     eventually(lambda: remedy in real.done("invocations", "why", invocation), "the remedy is shown")
     assert real.done("invocations", "signal", invocation, "news", '"good"') == f"sent news to {invocation}"
@@ -168,7 +168,7 @@ def test_signals_are_sent_with_json_and_rejected_with_a_message(real: RealNode, 
     late = real.cli("invocations", "signal", invocation, "news", '"late"')
     assert (late.code, "has ended and accepts no more signals" in late.err) == (1, True), late
 
-    invocation = real.done("send", f"desk/{key}/hear", '"news"')
+    invocation = real.done("send", f"desk/{key}/wait_for_signal", '"news"')
     document = real.json("invocations", "signal", invocation, "news", "--reject", "none")
     assert document == {"id": invocation, "signal": "news", "outcome": "sent"}
     assert "none" in real.cli("invocations", "attach", invocation).err

@@ -64,7 +64,7 @@ def test_a_misspelt_handler_name_causes_a_warning(real: RealNode) -> None:
 
 
 def test_steps_wait_for_permits(real: RealNode) -> None:
-    ids = [send(real, "free/turn") for _ in range(3)]
+    ids = [send(real, "free/hold_in_step") for _ in range(3)]
     eventually(lambda: usage(real, "lathe") == (1, 2), "one runs")
     assert real.done("invocations", "list", "--service", "free").count("waits for a step's permit of the") == 2
     why = {one: real.done("invocations", "why", one) for one in ids}

@@ -15,7 +15,7 @@ from grpc.aio import AioRpcError, Metadata
 from holdfast import CallTimeout, Client, IngressError, InvalidValue, TerminalError, Unavailable
 from holdfast._client.call_stream import StreamLost
 from tests import app
-from tests.app import Line, add, approve, asks, echo, greet, hears, nap, ping, price, run, slow_step, value
+from tests.app import Line, add, approve, asks, echo, greet, nap, ping, price, run, slow_step, value, wait_for_news
 from tests.system.site import Site
 
 UNKNOWN_ID = "inv_1000000000000000000000000000000000"
@@ -60,7 +60,7 @@ async def test_concurrent_calls_each_get_their_own_result(client: Client) -> Non
 
 
 async def test_sent_invocation_can_be_attached_by_id(client: Client) -> None:
-    handle = await client.send(hears)
+    handle = await client.send(wait_for_news)
     assert handle.id.startswith("inv_1")
     assert not handle.previously_accepted
     with pytest.raises(IngressError, match=f"invocation {handle.id} has no result yet") as early:
@@ -218,7 +218,7 @@ async def test_a_timeout_ends_the_waiting_and_not_the_invocation(client: Client,
         await keyed.options(timeout=0.05).call(slow_step, unique)
     assert isinstance(late.value, TimeoutError)
     assert await keyed.call(slow_step, unique) == 1
-    handle = await client.send(hears)
+    handle = await client.send(wait_for_news)
     with pytest.raises(CallTimeout, match=f"invocation {handle.id} within 0.05 s.*attach") as later:
         await handle.result(timeout=0.05)
     assert later.value.invocation_id == handle.id

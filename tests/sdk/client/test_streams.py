@@ -9,14 +9,14 @@ import time
 import pytest
 
 from holdfast import Client, IngressError, SyncClient
-from tests.app import tells
+from tests.app import emit_words
 from tests.system.site import Site
 
 WORDS = ["one", "two\nlines", "drei", "четыре"]
 
 
 async def test_items_come_one_by_one_and_end_with_the_result(client: Client):
-    handle = await client.send(tells, WORDS, 0.05)
+    handle = await client.send(emit_words, WORDS, 0.05)
     came: list[float] = []
     items = []
     async for item in handle.stream(str):
@@ -28,7 +28,7 @@ async def test_items_come_one_by_one_and_end_with_the_result(client: Client):
 
 
 def test_sync_client_reads_streams_and_resumes_at_an_offset(sync_client: SyncClient):
-    handle = sync_client.send(tells, WORDS)
+    handle = sync_client.send(emit_words, WORDS)
     stream = handle.stream(str)
     assert next(stream) == WORDS[0]
     assert list(handle.stream(str, offset=stream.offset)) == WORDS[1:]
@@ -63,7 +63,7 @@ def read_events(site: Site, path: str, **headers: str) -> tuple[int, list[dict[s
 
 
 def test_server_sent_events_resume_from_last_event_id(site: Site, sync_client: SyncClient):
-    path = f"/holdfast/invocation/{sync_client.send(tells, WORDS, 0.02).id}/stream"
+    path = f"/holdfast/invocation/{sync_client.send(emit_words, WORDS, 0.02).id}/stream"
     status, events = read_events(site, path)
     assert status == 200
     assert [json.loads(event["data"]) for event in events[:-1]] == WORDS

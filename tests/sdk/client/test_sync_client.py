@@ -14,7 +14,7 @@ import pytest
 from holdfast import CallTimeout, IngressError, InvalidValue, SyncClient, TerminalError
 from holdfast._client.loop_thread import LoopThread
 from tests import app
-from tests.app import Line, add, approve, asks, echo, greet, hears, ping, price, run, slow_step, value
+from tests.app import Line, add, approve, asks, echo, greet, ping, price, run, slow_step, value, wait_for_news
 from tests.system.site import Site
 from tests.waiting import eventually
 
@@ -32,7 +32,7 @@ def test_typed_calls_pass_arguments_and_results(sync_client: SyncClient, unique:
 
 
 def test_sent_invocation_can_be_attached_by_id(sync_client: SyncClient) -> None:
-    handle = sync_client.send(hears, delay=0.01)
+    handle = sync_client.send(wait_for_news, delay=0.01)
     assert handle.id in repr(handle)
     assert handle.execution_time_ms > 0
     with pytest.raises(IngressError, match="has no result yet") as early:
@@ -163,7 +163,7 @@ def test_a_client_leaves_no_thread_behind(address: str) -> None:
 
 
 def test_signal_reject_signal_and_cancel(sync_client: SyncClient) -> None:
-    signalled, rejected, cancelled = (sync_client.send(hears) for _ in range(3))
+    signalled, rejected, cancelled = (sync_client.send(wait_for_news) for _ in range(3))
     sync_client.signal(signalled.id, "news", "good")
     sync_client.reject_signal(rejected.id, "news", "none")
     sync_client.cancel(cancelled.id)

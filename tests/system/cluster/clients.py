@@ -169,7 +169,7 @@ class _ClientThread:
     def _add_one_way(self, name: str) -> None:
         """Add to a counter through two one-way calls."""
         key = self._key("one-way")
-        self._perform(Kind.CHANGE, key, name, lambda: self._send("/job/tell", key, name), {key: 1})
+        self._perform(Kind.CHANGE, key, name, lambda: self._send("/job/add_one_way", key, name), {key: 1})
 
     def _append(self, name: str) -> None:
         """Append the next number to this client's own list. The list must retain the order of the sends."""

@@ -34,7 +34,7 @@ VERIFY_ATTEMPTS_MAX = 8
 RATE_SECONDS = 0.1
 """The interval over which the growth of the log is measured."""
 
-ReplicaResult = TypeVar("A", pb.ReplicaSnapshot, pb.ReplicaTrim, pb.ReplicaDigest)
+ReplicaResult = TypeVar("ReplicaResult", pb.ReplicaSnapshot, pb.ReplicaTrim, pb.ReplicaDigest)
 MaintenanceRequest = pb.SnapshotPartitionRequest | pb.TrimPartitionRequest | pb.VerifyPartitionRequest
 
 

@@ -1,0 +1,90 @@
+"""MkDocs hooks that build the site from Markdown that is written for a code host.
+
+README.md becomes the home page. A file or folder outside docs/ that a page links to becomes a page under source/, so
+that the site is complete without the repository. A link to a path that does not exist is left as it is, and MkDocs
+reports it.
+"""
+
+from __future__ import annotations
+
+import posixpath
+import re
+from pathlib import Path
+
+from mkdocs.config.defaults import MkDocsConfig
+from mkdocs.structure.files import File, Files
+from mkdocs.structure.pages import Page
+
+ROOT = Path(__file__).resolve().parents[2]
+DOCS = ROOT / "docs"
+LOGO = ROOT / "cluster/holdfast_cluster/ui/static/logo.svg"
+
+# Matches code as well, so that text in code that looks like a link is skipped.
+_CODE_OR_LINK = re.compile(r"^```.*?^```|`[^`\n]*`|\]\((?P<path>[^):#\s]+)(?=[#)])", re.MULTILINE | re.DOTALL)
+_NOT_SEARCHED = "---\nsearch:\n  exclude: true\n---\n"
+
+
+def on_files(files: Files, config: MkDocsConfig) -> Files:
+    """Add the pages for paths outside docs/, and point all links at the pages of the site."""
+    pending = [ROOT / "README.md", *(DOCS / page.src_uri for page in files.documentation_pages())]
+    seen = set(pending)
+    while pending:
+        path = pending.pop()
+        text, targets = _rewrite_links(path)
+        if page := files.get_file_from_path(_site_path(path)):
+            page.content_string = text
+        else:
+            files.append(File.generated(config, _site_path(path), content=text))
+        new = {target for target in targets - seen if DOCS not in target.parents}
+        seen |= new
+        pending += sorted(new)
+    files.append(File.generated(config, "site/logo.svg", abs_src_path=str(LOGO)))
+    return files
+
+
+def on_page_markdown(markdown: str, page: Page, config: MkDocsConfig, files: Files) -> str:
+    """Unescape vertical bars in the code of table cells: code hosts need the backslash, and MkDocs would show it."""
+
+    def unescape(row: re.Match[str]) -> str:
+        return re.sub(r"`[^`]*`", lambda code: code[0].replace(r"\|", "|"), row[0])
+
+    return re.sub(r"^\|.*", unescape, markdown, flags=re.MULTILINE)
+
+
+def _site_path(path: Path) -> str:
+    if path == ROOT / "README.md":
+        return "index.md"
+    if DOCS in path.parents:
+        return path.relative_to(DOCS).as_posix()
+    # MkDocs ignores names that start with a dot, such as .ci.
+    return "source/" + "/".join(part.lstrip(".") for part in path.relative_to(ROOT).parts) + ".md"
+
+
+def _rewrite_links(path: Path) -> tuple[str, set[Path]]:
+    """Return the Markdown for a path with links that work on the site, and the paths that it links to."""
+    targets: set[Path] = set()
+
+    def rewrite(match: re.Match[str]) -> str:
+        if match["path"] is None:
+            return match[0]
+        target = ((path if path.is_dir() else path.parent) / match["path"]).resolve()
+        if not target.exists() or ROOT not in target.parents:
+            return match[0]
+        targets.add(target)
+        return "](" + posixpath.relpath(_site_path(target), posixpath.dirname(_site_path(path)) or ".")
+
+    return _CODE_OR_LINK.sub(rewrite, _markdown(path)), targets
+
+
+def _markdown(path: Path) -> str:
+    if path.suffix == ".md":
+        return path.read_text()
+    title = f"# `{path.relative_to(ROOT)}`\n"
+    if path.is_file():
+        return f"{_NOT_SEARCHED}{title}\n``````{path.suffix[1:]}\n{path.read_text()}\n``````\n"
+    names = sorted(child.name for child in path.iterdir() if not child.name.startswith((".", "__", "node_modules")))
+    if "README.md" not in names:
+        return _NOT_SEARCHED + title + "".join(f"\n* `{name}`" for name in names)
+    # A folder with a README is an example or a set of deployment files, whose readers need the files themselves.
+    listing = "".join(f"\n* [`{name}`]({name})" for name in names if name != "README.md")
+    return f"{(path / 'README.md').read_text()}\n## Files\n{listing}\n"

@@ -1,0 +1,95 @@
+# `make docs` builds the manual into build/site. It fails on a broken link or anchor, and on a page that `nav` lacks.
+site_name: Holdfast
+site_description: Durable execution for ordinary Python functions
+site_dir: build/site
+strict: true
+use_directory_urls: false
+hooks: [docs/site/hooks.py]
+exclude_docs: |
+  /site/*.py
+  __pycache__/
+not_in_nav: /source/
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+
+theme:
+  name: material
+  font: false  # the theme's fonts would be loaded from Google
+  logo: site/logo.svg
+  favicon: site/logo.svg
+  features: [content.code.copy, navigation.footer, navigation.sections, search.highlight, toc.follow]
+  palette:
+    - media: "(prefers-color-scheme: light)"
+      scheme: default
+      primary: white
+      toggle: {icon: material/weather-night, name: Switch to dark mode}
+    - media: "(prefers-color-scheme: dark)"
+      scheme: slate
+      primary: black
+      toggle: {icon: material/weather-sunny, name: Switch to light mode}
+extra_css: [site/style.css]
+
+markdown_extensions:
+  - tables
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - toc:
+      permalink: true
+      toc_depth: 3
+
+nav:
+  - Overview: index.md
+  - Tutorials:
+      - Quickstart: quickstart.md
+      - Node.js: nodejs.md
+      - Coming from other systems: coming-from.md
+  - Guides:
+      - Writing handlers:
+          - programming-model.md
+          - steps.md
+          - errors.md
+          - objects.md
+          - workflows.md
+          - calls.md
+          - time.md
+          - Awakeables and signals: awakeables.md
+          - streams.md
+          - schedules.md
+          - limits.md
+          - long-lives.md
+          - types.md
+          - interceptors.md
+          - versions.md
+          - testing.md
+      - Connecting:
+          - clients.md
+          - fastapi.md
+          - webhooks.md
+          - kafka.md
+          - databases.md
+          - log.md
+      - Operating:
+          - operations.md
+          - web-ui.md
+          - security.md
+          - platforms.md
+          - tracing.md
+          - runbook.md
+          - upgrading.md
+  - Reference:
+      - api.md
+      - commands.md
+      - settings.md
+      - http-api.md
+      - admin-api.md
+      - sql.md
+      - metrics.md
+      - performance.md
+  - Internals:
+      - Architecture: ARCHITECTURE.md
+      - endpoint-protocol.md
+      - simulation.md
+      - source/CONTRIBUTING.md.md

@@ -174,7 +174,7 @@ PROCESSOR_MUTANTS = (
     mutant(
         "missed-for-good",
         "a new leader begins with the due times that are still to come",
-        f"{PROCESSOR}.leader.calendar",
+        f"{PROCESSOR}.leader.schedule_planner",
         "recurrence.between(oldest_ms, now_ms)",
         "recurrence.between(max(oldest_ms, now_ms - 100), now_ms)",
         World(nodes=(1,)),

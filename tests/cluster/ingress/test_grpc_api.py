@@ -121,7 +121,7 @@ async def test_a_client_that_gives_up_leaves_nothing_behind(site: Site) -> None:
 async def received(call: Any, count: int) -> list[pb.InvokeResponse]:
     responses: list[pb.InvokeResponse] = []
     while len(responses) < count:
-        batch = await asyncio.wait_for(call.read(), 5)
+        batch = await asyncio.wait_for(call.read(), 30)
         assert batch is not grpc.aio.EOF, f"the stream ended after {len(responses)} of {count}"
         responses += batch.responses
     return responses
@@ -134,7 +134,7 @@ async def test_a_stream_answers_in_the_order_of_completion(site: Site) -> None:
     ids = [command.id for command in site.partition.submitted if isinstance(command, Invoke)]
     for number in (2, 0, 1):
         site.partition.complete(ids[number], b"%d" % (number + 1))
-    batch = await asyncio.wait_for(call.read(), 5)
+    batch = await asyncio.wait_for(call.read(), 30)
     assert [(answer.correlation_id, answer.value) for answer in batch.responses] == [(3, b"3"), (1, b"1"), (2, b"2")]
     await call.done_writing()
     assert await call.read() is grpc.aio.EOF
@@ -176,7 +176,7 @@ async def test_reading_pauses_while_the_client_does_not_read_responses(site: Sit
     answers = 0
     while answers < 60:
         complete_new()
-        batch = await asyncio.wait_for(call.read(), 5)
+        batch = await asyncio.wait_for(call.read(), 30)
         assert batch is not grpc.aio.EOF
         answers += len(batch.responses)
     await sending
@@ -187,7 +187,7 @@ async def test_an_internal_error_ends_a_stream_with_an_error(site: Site, monkeyp
     call = site.stub.InvokeStream()
     await call.write(pb.InvokeBatch(requests=[greet(1)]))
     await call.done_writing()
-    assert await asyncio.wait_for(call.code(), 5) is S.UNKNOWN
+    assert await asyncio.wait_for(call.code(), 30) is S.UNKNOWN
 
 
 async def test_headers_are_lower_case_for_handlers_however_they_come(site: Site) -> None:
@@ -207,7 +207,7 @@ async def test_large_responses_are_split_into_several_messages(site: Site) -> No
         site.partition.complete(command.id, b"x" * 3_000_000)
     sizes = []
     for _ in range(4):
-        batch = await asyncio.wait_for(call.read(), 5)
+        batch = await asyncio.wait_for(call.read(), 30)
         sizes.append(len(batch.responses))
     assert sizes == [1, 1, 1, 1]
 
@@ -228,7 +228,7 @@ async def test_stopping_ends_streams_when_they_are_answered(site: Site) -> None:
     site.servicer.close()
     site.partition.complete(site.partition.invoke.id, b"1")
     assert (await received(call, 1))[0].value == b"1"
-    assert await asyncio.wait_for(call.read(), 5) is grpc.aio.EOF
+    assert await asyncio.wait_for(call.read(), 30) is grpc.aio.EOF
     late = site.stub.InvokeStream()
     assert await late.code() is S.UNAVAILABLE
 

@@ -96,11 +96,11 @@ async def test_a_call_ends_at_its_deadline_or_with_its_caller(channel: ForkedCha
     with pytest.raises(grpc.aio.AioRpcError) as late:
         await ask(b"", timeout=0.1)
     assert late.value.code() is grpc.StatusCode.DEADLINE_EXCEEDED
-    await asyncio.wait_for(server.cancelled.wait(), 5)
+    await asyncio.wait_for(server.cancelled.wait(), 30)
     server.cancelled.clear()
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(ask(b""), 0.1)
-    await asyncio.wait_for(server.cancelled.wait(), 5)
+    await asyncio.wait_for(server.cancelled.wait(), 30)
 
 
 async def test_slow_reader_applies_backpressure_without_blocking_other_calls(

@@ -55,3 +55,9 @@ def test_a_stalled_join_and_missing_replicas_are_warnings() -> None:
         (pb.Finding.WARNING, "node-4 is connected but has not joined yet"),
         (pb.Finding.WARNING, "partition 0 has fewer than 3 replicas, and none is being added yet"),
     ]
+
+
+def test_a_silent_nodes_own_replica_is_not_counted_while_a_leader_still_reports_it_alive() -> None:
+    lost = pb.ClusterNode(name="node-3", since_ms=NOW_MS - 2_000, admin_address="127.0.0.1:9090")
+    [(_, message)] = reported(alive=True, node_3=lost)
+    assert "2 of 3 replicas" in message

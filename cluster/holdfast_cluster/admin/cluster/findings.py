@@ -91,7 +91,10 @@ def _silent_node(
     message = f"{node.name} has been silent for {_seconds(silent_ms)}"
     if not hosted:
         return pb.Finding(severity=WARNING, message=message)
-    alive = min(sum(each.voter and each.alive for each in partition.replicas) for partition in hosted)
+    # The controller and the leaders notice a node's loss or return at different times, so its own replica never counts.
+    alive = min(
+        sum(each.voter and each.alive and each.node != node.name for each in partition.replicas) for partition in hosted
+    )
     voters = min(sum(each.voter for each in partition.replicas) for partition in hosted)
     verb = "continues" if len(hosted) == 1 else "continue"
     message += f"; its {_count(len(hosted), 'partition')} {verb} with {alive} of {voters} replicas"

@@ -1,0 +1,28 @@
+"""The rows that tie a partition's tables to one history of its cluster, which a backup relies on.
+
+A restore or a recovery starts a new history: the same log indexes then hold other entries.
+"""
+
+from __future__ import annotations
+
+from holdfast_partition_processor.model import tables as t
+
+ARCHIVE_DOCUMENT = "backup/archive"
+"""The document of partition 0 that holds the name of this history's backup archive."""
+
+
+def shipped_key(target: int) -> bytes:
+    """Return the key in META of the highest sequence number that was deleted from the outbox for ``target``."""
+    return b"shipped" + target.to_bytes(2, "big")
+
+
+def removed_key(deployment: str) -> bytes:
+    """Return the key in partition 0's META which records that a deployment existed and was removed."""
+    return b"removed " + deployment.encode()
+
+
+def start_new_history(storage: t.Storage, partitions: int) -> None:
+    """Prepare one partition's tables for a new cluster, which must not continue the old cluster's archive."""
+    storage.delete(t.DOCUMENTS, b"", ARCHIVE_DOCUMENT.encode())
+    for target in range(partitions):
+        storage.delete(t.META, b"", shipped_key(target))

@@ -19,7 +19,7 @@ SEARCH_AFTER_MS = 1_000
 class InactivityMonitor:
     """Checks ``attempts`` at each tick, and then calls ``on_tick``.
 
-    ``find_queued_call`` is for a permit holder that may be waiting for a queued call; see `machine.queued_calls`."""
+    ``find_queued_call`` is for a permit holder that may be waiting for a queued call; see `limits.queued_calls`."""
 
     def __init__(
         self,

@@ -10,7 +10,7 @@ Nothing is proposed for a waiting attempt, so it can be dropped at any time. A s
 predecessor's slot, and its commands are proposed behind the predecessor's. The app starts its steps only after the
 confirmation; all its other effects happen in `apply`.
 
-The commands of a speculative attempt carry the object's count of interruptions, see `machine.virtual_object`. `apply`
+The commands of a speculative attempt carry the object's count of interruptions, see `objects.locks`. `apply`
 accepts all of them if no InboxInterrupted precedes the call's StartAttempt, and none of them otherwise. A call whose
 attempt was dropped or discarded is started in the ordinary way when it gets the object.
 """
@@ -43,7 +43,7 @@ class PipelineHost(Protocol):
     """The operations of the partition that pipelines need."""
 
     def read_inbox(self, holder: Invocation, count: int) -> tuple[int, Iterable[Invocation]] | None:
-        """See `machine.virtual_object.read_inbox`."""
+        """See `objects.locks.read_inbox`."""
 
     def is_proposing(self, invocation_id: bytes) -> bool:
         """Return whether parts of a submitted command are still held back, so that a later command would overtake."""

@@ -1,4 +1,4 @@
-"""Waits for the end of step threads for which permits were retained; see `machine.retained_permits`."""
+"""Waits for the end of step threads for which permits were retained; see `limits.retained_permits`."""
 
 from __future__ import annotations
 

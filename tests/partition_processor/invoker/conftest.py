@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import AsyncIterator, Callable, Sequence
+import socket
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 
 import pytest
@@ -43,7 +44,7 @@ INPUT = encode_frame(MessageType.INPUT, b"")
 
 @dataclass
 class RecordingHost:
-    """Keeps what was submitted; `refuse` is raised instead while it is set."""
+    """Records submitted commands. While `refuse` is set, `submit` raises it instead."""
 
     submitted: list[Effects | AttemptFailed] = field(default_factory=list)
     journals: dict[bytes, bytes] = field(default_factory=dict)
@@ -105,7 +106,7 @@ def deployment(address: str, options: HandlerOptions = SETTINGS, deployment_id: 
 
 
 class Bench:
-    """What a test works with."""
+    """An invoker with its host, catalog and endpoint."""
 
     def __init__(self, endpoint: FakeEndpoint, sessions: EndpointSessions) -> None:
         self.endpoint = endpoint
@@ -177,19 +178,27 @@ class Bench:
                     continue
 
     async def commands(self, invocation_id: bytes, count: int = 1) -> list[Effects | AttemptFailed]:
-        """The first ``count`` commands about this invocation."""
+        """Wait for the invocation's first ``count`` commands, and return them."""
         await self.until(lambda: len(self.host.of(invocation_id)) >= count)
         return self.host.of(invocation_id)[:count]
 
     async def failure(self, invocation_id: bytes) -> AttemptFailed:
-        """What the attempt failed with."""
+        """Wait for the invocation's first AttemptFailed, and return it."""
         await self.until(lambda: any(isinstance(c, AttemptFailed) for c in self.host.of(invocation_id)))
         return next(c for c in self.host.of(invocation_id) if isinstance(c, AttemptFailed))
 
     def stored(self, command: Effects) -> None:
-        """Tell the invoker that the log has it."""
+        """Notify the invoker that the log has stored the command."""
         size = sum(HEADER_BYTES + len(frame.body) for frame in command.frames)
         self.invoker.stored(EffectsStored(command.id, command.attempt, size))
+
+
+@pytest.fixture
+def closed_port() -> Iterator[int]:
+    """A loopback port that refuses connections, and that no other process can take during the test."""
+    with socket.socket() as unused:
+        unused.bind(("127.0.0.1", 0))
+        yield unused.getsockname()[1]
 
 
 @pytest.fixture

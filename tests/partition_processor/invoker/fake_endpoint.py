@@ -1,4 +1,4 @@
-"""An endpoint made of raw bytes: a test says what it answers, well-formed or not."""
+"""A gRPC endpoint that sends whatever bytes a test's script chooses, well-formed or not."""
 
 from __future__ import annotations
 
@@ -54,12 +54,12 @@ def error(message: str, **fields: Any) -> bytes:
 
 @dataclass
 class Seen:
-    """One stream as the endpoint saw it."""
+    """The frames that the endpoint has received on one stream."""
 
     id: int
     opening: ep.Open
     start: pb.StartMessage = field(default_factory=pb.StartMessage)
-    frames: list[tuple[int, bytes]] = field(default_factory=list)  # after Start
+    frames: list[tuple[int, bytes]] = field(default_factory=list)  # The frames after Start.
 
     def codes(self) -> list[int]:
         return [code for code, _ in self.frames]
@@ -71,7 +71,8 @@ class Connection:
     def __init__(self, endpoint: FakeEndpoint, write: Callable[[bytes], Awaitable[None]]) -> None:
         self.endpoint = endpoint
         self.streams: dict[int, Seen] = {}
-        self.session_credit = 0  # granted to us on stream 0 since the hello
+        self.session_credit = 0  # Granted to the endpoint on stream 0 since the Hello.
+        self.unknown_streams_reset: list[int] = []
         self._write = write
         self._writing = asyncio.Lock()
 
@@ -80,13 +81,13 @@ class Connection:
             await self._write(data)
 
     async def send(self, *pairs: tuple[int, bytes]) -> None:
-        """One flush."""
+        """Send pairs of stream id and frames as one flush."""
         await self.write_raw(
             ep.SessionFlush(stream_ids=[p[0] for p in pairs], frames=[p[1] for p in pairs]).SerializeToString()
         )
 
     def take(self, stream_id: int, data: bytes) -> Seen | None:
-        """Note what came; the stream when it is a new one."""
+        """Record received frames. Return the stream if they open it."""
         opened = None
         for code, _, start, stop in decode_frames(data):
             body = data[start:stop]
@@ -96,6 +97,8 @@ class Connection:
             elif code == M.OPEN:
                 opened = self.streams[stream_id] = Seen(stream_id, ep.Open.FromString(body))
                 self.endpoint.opened.append(opened)
+            elif code == M.RESET and stream_id not in self.streams:
+                self.unknown_streams_reset.append(stream_id)
             elif code == M.START:
                 self.streams[stream_id].start = pb.StartMessage.FromString(body)
             else:
@@ -111,8 +114,9 @@ async def greet(connection: Connection, seen: Seen) -> None:
 
 
 class FakeEndpoint:
-    """``scripts`` by handler name; a handler without one greets. ``hello`` may be bytes that are no hello at all, and
-    ``manifest``, what it answers when it is discovered, anything."""
+    """Runs the entry of ``scripts`` for each attempt's handler, or `greet`. ``hello`` and ``manifest`` may be
+    malformed.
+    """
 
     def __init__(self, hello: ep.Hello | bytes | None = HELLO, manifest: bytes = b"") -> None:
         self.hello = hello
@@ -127,7 +131,7 @@ class FakeEndpoint:
         self._stopping: asyncio.Future[None] | None = None
 
     async def start(self, port: int = 0, host: str = "127.0.0.1") -> None:
-        """On a port that stays free for it while it is stopped."""
+        """Listen on a port that stays reserved for this endpoint while it is stopped."""
         self._server = grpc.aio.server(
             options=(
                 ("grpc.max_receive_message_length", -1),
@@ -190,4 +194,4 @@ class FakeEndpoint:
         except ConnectionAbortedError as error:
             crash.set_result(
                 str(error) or "the process died"
-            )  # the script asks for a crash: the session is cut in the middle
+            )  # A script simulates a crash with this error, which cuts the session.

@@ -1,8 +1,6 @@
-"""Attempts that go well: what is sent to an endpoint, and which command its answer becomes."""
+"""The frames that an attempt sends to a well-behaved endpoint, and the commands that the responses become."""
 
 from __future__ import annotations
-
-import socket
 
 from msgspec.structs import replace
 
@@ -28,7 +26,7 @@ async def test_output_and_end_of_one_flush_are_one_command_that_pins_the_deploym
     assert bench.invoker.in_flight == 0
 
 
-async def test_opening_says_everything_about_the_attempt(bench: Bench) -> None:
+async def test_open_and_start_describe_the_attempt(bench: Bench) -> None:
     bench.host.state["counter", "k"] = [(b"a", b"1"), (b"b", b"2")]
     journal = INPUT + run(1) + encode_frame(M.RUN_COMPLETION, pb.Notification(completion_id=1).SerializeToString())
     row = bench.row(
@@ -68,35 +66,33 @@ async def test_opening_says_everything_about_the_attempt(bench: Bench) -> None:
     assert seen.codes() == [M.INPUT, M.RUN, M.RUN_COMPLETION]
 
 
-async def test_what_did_nothing_at_a_removed_deployment_begins_at_the_latest(bench: Bench) -> None:
+async def test_only_an_invocation_without_commands_moves_on_from_a_removed_deployment(bench: Bench) -> None:
     row = bench.row(pinned="dp_removed")
     bench.start(row, INPUT)
     (command,) = await bench.commands(row.id)
     assert command.deployment == "dp_1"
     journal = INPUT + run(1) + encode_frame(M.RUN_COMPLETION, pb.Notification(completion_id=1).SerializeToString())
-    under_way = bench.row(journal=journal, length=3, commands=2, pinned="dp_removed")
-    bench.start(under_way)
-    failed = await bench.failure(under_way.id)
+    in_progress = bench.row(journal=journal, length=3, commands=2, pinned="dp_removed")
+    bench.start(in_progress)
+    failed = await bench.failure(in_progress.id)
     assert "dp_removed" in failed.failure.message
 
 
-async def test_an_attempt_that_reaches_no_app_does_not_pin_the_deployment(bench: Bench) -> None:
+async def test_an_attempt_that_reaches_no_app_does_not_pin_the_deployment(bench: Bench, closed_port: int) -> None:
     """Otherwise calls that arrive while an app is down would wait for it even after its successor is registered."""
-    with socket.socket() as unused:
-        unused.bind(("127.0.0.1", 0))
-        bench.catalog = Catalog.of([deployment(f"127.0.0.1:{unused.getsockname()[1]}")])
-        failed = await bench.failure(bench.start(bench.row(), INPUT))
+    bench.catalog = Catalog.of([deployment(f"127.0.0.1:{closed_port}")])
+    failed = await bench.failure(bench.start(bench.row(), INPUT))
     assert (failed.reached, failed.deployment) == (False, "")
 
 
-async def test_steps_that_do_not_say_where_they_ran_are_replayed_to_the_code_of_their_time(bench: Bench) -> None:
-    """Format 2 stored such steps for HTTP endpoints. Then another node leads, and there is a newer deployment."""
+async def test_steps_without_a_recorded_deployment_replay_on_the_deployment_of_their_time(bench: Bench) -> None:
+    """Format 2 stored such steps for HTTP endpoints. Here another node leads, and there is a newer deployment."""
     old = deployment(bench.endpoint.address)
     new = replace(old, id="dp_2", created_at_ms=NOW_MS - SPREAD_MS + 1, revisions=(2, 2, 2))
     bench.catalog = Catalog.of([old, new])
     journal = INPUT + run(1) + encode_frame(M.RUN_COMPLETION, pb.Notification(completion_id=1).SerializeToString())
-    under_way, fresh = bench.row(journal=journal, length=3, commands=2), bench.row()
-    for row, expected in ((under_way, "dp_1"), (fresh, "dp_2")):
+    in_progress, fresh = bench.row(journal=journal, length=3, commands=2), bench.row()
+    for row, expected in ((in_progress, "dp_1"), (fresh, "dp_2")):
         bench.start(row)
         (command,) = await bench.commands(row.id)
         assert command.deployment == expected
@@ -114,7 +110,7 @@ async def test_random_seed_is_the_same_for_every_attempt_and_differs_between_inv
     assert seeds[0] == seeds[1] != seeds[2]
 
 
-async def test_state_beyond_the_limit_is_left_out_and_said_to_be_partial(bench: Bench) -> None:
+async def test_state_beyond_the_limit_is_omitted_and_marked_as_partial(bench: Bench) -> None:
     half = b"x" * 600 * 1024
     bench.host.state["counter", "k"] = [(b"a", half), (b"b", half), (b"small", b"1")]
     bench.start(bench.row("add", "counter", "k", HandlerType.EXCLUSIVE), INPUT)
@@ -133,7 +129,7 @@ async def test_lazy_state_is_not_sent(bench: Bench) -> None:
     assert bench.endpoint.opened[0].start.partial_state
 
 
-async def test_only_the_state_that_was_chosen_is_sent_and_what_of_it_is_absent_is_said(bench: Bench) -> None:
+async def test_only_the_selected_state_is_sent_and_absent_names_are_listed(bench: Bench) -> None:
     bench.set_options(HandlerOptions(eager_state=("b", "new")))
     bench.host.state["counter", "k"] = [(b"a", b"1"), (b"b", b"2")]
     bench.start(bench.row("value", "counter", "k", HandlerType.SHARED), INPUT)
@@ -155,7 +151,7 @@ async def test_notifications_reach_the_attempt_they_are_for_in_order(bench: Benc
     bench.start(row, INPUT)
     await bench.commands(row.id)
     notes = [encode_frame(M.SIGNAL, pb.Notification(signal_id=17 + i).SerializeToString()) for i in range(3)]
-    bench.invoker.forward(ForwardNotifications(row.id, 1, notes[0], 1))  # an earlier attempt's
+    bench.invoker.forward(ForwardNotifications(row.id, 1, notes[0], 1))  # This one names an earlier attempt.
     bench.invoker.forward(ForwardNotifications(row.id, 2, notes[1], 2))
     bench.invoker.forward(ForwardNotifications(row.id, 2, notes[2], 3))
     seen = bench.endpoint.opened[0]
@@ -215,7 +211,7 @@ async def test_suspension_ends_the_attempt(bench: Bench) -> None:
     assert bench.invoker.in_flight == 0
 
 
-async def test_error_after_commands_stores_them_and_counts_retries_anew(bench: Bench) -> None:
+async def test_an_error_after_commands_stores_them_and_restarts_the_retry_count(bench: Bench) -> None:
     async def fails(connection: Connection, seen: Seen) -> None:
         await connection.send(
             (seen.id, run(1) + error("boom", related_command_index=1, related_command_name="step", stacktrace="at x"))
@@ -235,7 +231,7 @@ async def test_error_after_commands_stores_them_and_counts_retries_anew(bench: B
     assert NOW_MS + 100 <= failure.then.at_ms <= NOW_MS + 130
 
 
-async def test_an_asked_for_acknowledgement_is_sent_once_the_command_is_stored(bench: Bench) -> None:
+async def test_a_requested_acknowledgement_is_sent_once_the_command_is_stored(bench: Bench) -> None:
     async def asks(connection: Connection, seen: Seen) -> None:
         body = pb.RunCommandMessage(result_completion_id=1)
         await connection.send((seen.id, frame(M.RUN, body, flags=0x8000)))

@@ -1,4 +1,4 @@
-"""Discovery believes nothing: each lie of a manifest is refused by name, value and limit."""
+"""Discovery validates manifests, and names the field, value and limit of each error."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ Change = Callable[[ep.DiscoverResponse], Any]
 
 
 def set_to(path: str, value: Any) -> Change:
-    """services.0.handlers.0.name style."""
+    """Return a change that sets the field at a path such as ``services.0.handlers.0.name``."""
 
     def change(answer: ep.DiscoverResponse) -> None:
         *way, last = path.split(".")
@@ -90,7 +90,7 @@ def handler_twice(answer: ep.DiscoverResponse) -> None:
     answer.services[0].handlers.append(answer.services[0].handlers[0])
 
 
-LIES: list[tuple[str, Change, str]] = [
+INVALID: list[tuple[str, Change, str]] = [
     ("too old", set_to("max_protocol_version", 5), "max_protocol_version 5: this node speaks 6"),
     ("too new", set_to("min_protocol_version", 7), "min_protocol_version 7"),
     ("no services", lambda a: a.ClearField("services"), "services: there are 0, allowed are 1 to 1000"),
@@ -159,21 +159,21 @@ LIES: list[tuple[str, Change, str]] = [
 ]
 
 
-@pytest.mark.parametrize(("change", "words"), [(c, w) for _, c, w in LIES], ids=[name for name, _, _ in LIES])
-def test_lies_are_refused_by_name_value_and_limit(change: Change, words: str) -> None:
+@pytest.mark.parametrize(("change", "expected"), [(c, w) for _, c, w in INVALID], ids=[name for name, _, _ in INVALID])
+def test_an_invalid_manifest_is_refused_with_field_value_and_limit(change: Change, expected: str) -> None:
     answer = manifest()
     change(answer)
     with pytest.raises(DiscoveryError) as refused:
         validate(answer)
-    assert words in str(refused.value)
+    assert expected in str(refused.value)
 
 
-def says(answer: bytes) -> Callable[[], Awaitable[bytes]]:
+def responds(answer: bytes) -> Callable[[], Awaitable[bytes]]:
     return lambda: asyncio.sleep(0, answer)
 
 
 @asynccontextmanager
-async def server_that(answers: Callable[[], Awaitable[Any]] | None) -> AsyncIterator[str]:
+async def grpc_server(answers: Callable[[], Awaitable[Any]] | None) -> AsyncIterator[str]:
     server = grpc.aio.server()
     if answers is not None:
 
@@ -191,43 +191,43 @@ async def server_that(answers: Callable[[], Awaitable[Any]] | None) -> AsyncIter
 
 
 async def test_an_endpoint_is_discovered() -> None:
-    async with server_that(says(manifest().SerializeToString())) as address:
+    async with grpc_server(responds(manifest().SerializeToString())) as address:
         found = await discover(address, timeout_s=5.0)
     assert [service.name for service in found.services] == ["greeter", "counter", "publish"]
 
 
-async def test_something_else_that_speaks_grpc() -> None:
-    async with server_that(None) as address:
+async def test_another_grpc_server_is_refused() -> None:
+    async with grpc_server(None) as address:
         with pytest.raises(DiscoveryError, match="is not a Holdfast endpoint"):
             await discover(address, timeout_s=5.0)
 
 
-async def test_an_answer_that_is_none() -> None:
-    async with server_that(says(b"\xff\xff\xff\xff")) as address:
+async def test_an_undecodable_response_is_refused() -> None:
+    async with grpc_server(responds(b"\xff\xff\xff\xff")) as address:
         with pytest.raises(DiscoveryError, match="4 bytes that are not a DiscoverResponse"):
             await discover(address, timeout_s=5.0)
 
 
-async def test_no_answer_in_time() -> None:
-    async with server_that(lambda: asyncio.sleep(30)) as address:
+async def test_discovery_times_out() -> None:
+    async with grpc_server(lambda: asyncio.sleep(30)) as address:
         with pytest.raises(DiscoveryError, match=r"did not answer within 0\.2 s"):
             await discover(address, timeout_s=0.2)
 
 
-async def test_nobody_there() -> None:
-    async with server_that(None) as address:
+async def test_an_unreachable_address_is_reported() -> None:
+    async with grpc_server(None) as address:
         gone = address
     with pytest.raises(DiscoveryError, match="can't be reached"):
         await discover(gone, timeout_s=5.0)
 
 
-async def test_a_manifest_that_is_too_large(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_oversized_manifest_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(discovery, "MANIFEST_BYTES_MAX", 10)
-    async with server_that(says(manifest().SerializeToString())) as address:
+    async with grpc_server(responds(manifest().SerializeToString())) as address:
         with pytest.raises(DiscoveryError, match="the limit is 10"):
             await discover(address, timeout_s=5.0)
 
 
-async def test_an_address_that_is_none() -> None:
+async def test_a_malformed_address_is_refused() -> None:
     with pytest.raises(DiscoveryError, match="host:port"):
         await discover("http://localhost:9080/x")

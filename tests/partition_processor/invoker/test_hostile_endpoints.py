@@ -1,5 +1,6 @@
-"""Everything an endpoint can do wrong (RELIABILITY.md, row 18): the attempt fails with words that say what happened, is
-tried again by policy, and whatever else runs on the session is not disturbed."""
+"""A misbehaving endpoint fails only the affected attempt, with a message that names the cause. The attempt is retried
+by its policy, and other attempts on the session continue.
+"""
 
 from __future__ import annotations
 
@@ -70,12 +71,12 @@ BAD_FRAMES = {
         "takes no idempotency key",
     ),
 }  # fmt: skip
-"""A few of those that `test_frame_validation` knows, and what takes more than one frame to be wrong."""
+"""A sample of the invalid frames of `test_frame_validation`, and the invalid sequences of valid frames."""
 
 
 @pytest.mark.parametrize("name", BAD_FRAMES)
 async def test_bad_frames_fail_their_attempt_only(bench: Bench, name: str) -> None:
-    data, words = BAD_FRAMES[name]
+    data, expected = BAD_FRAMES[name]
     neighbour_may_answer = asyncio.Event()
 
     async def bad(connection: Connection, seen: Seen) -> None:
@@ -90,7 +91,7 @@ async def test_bad_frames_fail_their_attempt_only(bench: Bench, name: str) -> No
     bench.start(neighbour, INPUT)
     bench.start(victim, INPUT)
     failed = await bench.failure(victim.id)
-    assert words in failed.failure.message
+    assert expected in failed.failure.message
     assert isinstance(failed.then, Retry)
     assert NOW_MS + 100 <= failed.then.at_ms <= NOW_MS + 130
     assert len(bench.host.of(victim.id)) == 1, "one wrong frame, and nothing of the flush is stored"
@@ -118,7 +119,7 @@ async def test_call_of_an_unknown_service_names_the_command(bench: Bench) -> Non
 
 
 @pytest.mark.parametrize(
-    ("flush", "words"),
+    ("flush", "expected"),
     [
         (b"\xff\xff\xff not protobuf", "not a SessionFlush"),
         (ep.SessionFlush(stream_ids=[1, 2], frames=[b""]).SerializeToString(), "2 stream ids for 1 pieces"),
@@ -126,8 +127,8 @@ async def test_call_of_an_unknown_service_names_the_command(bench: Bench) -> Non
         pytest.param(bytes(MESSAGE_BYTES_MAX + 1), f"the limit is {MESSAGE_BYTES_MAX}", id="too large"),
     ],
 )
-async def test_a_flush_that_can_be_blamed_on_no_stream_ends_the_session_and_the_next_one_works(
-    bench: Bench, flush: bytes, words: str
+async def test_a_malformed_flush_ends_the_session_and_the_next_session_works(
+    bench: Bench, flush: bytes, expected: str
 ) -> None:
     async def bad(connection: Connection, seen: Seen) -> None:
         await connection.write_raw(flush)
@@ -136,7 +137,7 @@ async def test_a_flush_that_can_be_blamed_on_no_stream_ends_the_session_and_the_
     row = bench.row("bad")
     bench.start(row, INPUT)
     failed = await bench.failure(row.id)
-    assert words in failed.failure.message
+    assert expected in failed.failure.message
     assert isinstance(failed.then, Retry)
     after = bench.row()
     bench.start(after, INPUT)
@@ -144,8 +145,8 @@ async def test_a_flush_that_can_be_blamed_on_no_stream_ends_the_session_and_the_
     assert isinstance(command, Effects)
 
 
-async def test_replies_for_other_streams_disturb_nobody(bench: Bench) -> None:
-    """A stream that was never opened, and one that is over: both are dropped, the first is told so."""
+async def test_frames_for_unknown_and_finished_streams_are_dropped(bench: Bench) -> None:
+    """The stream that was never opened is also reset."""
 
     async def confused(connection: Connection, seen: Seen) -> None:
         await connection.send((1, output() + end()), (4_000, output() + end()), (0, frame(M.RUN)))
@@ -161,9 +162,10 @@ async def test_replies_for_other_streams_disturb_nobody(bench: Bench) -> None:
     assert isinstance(command, Effects)
     assert len(bench.host.of(first.id)) == 1
     assert len(bench.endpoint.connections) == 1
+    await bench.until(lambda: bench.endpoint.connections[0].unknown_streams_reset == [4_000])
 
 
-async def test_crash_in_the_middle_of_a_handler_keeps_what_was_stored(bench: Bench) -> None:
+async def test_a_crash_during_a_handler_preserves_its_stored_commands(bench: Bench) -> None:
     async def crashes(connection: Connection, seen: Seen) -> None:
         await connection.send((seen.id, run(1)))
         await asyncio.sleep(0.05)
@@ -194,7 +196,7 @@ async def test_output_without_end_does_not_complete_anything(bench: Bench) -> No
 
 
 @pytest.mark.parametrize("at_once", [True, False])
-async def test_the_output_of_an_attempt_without_end_may_be_said_again(bench: Bench, at_once: bool) -> None:
+async def test_an_attempt_may_repeat_the_output_of_one_that_did_not_end(bench: Bench, at_once: bool) -> None:
     async def again(connection: Connection, seen: Seen) -> None:
         for part in [output() + end()] if at_once else [output(), end()]:
             await connection.send((seen.id, part))
@@ -207,10 +209,10 @@ async def test_the_output_of_an_attempt_without_end_may_be_said_again(bench: Ben
     assert [f.type for f in ended.frames] == [M.END], "the journal has the output already"
 
 
-@pytest.mark.parametrize("said", [output(b"2") + end(), output() + output() + end()], ids=["another", "twice"])
-async def test_the_output_of_an_earlier_attempt_stands(bench: Bench, said: bytes) -> None:
+@pytest.mark.parametrize("sent", [output(b"2") + end(), output() + output() + end()], ids=["another", "twice"])
+async def test_the_output_of_an_earlier_attempt_cannot_be_replaced(bench: Bench, sent: bytes) -> None:
     async def bad(connection: Connection, seen: Seen) -> None:
-        await connection.send((seen.id, said))
+        await connection.send((seen.id, sent))
 
     bench.endpoint.scripts["bad"] = bad
     row = bench.row("bad", journal=INPUT + output(), length=2, commands=2, attempt=2)
@@ -220,7 +222,7 @@ async def test_the_output_of_an_earlier_attempt_stands(bench: Bench, said: bytes
     assert "already has one" in failed.failure.message
 
 
-async def test_session_closed_without_end(bench: Bench) -> None:
+async def test_a_session_that_closes_before_end_fails_the_attempt(bench: Bench) -> None:
     async def leaves(connection: Connection, seen: Seen) -> None:
         await bench.endpoint.stop()
 
@@ -231,7 +233,7 @@ async def test_session_closed_without_end(bench: Bench) -> None:
     assert bench.endpoint.address in failed.failure.message
 
 
-async def test_hang_is_asked_to_suspend_then_cut_off(bench: Bench) -> None:
+async def test_a_hanging_attempt_is_asked_to_suspend_and_then_aborted(bench: Bench) -> None:
     async def hangs(connection: Connection, seen: Seen) -> None:
         await asyncio.sleep(3600)
 
@@ -259,12 +261,12 @@ async def test_waiting_for_the_log_is_not_inactivity_of_the_endpoint(bench: Benc
     await asyncio.sleep(0.3)
     assert len(bench.host.of(row.id)) == 1
     assert M.HALF_CLOSE not in bench.endpoint.opened[0].codes()
-    bench.stored(command)  # now it is the endpoint's turn
+    bench.stored(command)  # From here on, the node waits for the endpoint.
     assert (await bench.failure(row.id)).failure.code == 504
 
 
 async def test_a_pause_of_the_node_is_not_inactivity_of_the_endpoint(bench: Bench) -> None:
-    """When it goes on, a tick is due, and what the endpoint said is not read yet."""
+    """When the node continues, a tick is due, and the endpoint's frames are not read yet."""
 
     async def suspends(connection: Connection, seen: Seen) -> None:
         await bench.until(lambda: M.HALF_CLOSE in seen.codes())
@@ -304,15 +306,15 @@ async def test_an_invocation_that_is_to_be_paused_is_asked_to_suspend(bench: Ben
     bench.start(row, INPUT)
     if is_open:
         await bench.until(lambda: bool(bench.endpoint.opened))
-    bench.invoker.suspend(SuspendAttempt(row.id, row.attempt + 1))  # another attempt's
+    bench.invoker.suspend(SuspendAttempt(row.id, row.attempt + 1))  # This one names another attempt.
     bench.invoker.suspend(SuspendAttempt(row.id, row.attempt))
     (command,) = await bench.commands(row.id)
     assert isinstance(command, Effects)
     assert bench.endpoint.opened[0].codes().count(M.HALF_CLOSE) == 1
 
 
-async def test_notifications_still_come_after_the_half_close_and_are_no_sign_of_life(bench: Bench) -> None:
-    """A step that runs for long keeps its attempt, and a cancellation must reach it; but that is no sign of life."""
+async def test_notifications_are_sent_after_the_half_close_but_do_not_postpone_the_abort(bench: Bench) -> None:
+    """A long step keeps its attempt open, and a cancellation must still reach it."""
 
     async def hangs(connection: Connection, seen: Seen) -> None:
         await asyncio.sleep(3600)
@@ -331,7 +333,7 @@ async def test_notifications_still_come_after_the_half_close_and_are_no_sign_of_
     assert (await bench.failure(row.id)).failure.code == 504
 
 
-async def test_huge_reply_is_passed_on_and_an_oversize_one_refused(bench: Bench) -> None:
+async def test_a_large_output_is_accepted_and_an_oversized_one_is_refused(bench: Bench) -> None:
     async def huge(connection: Connection, seen: Seen) -> None:
         await connection.send((seen.id, output(b"x" * (20 * 1024 * 1024)) + end()))
 
@@ -353,7 +355,7 @@ async def test_huge_reply_is_passed_on_and_an_oversize_one_refused(bench: Bench)
     assert len(bench.endpoint.connections) == 1
 
 
-async def test_ignoring_flow_control_costs_the_stream_that_did(bench: Bench) -> None:
+async def test_ignoring_flow_control_fails_only_that_stream(bench: Bench) -> None:
     async def floods(connection: Connection, seen: Seen) -> None:
         for number in range(1, 10):
             await connection.send((seen.id, run(number) + propose(number, b"x" * 16 * 1024 * 1024)))
@@ -370,7 +372,7 @@ async def test_ignoring_flow_control_costs_the_stream_that_did(bench: Bench) -> 
 
 
 @pytest.mark.parametrize(
-    ("hello", "words"),
+    ("hello", "expected"),
     [
         (ep.Hello(session_version=2, stream_credit_bytes=1, session_credit_bytes=1), "speaks session version 2"),
         (ep.Hello(session_version=1), "gives no credit"),
@@ -378,23 +380,25 @@ async def test_ignoring_flow_control_costs_the_stream_that_did(bench: Bench) -> 
         (ep.SessionFlush(stream_ids=[1], frames=[b""]).SerializeToString(), "no hello"),
     ],
 )
-async def test_a_wrong_hello_is_explained(bench: Bench, hello: ep.Hello | bytes, words: str) -> None:
+async def test_an_invalid_hello_fails_the_attempt_with_its_cause(
+    bench: Bench, hello: ep.Hello | bytes, expected: str
+) -> None:
     bench.endpoint.hello = hello
     row = bench.row()
     bench.start(row, INPUT)
     failed = await bench.failure(row.id)
-    assert words in failed.failure.message
+    assert expected in failed.failure.message
     assert isinstance(failed.then, Retry)
 
 
-async def test_an_endpoint_that_says_nothing_is_given_up(bench: Bench) -> None:
+async def test_an_endpoint_that_sends_no_hello_times_out(bench: Bench) -> None:
     bench.endpoint.hello = None
     row = bench.row()
     bench.start(row, INPUT)
     assert "did not say hello within 2 s" in (await bench.failure(row.id)).failure.message
 
 
-async def test_refused_connection_then_an_endpoint_that_is_back(bench: Bench) -> None:
+async def test_attempts_succeed_again_after_a_refused_connection(bench: Bench) -> None:
     port = bench.endpoint.port
     await bench.endpoint.stop()
     row = bench.row()
@@ -447,8 +451,8 @@ async def test_a_poison_invocation_is_paused_when_its_attempts_are_used_up(bench
     assert (await bench.failure(row.id)).then == Pause()
 
 
-async def test_a_journal_that_grows_without_end_pauses_its_invocation(bench: Bench) -> None:
-    """It is read into memory for each attempt, beside those of others."""
+async def test_an_oversized_journal_pauses_its_invocation(bench: Bench) -> None:
+    """Each attempt reads the journal into memory."""
 
     async def loops(connection: Connection, seen: Seen) -> None:
         for number in range(1, 100):
@@ -462,11 +466,11 @@ async def test_a_journal_that_grows_without_end_pauses_its_invocation(bench: Ben
     assert "the limit is 500 (invoker.journal_max)" in failed.failure.message
     assert failed.then == Pause()
     bench.invoker.start(StartAttempt(replace(row, attempt=2, journal_bytes=501)))
-    assert bench.host.submitted[-1].attempt == 2, "it is not even read"
+    assert bench.host.submitted[-1].attempt == 2, "the attempt fails without reading the journal"
 
 
-async def test_an_endpoint_that_can_not_be_reached_uses_no_attempts_up(bench: Bench) -> None:
-    bench.catalog = Catalog.of([deployment("127.0.0.1:1", replace(SETTINGS, retry_max_attempts=1))])
+async def test_an_unreachable_endpoint_uses_up_no_attempts(bench: Bench, closed_port: int) -> None:
+    bench.catalog = Catalog.of([deployment(f"127.0.0.1:{closed_port}", replace(SETTINGS, retry_max_attempts=1))])
     row = bench.row()
     bench.start(row, INPUT)
     failed = await bench.failure(row.id)
@@ -474,7 +478,7 @@ async def test_an_endpoint_that_can_not_be_reached_uses_no_attempts_up(bench: Be
     assert not failed.reached
 
 
-async def test_a_handler_that_is_not_there_any_more(bench: Bench) -> None:
+async def test_an_unknown_handler_or_deployment_fails_the_attempt(bench: Bench) -> None:
     unknown, removed = bench.row("nowhere"), bench.row(pinned="dp_removed", commands=2)
     bench.start(unknown, INPUT)
     bench.start(removed, INPUT)
@@ -483,7 +487,7 @@ async def test_a_handler_that_is_not_there_any_more(bench: Bench) -> None:
     assert not bench.endpoint.opened
 
 
-async def test_a_journal_frame_that_the_endpoint_can_not_take(bench: Bench) -> None:
+async def test_a_journal_frame_above_the_endpoints_limit_fails_the_attempt(bench: Bench) -> None:
     bench.endpoint.hello = ep.Hello(
         session_version=1, stream_credit_bytes=10**6, session_credit_bytes=10**6, frame_bytes_max=1_000
     )
@@ -493,8 +497,8 @@ async def test_a_journal_frame_that_the_endpoint_can_not_take(bench: Bench) -> N
     assert "the peer accepts 1000 (frame_bytes_max)" in failed.failure.message
 
 
-async def test_a_notification_that_no_endpoint_can_take(bench: Bench) -> None:
-    """As the names of an object's state, when they are very many: it must cost this attempt only, and say why."""
+async def test_an_oversized_notification_fails_only_its_attempt(bench: Bench) -> None:
+    """The list of state names of a very large object is such a notification."""
 
     async def waits(connection: Connection, seen: Seen) -> None:
         await connection.send((seen.id, frame(M.CLEAR_ALL_STATE)))
@@ -512,7 +516,7 @@ async def test_a_notification_that_no_endpoint_can_take(bench: Bench) -> None:
     assert f"the peer accepts {FRAME_BYTES_MAX}" in (await bench.failure(replayed.id)).failure.message
 
 
-async def test_shared_handler_that_writes_state(bench: Bench) -> None:
+async def test_a_shared_handler_cannot_write_state(bench: Bench) -> None:
     async def writes(connection: Connection, seen: Seen) -> None:
         await connection.send((seen.id, frame(M.CLEAR_ALL_STATE)))
 

@@ -39,7 +39,7 @@ class Transport(asyncio.Transport):
 
 
 class Recorder(Receiver):
-    """Consumes nothing, and records whether the link had room when the response ended."""
+    """Consumes nothing, and records whether the connection was available when the response ended."""
 
     def __init__(self, link):
         self.link = link

@@ -1,4 +1,4 @@
-"""What an endpoint over HTTP may answer when it is registered, and what is said about everything else."""
+"""Discovery of endpoints over HTTP: accepted manifests, and the errors for all other responses."""
 
 from __future__ import annotations
 
@@ -33,8 +33,8 @@ def manifest(*services: object, **more: Any) -> dict[str, Any]:
     }  # fmt: skip
 
 
-class Answering:
-    """A server that answers each request with the same."""
+class ManifestServer:
+    """A server that sends the same response to each request."""
 
     def __init__(self) -> None:
         self.status, self.kind, self.body = 200, KIND, b""
@@ -75,15 +75,15 @@ class Endless(Receiver):
 
 
 @pytest.fixture
-async def server() -> AsyncIterator[Answering]:
-    made = Answering()
+async def server() -> AsyncIterator[ManifestServer]:
+    made = ManifestServer()
     await made.start()
     yield made
     await made.http.close()
     made.server.close()
 
 
-async def test_all_that_a_manifest_may_say_is_understood(server: Answering) -> None:
+async def test_every_field_of_a_manifest_is_read(server: ManifestServer) -> None:
     schema = {"type": "string"}
     found = await server.ask(manifest(
         service(documentation="says hello", metadata={"team": "a"}, inactivityTimeout=1000, enableLazyState=None),
@@ -159,7 +159,7 @@ WRONG: dict[str, tuple[object, str, str]] = {
 }  # fmt: skip
 
 
-async def test_what_is_beyond_our_limits_is_taken_as_far_as_they_go(server: Answering) -> None:
+async def test_options_beyond_the_limits_are_clamped(server: ManifestServer) -> None:
     wide = {"abortTimeout": 2**62, "retryPolicyMaxAttempts": 0, "retryPolicyExponentiationFactor": 0.5}
     found = await server.ask(manifest(service(**wide, handlers=[{"name": "greet", "ty": "SHARED"}])))
     (greeter,) = found.services
@@ -169,15 +169,15 @@ async def test_what_is_beyond_our_limits_is_taken_as_far_as_they_go(server: Answ
 
 
 @pytest.mark.parametrize("name", WRONG)
-async def test_what_is_wrong_with_a_manifest_is_named(server: Answering, name: str) -> None:
-    body, words, code = WRONG[name]
+async def test_an_invalid_manifest_is_refused_with_its_cause(server: ManifestServer, name: str) -> None:
+    body, expected, code = WRONG[name]
     with pytest.raises(DiscoveryError) as refused:
         await server.ask(body)
-    assert words in str(refused.value)
+    assert expected in str(refused.value)
     assert refused.value.code == code
 
 
-async def test_who_answers_something_else_is_no_endpoint(server: Answering) -> None:
+async def test_a_response_that_is_no_manifest_is_refused(server: ManifestServer) -> None:
     server.status, server.kind = 404, "text/plain"
     with pytest.raises(DiscoveryError, match="status 404") as refused:
         await server.ask(b"nope")
@@ -193,7 +193,7 @@ async def test_who_answers_something_else_is_no_endpoint(server: Answering) -> N
         await server.ask(b"<html>")
 
 
-async def test_registering_has_a_deadline_and_a_limit(server: Answering) -> None:
+async def test_registering_has_a_deadline_and_a_limit(server: ManifestServer) -> None:
     server.silent = True
     with pytest.raises(DiscoveryError, match=r"did not answer within 0\.2 s"):
         await server.ask(manifest(), timeout_s=0.2)
@@ -202,7 +202,7 @@ async def test_registering_has_a_deadline_and_a_limit(server: Answering) -> None
         await server.ask(b"[")
 
 
-async def test_a_server_of_http_1_is_told_from_one_that_is_away() -> None:
+async def test_an_http_1_server_is_distinguished_from_an_unreachable_one(closed_port: int) -> None:
     async def old(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         head = await reader.readuntil(b"\r\n\r\n")
         if b"HTTP/2.0" in head:
@@ -228,7 +228,7 @@ async def test_a_server_of_http_1_is_told_from_one_that_is_away() -> None:
     assert found.http == HttpEndpoint(bidirectional=False, http_1=True)
     listener.close()
     with pytest.raises(DiscoveryError, match="can't be reached") as refused:
-        await discover_http(http, "http://127.0.0.1:1", HttpEndpoint())
+        await discover_http(http, f"http://127.0.0.1:{closed_port}", HttpEndpoint())
     assert refused.value.code == discovery.UNREACHABLE
     await http.close()
 
@@ -236,7 +236,7 @@ async def test_a_server_of_http_1_is_told_from_one_that_is_away() -> None:
 @pytest.mark.parametrize(
     "header", [("x-restate-id", "1"), ("Host", "a"), ("a b", "c"), ("a", "b\r\nc: d"), ("a", " b")]
 )
-async def test_headers_that_would_break_a_request_are_refused(server: Answering, header: tuple[str, str]) -> None:
+async def test_headers_that_would_break_a_request_are_refused(server: ManifestServer, header: tuple[str, str]) -> None:
     with pytest.raises(DiscoveryError, match="additional header"):
         await server.ask(manifest(), headers=(header,))
 
@@ -251,7 +251,7 @@ async def test_headers_that_would_break_a_request_are_refused(server: Answering,
         ("arn:aws:lambda:eu-central-1:123456789012:function:f:1",) * 2,
     ],
 )
-def test_an_endpoint_has_one_address(given: str, normal: str) -> None:
+def test_addresses_are_normalised(given: str, normal: str) -> None:
     assert normal_http_address(given) == normal
     assert normal_http_address(as_uri(normal)) == normal
 
@@ -268,6 +268,6 @@ def test_an_address_is_shown_with_a_path() -> None:
         "http://[::1", "arn:aws:lambda:eu-central-1:123456789012:function:f", "arn:aws:s3:::b", "http://" + "a" * 3_000,
     ],
 )  # fmt: skip
-def test_what_is_no_address_is_refused(address: str) -> None:
+def test_malformed_addresses_are_refused(address: str) -> None:
     with pytest.raises(ValueError, match=r"URI|ARN|version"):
         normal_http_address(address)

@@ -1,5 +1,6 @@
-"""Attempts at endpoints over HTTP/2: what they are sent, and everything that an endpoint can do wrong. Its attempt
-fails with words that say what happened, and whatever else runs on the connection is not disturbed."""
+"""Attempts at endpoints over HTTP/2. A misbehaving endpoint fails only the affected attempt, with a message that names
+the cause.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +13,6 @@ from typing import Any
 import pytest
 import trustme
 from msgspec.structs import replace
-from msgspec.structs import replace as replace_of
 
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.endpoints.http import endpoints as http_endpoints
@@ -109,7 +109,7 @@ async def greets(request: Request) -> None:
 
 
 class Server:
-    """By handler: what it does with a request."""
+    """An HTTP/2 server that runs the entry of ``scripts`` for each request's handler."""
 
     def __init__(self) -> None:
         self.scripts: dict[str, Script] = {}
@@ -150,7 +150,7 @@ class Server:
 
 
 class Bench(SessionBench):
-    """The same, over HTTP."""
+    """A bench whose deployment is an HTTP endpoint."""
 
     def __init__(self, server: Server, http: HttpEndpoints) -> None:
         self.server = server
@@ -188,7 +188,7 @@ async def bench() -> AsyncIterator[Bench]:
     await server.stop()
 
 
-# ---------------------------------------------------------------- what an endpoint is asked
+# ---------------------------------------------------------------- requests
 
 
 async def test_an_invocation_is_a_request_with_its_journal(bench: Bench) -> None:
@@ -228,22 +228,22 @@ async def test_the_highest_version_that_both_speak_is_pinned(bench: Bench, most:
     (command,) = await bench.commands(row.id)
     assert isinstance(command, Effects)
     assert command.protocol == spoken
-    begun = replace(bench.row(length=2, commands=2, pinned="dp_1", journal=INPUT + run(1)), protocol=5)
-    bench.start(begun)
-    await bench.commands(begun.id)
-    assert bench.server.requests[-1].head.headers[b"accept"].endswith(b".v5"), "its journal goes on as it began"
+    resumed = replace(bench.row(length=2, commands=2, pinned="dp_1", journal=INPUT + run(1)), protocol=5)
+    bench.start(resumed)
+    await bench.commands(resumed.id)
+    assert bench.server.requests[-1].head.headers[b"accept"].endswith(b".v5"), "a journal retains its version"
 
 
-async def test_version_5_knows_no_metadata_of_failures(bench: Bench) -> None:
+async def test_failures_have_no_metadata_in_version_5(bench: Bench) -> None:
     failure = pb.Failure(code=409, message="no", metadata=[pb.FailureMetadata(key="a", value="b")])
     journal = INPUT + frame(M.CALL_COMPLETION, pb.Notification(completion_id=2, failure=failure))
-    begun = replace(bench.row(length=2, commands=2, pinned="dp_1", journal=journal), protocol=5)
-    bench.start(begun)
+    resumed = replace(bench.row(length=2, commands=2, pinned="dp_1", journal=journal), protocol=5)
+    bench.start(resumed)
     await bench.until(lambda: bool(bench.server.requests))
     request = bench.server.requests[0]
     await request.until(lambda: M.CALL_COMPLETION in request.codes())
-    told = pb.Notification.FromString(request.message(M.CALL_COMPLETION)).failure
-    assert (told.code, told.message, len(told.metadata)) == (409, "no", 0)
+    sent = pb.Notification.FromString(request.message(M.CALL_COMPLETION)).failure
+    assert (sent.code, sent.message, len(sent.metadata)) == (409, "no", 0)
     assert pb.StartMessage.FromString(request.message(M.START)).random_seed == 0
 
 
@@ -268,7 +268,7 @@ async def test_the_outcome_of_a_step_is_acknowledged_or_sent_back(bench: Bench, 
     assert request.codes()[2:] == [M.PROPOSE_RUN_COMPLETION_ACK if asked else M.RUN_COMPLETION, M.SIGNAL]
 
 
-async def test_request_and_response_know_all_at_once(bench: Bench) -> None:
+async def test_request_response_mode_ends_the_request_after_the_journal(bench: Bench) -> None:
     async def waits(request: Request) -> None:
         await request.until(lambda: request.ended)
         request.answer(
@@ -284,7 +284,7 @@ async def test_request_and_response_know_all_at_once(bench: Bench) -> None:
     assert [each.type for each in command.frames] == [M.RUN, M.SUSPENSION]
 
 
-async def test_a_silent_endpoint_is_asked_to_suspend_and_then_cut_off(bench: Bench) -> None:
+async def test_a_silent_endpoint_is_asked_to_suspend_and_then_aborted(bench: Bench) -> None:
     async def silent(request: Request) -> None:
         request.begin()
 
@@ -295,20 +295,20 @@ async def test_a_silent_endpoint_is_asked_to_suspend_and_then_cut_off(bench: Ben
     failed = await bench.failure(row.id)
     assert "did not suspend" in failed.failure.message
     (request,) = bench.server.requests
-    assert request.ended, "that is how it is asked"
+    assert request.ended, "the end of the request body asks for the suspension"
     await request.until(lambda: request.lost is not None)
 
 
 # ---------------------------------------------------------------- connections
 
 
-async def test_a_server_that_ends_its_connections_now_and_then_loses_nothing(bench: Bench) -> None:
-    """As hypercorn does after 1,000 requests: what it did nothing with is asked again elsewhere."""
+async def test_requests_refused_by_a_goaway_are_repeated_on_a_new_connection(bench: Bench) -> None:
+    """hypercorn ends each connection like this after 1,000 requests."""
 
     async def leaves(request: Request) -> None:
         if len(bench.server.connections) == 1:
             connection = request.protocol.connection  # type: ignore[attr-defined]
-            connection._peer_last_id = 0  # none of them was looked at
+            connection._peer_last_id = 0  # The GOAWAY reports that no request was processed.
             connection.close("enough")
         else:
             await greets(request)
@@ -323,7 +323,7 @@ async def test_a_server_that_ends_its_connections_now_and_then_loses_nothing(ben
     assert len(bench.server.connections) == 2
 
 
-async def test_a_server_that_takes_no_request_at_all_is_not_asked_without_end(
+async def test_reconnections_to_a_server_that_refuses_every_request_are_bounded(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def busy(request: Request) -> None:
@@ -352,8 +352,8 @@ async def test_more_streams_than_one_connection_takes_open_another(bench: Bench)
     assert len(bench.server.connections) == 2
 
 
-async def test_who_ends_the_process_of_all_does_not_come_back_with_them(bench: Bench) -> None:
-    """Otherwise the others would never be done before it does so again."""
+async def test_attempts_that_lose_their_connection_together_are_retried_apart(bench: Bench) -> None:
+    """One of them may crash the process, and the others must be able to finish before it does so again."""
 
     async def dies(request: Request) -> None:
         if len(bench.server.requests) == 20:
@@ -365,10 +365,10 @@ async def test_who_ends_the_process_of_all_does_not_come_back_with_them(bench: B
         bench.start(row, INPUT)
     pauses = [(await bench.failure(row.id)).then for row in rows]
     times = [each.at_ms for each in pauses if isinstance(each, Retry)]
-    assert max(times) - min(times) > 200, "they are spread over more than their pause of 200 ms"
+    assert max(times) - min(times) > 200, "they are spread over more than their delay of 200 ms"
 
 
-async def test_an_endpoint_that_is_not_there_uses_up_no_attempts(bench: Bench) -> None:
+async def test_an_unreachable_endpoint_uses_up_no_attempts(bench: Bench) -> None:
     await bench.server.stop()
     row = bench.row(retry_count=0)
     bench.start(row, INPUT)
@@ -395,15 +395,15 @@ async def test_an_abandoned_attempt_is_reset_and_one_that_waits_is_forgotten(ben
     assert request.lost.code == ErrorCode.CANCEL
 
 
-# ---------------------------------------------------------------- lies
+# ---------------------------------------------------------------- misbehaving endpoints
 
-SESSION_WORDS = {
+HTTP_MESSAGES = {
     "unknown control type": "0xfc99 is not part of the service protocol",
     "half a header": "within a message",
     "truncated frame": "within a message",
     "garbage bytes": "a message of type 0xdead",
 }
-STEERING = {
+SESSION_FRAMES = {
     "reset of a session": (frame(M.RESET, ep.Reset(code=1, message="x")), "0xfc03 is not part of the service protocol"),
     "credit of a session": (frame(M.CREDIT, ep.Credit(bytes=1 << 40)), "0xfc04 is not part of the service protocol"),
     "half-close of a session": (frame(M.HALF_CLOSE), "0xfc02 is not part of the service protocol"),
@@ -414,14 +414,15 @@ STEERING = {
 
 
 ALLOWED = {"two results", "call without its key", "idempotent call of a workflow's run"}
-"""Only our own apps may not: see tests/system/restate/test_protocol.py."""
+"""Frames that are refused only in sessions; see tests/system/restate/test_protocol.py."""
 
 
 @pytest.mark.parametrize(
-    "name", [name for name in BAD_FRAMES | STEERING if name not in ALLOWED and (BAD_FRAMES | STEERING)[name][1]]
+    "name",
+    [name for name in BAD_FRAMES | SESSION_FRAMES if name not in ALLOWED and (BAD_FRAMES | SESSION_FRAMES)[name][1]],
 )
 async def test_bad_frames_fail_their_attempt_only(bench: Bench, name: str) -> None:
-    data, words = (BAD_FRAMES | STEERING)[name]
+    data, expected = (BAD_FRAMES | SESSION_FRAMES)[name]
     neighbour_may_answer = asyncio.Event()
 
     async def bad(request: Request) -> None:
@@ -436,7 +437,7 @@ async def test_bad_frames_fail_their_attempt_only(bench: Bench, name: str) -> No
     bench.start(neighbour, INPUT)
     bench.start(victim, INPUT)
     failed = await bench.failure(victim.id)
-    assert SESSION_WORDS.get(name, words) in failed.failure.message
+    assert HTTP_MESSAGES.get(name, expected) in failed.failure.message
     assert isinstance(failed.then, Retry)
     assert not any(isinstance(each, Effects) and each.frames[-1].type == M.END for each in bench.host.of(victim.id))
     neighbour_may_answer.set()
@@ -479,29 +480,29 @@ def refuses(status: int, text: bytes = b"", **fields: str) -> Script:
     return script
 
 
-LIES: dict[str, tuple[Script, str]] = {
+INVALID: dict[str, tuple[Script, str]] = {
     "resets its stream": (hangs_up, "INTERNAL_ERROR"),
     "drops the connection": (drops_the_connection, "closed"),
     "answers a page": (other_type, "answers text/html"),
     "ends without End": (no_end, "without End, Suspension or Error"),
-    "says nothing": (nothing, "without End, Suspension or Error"),
+    "sends nothing": (nothing, "without End, Suspension or Error"),
     "announces more than the limit": (too_large, f"the limit is {FRAME_BYTES_MAX}"),
     "knows no such handler": (refuses(404), "HTTP status 404; does it still have this handler"),
     "does not speak the version": (refuses(415), "does not speak this version"),
     "finds the journal too large": (refuses(413), "the journal is too large"),
     "fails with words": (refuses(500, b"out of\n memory"), "HTTP status 500: out of  memory"),
-    "redirects": (refuses(302, location="http://127.0.0.1:1/"), "HTTP status 302"),
+    "redirects": (refuses(302, location="/elsewhere"), "HTTP status 302"),
 }
 
 
-@pytest.mark.parametrize("name", LIES)
-async def test_other_lies_fail_their_attempt_too(bench: Bench, name: str) -> None:
-    script, words = LIES[name]
+@pytest.mark.parametrize("name", INVALID)
+async def test_invalid_responses_fail_their_attempt_only(bench: Bench, name: str) -> None:
+    script, expected = INVALID[name]
     bench.server.scripts["bad"] = script
     victim = bench.row("bad")
     bench.start(victim, INPUT)
     failed = await bench.failure(victim.id)
-    assert words in failed.failure.message, failed.failure.message
+    assert expected in failed.failure.message, failed.failure.message
     assert isinstance(failed.then, Retry)
     greeted = bench.row()
     bench.start(greeted, INPUT)
@@ -509,14 +510,14 @@ async def test_other_lies_fail_their_attempt_too(bench: Bench, name: str) -> Non
 
 
 @pytest.mark.parametrize("status", [429, 503])
-async def test_an_endpoint_that_wants_to_be_left_alone_is(bench: Bench, status: int) -> None:
+async def test_retry_after_sets_the_delay(bench: Bench, status: int) -> None:
     bench.server.scripts["bad"] = refuses(status, retry_after="30")
     victim = bench.row("bad")
     bench.start(victim, INPUT)
     assert (await bench.failure(victim.id)).then == Retry(NOW_MS + 30_000)
 
 
-async def test_a_failure_without_its_text_is_not_waited_for(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_error_body_that_never_ends_is_not_waited_for(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     async def half(request: Request) -> None:
         request.begin(500)
         request.stream.send(b"why")
@@ -528,7 +529,7 @@ async def test_a_failure_without_its_text_is_not_waited_for(bench: Bench, monkey
     assert "HTTP status 500: why" in (await bench.failure(victim.id)).failure.message
 
 
-async def test_futures_that_are_nested_without_end_pause_their_invocation(bench: Bench) -> None:
+async def test_too_deeply_nested_futures_pause_their_invocation(bench: Bench) -> None:
     async def deep(request: Request) -> None:
         body = pb.FutureLevel(waiting_completions=[1]).SerializeToString()
         for _ in range(1_200):
@@ -543,14 +544,12 @@ async def test_futures_that_are_nested_without_end_pause_their_invocation(bench:
     assert failed.then == Pause()
 
 
-async def test_an_answer_that_does_not_end_is_cut_off_after_its_attempt(
-    bench: Bench, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def goes_on(request: Request) -> None:
+async def test_a_response_that_stays_open_after_end_is_reset(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def stays_open(request: Request) -> None:
         request.answer(output() + end(), ends=False)
 
     monkeypatch.setattr(http_endpoints, "LINGER_SECONDS", 0.05)
-    bench.server.scripts["greet"] = goes_on
+    bench.server.scripts["greet"] = stays_open
     row = bench.row()
     bench.start(row, INPUT)
     await bench.commands(row.id)
@@ -559,7 +558,7 @@ async def test_an_answer_that_does_not_end_is_cut_off_after_its_attempt(
 
 
 async def test_frames_that_are_larger_than_any_window_arrive(bench: Bench) -> None:
-    """Also when there is memory for one at a time only."""
+    """There is memory for only one of them at a time."""
     large = frame(M.OUTPUT, pb.OutputCommandMessage(value=pb.Value(content=bytes(5_000_000))))
 
     async def large_answer(request: Request) -> None:
@@ -575,7 +574,7 @@ async def test_frames_that_are_larger_than_any_window_arrive(bench: Bench) -> No
     assert bench.http.room._free == 6_000_000, "all of it was given back"
 
 
-async def test_who_never_ends_a_large_frame_holds_up_nobody_else(bench: Bench) -> None:
+async def test_unfinished_large_frames_of_one_endpoint_do_not_block_another(bench: Bench) -> None:
     async def begins(request: Request) -> None:
         request.answer(HEADER.pack(M.OUTPUT, 0, 2_000_000) + bytes(1_999_999), ends=False)
 
@@ -595,19 +594,19 @@ def effects(bench: Bench, invocation_id: bytes) -> list[Effects]:
     return [each for each in found if isinstance(each, Effects)]
 
 
-async def test_a_handler_that_says_very_much_at_once_is_heard_in_pieces(bench: Bench) -> None:
-    async def talks(request: Request) -> None:
+async def test_a_burst_of_frames_is_read_in_parts(bench: Bench) -> None:
+    async def bursts(request: Request) -> None:
         request.answer(b"".join(map(run, range(1, 1_001))) + output() + end())
 
-    bench.server.scripts["greet"] = talks
+    bench.server.scripts["greet"] = bursts
     row = bench.row()
     bench.start(row, INPUT)
-    heard = 0
-    while heard < 1_002:
+    received = 0
+    while received < 1_002:
         (*_, last) = await bench.commands(row.id, len(bench.host.of(row.id)) or 1)
         assert isinstance(last, Effects)
         assert len(last.frames) <= http_stream.FRAMES_AT_ONCE
-        heard += len(last.frames)
+        received += len(last.frames)
         before = len(bench.host.of(row.id))
         await asyncio.sleep(0)
         assert len(bench.host.of(row.id)) == before, "the rest waits until this is stored"
@@ -615,7 +614,7 @@ async def test_a_handler_that_says_very_much_at_once_is_heard_in_pieces(bench: B
     assert last.frames[-1].type == M.END
 
 
-async def test_who_says_endlessly_what_it_waits_for_is_cut_off(bench: Bench) -> None:
+async def test_endless_awaiting_on_frames_fail_the_attempt(bench: Bench) -> None:
     async def repeats(request: Request) -> None:
         request.begin()
         while request.lost is None:
@@ -629,7 +628,7 @@ async def test_who_says_endlessly_what_it_waits_for_is_cut_off(bench: Bench) -> 
     assert "AwaitingOn frames in a row" in (await bench.failure(victim.id)).failure.message
 
 
-async def test_an_error_of_the_handler_is_what_it_says(bench: Bench) -> None:
+async def test_a_handlers_error_message_is_stored_unchanged(bench: Bench) -> None:
     async def fails(request: Request) -> None:
         request.answer(error("broken"))
 
@@ -661,7 +660,7 @@ async def test_over_tls_the_endpoint_chooses_the_version_of_http(bench: Bench, o
         listener = await loop.create_server(bench.server._connection, "127.0.0.1", 0, ssl=server)
     else:
         listener = await asyncio.start_server(old, "127.0.0.1", 0, ssl=server)
-    bench.http.environment = replace_of(bench.http.environment, tls=lambda: client)
+    bench.http.environment = replace(bench.http.environment, tls=lambda: client)
     address = f"https://localhost:{listener.sockets[0].getsockname()[1]}"
     bench.use(HttpEndpoint(bidirectional=False), address=address)
     for _ in range(3):
@@ -676,8 +675,8 @@ async def test_over_tls_the_endpoint_chooses_the_version_of_http(bench: Bench, o
     listener.close()
 
 
-async def test_a_server_that_forgets_its_requests_when_it_leaves_loses_nothing_either(bench: Bench) -> None:
-    """hypercorn answers nothing more once it has said that it leaves, and hangs up when it hears from us."""
+async def test_requests_that_a_server_drops_after_its_goaway_are_repeated(bench: Bench) -> None:
+    """hypercorn sends no responses after its GOAWAY, and closes the connection when it receives more data."""
 
     async def forgets(request: Request) -> None:
         connection = request.protocol.connection  # type: ignore[attr-defined]

@@ -1,4 +1,4 @@
-"""Room for a line of attempts is made by those that have a place and only wait."""
+"""Idle attempts are suspended when others wait for a slot, and the queue for slots is fair."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from holdfast_partition_processor.invoker.attempt_queue import FairQueue
 from holdfast_partition_processor.invoker.idle_preemption import IdlePreemption
 from holdfast_partition_processor.model.flow import Flow
 
-PLACES = 3
-IN_LINE = 1_000
+SLOTS = 3
+QUEUED = 1_000
 
 
 class Attempt(SimpleNamespace):
-    """One that only waits, as far as it is looked at."""
+    """An open attempt with the fields that preemption reads."""
 
     def __init__(self, number: int, *, works: bool) -> None:
         super().__init__(
@@ -24,26 +24,26 @@ class Attempt(SimpleNamespace):
         )  # fmt: skip
 
 
-def test_those_that_only_wait_are_asked_to_leave() -> None:
+def test_idle_attempts_are_asked_to_suspend_at_the_second_poll() -> None:
     attempts: dict[bytes, Any] = {}
-    for number in range(PLACES + 1):
-        attempt = Attempt(number, works=number == PLACES)
+    for number in range(SLOTS + 1):
+        attempt = Attempt(number, works=number == SLOTS)
         attempts[attempt.invocation.id] = attempt
-    looks: list[Any] = []
+    polls: list[Any] = []
     asked: list[Any] = []
 
-    def later(_: float, look: Any) -> Any:
-        looks.append(look)
+    def later(_: float, poll: Any) -> Any:
+        polls.append(poll)
 
-    crowding = IdlePreemption(attempts, lambda: IN_LINE, lambda: True, asked.append, later)
-    crowding.on_queued()
-    looks.pop()()
-    assert asked == [], "they may have just come"
-    looks.pop()()
-    assert asked == list(attempts.values())[:PLACES]
+    preemption = IdlePreemption(attempts, lambda: QUEUED, lambda: True, asked.append, later)
+    preemption.on_queued()
+    polls.pop()()
+    assert asked == [], "they may have started just now"
+    polls.pop()()
+    assert asked == list(attempts.values())[:SLOTS]
 
 
-def test_the_line_of_a_service_is_ordered_like_the_queue_of_a_limit() -> None:
+def test_the_queue_of_a_service_is_ordered_like_the_queue_of_a_limit() -> None:
     line = FairQueue()
     for key, priority in [("low", 4), *[("big", 3)] * 12, ("small", 3), ("urgent", 2)]:
         invocation = SimpleNamespace(target=SimpleNamespace(service="worker"), flow=Flow((), priority, key))

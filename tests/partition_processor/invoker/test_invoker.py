@@ -1,4 +1,4 @@
-"""The invoker's own duties: its limits, the order under back-pressure, abort, and the end of leadership."""
+"""The invoker's slots, its ordering under back-pressure, aborts, and the loss of leadership."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import REQUESTED_ACK, encode_frame
 from holdfast_proto.framing import MessageType as M
 
-from .conftest import INPUT, Bench
+from .conftest import INPUT, NOW_MS, Bench
 from .fake_endpoint import Connection, Seen, end, frame, output, propose, run
 
 SIGNAL = encode_frame(M.SIGNAL, pb.Notification(signal_id=17).SerializeToString())
@@ -44,7 +44,7 @@ async def test_attempts_beyond_the_limit_wait_in_order_and_read_nothing(bench: B
     assert bench.host.journals_read[-2:] == [rows[2].id, rows[3].id]
 
 
-async def test_the_backlog_of_one_service_holds_up_no_other(bench: Bench) -> None:
+async def test_the_backlog_of_one_service_delays_no_other(bench: Bench) -> None:
     bench.make_invoker(InvokerOptions(concurrent_attempts_max=1))
     bench.endpoint.scripts["quiet"] = hangs
     first, *backlog = [bench.row("quiet") for _ in range(50)]
@@ -57,8 +57,8 @@ async def test_the_backlog_of_one_service_holds_up_no_other(bench: Bench) -> Non
     assert other.id in [seen.start.id for seen in bench.endpoint.opened]
 
 
-async def test_who_only_waits_makes_room_for_those_in_line_and_who_works_does_not(bench: Bench) -> None:
-    """A caller holds its place while it waits for a callee that may be in line behind it."""
+async def test_an_idle_attempt_yields_its_slot_but_one_with_a_running_step_does_not(bench: Bench) -> None:
+    """A caller holds its slot while it waits for a callee that may be queued behind it."""
 
     async def waits(connection: Connection, seen: Seen) -> None:
         if seen.start.id == working.id:
@@ -69,19 +69,19 @@ async def test_who_only_waits_makes_room_for_those_in_line_and_who_works_does_no
 
     bench.make_invoker(InvokerOptions(concurrent_attempts_max=2))
     bench.endpoint.scripts["quiet"] = waits
-    working, waiting, in_line = bench.row("quiet"), bench.row("quiet"), bench.row("greet")
-    for row in (working, waiting, in_line):
+    working, waiting, queued = bench.row("quiet"), bench.row("quiet"), bench.row("greet")
+    for row in (working, waiting, queued):
         bench.start(row, INPUT)
     (command,) = await bench.commands(working.id)
     assert isinstance(command, Effects)
     bench.stored(command)
-    await bench.commands(in_line.id)
+    await bench.commands(queued.id)
     asked = {seen.start.id: M.HALF_CLOSE in seen.codes() for seen in bench.endpoint.opened}
-    assert asked == {working.id: False, waiting.id: True, in_line.id: False}
+    assert asked == {working.id: False, waiting.id: True, queued.id: False}
 
 
-async def test_many_attempts_that_fail_at_once_do_not_pile_up(bench: Bench) -> None:
-    """Each makes room for the next: a loop, not a recursion."""
+async def test_thousands_of_immediate_failures_do_not_overflow_the_stack(bench: Bench) -> None:
+    """Each failure frees the slot for the next attempt."""
     bench.make_invoker(InvokerOptions(concurrent_attempts_max=1))
     bench.endpoint.scripts["quiet"] = hangs
     blocker = bench.row("quiet")
@@ -137,9 +137,9 @@ async def test_while_the_log_refuses_nothing_is_lost_or_reordered_and_no_credit_
     for row in rows:
         bench.start(row, INPUT)
     await bench.until(lambda: bench.host.refused > 0)
-    await asyncio.sleep(0.1)  # the endpoint says more meanwhile, and the log is asked again
+    await asyncio.sleep(0.1)  # Meanwhile the endpoint sends more frames, and the invoker retries the log.
     late = bench.row()
-    bench.start(late, INPUT)  # has to wait: no new work while the log takes none
+    bench.start(late, INPUT)  # It is queued, because no attempt starts while the log is full.
     assert bench.invoker.queued == 1
     assert bench.host.submitted == []
     bench.host.refuse = None
@@ -163,7 +163,7 @@ async def test_losing_leadership_resets_all_streams_and_submits_nothing_more(ben
     await bench.until(lambda: len(bench.endpoint.opened) == 3)
     bench.host.refuse = NotLeader(0, "node-2")
     last = bench.row()
-    bench.start(last, INPUT)  # answers, and the host says that it leads no longer
+    bench.start(last, INPUT)  # Its response makes the host raise NotLeader.
     await bench.until(lambda: all(M.RESET in seen.codes() for seen in bench.endpoint.opened[:3]))
     assert bench.host.submitted == []
     assert bench.invoker.in_flight == 0
@@ -187,7 +187,7 @@ async def test_abort_resets_the_stream_and_late_frames_change_nothing(bench: Ben
     assert bench.host.of(row.id) == []
 
 
-async def test_a_new_attempt_takes_the_place_of_the_old_one(bench: Bench) -> None:
+async def test_a_new_attempt_replaces_the_old_one(bench: Bench) -> None:
     bench.endpoint.scripts["quiet"] = hangs
     row = bench.row("quiet")
     bench.start(row, INPUT)
@@ -201,12 +201,12 @@ async def test_leadership_lost_while_attempts_wait_for_a_connection(bench: Bench
     await bench.endpoint.stop()
     for _ in range(20):
         bench.start(bench.row(), INPUT)
-    bench.host.refuse = NotLeader(0, None)  # the first that fails closes the invoker under the others
+    bench.host.refuse = NotLeader(0, None)  # The first failure closes the invoker while the others wait.
     await bench.until(lambda: bench.invoker.in_flight == 0)
     assert bench.host.submitted == []
 
 
-async def test_a_failure_text_of_any_length_is_cut(bench: Bench) -> None:
+async def test_a_long_failure_message_is_truncated(bench: Bench) -> None:
     async def chatty(connection: Connection, seen: Seen) -> None:
         await connection.send(
             (seen.id, encode_frame(M.ERROR, pb.ErrorMessage(message="x" * 100_000).SerializeToString()))
@@ -220,8 +220,8 @@ async def test_a_failure_text_of_any_length_is_cut(bench: Bench) -> None:
     assert len(failed.failure.message) == 4_000
 
 
-async def test_a_step_at_work_is_no_silence_unless_the_invocation_is_to_be_paused(bench: Bench) -> None:
-    """Who pauses it does not wait longer than for a handler that hangs. Who takes that back has paused nothing."""
+async def test_a_running_step_counts_as_activity_unless_a_pause_is_requested(bench: Bench) -> None:
+    """A pause waits no longer for a step than for a hanging handler. A withdrawn pause has no effect."""
 
     async def works(connection: Connection, seen: Seen) -> None:
         waiting = pb.AwaitingOnMessage(awaiting_on=pb.Future(waiting_signals=[17]))
@@ -242,12 +242,12 @@ async def test_a_step_at_work_is_no_silence_unless_the_invocation_is_to_be_pause
     assert not bench.host.of(row.id)
     attempt = bench.invoker.attempt(row.id)
     assert attempt is not None
-    assert attempt.awaited == pb.Future(waiting_signals=[17]), "what it waits for beside the step is still known"
+    assert attempt.awaited == pb.Future(waiting_signals=[17]), "heartbeats don't erase the awaited signals"
     bench.invoker.suspend(SuspendAttempt(row.id, row.attempt))
     assert (await bench.failure(row.id)).failure.code == 504
 
 
-async def test_a_step_whose_outcome_the_app_keeps_is_acknowledged_in_the_place_of_its_notification(
+async def test_a_step_outcome_that_the_app_retains_is_acknowledged_instead_of_sent_back(
     bench: Bench,
 ) -> None:
     async def steps(connection: Connection, seen: Seen) -> None:
@@ -296,3 +296,35 @@ async def test_large_states_are_read_over_many_iterations_of_the_event_loop(benc
     await bench.until(lambda: len(bench.endpoint.opened) == len(rows) + connected)
     seen = bench.endpoint.opened[connected:]
     assert [(each.start.key, len(each.start.state_map)) for each in seen] == [(row.target.key, values) for row in rows]
+
+
+async def test_the_due_time_that_is_added_to_a_step_report_earns_the_app_no_credit(bench: Bench) -> None:
+    failure = pb.ErrorMessage(code=500, message="down").SerializeToString()
+    sent = run(1) + frame(M.STEP_REPORT, ep.StepReport(step=1, failures=1, error=failure))
+
+    async def fails(connection: Connection, seen: Seen) -> None:
+        await connection.send((seen.id, sent))
+
+    def credit() -> int:
+        return sum(
+            ep.Credit.FromString(body).bytes for code, body in bench.endpoint.opened[0].frames if code == M.CREDIT
+        )
+
+    bench.endpoint.scripts["bad"] = fails
+    row = bench.row("bad")
+    (command,) = await bench.commands(bench.start(row, INPUT))
+    assert NOW_MS + 100 <= ep.StepReport.FromString(command.frames[-1].body).due_ms <= NOW_MS + 130
+    bench.stored(command)
+    attempt = bench.invoker.attempt(row.id)
+    assert attempt.stored_bytes == attempt.submitted_bytes > len(sent)
+    await bench.until(lambda: credit() > 0)
+    assert credit() == len(sent)
+
+
+async def test_a_step_that_never_failed_cannot_claim_a_back_off(bench: Bench) -> None:
+    async def claims(connection: Connection, seen: Seen) -> None:
+        await connection.send((seen.id, run(1) + frame(M.STEP_REPORT, ep.StepReport(step=1, failures=1, due_ms=5))))
+
+    bench.endpoint.scripts["bad"] = claims
+    failed = await bench.failure(bench.start(bench.row("bad"), INPUT))
+    assert (failed.failure.code, failed.suspension) == (571, b"")

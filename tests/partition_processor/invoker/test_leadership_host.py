@@ -1,4 +1,4 @@
-"""What an invoker hands to its partition, on the way into the log."""
+"""`LeaderHost` splits large commands, preserves their order, and reads journals and state for the invoker."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from holdfast_proto.framing import MessageType
 
 
 class Recorder:
-    """In place of a processor: keeps what would go to the log."""
+    """A fake processor that records submitted commands."""
 
     partition = 3
     clock_ms = staticmethod(lambda: 1_000)
@@ -30,7 +30,7 @@ class Recorder:
         self.applied: list[Callable[[], None]] = []
 
     def readable(self, command):
-        """All nodes are on the same one."""
+        """Accept every command, as in a cluster whose nodes all run this release."""
 
     def submit(self, command, durable=None):
         self.submitted.append(command)
@@ -61,10 +61,10 @@ def effects(sizes: list[int]) -> Effects:
         ([500, 10], [1, 1]),
     ],
 )
-def test_frames_that_are_too_much_for_one_entry_become_several_commands_of_the_same_attempt(
+def test_oversized_effects_are_split_into_commands_of_the_same_attempt(
     monkeypatch: pytest.MonkeyPatch, sizes: list[int], parts: list[int]
 ) -> None:
-    """All fences go along: a part without them would be believed although its attempt is over."""
+    """Each part needs all fencing fields, or it would be applied even after its attempt has ended."""
     monkeypatch.setattr(leadership, "EFFECTS_BYTES_MAX", 100)
     command, (made, recorder) = effects(sizes), host()
     made.submit(command)
@@ -78,11 +78,11 @@ def test_frames_that_are_too_much_for_one_entry_become_several_commands_of_the_s
     assert fences == {(command.id, 7, "dp_1", 5)}
 
 
-def test_others_have_their_turn_while_a_handler_sends_thousands_of_messages_at_once() -> None:
+def test_other_invocations_are_served_between_the_parts_of_a_burst() -> None:
     made, recorder = host()
     made.submit(effects([1] * 500))
     made.submit(effects([1] * 500))
-    made.submit(last := effects([2]))  # of the same attempt: it must not overtake
+    made.submit(last := effects([2]))  # It belongs to the same attempt, so it must not overtake.
     other = Effects(id=b"j" * 24, attempt=1, frames=last.frames)
     made.submit(other)
     assert [len(command.frames) for command in recorder.submitted] == [leadership.FRAMES_AT_ONCE, 1]
@@ -96,7 +96,7 @@ def test_others_have_their_turn_while_a_handler_sends_thousands_of_messages_at_o
     assert recorder.submitted[-1] is other
 
 
-def test_a_host_of_an_earlier_term_takes_nothing() -> None:
+def test_a_host_of_an_earlier_term_accepts_nothing() -> None:
     made, recorder = host()
     made.close()
     with pytest.raises(NotLeader):
@@ -105,12 +105,12 @@ def test_a_host_of_an_earlier_term_takes_nothing() -> None:
 
 
 @pytest.mark.parametrize(("entries", "found"), [(1, b"a"), (2, b"ab"), (3, b"abc"), (4, None)])
-def test_an_attempt_is_sent_as_much_of_the_journal_as_it_is_to_know(entries: int, found: bytes | None) -> None:
+def test_read_journal_returns_exactly_the_requested_entries(entries: int, found: bytes | None) -> None:
     made, recorder = host()
     for index, raw in enumerate((b"a", b"b", b"c")):
         recorder.storage.put(t.JOURNAL, t.sortable_id(b"i" * 24), index.to_bytes(4, "big"), t.Frame(raw, 0))
     assert made.read_journal(b"i" * 24, entries) == found
-    assert made.read_journal(b"j" * 24, entries) is None, "it is gone"
+    assert made.read_journal(b"j" * 24, entries) is None, "this invocation does not exist"
 
 
 class CountingStorage(MemoryStorage):
@@ -125,9 +125,7 @@ class CountingStorage(MemoryStorage):
 
 
 @pytest.mark.parametrize(("value", "sent"), [(b"", EAGER_ROWS_MAX), (bytes(995), 1_000), (bytes(2_000_000), 0)])
-def test_of_an_object_with_much_state_no_more_is_read_for_an_attempt_than_could_be_sent(
-    value: bytes, sent: int
-) -> None:
+def test_little_more_state_is_read_than_can_be_sent(value: bytes, sent: int) -> None:
     made, recorder = host()
     recorder.storage = storage = CountingStorage()
     for number in range(EAGER_ROWS_MAX + 10):

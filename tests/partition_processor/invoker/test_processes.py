@@ -1,9 +1,10 @@
-"""An address that is a name for several processes: each gets a session and its share, and may come and go."""
+"""A host name that resolves to several processes: each gets a session and an equal share, and may come and go."""
 
 from __future__ import annotations
 
 import asyncio
 import random
+import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
@@ -32,7 +33,7 @@ HOSTS = ("127.0.0.1", "127.0.0.2", "127.0.0.3")
 
 @dataclass
 class User:
-    """Holds a stream open until it is told to let go."""
+    """Holds a stream open until `end` is called."""
 
     stream: SessionStream | None = None
     lost_by: str = ""
@@ -55,7 +56,7 @@ class User:
 
 @dataclass
 class Names:
-    """What the host name stands for now; an exception is raised instead."""
+    """A fake resolver that returns ``families``, or raises ``error`` if that is set."""
 
     families: AddressFamilies = field(default_factory=list)
     error: Exception | None = None
@@ -75,7 +76,7 @@ class Names:
 
 
 class Pool:
-    """Processes on one port of several addresses, and sessions with them by name."""
+    """Endpoints on the same port of several addresses, and the sessions that reach them through one name."""
 
     def __init__(self, processes: dict[str, FakeEndpoint], names: Names, sessions: EndpointSessions) -> None:
         self.processes = processes
@@ -99,7 +100,7 @@ class Pool:
         await until(lambda: self.sessions.sessions == count)
 
     def streams(self) -> dict[str, int]:
-        """By process."""
+        """Return the number of open streams by process."""
         found = self.sessions._endpoints[self.address].processes.values()
         return {process.place.target.rpartition(":")[0]: process.streams for process in found}
 
@@ -138,7 +139,7 @@ async def test_each_process_gets_a_session_and_an_equal_share(pool: Pool) -> Non
     assert pool.streams() == dict.fromkeys(HOSTS, 10)
 
 
-async def test_the_one_with_the_fewest_streams_gets_the_next(pool: Pool) -> None:
+async def test_the_process_with_the_fewest_streams_gets_the_next(pool: Pool) -> None:
     users = await pool.opened(1)
     await pool.all_up(3)
     users += await pool.opened(29)
@@ -157,7 +158,7 @@ def _mux_of(pool: Pool, host: str) -> object:
     return session.mux
 
 
-async def test_a_process_that_dies_takes_its_own_streams_and_is_used_again_when_it_is_back(pool: Pool) -> None:
+async def test_a_dead_process_loses_only_its_streams_and_is_used_again_when_it_is_back(pool: Pool) -> None:
     users = await pool.opened(1)
     await pool.all_up(3)
     users += await pool.opened(29)
@@ -174,14 +175,14 @@ async def test_a_process_that_dies_takes_its_own_streams_and_is_used_again_when_
     assert pool.streams()["127.0.0.2"] == 3
 
 
-async def test_processes_that_are_down_when_work_comes_hold_up_nobody(pool: Pool) -> None:
+async def test_processes_that_are_down_delay_no_stream(pool: Pool) -> None:
     for host in HOSTS[1:]:
         await pool.processes[host].stop()
     await pool.opened(10)
     assert pool.streams()["127.0.0.1"] == 10
 
 
-async def test_a_new_process_gets_work_and_one_that_left_ends_what_it_has(pool: Pool) -> None:
+async def test_a_new_process_gets_streams_and_a_removed_one_finishes_its_own(pool: Pool) -> None:
     pool.names.families = [HOSTS[:2]]
     users = await pool.opened(1)
     await pool.all_up(2)
@@ -190,13 +191,13 @@ async def test_a_new_process_gets_work_and_one_that_left_ends_what_it_has(pool: 
     pool.names.families = [HOSTS[1:]]
     await pool.all_up(3)
     await pool.opened(10)
-    assert pool.streams()["127.0.0.1"] == 5, "it gets nothing new"
-    assert not any(user.lost_by for user in users), "and keeps what it has"
+    assert pool.streams()["127.0.0.1"] == 5, "the removed process gets no new streams"
+    assert not any(user.lost_by for user in users), "its open streams continue"
     await pool.processes["127.0.0.1"].stop()
     await until(lambda: "127.0.0.1" not in pool.streams())
 
 
-async def test_a_process_that_left_without_work_is_let_go_at_once(pool: Pool) -> None:
+async def test_an_idle_process_that_is_removed_from_the_name_is_dropped(pool: Pool) -> None:
     users = await pool.opened(3)
     await pool.all_up(3)
     await pool.opened(3)
@@ -207,7 +208,7 @@ async def test_a_process_that_left_without_work_is_let_go_at_once(pool: Pool) ->
     assert pool.names.asked >= 1
 
 
-async def test_when_none_can_be_reached_those_who_wait_are_told(pool: Pool) -> None:
+async def test_waiting_streams_fail_when_no_process_can_be_reached(pool: Pool) -> None:
     for process in pool.processes.values():
         await process.stop()
     users = pool.open(3)
@@ -218,7 +219,7 @@ async def test_when_none_can_be_reached_those_who_wait_are_told(pool: Pool) -> N
 
 
 @pytest.mark.parametrize(
-    ("families", "error", "words"),
+    ("families", "error", "expected"),
     [
         ([], None, "pool.test: it stands for no address"),
         ([], OSError("Name or service not known"), "pool.test: Name or service not known"),
@@ -226,13 +227,13 @@ async def test_when_none_can_be_reached_those_who_wait_are_told(pool: Pool) -> N
         ([], TimeoutError(), "pool.test: no answer within 2 s"),
     ],
 )
-async def test_a_name_that_stands_for_nothing_is_named(
-    pool: Pool, families: AddressFamilies, error: Exception | None, words: str
+async def test_a_failed_lookup_is_reported_with_the_name(
+    pool: Pool, families: AddressFamilies, error: Exception | None, expected: str
 ) -> None:
     pool.names.families, pool.names.error = families, error
     (user,) = pool.open(1)
     await until(lambda: user.lost_by != "")
-    assert user.lost_by == f"503 endpoint {pool.address} can't be reached: {words}"
+    assert user.lost_by == f"503 endpoint {pool.address} can't be reached: {expected}"
     pool.names.families, pool.names.error = [HOSTS], None
     await pool.opened(1)
 
@@ -248,10 +249,10 @@ async def test_a_lookup_that_fails_later_changes_nothing(pool: Pool) -> None:
     assert pool.streams() == dict.fromkeys(HOSTS, 3)
 
 
-async def test_the_other_family_is_tried_when_the_first_leads_nowhere(pool: Pool) -> None:
-    """As with a name for ::1 and 127.0.0.1, and a process that listens on one of them. Never both at a time: it would
-    be taken for two."""
-    pool.names.families = [("127.0.0.77",), ("127.0.0.1",)]
+async def test_the_next_address_family_is_tried_when_the_first_is_unreachable(pool: Pool) -> None:
+    """A name may resolve to ::1 and 127.0.0.1 while the process listens on one. Using both would count it twice."""
+    pool.names.families = [("127.0.0.2",), ("127.0.0.1",)]
+    await pool.processes["127.0.0.2"].stop()
     (user,) = pool.open(1)
     await until(lambda: user.lost_by != "")
     await pool.opened(2)
@@ -283,7 +284,7 @@ async def test_look_ups_resume_after_the_last_stream_ended_during_one() -> None:
         await until(lambda: pool.names.asked > asked)
 
 
-def test_what_an_address_stands_for() -> None:
+def test_addresses_are_parsed_into_targets_and_authorities() -> None:
     for address in ("127.0.0.1:80", "grpc://10.0.0.1:9080", "[::1]:9080", "unix:/run/app.sock"):
         place = literal_address(address)
         assert place is not None
@@ -297,12 +298,17 @@ def test_what_an_address_stands_for() -> None:
         literal_address("nonsense")
 
 
-async def test_a_real_lookup_gives_one_family_at_a_time() -> None:
+async def test_the_system_resolver_groups_addresses_by_family(monkeypatch: pytest.MonkeyPatch) -> None:
     families = await resolve("localhost", 80)
     assert ("127.0.0.1",) in families
     assert all(len({":" in number for number in family}) == 1 for family in families)
-    with pytest.raises(OSError, match=r"[Nn]ame|[Nn]ode"):
-        await resolve("there-is-no-such-host.invalid", 80)
+
+    def unknown(*_: object) -> None:
+        raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+
+    monkeypatch.setattr(socket, "getaddrinfo", unknown)
+    with pytest.raises(OSError, match="not known"):
+        await resolve("unknown.invalid", 80)
 
 
 async def test_a_broadcast_reaches_the_other_processes_also_if_they_connect_later(pool: Pool) -> None:

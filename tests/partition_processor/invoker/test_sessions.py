@@ -1,4 +1,4 @@
-"""Sessions as a node sees them: shared, limited by the endpoint, made again after they were lost, closed when idle."""
+"""A node's sessions with endpoints: sharing, the endpoint's limits, reconnection, and closing when idle."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ async def test_all_invokers_of_a_node_share_one_session(bench: Bench) -> None:
     assert bench.sessions.sessions == 1
 
 
-async def test_streams_max_of_the_endpoint_is_kept_and_those_who_wait_are_served_in_order(bench: Bench) -> None:
+async def test_streams_beyond_the_endpoints_maximum_wait_in_order(bench: Bench) -> None:
     hello = ep.Hello()
     hello.CopyFrom(HELLO)
     hello.streams_max = 2
@@ -67,7 +67,7 @@ async def test_streams_max_of_the_endpoint_is_kept_and_those_who_wait_are_served
     assert [seen.start.id for seen in bench.endpoint.opened] == [row.id for row in rows]
 
 
-async def test_an_attempt_that_waits_for_room_can_be_aborted(bench: Bench) -> None:
+async def test_an_attempt_that_waits_for_a_stream_can_be_aborted(bench: Bench) -> None:
     hello = ep.Hello()
     hello.CopyFrom(HELLO)
     hello.streams_max = 1
@@ -88,7 +88,7 @@ async def test_an_attempt_that_waits_for_room_can_be_aborted(bench: Bench) -> No
 
 
 async def test_flow_control_lets_a_long_journal_through_a_small_window(bench: Bench) -> None:
-    """The endpoint takes 4 KiB per stream and gives credit for what it read; the journal is a hundred times that."""
+    """The endpoint's window is 4 KiB per stream, and the journal is a hundred times that."""
     bench.endpoint.hello = ep.Hello(
         session_version=1, stream_credit_bytes=4_096, session_credit_bytes=8_192, frame_bytes_max=2_048, peer="small"
     )
@@ -114,8 +114,9 @@ async def test_flow_control_lets_a_long_journal_through_a_small_window(bench: Be
 
 
 async def test_a_strict_sender_gets_a_frame_larger_than_the_window_through(endpoint: FakeEndpoint) -> None:
-    """An endpoint that sends such a frame only when all of its credit is back (see `session`) does not wait for
-    ever: what is left of the credit is returned while the stream is quiet."""
+    """Such a sender waits until all its credit is back (see `session`), so the node returns the rest when the stream is
+    idle.
+    """
     limits = Limits(stream_credit_bytes=1_000)
     sessions = EndpointSessions("node-1", SessionOptions(limits=limits), random.Random(1))
     bench = Bench(endpoint, sessions)
@@ -165,7 +166,7 @@ async def test_an_endpoint_that_forbids_pings_is_pinged_less_after_that(
     assert asked == [KEEPALIVE_MS, SLOW_KEEPALIVE_MS]
 
 
-async def test_ids_used_up_leads_to_a_new_session_beside_the_old_one(bench: Bench) -> None:
+async def test_exhausted_stream_ids_open_a_new_session_beside_the_old_one(bench: Bench) -> None:
     may_end = asyncio.Event()
 
     async def slow(connection: Connection, seen: Seen) -> None:
@@ -235,18 +236,18 @@ async def test_an_idle_session_is_closed_and_a_used_one_is_not(endpoint: FakeEnd
         await sessions.close()
 
 
-async def test_tries_to_connect_are_spaced_out_while_attempts_keep_coming(bench: Bench) -> None:
+async def test_connection_attempts_back_off_while_attempts_keep_arriving(bench: Bench) -> None:
     await bench.endpoint.stop()
     loop = asyncio.get_running_loop()
-    began = loop.time()
+    started = loop.time()
     for _ in range(8):
         row = bench.row()
         bench.start(row, INPUT)
         await bench.failure(row.id)
-    assert loop.time() - began > 0.02 / 2 + 6 * 0.05 / 2
+    assert loop.time() - started > 0.02 / 2 + 6 * 0.05 / 2
 
 
-async def test_closing_with_attempts_on_the_way_leaves_nothing_behind(endpoint: FakeEndpoint) -> None:
+async def test_closing_while_attempts_wait_for_the_hello_submits_nothing(endpoint: FakeEndpoint) -> None:
     endpoint.hello = None  # they wait for a hello that does not come
     sessions = EndpointSessions("node-1", None, random.Random(1))
     bench = Bench(endpoint, sessions)
@@ -269,7 +270,7 @@ async def test_closing_with_attempts_on_the_way_leaves_nothing_behind(endpoint: 
         ("unix:/run/app.sock", "unix:/run/app.sock"),
     ],
 )
-def test_addresses(address: str, target: str) -> None:
+def test_addresses_are_normalised(address: str, target: str) -> None:
     assert normal_address(address) == target
 
 

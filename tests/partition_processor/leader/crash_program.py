@@ -1,7 +1,7 @@
-"""A node of two partitions over a real journal, to be killed: `python -m ... DIRECTORY SEED run|check`.
+"""A node of two partitions over a real write-ahead log, to be killed: `python -m ... DIRECTORY SEED run|check`.
 
-`run` takes invocations until it dies, and writes a line for each that was accepted ("A id") or has a result ("R id
-result"). `check` finishes what is unfinished, then compares the tables with a replay of the whole log.
+`run` submits invocations until it dies, and prints a line for each that was accepted ("A id") or has a result ("R id
+result"). `check` finishes the unfinished ones, then compares the tables with a replay of the whole log.
 """
 
 from __future__ import annotations
@@ -45,10 +45,10 @@ class Waiter:
 
     def completed(self, result: InvocationCompleted) -> None:
         self.results += 1
-        tell(f"R {result.id.hex()} {(result.value or b'').hex()}")
+        print_line(f"R {result.id.hex()} {(result.value or b'').hex()}")
 
     def lost(self, error: Exception) -> None:
-        """The process ends."""
+        """Do nothing, because the process is ending."""
 
 
 class Node:
@@ -83,14 +83,14 @@ class Node:
         await until(lambda: all(processor.is_leading for processor in self.processors))
 
     async def run(self) -> None:
-        """Until killed."""
+        """Submit invocations until the process is killed."""
         await self.start()
         waiter, started = Waiter(), 0
         while True:
             command = some_invoke(self.rng)
             processor = self.processors[partition_of_id(command.id, PARTITIONS)]
             processor.wait_for(command.id, waiter)
-            processor.submit(command, partial(tell, f"A {command.id.hex()}"))
+            processor.submit(command, partial(print_line, f"A {command.id.hex()}"))
             started += 1
             while started - waiter.results >= IN_FLIGHT or self.rng.random() < 0.1:  # noqa: ASYNC110 - a load, not a wait
                 await asyncio.sleep(0.001)
@@ -104,8 +104,8 @@ class Node:
             for sub, _ in storage.scan(INVOCATIONS, b""):
                 result = processor.result(from_sortable_id(sub))
                 assert result is not None
-                tell(f"R {result.id.hex()} {(result.value or b'').hex()}")
-        await asyncio.sleep(0.1)  # the outbox reports
+                print_line(f"R {result.id.hex()} {(result.value or b'').hex()}")
+        await asyncio.sleep(0.1)  # Let the outbox report its acknowledged rows.
         digests = [(processor.applied_index, digest(processor.storage)) for processor in self.processors]
         for processor in self.processors:
             await processor.close()
@@ -119,7 +119,7 @@ class Node:
         for partition, ((index, expected), replay) in enumerate(zip(digests, replays, strict=True)):
             await until(replay.is_done)
             same = digest(replay.twin.storage) == expected
-            tell(f"D {partition} {index} {'same' if same else 'differs'}")
+            print_line(f"D {partition} {index} {'same' if same else 'differs'}")
         await again.close()
 
     def _all_completed(self) -> bool:
@@ -154,7 +154,7 @@ class Replay:
     def on_writable(self) -> None: ...
 
 
-def tell(line: str) -> None:
+def print_line(line: str) -> None:
     os.write(1, f"{line}\n".encode())
 
 

@@ -1,4 +1,4 @@
-"""Small stand-ins for what stands around the shell: a log, an invoker, somebody who waits."""
+"""Fakes for the collaborators of a partition processor: a log, an invoker and a waiter."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from holdfast_proto.framing import MessageType
 
 
 class FakeLog:
-    """A log group of one voter. What is proposed is committed by `commit`, or by itself when ``automatic``."""
+    """A log group of one voter. Proposals are committed by `commit`, or in the next loop iteration if ``automatic``."""
 
     def __init__(self, partition: int = 0, entries: list[Entry] | None = None, automatic: bool = False) -> None:
         self.partition = partition
@@ -82,7 +82,7 @@ class FakeLog:
     # ------------------------------------------------------------ for the test
 
     def run(self) -> None:
-        """What a node does at its start: hand over what is there, then lead."""
+        """Act like a starting node: replay the entries, then become leader."""
         self.replay()
         self.elect()
         if not self.automatic:
@@ -113,7 +113,7 @@ class FakeLog:
         self.replay()
 
     def append_foreign(self, term: int, payload: bytes, kind: EntryKind = EntryKind.NORMAL) -> None:
-        """What another leader had committed."""
+        """Append and deliver an entry that another leader has committed."""
         self.term = max(self.term, term)
         self.entries.append(Entry(term, len(self.entries) + 1, kind, payload))
         self.replay()
@@ -129,16 +129,16 @@ class FakeLog:
         self.proposed.append(entry)
         if self.automatic and not self._scheduled:
             self._scheduled = True
-            asyncio.get_running_loop().call_soon(self._commit_turn)
+            asyncio.get_running_loop().call_soon(self._commit_scheduled)
         return entry.term, entry.index
 
-    def _commit_turn(self) -> None:
+    def _commit_scheduled(self) -> None:
         self._scheduled = False
         self.commit()
 
 
 class FakeInvoker:
-    """Runs nothing; ``respond`` may answer an attempt with commands."""
+    """Records actions and runs no handlers. ``respond`` may submit commands for each started attempt."""
 
     def __init__(self, host: LeaderHost, respond: Callable[[LeaderHost, StartAttempt], None] | None = None) -> None:
         self.host = host
@@ -224,6 +224,6 @@ def output(action: StartAttempt, value: bytes = b"Hello Ada") -> Effects:
     return Effects(action.invocation.id, action.invocation.attempt, frames)
 
 
-async def turns(count: int = 3) -> None:
+async def loop_iterations(count: int = 3) -> None:
     for _ in range(count):
         await asyncio.sleep(0)

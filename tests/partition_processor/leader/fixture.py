@@ -11,12 +11,12 @@ from holdfast_partition_processor.tables.write_back import Store
 from tests.partition_processor.leader.fakes import (
     FakeInvoker,
     FakeLog,
-    turns,
+    loop_iterations,
 )
 
 
 class Fixture:
-    """A processor with a log whose commits the test makes, and invokers of which the last is the present leader's."""
+    """A processor over a `FakeLog`. ``invokers`` has one fake invoker for each term, the current one last."""
 
     def __init__(
         self, store: Store | None = None, options: ProcessorOptions | None = None, entries: list[Entry] | None = None
@@ -47,7 +47,7 @@ class Fixture:
         return LeaderDuties(processor, invoker=invoker, courier=lambda *_: None)
 
     async def commit(self) -> None:
-        await turns()
+        await loop_iterations()
         self.log.commit()
 
     def started(self) -> list[bytes]:

@@ -1,4 +1,4 @@
-"""A duration lasts as long as it says, whatever wall clocks show or jump to."""
+"""Durations stay correct when wall clocks differ or jump."""
 
 from __future__ import annotations
 
@@ -23,17 +23,17 @@ class Machine:
 
 def test_a_wall_clock_that_is_an_hour_ahead_for_a_moment_changes_nothing():
     machine = Machine()
-    began = machine.clock_ms()
+    started = machine.clock_ms()
     machine.wall_ms += HOUR
-    assert machine.clock_ms() == began
+    assert machine.clock_ms() == started
     machine.wait(10_000)
-    assert machine.clock_ms() - began in range(10_000, 10_101)
+    assert machine.clock_ms() - started in range(10_000, 10_101)
     machine.wall_ms -= HOUR
     machine.wait(10_000)
-    assert machine.clock_ms() - began in range(20_000, 20_101)
+    assert machine.clock_ms() - started in range(20_000, 20_101)
 
 
-def test_a_wall_clock_that_was_corrected_is_followed_little_by_little():
+def test_a_corrected_wall_clock_is_followed_gradually():
     for correction in (-60_000, 60_000):
         machine = Machine()
         machine.wall_ms += correction
@@ -41,13 +41,13 @@ def test_a_wall_clock_that_was_corrected_is_followed_little_by_little():
         for _ in range(200):
             machine.wait(HOUR // 30)
             now = machine.clock_ms()
-            assert abs(now - before - HOUR // 30) <= HOUR // 30 // 100 + 1, "a length is wrong by a hundredth at most"
+            assert abs(now - before - HOUR // 30) <= HOUR // 30 // 100 + 1, "a duration is off by at most 1%"
             before = now
         assert machine.clock_ms() == machine.wall_ms
 
 
-def test_whoever_leads_next_goes_on_with_the_time_of_the_one_before():
-    """Also when its own clock is an hour behind, or ahead."""
+def test_a_new_leader_continues_the_previous_leaders_time():
+    """The new leader's own clock is an hour behind or ahead."""
     for wrong in (-HOUR, HOUR):
         old, new = Machine(), Machine(10 * HOUR + wrong)
         clock_ms = PartitionClock(new.clock_ms)
@@ -62,9 +62,8 @@ def test_whoever_leads_next_goes_on_with_the_time_of_the_one_before():
 @pytest.mark.parametrize("alone", [True, False])
 @pytest.mark.parametrize("speed", [1.1, 3, 1_000])
 @pytest.mark.parametrize(("passed", "expected"), [(HOUR, HOUR), (-HOUR, 0)])
-def test_after_a_restart_the_wall_clock_says_how_long_it_took_unless_it_went_back(alone, speed, passed, expected):
-    """The log is read again, faster than it was written: what stands in it says how late it was then, not how late it
-    is."""
+def test_after_a_restart_the_wall_clock_measures_the_downtime_unless_it_went_back(alone, speed, passed, expected):
+    """The log is replayed faster than it was written, so its timestamps are not the current time."""
     machine = Machine(10 * HOUR + passed)
     clock_ms = PartitionClock(machine.clock_ms)
     for number in range(-3_000, 0):
@@ -75,8 +74,8 @@ def test_after_a_restart_the_wall_clock_says_how_long_it_took_unless_it_went_bac
     assert abs(clock_ms() - 10 * HOUR - expected - (took if passed > 0 else 0)) <= 100
 
 
-def test_after_a_restart_of_all_nodes_the_last_entries_come_late_and_say_nothing_of_the_hour_in_between():
-    """What they say is known from the tables at once, the rest only when a leader is elected."""
+def test_entries_delivered_late_after_a_full_restart_do_not_hide_the_downtime():
+    """The tables' timestamp is known immediately, and those of later entries only once a leader is elected."""
     machine = Machine(11 * HOUR)
     clock_ms = PartitionClock(machine.clock_ms)
     clock_ms.observe(10 * HOUR)
@@ -89,10 +88,10 @@ def test_after_a_restart_of_all_nodes_the_last_entries_come_late_and_say_nothing
     assert clock_ms() == 11 * HOUR + 12_000
 
 
-async def test_a_delay_is_counted_from_the_moment_in_which_the_leader_hears_of_it():
+async def test_a_delay_starts_when_the_leader_receives_the_command():
     f = leading()
     target = Target("greeter", "greet", None, HandlerType.SERVICE)
-    late = f.now_ms - HOUR  # what time it is where the request came in
+    late = f.now_ms - HOUR  # The time on the node that received the request.
     call = Invoke(bytes(24), target, b"", execute_at_ms=late + 5_000, delay_ms=5_000)
     f.processor.submit(call)
     f.processor.submit(Ingest(1, 1, call))

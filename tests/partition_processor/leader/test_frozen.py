@@ -10,21 +10,21 @@ from holdfast_partition_processor.leader.frozen import FrozenInvocations
 
 async def test_held_actions_run_in_order_when_the_freeze_expires(monkeypatch):
     monkeypatch.setattr(module, "FREEZE_SECONDS", 0.01)
-    freezer, done = FrozenInvocations(), asyncio.Queue()
-    freezer.freeze([b"a"])
-    freezer.freeze([b"b"])
+    frozen, done = FrozenInvocations(), asyncio.Queue()
+    frozen.freeze([b"a"])
+    frozen.freeze([b"b"])
     for invocation_id, action in (b"a", "start"), (b"b", "other"), (b"a", "result"), (b"c", "not frozen"):
-        freezer.run(invocation_id, done.put_nowait, action)
+        frozen.run(invocation_id, done.put_nowait, action)
     async with asyncio.timeout(30):
         assert [await done.get() for _ in range(4)] == ["not frozen", "start", "result", "other"]
 
 
 async def test_the_actions_of_a_killed_invocation_do_not_reach_a_later_one_with_its_id():
-    freezer, done = FrozenInvocations(), []
-    freezer.freeze([b"a"])
-    freezer.run(b"a", done.append, "start of the killed one")
-    freezer.discard(b"a")
-    freezer.run(b"a", done.append, "start of the next one")
-    freezer.unfreeze([b"a"])
-    freezer.close()
+    frozen, done = FrozenInvocations(), []
+    frozen.freeze([b"a"])
+    frozen.run(b"a", done.append, "start of the killed one")
+    frozen.discard(b"a")
+    frozen.run(b"a", done.append, "start of the next one")
+    frozen.unfreeze([b"a"])
+    frozen.close()
     assert done == ["start of the next one"]

@@ -1,4 +1,4 @@
-"""What a partition promises to those who submit, wait and lead."""
+"""A partition processor batches commands, changes leadership safely, and notifies its waiters."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from holdfast_partition_processor.model.command import (
 from holdfast_partition_processor.model.flow import Use
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType
-from tests.partition_processor.leader.fakes import FakeWaiter, invocation_id, invoke, output, turns
+from tests.partition_processor.leader.fakes import FakeWaiter, invocation_id, invoke, loop_iterations, output
 from tests.partition_processor.leader.fixture import Fixture, leading
 from tests.waiting import until
 
@@ -53,7 +53,7 @@ DEPLOYMENT = Deployment("dp_1", "127.0.0.1:9080", 1, "sdk", 6, 6, ())
 # ---------------------------------------------------------------- proposing
 
 
-async def test_commands_of_one_turn_are_one_entry_in_their_order() -> None:
+async def test_commands_of_one_loop_iteration_become_one_entry_in_order() -> None:
     f = leading()
     commands = [invoke(number) for number in range(5)]
     for command in commands:
@@ -64,12 +64,12 @@ async def test_commands_of_one_turn_are_one_entry_in_their_order() -> None:
     assert f.processor.applied_index == 2
 
 
-async def test_what_comes_while_the_log_is_busy_gathers_and_goes_as_one_entry() -> None:
+async def test_commands_submitted_while_the_log_is_busy_become_one_entry() -> None:
     f = leading()
     f.log.writable = False
     for number in range(3):
         f.processor.submit(invoke(number))
-        await turns()
+        await loop_iterations()
     assert not f.log.proposed
     f.log.writable = True
     f.processor.on_writable()
@@ -77,8 +77,8 @@ async def test_what_comes_while_the_log_is_busy_gathers_and_goes_as_one_entry() 
     assert [len(batch.commands) for batch in f.log.batches()] == [3]
 
 
-async def test_who_leaves_the_queue_of_a_limit_comes_back_to_it_in_the_same_entry() -> None:
-    """Or nothing happens: between two entries a leader may be lost."""
+async def test_a_pair_of_commands_shares_one_entry_or_is_not_submitted() -> None:
+    """A leader may be lost between two entries, which would drop a waiter from its limit's queue."""
     f = leading()
     leave, again = (
         LeaveLimit(invocation_id(1), invocation_id(2)),
@@ -93,7 +93,7 @@ async def test_who_leaves_the_queue_of_a_limit_comes_back_to_it_in_the_same_entr
     assert [batch.commands[-2:] for batch in f.log.batches()][1:] == [(leave, again)]
 
 
-async def test_more_than_may_wait_is_refused_with_the_limit_but_not_what_finishes_accepted_work() -> None:
+async def test_the_command_limit_refuses_new_work_but_not_work_in_progress() -> None:
     f = leading(options=ProcessorOptions(proposals=ProposalLimits(commands_max=2)))
     f.log.writable = False
     f.processor.submit(invoke(1))
@@ -107,7 +107,7 @@ async def test_more_than_may_wait_is_refused_with_the_limit_but_not_what_finishe
     assert len(f.log.commands()) == 3
 
 
-async def test_what_attempts_send_is_taken_whole_or_not_at_all() -> None:
+async def test_an_attempts_effects_are_accepted_whole_or_not_at_all() -> None:
     f = leading(options=ProcessorOptions(proposals=ProposalLimits(attempts_bytes_max=1000)))
     f.processor.submit(invoke(1))
     await f.commit()
@@ -127,7 +127,7 @@ async def test_what_attempts_send_is_taken_whole_or_not_at_all() -> None:
     assert all((c.deployment, c.incarnation) == ("dp_1", 7) for c in stored if isinstance(c, Effects))
 
 
-async def test_bytes_that_wait_are_limited_too() -> None:
+async def test_the_byte_limit_refuses_new_work() -> None:
     f = leading(options=ProcessorOptions(proposals=ProposalLimits(bytes_max=1000)))
     f.log.writable = False
     f.processor.submit(invoke(1))
@@ -136,7 +136,7 @@ async def test_bytes_that_wait_are_limited_too() -> None:
         f.processor.submit(Ingest(1, 2, Kill(bytes(200))))
 
 
-async def test_a_command_that_can_not_be_encoded_hurts_only_who_submits_it() -> None:
+async def test_a_command_that_cannot_be_encoded_affects_no_other() -> None:
     f = leading()
     f.processor.submit(invoke(1))
     with pytest.raises(OverflowError):
@@ -165,14 +165,14 @@ async def test_the_leaders_clock_never_goes_back() -> None:
     assert [batch.now_ms for batch in f.log.batches()] == [5_000, 5_000, 6_000]
 
 
-async def test_a_full_log_refuses_new_work_keeps_the_rest_and_recovers_by_itself() -> None:
+async def test_a_full_log_refuses_new_work_retains_the_rest_and_recovers() -> None:
     f = leading()
     waiter = FakeWaiter()
     f.log.refuse = LogFull("the disk of the journal is full")
     f.processor.submit(invoke(1, request=f.processor.next_request(waiter)))
     f.processor.wait_for(invocation_id(1), waiter)
     f.processor.submit(TimerFired(5, b"t"))
-    await turns()
+    await loop_iterations()
     assert [type(error) for error in waiter.errors] == [LogFull]
     with pytest.raises(LogFull, match="disk of the journal is full"):
         f.processor.submit(invoke(2))
@@ -186,7 +186,7 @@ async def test_a_full_log_refuses_new_work_keeps_the_rest_and_recovers_by_itself
 # ---------------------------------------------------------------- leading
 
 
-async def test_nothing_is_taken_or_carried_out_before_the_own_terms_first_entry_is_applied() -> None:
+async def test_a_leader_does_nothing_before_the_first_entry_of_its_term_is_applied() -> None:
     f = Fixture()
     with pytest.raises(NotLeader):
         f.processor.submit(invoke(1))
@@ -202,7 +202,7 @@ async def test_nothing_is_taken_or_carried_out_before_the_own_terms_first_entry_
     assert f.started() == [invocation_id(1)]
 
 
-async def test_first_entries_of_earlier_terms_make_no_leader() -> None:
+async def test_an_empty_entry_of_an_earlier_term_does_not_start_leadership() -> None:
     f = Fixture()
     f.log.append_foreign(1, b"", EntryKind.EMPTY)
     assert not f.processor.is_leading
@@ -216,7 +216,7 @@ async def test_first_entries_of_earlier_terms_make_no_leader() -> None:
     assert f.processor.is_leading
 
 
-async def test_a_later_attempt_that_begins_before_the_turn_of_the_one_that_was_found_is_the_only_one() -> None:
+async def test_a_newer_attempt_supersedes_one_that_the_new_leader_has_not_restarted_yet() -> None:
     f = Fixture()
     f.log.append_foreign(1, encode_batch(1, [invoke(number) for number in range(600)]))
     f.log.elect()
@@ -229,7 +229,7 @@ async def test_a_later_attempt_that_begins_before_the_turn_of_the_one_that_was_f
     )
     f.log.propose(encode_batch(1, [Effects(invocation_id(599), 1, frames)]))
     f.log.commit()
-    await turns(5)
+    await loop_iterations(5)
     last = [
         action.invocation.attempt for action in f.invokers[-1].started if action.invocation.id == invocation_id(599)
     ]
@@ -238,7 +238,7 @@ async def test_a_later_attempt_that_begins_before_the_turn_of_the_one_that_was_f
 
 
 async def test_entries_before_and_after_the_election_start_each_attempt_once() -> None:
-    """All in one delivery: what was there is read from the tables, what follows comes as actions."""
+    """All entries arrive together. The earlier invocations are read from the tables, and the later one is an action."""
     f = Fixture()
     f.log.entries.append(Entry(1, 1, EntryKind.NORMAL, encode_batch(1, [invoke(1), invoke(2), Kill(invocation_id(2))])))
     f.log.term = 1
@@ -248,26 +248,26 @@ async def test_entries_before_and_after_the_election_start_each_attempt_once() -
     assert f.started() == [invocation_id(1), invocation_id(3)]
 
 
-async def test_a_new_leader_starts_what_runs_but_not_what_ended_before_its_turn_came() -> None:
+async def test_a_new_leader_does_not_restart_an_invocation_that_has_ended_meanwhile() -> None:
     f = Fixture()
     f.log.append_foreign(1, encode_batch(1, [invoke(number) for number in range(600)]))
     f.log.elect()
     f.log.propose(encode_batch(1, [Kill(invocation_id(599))]))
     f.log.commit()
-    await turns(5)
+    await loop_iterations(5)
     assert sorted(f.started()) == [invocation_id(number) for number in range(599)]
     assert f.invokers[-1].aborted == [invocation_id(599)]
 
 
-async def test_a_new_leader_looks_once_at_each_of_those_that_it_starts() -> None:
-    """There may be a million in line: to walk along it for each few that are started would take minutes."""
+async def test_a_new_leader_restarts_attempts_in_linear_time() -> None:
+    """With a million running invocations, a pass over all of them for each batch would take minutes."""
 
-    class Line(dict[bytes, None]):
-        looked_at = 0
+    class CountingDict(dict[bytes, None]):
+        visited = 0
 
         def __iter__(self) -> Iterator[bytes]:
             for each in super().__iter__():
-                self.looked_at += 1
+                self.visited += 1
                 yield each
 
     f = Fixture()
@@ -276,10 +276,10 @@ async def test_a_new_leader_looks_once_at_each_of_those_that_it_starts() -> None
     f.log.commit()
     duties = f.processor._duties
     assert isinstance(duties, LeaderDuties)
-    duties._to_start = line = Line(duties._to_start)
+    duties._to_start = line = CountingDict(duties._to_start)
     await until(lambda: not line)
     assert len(f.started()) == 2_000
-    assert 0 < line.looked_at < 2_000
+    assert 0 < line.visited < 2_000
 
 
 async def test_an_invoker_of_an_earlier_term_can_submit_nothing() -> None:
@@ -291,7 +291,7 @@ async def test_an_invoker_of_an_earlier_term_can_submit_nothing() -> None:
     f.log.run()
     with pytest.raises(NotLeader):
         old.host.submit(output(old.started[0]))
-    await turns()
+    await loop_iterations()
     assert old.closed
     new = f.invokers[-1]
     assert new is not old
@@ -300,7 +300,7 @@ async def test_an_invoker_of_an_earlier_term_can_submit_nothing() -> None:
     assert f.processor.result(invocation_id(1)) == InvocationCompleted(invocation_id(1), b"Hello Ada", None)
 
 
-async def test_who_waits_is_told_of_the_reply_and_the_result() -> None:
+async def test_a_waiter_receives_the_reply_and_the_result() -> None:
     f = leading()
     waiter = FakeWaiter()
     request = f.processor.next_request(waiter)
@@ -315,7 +315,7 @@ async def test_who_waits_is_told_of_the_reply_and_the_result() -> None:
     assert not waiter.errors
 
 
-async def test_who_waits_is_told_once_when_leadership_goes() -> None:
+async def test_a_waiter_is_notified_once_when_leadership_is_lost() -> None:
     f = leading()
     waiter, gone = FakeWaiter(), FakeWaiter()
     f.processor.wait_for(invocation_id(1), gone)
@@ -325,7 +325,7 @@ async def test_who_waits_is_told_once_when_leadership_goes() -> None:
     f.processor.submit(
         invoke(1, request=f.processor.next_request(waiter)), durable=None, failed=lambda: failed.append(True)
     )
-    await turns()
+    await loop_iterations()
     f.log.depose("node-2")
     assert [str(error) for error in waiter.errors] == ["this node does not lead partition 0; its leader is node-2"]
     f.log.depose("node-2")
@@ -336,7 +336,7 @@ async def test_who_waits_is_told_once_when_leadership_goes() -> None:
         f.processor.submit(invoke(2))
 
 
-async def test_a_waiter_that_fails_is_reported_and_the_others_are_told() -> None:
+async def test_a_failing_waiter_is_reported_and_the_others_are_still_notified() -> None:
     f = leading()
     reported: list[object] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: reported.append(context["exception"]))
@@ -351,7 +351,7 @@ async def test_a_waiter_that_fails_is_reported_and_the_others_are_told() -> None
     assert [type(error) for error in reported] == [RuntimeError, RuntimeError]
 
 
-async def test_deployments_are_told_at_the_start_and_at_changes_on_followers_too() -> None:
+async def test_followers_publish_deployments_at_the_start_and_at_each_change() -> None:
     f = Fixture()
     assert f.deployments == [[]]
     f.log.append_foreign(1, encode_batch(1, [RegisterDeployment(DEPLOYMENT)]))
@@ -362,7 +362,7 @@ async def test_receipts_come_after_the_command_is_applied() -> None:
     f = leading()
     seen: list[int] = []
     f.processor.submit(invoke(1), durable=lambda: seen.append(f.processor.applied_index), failed=None)
-    await turns()
+    await loop_iterations()
     assert not seen
     await f.commit()
     assert seen == [2]

@@ -1,4 +1,4 @@
-"""The newest invocations that a leader has at hand, and how far back none of them is missing."""
+"""`RecentInvocations` has every invocation created after the time that it reports."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ def row(number, created_ms, modified_ms=None):
     )  # fmt: skip
 
 
-def test_none_is_missing_after_the_time_that_it_names():
-    """Those from before are read late, and old ones that still wait come up again."""
+def test_no_invocation_is_missing_after_complete_after_ms():
+    """Earlier invocations are scanned late, and old ones that have not started are reported again."""
     rng = random.Random(3)
     before = [row(number, 1_000 + number // 2) for number in range(rng.randrange(RETAINED_MAX * 2))]
     recent, there = RecentInvocations(), list(before)
@@ -44,7 +44,7 @@ def test_none_is_missing_after_the_time_that_it_names():
             assert recent.after(after_ms - 1) is None
 
 
-def test_few_are_all():
+def test_a_small_partition_is_known_completely():
     recent = RecentInvocations()
     recent.found(row(1, 5))
     recent.is_scanned = True

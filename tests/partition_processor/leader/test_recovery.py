@@ -1,4 +1,4 @@
-"""A process that is killed at any moment comes back with the state of one that was not."""
+"""A partition that is killed at any moment recovers the same state as one that was never killed."""
 
 from __future__ import annotations
 
@@ -17,9 +17,7 @@ from tests.waiting import until
 
 
 @pytest.mark.parametrize("seed", range(4))
-async def test_killed_at_random_points_it_comes_back_the_same_and_finishes_everything(
-    seed: int, tmp_path: Path
-) -> None:
+async def test_partitions_killed_at_random_points_recover_and_finish_all_invocations(seed: int, tmp_path: Path) -> None:
     world = World(tmp_path, seed)
     world.start()
     for _ in range(15):
@@ -33,10 +31,10 @@ async def test_killed_at_random_points_it_comes_back_the_same_and_finishes_every
     await until(lambda: not any(list(store.scan_groups(OUTBOX, b"")) for store in world.stores))
     world.check_against_twins()
     durable = [store.durable_index for store in world.stores]
-    assert all(durable), "the tables were written meanwhile, so what was replayed was only a part"
+    assert all(durable), "the tables were written back, so only a part of the log was replayed"
     results = {id: values for twin in world.twins for id, values in twin.results.items()}
     assert set(results) >= world.invoked
-    assert all(len(values) == 1 for values in results.values()), "an invocation has one result, whoever asks and when"
+    assert all(len(values) == 1 for values in results.values()), "an invocation has exactly one result"
     shipped = [len(list(twin.storage.scan(DEDUP, b""))) for twin in world.twins]
     assert shipped == [1] * PARTITIONS, "messages went both ways"
     await world.close()
@@ -46,8 +44,8 @@ REPOSITORY = Path(__file__).parents[3]
 KILLS = 12
 
 
-async def life(directory: Path, seed: int, mode: str, seconds: float) -> list[list[str]]:
-    """One process, killed after so many seconds of its first sign of life; the lines that it wrote."""
+async def run_process(directory: Path, seed: int, mode: str, seconds: float) -> list[list[str]]:
+    """Run one process, kill it ``seconds`` after its first line of output, and return its lines."""
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-m", "tests.partition_processor.leader.crash_program", str(directory), str(seed), mode,
         stdout=asyncio.subprocess.PIPE, cwd=REPOSITORY,
@@ -61,7 +59,7 @@ async def life(directory: Path, seed: int, mode: str, seconds: float) -> list[li
     code = await process.wait()
     assert code == (-signal.SIGKILL if mode == "run" else 0)
     lines = [line.split(" ") for line in (first + rest).decode().split("\n")]
-    return lines[:-1]  # the last was cut off, or is empty
+    return lines[:-1]  # The last line is incomplete or empty.
 
 
 @pytest.mark.slow
@@ -70,14 +68,14 @@ async def test_a_process_that_is_killed_again_and_again_loses_nothing_it_acknowl
     accepted: set[str] = set()
     results: dict[str, set[str]] = {}
     for seed in range(KILLS):
-        for kind, id, *value in await life(tmp_path, seed, "run", rng.random() * 0.6):
+        for kind, id, *value in await run_process(tmp_path, seed, "run", rng.random() * 0.6):
             if kind == "A":
                 accepted.add(id)
             else:
                 results.setdefault(id, set()).add(value[0])
-    lines = await life(tmp_path, KILLS, "check", 100)
+    lines = await run_process(tmp_path, KILLS, "check", 100)
     final = {line[1]: line[2] for line in lines if line[0] == "R"}
     assert len(accepted) > 100
     assert accepted <= set(final)
-    assert all(values == {final[id]} for id, values in results.items()), "a result that was given never changes"
+    assert all(values == {final[id]} for id, values in results.items()), "a reported result never changes"
     assert [line[3] for line in lines if line[0] == "D"] == ["same", "same"]

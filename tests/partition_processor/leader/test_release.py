@@ -1,4 +1,4 @@
-"""While a cluster is upgraded node by node: what older nodes can't read stays out of logs and tables."""
+"""During a rolling upgrade, commands that older nodes can't read stay out of the log and the tables."""
 
 import pytest
 
@@ -38,7 +38,7 @@ def formats(f: Fixture) -> list[int]:
     return [batch.version for batch in f.log.batches()]
 
 
-async def test_what_a_node_could_not_read_is_refused_and_the_rest_is_not():
+async def test_only_commands_that_a_node_cannot_read_are_refused():
     f = leading()
     f.processor._behind = lambda needed: ["node-2"] if needed > 1 else []
     with pytest.raises(UpgradeIncomplete, match="node-2 runs an earlier release"):
@@ -48,7 +48,7 @@ async def test_what_a_node_could_not_read_is_refused_and_the_rest_is_not():
     assert formats(f) == [1]
 
 
-async def test_once_all_can_read_it_the_tables_remember_that():
+async def test_the_tables_record_the_format_once_all_nodes_can_read_it():
     f = leading()
     f.processor._behind = lambda _: ["node-2"]
     f.processor.submit(OLD)
@@ -56,7 +56,7 @@ async def test_once_all_can_read_it_the_tables_remember_that():
     f.processor._behind = lambda _: []
     f.processor.submit(OLD)
     await f.commit()
-    f.processor._behind = lambda _: ["node-2"]  # it is away now
+    f.processor._behind = lambda _: ["node-2"]  # The node is disconnected.
     f.log.depose()
     f.log.run()
     f.processor.submit(NEW)
@@ -76,7 +76,7 @@ async def test_a_partition_without_commands_records_each_format_that_all_nodes_r
     assert f.log.commands() == []
 
 
-async def test_what_another_partition_sends_is_taken_without_asking():
+async def test_a_message_from_another_partition_is_accepted_without_a_format_check():
     f = leading()
     f.processor._behind = lambda _: ["node-2"]
     f.processor.submit(Ingest(3, 1, NEW))
@@ -94,14 +94,14 @@ async def test_earlier_releases_refuse_the_tables(tmp_path):
     assert store._file._read_number(store._file.reader, b"format") == FORMAT_VERSION
     index = f.processor.applied_index
     await store.close()
-    assert inspect_copy(tmp_path / "data.mdb", 0) == index, "this one takes it over"
+    assert inspect_copy(tmp_path / "data.mdb", 0) == index, "this release opens the file"
 
 
-def test_a_batch_says_which_format_it_has():
+def test_a_batch_carries_its_format():
     assert decode_batch(encode_batch(1, [OLD], FORMAT_VERSION)).version == FORMAT_VERSION
 
 
-def test_state_for_a_time_is_new_and_other_state_is_not():
+def test_only_expiring_state_needs_a_newer_format():
     def stored(**fields: int) -> Effects:
         message = pb.SetStateCommandMessage(key=b"k", value=pb.Value(content=b"\xb8\x3e"), **fields)
         return Effects(invocation_id(1), 1, (StoredFrame(MessageType.SET_STATE, message.SerializeToString()),))
@@ -110,7 +110,7 @@ def test_state_for_a_time_is_new_and_other_state_is_not():
     assert release.required_format(stored()) == 1
 
 
-async def test_until_then_calls_go_on_without_their_traces():
+async def test_calls_lose_their_traces_until_all_nodes_can_store_them():
     f = leading()
     f.processor._behind = lambda _: ["node-2"]
     run = StoredFrame(MessageType.RUN, b"")

@@ -1,4 +1,4 @@
-"""What a leader finds due, and does not find due again."""
+"""The planner finds each due time of a schedule once, and applies the policy for missed runs."""
 
 from __future__ import annotations
 
@@ -22,34 +22,34 @@ from holdfast_partition_processor.tables.memory_store import MemoryStorage
 from holdfast_proto.recurrence import Recurrence
 
 HOUR = 3_600_000
-BEGAN = 1_000 * HOUR
+CREATED = 1_000 * HOUR
 
 
-def hourly(done_ms: int = BEGAN, **spec: Any) -> Schedule:
+def hourly(done_ms: int = CREATED, **spec: Any) -> Schedule:
     wanted = ScheduleSpec("s", Target("a", "b", None, HandlerType.SERVICE), b"", every_ms=HOUR, **spec)
-    return Schedule(schedule_id("s"), wanted, "", BEGAN, BEGAN, 1, 1, done_ms)
+    return Schedule(schedule_id("s"), wanted, "", CREATED, CREATED, 1, 1, done_ms)
 
 
-def test_the_time_that_has_come_is_due_once() -> None:
+def test_a_due_time_is_found_once() -> None:
     row = hourly()
-    found = find_due(row, BEGAN + HOUR + 3)
-    assert (found.due, found.next_ms, found.gap) == ((BEGAN + HOUR,), BEGAN + 2 * HOUR, None)
-    again = find_due(replace(row, done_ms=found.done_ms), BEGAN + HOUR + 4)
-    assert (again.due, again.next_ms) == ((), BEGAN + 2 * HOUR)
+    found = find_due(row, CREATED + HOUR + 3)
+    assert (found.due, found.next_ms, found.gap) == ((CREATED + HOUR,), CREATED + 2 * HOUR, None)
+    again = find_due(replace(row, done_ms=found.done_ms), CREATED + HOUR + 4)
+    assert (again.due, again.next_ms) == ((), CREATED + 2 * HOUR)
 
 
 def test_a_clock_that_is_set_back_repeats_nothing_and_one_that_jumps_ahead_doubles_nothing() -> None:
-    ahead = find_due(hourly(), BEGAN + 5 * HOUR + 1)
-    assert ahead.due == (BEGAN + 5 * HOUR,)
+    ahead = find_due(hourly(), CREATED + 5 * HOUR + 1)
+    assert ahead.due == (CREATED + 5 * HOUR,)
     row = hourly(ahead.done_ms)
-    for now in (BEGAN, BEGAN + 3 * HOUR, BEGAN + 5 * HOUR):
+    for now in (CREATED, CREATED + 3 * HOUR, CREATED + 5 * HOUR):
         back = find_due(row, now)
-        assert (back.due, back.next_ms, back.done_ms) == ((), BEGAN + 6 * HOUR, row.done_ms)
+        assert (back.due, back.next_ms, back.done_ms) == ((), CREATED + 6 * HOUR, row.done_ms)
 
 
-def test_what_was_missed_is_made_up_for_as_the_schedule_says() -> None:
-    now = BEGAN + 4 * HOUR + LATE_MS + 1
-    due = [BEGAN + number * HOUR for number in range(1, 5)]
+def test_missed_runs_follow_the_schedules_policy() -> None:
+    now = CREATED + 4 * HOUR + LATE_MS + 1
+    due = [CREATED + number * HOUR for number in range(1, 5)]
     assert find_due(hourly(), now).due == (due[3],)
     assert find_due(hourly(), now).gap == (due[0], due[2])
     assert find_due(hourly(missed=Missed.ALL), now)[:2] == (tuple(due), True)
@@ -60,57 +60,57 @@ def test_what_was_missed_is_made_up_for_as_the_schedule_says() -> None:
     assert find_due(hourly(missed_age_ms=HOUR // 2), now + HOUR // 2).due == ()
 
 
-def test_a_long_outage_is_made_up_for_in_parts_that_lose_nothing() -> None:
+def test_a_long_outage_is_caught_up_in_batches_without_loss() -> None:
     for count in range(RUNS_AT_ONCE - 1, 2 * RUNS_AT_ONCE + 4):
         row, ran = hourly(missed=Missed.ALL), []
-        now = BEGAN + count * HOUR
+        now = CREATED + count * HOUR
         while found := find_due(row, now):
-            assert found.queued, "none of them is skipped because of the one before"
+            assert found.queued, "no run is skipped because it overlaps the previous one"
             ran += found.due
             row = replace(row, done_ms=found.done_ms)
             if found.next_ms > now:
                 break
-        assert ran == [BEGAN + number * HOUR for number in range(1, count + 1)]
+        assert ran == [CREATED + number * HOUR for number in range(1, count + 1)]
 
 
 def test_jitter_shifts_all_runs_by_the_same_time() -> None:
     row = hourly(jitter_ms=HOUR)
     delay = delay_of(row)
     assert 0 < delay < HOUR
-    assert find_due(row, BEGAN + HOUR + delay - 1).due == ()
-    found = find_due(row, BEGAN + HOUR + delay)
-    assert (found.due, found.next_ms) == ((BEGAN + HOUR,), BEGAN + 2 * HOUR)
+    assert find_due(row, CREATED + HOUR + delay - 1).due == ()
+    found = find_due(row, CREATED + HOUR + delay)
+    assert (found.due, found.next_ms) == ((CREATED + HOUR,), CREATED + 2 * HOUR)
 
 
-def test_a_schedule_that_can_not_be_planned_says_so_and_is_looked_at_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    """And raises nothing: whoever fires timers fires those of sleeps and retries, too."""
+def test_a_planning_error_is_recorded_and_planning_is_retried(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It must not raise, because the same service fires the timers of sleeps and retries."""
     storage, row = MemoryStorage(), hourly()
     storage.put(t.SCHEDULES, b"", row.id, row)
-    calendar = SchedulePlanner(storage, lambda: BEGAN + HOUR, lambda: Catalog.of(()))
+    planner = SchedulePlanner(storage, lambda: CREATED + HOUR, lambda: Catalog.of(()))
     monkeypatch.setattr("holdfast_partition_processor.leader.schedule_planner.find_due", lambda *_: 1 // 0)
-    woke = calendar.plan(BEGAN, row.id)
-    assert woke is not None
-    assert (woke.due, woke.done_ms, woke.wake_ms) == ((), row.done_ms, BEGAN + HOUR + REPLAN_MS)
-    assert "zero" in woke.problem
+    fired = planner.plan(CREATED, row.id)
+    assert fired is not None
+    assert (fired.due, fired.done_ms, fired.wake_ms) == ((), row.done_ms, CREATED + HOUR + REPLAN_MS)
+    assert "zero" in fired.problem
 
 
-def test_a_time_zone_that_only_this_node_does_not_know_ends_nothing() -> None:
+def test_an_unknown_time_zone_postpones_the_schedule() -> None:
     storage, row = MemoryStorage(), hourly()
     row = replace(row, spec=replace(row.spec, every_ms=0, cron="0 7 * * *", time_zone="Mars/Olympus"))
     storage.put(t.SCHEDULES, b"", row.id, row)
-    woke = SchedulePlanner(storage, lambda: BEGAN + HOUR, lambda: Catalog.of(())).plan(BEGAN, row.id)
-    assert woke is not None
-    assert (woke.done_ms, woke.wake_ms) == (row.done_ms, BEGAN + HOUR + REPLAN_MS)
-    assert "Mars/Olympus" in woke.problem
+    fired = SchedulePlanner(storage, lambda: CREATED + HOUR, lambda: Catalog.of(())).plan(CREATED, row.id)
+    assert fired is not None
+    assert (fired.done_ms, fired.wake_ms) == (row.done_ms, CREATED + HOUR + REPLAN_MS)
+    assert "Mars/Olympus" in fired.problem
 
 
 def test_calendars_end_with_the_year_9999() -> None:
     assert Recurrence("0 0 1 1 *", time_zone="Europe/Berlin").after(253_402_300_799_000) is None
 
 
-def test_it_ends() -> None:
-    row = hourly(end_ms=BEGAN + HOUR)
-    assert find_due(row, BEGAN + 2 * HOUR)[:4] == ((BEGAN + HOUR,), False, BEGAN + 2 * HOUR, 0)
+def test_a_schedule_has_no_due_time_after_its_end() -> None:
+    row = hourly(end_ms=CREATED + HOUR)
+    assert find_due(row, CREATED + 2 * HOUR)[:4] == ((CREATED + HOUR,), False, CREATED + 2 * HOUR, 0)
 
 
 def test_a_run_whose_limits_refuse_its_input_never_starts_without_limits(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -119,7 +119,7 @@ def test_a_run_whose_limits_refuse_its_input_never_starts_without_limits(monkeyp
 
     monkeypatch.setattr("holdfast_partition_processor.leader.schedule_planner.call_of", refuse)
     storage, new = MemoryStorage(), hourly()
-    for row, due in ((new, ()), (replace(new, call=ResolvedCall(new.spec.target)), (BEGAN + HOUR,))):
+    for row, due in ((new, ()), (replace(new, call=ResolvedCall(new.spec.target)), (CREATED + HOUR,))):
         storage.put(t.SCHEDULES, b"", row.id, row)
-        woke = SchedulePlanner(storage, lambda: BEGAN + HOUR, lambda: Catalog.of(())).plan(BEGAN, row.id)
-        assert (woke.due, woke.problem) == (due, "no value for {input.tenant}")
+        fired = SchedulePlanner(storage, lambda: CREATED + HOUR, lambda: Catalog.of(())).plan(CREATED, row.id)
+        assert (fired.due, fired.problem) == (due, "no value for {input.tenant}")

@@ -1,4 +1,4 @@
-"""What a leader knows of invocations that don't get on, and that they go on as soon as their endpoint is back."""
+"""A leader tracks paused and failing invocations, and retries them as soon as their endpoint is back."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from holdfast_partition_processor.model.command import (
     encode_batch,
 )
 from holdfast_partition_processor.model.tables import sortable_id
-from tests.partition_processor.leader.fakes import FakeInvoker, invocation_id, invoke, output, turns
+from tests.partition_processor.leader.fakes import FakeInvoker, invocation_id, invoke, loop_iterations, output
 from tests.partition_processor.leader.fixture import Fixture
 
 HANDLER = ("greeter", "greet")
@@ -30,7 +30,7 @@ ADDRESS = "shop:9080"
 
 
 class Watched(Fixture):
-    """With an endpoint that is down until `sessions.up` is called."""
+    """A partition whose endpoint is down until `sessions.up` is called."""
 
     def duties(self, processor):
         handler = Handler("greet", HandlerType.SERVICE, PayloadRule(), PayloadRule())
@@ -56,15 +56,15 @@ class Watched(Fixture):
 
 class Sessions:
     def __init__(self):
-        self.hoping = []
+        self.callbacks = []
 
     def when_up(self, deployment, call):
         assert deployment.address == ADDRESS
-        self.hoping.append(call)
+        self.callbacks.append(call)
 
     def up(self):
-        hoping, self.hoping = self.hoping, []
-        for call in hoping:
+        callbacks, self.callbacks = self.callbacks, []
+        for call in callbacks:
             call()
 
 
@@ -78,22 +78,22 @@ async def submit(f, *commands):
     await f.commit()
 
 
-async def test_what_fails_and_what_is_paused_is_counted_until_it_gets_on():
+async def test_failing_and_paused_invocations_are_counted_until_they_progress():
     f = Watched()
     f.log.run()
     await submit(f, invoke(1), invoke(2))
     assert f.counts() is None
     await submit(f, failed(1, 1, Pause()), failed(2, 1, Retry(9_000)))
     assert f.counts() == (1, 1, 0)
-    began = f.stalled.handlers[HANDLER].failing[invocation_id(2)]
+    started = f.stalled.handlers[HANDLER].failing[invocation_id(2)]
     for attempt in range(2, PERSISTENT_FAILURES_MIN + 1):
         f.now_ms += 10_000
         due = f.processor.invocation(invocation_id(2)).next_retry_ms
         await submit(f, TimerFired(due, b"\x02" + invocation_id(2) + (attempt - 1).to_bytes(4, "big")))
-        assert f.counts()[1] == 1, "it fails also while it is being tried again"
+        assert f.counts()[1] == 1, "it still counts as failing during its retry"
         await submit(f, failed(2, attempt, Retry(f.now_ms + 9_000)))
     assert f.counts() == (1, 0, 1)
-    assert f.stalled.handlers[HANDLER].failing_persistently[invocation_id(2)] == began
+    assert f.stalled.handlers[HANDLER].failing_persistently[invocation_id(2)] == started
     due = f.processor.invocation(invocation_id(2)).next_retry_ms
     await submit(f, TimerFired(due, b"\x02" + invocation_id(2) + PERSISTENT_FAILURES_MIN.to_bytes(4, "big")))
     attempt = f.processor.invocation(invocation_id(2)).attempt
@@ -103,7 +103,7 @@ async def test_what_fails_and_what_is_paused_is_counted_until_it_gets_on():
     assert f.counts() == (1, 0, 0)
 
 
-async def test_one_that_is_to_rest_for_long_counts_after_its_first_failure():
+async def test_a_long_back_off_counts_as_persistent_from_the_first_failure():
     f = Watched()
     f.log.run()
     await submit(f, invoke(1))
@@ -112,18 +112,18 @@ async def test_one_that_is_to_rest_for_long_counts_after_its_first_failure():
     f.now_ms = f.processor.invocation(invocation_id(1)).next_retry_ms
     await submit(f, TimerFired(f.now_ms, b"\x02" + invocation_id(1) + (1).to_bytes(4, "big")))
     await submit(f, failed(1, 2, Retry(f.now_ms + 9_000)))
-    assert f.counts() == (0, 0, 1), "it does not get on because it rests for less"
+    assert f.counts() == (0, 0, 1), "a shorter back-off is not progress"
 
 
-async def test_a_new_leader_finds_those_that_others_left():
+async def test_a_new_leader_finds_the_stalled_invocations_of_earlier_terms():
     f = Watched()
     commands = [*(invoke(number) for number in range(600)), failed(599, 1, Pause()), failed(3, 1, Retry(9_000))]
     f.log.append_foreign(1, encode_batch(1, commands))
     f.log.elect()
     f.log.commit()
-    assert f.processor.stalled(b"", 10) is None, "it has not looked at all yet"
+    assert f.processor.stalled(b"", 10) is None, "the first scan is not finished"
     while f.stalled._reading is not None:
-        await turns(50)
+        await loop_iterations(50)
     assert f.counts() == (1, 1, 0)
     first, last = sorted(sortable_id(invocation_id(number)) for number in (3, 599))
     assert f.processor.stalled(b"", 10) == [first, last]
@@ -131,7 +131,7 @@ async def test_a_new_leader_finds_those_that_others_left():
     assert f.processor.stalled(last, 10) == [last]
 
 
-async def test_who_could_not_reach_its_endpoint_goes_on_when_that_is_back_and_nobody_else_does():
+async def test_a_reconnection_retries_only_the_invocations_that_could_not_reach_the_endpoint():
     f = Watched()
     f.log.run()
     await submit(f, invoke(1), invoke(2))
@@ -144,7 +144,7 @@ async def test_who_could_not_reach_its_endpoint_goes_on_when_that_is_back_and_no
     assert f.processor.invocation(invocation_id(2)).attempt == 1
 
 
-async def test_what_ends_its_endpoint_each_time_waits_as_long_as_its_own_failures_ask_for():
+async def test_a_reconnection_does_not_skip_the_back_off_for_the_handlers_own_failures():
     f = Watched()
     f.log.run()
     await submit(f, invoke(1))

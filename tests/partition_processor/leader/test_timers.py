@@ -15,20 +15,20 @@ from holdfast_partition_processor.leader.timers import FIRED_AT_ONCE, IN_MEMORY,
 from holdfast_partition_processor.model.command import TimerFired
 from holdfast_partition_processor.model.tables import TIMERS, TimerKind, timer
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
-from tests.partition_processor.leader.fakes import turns
+from tests.partition_processor.leader.fakes import loop_iterations
 from tests.waiting import until
 
 WINDOW = IN_MEMORY // 2
 
 
 class Fixture:
-    """A table of timers; what is fired is applied, as the state machine would, when the test says so or at once."""
+    """A timer service over a table. Fired timers are deleted by `apply`, which runs by itself if ``automatic``."""
 
     def __init__(self, automatic: bool = True) -> None:
         self.storage = MemoryStorage()
         self.shift_ms = 0
         self.fired: list[TimerFired] = []
-        self.on_the_way: list[tuple[TimerFired, Callable[[], None] | None]] = []
+        self.in_flight: list[tuple[TimerFired, Callable[[], None] | None]] = []
         self.automatic = automatic
         self.service = TimerService(self.storage, self.clock_ms, self.submit)
 
@@ -43,13 +43,13 @@ class Fixture:
         self.service.set(due_ms, timer)
 
     def submit(self, command: TimerFired, durable: Callable[[], None] | None = None) -> None:
-        self.on_the_way.append((command, durable))
+        self.in_flight.append((command, durable))
         if self.automatic:
             asyncio.get_running_loop().call_soon(self.apply)
 
     def apply(self) -> None:
-        on_the_way, self.on_the_way = self.on_the_way, []
-        for command, durable in on_the_way:
+        in_flight, self.in_flight = self.in_flight, []
+        for command, durable in in_flight:
             self.fired.append(command)
             self.storage.delete(TIMERS, b"", command.due_ms.to_bytes(8, "big") + command.timer)
             if durable is not None:
@@ -127,8 +127,8 @@ async def test_more_timers_than_are_held_in_memory_all_fire_once_and_in_order() 
     assert keys == sorted(keys)
 
 
-async def test_those_in_the_table_follow_when_a_full_batch_takes_the_last_in_memory() -> None:
-    """As after a restart that comes later than thousands of timers were due."""
+async def test_timers_in_the_table_follow_a_full_batch_that_empties_the_heap() -> None:
+    """This happens after a restart when thousands of timers are overdue."""
     f = Fixture()
     for number in range(WINDOW + 1):
         f.put(1, number.to_bytes(4, "big"))
@@ -137,19 +137,19 @@ async def test_those_in_the_table_follow_when_a_full_batch_takes_the_last_in_mem
     assert len(f.fired) == WINDOW + 1
 
 
-async def test_a_bounded_number_is_on_its_way_through_the_log() -> None:
+async def test_only_one_batch_is_in_the_log_at_a_time() -> None:
     f = Fixture(automatic=False)
     for number in range(3 * FIRED_AT_ONCE):
         f.put(1, number.to_bytes(4, "big"))
     f.service.start()
     await asyncio.sleep(0.02)
-    assert len(f.on_the_way) == FIRED_AT_ONCE
+    assert len(f.in_flight) == FIRED_AT_ONCE
     f.set(1, b"due too")
     await asyncio.sleep(0.02)
-    assert len(f.on_the_way) == FIRED_AT_ONCE
+    assert len(f.in_flight) == FIRED_AT_ONCE
     f.apply()
     await asyncio.sleep(0.02)
-    assert len(f.on_the_way) == FIRED_AT_ONCE
+    assert len(f.in_flight) == FIRED_AT_ONCE
     f.automatic = True
     f.apply()
     await until(lambda: not f.left())
@@ -187,7 +187,7 @@ async def test_nothing_fires_after_closing_or_when_leadership_is_gone() -> None:
 
     service = TimerService(f.storage, f.clock_ms, refuse)
     service.start()
-    await turns()
+    await loop_iterations()
     assert service._closed
 
 
@@ -195,7 +195,7 @@ def purge(number: int) -> bytes:
     return timer(TimerKind.PURGE, number.to_bytes(24, "big"))
 
 
-async def test_clean_up_holds_up_nothing_that_is_due_behind_it() -> None:
+async def test_cleanup_timers_do_not_delay_other_due_timers() -> None:
     f = Fixture()
     now = f.clock_ms()
     for number in range(3 * WINDOW):
@@ -208,7 +208,10 @@ async def test_clean_up_holds_up_nothing_that_is_due_behind_it() -> None:
 
 
 @pytest.mark.parametrize(("late_ms", "at_once"), [(0, timers.CLEANUP_AT_ONCE), (100_000, FIRED_AT_ONCE)])
-async def test_clean_up_is_patient_while_calls_come_in_but_not_for_ever(late_ms: int, at_once: int) -> None:
+async def test_cleanup_pauses_for_incoming_calls_unless_it_is_late(
+    late_ms: int, at_once: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(timers, "CLEANUP_PAUSE_SECONDS", 3_600)
     f = Fixture(automatic=False)
     calls = iter(range(1_000))
     f.service = TimerService(f.storage, f.clock_ms, f.submit, accepted=lambda: next(calls))
@@ -216,9 +219,8 @@ async def test_clean_up_is_patient_while_calls_come_in_but_not_for_ever(late_ms:
     for number in range(200):
         f.put(now - late_ms - 1, purge(number))
     f.service.start()
-    await until(lambda: len(f.on_the_way) > 0)
-    assert len(f.on_the_way) == at_once
+    await until(lambda: len(f.in_flight) > 0)
+    assert len(f.in_flight) == at_once
     f.apply()
-    await turns(20)
-    assert bool(f.on_the_way) is (late_ms > 0), "it goes on at once, or waits a little"
-    await until(lambda: len(f.on_the_way) > 0)
+    await loop_iterations(20)
+    assert bool(f.in_flight) is (late_ms > 0), "only late cleanup continues without a pause"

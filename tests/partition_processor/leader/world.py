@@ -1,5 +1,6 @@
-"""Two partitions with real state machines, stores, timers and outboxes, over fake logs, and handlers that do a bit of
-everything. They can be killed and started again."""
+"""Two partitions with real state machines, stores, timers and outboxes over fake logs, with handlers that act at
+random. They can be killed and restarted.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +50,7 @@ def clock_ms() -> int:
 
 
 class Twin:
-    """Applies a log as it grows and never crashes; notes every result that anybody is given."""
+    """A reference replica that applies the log without ever crashing, and records every result."""
 
     def __init__(self, partition: int) -> None:
         self.storage = MemoryStorage()
@@ -58,7 +59,7 @@ class Twin:
         self._machine = StateMachine(self.storage, partition, PARTITIONS)
 
     def follow(self, entries: list[Entry]) -> None:
-        """``entries`` is the whole log."""
+        """Apply the new entries of the whole log ``entries``."""
         self.apply(entries[self.applied :])
 
     def apply(self, entries: list[Entry]) -> None:
@@ -91,7 +92,7 @@ def some_invoke(rng: random.Random) -> Invoke:
 
 
 class Handlers:
-    """What user code would do: end, sleep, call, fail; now or a little later."""
+    """Simulates handlers that complete, sleep, call or fail, immediately or after a short delay."""
 
     def __init__(self, rng: random.Random) -> None:
         self.rng = rng
@@ -104,7 +105,7 @@ class Handlers:
             try:
                 host.submit(command)
             except NotLeader:
-                pass  # the handler of a process that died meanwhile
+                pass  # The node was killed meanwhile.
 
         if self.rng.random() < 0.5:
             loop.call_soon(send)
@@ -112,7 +113,7 @@ class Handlers:
             loop.call_later(self.rng.random() * 0.004, send)
 
     def _answer(self, action: StartAttempt) -> Effects | AttemptFailed:
-        """The first attempt does something, one that has a journal ends."""
+        """Choose an attempt's command. An invocation that has stored commands always completes or fails."""
         row = action.invocation
         kind = self.rng.randrange(8)
         if row.attempt < 4 and kind == 0:
@@ -127,7 +128,7 @@ class Handlers:
         if kind == 4:
             sleep = pb.SleepCommandMessage(wake_up_time=clock_ms() + self.rng.randrange(20), result_completion_id=1)
             return self._suspend(row.id, row.attempt, StoredFrame(MessageType.SLEEP, sleep.SerializeToString()), 1)
-        # Callees with completion ids above NEAR_MAX are placed in any partition, so some go through the outbox.
+        # Callees with completion ids above LOCAL_CALLS_MAX may be in any partition, so some go through the outbox.
         resolved = ResolvedCall(SERVICE, RETENTION_MS, RETENTION_MS)
         if kind == 5:
             send = pb.OneWayCallCommandMessage(
@@ -164,7 +165,7 @@ class World:
         self.invoked: set[bytes] = set()
 
     def start(self) -> None:
-        """From what is on the disk. The log's entries are durable, the tables behind them."""
+        """Start from the files on disk. The log's entries are durable, and the tables may lag behind them."""
         self.logs, self.processors, self.stores = [], [], []
         for partition in range(PARTITIONS):
             store = LmdbStore.open(self._path(partition), partition=partition)
@@ -186,8 +187,9 @@ class World:
             log.run()
 
     async def kill(self) -> None:
-        """What a SIGKILL leaves: the files as they are at this moment, perhaps in the midst of a commit, and of what
-        was proposed as much as had reached the disk."""
+        """Simulate SIGKILL: copy the files as they are, perhaps during a commit, and retain a random prefix of the
+        proposals.
+        """
         self.life += 1
         for partition in range(PARTITIONS):
             log = self.logs[partition]
@@ -197,7 +199,7 @@ class World:
             log.automatic = False
             log.entries = []
             self.processors[partition]._write_back.stop()
-        for processor in self.processors:  # of the dead process only the threads and handles are to be cleared away
+        for processor in self.processors:  # This only releases the dead node's threads and handles.
             await processor.close()
 
     def check_against_twins(self) -> None:
@@ -207,7 +209,7 @@ class World:
             assert digest(self.stores[partition]) == digest(twin.storage)
 
     async def load(self, count: int) -> None:
-        """New invocations, some of them again, some at once, some after a moment."""
+        """Submit random invocations, including duplicates and delayed ones."""
         await until(lambda: all(processor.is_leading for processor in self.processors))
         for _ in range(count):
             command = some_invoke(self.rng)

@@ -21,7 +21,7 @@ from holdfast_partition_processor.tables.store import (
     WrongStore,
 )
 from holdfast_partition_processor.tables.write_back import WriteBackOptions, WriteBackScheduler
-from tests.partition_processor.leader.fakes import FakeLog, invoke, turns
+from tests.partition_processor.leader.fakes import FakeLog, invoke, loop_iterations
 from tests.partition_processor.leader.fixture import Fixture, leading
 
 SMALL_MAP = StoreOptions(map_bytes_initial=256 * 1024)
@@ -266,7 +266,7 @@ async def test_a_processor_continues_after_an_installed_snapshot() -> None:
     source.processor.submit(invoke(2))
     await source.commit()
     target.processor.on_committed(source.log.entries[index:])
-    await turns()
+    await loop_iterations()
     assert digest(target.store) == digest(source.store)
 
 

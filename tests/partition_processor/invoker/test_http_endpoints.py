@@ -564,28 +564,28 @@ async def test_frames_that_are_larger_than_any_window_arrive(bench: Bench) -> No
     async def large_answer(request: Request) -> None:
         request.answer(large + end())
 
-    bench.http.room._free = 6_000_000
+    bench.http.large_frames._free = 6_000_000
     bench.server.scripts["greet"] = large_answer
     rows = [bench.row() for _ in range(4)]
     for row in rows:
         bench.start(row, INPUT)
     for row in rows:
         await bench.until(lambda row=row: any(each.frames[-1].type == M.END for each in effects(bench, row.id)))
-    assert bench.http.room._free == 6_000_000, "all of it was given back"
+    assert bench.http.large_frames._free == 6_000_000, "all memory was released"
 
 
 async def test_unfinished_large_frames_of_one_endpoint_do_not_block_another(bench: Bench) -> None:
     async def begins(request: Request) -> None:
         request.answer(HEADER.pack(M.OUTPUT, 0, 2_000_000) + bytes(1_999_999), ends=False)
 
-    bench.http.room._free = 6_000_000
+    bench.http.large_frames._free = 6_000_000
     bench.server.scripts["bad"] = begins
     for _ in range(10):
         bench.start(bench.row("bad"), INPUT)
-    await bench.until(lambda: len(bench.http.room._waiting) == 9)
+    await bench.until(lambda: len(bench.http.large_frames._waiting) == 9)
     for _ in range(2):
         stream = HttpStream(bench.http._targets["dp_1"], None)  # type: ignore[arg-type]
-        assert bench.http.room.take(stream, "http://another", 1_000_000)
+        assert bench.http.large_frames.reserve(stream, "http://another", 1_000_000)
 
 
 def effects(bench: Bench, invocation_id: bytes) -> list[Effects]:

@@ -303,7 +303,7 @@ async def test_the_system_resolver_groups_addresses_by_family(monkeypatch: pytes
     assert ("127.0.0.1",) in families
     assert all(len({":" in number for number in family}) == 1 for family in families)
 
-    def unknown(*_: object) -> None:
+    def unknown(*_: object, **__: object) -> None:
         raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
 
     monkeypatch.setattr(socket, "getaddrinfo", unknown)

@@ -204,7 +204,12 @@ effects = st.builds(
         lambda good, bad: (*good, *bad), st.lists(good_frames, min_size=1, max_size=5), st.lists(frames, max_size=1)
     ),
 )
-failed = st.builds(c.AttemptFailed, st.sampled_from(IDS), st.integers(1, 2), failures, decisions)
+step_suspensions = st.sampled_from(
+    [b"", b"", b"\xff", pb.SuspensionMessage(waiting_completions=[1]).SerializeToString()]
+)
+failed = st.builds(
+    c.AttemptFailed, st.sampled_from(IDS), st.integers(1, 2), failures, decisions, suspension=step_suspensions
+)
 put = st.builds(c.PutSchedule, st.sampled_from(IDS), specs)
 schedule_fired = st.builds(
     c.ScheduleFired, st.sampled_from(IDS), st.just(1), st.just(1), times, st.booleans(), numbers, numbers, numbers

@@ -1,4 +1,4 @@
-"""A planted mistake, and who may find it."""
+"""A mutant is a bug injected into the product's source, together with the test method that must detect it."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 @dataclass(frozen=True)
 class World:
-    """Runs of the whole world, of so many seeds. ``nodes`` and ``faults`` narrow what is drawn."""
+    """Detection by whole-cluster simulations of ``seeds`` seeds. ``nodes`` and ``faults`` narrow the plans."""
 
     seeds: int = 40
     steps: int = 120
@@ -19,7 +19,7 @@ class World:
 
 @dataclass(frozen=True)
 class Core:
-    """Random lives of the consensus core alone."""
+    """Detection by random runs of the Raft core alone."""
 
     seeds: int = 400
     steps: int = 2000

@@ -1,5 +1,7 @@
-"""Mistakes that people make in systems like this one, each a change of a line or two, and who has to find it within
-which budget. That they are found is the acceptance test of the simulation: what finds none of them proves nothing."""
+"""Typical bugs of systems like this one, each a change of a line or two.
+
+Detecting them is the acceptance test of the simulation: a simulation that finds none of them proves nothing.
+"""
 
 from __future__ import annotations
 

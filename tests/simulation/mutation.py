@@ -1,8 +1,7 @@
-"""Plants one mistake into the product, in this process only, and looks for it: ``python -m tests.simulation.mutation
-MUTANT``. The source text of one module is changed when it is imported; the files stay as they are.
+"""Injects one bug into this process and tries to detect it: ``python -m tests.simulation.mutation MUTANT``.
 
-Exit code 0 when the mistake was found, with words that say by what; 1 when it survived. Without a name the table of all
-of them is printed, which stands in docs/simulation.md.
+The source of one module is changed as it is imported; no file is modified. The exit code is 0 if the bug was detected
+and 1 if it survived. Without an argument, the program prints the table of mutants for docs/simulation.md.
 """
 
 from __future__ import annotations
@@ -66,7 +65,7 @@ def plant(mutant: Mutant) -> MutatingFinder:
 
 
 def find(finder: Finder) -> str | None:
-    """By what the mistake shows, if it does."""
+    """Return a description of how the bug was detected, or None if it survived."""
     match finder:
         case World():
             return find_by_world(finder)
@@ -79,8 +78,7 @@ def find(finder: Finder) -> str | None:
 
 
 def find_by_world(finder: World) -> str | None:
-    """Runs of the whole world."""
-    from holdfast_partition_processor.simulation.drawing import Focus, draw_plan
+    from holdfast_partition_processor.simulation.plan_generator import Focus, draw_plan
     from holdfast_partition_processor.simulation.world import run
 
     focus = Focus(nodes=finder.nodes, faults=finder.faults, hot_key_share=finder.hot_key_share)
@@ -92,19 +90,17 @@ def find_by_world(finder: World) -> str | None:
 
 
 def find_by_core(finder: Core) -> str | None:
-    """Random lives of the consensus core alone."""
     from tests.log.raft.simulation import run
 
     for seed in range(finder.seed, finder.seed + finder.seeds):
         try:
             run(seed, finder.steps)
-        except Exception as error:  # noqa: BLE001 - whatever it is, it shows the mistake
+        except Exception as error:  # noqa: BLE001 - any exception reveals the bug
             return f"core, life {seed}: {type(error).__name__}: {str(error)[:200]}"
     return None
 
 
 def find_by_transcripts() -> str | None:
-    """Directed scenarios, step by step."""
     from tests.log.raft.script import play
     from tests.log.raft.test_transcripts import TRANSCRIPTS
 
@@ -112,7 +108,7 @@ def find_by_transcripts() -> str | None:
         text = path.read_text()
         try:
             same = play(text) == text
-        except Exception as error:  # noqa: BLE001 - whatever it is, it shows the mistake
+        except Exception as error:  # noqa: BLE001 - any exception reveals the bug
             return f"transcript {path.stem}: {type(error).__name__}: {str(error)[:200]}"
         if not same:
             return f"transcript {path.stem}"
@@ -120,12 +116,12 @@ def find_by_transcripts() -> str | None:
 
 
 def table() -> str:
-    """Which mistakes are found, and by whom."""
-    rows = [f"| {each.mistake} | `{each.module}` | {whose(each.finder)} |" for each in MUTANTS]
+    """Return the Markdown table of mutants and the methods that detect them."""
+    rows = [f"| {each.mistake} | `{each.module}` | {describe_finder(each.finder)} |" for each in MUTANTS]
     return "\n".join(["| mistake | planted in | found by |", "|---|---|---|", *rows])
 
 
-def whose(finder: Finder) -> str:
+def describe_finder(finder: Finder) -> str:
     match finder:
         case World(nodes=nodes):
             return f"`holdfast simulate`, {'one node' if nodes == (1,) else 'several nodes'}"
@@ -138,7 +134,7 @@ def whose(finder: Finder) -> str:
 
 
 class FirstFailure:
-    """A plugin of pytest."""
+    """A pytest plugin that records the first failing test."""
 
     found: str | None = None
 
@@ -148,7 +144,6 @@ class FirstFailure:
 
 
 def find_by_tests(finder: Tests) -> str | None:
-    """Directed tests."""
     seen = FirstFailure()
     with contextlib.redirect_stdout(io.StringIO()):
         code = pytest.main(["-q", "-x", "-p", "no:cacheprovider", "-p", "no:xdist", finder.where], plugins=[seen])

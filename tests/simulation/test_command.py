@@ -1,4 +1,4 @@
-"""``holdfast simulate`` for those who type it."""
+"""The ``holdfast simulate`` command."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def simulate(*arguments: str) -> Result:
     return CliRunner().invoke(cli, ["simulate", *arguments], prog_name="holdfast")
 
 
-def test_a_run_says_its_seed_its_hash_and_its_verdict() -> None:
+def test_a_run_prints_its_seed_hash_and_verdict() -> None:
     shown = simulate("--seed", "3", "--steps", "50")
     assert shown.exit_code == 0, shown.output
     assert "seed" in shown.output
@@ -37,7 +37,7 @@ def test_without_a_seed_a_fresh_one_is_drawn_and_printed() -> None:
     assert len(seeds) > 1
 
 
-def test_a_broken_promise_is_shown_with_the_way_to_see_it_again(
+def test_a_violation_is_printed_with_the_command_that_reproduces_it(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr(Wal, "_make_durable", lambda self, segments, recovery: None)
@@ -55,7 +55,7 @@ def test_a_broken_promise_is_shown_with_the_way_to_see_it_again(
     assert simulate("--plan", str(file)).exit_code == 0
 
 
-def test_a_file_that_is_no_plan_is_refused_with_its_name(tmp_path: Path) -> None:
+def test_an_invalid_plan_file_is_refused_with_its_name(tmp_path: Path) -> None:
     file = tmp_path / "nonsense.json"
     file.write_text('{"seed": "x"}')
     shown = simulate("--plan", str(file))

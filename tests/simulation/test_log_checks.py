@@ -1,4 +1,4 @@
-"""What the simulation holds nodes to is neither less nor more than they promise."""
+"""The simulation's log checks require exactly what nodes guarantee."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ ENTRY = DurableEntry(1, 1, RecordKind.EMPTY, 0)
 
 
 def committing_leader() -> Raft:
-    """Of term 1 and three voters, whose first entry is committed."""
+    """Return a fake leader of three voters in term 1, whose first entry is committed."""
     log = SimpleNamespace(first_index=1, term_at=lambda index: 1)
     about = {"term": 1, "vote": "a", "is_leader": True, "commit_index": 1, "log": log}
     return cast("Raft", SimpleNamespace(**about, configuration=Configuration.of("abc")))
 
 
 @pytest.mark.parametrize("was_there", [True, False])
-def test_what_a_disk_held_when_it_was_lost_counts_as_acknowledged(was_there: bool) -> None:
-    """The answer may be on its way, while the leader's own disk is slow."""
+def test_entries_on_a_lost_disk_still_count_as_acknowledged(was_there: bool) -> None:
+    """The acknowledgement may still be in flight while the leader's own disk is slow."""
     disks = {name: DurableGroup() for name in "abc"}
     checks = GroupChecks(0, disks, Milestones(lambda what: None))
     for name in ("b", "c") if was_there else ("b",):

@@ -1,5 +1,4 @@
-"""Planted mistakes are found. A mutant whose text is not in the source any more fails as well: it has to be planted
-anew where the code has gone."""
+"""Every mutant is detected. A mutant whose original text is missing from the source fails too, and must be updated."""
 
 from __future__ import annotations
 
@@ -20,8 +19,8 @@ BEGIN, END = "<!-- mutants: begin -->\n", "\n<!-- mutants: end -->"
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
-def test_a_mistake_can_still_be_planted(mutant: Mutant) -> None:
-    """Said here at once: that it is found takes long to see."""
+def test_a_mutant_still_matches_the_source(mutant: Mutant) -> None:
+    """This check is fast, whereas detecting the mutant takes long."""
     spec = find_spec(mutant.module)
     assert spec is not None
     assert spec.origin is not None
@@ -34,15 +33,15 @@ def test_a_mistake_can_still_be_planted(mutant: Mutant) -> None:
 @pytest.mark.slow(10)
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
-def test_a_planted_mistake_is_found(mutant: Mutant) -> None:
+def test_a_mutant_is_detected(mutant: Mutant) -> None:
     command = [sys.executable, "-m", "tests.simulation.mutation", mutant.name]
     done = subprocess.run(command, capture_output=True, text=True, cwd=PAGE.parents[1])
     assert done.returncode == 0, done.stdout + done.stderr
     assert "found by" in done.stdout
 
 
-def test_the_docs_say_who_finds_which_mistake() -> None:
-    """HOLDFAST_WRITE_DOCS=1 writes the table anew."""
+def test_the_table_of_mutants_in_the_docs_is_current() -> None:
+    """HOLDFAST_WRITE_DOCS=1 regenerates the table."""
     text = PAGE.read_text()
     before, rest = text.split(BEGIN)
     listed, after = rest.split(END)

@@ -1,4 +1,4 @@
-"""The same seed gives the same run: in this process, in another, under another hash seed, with a fault more or less."""
+"""A seed always gives the same run, in any process and under any hash seed."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ import sys
 import pytest
 from msgspec.structs import replace
 
-from holdfast_partition_processor.simulation.drawing import draw_plan
 from holdfast_partition_processor.simulation.plan import decode_plan, encode_plan
+from holdfast_partition_processor.simulation.plan_generator import draw_plan
 from holdfast_partition_processor.simulation.world import run
 
 
@@ -32,19 +32,19 @@ def test_a_seed_prints_the_same_under_any_hash_seed(form: tuple[str, ...]) -> No
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_plan_that_went_through_a_file_gives_the_same_run(seed: int) -> None:
+def test_an_encoded_and_decoded_plan_gives_the_same_run(seed: int) -> None:
     plan = draw_plan(seed, 100)
     again = decode_plan(encode_plan(plan))
     assert again == plan
     assert run(again) == run(plan)
 
 
-def test_another_seed_is_another_run() -> None:
+def test_different_seeds_give_different_runs() -> None:
     assert len({run(draw_plan(seed, 50)).digest for seed in range(5)}) == 5
 
 
-def test_what_is_left_out_at_the_end_changes_nothing_before_it() -> None:
-    """Otherwise a plan could not be made smaller: each fault that is left out would throw all dice anew."""
+def test_removing_a_late_fault_does_not_change_earlier_events() -> None:
+    """Shrinking depends on this: removing a fault must not change the other random choices."""
     plan = draw_plan(4, 100)
     assert plan.faults
     last = plan.faults[-1].at

@@ -1,4 +1,4 @@
-"""Runs that once broke a promise, made small by `holdfast simulate --shrink`, each named by what was wrong."""
+"""Regression plans, shrunk by `holdfast simulate --shrink` and named after the bug that each one found."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.json"))
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda path: path.stem)
-def test_what_was_once_broken_holds(scenario: Path) -> None:
+def test_a_regression_plan_violates_no_invariant(scenario: Path) -> None:
     verdict = run(decode_plan(scenario.read_bytes()))
     assert verdict.ok, f"{verdict.rule}: {verdict.what}"
 

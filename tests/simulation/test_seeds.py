@@ -1,10 +1,10 @@
-"""Worlds drawn from seeds keep every promise: the same few always, and fresh ones for each revision.
+"""Simulations violate no invariant, for a few fixed seeds and for fresh seeds of each revision.
 
-Those are drawn from the code: whoever tests the same looks at the same ones, and sees what others found. What they find
-may be older than the change that is tested, and is to be mended all the same. To look further:
-``HOLDFAST_FRESH_SECONDS=3600 pytest -m long tests/simulation/test_seeds.py`` looks for an hour, twice, wherever
-chance leads; ``HOLDFAST_FRESH_RUNS=1000`` at so many of the revision's, twice. Whoever looks for long enough has to see
-the states that make it worth something.
+The fresh seeds are derived from the revision, so a failure is reproducible. It may reveal a bug that is older than the
+change under test, which must be fixed all the same. To search further, ``HOLDFAST_FRESH_SECONDS=3600 pytest -m long
+tests/simulation/test_seeds.py`` runs random seeds for an hour in each of two parts, and ``HOLDFAST_FRESH_RUNS=1000``
+runs that many of the revision's seeds in each part. A search that is long enough must also reach the states in
+`SOMETIMES`.
 """
 
 from __future__ import annotations
@@ -18,16 +18,16 @@ from itertools import count
 
 import pytest
 
-from holdfast_partition_processor.simulation.drawing import draw_plan
+from holdfast_partition_processor.simulation.plan_generator import draw_plan
 from holdfast_partition_processor.simulation.world import Verdict, run
 from tests.revision import first_seed
 
 STEPS = 200
 FRESH_SECONDS = float(os.environ.get("HOLDFAST_FRESH_SECONDS", "0"))
 FRESH_PARTS = 2
-"""Workers share them."""
+"""The number of separate tests, so that pytest workers can share the search."""
 FRESH_RUNS = int(os.environ.get("HOLDFAST_FRESH_RUNS", "40"))
-"""Of each part, for a revision; 40 take a core some 70 seconds."""
+"""The number of seeds per part. 40 seeds take about 70 seconds on one core."""
 
 SOMETIMES = {
     "another leader": 10,
@@ -47,8 +47,10 @@ SOMETIMES = {
     "torn tail at restart": 12_000,
     "resumed after a pause": 1800,
 }
-"""States that runs should reach now and then, and after how many runs without one of them something is wrong: a million
-to one, as often as they are reached today."""
+"""States that some runs must reach, with the number of runs after which a miss is a failure.
+
+At the measured frequencies, the chance of a false alarm is one in a million.
+"""
 
 
 def check(verdict: Verdict) -> None:
@@ -57,7 +59,7 @@ def check(verdict: Verdict) -> None:
 
 
 @pytest.mark.parametrize("seed", [*range(10), 2_583_897_170])
-def test_a_seed_keeps_every_promise(seed: int) -> None:
+def test_a_fixed_seed_violates_no_invariant(seed: int) -> None:
     check(run(draw_plan(seed, STEPS)))
 
 
@@ -77,7 +79,7 @@ def fresh_seeds(part: int) -> Iterator[int]:
 @pytest.mark.slow(70)
 @pytest.mark.timeout(900 + 2 * FRESH_SECONDS)
 @pytest.mark.parametrize("part", range(FRESH_PARTS))
-def test_fresh_seeds_keep_every_promise(part: int) -> None:
+def test_fresh_seeds_violate_no_invariant(part: int) -> None:
     runs = 0
     reached: Counter[str] = Counter()
     for seed in fresh_seeds(part):
@@ -85,6 +87,6 @@ def test_fresh_seeds_keep_every_promise(part: int) -> None:
         check(verdict)
         reached.update(verdict.milestones.keys())
         runs += 1
-    print(f"{runs} seeds up to {seed}: every promise was kept; runs that reached", dict(reached))
+    print(f"{runs} seeds up to {seed}: all invariants held; runs that reached", dict(reached))
     missing = [state for state, enough in SOMETIMES.items() if runs >= enough and not reached[state]]
     assert not missing, f"never reached in {runs} runs: {missing}"

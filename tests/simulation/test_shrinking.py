@@ -1,4 +1,4 @@
-"""A failing run is made small: what does not matter is left out."""
+"""Shrinking removes the parts of a failing plan that do not contribute to the failure."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ PAGE_CACHE = Path(__file__).parent / "scenarios" / "page_cache_after_a_failed_sy
 
 
 @pytest.mark.parametrize("needed", [{7}, {0, 99}, {13, 14, 15}, set()])
-def test_what_is_needed_is_left_and_nothing_else(needed: set[int]) -> None:
+def test_shrinking_retains_exactly_the_needed_items(needed: set[int]) -> None:
     def fails(items: Sequence[int]) -> bool:
         return needed <= set(items)
 
     assert shrunk(range(100), fails) == sorted(needed)
 
 
-def test_shrinking_gives_up_in_time() -> None:
+def test_shrinking_stops_after_the_maximum_number_of_tries() -> None:
     tried: list[int] = []
 
     def fails(items: Sequence[int]) -> bool:
@@ -44,7 +44,7 @@ def test_shrinking_gives_up_in_time() -> None:
 
 
 def test_a_failing_plan_becomes_a_small_one_that_fails_in_the_same_way(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Of a journal that believes the page cache after a failed sync only that sync is left, and somebody who asks."""
+    """With a WAL that trusts the page cache after a failed sync, only that sync and one call should remain."""
     monkeypatch.setattr(Wal, "_make_durable", lambda self, segments, recovery: None)
     small = decode_plan(PAGE_CACHE.read_bytes())
     work = [replace(call, at=0.3 + number / 20, number=100 + number) for number, call in enumerate(small.work * 20)]

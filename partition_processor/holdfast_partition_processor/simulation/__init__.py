@@ -1,12 +1,12 @@
-"""The whole simulated world: nodes with their logs and processors, an endpoint that runs handlers, and clients.
+"""Deterministic simulation of a whole cluster: nodes with their logs and processors, an endpoint, and clients.
 
-`holdfast_log.simulation` says how such a world works, and has what concerns the log alone. The rest lives here, and
-not below, because a log knows nothing of processors; and not above, in the cluster, because nothing of HTTP or gRPC is
-needed for it. The way in is `drawing.draw_plan`, from a seed to a plan, and `world.run`, from a plan to a `Verdict`.
+`holdfast_log.simulation` explains how the simulation works and contains the parts that concern only the log. The rest
+is here because the log does not depend on processors, and the simulation needs neither HTTP nor gRPC. The entry points
+are `plan_generator.draw_plan`, which turns a seed into a plan, and `world.run`, which turns a plan into a `Verdict`.
 
 ::
 
-    clients ─▶ PartitionProcessor ─▶ LogNode ─▶ Journal ─▶ SimulatedDisk        production code is between the
+    clients ─▶ PartitionProcessor ─▶ LogNode ─▶ Wal ─▶ SimulatedDisk            production code is between the
                    │      ▲             └────▶ MemoryNetwork ─▶ other nodes     clients, the disk, the network
                    ▼      │                                                     and the endpoint
             Invoker ─▶ endpoint (programs as data)

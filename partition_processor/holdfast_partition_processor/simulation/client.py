@@ -1,4 +1,4 @@
-"""Clients: each calls a handler once, and asks again, here and there, until it has the result."""
+"""Simulated clients. Each calls one handler and retries, on any node, until it has the result."""
 
 from __future__ import annotations
 
@@ -28,41 +28,41 @@ from holdfast_partition_processor.model.command import (
 from holdfast_partition_processor.model.flow import Flow, Limit, Use
 from holdfast_partition_processor.model.ids import colocate_with_limit, invocation_id_of, partition_of_id
 from holdfast_partition_processor.simulation.handler_run import EDITED_KEY
-from holdfast_partition_processor.simulation.plan import Call, Edit, Operate
+from holdfast_partition_processor.simulation.plan import ClientCall, Edit, Operate
 from holdfast_partition_processor.simulation.program import encode_program, target_of
 from holdfast_proto import protocol_pb2 as pb
 
-PATIENCE_SECONDS = 2.0
-"""Without an answer for this long the same is asked again, perhaps of another node."""
+RESPONSE_TIMEOUT_SECONDS = 2.0
+"""How long a client waits for a response before it sends the request again, possibly to another node."""
 RETRY_SECONDS = 0.05
 RETENTION_MS = 24 * 3600 * 1000
 EDIT_REQUEST = 1 << 60
-"""An edit's request is this plus its number. Nobody waits for the reply, which shows the checks when it was applied."""
+"""Base of the request ids of state edits. No client waits for the reply; it shows the checks when the edit applied."""
 
-Asked = Callable[[PartitionProcessor], None]
+Request = Callable[[PartitionProcessor], None]
 _OPERATIONS: dict[str, Callable[[bytes], Command]] = {"cancel": Cancel, "kill": Kill, "pause": PauseInvocation}
 
 
 SIMULATED = Use("simulated", Limit(1))
-"""A limit that three of eight calls come under, one of them with others."""
+"""A concurrency limit of one, which applies to three of every eight calls."""
 FLOW = Flow((SIMULATED,))
 
 
 class Cluster(Protocol):
-    """What a client can reach."""
+    """The cluster as a client sees it."""
 
-    def ask(self, partition: int, ask: Asked) -> None:
-        """``ask`` runs in the process of a node, soon, or never; if possible of the one that leads."""
+    def ask(self, partition: int, ask: Request) -> None:
+        """Run ``ask`` in a node's process, preferably the leader's. The request may be lost."""
 
 
 class Client:
-    """One call. Implements `Waiter` by a new object for each time that it asks."""
+    """The client of one call. Each try uses a new `ClientRequest`."""
 
     def __init__(
         self,
-        call: Call,
+        call: ClientCall,
         partitions: int,
-        dice: random.Random,
+        rng: random.Random,
         cluster: Cluster,
         time: VirtualTime,
         history: History,
@@ -72,7 +72,7 @@ class Client:
     ) -> None:
         target = target_of(call.key)
         flow = FLOW if call.number % 4 == 3 or call.number % 8 == 6 else None
-        self.id = invocation_id_of(target, call.again, colocate_with_limit(dice.randbytes(24), flow))
+        self.id = invocation_id_of(target, call.again, colocate_with_limit(rng.randbytes(24), flow))
         self.partition = partition_of_id(self.id, partitions)
         self.call = call
         self.result: InvocationCompleted | None = None
@@ -82,7 +82,7 @@ class Client:
         self._history = history
         self.milestones = milestones
         self._on_result = on_result
-        self._asked = 0
+        self._tries = 0
         value = pb.Value(content=encode_program(call.program))
         self._invoke = Invoke(
             self.id,
@@ -99,14 +99,14 @@ class Client:
     def ask(self) -> None:
         if self.result is not None:
             return
-        self._asked += 1
-        waiter = Asking(self, self._asked)
+        self._tries += 1
+        waiter = ClientRequest(self, self._tries)
         self._cluster.ask(self.partition, waiter.submit)
-        self._time.call_later(PATIENCE_SECONDS, lambda: self.ask_again(waiter.number))
+        self._time.call_later(RESPONSE_TIMEOUT_SECONDS, lambda: self.retry(waiter.number))
 
-    def ask_again(self, number: int) -> None:
-        """Unless somebody did already."""
-        if number == self._asked:
+    def retry(self, number: int) -> None:
+        """Retry, unless try ``number`` has already been superseded."""
+        if number == self._tries:
             self.ask()
 
     def invoke(self, request: int) -> Invoke:
@@ -133,11 +133,11 @@ class Client:
         self.result = result
 
     def failed(self, number: int) -> None:
-        self._time.call_later(RETRY_SECONDS, lambda: self.ask_again(number))
+        self._time.call_later(RETRY_SECONDS, lambda: self.retry(number))
 
 
-class Asking:
-    """One try. Implements `Waiter`."""
+class ClientRequest:
+    """One try of a client's call. Implements `Waiter`."""
 
     def __init__(self, client: Client, number: int) -> None:
         self.number = number
@@ -148,7 +148,7 @@ class Asking:
     def submit(self, processor: PartitionProcessor) -> None:
         client = self._client
         try:
-            known = processor.result(client.id) if processor.is_leading and client._asked > 1 else None
+            known = processor.result(client.id) if processor.is_leading and client._tries > 1 else None
             if known is not None:
                 client.finished(known)
                 return
@@ -172,7 +172,7 @@ class Asking:
 
 
 def operate(work: Operate, client: Client, cluster: Cluster) -> None:
-    """Cancel, kill or pause, once, with luck. Whoever waits for the result resumes what was paused."""
+    """Try once to cancel, kill or pause an invocation. The client that waits for the result resumes it."""
     command: Command = _OPERATIONS[work.what](client.id)
     client.may_be_paused = client.may_be_paused or work.what == "pause"
     _submit_once(command, client.partition, cluster)
@@ -189,6 +189,6 @@ def _submit_once(command: Command, partition: int, cluster: Cluster) -> None:
         try:
             processor.submit(command)
         except LogError:
-            return  # nobody promised that it would work
+            return  # The command is best effort.
 
     cluster.ask(partition, submit)

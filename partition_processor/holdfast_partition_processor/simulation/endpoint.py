@@ -1,4 +1,4 @@
-"""The endpoint that all nodes share: a process of its own, with one stream per attempt that is under way."""
+"""The simulated endpoint that all nodes share: a separate process with one stream per running attempt."""
 
 from __future__ import annotations
 
@@ -17,29 +17,29 @@ UNREACHABLE = 503
 
 
 class Connection(Protocol):
-    def break_off(self) -> None:
-        """The endpoint's process ended."""
+    def disconnect(self) -> None:
+        """Report to the node that the endpoint's process has ended."""
 
 
 class Endpoint:
     def __init__(
         self,
         time: VirtualTime,
-        dice: random.Random,
+        rng: random.Random,
         history: History,
         checks: RunChecks,
         clock_ms: Callable[[], int],
         latency: Callable[[], float],
     ) -> None:
         self.time = time
-        self.dice = dice
+        self.rng = rng
         self.history = history
         self.checks = checks
         self.clock_ms = clock_ms
         self.latency = latency
         self.is_up = True
         self.suspends = 0.5
-        """How often a handler that must wait suspends at once."""
+        """The probability that a handler suspends immediately when it has to wait."""
         self._streams: dict[Connection, None] = {}
 
     def sessions(self, process: Process) -> EndpointSessions:
@@ -52,11 +52,11 @@ class Endpoint:
         self._streams.pop(stream, None)
 
     def crash(self) -> None:
-        """Whatever its handlers were doing is over, and their nodes notice."""
+        """End the process: all handlers stop, and their nodes see the streams break."""
         self.is_up = False
         streams, self._streams = self._streams, {}
         for stream in streams:
-            stream.break_off()
+            stream.disconnect()
 
     def restart(self) -> None:
         self.is_up = True
@@ -71,14 +71,14 @@ class EndpointSessions:
         self._opening: dict[int, StreamUser] = {}
 
     def open(self, address: str, user: StreamUser) -> None:
-        if self._endpoint.is_up and self._endpoint.dice.random() < 0.5:
-            self._opened(user)  # as a session that is up does, before this returns
+        if self._endpoint.is_up and self._endpoint.rng.random() < 0.5:
+            self._opened(user)  # An established session opens the stream synchronously.
             return
         self._opening[id(user)] = user
         self._process.call_later(self._endpoint.latency(), lambda: self._dialled(user))
 
     def broadcast(self, address: str, call: object, seconds: float, skip: object) -> None:
-        """The simulated endpoint loses its steps with their attempt, so there is nothing to tell it."""
+        """Do nothing: the simulated endpoint has no detached steps, because its steps end with their attempt."""
 
     def withdraw(self, address: str, user: StreamUser) -> None:
         self._opening.pop(id(user), None)
@@ -98,7 +98,7 @@ class EndpointSessions:
 
 
 class EndpointStream:
-    """One attempt's stream: what the node has of it, and the handler at the other end."""
+    """The stream of one attempt, with the node at one end and the handler at the other."""
 
     id = 1
     """The simulation links a stream to its predecessor directly, not by this number."""
@@ -135,7 +135,7 @@ class EndpointStream:
 
     def close(self) -> None:
         self._user = None
-        self._to_endpoint.put(self._hang_up)
+        self._to_endpoint.put(self._on_node_closed)
 
     def reset(self, code: int, message: str) -> None:
         self.close()
@@ -145,8 +145,8 @@ class EndpointStream:
     def answer(self, frames: bytes) -> None:
         self._to_node.put(lambda: self._process.run(lambda: self._received(frames)))
 
-    def break_off(self) -> None:
-        """The endpoint's process ended."""
+    def disconnect(self) -> None:
+        """Report to the node that the endpoint's process has ended."""
         if self._handler is not None:
             self._handler.successor = None
         self._handler = None
@@ -156,8 +156,8 @@ class EndpointStream:
         if self._handler is not None:
             self._handler.receive(frames)
 
-    def _hang_up(self) -> None:
-        """The node is done with it: a handler that still runs is cancelled."""
+    def _on_node_closed(self) -> None:
+        """Cancel the handler if it still runs, because the node has closed the stream."""
         if self._handler is not None:
             self._handler.cancel()
             self._handler = None

@@ -1,30 +1,33 @@
-"""How each kind of fault is done to a world."""
+"""Injects each kind of fault into the simulated cluster."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, TypeAlias, assert_never
+from typing import TypeAlias, assert_never
 
 from holdfast_partition_processor.simulation import plan as p
-from holdfast_partition_processor.simulation.assembly import node_name
+from holdfast_partition_processor.simulation.cluster import SimulatedCluster
+from holdfast_partition_processor.simulation.components import node_name
+from holdfast_partition_processor.simulation.lost_disks import LostDisks
+from holdfast_partition_processor.simulation.node import SimulatedNode
 
-if TYPE_CHECKING:
-    from holdfast_partition_processor.simulation.node import SimulatedNode
-    from holdfast_partition_processor.simulation.world import World
 
-
-def inject(fault: p.Fault, world: World) -> None:
+def inject(fault: p.Fault, cluster: SimulatedCluster, lost_disks: LostDisks) -> None:
     match fault:
         case p.EndpointDown():
-            world.endpoint.crash()
-            world.time.call_later(fault.seconds, world.endpoint.restart)
+            cluster.endpoint.crash()
+            cluster.time.call_later(fault.seconds, cluster.endpoint.restart)
         case p.Cut():
-            _cut(fault, world)
+            _cut(fault, cluster)
         case p.BadNetwork():
-            weather = world.weather
-            weather.loss, weather.doubling, weather.overtaking = fault.loss, fault.doubling, fault.overtaking
-            world.time.call_later(fault.seconds, world.calm)
+            network_faults = cluster.network_faults
+            network_faults.loss, network_faults.doubling, network_faults.overtaking = (
+                fault.loss,
+                fault.doubling,
+                fault.overtaking,
+            )
+            cluster.time.call_later(fault.seconds, cluster.reset_network_faults)
         case _:
-            _break(fault, world.nodes[fault.node], world)
+            _inject_into_node(fault, cluster.nodes[fault.node], cluster, lost_disks)
 
 
 NodeFault: TypeAlias = (
@@ -42,7 +45,7 @@ NodeFault: TypeAlias = (
 )
 
 
-def _break(fault: NodeFault, node: SimulatedNode, world: World) -> None:
+def _inject_into_node(fault: NodeFault, node: SimulatedNode, cluster: SimulatedCluster, lost_disks: LostDisks) -> None:
     match fault:
         case p.Crash(point=""):
             node.crash(fault)
@@ -51,36 +54,36 @@ def _break(fault: NodeFault, node: SimulatedNode, world: World) -> None:
         case p.Stop():
             node.stop(fault.down_seconds)
         case p.Pause():
-            _pause(fault, node, world)
+            _pause(fault, node, cluster)
         case p.SlowDisk():
             node.slow_seconds = fault.job_seconds
-            world.time.call_later(fault.seconds, node.hurry)
+            cluster.time.call_later(fault.seconds, node.reset_disk_latency)
         case p.DiskError():
             node.disk.fail_next(fault.call, fault.errno, fault.times)
         case p.FullDisk():
             node.fill_disk()
-            world.time.call_later(fault.seconds, node.empty_disk)
+            cluster.time.call_later(fault.seconds, node.free_disk_space)
         case p.BrokenTables():
             node.tables[fault.partition].broken = True
         case p.ClockJump():
-            world.jump_clock(node, fault.ms)
+            node.wall_offset_ms += fault.ms
         case p.Rot() | p.Wipe():
-            world.lost_disks.lose(fault, node)
+            lost_disks.lose(fault, node)
         case p.Restore():
-            world.lost_disks.restore(fault, node)
+            lost_disks.restore(fault, node)
         case _ as never:
             assert_never(never)
 
 
-def _cut(fault: p.Cut, world: World) -> None:
+def _cut(fault: p.Cut, cluster: SimulatedCluster) -> None:
     names = [(node_name(one), node_name(other)) for one in fault.senders for other in fault.receivers if one != other]
     links = [*names, *((other, one) for one, other in names)] if fault.both else names
-    number = world.weather.cut(links, noticed=fault.noticed)
-    world.time.call_later(fault.seconds, lambda: world.weather.heal(number))
+    number = cluster.network_faults.cut(links, noticed=fault.noticed)
+    cluster.time.call_later(fault.seconds, lambda: cluster.network_faults.heal(number))
 
 
-def _pause(fault: p.Pause, node: SimulatedNode, world: World) -> None:
+def _pause(fault: p.Pause, node: SimulatedNode, cluster: SimulatedCluster) -> None:
     process = node.process
     if process is not None:
         process.pause()
-        world.time.call_later(fault.seconds, process.resume)
+        cluster.time.call_later(fault.seconds, process.resume)

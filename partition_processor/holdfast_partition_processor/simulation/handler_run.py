@@ -1,7 +1,7 @@
-"""One attempt at the endpoint: a program is run from its beginning, and what is in the journal is not done again.
+"""One attempt at the simulated endpoint: it runs a program from the start and replays the journal.
 
-This is the smallest SDK there can be: one command at a time, and a wait is either a suspension or goes on when the
-notification comes. Where it finds the journal other than it must be, that is a Violation.
+This is a minimal SDK. It issues one command at a time, and at each wait it either suspends or continues when the
+notification arrives. A journal that differs from the program raises `Violation`.
 """
 
 from __future__ import annotations
@@ -26,23 +26,23 @@ EDITED_KEY = b"edited"
 """Only operators set this value."""
 RETRYABLE = 500
 STEP_LIMIT = "simulated steps"
-"""One step at a time runs under it, of those whose completion id can be divided by three."""
-_ASKS = json.dumps({"name": STEP_LIMIT, "at_once": 1})
+"""The name of a limit of one concurrent step. It applies to steps whose completion id is divisible by three."""
+_STEP_LIMIT_JSON = json.dumps({"name": STEP_LIMIT, "at_once": 1})
 
 
 class RunChecks(Protocol):
-    """Who is told what handlers see and do."""
+    """Observes the attempts, steps and wake-ups of handlers."""
 
     def on_attempt(self, invocation: bytes, attempt: int, commands: list[tuple[int, bytes]]) -> None: ...
     def on_step(self, invocation: bytes, attempt: int, completion: int) -> None: ...
     def on_awake(self, invocation: bytes, due_ms: int) -> None: ...
 
 
-class Surroundings(Protocol):
-    """What a handler finds at its endpoint."""
+class EndpointEnvironment(Protocol):
+    """The parts of the endpoint that a handler uses."""
 
     time: VirtualTime
-    dice: random.Random
+    rng: random.Random
     history: History
     checks: RunChecks
     clock_ms: Callable[[], int]
@@ -53,53 +53,55 @@ Waits = Generator[int, pb.Notification, None]
 
 
 class HandlerRun:
-    def __init__(self, around: Surroundings, answer: Callable[[bytes], None], predecessor: HandlerRun | None) -> None:
+    def __init__(
+        self, env: EndpointEnvironment, answer: Callable[[bytes], None], predecessor: HandlerRun | None
+    ) -> None:
         self.successor: HandlerRun | None = None
         if predecessor is not None:
             predecessor.successor = self
         self._is_speculative = predecessor is not None
         self._state: dict[bytes, bytes] | None = None  # None until the start message or the predecessor provides it
         self._held_step: Callable[[], None] | None = None  # starts the step that waits for the confirmation
-        self._around = around
+        self._env = env
         self._answer: Callable[[bytes], None] | None = answer
         self._attempt = 0
-        self._node_ahead_ms = 0  # its clock of ours
+        self._node_ahead_ms = 0  # The node's clock minus the endpoint's.
         self._start: pb.StartMessage | None = None
-        self._missing = 0  # frames of the journal that are not here yet
-        self._commands: list[tuple[int, bytes]] = []  # of the journal, then those of this attempt
+        self._missing = 0  # The number of journal frames that have not arrived yet.
+        self._commands: list[tuple[int, bytes]] = []  # Replayed commands, then this attempt's own.
         self._replayed = 0
         self._position = 0
         self._last_id = 0
         self._completions: dict[int, pb.Notification] = {}
-        self._kept: dict[int, bytes] = {}  # outcomes of steps that wait for an acknowledgement
+        self._unacknowledged: dict[int, bytes] = {}  # Results of steps that await an acknowledgement.
         self._waits_for = 0
-        self._running = 0  # completion id of the step that is being run here and now
-        self._admitted: Callable[[], None] | None = None  # begins it, if it waits for room under its limit
+        self._running = 0  # Completion id of the running step; 0 if none runs.
+        self._admitted: Callable[[], None] | None = None  # Starts the step that waits for a permit.
         self._waits: Waits | None = None
         self._half_closed = False
         self._out: list[bytes] = []
-        self._items = 0  # that it emitted itself, in this attempt
-        self._known_items = 0  # of them, so many at the beginning are stored
+        self._items = 0  # The number of items that the handler has emitted outside steps in this attempt.
+        self._known_items = 0  # How many of those items earlier attempts have already stored.
 
     def receive(self, frames: bytes) -> None:
         for code, _, start, end in decode_frames(frames):
-            self._take(code, frames[start:end])
-        self._go_on_if_ready()
+            self._on_frame(code, frames[start:end])
+        self._advance_if_ready()
 
-    def _go_on_if_ready(self) -> None:
+    def _advance_if_ready(self) -> None:
         if self._start is not None and self._state is not None and self._missing == 0 and self._answer is not None:
-            self._go_on()
+            self._advance()
 
     def cancel(self) -> None:
         self._answer = None
 
-    # ------------------------------------------------------------ what comes
+    # ------------------------------------------------------------ incoming frames
 
-    def _take(self, code: int, body: bytes) -> None:
+    def _on_frame(self, code: int, body: bytes) -> None:
         if code == M.OPEN:
             opening = ep.Open.FromString(body)
             self._attempt = opening.attempt
-            self._node_ahead_ms = opening.node_time_ms - self._around.clock_ms()
+            self._node_ahead_ms = opening.node_time_ms - self._env.clock_ms()
             self._known_items = opening.items
         elif code == M.START:
             self._start = pb.StartMessage.FromString(body)
@@ -113,13 +115,19 @@ class HandlerRun:
         elif code == M.HALF_CLOSE:
             self._half_closed = True
         elif code == M.STEP_LIMIT:
-            begin, self._admitted = self._admitted, None
-            if begin is not None and ep.StepLimit.FromString(body).step == self._running:
-                begin()
+            start_step, self._admitted = self._admitted, None
+            if start_step is not None and ep.StepLimit.FromString(body).step == self._running:
+                start_step()
         elif code == M.PROPOSE_RUN_COMPLETION_ACK:
             number = pb.ProposeRunCompletionAckMessage.FromString(body).completion_id
-            require(number in self._kept, "acknowledged once", f"{self._who}: step {number} awaits no acknowledgement")
-            self._notified(pb.Notification(completion_id=number, value=pb.Value(content=self._kept.pop(number))))
+            require(
+                number in self._unacknowledged,
+                "acknowledged once",
+                f"{self._short_id}: step {number} awaits no acknowledgement",
+            )
+            self._notified(
+                pb.Notification(completion_id=number, value=pb.Value(content=self._unacknowledged.pop(number)))
+            )
         elif is_notification(code):
             self._notified(pb.Notification.FromString(body))
         elif is_command(code):
@@ -131,30 +139,30 @@ class HandlerRun:
         number = notification.completion_id
         if number:
             twice = number in self._completions
-            require(not twice, "completed once", f"{self._who}: completion {number} comes twice")
+            require(not twice, "completed once", f"{self._short_id}: completion {number} comes twice")
             self._completions[number] = notification
 
     # ------------------------------------------------------------ running
 
-    def _go_on(self) -> None:
+    def _advance(self) -> None:
         if self._waits is None:
-            self._begin()
+            self._start_program()
         elif self._waits_for in self._completions:
-            self._until_it_waits(self._completions[self._waits_for])
+            self._run_until_blocked(self._completions[self._waits_for])
         else:
             self._wait()
 
-    def _begin(self) -> None:
+    def _start_program(self) -> None:
         code, body = self._commands[0]
-        require(code == M.INPUT, "replay", f"{self._who}: the journal begins with {code:#x}")
+        require(code == M.INPUT, "replay", f"{self._short_id}: the journal begins with {code:#x}")
         self._replayed = len(self._commands)
-        self._around.history.note(f"attempt {self._attempt} of {self._who} begins behind {self._replayed} commands")
-        self._around.checks.on_attempt(self._id, self._attempt, list(self._commands))
+        self._env.history.note(f"attempt {self._attempt} of {self._short_id} begins behind {self._replayed} commands")
+        self._env.checks.on_attempt(self._id, self._attempt, list(self._commands))
         self._position = 1
         self._waits = self._handle(p.decode_program(pb.InputCommandMessage.FromString(body).value.content))
-        self._until_it_waits(None)
+        self._run_until_blocked(None)
 
-    def _until_it_waits(self, notification: pb.Notification | None) -> None:
+    def _run_until_blocked(self, notification: pb.Notification | None) -> None:
         assert self._waits is not None
         try:
             while True:
@@ -167,14 +175,14 @@ class HandlerRun:
             self._answer = None
             if self.successor is not None and self._commands[-1][0] == M.OUTPUT:
                 self.successor._state = self._state
-                self.successor._go_on_if_ready()
+                self.successor._advance_if_ready()
             return
         self._waits_for = wanted
         self._wait()
 
     def _wait(self) -> None:
-        """Nobody else would bring a step to its end: with one under way a handler does not suspend."""
-        suspends = self._half_closed or self._around.dice.random() < self._around.suspends
+        """Wait or suspend. A handler never suspends while a step runs, because the step would never finish."""
+        suspends = self._half_closed or self._env.rng.random() < self._env.suspends
         if suspends and not self._running:
             self._put(M.SUSPENSION, pb.SuspensionMessage(waiting_completions=[self._waits_for]))
         self._flush()
@@ -209,7 +217,7 @@ class HandlerRun:
                     seen.append((yield from self._run(step)).value.content.decode())
                 case p.Sleep():
                     yield from self._sleep(step)
-                case p.Call():
+                case p.CallHandler():
                     result = yield from self._call(step)
                     seen.append("failed" if result.HasField("failure") else result.value.content.decode())
                 case p.Send():
@@ -222,10 +230,10 @@ class HandlerRun:
         self._put(M.END, pb.EndMessage())
 
     def _command(self, code: int, message: Message) -> bytes:
-        """Do it, unless the journal has it already; returns what the journal has."""
+        """Send the command unless the journal already has it, and return the journal's version of its body."""
         if self._position < len(self._commands):
             found, body = self._commands[self._position]
-            require(found == code, "replay", f"{self._who}: command {self._position} is {found:#x}, not {code:#x}")
+            require(found == code, "replay", f"{self._short_id}: command {self._position} is {found:#x}, not {code:#x}")
         else:
             body = message.SerializeToString()
             self._commands.append((code, body))
@@ -252,22 +260,22 @@ class HandlerRun:
         if number not in self._completions:
             self._running = number
             if number % 3:
-                self._step_begins(number, step.name, is_recorded)
+                self._start_step(number, step.name, is_recorded)
             else:
-                self._put(M.STEP_LIMIT, ep.StepLimit(step=number, limit=_ASKS))
-                self._admitted = lambda: self._step_begins(number, step.name, is_recorded)
+                self._put(M.STEP_LIMIT, ep.StepLimit(step=number, limit=_STEP_LIMIT_JSON))
+                self._admitted = lambda: self._start_step(number, step.name, is_recorded)
         return (yield number)
 
-    def _step_begins(self, number: int, name: str, again: bool) -> None:
+    def _start_step(self, number: int, name: str, again: bool) -> None:
         if self._is_speculative:
-            self._held_step = lambda: self._step_begins(number, name, again)
+            self._held_step = lambda: self._start_step(number, name, again)
             return
-        around = self._around
-        around.checks.on_step(self._id, self._attempt, number)
-        around.history.note(f"step {name} of {self._who} runs in attempt {self._attempt}")
+        env = self._env
+        env.checks.on_step(self._id, self._attempt, number)
+        env.history.note(f"step {name} of {self._short_id} runs in attempt {self._attempt}")
         if not name.startswith(p.QUIET):
             self._put(M.ITEMS, ep.Items(step=number, again=again, values=[f"{name} begins".encode()]))
-        around.time.call_later(around.dice.random() * 0.02, lambda: self._step_done(number, name))
+        env.time.call_later(env.rng.random() * 0.02, lambda: self._step_done(number, name))
 
     def _step_done(self, number: int, name: str) -> None:
         if self._answer is not None:
@@ -276,8 +284,8 @@ class HandlerRun:
                 self._put(M.ITEMS, ep.Items(step=number, values=[f"{name} ends".encode()]))
             outcome = pb.ProposeRunCompletionMessage(result_completion_id=number, value=name.encode())
             if (number + self._attempt) % 2:  # Both kinds of SDK are simulated: this one keeps the outcome.
-                self._kept[number] = outcome.value
-            self._put(M.PROPOSE_RUN_COMPLETION, outcome, REQUESTED_ACK if number in self._kept else 0)
+                self._unacknowledged[number] = outcome.value
+            self._put(M.PROPOSE_RUN_COMPLETION, outcome, REQUESTED_ACK if number in self._unacknowledged else 0)
             self._wait()
 
     def _emit(self, item: str) -> None:
@@ -290,9 +298,9 @@ class HandlerRun:
         due_ms = self._after(step.ms)
         body = self._command(M.SLEEP, pb.SleepCommandMessage(wake_up_time=due_ms, result_completion_id=number))
         yield number
-        self._around.checks.on_awake(self._id, pb.SleepCommandMessage.FromString(body).wake_up_time)
+        self._env.checks.on_awake(self._id, pb.SleepCommandMessage.FromString(body).wake_up_time)
 
-    def _call(self, step: p.Call) -> Generator[int, pb.Notification, pb.Notification]:
+    def _call(self, step: p.CallHandler) -> Generator[int, pb.Notification, pb.Notification]:
         first, second = self._new_id(), self._new_id()
         target = p.target_of(step.key)
         message = pb.CallCommandMessage(
@@ -319,8 +327,8 @@ class HandlerRun:
         self._command(M.ONE_WAY_CALL, message)
 
     def _after(self, ms: int) -> int:
-        """On the node's clock."""
-        return self._around.clock_ms() + self._node_ahead_ms + ms
+        """Return the time ``ms`` from now on the node's clock."""
+        return self._env.clock_ms() + self._node_ahead_ms + ms
 
     def _new_id(self) -> int:
         self._last_id += 1
@@ -332,5 +340,5 @@ class HandlerRun:
         return self._start.id
 
     @property
-    def _who(self) -> str:
-        return self._id.hex()[:16] if self._start is not None else "somebody"
+    def _short_id(self) -> str:
+        return self._id.hex()[:16] if self._start is not None else "unknown invocation"

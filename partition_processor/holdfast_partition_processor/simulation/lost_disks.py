@@ -1,61 +1,59 @@
-"""When a machine may lose its disk, so that the others can be held to every promise all the same.
+"""Decides when a node may lose its disk, such that the cluster must still meet all its guarantees.
 
-A lone node that has lost something refuses to start. Of several nodes no more than a minority of the disks may be lost,
-so it is one in a run, and only while each group that it votes in has three voters; or two, of which the other one has
-all that was acknowledged.
+A single node that has lost data refuses to start. A cluster tolerates the loss of only a minority of its disks, so at
+most one disk is lost per run, and only while each group in which the node votes has three voters, or two of which the
+other holds everything that was acknowledged.
 
-An older copy of a disk can't be told from the latest state by those who were away meanwhile. Whoever knows better has
-to be there when the copy is used, so it is used by the book: all others are up and have had time to write down what
-they know, and nothing else goes wrong until they have judged what is on the copy.
+Nodes that were down cannot distinguish an older copy of a disk from its latest state, so a node with newer records must
+be reachable when the copy is used. A restore therefore follows the documented procedure: all other nodes are up and
+have had time to store their records, and no other fault is injected until they have checked the copy.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from holdfast_log.node.replica import SAVE_TICKS
 from holdfast_log.raft.membership import Configuration
+from holdfast_partition_processor.simulation.cluster import SimulatedCluster
 from holdfast_partition_processor.simulation.node import Backup, SimulatedNode
 from holdfast_partition_processor.simulation.plan import Restore, Rot, Wipe
 
-if TYPE_CHECKING:
-    from holdfast_partition_processor.simulation.world import World
-
 
 class LostDisks:
-    def __init__(self, world: World) -> None:
-        self._world = world
+    def __init__(self, cluster: SimulatedCluster) -> None:
+        self._cluster = cluster
         self._backups: dict[Restore, Backup] = {}
         self._victim: SimulatedNode | None = None
         self._returning: SimulatedNode | None = None
 
     @property
-    def delicate(self) -> bool:
-        """An older copy is being used: nothing else may go wrong just now."""
+    def is_restoring(self) -> bool:
+        """Whether an older copy of a disk is being restored, during which no other fault may be injected."""
         node = self._returning
-        if node is not None and node is self._victim and self._judged(node):
+        if node is not None and node is self._victim and self._was_checked_by_peers(node):
             self._returning = None
         return self._returning is not None
 
     @property
-    def forgiven(self) -> bool:
-        """Whoever lost its disk is a voter again wherever it was one. Before, nobody should change who belongs to a
-        group: it could come to depend on what that node has forgotten."""
-        world, victim = self._world, self._victim
-        if len(world.nodes) == 1 or victim is None:
+    def has_recovered(self) -> bool:
+        """Whether the node that lost its disk has regained all its votes.
+
+        Until then memberships must not change, because a group could come to depend on the lost data.
+        """
+        cluster, victim = self._cluster, self._victim
+        if len(cluster.nodes) == 1 or victim is None:
             return True
-        if not self._judged(victim):
+        if not self._was_checked_by_peers(victim):
             return False
         replicas = [
-            node.parts.log.group(group)
-            for group in world.around.groups
-            for node in world.members(group)
-            if node.parts is not None
+            node.components.log.group(group)
+            for group in cluster.env.groups
+            for node in cluster.members(group)
+            if node.components is not None
         ]
         return not any(replica.trust.flagged or replica.members.returning for replica in replicas)
 
     def back_up(self, fault: Restore) -> None:
-        self._backups[fault] = self._world.nodes[fault.node].backup()
+        self._backups[fault] = self._cluster.nodes[fault.node].backup()
 
     def lose(self, fault: Rot | Wipe, node: SimulatedNode) -> None:
         if not self._may_be_lost(node):
@@ -70,41 +68,41 @@ class LostDisks:
         if not self._may_be_lost(node):
             return
         self._returning = node
-        self._world.mend()
-        self._world.calm()
+        self._cluster.heal_all()
+        self._cluster.reset_network_faults()
 
         def put_back() -> None:
-            if self._world.storm and self._may_be_lost(node):
+            if self._cluster.storm and self._may_be_lost(node):
                 self._lose(node)
                 node.replace_disk(self._backups[fault], fault.down_seconds)
             else:
                 self._returning = None
 
-        self._world.time.call_later(2 * SAVE_TICKS * self._world.plan.settings.tick_seconds, put_back)
+        self._cluster.time.call_later(2 * SAVE_TICKS * self._cluster.plan.settings.tick_seconds, put_back)
 
     def _lose(self, node: SimulatedNode) -> None:
         self._victim = node
-        around = self._world.around
-        around.milestones.reach("disk lost")
-        for checks in around.groups.values():
+        env = self._cluster.env
+        env.milestones.reach("disk lost")
+        for checks in env.groups.values():
             checks.lose_disk(node.name)
 
     def _may_be_lost(self, node: SimulatedNode) -> bool:
-        world = self._world
-        if len(world.nodes) == 1:
+        cluster = self._cluster
+        if len(cluster.nodes) == 1:
             return True
-        configurations = [each for group in world.around.groups for each in self._configurations(group)]
-        return self._victim is None and all(_bears_loss(each, node.name) for each in configurations)
+        configurations = [each for group in cluster.env.groups for each in self._configurations(group)]
+        return self._victim is None and all(_tolerates_loss(each, node.name) for each in configurations)
 
     def _configurations(self, group: int) -> list[Configuration]:
-        """As the nodes that are up see it."""
-        return [node.parts.log.group(group).raft.configuration for node in self._world.nodes if node.parts]
+        """Return the group's configuration as each running node sees it."""
+        return [node.components.log.group(group).raft.configuration for node in self._cluster.nodes if node.components]
 
-    def _judged(self, node: SimulatedNode) -> bool:
-        parts, groups = node.parts, self._world.around.groups
-        return parts is not None and not any(parts.log.group(group).trust.awaited for group in groups)
+    def _was_checked_by_peers(self, node: SimulatedNode) -> bool:
+        components, groups = node.components, self._cluster.env.groups
+        return components is not None and not any(components.log.group(group).trust.awaited for group in groups)
 
 
-def _bears_loss(configuration: Configuration, node: str) -> bool:
+def _tolerates_loss(configuration: Configuration, node: str) -> bool:
     voters = configuration.voters
     return all(len(half) >= 2 for half in (voters.incoming, voters.outgoing) if node in half)

@@ -1,4 +1,4 @@
-"""One machine and the node on it: what survives a crash, and what is made anew at each start."""
+"""One simulated machine and its node: the disk, which survives a crash, and the process, which does not."""
 
 from __future__ import annotations
 
@@ -29,33 +29,40 @@ from holdfast_log.types import Entry, WalCorrupted
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.leader.clock import SteadyClock
 from holdfast_partition_processor.leader.processor import PartitionProcessor
-from holdfast_partition_processor.simulation.assembly import CLUSTER, DIRECTORY, LOG_GROUP, Assembly, Ground, node_name
+from holdfast_partition_processor.simulation.components import (
+    CLUSTER,
+    DIRECTORY,
+    LOG_GROUP,
+    NodeComponents,
+    NodeResources,
+    node_name,
+)
+from holdfast_partition_processor.simulation.courier import FindLeader, SimulatedCourier
 from holdfast_partition_processor.simulation.endpoint import Endpoint
+from holdfast_partition_processor.simulation.environment import Environment
 from holdfast_partition_processor.simulation.plan import Crash
 from holdfast_partition_processor.simulation.service_checks import DIGEST_EVERY
-from holdfast_partition_processor.simulation.shipping import FindLeader, Shipping
-from holdfast_partition_processor.simulation.surroundings import Surroundings
 from holdfast_partition_processor.simulation.tables_file import INJECTED, TablesImage
 
 CAPACITY_BYTES = 1 << 40
 
 
-def keeping(crash: Crash, dice: random.Random) -> Survival:
-    """What a loss of power leaves of what was not synced."""
+def survival_rule(crash: Crash, rng: random.Random) -> Survival:
+    """Return the rule that decides which unsynced data survives a power loss."""
     match crash.keep:
         case "everything":
             return keep_everything
         case "prefix":
-            return keep_first(dice.randrange(4096))
+            return keep_first(rng.randrange(4096))
         case "sectors":
-            return keep_some_sectors(dice)
+            return keep_some_sectors(rng)
         case _:
             return keep_nothing
 
 
 @dataclass
 class Backup:
-    """What was on a machine's disk at some time."""
+    """A copy of a machine's disk."""
 
     disk: SimulatedDisk
     tables: list[TablesImage]
@@ -65,7 +72,7 @@ class Backup:
 class SimulatedNode:
     def __init__(
         self,
-        around: Surroundings,
+        env: Environment,
         number: int,
         endpoint: Endpoint,
         catalog: Catalog,
@@ -74,26 +81,26 @@ class SimulatedNode:
     ) -> None:
         self.name = node_name(number)
         self.number = number
-        self._around = around
+        self._env = env
         self.disk = self._empty_disk()
-        self.tables = [TablesImage() for _ in range(around.settings.partitions)]
+        self.tables = [TablesImage() for _ in range(env.settings.partitions)]
         self.durable = DurableLog(self.disk, f"{DIRECTORY}/journal", self._on_record)
         self.wall_offset_ms = 0
-        """Of this machine's clock, which only `World.jump_clock` changes."""
+        """The error of this machine's wall clock, which only a `ClockJump` changes."""
 
-        self.slow_seconds = 0.0  # more than usual, for each job of the journal's worker
-        self.rotten = False
-        """Something durable was damaged: the node must not start on it."""
+        self.slow_seconds = 0.0  # Extra latency of each job of the WAL's worker.
+        self.is_damaged = False
+        """Whether durable data has been damaged, in which case the node must refuse to start."""
 
         self.refused: BaseException | None = None
-        """Why it does not start."""
+        """The error with which the node refused to start."""
 
         self.process: Process | None = None
-        self.parts: Assembly | None = None
-        """While the node is up."""
+        self.components: NodeComponents | None = None
+        """The components of the running process; None while the node is down."""
 
         self.on_exit: Callable[[float], None] = lambda down_seconds: None
-        """The process has ended; it is to be started again after so many seconds."""
+        """Called when the process has ended, with the seconds until it should be restarted."""
 
         self._endpoint = endpoint
         self._catalog = catalog
@@ -101,65 +108,65 @@ class SimulatedNode:
         self._find_leader = find_leader
         self._armed: list[tuple[Crash, int]] = []
         self._process_disk: ProcessDisk | None = None
-        self._disk_dice = around.dice("disk", number)
-        self._crash_dice = around.dice("crash", number)
-        self._shipping_dice = around.dice("shipping", number)
-        self._drift = around.settings.clock_drift * around.dice("drift", number).uniform(-1, 1)
-        self._life = 0
+        self._disk_rng = env.rng("disk", number)
+        self._crash_rng = env.rng("crash", number)
+        self._courier_rng = env.rng("shipping", number)
+        self._drift = env.settings.clock_drift * env.rng("drift", number).uniform(-1, 1)
+        self._starts = 0
 
     @property
     def processors(self) -> list[PartitionProcessor]:
-        return self.parts.processors if self.parts is not None else []
+        return self.components.processors if self.components is not None else []
 
-    # ------------------------------------------------------------ living
+    # ------------------------------------------------------------ lifecycle
 
     def start(self) -> None:
         if self.process is not None or self.refused is not None:
             return
-        self._life += 1
-        self._note(f"starts, life {self._life}")
+        self._starts += 1
+        self._note(f"starts, life {self._starts}")
         self.process = Process(
-            self._around.time,
+            self._env.time,
             self.name,
             job_seconds=self._job_seconds,
             on_point=self._on_point,
-            report=self._around.report,
+            report=self._env.report,
             on_ran=self._check,
             clock_rate=1.0 + self._drift,
         )
-        for group in self._around.groups.values():
+        for group in self._env.groups.values():
             group.on_started(self.name)
         self.process.run(self._boot)
 
     def crash(self, crash: Crash) -> None:
-        """The process ends, or the machine loses power."""
+        """Kill the process, or cut the machine's power."""
         process = self.process
         if process is None:
             return
         self._note(f"{'loses power' if crash.power else 'is killed'} {crash.point}")
         self._end()
         if crash.power:
-            self.disk.crash(keeping(crash, self._crash_dice), keep_names=crash.keep_names)
+            self.disk.crash(survival_rule(crash, self._crash_rng), keep_names=crash.keep_names)
             self.durable.power_lost()
         self._network.crash(self.name, noticed=not crash.power)
         self.on_exit(crash.down_seconds)
 
     def stop(self, down_seconds: float) -> None:
-        """In an orderly way."""
-        process, parts = self.process, self.parts
-        if process is not None and parts is not None:
+        """Shut the node down gracefully."""
+        process, components = self.process, self.components
+        if process is not None and components is not None:
             self._note("stops")
-            process.run(lambda: process.loop.create_task(self._stop(process, parts, down_seconds)))
+            process.run(lambda: process.loop.create_task(self._stop(process, components, down_seconds)))
 
-    async def _stop(self, process: Process, parts: Assembly, down_seconds: float) -> None:
+    async def _stop(self, process: Process, components: NodeComponents, down_seconds: float) -> None:
         try:
-            await parts.close()
+            await components.close()
         except OSError as error:
             self._failed(error)
             return
         if self.process is process:
             self._note("has stopped")
-            self._around.milestones.reach("orderly stop")
+            self._env.milestones.reach("orderly stop")
             self.crash(Crash(0, self.number, down_seconds=down_seconds))
 
     def _boot(self) -> None:
@@ -167,22 +174,22 @@ class SimulatedNode:
         assert process is not None
         self._process_disk = ProcessDisk(self.disk, process, self.durable.synced)
         try:
-            parts = Assembly(self._ground(process, self._process_disk))
+            components = NodeComponents(self._resources(process, self._process_disk))
         except WalCorrupted as error:
             self._refuse(error)
             return
         except OSError as error:
             self._failed(error)
             return
-        require(not self.rotten, "rot is found", f"{self.name} starts on a damaged journal")
-        if parts.log.wal.torn_bytes:
-            self._around.milestones.reach("torn tail at restart")
-        self.parts = parts
-        parts.begin()
+        require(not self.is_damaged, "rot is found", f"{self.name} starts on a damaged WAL")
+        if components.log.wal.torn_bytes:
+            self._env.milestones.reach("torn tail at restart")
+        self.components = components
+        components.start()
 
-    def _ground(self, process: Process, disk: ProcessDisk) -> Ground:
-        return Ground(
-            self._around,
+    def _resources(self, process: Process, disk: ProcessDisk) -> NodeResources:
+        return NodeResources(
+            self._env,
             self.name,
             process,
             disk,
@@ -190,14 +197,14 @@ class SimulatedNode:
             self._transport(process),
             self._endpoint.sessions(process),
             self._catalog,
-            Shipping(self, process, self._find_leader, self._shipping_delay),
+            SimulatedCourier(process, self._find_leader, self._courier_delay),
             SteadyClock(self._wall_ms, lambda: process.now() * 1000),
             lambda group: partial(self._on_entries, group),
             self._failed,
         )
 
     def _transport(self, process: Process) -> Transport | None:
-        settings = self._around.settings
+        settings = self._env.settings
         if settings.nodes == 1:
             return None
         transport = ProcessTransport(self._network.transport(CLUSTER, self.name), process, self._on_sent)
@@ -207,26 +214,26 @@ class SimulatedNode:
         return transport
 
     def _failed(self, error: BaseException) -> None:
-        """The node can't go on, and its process must end."""
+        """End the process after a fatal error. An error that no injected fault explains is a violation."""
         what = str(error).partition(INJECTED)[2].partition(":")[0].partition(";")[0].strip()
-        if self.parts is None and isinstance(error, OSError) and error.errno == errno.ENOSPC:
-            what = "a start without room"  # a damaged journal was set aside, and a new one has to be begun
+        if self.components is None and isinstance(error, OSError) and error.errno == errno.ENOSPC:
+            what = "a start without room"  # A damaged WAL was set aside, and there is no space for a new one.
         if not what:
-            self._around.report(error)
+            self._env.report(error)
             return
         self._note(f"fails at {what}")
-        self._around.milestones.reach(f"ends after an error of {what}")
+        self._env.milestones.reach(f"ends after an error of {what}")
         process = self.process
         assert process is not None
         process.call_soon(lambda: self.crash(Crash(0, self.number)))
 
     def _refuse(self, error: WalCorrupted) -> None:
-        """It does not start."""
-        if INJECTED in str(error):  # it could not read now, which says nothing about later
+        """Record that the node refuses to start, which is a violation unless its disk was damaged."""
+        if INJECTED in str(error):  # An injected read error is transient.
             self._failed(error)
             return
-        if not self.rotten:
-            self._around.report(Violation("refuses to start", str(error)))
+        if not self.is_damaged:
+            self._env.report(Violation("refuses to start", str(error)))
         self._note("refuses to start")
         self.refused = error
         self._end()
@@ -236,20 +243,20 @@ class SimulatedNode:
         assert self._process_disk is not None
         self.process.end()
         self._process_disk.release_handles()
-        self.process, self.parts, self._process_disk = None, None, None
+        self.process, self.components, self._process_disk = None, None, None
 
-    # ------------------------------------------------------------ what goes wrong
+    # ------------------------------------------------------------ faults
 
     def arm(self, crash: Crash) -> None:
-        """Let the process end at a named point."""
+        """Crash the process when it reaches a named point."""
         self._armed.append((crash, crash.nth))
 
     def heal(self) -> None:
-        """Nothing goes wrong any more; what is broken already has to be lived with."""
+        """Stop injecting faults. Damage that is already done remains."""
         self._armed = []
         self.disk.heal()
-        self.empty_disk()
-        self.hurry()
+        self.free_disk_space()
+        self.reset_disk_latency()
         for image in self.tables:
             image.broken = False
         if self.process is not None:
@@ -257,21 +264,21 @@ class SimulatedNode:
 
     def fill_disk(self) -> None:
         if f"{DIRECTORY}/identity.json" not in self.disk.paths():
-            return  # a node begins on a new disk only if there is room
+            return  # A node can initialize a new disk only if it has free space.
         self.disk.capacity_bytes = self.disk.used_bytes()
         for image in self.tables:
             image.full = True
 
-    def empty_disk(self) -> None:
+    def free_disk_space(self) -> None:
         self.disk.capacity_bytes = CAPACITY_BYTES
         for image in self.tables:
             image.full = False
 
-    def hurry(self) -> None:
+    def reset_disk_latency(self) -> None:
         self.slow_seconds = 0.0
 
     def rot(self, place: float, bit: int) -> None:
-        """Flip a bit of what is durable for sure (the last flush might pass for torn), and start from that."""
+        """Flip a durable bit and restart. The last flush is spared, because damage to it looks like a torn write."""
         here = set(self.disk.paths())
         flushes = [flush for flush in self.durable.flushes[:-1] if flush[0] in here]
         if not flushes:
@@ -279,19 +286,19 @@ class SimulatedNode:
         self.crash(Crash(0, self.number))
         path, start, end = flushes[int(place * len(flushes))]
         self.disk.flip(path, start + bit // 8 % (end - start), bit % 8)
-        if self._around.settings.nodes == 1:
-            self.rotten = True
+        if self._env.settings.nodes == 1:
+            self.is_damaged = True
         else:
-            self.durable.replaced(self.disk)  # the journal is set aside, and begins anew
+            self.durable.replaced(self.disk)  # The node sets the WAL aside and starts a new one.
 
     def backup(self) -> Backup:
-        """The disk as it would be after a loss of power now."""
+        """Return a copy of the disk as a power loss would leave it now."""
         disk = copy.deepcopy(self.disk)
         disk.crash()
         return Backup(disk, copy.deepcopy(self.tables), self.durable.copy())
 
     def replace_disk(self, backup: Backup | None, down_seconds: float) -> None:
-        """By an empty one, or by one that was copied before."""
+        """Replace the disk by the backup, or by an empty disk if ``backup`` is None."""
         self.crash(Crash(0, self.number, power=True, down_seconds=down_seconds))
         if backup is None:
             self.disk, self.tables = self._empty_disk(), [TablesImage() for _ in self.tables]
@@ -303,22 +310,22 @@ class SimulatedNode:
 
     def _empty_disk(self) -> SimulatedDisk:
         disk = SimulatedDisk()
-        disk.short_writes = self._around.settings.short_writes
+        disk.short_writes = self._env.settings.short_writes
         return disk
 
-    # ------------------------------------------------------------ what the world decides
+    # ------------------------------------------------------------ simulated clocks and latencies
 
     def _wall_ms(self) -> int:
-        return self._around.now_ms() + self.wall_offset_ms
+        return self._env.now_ms() + self.wall_offset_ms
 
     def _job_seconds(self, worker: str) -> float:
-        settings, luck = self._around.settings, self._disk_dice.random()
+        settings, fraction = self._env.settings, self._disk_rng.random()
         if worker == "tables":
-            return settings.tables_ms * luck / 500
-        return settings.disk_ms * luck / 500 + (self.slow_seconds if worker == "wal" else 0.0)
+            return settings.tables_ms * fraction / 500
+        return settings.disk_ms * fraction / 500 + (self.slow_seconds if worker == "wal" else 0.0)
 
-    def _shipping_delay(self) -> float:
-        return self._around.settings.network_ms * self._shipping_dice.random() / 500
+    def _courier_delay(self) -> float:
+        return self._env.settings.network_ms * self._courier_rng.random() / 500
 
     def _on_point(self, point: str) -> None:
         for place, (crash, left) in enumerate(self._armed):
@@ -326,51 +333,51 @@ class SimulatedNode:
                 self._armed[place] = (crash, left - 1)
                 if left == 1:
                     del self._armed[place]
-                    self._around.milestones.reach(f"crash at {point}")
+                    self._env.milestones.reach(f"crash at {point}")
                     self.crash(crash)
                     return
 
-    # ------------------------------------------------------------ looking on
+    # ------------------------------------------------------------ observation
 
     def _check(self) -> None:
-        if self.parts is None:
+        if self.components is None:
             return
-        for number, group in self._around.groups.items():
-            replica = self.parts.log.group(number)
+        for number, group in self._env.groups.items():
+            replica = self.components.log.group(number)
             group.on_step(self.name, replica.raft)
             if replica.failure is not None and INJECTED not in str(replica.failure):
-                self._around.report(replica.failure)
+                self._env.report(replica.failure)
         for processor in self.processors:
             if processor.failure is not None and INJECTED not in str(processor.failure):
-                self._around.report(processor.failure)
+                self._env.report(processor.failure)
 
     def _on_record(self, number: int, before: DurableGroup, record: ScannedRecord, checksum: int) -> None:
         try:
-            self._around.groups[number].on_record(self.name, before, record, checksum)
-        except Violation as violation:  # the worker that syncs would take it for an error of the disk
-            self._around.report(violation)
+            self._env.groups[number].on_record(self.name, before, record, checksum)
+        except Violation as violation:  # If it were raised, the syncing worker would treat it as a disk error.
+            self._env.report(violation)
 
     def _on_sent(self, parcel: Parcel) -> None:
-        self._around.groups[parcel.group].on_sent(parcel.message)
+        self._env.groups[parcel.group].on_sent(parcel.message)
 
     def _on_entries(self, number: int, entries: Sequence[Entry], apply: Callable[[Sequence[Entry]], None]) -> None:
-        """The log hands over: in pieces that end where tables are compared."""
-        assert self.parts is not None
-        group = self._around.groups[number]
-        group.on_step(self.name, self.parts.log.group(number).raft)
+        """Check and apply committed entries, in pieces that end at the indexes where tables are compared."""
+        assert self.components is not None
+        group = self._env.groups[number]
+        group.on_step(self.name, self.components.log.group(number).raft)
         group.on_handed_over(self.name, entries)
         start = 0
         for position, entry in enumerate(entries):
             if number == LOG_GROUP:
-                self._around.ledger.on_entry(entry)
+                self._env.ledger.on_entry(entry)
                 continue
-            self._around.services.on_entry(number, entry)
+            self._env.services.on_entry(number, entry)
             if entry.index % DIGEST_EVERY == 0:
                 self._apply(entries[start : position + 1], apply)
                 start = position + 1
                 processor = self.processors[number]
-                if processor.applied_index == entry.index:  # one that closes applies no more
-                    self._around.services.compare(number, entry.index, processor.storage, self.name)
+                if processor.applied_index == entry.index:  # A closing processor does not apply entries.
+                    self._env.services.compare(number, entry.index, processor.storage, self.name)
         if start < len(entries):
             self._apply(entries[start:], apply)
 
@@ -382,4 +389,4 @@ class SimulatedNode:
         process.point("apply: after")
 
     def _note(self, what: str) -> None:
-        self._around.history.note(f"{self.name} {what}")
+        self._env.history.note(f"{self.name} {what}")

@@ -1,6 +1,6 @@
-"""A run as data: what is set, what is asked for, what goes wrong. All of it can be stored, read and made smaller.
+"""A simulation run as data: settings, work and faults. A plan can be saved as JSON, loaded and shrunk.
 
-Times are seconds of virtual time since the beginning, nodes are numbers from 0.
+Times are seconds of virtual time since the start of the run. Nodes are numbered from 0.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ STEP_SECONDS = 0.05
 
 
 class Settings(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The weather, and limits that are tiny more often than not: then there are edges everywhere."""
+    """Latencies, fault rates and limits. The limits are usually tiny, so that runs reach their edge cases often."""
 
     nodes: int = 1
     partitions: int = 2
@@ -32,7 +32,7 @@ class Settings(msgspec.Struct, frozen=True, omit_defaults=True):
     endpoint_ms: float = 1.0
     network_ms: float = 0.5
     voters: int = 1
-    """The first nodes; the others are members when somebody adds them."""
+    """The number of initial voters, which are the first nodes. The others join through membership changes."""
 
     loss: float = 0.0
     doubling: float = 0.0
@@ -43,13 +43,13 @@ class Settings(msgspec.Struct, frozen=True, omit_defaults=True):
     inflight_messages_max: int = 8
     quiesce_ticks: int = 60
     memory_tail_bytes: int = 1 << 20
-    """Entries that are kept in memory for others."""
+    """Bytes of entries retained in memory for followers."""
 
     log_tail_bytes: int = 1 << 20
-    """Entries that are not trimmed, for others."""
+    """Bytes of entries left untrimmed for lagging followers."""
 
     clock_drift: float = 0.0
-    """How much faster, or slower, the monotonic clocks of some nodes are."""
+    """The largest relative error in the rate of a node's monotonic clock."""
 
     attempts_max: int = 1_000
     suspends: float = 0.5
@@ -57,8 +57,8 @@ class Settings(msgspec.Struct, frozen=True, omit_defaults=True):
     short_writes: bool = False
 
 
-class Call(msgspec.Struct, frozen=True, omit_defaults=True, tag="call"):
-    """A client calls, and asks again until it has the result. ``key`` None: the service without keys."""
+class ClientCall(msgspec.Struct, frozen=True, omit_defaults=True, tag="call"):
+    """A client calls a handler and retries until it has the result. ``key`` is None for the unkeyed service."""
 
     at: float
     number: int
@@ -70,7 +70,7 @@ class Call(msgspec.Struct, frozen=True, omit_defaults=True, tag="call"):
 
 
 class Operate(msgspec.Struct, frozen=True, omit_defaults=True, tag="operate"):
-    """Somebody cancels, kills or pauses the invocation of a call."""
+    """An operator cancels, kills or pauses the invocation of a call."""
 
     at: float
     what: str
@@ -86,7 +86,7 @@ class Edit(msgspec.Struct, frozen=True, omit_defaults=True, tag="edit"):
 
 
 class Append(msgspec.Struct, frozen=True, omit_defaults=True, tag="append"):
-    """A producer appends so many records to the public log, and sends them again until it knows where they are."""
+    """A producer appends ``records`` records to the public log, and retries until it has their offsets."""
 
     at: float
     producer: int
@@ -95,21 +95,21 @@ class Append(msgspec.Struct, frozen=True, omit_defaults=True, tag="append"):
 
 
 class TrimLog(msgspec.Struct, frozen=True, omit_defaults=True, tag="trim_log"):
-    """Somebody trims this share of the public log."""
+    """A client trims ``share`` of the public log."""
 
     at: float
     share: float
 
 
 class ReadLog(msgspec.Struct, frozen=True, omit_defaults=True, tag="read_log"):
-    """Somebody asks a node what is in the public log; it must hold all that was acknowledged by then."""
+    """A client reads the public log from a node, and must see every record that was acknowledged before."""
 
     at: float
     node: int
 
 
 class Members(msgspec.Struct, frozen=True, omit_defaults=True, tag="members"):
-    """An operator wants these voters and learners in a group, and asks its leader once."""
+    """An operator asks a group's leader, once, to change to these voters and learners."""
 
     at: float
     group: int
@@ -124,7 +124,7 @@ class MoveLeader(msgspec.Struct, frozen=True, omit_defaults=True, tag="move_lead
 
 
 class Tick(msgspec.Struct, frozen=True, omit_defaults=True, tag="tick"):
-    """An operator makes a schedule. ``overlap`` and ``missed`` are numbers of the enumerations of those names."""
+    """An operator creates a schedule. ``overlap`` and ``missed`` are values of `Overlap` and `Missed`."""
 
     at: float
     number: int
@@ -136,12 +136,15 @@ class Tick(msgspec.Struct, frozen=True, omit_defaults=True, tag="tick"):
     missed: int = 1
 
 
-Work: TypeAlias = Call | Operate | Edit | Append | TrimLog | ReadLog | Members | MoveLeader | Tick
+Work: TypeAlias = ClientCall | Operate | Edit | Append | TrimLog | ReadLog | Members | MoveLeader | Tick
 
 
 class Crash(msgspec.Struct, frozen=True, omit_defaults=True, tag="crash"):
-    """The process ends, at once or when it has come to ``point`` so many times; with ``power`` the machine does, and of
-    what was not synced is left what ``keep`` says: nothing, everything, prefix, sectors."""
+    """The process is killed, immediately or when it reaches ``point`` for the ``nth`` time.
+
+    With ``power`` the machine loses power, and ``keep`` selects the unsynced data that survives: nothing, everything,
+    prefix or sectors.
+    """
 
     at: float
     node: int
@@ -154,7 +157,7 @@ class Crash(msgspec.Struct, frozen=True, omit_defaults=True, tag="crash"):
 
 
 class Stop(msgspec.Struct, frozen=True, omit_defaults=True, tag="stop"):
-    """The process is asked to end, and does so in an orderly way."""
+    """The process shuts down gracefully."""
 
     at: float
     node: int
@@ -168,7 +171,7 @@ class Pause(msgspec.Struct, frozen=True, omit_defaults=True, tag="pause"):
 
 
 class SlowDisk(msgspec.Struct, frozen=True, omit_defaults=True, tag="slow_disk"):
-    """Each job of the journal's worker takes this much longer."""
+    """For ``seconds``, each job of the WAL's worker takes ``job_seconds`` longer."""
 
     at: float
     node: int
@@ -177,7 +180,7 @@ class SlowDisk(msgspec.Struct, frozen=True, omit_defaults=True, tag="slow_disk")
 
 
 class DiskError(msgspec.Struct, frozen=True, omit_defaults=True, tag="disk_error"):
-    """The next calls of this name fail."""
+    """The next ``times`` disk operations named ``call`` fail."""
 
     at: float
     node: int
@@ -188,7 +191,7 @@ class DiskError(msgspec.Struct, frozen=True, omit_defaults=True, tag="disk_error
 
 
 class FullDisk(msgspec.Struct, frozen=True, omit_defaults=True, tag="full_disk"):
-    """No room, neither for segments nor for tables."""
+    """The disk has no space for segments or tables."""
 
     at: float
     node: int
@@ -196,7 +199,7 @@ class FullDisk(msgspec.Struct, frozen=True, omit_defaults=True, tag="full_disk")
 
 
 class BrokenTables(msgspec.Struct, frozen=True, omit_defaults=True, tag="broken_tables"):
-    """A checkpoint of one partition fails."""
+    """The next write-back of one partition fails."""
 
     at: float
     node: int
@@ -205,7 +208,7 @@ class BrokenTables(msgspec.Struct, frozen=True, omit_defaults=True, tag="broken_
 
 
 class ClockJump(msgspec.Struct, frozen=True, omit_defaults=True, tag="clock_jump"):
-    """Of the wall clock; the monotonic one goes on."""
+    """The wall clock jumps; the monotonic clock is unaffected."""
 
     at: float
     node: int
@@ -218,7 +221,10 @@ class EndpointDown(msgspec.Struct, frozen=True, omit_defaults=True, tag="endpoin
 
 
 class Cut(msgspec.Struct, frozen=True, omit_defaults=True, tag="cut"):
-    """Nothing gets from these nodes to those. ``both``: nor back. ``noticed``: the connections break."""
+    """Messages from ``senders`` to ``receivers`` are dropped.
+
+    With ``both`` the reverse direction is cut too, and with ``noticed`` the connections break.
+    """
 
     at: float
     seconds: float
@@ -229,7 +235,7 @@ class Cut(msgspec.Struct, frozen=True, omit_defaults=True, tag="cut"):
 
 
 class BadNetwork(msgspec.Struct, frozen=True, omit_defaults=True, tag="bad_network"):
-    """Shares of all messages."""
+    """The network loses, duplicates and reorders these shares of all messages."""
 
     at: float
     seconds: float
@@ -239,7 +245,7 @@ class BadNetwork(msgspec.Struct, frozen=True, omit_defaults=True, tag="bad_netwo
 
 
 class Rot(msgspec.Struct, frozen=True, omit_defaults=True, tag="rot"):
-    """A bit of what is durable in the journal flips. ``place``: how far into what is written, of 1."""
+    """A durable bit of the WAL flips. ``place`` is its relative position in the written data, from 0 to 1."""
 
     at: float
     node: int
@@ -291,7 +297,7 @@ class Plan(msgspec.Struct, frozen=True):
 
     @property
     def seconds(self) -> float:
-        """How long the storm lasts."""
+        """The duration of the storm, which is the phase in which faults are injected."""
         return self.steps * STEP_SECONDS
 
 

@@ -1,4 +1,4 @@
-"""What simulated handlers do, as data: a program is the input of its invocation."""
+"""Programs, which describe as data what a simulated handler does. A program is the input of its invocation."""
 
 from __future__ import annotations
 
@@ -21,15 +21,15 @@ COUNTER = "counter"
 GREETER = "greeter"
 ADDRESS = "endpoint:9080"
 QUIET = "quiet "
-"""Steps whose names begin so emit nothing."""
+"""The name prefix of steps that emit no stream items."""
 
 
 class Read(msgspec.Struct, frozen=True, omit_defaults=True, tag="read"):
-    """Look at the object's number."""
+    """Read the object's number."""
 
 
 class Write(msgspec.Struct, frozen=True, omit_defaults=True, tag="write"):
-    """Make it ``amount`` more than what was read."""
+    """Store the number that was read plus ``amount``."""
 
     amount: int
 
@@ -44,15 +44,15 @@ class Sleep(msgspec.Struct, frozen=True, omit_defaults=True, tag="sleep"):
     ms: int
 
 
-class Call(msgspec.Struct, frozen=True, omit_defaults=True, tag="call"):
-    """Another invocation, whose result is waited for. Without ``key`` it is of the service without keys."""
+class CallHandler(msgspec.Struct, frozen=True, omit_defaults=True, tag="call"):
+    """Call another handler and wait for its result. ``key`` is None for the unkeyed service."""
 
     program: Program
     key: str | None = None
 
 
 class Send(msgspec.Struct, frozen=True, omit_defaults=True, tag="send"):
-    """The same, not waited for; begun after ``delay_ms``."""
+    """Call another handler after ``delay_ms``, without waiting for its result."""
 
     program: Program
     key: str | None = None
@@ -60,12 +60,12 @@ class Send(msgspec.Struct, frozen=True, omit_defaults=True, tag="send"):
 
 
 class Fail(msgspec.Struct, frozen=True, omit_defaults=True, tag="fail"):
-    """The first attempts, so many, end here with an error."""
+    """The first ``times`` attempts fail here with a retryable error."""
 
     times: int
 
 
-Step: TypeAlias = Read | Write | Run | Sleep | Call | Send | Fail
+Step: TypeAlias = Read | Write | Run | Sleep | CallHandler | Send | Fail
 
 
 class Program(msgspec.Struct, frozen=True):
@@ -73,14 +73,14 @@ class Program(msgspec.Struct, frozen=True):
 
 
 class Output(msgspec.Struct, frozen=True):
-    """The result of every program. ``before`` and ``after``: the object's number, of programs that read and write."""
+    """The result of a program. ``before`` and ``after`` are the object's number, if the program reads and writes it."""
 
     before: int | None = None
     after: int | None = None
     seen: tuple[str, ...] = ()
-    """What steps and calls returned, in order."""
+    """The results of the steps and calls, in order."""
     edited: int = 0
-    """The number of the operator's edit that a program has read; 0: none."""
+    """The number of the operator's edit that the program read; 0 if it read none."""
 
 
 encode_program = msgspec.json.Encoder().encode
@@ -96,7 +96,7 @@ def target_of(key: str | None) -> CommandTarget:
 
 
 def catalog(settings: Settings) -> Catalog:
-    """One deployment that offers both services."""
+    """Return a catalog with one deployment that offers both services."""
     services = tuple(
         Service(name, kind, (Handler("run", handler, PayloadRule(), PayloadRule()),))
         for name, kind, handler in (

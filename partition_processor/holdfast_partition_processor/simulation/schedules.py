@@ -1,4 +1,4 @@
-"""Schedules in a world: who makes them, and whether each due time had its run, and only one."""
+"""Creates schedules in the simulation, and checks that each due time had exactly one run."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from holdfast_partition_processor.model.action import InvocationCompleted, Reply
 from holdfast_partition_processor.model.command import InvokedBy, Missed, Overlap, PutSchedule, ScheduleSpec
 from holdfast_partition_processor.model.ids import partition_of_id, schedule_id
 from holdfast_partition_processor.model.schedule import LATE_MS, Schedule, format_due_time, recurrence_of
-from holdfast_partition_processor.simulation.client import PATIENCE_SECONDS, RETRY_SECONDS, Cluster
+from holdfast_partition_processor.simulation.client import RESPONSE_TIMEOUT_SECONDS, RETRY_SECONDS, Cluster
 from holdfast_partition_processor.simulation.plan import Tick
 from holdfast_partition_processor.simulation.program import encode_program, target_of
 from holdfast_proto import protocol_pb2 as pb
 
 
-class ScheduleMaker:
-    """Asks until the schedule is there. Implements `Waiter`."""
+class ScheduleCreator:
+    """Retries creating a schedule until it exists. Implements `Waiter`."""
 
     def __init__(self, tick: Tick, partitions: int, cluster: Cluster, time: VirtualTime, now_ms: int) -> None:
         self.done = False
@@ -41,7 +41,7 @@ class ScheduleMaker:
     def ask(self) -> None:
         if not self.done:
             self._cluster.ask(self._partition, self._submit)
-            self._time.call_later(PATIENCE_SECONDS, self.ask)
+            self._time.call_later(RESPONSE_TIMEOUT_SECONDS, self.ask)
 
     def _submit(self, processor: PartitionProcessor) -> None:
         try:
@@ -64,8 +64,10 @@ def is_over(row: Schedule) -> bool:
 
 
 def check_runs(partitions: list[t.Storage], milestones: Milestones) -> None:
-    """When all is quiet: each due time since a schedule was made had one run or was counted as skipped, unless it
-    was more than a minute late and the schedule does not make up for everything."""
+    """Check, at rest, that each due time of each schedule had one run or was counted as skipped.
+
+    Due times that were more than a minute late are exempt, unless the schedule catches up on all missed runs.
+    """
     runs: dict[str, set[str]] = {}
     for storage in partitions:
         for _, row in storage.scan(t.INVOCATIONS, b""):
@@ -80,11 +82,11 @@ def check_runs(partitions: list[t.Storage], milestones: Milestones) -> None:
             ]
             ran = runs.get(name, set())
             milestones.reach("a schedule ran to its end")
-            require(schedule.started == len(ran), "no run doubled", f"{name} began {schedule.started} runs: {ran}")
+            require(schedule.started == len(ran), "no run doubled", f"{name} started {schedule.started} runs: {ran}")
             require(ran <= set(due), "no run doubled", f"{name} ran when it was not due: {sorted(ran - set(due))}")
             if spec.missed is Missed.ALL or schedule.modified_ms + LATE_MS > schedule.done_ms:
                 missing = sorted(set(due) - ran)
-                skipped = f"{schedule.skipped} were skipped, as another run went on; never ran: {missing}"
+                skipped = f"{schedule.skipped} were skipped because of overlap; never ran: {missing}"
                 require(len(missing) == schedule.skipped, "no run missed", f"{name}: {skipped}")
             elif due and not schedule.skipped:
                 require(due[-1] in ran, "no run missed", f"{name} never ran for its last time, {due[-1]}")

@@ -1,23 +1,23 @@
-"""What may never be true of invocations, held against a second processor that never crashes.
+"""Invariants of invocations, checked against a reference state machine that never crashes.
 
-A *twin* per partition applies each committed entry once, on tables in memory, and knows what every result is. The
-rules:
+For each partition, the reference applies each committed entry once to tables in memory, and so knows every result. The
+rules are:
 
 ==================  ====================================================================================================
-same state          tables at the same entry are equal on all nodes, and equal to the twin's
-one result          everybody who is given the result of an invocation is given the same one, which is the twin's
-message once        a message from another partition that comes again does nothing
-counted once        the numbers of an object follow each other: each program that adds to it has done so exactly once
+same state          tables at the same entry are equal on all nodes, and equal to the reference's
+one result          every client of an invocation receives the same result, which is the reference's
+message once        a duplicate of a message from another partition has no effect
+counted once        each program that adds to an object's number does so exactly once
 edit seen           a call reads the last edit of its object before it got the object, or a later one
 step after start    a step runs only after the log has started its attempt
-stream whole        what an invocation has emitted is there once, in order, without what a step said that ran again
+stream whole        a stream holds each item once and in order, without the items of a step's superseded runs
 replay              an attempt is sent all that earlier attempts are known to have done, and nothing else
-completed once      each completion is handed to an attempt once
-step runs once      a step is not run again by an attempt that began after its result was stored
-timer not early     nobody wakes before its time, by the clock of the log
-no run missed       each due time of a schedule has had its run, as far as it makes up for them
-no run doubled      and only one
-limit               no more run at once than it says, wherever they live
+completed once      each completion is delivered to an attempt once
+step runs once      a step is not run again by an attempt that started after its result was stored
+timer not early     no handler wakes before its due time, by the clock of the log
+no run missed       each due time of a schedule has a run, as far as its policy for missed runs requires
+no run doubled      no due time of a schedule has two runs
+limit               no more invocations or steps run at once than their limit allows, across all partitions
 ==================  ====================================================================================================
 """
 
@@ -69,8 +69,8 @@ HOLDS_OBJECT = frozenset({Status.INVOKED, Status.BACKING_OFF, Status.SUSPENDED, 
 
 
 @dataclass(slots=True)
-class Twin:
-    """One partition, as it would be if nothing ever went wrong."""
+class Reference:
+    """The reference state of one partition, which no fault affects."""
 
     machine: StateMachine
     storage: MemoryStorage
@@ -78,7 +78,7 @@ class Twin:
     now_ms: int = 0
     digests: dict[int, str] = field(default_factory=dict)
     ingested: dict[int | bytes, int] = field(default_factory=dict)
-    """By source partition, the highest sequence that came."""
+    """The highest sequence number received from each source partition."""
     written: list[bytes] = field(default_factory=list)
     """The objects on which the current entry has completed a call."""
 
@@ -90,50 +90,50 @@ class ServiceChecks:
         self.results: dict[bytes, InvocationCompleted] = {}
         self.milestones = milestones
         self._partitions = partitions
-        self._twins = [self._twin(partition) for partition in range(partitions)]
-        self._numbers: dict[bytes, int] = {}  # of objects, by group
+        self._references = [self._new_reference(partition) for partition in range(partitions)]
+        self._numbers: dict[bytes, int] = {}  # Each object's number, by row group.
         self._edits: dict[bytes, list[int]] = {}  # by group, the numbers of its edits in the order of the log
         self._edits_before: dict[bytes, int] = {}  # by invocation, how many edits preceded its first attempt
-        self._journals: dict[bytes, tuple[int, list[tuple[int, bytes]]]] = {}  # attempt and what it was sent
+        self._journals: dict[bytes, tuple[int, list[tuple[int, bytes]]]] = {}  # The last attempt and its journal.
 
-    def _twin(self, partition: int) -> Twin:
+    def _new_reference(self, partition: int) -> Reference:
         storage = MemoryStorage()
-        return Twin(StateMachine(storage, partition, self._partitions), storage)
+        return Reference(StateMachine(storage, partition, self._partitions), storage)
 
     # ------------------------------------------------------------ entries
 
     def on_entry(self, partition: int, entry: Entry) -> None:
-        """``entry`` is handed over somewhere, perhaps not for the first time."""
-        twin = self._twins[partition]
-        if entry.index <= twin.applied:
+        """Apply an entry that a node has received as committed, unless the reference has already applied it."""
+        reference = self._references[partition]
+        if entry.index <= reference.applied:
             return
-        assert entry.index == twin.applied + 1, "no entry is handed over before the one before it"
-        twin.applied = entry.index
+        assert entry.index == reference.applied + 1, "no entry is handed over before the one before it"
+        reference.applied = entry.index
         if entry.kind is EntryKind.NORMAL:
             batch = decode_batch(entry.payload)
-            twin.now_ms = max(twin.now_ms, batch.now_ms)
-            expected = self._without_repeated(twin, partition, entry.index, batch)
+            reference.now_ms = max(reference.now_ms, batch.now_ms)
+            expected = self._without_repeated(reference, partition, entry.index, batch)
             if any(type(command) is Effects and command.interruptions is not None for command in batch.commands):
                 self.milestones.reach("a queued call runs speculatively")
-            for action in twin.machine.apply(entry.index, batch):
+            for action in reference.machine.apply(entry.index, batch):
                 self._track_edits(batch, action)
                 if type(action) is InboxInterrupted:
                     self.milestones.reach("an inbox is interrupted")
                 elif type(action) is InvocationCompleted:
-                    self._completed(twin, action)
+                    self._completed(reference, action)
                 elif type(action) is StartAttempt and action.invocation.flow is not None:
                     self._check_limit()
                 elif type(action) is StepAdmitted:
                     self._check_limited_steps()
                 elif type(action) is LimitWaited:
                     self.milestones.reach("a call waits for room under a limit")
-            self._check_numbers(twin)
-            same = expected is None or digest(twin.storage) == expected
+            self._check_numbers(reference)
+            same = expected is None or digest(reference.storage) == expected
             require(
                 same, "message once", f"a message that came again in entry {entry.index} of {partition} did something"
             )
         if entry.index % DIGEST_EVERY == 0:
-            twin.digests[entry.index] = digest(twin.storage)
+            reference.digests[entry.index] = digest(reference.storage)
             self._check_rows(partition)
 
     def _track_edits(self, batch: Batch, action: object) -> None:
@@ -144,74 +144,74 @@ class ServiceChecks:
             group = t.object_group(action.invocation.target.service, action.invocation.target.key or "")
             self._edits_before.setdefault(action.invocation.id, len(self._edits.get(group, ())))
 
-    def _check_numbers(self, twin: Twin) -> None:
-        """Each object's number is what its completed calls, and perhaps its holder, have made it."""
-        for group in twin.written:
-            lock, known = twin.storage.get(t.LOCKS, b"", group), self._numbers[group]
-            expected = known if lock is None else _written(twin.storage, lock.holder, known)
-            stored = int(t.state_value(twin.storage.get(t.STATE, group, STATE_KEY)) or 0)
+    def _check_numbers(self, reference: Reference) -> None:
+        """Check that each object's number matches the writes of its completed calls and of its current holder."""
+        for group in reference.written:
+            lock, known = reference.storage.get(t.LOCKS, b"", group), self._numbers[group]
+            expected = known if lock is None else _written(reference.storage, lock.holder, known)
+            stored = int(t.state_value(reference.storage.get(t.STATE, group, STATE_KEY)) or 0)
             require(stored == expected, "counted once", f"{group!r} should be {expected}, but is {stored}")
-        twin.written.clear()
+        reference.written.clear()
 
-    def _without_repeated(self, twin: Twin, partition: int, index: int, batch: Batch) -> str | None:
-        """What the tables should be after ``batch``, if it holds messages that came before."""
+    def _without_repeated(self, reference: Reference, partition: int, index: int, batch: Batch) -> str | None:
+        """Return the digest of the tables after applying ``batch`` without its duplicates; None if it has none."""
         fresh: list[Command] = []
         for command in batch.commands:
             if isinstance(command, Ingest):
-                if command.sequence <= twin.ingested.get(command.source, 0):
+                if command.sequence <= reference.ingested.get(command.source, 0):
                     continue
-                twin.ingested[command.source] = command.sequence
+                reference.ingested[command.source] = command.sequence
             fresh.append(command)
         if len(fresh) == len(batch.commands):
             return None
         self.milestones.reach("a message comes again")
         copied = MemoryStorage()
         for table in t.ALL_TABLES:
-            for group in twin.storage.scan_groups(table, b""):
-                for sub, row in twin.storage.scan(table, group):
+            for group in reference.storage.scan_groups(table, b""):
+                for sub, row in reference.storage.scan(table, group):
                     copied.put(table, group, sub, row)
         StateMachine(copied, partition, self._partitions).apply(index, replace(batch, commands=tuple(fresh)))
         return digest(copied)
 
     def _check_limit(self) -> None:
-        """The limit is kept in one partition, and who runs under it lives in any."""
+        """Check the concurrency limit. One partition manages it, but its invocations may be in any partition."""
         running = 0
-        for twin in self._twins:
-            for who, _ in twin.storage.scan(t.RUNNING, b""):
-                row = twin.storage.get(t.INVOCATIONS, b"", t.sortable_id(who))
+        for reference in self._references:
+            for invocation_id, _ in reference.storage.scan(t.RUNNING, b""):
+                row = reference.storage.get(t.INVOCATIONS, b"", t.sortable_id(invocation_id))
                 running += row is not None and row.flow is not None
         most = SIMULATED.limit.at_once or 0
         require(running <= most, "limit", f"{running} run under a limit of {most}")
 
     def _check_limited_steps(self) -> None:
-        rows = (row for twin in self._twins for _, row in twin.storage.scan(t.INVOCATIONS, b""))
+        rows = (row for reference in self._references for _, row in reference.storage.scan(t.INVOCATIONS, b""))
         running = sum(not step.waits_since_ms for row in rows for step in row.steps)
         self.milestones.reach("a step runs under a limit")
         require(running <= 1, "limit", f"{running} steps run under a limit of 1")
 
     def compare(self, partition: int, index: int, storage: t.Storage, where: str) -> None:
-        """``storage`` is what ``where`` has of the partition after entry ``index``."""
-        twin = self._twins[partition]
-        expected = digest(twin.storage) if index == twin.applied else twin.digests.get(index)
+        """Compare the tables of node ``where`` after entry ``index`` with the reference."""
+        reference = self._references[partition]
+        expected = digest(reference.storage) if index == reference.applied else reference.digests.get(index)
         same = expected is None or digest(storage) == expected
-        require(same, "same state", f"partition {partition} on {where} differs from its twin after entry {index}")
+        require(same, "same state", f"partition {partition} on {where} differs from the reference after entry {index}")
 
-    def _check_stream(self, twin: Twin, invocation_id: bytes, seen: tuple[str, ...]) -> None:
-        """``seen`` has the names of its steps, and what came of its calls."""
+    def _check_stream(self, reference: Reference, invocation_id: bytes, seen: tuple[str, ...]) -> None:
+        """Check the items of an invocation's stream against ``seen``, the results of its steps and calls."""
         names = [name for name in seen if name != "failed" and not name.startswith(("{", QUIET))]
         expected = [item for name in names for item in (name, f"{name} begins", f"{name} ends")]
-        parts, _ = read_stream(twin.storage, invocation_id, 0, sys.maxsize)
+        parts, _ = read_stream(reference.storage, invocation_id, 0, sys.maxsize)
         emitted = [value.decode() for part in parts for value in part.values]
         require(emitted == expected, "stream whole", f"{invocation_id.hex()[:16]} emitted {emitted}, not {expected}")
 
-    def _completed(self, twin: Twin, action: InvocationCompleted) -> None:
+    def _completed(self, reference: Reference, action: InvocationCompleted) -> None:
         if action.id in self.results:
-            return  # somebody asked again
+            return  # A client has repeated its request.
         self.results[action.id] = action
-        row = twin.storage.get(t.INVOCATIONS, b"", t.sortable_id(action.id))
+        row = reference.storage.get(t.INVOCATIONS, b"", t.sortable_id(action.id))
         assert row is not None, "results are kept for longer than a run"
         if action.value is not None and row.target.service in (COUNTER, GREETER):
-            self._check_stream(twin, action.id, decode_output(action.value).seen)
+            self._check_stream(reference, action.id, decode_output(action.value).seen)
         if row.target.type is not HandlerType.EXCLUSIVE:
             return
         group = t.object_group(row.target.service, row.target.key or "")
@@ -222,22 +222,24 @@ class ServiceChecks:
                 require(output.before == known, "counted once", f"{row.target.key} was {known}, then {output}")
                 possible = [0, *self._edits.get(group, ())][self._edits_before[row.id] :]
                 require(output.edited in possible, "edit seen", f"{output} has seen none of the edits {possible}")
-        self._numbers[group] = _written(twin.storage, row.id, known)  # A call that was killed may have written too.
-        twin.written.append(group)
+        self._numbers[group] = _written(
+            reference.storage, row.id, known
+        )  # A call that was killed may have written too.
+        reference.written.append(group)
 
     def _check_rows(self, partition: int) -> None:
-        """What the tables of a partition say about each other."""
-        storage = self._twins[partition].storage
+        """Check that the tables of a partition are consistent with each other."""
+        storage = self._references[partition].storage
         running = {sub for sub, _ in storage.scan(t.RUNNING, b"")}
         holders = {group: lock.holder for group, lock in storage.scan(t.LOCKS, b"")}
         for _, row in storage.scan(t.INVOCATIONS, b""):
             listed = (row.status is Status.INVOKED) == (row.id in running)
-            require(listed, "same state", f"{row.id.hex()} is {row.status.name}, RUNNING says otherwise")
+            require(listed, "same state", f"{row.id.hex()} is {row.status.name}, which contradicts RUNNING")
             if row.target.type is HandlerType.EXCLUSIVE and row.status in HOLDS_OBJECT:
                 group = t.object_group(row.target.service, row.target.key or "")
                 require(holders.get(group) == row.id, "one at a time", f"{row.id.hex()} runs without its object")
 
-    # ------------------------------------------------------------ what handlers see
+    # ------------------------------------------------------------ observations of handlers
 
     def on_attempt(self, invocation: bytes, attempt: int, commands: list[tuple[int, bytes]]) -> None:
         known_attempt, known = self._journals.get(invocation, (0, []))
@@ -259,33 +261,33 @@ class ServiceChecks:
             require(fresh, "step runs once", f"attempt {attempt} of {invocation.hex()} runs step {completion} again")
 
     def on_awake(self, invocation: bytes, due_ms: int) -> None:
-        now_ms = self._twins[partition_of_id(invocation, self._partitions)].now_ms
+        now_ms = self._references[partition_of_id(invocation, self._partitions)].now_ms
         require(now_ms >= due_ms, "timer not early", f"{invocation.hex()} wakes {due_ms - now_ms} ms too early")
 
-    # ------------------------------------------------------------ what clients are told
+    # ------------------------------------------------------------ observations of clients
 
     def on_result(self, result: InvocationCompleted) -> None:
         expected = self.results.get(result.id)
-        require(expected is not None, "one result", f"{result} is given out, but nothing committed says so")
-        require(result == expected, "one result", f"{result} is given out, committed is {expected}")
+        require(expected is not None, "one result", f"a client received {result}, but no result is committed")
+        require(result == expected, "one result", f"a client received {result}, but {expected} is committed")
 
-    # ------------------------------------------------------------ when all is quiet
+    # ------------------------------------------------------------ checks at rest
 
     def row(self, invocation: bytes) -> Invocation | None:
         return self._storage_of(invocation).get(t.INVOCATIONS, b"", t.sortable_id(invocation))
 
     def unfinished(self) -> list[str]:
-        """What is left to be done anywhere."""
+        """Describe the work that is still unfinished in any partition."""
         left: list[str] = []
-        for number, twin in enumerate(self._twins):
+        for number, reference in enumerate(self._references):
             tables: tuple[t.Table[Any], ...] = (t.RUNNING, t.LOCKS, t.INBOX, t.OUTBOX)
             for table in tables:
-                for group in twin.storage.scan_groups(table, b""):
-                    left += [f"{table.name} {number} {sub.hex()}" for sub, _ in twin.storage.scan(table, group)]
-            for _, row in twin.storage.scan(t.INVOCATIONS, b""):
+                for group in reference.storage.scan_groups(table, b""):
+                    left += [f"{table.name} {number} {sub.hex()}" for sub, _ in reference.storage.scan(table, group)]
+            for _, row in reference.storage.scan(t.INVOCATIONS, b""):
                 if row.status is not Status.COMPLETED:
                     left.append(f"{row.status.name} {row.id.hex()}")
-            for _, schedule in twin.storage.scan(t.SCHEDULES, b""):
+            for _, schedule in reference.storage.scan(t.SCHEDULES, b""):
                 if not is_over(schedule):
                     left.append(f"schedule {schedule.spec.name}")
         return left
@@ -293,13 +295,13 @@ class ServiceChecks:
     def check_at_rest(self) -> None:
         for partition in range(self._partitions):
             self._check_rows(partition)
-        check_runs([twin.storage for twin in self._twins], self.milestones)
+        check_runs([reference.storage for reference in self._references], self.milestones)
 
     def applied(self, partition: int) -> int:
-        return self._twins[partition].applied
+        return self._references[partition].applied
 
     def _storage_of(self, invocation: bytes) -> MemoryStorage:
-        return self._twins[partition_of_id(invocation, self._partitions)].storage
+        return self._references[partition_of_id(invocation, self._partitions)].storage
 
 
 def _written(storage: t.Storage, invocation: bytes, default: int) -> int:

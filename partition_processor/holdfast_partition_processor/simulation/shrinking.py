@@ -1,5 +1,7 @@
-"""From a plan that fails to a small one that breaks the same rule: fewer faults, less work, less time, and the usual
-settings where they do."""
+"""Shrinks a failing plan to a small one that violates the same rule.
+
+The result has fewer faults, less work, a shorter storm, and default settings wherever they still fail.
+"""
 
 from __future__ import annotations
 
@@ -8,21 +10,21 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from holdfast_partition_processor.simulation.plan import STEP_SECONDS, Call, Fault, Plan, Settings, Work
+from holdfast_partition_processor.simulation.plan import STEP_SECONDS, ClientCall, Fault, Plan, Settings, Work
 from holdfast_partition_processor.simulation.world import Verdict, run
 
 TRIES_MAX = 300
-"""Runs for each of the lists."""
+"""The maximum number of runs spent on shrinking one list."""
 
-MEANT = frozenset({"nodes", "voters", "partitions"})
-"""Settings that work and faults refer to."""
+STRUCTURAL_SETTINGS = frozenset({"nodes", "voters", "partitions"})
+"""Settings that work and faults refer to, and that therefore must not change."""
 
 FIRST_AT = 0.2
-"""When the node is up for sure."""
+"""A time by which the node has certainly started."""
 
 
 def shrunk_plan(plan: Plan, rule: str, run_plan: Callable[[Plan], Verdict] = run) -> Plan:
-    """``plan`` breaks ``rule``. The returned one does as well, or is ``plan`` itself."""
+    """Return a smaller plan that also violates ``rule``, or ``plan`` itself if none is found."""
 
     def breaks(candidate: Plan) -> bool:
         return run_plan(candidate).rule == rule
@@ -37,16 +39,18 @@ def shrunk_plan(plan: Plan, rule: str, run_plan: Callable[[Plan], Verdict] = run
     plan = with_work(shrunk(plan.work, lambda work: breaks(with_work(work)), TRIES_MAX))
     plan = with_faults(shrunk(plan.faults, lambda faults: breaks(with_faults(faults)), TRIES_MAX))
     plan = _shorter_programs(plan, breaks)
-    return _plainer(_sooner_over(_sooner(plan, breaks), breaks), breaks)
+    return _default_settings(_end_earlier(_start_earlier(plan, breaks), breaks), breaks)
 
 
 def _shorter_programs(plan: Plan, breaks: Callable[[Plan], bool]) -> Plan:
     """Leave out steps of the programs that clients call."""
     for position, work in enumerate(plan.work):
-        if not isinstance(work, Call):
+        if not isinstance(work, ClientCall):
             continue
 
-        def with_steps(steps: Sequence[object], position: int = position, work: Call = work, plan: Plan = plan) -> Plan:
+        def with_steps(
+            steps: Sequence[object], position: int = position, work: ClientCall = work, plan: Plan = plan
+        ) -> Plan:
             call = replace(work, program=replace(work.program, steps=tuple(steps)))
             return replace(plan, work=(*plan.work[:position], call, *plan.work[position + 1 :]))
 
@@ -54,8 +58,8 @@ def _shorter_programs(plan: Plan, breaks: Callable[[Plan], bool]) -> Plan:
     return plan
 
 
-def _sooner(plan: Plan, breaks: Callable[[Plan], bool]) -> Plan:
-    """Begin with what happens first."""
+def _start_earlier(plan: Plan, breaks: Callable[[Plan], bool]) -> Plan:
+    """Shift all events earlier, so that the first happens at `FIRST_AT`, if the plan then still fails."""
     first = min((each.at for each in (*plan.work, *plan.faults)), default=0.0) - FIRST_AT
     if first <= 0:
         return plan
@@ -67,11 +71,11 @@ def _sooner(plan: Plan, breaks: Callable[[Plan], bool]) -> Plan:
     return earlier if breaks(earlier) else plan
 
 
-def _plainer(plan: Plan, breaks: Callable[[Plan], bool]) -> Plan:
-    """Settings that do not matter are the usual ones."""
+def _default_settings(plan: Plan, breaks: Callable[[Plan], bool]) -> Plan:
+    """Reset each setting to its default if the plan then still fails."""
     usual = Settings()
     for name in Settings.__struct_fields__:
-        if name in MEANT:
+        if name in STRUCTURAL_SETTINGS:
             continue
         settings = replace(plan.settings, **{name: getattr(usual, name)})
         candidate = replace(plan, settings=settings)
@@ -80,8 +84,8 @@ def _plainer(plan: Plan, breaks: Callable[[Plan], bool]) -> Plan:
     return plan
 
 
-def _sooner_over(plan: Plan, breaks: Callable[[Plan], bool]) -> Plan:
-    """Half the time, as often as it still fails."""
+def _end_earlier(plan: Plan, breaks: Callable[[Plan], bool]) -> Plan:
+    """Halve the duration for as long as the plan still fails."""
     while plan.steps > 1:
         steps = plan.steps // 2
         end = steps * STEP_SECONDS
@@ -101,21 +105,23 @@ T = TypeVar("T")
 
 
 def shrunk(items: Sequence[T], fails: Callable[[Sequence[T]], bool], tries_max: int = 200) -> list[T]:
-    """A small part of ``items``, in their order, with which ``fails`` still holds; it holds for all of them. This is
-    delta debugging (Zeller and Hildebrandt, "Simplifying and Isolating Failure-Inducing Input")."""
-    kept, parts, tries = list(items), 2, 0
-    while kept and tries < tries_max:
-        size = -(-len(kept) // parts)
-        for start in range(0, len(kept), size):
-            fewer = kept[:start] + kept[start + size :]
+    """Return a small subsequence of ``items`` for which ``fails`` still holds; it must hold for ``items``.
+
+    This is delta debugging (Zeller and Hildebrandt, "Simplifying and Isolating Failure-Inducing Input").
+    """
+    retained, parts, tries = list(items), 2, 0
+    while retained and tries < tries_max:
+        size = -(-len(retained) // parts)
+        for start in range(0, len(retained), size):
+            fewer = retained[:start] + retained[start + size :]
             tries += 1
             if fails(fewer):
-                kept, parts = fewer, max(2, parts - 1)
+                retained, parts = fewer, max(2, parts - 1)
                 break
             if tries >= tries_max:
                 break
         else:
             if size == 1:
                 break
-            parts = min(len(kept), 2 * parts)
-    return kept
+            parts = min(len(retained), 2 * parts)
+    return retained

@@ -1,7 +1,7 @@
-"""The twin of `StoreFile`: the file of a partition's tables, in memory, with what a crash leaves of it.
+"""The simulated `StoreFile`: a partition's tables in memory, with the crash behaviour of the real file.
 
-One write is one synced transaction: after a crash all of it is there or nothing. Rows lie in it encoded, as in the real
-one, so that what is read back after a restart went through the same encoding.
+Each write is one synced transaction, which a crash leaves complete or absent. Rows are stored encoded, so that a
+restart exercises the same encoding as in production.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from holdfast_partition_processor.tables.overlay import TOMBSTONE, Overlay
 from holdfast_partition_processor.tables.overlay import Rows as Changes
 
 INJECTED = "injected into"
-"""In the words of every error that a fault of the plan causes."""
+"""The text that marks the message of every error caused by an injected fault."""
 
 Rows = dict[bytes, bytes]
 Groups = dict[bytes, Rows]
@@ -30,16 +30,16 @@ Content = dict[str, Groups]
 
 @dataclass
 class TablesImage:
-    """What is on the disk. ``content`` is never changed, only replaced: readers keep what they began with."""
+    """The durable content of the file. ``content`` is replaced, never mutated, so readers have a stable snapshot."""
 
     applied_index: int = 0
     time_ms: int = 0
     content: Content = field(default_factory=lambda: {table.name: {} for table in ALL_TABLES})
     full: bool = False
-    """There is no room on the disk."""
+    """Whether the disk is full."""
 
     broken: bool = False
-    """The next write fails."""
+    """Whether the next write fails."""
 
 
 class _Copy(msgspec.Struct):
@@ -49,7 +49,7 @@ class _Copy(msgspec.Struct):
 
 
 class TablesFile:
-    """One process's handle on it. ``disk`` is where copies lie."""
+    """One process's handle on a `TablesImage`. Snapshot copies are stored on ``disk``."""
 
     def __init__(self, image: TablesImage, partition: int, process: Process, disk: Disk) -> None:
         self.path = Path(f"partition-{partition}")
@@ -65,7 +65,7 @@ class TablesFile:
         self._disk = disk
 
     def write(self, overlay: Overlay, applied_index: int, time_ms: int) -> None:
-        """Raises StoreFull, OSError."""
+        """Commit the overlay. Raises StoreFull or OSError."""
         self._process.point("tables: before commit")
         image = self._image
         if image.full:
@@ -96,15 +96,15 @@ class TablesFile:
         return 0
 
     def grow(self) -> None:
-        """It always fits."""
+        """Do nothing: the simulated file has no map size."""
 
     def close(self) -> None:
-        """Nothing to let go of."""
+        """Do nothing: the simulated file holds no resources."""
 
     # ------------------------------------------------------------ copies
 
     def copy(self, path: Path) -> int:
-        """Raises OSError."""
+        """Write a copy to ``path`` and return its applied index. Raises OSError."""
         image = self._image
         index, content = image.applied_index, image.content
         handle = self._disk.create(str(path))
@@ -115,14 +115,14 @@ class TablesFile:
         return index
 
     def inspect(self, copy: Path) -> int:
-        """Raises WrongStore, StoreCorrupted, OSError."""
+        """Return the applied index of a copy. Raises WrongStore, StoreCorrupted or OSError."""
         found = self._read_copy(copy)
         if found.partition != self.partition:
             raise WrongStore(f"{copy} holds partition {found.partition}, not {self.partition}")
         return found.applied_index
 
     def replace(self, copy: Path, map_bytes_initial: int) -> TablesFile:
-        """Raises OSError."""
+        """Replace the content by a copy and return a new handle. Raises OSError."""
         found, image = self._read_copy(copy), self._image
         self._process.point("tables: before replacing")
         image.content, image.applied_index = found.content, found.applied_index
@@ -138,7 +138,7 @@ class TablesFile:
 
 
 class StoredRows:
-    """The twin of `StoredTable`."""
+    """The simulated `StoredTable`."""
 
     def __init__(self, table: Table[Any]) -> None:
         self._name = table.name

@@ -1,10 +1,10 @@
-"""Who asks for what in a world: clients, producers and readers of the public log, operators of groups."""
+"""Carries out the work of a plan: calls, appends and reads of the public log, and operators' changes to groups."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import TYPE_CHECKING, assert_never
+from typing import assert_never
 
 from holdfast_log.node.replica import Replica
 from holdfast_log.public.errors import NotReady, OffsetTrimmed
@@ -13,13 +13,12 @@ from holdfast_log.public.reader import LogReader
 from holdfast_log.simulation.ledger import AskLog, Producer
 from holdfast_log.types import LogError
 from holdfast_partition_processor.simulation import plan as p
-from holdfast_partition_processor.simulation.assembly import LOG_GROUP, node_name
-from holdfast_partition_processor.simulation.client import Asked, Client, edit_state, operate
-from holdfast_partition_processor.simulation.schedules import ScheduleMaker
-
-if TYPE_CHECKING:
-    from holdfast_partition_processor.simulation.node import SimulatedNode
-    from holdfast_partition_processor.simulation.world import World
+from holdfast_partition_processor.simulation.client import Client, Request, edit_state, operate
+from holdfast_partition_processor.simulation.cluster import SimulatedCluster
+from holdfast_partition_processor.simulation.components import LOG_GROUP, node_name
+from holdfast_partition_processor.simulation.lost_disks import LostDisks
+from holdfast_partition_processor.simulation.node import SimulatedNode
+from holdfast_partition_processor.simulation.schedules import ScheduleCreator
 
 READ_RECORDS = 64
 
@@ -27,13 +26,14 @@ READ_RECORDS = 64
 class Workload:
     """Implements `client.Cluster` and `producer.Logs`."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, cluster: SimulatedCluster, lost_disks: LostDisks) -> None:
+        self._lost_disks = lost_disks
         self.clients: dict[int, Client] = {}
         self.producers: dict[int, Producer] = {}
-        self.schedules: list[ScheduleMaker] = []
-        self._world = world
-        self._around = world.around
-        self._dice = world.around.dice("clients")
+        self.schedules: list[ScheduleCreator] = []
+        self._cluster = cluster
+        self._env = cluster.env
+        self._rng = cluster.env.rng("clients")
 
     @property
     def finished(self) -> bool:
@@ -43,18 +43,18 @@ class Workload:
             and all(schedule.done for schedule in self.schedules)
         )
 
-    def begin(self, work: p.Work) -> None:
+    def start(self, work: p.Work) -> None:
         match work:
-            case p.Call():
+            case p.ClientCall():
                 self.clients[work.number] = client = self._client(work)
                 client.ask()
             case p.Operate():
                 if work.call in self.clients:
-                    self._around.history.note(f"{work.what} call {work.call}")
+                    self._env.history.note(f"{work.what} call {work.call}")
                     operate(work, self.clients[work.call], self)
             case p.Edit():
-                self._around.history.note(f"edit {work.number} of object {work.key}")
-                edit_state(work, self._around.settings.partitions, self)
+                self._env.history.note(f"edit {work.number} of object {work.key}")
+                edit_state(work, self._env.settings.partitions, self)
             case p.Append():
                 self._producer(work.producer).append(work.records, work.bytes)
             case p.TrimLog():
@@ -66,77 +66,77 @@ class Workload:
             case p.MoveLeader():
                 self._move(work)
             case p.Tick():
-                around = self._around
-                maker = ScheduleMaker(work, around.settings.partitions, self, around.time, around.now_ms())
-                self.schedules.append(maker)
-                maker.ask()
+                env = self._env
+                creator = ScheduleCreator(work, env.settings.partitions, self, env.time, env.now_ms())
+                self.schedules.append(creator)
+                creator.ask()
             case _ as never:
                 assert_never(never)
 
-    def _client(self, call: p.Call) -> Client:
-        around = self._around
+    def _client(self, call: p.ClientCall) -> Client:
+        env = self._env
         return Client(
             call,
-            around.settings.partitions,
-            around.dice("client", call.number),
+            env.settings.partitions,
+            env.rng("client", call.number),
             self,
-            around.time,
-            around.history,
-            around.milestones,
-            around.services.on_result,
-            around.now_ms,
+            env.time,
+            env.history,
+            env.milestones,
+            env.services.on_result,
+            env.now_ms,
         )
 
     def _producer(self, number: int) -> Producer:
         known = self.producers.get(number)
         if known is None:
-            around = self._around
-            known = self.producers[number] = Producer(number, self, around.ledger, around.time, around.history)
+            env = self._env
+            known = self.producers[number] = Producer(number, self, env.ledger, env.time, env.history)
         return known
 
-    # ------------------------------------------------------------ reaching somebody
+    # ------------------------------------------------------------ sending requests to nodes
 
-    def ask(self, partition: int, ask: Asked) -> None:
+    def ask(self, partition: int, ask: Request) -> None:
         leading = [node for node in self._up() if node.processors[partition].is_leading]
         node = self._choose(leading)
         if node is not None:
             self._visit(node, lambda: ask(node.processors[partition]))
 
     def ask_log(self, ask: AskLog) -> None:
-        leading = [node for node in self._up() if node.parts is not None and node.parts.public_log.serves]
+        leading = [node for node in self._up() if node.components is not None and node.components.public_log.serves]
         node = self._choose(leading)
         if node is not None:
             self._visit_log(node, ask)
 
     def _visit_log(self, node: SimulatedNode, ask: AskLog) -> None:
         def visit() -> None:
-            assert node.parts is not None
-            ask(node.parts.public_log)
+            assert node.components is not None
+            ask(node.components.public_log)
 
         self._visit(node, visit)
 
     def _visit(self, node: SimulatedNode, visit: Callable[[], None]) -> None:
-        """In the node's process, unless it ends before."""
+        """Run ``visit`` in the node's process after a network delay, unless the process ends first."""
         process = node.process
         if process is None:
             return
-        seconds = self._around.settings.network_ms * self._dice.random() / 500
+        seconds = self._env.settings.network_ms * self._rng.random() / 500
 
         def arrive() -> None:
-            if node.parts is not None and node.process is process:
+            if node.components is not None and node.process is process:
                 visit()
 
-        self._around.time.call_later(seconds, lambda: process.run(arrive))
+        self._env.time.call_later(seconds, lambda: process.run(arrive))
 
     def _up(self) -> list[SimulatedNode]:
-        return [node for node in self._world.nodes if node.parts is not None]
+        return [node for node in self._cluster.nodes if node.components is not None]
 
     def _choose(self, leading: list[SimulatedNode]) -> SimulatedNode | None:
-        """Most know who leads; some believe somebody else."""
+        """Choose the leader most of the time, and otherwise a random node, as a client with stale routing would."""
         up = self._up()
-        if leading and self._dice.random() < 0.8:
+        if leading and self._rng.random() < 0.8:
             return leading[-1]
-        return self._dice.choice(up) if up else None
+        return self._rng.choice(up) if up else None
 
     # ------------------------------------------------------------ the public log
 
@@ -144,20 +144,20 @@ class Workload:
         state = log.state
         before = state.first_offset + int((state.next_offset - state.first_offset) * share)
         try:
-            log.trim(before, lambda: self._around.milestones.reach("public log trimmed"), lambda error: None)
+            log.trim(before, lambda: self._env.milestones.reach("public log trimmed"), lambda error: None)
         except LogError:
-            return  # asked once; nobody promised that it would work
+            return  # The trim is best effort.
 
     def _read(self, work: p.ReadLog) -> None:
-        node = self._world.nodes[work.node]
-        asked_at = self._around.ledger.acknowledged
+        node = self._cluster.nodes[work.node]
+        asked_at = self._env.ledger.acknowledged
 
         def ask(log: PublicLog) -> None:
             def confirmed() -> None:
-                # Who answers must know where the log begins and ends, see there.
+                # Only a readable replica knows where the log starts and ends.
                 if log.readable:
-                    self._around.ledger.on_tail(asked_at, log.state.next_offset)
-                    self._around.milestones.reach("linearizable read")
+                    self._env.ledger.on_tail(asked_at, log.state.next_offset)
+                    self._env.milestones.reach("linearizable read")
                 asyncio.get_running_loop().create_task(self._read_records(log))
 
             try:
@@ -173,28 +173,28 @@ class Workload:
         try:
             records = await reader.next(READ_RECORDS, 1 << 20)
         except (OffsetTrimmed, NotReady):
-            return  # somebody trimmed it, or this replica began anew
+            return  # The log was trimmed, or this replica is being rebuilt.
         except OSError:
-            return  # an error of the disk is the reader's own
-        self._around.ledger.on_read(offset, records)
+            return  # A disk error fails only this read.
+        self._env.ledger.on_read(offset, records)
 
     # ------------------------------------------------------------ groups
 
     def _at_leader(self, group: int) -> tuple[SimulatedNode, Replica] | None:
         for node in self._up():
-            assert node.parts is not None
-            replica = node.parts.log.group(group)
+            assert node.components is not None
+            replica = node.components.log.group(group)
             if replica.is_leader:
                 return node, replica
         return None
 
     def _group(self, number: int) -> int:
-        """Partitions first, then the public log."""
-        return number if number < self._around.settings.partitions else LOG_GROUP
+        """Map a plan's group number to a group. The number after the last partition is the public log."""
+        return number if number < self._env.settings.partitions else LOG_GROUP
 
     def _change(self, work: p.Members) -> None:
         found = self._at_leader(self._group(work.group))
-        if found is None or not self._world.lost_disks.forgiven:
+        if found is None or not self._lost_disks.has_recovered:
             return
         node, replica = found
 
@@ -202,10 +202,10 @@ class Workload:
             try:
                 replica.change_members(map(node_name, work.voters), map(node_name, work.learners))
             except LogError as error:
-                self._around.history.note(f"membership stays: {error}")
+                self._env.history.note(f"membership stays: {error}")
                 return
-            self._around.history.note(f"membership of {work.group} changes to {work.voters} {work.learners}")
-            self._around.milestones.reach("membership changes")
+            self._env.history.note(f"membership of {work.group} changes to {work.voters} {work.learners}")
+            self._env.milestones.reach("membership changes")
             _changed(node, replica)
 
         self._visit(node, change)
@@ -220,14 +220,14 @@ class Workload:
             try:
                 replica.raft.transfer_leadership(node_name(work.to))
             except LogError:
-                return  # it leads no longer, or that one is no voter
-            self._around.milestones.reach("leadership is moved")
+                return  # The node has lost leadership, or the target is not a voter.
+            self._env.milestones.reach("leadership is moved")
             _changed(node, replica)
 
         self._visit(node, move)
 
 
 def _changed(node: SimulatedNode, replica: Replica) -> None:
-    """Its core was told something."""
-    assert node.parts is not None
-    node.parts.log.mark_dirty(replica)
+    """Schedule a drive of the replica after its Raft core was called directly."""
+    assert node.components is not None
+    node.components.log.mark_dirty(replica)

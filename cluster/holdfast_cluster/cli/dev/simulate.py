@@ -76,7 +76,7 @@ def simulate(
 
 
 def _plans(seed: int | None, steps: int, runs: int, plan_file: Path | None, end: float | None) -> Any:
-    from holdfast_partition_processor.simulation.drawing import draw_plan
+    from holdfast_partition_processor.simulation.plan_generator import draw_plan
 
     if plan_file is not None:
         yield _load(plan_file)

@@ -1,4 +1,4 @@
-"""What runs in one process of a node: the production parts, put together as a node does it, on simulated ground."""
+"""The production components of one node process, wired as in a real node but on a simulated disk and network."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ from holdfast_partition_processor.leader.leadership import LeaderDuties, LeaderH
 from holdfast_partition_processor.leader.ordered_sender import Courier
 from holdfast_partition_processor.leader.processor import PartitionProcessor, ProcessorOptions
 from holdfast_partition_processor.model.counts import AttemptCounts
+from holdfast_partition_processor.simulation.environment import Environment
 from holdfast_partition_processor.simulation.plan import Settings
-from holdfast_partition_processor.simulation.surroundings import Surroundings
 from holdfast_partition_processor.simulation.tables_file import TablesFile, TablesImage
 from holdfast_partition_processor.tables.store import LmdbStore, StoreOptions
 from holdfast_partition_processor.tables.store_file import StoreFile
@@ -66,10 +66,10 @@ def log_options(settings: Settings) -> LogOptions:
 
 
 @dataclass
-class Ground:
-    """What a process of a node finds, and whom it tells."""
+class NodeResources:
+    """The simulated resources and callbacks from which a node's components are built."""
 
-    around: Surroundings
+    env: Environment
     name: str
     process: Process
     disk: ProcessDisk
@@ -80,61 +80,61 @@ class Ground:
     courier: Courier
     clock_ms: Callable[[], int]
     on_entries: Callable[[int], OnEntries]
-    """By group."""
+    """Returns the observer of committed entries for a group."""
 
     failed: Callable[[BaseException], None]
 
 
-class Assembly:
-    """Raises what opening the log raises."""
+class NodeComponents:
+    """The log, processors and public log of one process. The constructor raises if the log cannot be recovered."""
 
-    def __init__(self, ground: Ground) -> None:
-        self._ground = ground
-        settings = ground.around.settings
-        everybody = Configuration.of([node_name(number) for number in range(settings.voters)])
+    def __init__(self, resources: NodeResources) -> None:
+        self._resources = resources
+        settings = resources.env.settings
+        initial_voters = Configuration.of([node_name(number) for number in range(settings.voters)])
         newcomer = Configuration.of(())
-        founder = ground.name in everybody.members
+        founder = resources.name in initial_voters.members
         self.log = LogNode.recover(
             DIRECTORY,
-            identity=NodeIdentity(CLUSTER, ground.name),
+            identity=NodeIdentity(CLUSTER, resources.name),
             partitions=settings.partitions,
             public_logs=1,
             options=log_options(settings),
-            disk=ground.disk,
-            scheduler=ground.process,
-            transport=ground.transport,
-            members=lambda group: everybody if founder else newcomer,
+            disk=resources.disk,
+            scheduler=resources.process,
+            transport=resources.transport,
+            members=lambda group: initial_voters if founder else newcomer,
         )
-        self.log.on_fatal = ground.failed
+        self.log.on_fatal = resources.failed
 
         self._counts = AttemptCounts()
         self.processors = [self._processor(number) for number in range(settings.partitions)]
-        group = WatchedLog(self.log.group(LOG_GROUP), ground.on_entries(LOG_GROUP))
+        group = WatchedLog(self.log.group(LOG_GROUP), resources.on_entries(LOG_GROUP))
         self.public_log = PublicLog(
             0,
             cast(ReadableLog, group),
             PublicLogOptions(recent_bytes=settings.replay_batch_bytes, entry_bytes=settings.flush_bytes_max),
-            disk=ground.disk,
-            call_soon=ground.process.call_soon,
+            disk=resources.disk,
+            call_soon=resources.process.call_soon,
         )
 
-    def begin(self) -> None:
+    def start(self) -> None:
         for processor in self.processors:
             processor.start()
         self.public_log.start()
         self.log.activate()
 
     async def close(self) -> None:
-        """In an orderly way."""
+        """Shut the components down gracefully."""
         self.public_log.close()
         for processor in self.processors:
             await processor.close()
         await self.log.close()
 
     def _processor(self, number: int) -> PartitionProcessor:
-        ground, settings = self._ground, self._ground.around.settings
-        file = TablesFile(ground.tables[number], number, ground.process, ground.disk)
-        executor = VirtualExecutor(ground.process, "tables")
+        resources, settings = self._resources, self._resources.env.settings
+        file = TablesFile(resources.tables[number], number, resources.process, resources.disk)
+        executor = VirtualExecutor(resources.process, "tables")
         store = LmdbStore(cast(StoreFile, file), StoreOptions(retry_seconds_min=0.05), executor)
         write_back = WriteBackOptions(
             seconds=settings.checkpoint_seconds,
@@ -142,37 +142,37 @@ class Assembly:
             log_tail_entries=settings.log_tail_entries,
         )
         return PartitionProcessor(
-            cast(PartitionLog, WatchedLog(self.log.group(number), ground.on_entries(number))),
+            cast(PartitionLog, WatchedLog(self.log.group(number), resources.on_entries(number))),
             store,
             partitions=settings.partitions,
-            clock_ms=ground.clock_ms,
+            clock_ms=resources.clock_ms,
             duties=self._duties,
             on_deployments=lambda _: None,
-            on_fatal=ground.failed,
+            on_fatal=resources.failed,
             options=ProcessorOptions(write_back=write_back),
         )
 
     def _duties(self, processor: PartitionProcessor) -> LeaderDuties:
-        ground = self._ground
+        resources = self._resources
         return LeaderDuties(
             processor,
             invoker=partial(self._invoker, processor.partition),
-            courier=ground.courier,
-            catalog=lambda: ground.catalog,
+            courier=resources.courier,
+            catalog=lambda: resources.catalog,
         )
 
     def _invoker(self, partition: int, host: LeaderHost) -> Invoker:
-        ground = self._ground
-        options = InvokerOptions(concurrent_attempts_max=ground.around.settings.attempts_max, tick_seconds=0.1)
-        dice = ground.around.dice("invoker", ground.name, partition)
-        return Invoker(host, ground.sessions, lambda: ground.catalog, options, dice, counts=self._counts)
+        resources = self._resources
+        options = InvokerOptions(concurrent_attempts_max=resources.env.settings.attempts_max, tick_seconds=0.1)
+        rng = resources.env.rng("invoker", resources.name, partition)
+        return Invoker(host, resources.sessions, lambda: resources.catalog, options, rng, counts=self._counts)
 
 
 OnEntries = Callable[[Sequence[Entry], Callable[[Sequence[Entry]], None]], None]
 
 
 class WatchedLog:
-    """Stands before a `Replica`, which its consumer sees as ever; what is handed over goes through ``on_entries``."""
+    """A proxy for a `Replica` that routes committed entries through ``on_entries`` on their way to the consumer."""
 
     def __init__(self, replica: Replica, on_entries: OnEntries) -> None:
         self._replica = replica

@@ -1,40 +1,47 @@
-"""How messages of an outbox reach other partitions, wherever those are led: `outbox.Courier` between simulated nodes.
+"""The simulated `Courier`, which delivers outbox messages to the leaders of other partitions.
 
-To each target there is one session at a time, in which messages stay in order; when one fails, the session is over and
-all that is under way in it has failed. Only then the next one begins, perhaps with another node.
+Each target has one session at a time, in which messages stay in order. When a message fails, the session ends and all
+its messages in flight fail too. Only then does the next session start, possibly with another node.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from holdfast_log.simulation.process import Process
 from holdfast_log.types import LogError, NotLeader
+from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model.command import Ingest
 from holdfast_partition_processor.simulation.pipe import Pipe
 
-if TYPE_CHECKING:
-    from holdfast_partition_processor.simulation.node import SimulatedNode
-
-PATIENCE_SECONDS = 1.0
-"""Without an answer for this long a session is given up."""
-
-FindLeader = Callable[[int], "SimulatedNode | None"]
+RESPONSE_TIMEOUT_SECONDS = 1.0
+"""How long a session waits for a response before it fails."""
 
 
-class Shipping:
-    """Of one process."""
+class Receiver(Protocol):
+    """A node to which messages can be delivered."""
 
-    def __init__(self, node: SimulatedNode, process: Process, find_leader: FindLeader, delay: Callable[[], float]):
-        self._node = node
+    process: Process | None
+
+    @property
+    def processors(self) -> list[PartitionProcessor]: ...
+
+
+FindLeader = Callable[[int], Receiver | None]
+
+
+class SimulatedCourier:
+    """The courier of one process."""
+
+    def __init__(self, process: Process, find_leader: FindLeader, delay: Callable[[], float]):
         self._process = process
         self._find_leader = find_leader
         self._delay = delay
         self._sessions: dict[int, _Session] = {}
 
     def __call__(self, target: int, ingest: Ingest, durable: Callable[[], None], failed: Callable[[], None]) -> None:
-        """Raises LogError when it is certain that the message did not get there."""
+        """Send a message. Raises LogError if it certainly was not delivered."""
         session = self._sessions.get(target)
         if session is None:
             session = self._open(target)
@@ -44,11 +51,13 @@ class Shipping:
         receiver = self._find_leader(target)
         if receiver is None or receiver.process is None:
             raise NotLeader(target, None)
-        session = _Session(self._process, receiver, receiver.process, target, self._delay, lambda: self._over(target))
+        session = _Session(
+            self._process, receiver, receiver.process, target, self._delay, lambda: self._on_closed(target)
+        )
         self._sessions[target] = session
         return session
 
-    def _over(self, target: int) -> None:
+    def _on_closed(self, target: int) -> None:
         self._sessions.pop(target, None)
 
 
@@ -56,7 +65,7 @@ class _Session:
     def __init__(
         self,
         process: Process,
-        receiver: SimulatedNode,
+        receiver: Receiver,
         receiving: Process,
         target: int,
         delay: Callable[[], float],
@@ -66,22 +75,22 @@ class _Session:
         self._receiver = receiver
         self._receiving = receiving
         self._target = target
-        self._over = over
-        self._there = Pipe(process.time, delay)
-        self._back = Pipe(process.time, delay)
-        self._under_way: dict[int, Callable[[], None]] = {}  # by number, whom to tell of the failure
+        self._on_closed = over
+        self._requests = Pipe(process.time, delay)
+        self._responses = Pipe(process.time, delay)
+        self._in_flight: dict[int, Callable[[], None]] = {}  # Failure callbacks, by message number.
         self._last = 0
-        self._refused = False  # at the receiver: nothing is taken any more
+        self._refused = False  # Whether the receiver rejects all further messages.
 
     def send(self, ingest: Ingest, durable: Callable[[], None], failed: Callable[[], None]) -> None:
         self._last += 1
         number = self._last
-        self._under_way[number] = failed
-        self._there.put(lambda: self._receiving.run(lambda: self._arrive(number, ingest, durable)))
-        self._process.call_later(PATIENCE_SECONDS, lambda: self._look_after(number))
+        self._in_flight[number] = failed
+        self._requests.put(lambda: self._receiving.run(lambda: self._arrive(number, ingest, durable)))
+        self._process.call_later(RESPONSE_TIMEOUT_SECONDS, lambda: self._check_timeout(number))
 
     def _arrive(self, number: int, ingest: Ingest, durable: Callable[[], None]) -> None:
-        """In the receiver's process."""
+        """Submit the message. Runs in the receiver's process."""
         if self._refused:
             return
         try:
@@ -97,22 +106,22 @@ class _Session:
         self._refused = True
         self._answer(self._fail)
 
-    def _answer(self, tell: Callable[[], None]) -> None:
-        self._back.put(lambda: self._process.run(tell))
+    def _answer(self, respond: Callable[[], None]) -> None:
+        self._responses.put(lambda: self._process.run(respond))
 
     # ------------------------------------------------------------ in the sender's process
 
     def _durable(self, number: int, durable: Callable[[], None]) -> None:
-        if self._under_way.pop(number, None) is not None:
+        if self._in_flight.pop(number, None) is not None:
             durable()
 
-    def _look_after(self, number: int) -> None:
-        if number in self._under_way:
+    def _check_timeout(self, number: int) -> None:
+        if number in self._in_flight:
             self._fail()
 
     def _fail(self) -> None:
         self._refused = True
-        under_way, self._under_way = self._under_way, {}
-        self._over()
-        for failed in under_way.values():
+        in_flight, self._in_flight = self._in_flight, {}
+        self._on_closed()
+        for failed in in_flight.values():
             failed()

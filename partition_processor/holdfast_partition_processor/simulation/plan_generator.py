@@ -1,4 +1,7 @@
-"""From a seed to a plan. Each seed has its own weather: some faults never, some often, limits tiny or wide."""
+"""Generates a plan from a seed.
+
+Each seed has its own mix of faults and its own limits, which may be tiny or generous (swarm testing).
+"""
 
 from __future__ import annotations
 
@@ -34,7 +37,7 @@ POINTS = (
     "tables: after commit",
     "tables: before commit",
 )
-"""Where crashes are aimed at."""
+"""The named points in the code at which a crash can be injected."""
 
 FAULT_KINDS = ("crash", "power", "stop", "pause", "slow", "error", "full", "tables", "clock", "endpoint")
 NETWORK_FAULT_KINDS = ("cut", "isolate", "bad network")
@@ -45,22 +48,22 @@ DEPTH_MAX = 2
 
 @dataclass(frozen=True)
 class Focus:
-    """What is drawn from. ``faults`` None: each seed has its own choice of all kinds."""
+    """Narrows the random choices of a plan. If ``faults`` is None, each seed picks its own kinds of faults."""
 
     nodes: tuple[int, ...] = (1, 3, 3, 3, 4, 5)
     faults: tuple[str, ...] | None = None
     log_share: float | None = None
-    """Of the work: what is about the public log..."""
+    """The share of the work that uses the public log."""
 
     group_share: float | None = None
-    """...and about the members and leaders of groups."""
+    """The share of the work that changes the members or leaders of groups."""
 
     hot_key_share: float = 0.2
     """The share of seeds in which calls queue up on one object."""
 
 
 def draw_plan(seed: int, steps: int, focus: Focus | None = None) -> p.Plan:
-    """A pure function of its arguments."""
+    """Return the plan for a seed. The result depends only on the arguments."""
     seconds, focus = steps * p.STEP_SECONDS, focus or Focus()
     settings = draw_settings(seeded_rng(seed, "settings"), focus)
     work = draw_work(seeded_rng(seed, "work"), seconds, settings, focus)
@@ -86,7 +89,7 @@ def draw_hot_key(rng: random.Random, plan: p.Plan) -> p.Plan:
             number += 4
             numbers.append(number + 3 * (rng.random() < 0.05))
             program = draw_program(rng, key, 1) if rng.random() < 0.3 else g.Program((g.Read(), g.Write(1)))
-            work.append(p.Call(at, numbers[-1], program, key))
+            work.append(p.ClientCall(at, numbers[-1], program, key))
         for _ in range(rng.randrange(4)):
             number += 4
             what, when = rng.choice(("cancel", "kill", "pause", "edit")), at + span * rng.random()
@@ -95,14 +98,14 @@ def draw_hot_key(rng: random.Random, plan: p.Plan) -> p.Plan:
 
 
 def draw_bursts(rng: random.Random, plan: p.Plan) -> p.Plan:
-    """The same world, with calls that are short and come together."""
+    """Return a variant of the plan whose calls are short and arrive in bursts."""
     settings = replace(
         plan.settings, attempts_max=1000, inactivity_timeout_ms=2_000, suspends=rng.choice((0.0, 0.0, 0.3))
     )
     apart = rng.choice((0.001, 0.2, 1.0))  # seconds
     work = [
         replace(each, at=each.at // apart * apart, program=each.program if each.again else shortened(rng, each.program))
-        if isinstance(each, p.Call)
+        if isinstance(each, p.ClientCall)
         else each
         for each in plan.work
     ]
@@ -113,7 +116,7 @@ def shortened(rng: random.Random, program: g.Program) -> g.Program:
     """Leave out most sleeps, failures and stream items."""
     steps: list[g.Step] = []
     for step in program.steps:
-        if isinstance(step, g.Call | g.Send):
+        if isinstance(step, g.CallHandler | g.Send):
             steps.append(replace(step, program=shortened(rng, step.program)))
         elif isinstance(step, g.Run) and rng.random() < 0.9:
             steps.append(g.Run(g.QUIET + step.name))
@@ -124,7 +127,7 @@ def shortened(rng: random.Random, program: g.Program) -> g.Program:
 
 def draw_settings(rng: random.Random, focus: Focus) -> p.Settings:
     attempts_max = rng.choice((1, 2, 1000))
-    # With few places for attempts, one that waits for another must make room for it soon.
+    # With few attempt slots, an attempt that waits for another must suspend soon to free its slot.
     inactivity_timeouts = (0, 100, 60_000) if attempts_max == 1000 else (0, 100)
     nodes = rng.choice(focus.nodes)
     bad = rng.choice((0.0, 0.0, 0.02, 0.1))
@@ -186,7 +189,7 @@ def draw_work(rng: random.Random, seconds: float, settings: p.Settings, focus: F
 
 
 def draw_schedules(rng: random.Random, seconds: float) -> list[p.Work]:
-    """Most worlds have none. They may still go on when the storm is over."""
+    """Draw schedules, which may outlast the storm. Most plans have none."""
     count = rng.choice((0, 0, 0, 1, 3))
     return [
         p.Tick(
@@ -202,12 +205,12 @@ def draw_schedules(rng: random.Random, seconds: float) -> list[p.Work]:
     ]
 
 
-def draw_call(rng: random.Random, at: float, number: int) -> p.Call:
+def draw_call(rng: random.Random, at: float, number: int) -> p.ClientCall:
     key = rng.choice(KEYS) if rng.random() < 0.6 else None
     again = f"once{rng.randrange(5)}" if rng.random() < 0.1 else None
     program = _fixed_program(again) if again else draw_program(rng, key, DEPTH_MAX)
     delay_ms = rng.randrange(1, 500) if rng.random() < 0.1 else 0
-    return p.Call(at, number, program, key, again, delay_ms)
+    return p.ClientCall(at, number, program, key, again, delay_ms)
 
 
 def draw_log_work(rng: random.Random, at: float, settings: p.Settings) -> p.Work:
@@ -220,7 +223,7 @@ def draw_log_work(rng: random.Random, at: float, settings: p.Settings) -> p.Work
 
 
 def draw_group_work(rng: random.Random, at: float, settings: p.Settings) -> p.Work:
-    """A change of members is wanted in full: those who are to be voters later come as learners first."""
+    """Draw a leadership transfer, or a change to a complete target membership, which new voters join as learners."""
     group = rng.randrange(settings.partitions + 1)
     nodes = range(settings.nodes)
     if rng.random() < 0.4:
@@ -231,12 +234,12 @@ def draw_group_work(rng: random.Random, at: float, settings: p.Settings) -> p.Wo
 
 
 def _fixed_program(again: str) -> g.Program:
-    """The same for the same idempotency key, and right for both services."""
+    """Return a program that depends only on the idempotency key and is valid for both services."""
     return g.Program((g.Run(again),))
 
 
 def draw_program(rng: random.Random, key: str | None, depth: int, above: str = "") -> g.Program:
-    """Objects are called in the order of their keys only (those after ``above``): so none waits for itself."""
+    """Draw a program that calls only objects with keys greater than ``above``, so that calls cannot deadlock."""
     above = key or above
     between: list[g.Step] = [draw_step(rng, above, depth) for _ in range(rng.randrange(3))]
     if rng.random() < 0.2:
@@ -255,7 +258,7 @@ def draw_step(rng: random.Random, above: str, depth: int) -> g.Step:
     other = rng.choice([None, *(key for key in KEYS if key > above)])
     program = draw_program(rng, other, depth - 1, above)
     if kind == 2:
-        return g.Call(program, other)
+        return g.CallHandler(program, other)
     return g.Send(program, other, rng.choice((0, 0, 50, 400)))
 
 
@@ -331,7 +334,7 @@ def draw_lost_disk(rng: random.Random, at: float, settings: p.Settings) -> p.Fau
 
 
 def draw_cut(rng: random.Random, at: float, one_side: list[int], settings: p.Settings) -> p.Cut:
-    """Between two halves, or (a bridge) with one node that sees both."""
+    """Draw a network partition between two sides, sometimes with a bridge node that reaches both."""
     other_side = [node for node in range(settings.nodes) if node not in one_side]
     if len(other_side) > 1 and rng.random() < 0.2:
         other_side.remove(rng.choice(other_side))

@@ -1,4 +1,4 @@
-"""What all parts of one simulated world share."""
+"""The state that all parts of one simulation share: time, randomness, history and checks."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from holdfast_partition_processor.simulation.plan import Plan, Settings
 from holdfast_partition_processor.simulation.service_checks import ServiceChecks
 
 EPOCH_MS = 1_700_000_000_000
-"""The wall clock's time when a world begins."""
+"""The wall-clock time at which a simulation starts."""
 
 
-class Surroundings:
+class Environment:
     def __init__(self, plan: Plan) -> None:
         self.plan = plan
         self.settings: Settings = plan.settings
@@ -30,22 +30,22 @@ class Surroundings:
         self.services = ServiceChecks(plan.settings.partitions, self.milestones)
         self.violation: Violation | None = None
 
-    def dice(self, *concern: object) -> random.Random:
+    def rng(self, *concern: object) -> random.Random:
         return seeded_rng(self.plan.seed, *concern)
 
     def now_ms(self) -> int:
-        """The true wall clock."""
+        """Return the true wall-clock time, without any node's offset."""
         return EPOCH_MS + int(self.time.now() * 1000)
 
     def report(self, error: BaseException) -> None:
-        """Something went wrong that no fault explains; the first one counts."""
+        """Record an error that no injected fault explains. Only the first one is retained."""
         if self.violation is None:
-            self.violation = error if isinstance(error, Violation) else Violation(*_described(error))
+            self.violation = error if isinstance(error, Violation) else Violation(*_describe(error))
             self.history.note(f"violation {self.violation.rule}")
 
 
-def _described(error: BaseException) -> tuple[str, str]:
-    """A rule that is the same wherever the same line of the product fails, and words."""
+def _describe(error: BaseException) -> tuple[str, str]:
+    """Return a rule name that identifies the failing function, and a description with the call stack."""
     frames = traceback.extract_tb(error.__traceback__)
     place = f"{Path(frames[-1].filename).stem}.{frames[-1].name}" if frames else "nowhere"
     trail = " < ".join(f"{Path(frame.filename).stem}.{frame.name}:{frame.lineno}" for frame in reversed(frames))

@@ -100,7 +100,7 @@ class Rig:
         self.threads = LockstepThreads(loop, self.app._threads[1])
         self.client = Client(timeout=None, codec=codec, connection=EngineConnection(self))
         self._start_node()
-        self._show_life()
+        self._send_heartbeats()
 
     def close(self) -> None:
         self._node_is_up.clear()
@@ -131,9 +131,9 @@ class Rig:
         if self._node_is_up.is_set() and self.app.exchange():
             self._wake()
 
-    def _show_life(self) -> None:
-        self.app.show_life()
-        self._loop.call_later(1.0, self._show_life)
+    def _send_heartbeats(self) -> None:
+        self.app.send_heartbeat()
+        self._loop.call_later(1.0, self._send_heartbeats)
 
     def _failed(self, error: BaseException) -> None:
         if not self.failure.done():

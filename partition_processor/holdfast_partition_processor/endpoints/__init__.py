@@ -1,1 +1,1 @@
-"""Sessions with the processes that run handlers."""
+"""The node's connections to the processes that run handlers: addresses, discovery, health and transports."""

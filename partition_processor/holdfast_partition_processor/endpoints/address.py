@@ -1,4 +1,4 @@
-"""Where an endpoint is, which processes its address stands for, and how one of them is connected to."""
+"""Parses the address of a gRPC endpoint, resolves it to processes, and connects to one of them."""
 
 from __future__ import annotations
 
@@ -18,10 +18,11 @@ from holdfast_proto.grpc_wire import SETTINGS
 from holdfast_proto.http2 import Http2Protocol
 
 KEEPALIVE_MS = 20_000
-"""A connection whose other side is silently gone is found after this and `KEEPALIVE_TIMEOUT_MS`. An endpoint must allow
-pings this often (gRPC's server option grpc.http2.min_ping_interval_without_data_ms)."""
+"""The ping interval. A dead peer is detected after this plus `KEEPALIVE_TIMEOUT_MS`. An endpoint must allow pings this
+often (gRPC's server option grpc.http2.min_ping_interval_without_data_ms).
+"""
 SLOW_KEEPALIVE_MS = 330_000
-"""For an endpoint that does not: gRPC's servers allow one ping in five minutes when nobody told them otherwise."""
+"""The ping interval for an endpoint that does not. By default, gRPC servers allow one ping in five minutes."""
 KEEPALIVE_TIMEOUT_MS = 10_000
 
 SECURE = "grpcs://"
@@ -31,7 +32,7 @@ ADDRESS_CHARACTERS_MAX = 2_048
 
 
 class MalformedAddress(ValueError):
-    """The text is not an address of an endpoint."""
+    """A string is not a valid endpoint address."""
 
 
 def check_length(address: str, kind: str = "address") -> None:
@@ -41,8 +42,10 @@ def check_length(address: str, kind: str = "address") -> None:
 
 
 def normal_address(address: str) -> str:
-    """One spelling per endpoint, in which it is stored and compared: "host:port", "grpcs://host:port" for TLS, or
-    "unix:/path". Raises MalformedAddress."""
+    """Return the canonical form in which an address is stored and compared. Raises MalformedAddress.
+
+    The forms are "host:port", "grpcs://host:port" for TLS, and "unix:/path".
+    """
     check_length(address)
     scheme = next((each for each in ("grpc://", SECURE) if address.startswith(each)), "")
     bare = address.removeprefix(scheme).rstrip("/") if scheme else address
@@ -56,34 +59,36 @@ def normal_address(address: str) -> str:
 
 
 def _target(address: str) -> tuple[str, bool]:
-    """What gRPC dials, and whether it speaks TLS. Raises MalformedAddress."""
+    """Return the target to dial, and whether it uses TLS. Raises MalformedAddress."""
     normal = normal_address(address)
     return normal.removeprefix(SECURE), normal.startswith(SECURE)
 
 
 class ProcessAddress(msgspec.Struct, frozen=True):
-    """One process of an endpoint: what to dial, and what to call it."""
+    """The address of one process of an endpoint."""
 
     target: str
-    authority: str  # empty: as dialled
-    name: str  # for people
+    authority: str  # the host name and port, if `target` was resolved from them
+    name: str  # for messages
     secure: bool = False
 
     @property
     def server_authority(self) -> str:
-        """What a proxy in between, and a certificate, know it by."""
+        """The authority by which proxies and certificates identify the endpoint."""
         return self.authority or ("localhost" if self.target.startswith("unix:") else self.target)
 
 
 def parse_address(address: str) -> ProcessAddress:
-    """Whichever process answers. Raises MalformedAddress."""
+    """Parse an address without resolving it, so that any of its processes may respond. Raises MalformedAddress."""
     target, secure = _target(address)
     return ProcessAddress(target, "", address, secure)
 
 
 def literal_address(address: str) -> ProcessAddress | None:
-    """The place that ``address`` stands for by itself: a socket's path, or the number of an address. None for a host
-    name, which may mean several. Raises MalformedAddress."""
+    """Parse a socket path or IP address. Return None for a host name, which may resolve to several processes.
+
+    Raises MalformedAddress.
+    """
     process_address = parse_address(address)
     if process_address.target.startswith("unix:"):
         return process_address
@@ -96,13 +101,13 @@ def literal_address(address: str) -> ProcessAddress | None:
 
 
 def host_and_port(address: str) -> tuple[str, int]:
-    """Of an address for which `literal_address` knows none."""
+    """Split an address that has a host name."""
     host, _, port = _target(address)[0].rpartition(":")
     return host, int(port)
 
 
 def resolved_address(address: str, number: str) -> ProcessAddress:
-    """The process at one of the numbers that the host name of ``address`` stands for."""
+    """Return the address of the process at ``number``, one of the IP addresses that ``address`` resolves to."""
     authority, secure = _target(address)
     port = authority.rpartition(":")[2]
     target = f"[{number}]:{port}" if ":" in number else f"{number}:{port}"
@@ -110,14 +115,15 @@ def resolved_address(address: str, number: str) -> ProcessAddress:
 
 
 AddressFamilies = list[tuple[str, ...]]
-"""The addresses of a host by family, the preferred one first; no family is empty. A process that is reached over both
-IPv4 and IPv6 is in both, so only one family is used at a time."""
+"""A host's IP addresses by family, the preferred family first; none is empty. A dual-stack process appears in both, so
+only one family is used at a time.
+"""
 Resolve = Callable[[str, int], Awaitable[AddressFamilies]]
 
 
 async def resolve(host: str, port: int) -> AddressFamilies:
-    """Raises OSError."""
-    # In a thread: the event loop's own way differs between loops, and goes past what a test may put in its place.
+    """Look up a host name. Raises OSError."""
+    # `loop.getaddrinfo` differs between loops, and can bypass a test's replacement of `socket.getaddrinfo`.
     found = await asyncio.to_thread(socket.getaddrinfo, host, port, type=socket.SOCK_STREAM)
     families = (socket.AF_INET, socket.AF_INET6)
     numbers = [tuple(sorted({str(row[4][0]) for row in found if row[0] is family})) for family in families]
@@ -125,20 +131,20 @@ async def resolve(host: str, port: int) -> AddressFamilies:
 
 
 def describe_os_error(error: OSError) -> str:
-    """Why a process could not be connected to, for people."""
+    """Return a readable reason for a failed connection."""
     if isinstance(error, ssl.SSLError):
         return tls.why(error)
     return os.strerror(error.errno) if error.errno and error.errno > 0 else error.strerror or str(error)
 
 
 MakeTls = Callable[[], ssl.SSLContext]
-"""Asked with each connection, because certificates are renewed."""
+"""Returns the TLS context. It is called for each connection, because certificates are renewed."""
 
 
 async def connect(
     process_address: ProcessAddress, make_tls: MakeTls, keepalive_ms: int = KEEPALIVE_MS
 ) -> Http2Protocol:
-    """Directly, whatever the environment says of proxies. Raises OSError. Set a time limit around it."""
+    """Connect directly, ignoring proxy variables. The caller must set a timeout. Raises OSError."""
     host, _, port = process_address.target.rpartition(":")
     return await http2.connect(
         host.strip("[]"),

@@ -1,4 +1,4 @@
-"""Asks an endpoint what it runs, and believes nothing that does not hold: each error names field, value and limit."""
+"""Fetches an endpoint's manifest over gRPC, and validates manifests. Each error names the field, value and limit."""
 
 from __future__ import annotations
 
@@ -36,11 +36,11 @@ from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.grpc_wire import CallFailed, Code, unary_call
 
 NAME_BYTES_MAX = 128
-"""LMDB keys hold the name of a service with the object's key and a state key."""
+"""Longest service or handler name. A service's name shares one LMDB key with an object key and a state key."""
 SERVICES_MAX = 1_000
 HANDLERS_MAX = 1_000
 SCHEDULES_MAX = 1_000
-"""Of one service. More are made by programs, and are not code."""
+"""Most schedules declared in the code of one service. Programs that need more create them through the API."""
 DOCUMENTATION_BYTES_MAX = 64 * 1024
 METADATA_ENTRIES_MAX = 100
 METADATA_BYTES_MAX = 4 * 1024  # a key or a value
@@ -48,7 +48,7 @@ JSON_SCHEMA_BYTES_MAX = 256 * 1024
 CONTENT_TYPE_BYTES_MAX = 200
 SDK_CHARACTERS_MAX = 200
 MANIFEST_BYTES_MAX = 8 * 1024 * 1024
-"""The whole answer: it becomes one entry of the log, and every node holds it in memory."""
+"""Largest manifest. It becomes one log entry, and every node holds it in memory."""
 
 _SERVICE_NAME = re.compile(r"([a-zA-Z]|_[a-zA-Z0-9])[a-zA-Z0-9._-]*")
 _HANDLER_NAME = re.compile(r"([a-zA-Z]|_[a-zA-Z0-9])[a-zA-Z0-9_]*")
@@ -71,11 +71,11 @@ _DISCOVER_METHOD = "/holdfast.endpoint.v1.Endpoint/Discover"
 
 UNREACHABLE, PROTOCOL_VERSIONS, UNREADABLE = "META0003", "META0012", "META0013"
 OVER_HTTP_1, ONE_WAY, RESERVED, UNFIT = "META0014", "META0015", "META0005", ""
-"""What `DiscoveryError.code` may be: Restate's names for the same, by which people find help."""
+"""The values of `DiscoveryError.code`. They are Restate's codes for the same errors, so users can search for them."""
 
 
 class DiscoveryError(Exception):
-    """The endpoint can't be reached, or what it says can't be used. The message is for whoever registers it."""
+    """The endpoint is unreachable or its manifest is invalid. The message is shown to the user who registers it."""
 
     def __init__(self, message: str, code: str = UNREADABLE) -> None:
         super().__init__(message)
@@ -88,7 +88,7 @@ class Manifest(msgspec.Struct, frozen=True):
     max_protocol_version: int
     services: tuple[Service, ...]
     http: HttpEndpoint | None = None
-    """How to speak with it over HTTP; None: in sessions over gRPC."""
+    """The HTTP settings of the endpoint; None if it uses gRPC sessions."""
 
 
 async def discover(
@@ -98,8 +98,11 @@ async def discover(
     tls: MakeTls = ssl.create_default_context,
     registered: Iterable[Service] = (),
 ) -> Manifest:
-    """``tls`` is for an address that wants it. ``registered`` is what the address offered before; see
-    `DiscoverRequest`. Raises DiscoveryError."""
+    """Fetch and validate the manifest of a gRPC endpoint. Raises DiscoveryError.
+
+    ``tls`` is used for ``grpcs://`` addresses. ``registered`` are the services that the address offered before; see
+    `DiscoverRequest`.
+    """
     inputs = {spec.name: schedule_message(spec).input for service in registered for spec in service.schedules}
     try:
         place = parse_address(address)
@@ -137,7 +140,7 @@ def _describe_failure(target: str, error: CallFailed | OSError, timeout_s: float
         more = others if "does not speak HTTP/2" in reason else ""
         return f"{target} can't be reached: {reason}; is the endpoint running, and is that its gRPC port?{more}"
     if error.code is Code.UNIMPLEMENTED:
-        # A gRPC server says so itself; of a plain HTTP server's 404 we make the same.
+        # This status comes from a gRPC server without the method, or is mapped from a plain HTTP server's 404.
         return (
             f"{target} answers, but is not a Holdfast endpoint (no holdfast.endpoint.v1.Endpoint there); "
             f"is that its gRPC port?{others}"
@@ -146,7 +149,7 @@ def _describe_failure(target: str, error: CallFailed | OSError, timeout_s: float
 
 
 def validate(response: ep.DiscoverResponse, http: HttpEndpoint | None = None) -> Manifest:
-    """Raises DiscoveryError."""
+    """Validate a discovery response and convert it to a `Manifest`. Raises DiscoveryError."""
     low, high = response.min_protocol_version, response.max_protocol_version
     spoken = protocol_versions(http)
     if low > high or high < spoken[0] or low > spoken[-1]:

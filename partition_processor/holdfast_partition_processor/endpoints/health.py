@@ -1,4 +1,4 @@
-"""Whether an endpoint answers, since when, and if not, why: for those who have to look after it."""
+"""The reachability of an endpoint, for operators."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ import time
 
 
 class EndpointHealth:
-    """As far as this node knows: it learns it when it connects."""
+    """Whether an endpoint is reachable, since when, and why not, according to this node's connection attempts."""
 
     __slots__ = ("failure", "since_ms", "up")
 
     def __init__(self) -> None:
         self.up: bool | None = None
-        """None: nobody has tried since the start, or since a session was lost."""
+        """None if no connection was attempted since the node started or the last session was lost."""
         self.since_ms = 0
         self.failure = ""
 
@@ -21,7 +21,7 @@ class EndpointHealth:
             self.up, self.since_ms, self.failure = True, _now_ms(), ""
 
     def lost(self) -> None:
-        """Its last session broke. It may have ended, or only have restarted."""
+        """Record that the last session broke. The endpoint may be down, or may only have restarted."""
         self.up, self.since_ms = None, _now_ms()
 
     def unreachable(self, why: str) -> None:

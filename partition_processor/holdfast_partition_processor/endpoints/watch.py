@@ -1,4 +1,4 @@
-"""Whether endpoints answer, whatever they speak, and a word when one is back."""
+"""Health checks and reconnection callbacks for endpoints of any transport."""
 
 from __future__ import annotations
 
@@ -13,10 +13,12 @@ from holdfast_partition_processor.endpoints.http.uri import is_arn, parse_uri
 from holdfast_partition_processor.model.command import Deployment, HttpEndpoint
 
 RETRY_SECONDS = 0.1
-"""Connections make growing pauses of their own."""
+"""Delay between probes. It is short because `Origin` adds its own back-off."""
 
 
 class EndpointWatch:
+    """Reports whether a deployment's endpoint is reachable, and calls back when it is."""
+
     def __init__(self, sessions: EndpointSessions, http: HttpEndpoints) -> None:
         self._sessions = sessions
         self._http = http
@@ -29,7 +31,7 @@ class EndpointWatch:
         return self._probe(deployment, deployment.http).health
 
     def probe(self, deployment: Deployment) -> None:
-        """Find out whether it answers: `health` tells it soon."""
+        """Attempt a connection. `health` shows the outcome shortly afterwards."""
         if self._closed:
             return
         if deployment.http is None:
@@ -38,7 +40,7 @@ class EndpointWatch:
             self._probe(deployment, deployment.http).try_now()
 
     def when_up(self, deployment: Deployment, call: Callable[[], None]) -> None:
-        """``call`` once when it can be reached, which may be in this turn of the loop. Until then it is tried."""
+        """Call ``call`` once when the endpoint is reachable, and keep connecting until then."""
         if self._closed:
             return
         if deployment.http is None:
@@ -47,7 +49,7 @@ class EndpointWatch:
             self._probe(deployment, deployment.http).when_up(call)
 
     def close(self) -> None:
-        """Before the connections are closed."""
+        """Stop probing. Call this before the connections are closed."""
         self._closed = True
         for probe in self._probes.values():
             probe.up_callbacks.clear()
@@ -60,7 +62,7 @@ class EndpointWatch:
 
 
 class _HttpProbe:
-    """Asks for a connection and does nothing with it. See `http_client.LinkUser`."""
+    """A `client.LinkUser` that requests a connection only to test reachability."""
 
     def __init__(self, http: HttpEndpoints, address: str, http_1: bool) -> None:
         self.health = EndpointHealth()
@@ -71,7 +73,7 @@ class _HttpProbe:
         self._trying = False
 
     def try_now(self) -> None:
-        if not self._trying and not is_arn(self._address):  # a function has no connection of its own
+        if not self._trying and not is_arn(self._address):  # A Lambda function has no connection to test.
             self._trying = True
             self._http.origin(parse_uri(self._address), self._http_1).connect(self)
 

@@ -1,1 +1,1 @@
-"""Running handlers: attempts, the contexts that they are given, their event loop, steps, and replay."""
+"""Runs handlers. Start with `attempt`, which connects the journal, a runner, the context and the steps."""

@@ -1,15 +1,15 @@
-"""One attempt of one invocation: frames of its stream in, frames out.
+"""One attempt of one invocation: consumes the node's frames, runs the handler, and produces frames.
 
 ::
 
-    LOADING ── all known entries are here ──▶ RUNNING ── output, error or suspension ──▶ OVER
-       └───────────────────────── reset by the node, or garbage ──────────────────────────┘
+    LOADING ── all known entries received ──▶ RUNNING ── output, error or suspension ──▶ ENDED
+       └─────────────────────── reset by the node, or an invalid frame ───────────────────┘
 
-Each time the handler rests, what it did goes out in one piece: commands, then how it ended if it did. Commands that are
-no news to anybody else wait a little for the result of the step that begins with them: then both are one entry of the
-node's log, see `HeldCommands`.
+Whenever the handler blocks, its new commands are sent together, followed by its outcome if it has ended. Commands that
+affect only this invocation are held briefly for the result of a step that starts with them, so that both share one
+entry of the node's log; see `HeldCommands`.
 
-Whatever is raised where nobody expects it, by our code or by the user's, ends this one attempt and says what it was.
+An unexpected exception, from our code or the user's, fails only this attempt and is reported to the node.
 """
 
 from __future__ import annotations
@@ -68,30 +68,31 @@ END = encode_frame(MessageType.END, b"")
 EXECUTING = encode_frame(MessageType.AWAITING_ON, pb.AwaitingOnMessage(executing_side_effects=True).SerializeToString())
 ACK_FEATURES = 3
 """From this level of `Open.features` on, a node can acknowledge a step's result instead of sending it back."""
-# Looking up a member of an enum takes as long as a function call, so those of every call have names here.
+# Looking up an enum member costs as much as a function call, so those that every call needs are cached here.
 _START, _INPUT, _OUTPUT = MessageType.START, MessageType.INPUT, MessageType.OUTPUT
 _EXCLUSIVE = HandlerType.EXCLUSIVE
 _STEP_ACK = MessageType.PROPOSE_RUN_COMPLETION_ACK
 KNOWN_ENTRIES_MAX = 10_000_000
 SUSPEND_GRACE_MS = 5_000
-"""So long after it was asked to leave an attempt may go on that never waits for anything but the node's own answers: to
-leave would cost more than to stay."""
+"""After a request to suspend, an attempt that waits only for its steps' results to be recorded may continue for this
+long, because suspending would cost more than waiting.
+"""
 _EMITTER_LOCK = Lock()
-"""Steps in several threads may begin to emit at the same time."""
+"""Guards the creation of an attempt's emitter, because steps in several threads may emit their first items at once."""
 
 
 class AttemptSink(Protocol):
-    """Where an attempt's frames go."""
+    """The destination of an attempt's frames: a session's stream, or an offline replay."""
 
     @property
     def congested(self) -> bool:
-        """Whether so much waits to be sent that the handler should not go on for now."""
+        """Whether so much output is queued that the handler must not advance."""
         ...
 
     def send(self, frames: list[bytes]) -> None: ...
 
     def end(self, frames: list[bytes], last: bytes) -> None:
-        """Send these, then ``last``, which needs no credit. Nothing follows."""
+        """Send ``frames`` and then ``last``, which needs no flow-control credit. No frames may follow."""
         ...
 
 
@@ -108,7 +109,7 @@ LOADING, RUNNING, ENDED = Phase.LOADING, Phase.RUNNING, Phase.ENDED
 
 
 class Attempt:
-    """See the module. Everything is called on the process's event loop."""
+    """The state machine of one attempt. All methods are called on the process's event loop."""
 
     __slots__ = (
         "_context",
@@ -154,19 +155,19 @@ class Attempt:
         self._journal = journal = environment.journal(invocation_id, frame_bytes_max)
         self._payloads = None if environment.codec is None else AttemptPayloads(environment.codec)
         if self._payloads is not None:
-            log_level = 0  # what a codec hides may stand in the log
+            log_level = 0  # Log lines could reveal values that the codec hides.
         self._invocation = Invocation(
             definition.service, definition.name, opening.key, invocation_id, opening.attempt, journal, log_level
         )
         self._start: pb.StartMessage | None = None
-        self._entries_left = 0  # known entries that have not come yet
-        self._replayed = 0  # notifications that were replayed at the last sign of life
-        self._suspend_by_ms: int | None = None  # the node asked to leave
-        self._reported_signals: SignalIds = ((), ())  # that the handler waits for
+        self._entries_left = 0  # known entries that have not arrived yet
+        self._replayed = 0  # notifications that had been replayed at the last heartbeat
+        self._suspend_by_ms: int | None = None  # set when the node requests a suspension
+        self._reported_signals: SignalIds = ((), ())  # the awaited signals that the node last learned of
         self._held: list[bytes] = []  # commands that wait for the result of a step
-        self._steps: AttemptSteps | None = None  # made with the first one
-        self._may_adopt = not is_queued  # until the handler rests for the first time
-        self._emitter: Emitter | None = None  # made with the first item
+        self._steps: AttemptSteps | None = None  # created with the first step
+        self._may_adopt = not is_queued  # until the handler first blocks
+        self._emitter: Emitter | None = None  # created with the first item
         self._runner: Runner | None = None
         self._context: HandlerContext | None = None
         self.phase = LOADING
@@ -181,7 +182,7 @@ class Attempt:
     # ---------------------------------------------------------------- from the node
 
     def receive(self, code: int, body: bytes) -> None:
-        """Take a frame. Raises ProtocolError and DecodeError for one that makes no sense here, CodecFailed."""
+        """Process a frame. Raises ProtocolError or DecodeError for an invalid or unexpected one, and CodecFailed."""
         if self._payloads is not None:
             body = self._payloads.decode(code, body)
         if self.phase is RUNNING:
@@ -207,18 +208,19 @@ class Attempt:
         self._inherited, self.is_queued = state, False
 
     def half_close(self) -> None:
-        """The node asks to leave as soon as the handler must wait and no step runs."""
+        """Handle the node's request to suspend as soon as the handler is blocked and no step runs."""
         self._suspend_by_ms = self._environment.monotonic_ms() + SUSPEND_GRACE_MS
 
     def advance(self) -> None:
-        """Let the handler go on with what was received."""
+        """Run the handler on the frames received so far."""
         self.advance_all((self,), self._environment.loop)
 
     @staticmethod
     def advance_all(attempts: Sequence[Attempt], loop: asyncio.AbstractEventLoop) -> None:
-        """Advance attempts in stages: prepare all, run all handlers, then send what each did.
+        """Advance attempts in stages: prepare all, run all handlers, then send each one's output.
 
-        Repeating one short stage keeps its code in the processor's caches, which saves a fifth of the time."""
+        Repeating one short stage keeps its code in the CPU caches, which saves a fifth of the time.
+        """
         prepared = [(attempt, runner) for attempt in attempts if (runner := attempt._prepare()) is not None]
         if not prepared:
             return
@@ -240,7 +242,7 @@ class Attempt:
             attempt._on_blocked()
 
     def _prepare(self) -> AsyncRunner | None:
-        """Return the runner of an ``async def`` handler that can go on. One in a thread goes on by itself."""
+        """Return the runner of an ``async def`` handler that is ready to run. A handler in a thread is advanced here."""
         if self.phase is not RUNNING or self.is_queued or self._stream.congested:
             return None
         try:
@@ -255,7 +257,7 @@ class Attempt:
         return self._runner if type(self._runner) is AsyncRunner else None
 
     def abort(self, detach: bool = False) -> None:
-        """End without sending anything, as the stream is gone. With ``detach``, steps run on for the next attempt."""
+        """End without sending anything, as the stream is gone. With ``detach``, steps continue for the next attempt."""
         if self.phase is not ENDED:
             self._close(detach)
 
@@ -271,10 +273,10 @@ class Attempt:
 
     @property
     def is_blocked(self) -> bool:
-        """Whether the handler waits, or has not begun."""
+        """Whether the handler is waiting, or has not started."""
         return self._runner is None or self._runner.is_blocked
 
-    # ---------------------------------------------------------------- beginning
+    # ---------------------------------------------------------------- starting
 
     def _load(self, code: int, body: bytes) -> None:
         if self._start is None:
@@ -351,12 +353,12 @@ class Attempt:
         try:
             if not (invocation.body or journal.has_commands):
                 name = argument_in_url(definition, invocation.raw_headers)
-                if name is not None:  # and would be left at its default
+                if name is not None:  # The parameter would silently get its default.
                     raise InvalidValue(f"`{name}` stands behind the ? of the URL; arguments go into the body, as JSON")
             args, kwargs = definition.resolved()[0].decode(invocation.body)
         except InvalidValue as error:
             text = f"input of {definition.path} is not valid: {error}"
-            # What has got on has been valid before: then it is the code that has changed, and that can be mended.
+            # If commands are recorded, the input was valid before. So the code has changed, and can be fixed.
             problem = InvalidValue(text) if journal.has_commands else TerminalError(text, code=400)
             self._finish(Outcome(error=problem))
             return
@@ -373,10 +375,10 @@ class Attempt:
     def _must_yield(self) -> bool:
         return self._environment.slices.must_yield(self.advance)
 
-    # ---------------------------------------------------------------- the handler rests
+    # ---------------------------------------------------------------- when the handler blocks
 
     def _on_blocked(self) -> None:
-        """The handler has seen everything there is, or has ended."""
+        """Send the handler's output, once it has consumed all notifications or has ended."""
         if self.phase is not ENDED:
             try:
                 self._process_blocked()
@@ -406,7 +408,7 @@ class Attempt:
         if context.new_steps:
             if self._is_speculative:
                 return  # No step starts before the calls ahead are durable; the confirmation leads here again.
-            # What was recorded, and given up again by now (a timeout, a cancellation), is not begun once more.
+            # A recorded step that the handler has abandoned since, by a timeout or cancellation, is not restarted.
             steps = [step for step in context.new_steps if not step.is_settled]
             context.new_steps = []
         if journal.out:
@@ -471,7 +473,7 @@ class Attempt:
 
     @property
     def emitter(self) -> Emitter:
-        """Raises RetryableError when the node can't store what is emitted."""
+        """The attempt's emitter, created on first use. Raises RetryableError if the node can't store items yet."""
         with _EMITTER_LOCK:
             if self._emitter is None:
                 assert self._opening is not None, "the attempt is under way"
@@ -520,8 +522,10 @@ class Attempt:
         return [encode_frame(MessageType.STEP_LIMIT, report.SerializeToString()) for report in reports]
 
     def send_heartbeat(self) -> None:
-        """A step or a replay may take long, in silence: the node must not take the handler for stuck. To be called
-        each second, on the event loop, so that a process which does not go on says nothing."""
+        """Show the node that a long step or replay is making progress, so that it does not time the attempt out.
+
+        Call this every second from the event loop. A blocked process then sends no heartbeats.
+        """
         if self._invocation.logged:
             self._send([])
         if self._journal.known_left and self._journal.delivered > self._replayed:
@@ -551,7 +555,7 @@ class Attempt:
         return held
 
     def send_held(self) -> None:
-        """Send what was held, if it is still here."""
+        """Send the held commands, if there are any."""
         if self._held:
             self._send([])
 
@@ -572,7 +576,7 @@ class Attempt:
         return encode_frame(MessageType.LOG, self._invocation.take_lines())
 
     def _suspend_if_idle(self) -> None:
-        """Suspend, as the node or another handler asks for it, if nothing is under way here."""
+        """Suspend, as the node or a handler that needs a thread has requested, unless work is in progress."""
         runner = self._runner
         if runner is None:
             return  # A step that failed at once has ended the attempt.
@@ -588,7 +592,7 @@ class Attempt:
         return any(waiter is not None and waiter.awaited for waiter in waiters)
 
     def suspend(self) -> None:
-        """Leave memory; the node starts the next attempt when what the handler waits for is there."""
+        """End the attempt. The node starts the next one when a result that the handler awaits is available."""
         message = self._journal.suspension()
         if self._steps:
             message.waiting_completions[:] = sorted({*message.waiting_completions, *self._steps.awaiting_retry})
@@ -618,7 +622,7 @@ class Attempt:
             return
         try:
             self._output(output, error)
-        except TerminalError as problem:  # it is too large
+        except TerminalError as problem:  # The output is too large.
             self._output(pb.OutputCommandMessage(failure=wire.to_failure(problem)), problem)
 
     def _encode_result(self, value: Any) -> bytes:
@@ -627,10 +631,10 @@ class Attempt:
         return commands.output(wire.write_value(definition.output, value, f"result of {definition.path}"))
 
     def _terminal_output(self, error: BaseException) -> pb.OutputCommandMessage | None:
-        """None: it is no final one."""
+        """Return the Output command for a terminal error, or None if the error is not terminal."""
         terminal = final_cause(error)
         if terminal is None and self._journal.cancel_pending:
-            # It fails before it gets to where Cancelled would be raised, and would do so in each attempt.
+            # The handler fails before Cancelled can be raised in it, and would do so in every attempt.
             terminal = Cancelled()
         return None if terminal is None else pb.OutputCommandMessage(failure=wire.to_failure(terminal))
 
@@ -654,7 +658,7 @@ class Attempt:
             self._end(END)
 
     def fail(self, error: BaseException, step: Step | None = None, retry_ms: int | None = None) -> None:
-        """End this attempt; the node tries again, or waits for somebody, see `error_message`."""
+        """End the attempt with an error. The node then retries, pauses or fails the invocation; see `error_message`."""
         message = self.describe_failure(with_advice(error), step, retry_ms)
         self._end(encode_frame(MessageType.ERROR, message.SerializeToString()))
 
@@ -668,7 +672,7 @@ class Attempt:
         return message
 
     def _fail_unexpectedly(self, error: Exception) -> None:
-        """Something was raised where nobody expects it: nobody would hear of this attempt any more."""
+        """Report an unexpected exception to the node, which would otherwise wait for this attempt in vain."""
         if self.phase is ENDED:
             logger.error("%s (%s) raised at its end", self._invocation.path, self._invocation.id, exc_info=error)
             return
@@ -718,6 +722,6 @@ class Attempt:
 
 
 def argument_in_url(definition: HandlerDefinition, headers: Sequence[pb.Header]) -> str | None:
-    """The name of one of the handler's parameters that a request over HTTP has in its URL, where nobody reads it."""
+    """Return the name of a handler parameter that an HTTP request put in its query string, which is never read."""
     urls = [header.value for header in headers if header.key == PATH_HEADER]
     return definition.resolved()[0].in_query(urls[0]) if urls else None

@@ -1,8 +1,8 @@
-"""Calls of other handlers: the commands, and the futures for what comes of them.
+"""Calls to other handlers: their commands, their futures, and their cancellation.
 
-Cancelling an invocation cancels first the calls that it waits for, then itself. The signal may come before the id of a
-call is known. It then waits for the id, which the server sends right after the call; so the order is a matter of the
-journal, and the same on replay.
+Cancelling an invocation first cancels the calls that it awaits, then the invocation itself. If the cancel signal
+arrives before a call's id, it waits for that id, which the node sends right after the call. The order therefore depends
+only on the journal, and is the same on replay.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class Calls:
         self._cancellation = cancellation
         self._node = node
 
-    # ---------------------------------------------------------------- of invocations that others began
+    # ---------------------------------------------------------------- results of existing invocations
 
     def attach(self, invocation: Any, type: Any, idempotency_key: str | None) -> Any:
         target, serde = _result_of(invocation, type, idempotency_key)
@@ -77,7 +77,7 @@ class Calls:
         self._journal.wait(number, future)
         return future
 
-    # ---------------------------------------------------------------- of our own
+    # ---------------------------------------------------------------- new invocations
 
     def call(
         self,
@@ -119,7 +119,7 @@ class Calls:
         return [pb.Header(key=key, value=value) for key, value in headers.items()] if headers else []
 
     def _target(self, handler: Handler[..., Any], idempotency_key: str | None) -> HandlerDefinition:
-        """Raises TypeError for what can't be called, TerminalError for keys that can't be."""
+        """Validate a call's target. Raises TypeError if it is not a handler, and TerminalError for an invalid key."""
         definition = checked_handler(handler)
         if idempotency_key is not None and definition.type is HandlerType.WORKFLOW_RUN:
             raise TerminalError(
@@ -132,7 +132,7 @@ class Calls:
         return definition
 
     def _check_own_key(self, handler: Handler[..., Any], definition: HandlerDefinition) -> None:
-        """Raises TerminalError for a call that could only be answered after its caller has ended."""
+        """Raise TerminalError for a call that would deadlock on the caller's own object."""
         own, invocation = self._definition, self._invocation
         waits_for_itself = own.type is definition.type and own.type.writes_state and own.service == definition.service
         if waits_for_itself and handler.key == invocation.key:
@@ -172,7 +172,10 @@ class Calls:
         return SentCall(invocation_id)
 
     def _invoke_time_ms(self, delay: When | None) -> int:
-        """0: at once. Whether there is a delay must be the same on replay, so a point in time always is one."""
+        """Return when a send is due; 0 means immediately.
+
+        Replay compares whether there is a delay, so a datetime always counts as one, even if it has passed.
+        """
         if delay is None:
             return 0
         if isinstance(delay, datetime):
@@ -182,7 +185,7 @@ class Calls:
 
 
 class OptionsForCalls(CallOptions):
-    """See `Context.options`."""
+    """The `CallOptions` that `Context.options` returns."""
 
     def __init__(
         self,
@@ -206,7 +209,7 @@ class OptionsForCalls(CallOptions):
 
 
 class SentCall(Sent):
-    """See `Sent`."""
+    """The `Sent` handle that `Context.send` returns."""
 
     __slots__ = ("_invocation_id",)
 
@@ -219,7 +222,7 @@ class SentCall(Sent):
 
 
 def _result_of(invocation: Any, type: Any, idempotency_key: str | None) -> tuple[dict[str, Any], Serde[Any]]:
-    """Which invocation is meant, as a field of the command, and how its result travels."""
+    """Return the command field that identifies the target invocation, and the serde of its result."""
     if idempotency_key is not None:
         validate_name(idempotency_key, "the idempotency key", IDEMPOTENCY_KEY_BYTES_MAX)
     target, serde = result_target(invocation, type, idempotency_key)
@@ -234,7 +237,7 @@ def _result_of(invocation: Any, type: Any, idempotency_key: str | None) -> tuple
 
 
 def check_id(decode: Callable[[str], object], id: str) -> None:
-    """Raises TerminalError (400) for what is no identifier."""
+    """Raise TerminalError (400) if ``id`` is malformed."""
     if not isinstance(id, str):  # pyright: ignore[reportUnnecessaryIsInstance]
         raise TypeError(f"an id is a text, not {id!r}")
     try:
@@ -253,7 +256,7 @@ def encoded_argument(definition: HandlerDefinition, args: tuple[Any, ...], kwarg
 
 
 class Cancellation:
-    """Keeps the calls of one attempt."""
+    """Tracks the calls of one attempt, so that a cancellation can be propagated to them."""
 
     __slots__ = ("_calls", "_journal", "executed")
 
@@ -266,11 +269,11 @@ class Cancellation:
         self._calls.append(call)
 
     def ready(self) -> bool:
-        """Whether the ids of all calls under way are known."""
+        """Return whether the invocation ids of all pending calls are known."""
         return all(call.done() or call.invocation_id.done() for call in self._calls)
 
     def execute(self) -> bool:
-        """Cancel the calls, and raise Cancelled where the handler waits. False when it waits for nothing durable."""
+        """Cancel the pending calls and raise Cancelled at the awaited futures. Return False if there are none."""
         journal = self._journal
         journal.cancel_requested = False
         self.executed = True

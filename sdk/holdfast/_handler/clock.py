@@ -1,12 +1,12 @@
-"""Time as a handler sees it: known from its journal only, so that it is the same on replay; and as its node sees it.
+"""Two clocks: an estimate of the node's time, and the handler's deterministic time, derived from its journal.
 
-A sleep is recorded as the time at which it ends, and the node compares that with its own clock. So it is the node's
-time that we count from: it comes with each attempt, and what has passed since then our monotonic clock knows. What this
-machine's own clock shows is of no interest.
+A sleep is recorded as its wake-up time, which the node compares with its own clock. So deadlines are computed from the
+node's time, which arrives with each attempt and is extrapolated with the monotonic clock. This machine's wall clock is
+not used.
 
-The one recorded command that holds a time is Sleep. When one is issued, "now" is its wake-up time less its length; when
-it is completed, at least its wake-up time is reached. Between those the handler's clock stands still: it is a lower
-bound of the real one, counted from an origin of its own.
+Sleep is the only recorded command from which the handler's clock can read a time. When one is issued, the time is its
+wake-up time minus its length; when it completes, the time is at least its wake-up time. In between, the handler's clock
+stands still: it is a lower bound of real time, counted from its own origin.
 """
 
 from __future__ import annotations
@@ -23,8 +23,9 @@ _SLEEP = MessageType.SLEEP
 
 
 SAMPLE_AGE_MS_MAX = 10_000
-"""What a node says of its time may come late, when a handler holds this process up: of what it said within this time
-the latest counts. It is no longer, as the node's clock may be put back."""
+"""How long the least delayed sample of the node's time is preferred. Samples are delayed when a handler blocks this
+process. The period is short because the node's clock may be set back.
+"""
 
 
 def wall_ms() -> int:
@@ -36,18 +37,18 @@ def monotonic_ms() -> int:
 
 
 class NodeClock:
-    """The time of one node. One of an older release does not say it; then it has to be ours."""
+    """Estimates one node's time. It falls back to the local wall clock for older nodes, which don't send theirs."""
 
     __slots__ = ("_monotonic_ms", "_offset_ms", "_sampled_ms", "_wall_ms")
 
     def __init__(self, wall_ms: Callable[[], int] = wall_ms, monotonic_ms: Callable[[], int] = monotonic_ms) -> None:
         self._wall_ms = wall_ms
         self._monotonic_ms = monotonic_ms
-        self._offset_ms: int | None = None  # of the monotonic clock
+        self._offset_ms: int | None = None  # node time minus monotonic time
         self._sampled_ms = 0
 
     def observe(self, node_time_ms: int) -> None:
-        """0: it did not say."""
+        """Record a sample of the node's time; 0 means that the node sent none."""
         if node_time_ms:
             now_ms = self._monotonic_ms()
             offset_ms = node_time_ms - now_ms
@@ -69,30 +70,30 @@ class HandlerClock:
         self._time_ms = 0  # on the handler's clock
         self._origin_ms: int | None = None  # real time at which the handler's clock was at 0
         self._now_ms = 0
-        self._read_at = -1  # number of notifications seen when the time was last asked for
+        self._read_at = -1  # `Journal.delivered` at the last call of `now_ms`
 
     def time_ms(self) -> int:
         return self._time_ms
 
     def sleep(self, length_ms: int, waiter: Waiter, name: str = "") -> int:
-        """Complete ``waiter`` after ``length_ms``. Gives the real time at which that is due."""
+        """Complete ``waiter`` after ``length_ms``. Return the real time at which that is due."""
         wake_up_ms = self._issue(self._node.now_ms() + length_ms, waiter, name)
         self._reached(wake_up_ms - length_ms)
         return wake_up_ms
 
     def sleep_until(self, at_ms: int, waiter: Waiter) -> None:
-        """Complete ``waiter`` at that time. How long that takes is not known to the handler."""
+        """Complete ``waiter`` at ``at_ms``. The length is not recorded, so the handler's clock does not advance."""
         self._issue(at_ms, waiter, "")
 
     def slept(self, wake_up_ms: int) -> None:
-        """A sleep until then was completed."""
+        """Advance the handler's clock to the wake-up time of a completed sleep."""
         self._reached(wake_up_ms)
 
     def now_ms(self) -> int:
-        """The real time, recorded; asked for again without a notification in between, the same time.
+        """Record and return the real time. It does not change until the next notification is delivered.
 
-        Recorded as a sleep that is over when it begins: of all commands only Sleep holds a time that replay does not
-        compare, and so hands back.
+        The time is recorded as a sleep that is already due, because replay does not compare a Sleep's time but returns
+        the recorded one.
         """
         if self._read_at != self._journal.delivered:
             self._now_ms = self._issue(self._node.now_ms(), None, NOW)

@@ -1,13 +1,12 @@
-"""What a handler and its steps emit, on its way to the node.
+"""Buffers the items that a handler and its steps emit, and sends them to the node.
 
 ::
 
-    ctx.emit, emit ─▶ pending ── at once, then what gathered in 10 ms ─▶ Items frames ─▶ the node, which numbers them
-                        └── full: the handler stands still, steps wait ──┘
+    ctx.emit, emit ─▶ pending ── immediately, then every 10 ms ─▶ Items frames ─▶ the node, which numbers them
+                        └── full: the handler is paused, and steps wait ──┘
 
-The handler emits the same in each attempt. The node says how many of those items it has, and they are left out. A step
-may emit something else when it is run again: then the node is told that, and takes back what it has of it. An attempt
-that adopts a detached step can't know which of the step's items were stored, so it retracts them and sends all again.
+A handler emits the same items in each attempt, so those that the node already has are skipped. A step may emit
+different items when it runs again, so the node is first asked to retract the step's earlier ones.
 """
 
 from __future__ import annotations
@@ -27,15 +26,15 @@ from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.framing import MessageType, encode_frame
 
 FLUSH_INTERVAL_SECONDS = 0.01
-"""Between two flushes: a model that gives hundreds of tokens a second costs a hundred frames."""
+"""Shortest time between two flushes, which caps a fast token stream at 100 frames a second."""
 PENDING_BYTES_MAX = 256 * 1024
-"""With so much on the way to the node whoever emits has to wait."""
+"""Emitting waits while more than this is pending."""
 FRAME_BYTES = 1024 * 1024
-"""Items above that go into another frame."""
+"""Size after which further items go into a new frame."""
 ITEM_BYTES_MAX = 1024 * 1024
 ITEM_OVERHEAD_BYTES = 32
 HANDLER = 0
-"""In place of a step's number."""
+"""The step number of items that the handler itself emits."""
 RESENT_BYTES_MAX = 4 * 1024 * 1024
 """A step's items are kept up to this size until its result is recorded. A step with more is not adopted, but rerun."""
 _ADOPTION = Lock()
@@ -43,17 +42,17 @@ _ADOPTION = Lock()
 
 
 class EmitterOwner(Protocol):
-    """The attempt."""
+    """The interface that an `Emitter` needs from its attempt."""
 
     def advance(self) -> None:
-        """Let everything go on that waits for room, and `Emitter.flush` if the node takes more."""
+        """Call `Emitter.flush` and resume the handler, unless the output is congested."""
         ...
 
     def send_items(self, frames: list[bytes]) -> None: ...
 
 
 class Emitter:
-    """Of one attempt. Items come from any thread, all else happens on the process's event loop."""
+    """The item buffer of one attempt. Any thread may add items; everything else runs on the process's event loop."""
 
     def __init__(
         self,
@@ -63,17 +62,17 @@ class Emitter:
         known: int = 0,
         has_step_items: bool = False,
     ) -> None:
-        """``thread`` is that of the loop; ``known`` is how many items of the handler's own the node has."""
+        """``thread`` is the id of the loop's thread; ``known`` is how many of the handler's items the node has."""
         self.owner = owner
         self.kept_ms = 0
-        """After the end of the invocation; 0: as long as the node thinks right."""
+        """How long the stream is retained after the invocation ends; 0 selects the node's default."""
         self.has_step_items = has_step_items
-        """So that a step that is run again has to say so."""
+        """Whether any step has emitted, in which case a step that runs again must send a retraction."""
         self._known = known
         self._loop = loop
         self.thread = thread
         self._emitted = 0  # by the handler itself, in this attempt
-        self._pending: list[tuple[int, bytes | None]] = []  # step and value; None: the step is run again
+        self._pending: list[tuple[int, bytes | None]] = []  # step and value; None retracts the step's items
         self._bytes = 0
         self._flushed_at = 0.0
         self._scheduled = False
@@ -107,12 +106,12 @@ class Emitter:
             self._loop.call_soon_threadsafe(self._schedule)
 
     def wait_in_thread(self) -> None:
-        """Until there is room."""
+        """Block the calling thread until the buffer is no longer full."""
         with self._changed:
             self._changed.wait_for(lambda: self._closed or not self.is_full)
 
     async def wait(self) -> None:
-        """The same, on the process's event loop."""
+        """Wait on the process's event loop until the buffer is no longer full."""
         while self.is_full and not self._closed:
             drained = self._loop.create_future()
             self._waiting.append(drained)
@@ -133,13 +132,13 @@ class Emitter:
             self.owner.advance()
 
     def flush(self) -> None:
-        """Send what is pending."""
+        """Send the pending items."""
         if not self._pending:
             return
         self.owner.send_items(self.take())
 
     def take(self) -> list[bytes]:
-        """What is pending, as frames."""
+        """Remove the pending items, return them as frames, and wake the waiting producers."""
         with self._lock:
             pending, size, self._pending, self._bytes = self._pending, self._bytes, [], 0
             first = self._emitted - sum([step == HANDLER for step, _ in pending])
@@ -151,7 +150,7 @@ class Emitter:
                 drained.set_result(None)
         values = [value for _, value in pending if value is not None]
         if len(values) == len(pending) and size <= FRAME_BYTES and len({step for step, _ in pending}) == 1:
-            step, _ = pending[0]  # as nearly always
+            step, _ = pending[0]  # the common case: one step, one frame
             message = ep.Items(step=step, kept_ms=self.kept_ms, first=0 if step else first, values=values)
             return [encode_frame(MessageType.ITEMS, message.SerializeToString())]
         frames: list[bytes] = []
@@ -177,7 +176,7 @@ class Emitter:
         return frames
 
     def close(self) -> None:
-        """The attempt is over: what still runs of it emits nothing."""
+        """Wake the waiting producers and drop all further items, because the attempt has ended."""
         with self._changed:
             self._closed = True
             self._changed.notify_all()
@@ -187,12 +186,12 @@ class Emitter:
 
 
 def serialize_item(item: Any, serde: Serde[Any] | None) -> bytes:
-    """Raises TerminalError."""
+    """Serialize an item. Raises TerminalError if that fails or the item is too large."""
     chosen = serde if serde is not None else serde_of(item)
     try:
         content = chosen.serialize(item)
     except (ValueError, TypeError):
-        content = wire.write_value(chosen, item, "an emitted item")  # which says what is wrong
+        content = wire.write_value(chosen, item, "an emitted item")  # This raises the detailed error.
     if len(content) > ITEM_BYTES_MAX:
         message = f"an emitted item has {len(content):,} bytes, the limit is {ITEM_BYTES_MAX:,}"
         raise TerminalError(f"{message}: store it elsewhere, and emit where", code=413)

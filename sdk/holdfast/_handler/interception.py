@@ -1,4 +1,4 @@
-"""Puts interceptors around handlers and steps; see `holdfast.interceptor`."""
+"""Wraps handlers and steps in their interceptors; see `holdfast.interceptor`."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from holdfast.handler import HandlerDefinition
 from holdfast.interceptor import HandlerCall, Interceptor, Proceed, StepCall
 
 AroundStep = Callable[[Proceed, OpenResources], Awaitable[Any]]
-"""Runs a step, which is given as what to proceed with, within its interceptors."""
+"""Runs a step, passed as a `Proceed`, inside its interceptors."""
 
 
 def check_interceptors(interceptors: Iterable[Interceptor], owner: str) -> tuple[Interceptor, ...]:
-    """Raises DefinitionError."""
+    """Validate interceptors and return them as a tuple. Raises DefinitionError."""
     checked = tuple(interceptors)
     for each in checked:
         if not isinstance(each, Interceptor):  # pyright: ignore[reportUnnecessaryIsInstance]
@@ -54,7 +54,7 @@ class Interception:
         )
 
     def handler(self, context: Context) -> Callable[[], Any]:
-        """The handler within its interceptors. Like its own function it gives a coroutine, or runs in this thread."""
+        """Return the handler wrapped in its interceptors. The wrapper returns a coroutine if the handler is async."""
         call, is_async = self._call, self._definition.is_async
         function = partial(self._definition.function, context, *call.args, **call.kwargs)
         proceed: Proceed = function if is_async else _as_async(function)
@@ -63,12 +63,12 @@ class Interception:
         return proceed if is_async else partial(_run_here, proceed)
 
     def step(self, name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> AroundStep | None:
-        """None when nothing goes around steps."""
+        """Return the wrapper for a step, or None if no interceptor wraps steps."""
         return partial(_run_step, self._of_steps, StepCall(self._call, name, args, kwargs)) if self._of_steps else None
 
 
 def _overriding(interceptors: Sequence[Interceptor], method: Literal["handler", "step"]) -> list[Interceptor]:
-    """Those that have something to do there."""
+    """Return the interceptors that override ``method``."""
     return [each for each in interceptors if getattr(type(each), method) is not getattr(Interceptor, method)]
 
 
@@ -88,8 +88,10 @@ def _as_async(function: Callable[[], Any]) -> Proceed:
 
 
 def _run_here(proceed: Callable[[], Any]) -> Any:
-    """Run a coroutine in the thread of a plain ``def`` handler, which has no event loop. It needs none: all that an
-    interceptor may await there blocks."""
+    """Run a coroutine to completion in the thread of a plain ``def`` handler.
+
+    No event loop is needed, because everything that an interceptor may await there blocks instead of yielding.
+    """
     coroutine = proceed()
     try:
         coroutine.send(None)

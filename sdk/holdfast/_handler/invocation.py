@@ -1,4 +1,4 @@
-"""Which invocation this is: what log records say, and what a context tells about itself."""
+"""The identity and input of the running invocation, as used by contexts and log records."""
 
 from __future__ import annotations
 
@@ -20,17 +20,17 @@ if TYPE_CHECKING:
 LINES_MAX = 200
 """Most log lines that wait to be sent; the latest are kept."""
 LOGGED_BYTES_MAX = 48 * 1024
-"""Of what is logged, at once: with one more line it fits into what a node takes."""
+"""Size after which no more lines are added to a LOG frame. One line beyond it still fits the node's limit."""
 
 
 class ActiveAttempt(Protocol):
-    """An attempt, for what it runs."""
+    """The interface that a running handler or step needs from its attempt."""
 
     @property
     def emitter(self) -> Emitter: ...
 
     def check_features(self, what: str) -> None:
-        """Raises RetryableError when not all nodes can do ``what`` yet."""
+        """Raise RetryableError if some nodes are too old to do ``what``."""
         ...
 
 
@@ -76,9 +76,9 @@ class Invocation:
         self.attempt = attempt
         self._journal = journal
         self.log_level = log_level
-        """From which the node wants to hear what is logged; 0: it wants nothing."""
+        """The lowest level of the log lines that are sent to the node; 0 sends none."""
         self.logged: deque[ep.LogLine] | None = None
-        """For the node; None: there was nothing yet."""
+        """Log lines that wait to be sent to the node; None until the first one."""
         self.emitted: dict[int, EmittedItems] | None = None
         """By completion id, what its steps without a recorded result have emitted; None until one emits."""
         # The next five come with the first frames.
@@ -89,10 +89,10 @@ class Invocation:
         self._headers: Mapping[str, str] | None = None
         self.body = b""
         self.active_attempt: ActiveAttempt | None = None
-        """None once the attempt is over."""
+        """The attempt that runs the invocation; None once it has ended."""
         self._trace_id = ""
         self.trace: Trace | None = None
-        """Where OpenTelemetry is in use."""
+        """The position in its trace, if OpenTelemetry is in use."""
 
     @property
     def raw_headers(self) -> Sequence[pb.Header]:
@@ -100,14 +100,14 @@ class Invocation:
 
     @property
     def headers(self) -> Mapping[str, str]:
-        """Read when somebody asks: most handlers don't."""
+        """The request headers. They are decoded on first use, because most handlers never read them."""
         if self._headers is None:
             self._headers = {header.key: header.value for header in self.raw_headers}
         return self._headers
 
     @property
     def trace_id(self) -> str:
-        """Empty: it belongs to no trace, as far as is known here."""
+        """The trace id in hex; empty if this process knows of no trace."""
         return self._trace_id if self.trace is None else f"{self.trace.own.trace_id:032x}"
 
     @trace_id.setter
@@ -131,8 +131,10 @@ class Invocation:
             self.logged.append(lines.popleft())
 
     def take_lines(self) -> bytes:
-        """What was logged since the last time, the end of it if that is much, as the body of a LOG frame. Steps in
-        other threads may go on."""
+        """Remove the pending log lines and encode them as the body of a LOG frame.
+
+        If they don't fit, only the newest are returned. Steps in other threads may log concurrently.
+        """
         logged, size = self.logged, 0
         lines: list[ep.LogLine] = []
         while logged and size < LOGGED_BYTES_MAX:
@@ -144,12 +146,13 @@ class Invocation:
 
 
 CURRENT: ContextVar[tuple[Invocation | None, bool, int]] = ContextVar("holdfast_invocation", default=(None, False, 0))
-"""Set in threads and tasks that work for an invocation outside of its event loop; see `current`. With the number of the
-step, if it is one."""
+"""The invocation, whether this is its handler, and the step's completion id or 0. It is set in threads and tasks that
+work for an invocation outside its own event loop; see `current`.
+"""
 
 
 def current() -> tuple[Invocation | None, bool]:
-    """The invocation that the caller works for, and whether the caller is its handler and not one of its steps."""
+    """Return the current invocation, and whether the calling code is its handler rather than one of its steps."""
     loop = running_loop()
     invocation = getattr(loop, "invocation", None)
     if isinstance(invocation, Invocation):

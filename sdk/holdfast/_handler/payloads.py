@@ -1,7 +1,7 @@
-"""The user's codec between an attempt and its session: all within the attempt is plain, so replay compares plain
-values.
+"""Applies the user's codec between an attempt and its session.
 
-Only where a codec is given: frames are parsed once more for it.
+Inside the attempt all values are plaintext, so replay compares plaintext. This costs an extra parse of each frame, and
+is only used when a codec is configured.
 """
 
 from __future__ import annotations
@@ -31,14 +31,14 @@ _PAYLOADS: dict[int, str] = {
     MessageType.CALL: "parameter",
     MessageType.ONE_WAY_CALL: "parameter",
 }
-"""In which field a frame carries the user's data: a `Value`, or bytes."""
+"""By frame type, the field that carries the user's data, as a `Value` or as bytes."""
 _CALLS = (MessageType.CALL, MessageType.ONE_WAY_CALL)
 
 Convert = Callable[[Codec, bytes], bytes]
 
 
 class AttemptPayloads:
-    """Of one attempt."""
+    """Decodes the incoming frames of one attempt, and encodes its outgoing frames."""
 
     __slots__ = ("_codec", "_encodes_output")
 
@@ -47,7 +47,7 @@ class AttemptPayloads:
         self._encodes_output = False
 
     def decode(self, code: int, body: bytes) -> bytes:
-        """A frame's body as the attempt sees it. Raises CodecFailed, DecodeError."""
+        """Return a frame's body with its values decoded. Raises CodecFailed, DecodeError."""
         codec = self._codec
         if code == MessageType.START:
             start = pb.StartMessage.FromString(body)
@@ -68,7 +68,7 @@ class AttemptPayloads:
         return message.SerializeToString()
 
     def encode(self, frames: list[bytes]) -> list[bytes]:
-        """Frames as they leave the process. Raises CodecFailed."""
+        """Return the frames with their values encoded. Raises CodecFailed."""
         return [self._encode(frame) for frame in frames]
 
     def _encode(self, frame: bytes) -> bytes:
@@ -108,7 +108,7 @@ def _is_scheduled(message: Any) -> bool:
 
 
 def _take_header(message: Any) -> bool:
-    """Remove our header: it is none of the handler's business."""
+    """Remove the codec's marker header, which handlers must not see. Return whether it was present."""
     kept = [header for header in message.headers if header.key != CODED_HEADER]
     found = len(kept) < len(message.headers)
     if found:

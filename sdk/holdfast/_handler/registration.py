@@ -1,4 +1,4 @@
-"""What the three kinds of service share: a name, options, and a decorator that makes functions handlers."""
+"""The base of the three service types: a name, options, schedules, and the decorator that registers handlers."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ C = TypeVar("C", covariant=True)
 
 
 class KeyedDecorator(Protocol[C]):
-    """Makes a function that takes such a context a handler with a key."""
+    """A decorator that registers a function with a context of type ``C`` as a keyed handler."""
 
     @overload
     def __call__(self, function: Callable[Concatenate[C, P], Coroutine[Any, Any, R]], /) -> Keyed[P, R]: ...
@@ -54,12 +54,12 @@ class ServiceBase:
 
     @property
     def handlers(self) -> Mapping[str, HandlerDefinition]:
-        """By name."""
+        """The service's handlers, by name."""
         return self._handlers
 
     @property
     def schedules(self) -> Mapping[str, ScheduleDefinition]:
-        """By name."""
+        """The service's schedules, by name."""
         return self._schedules
 
     def schedule(
@@ -105,7 +105,7 @@ class ServiceBase:
         serdes: tuple[Serde[Any] | None, Serde[Any] | None],
         depth: int,
     ) -> HandlerDefinition:
-        """``depth`` is how many frames up the decorator stands: its local names may occur in type hints."""
+        """Register a handler. ``depth`` locates the decorating frame, whose local names may occur in type hints."""
         frame = sys._getframe(depth)  # pyright: ignore[reportPrivateUsage]
         definition = HandlerDefinition(self.name, self.type, type, function, name, options, serdes, frame.f_locals)
         definition.gives_up = {**self.options, **options}.get("on_max_attempts") == "kill"

@@ -1,8 +1,7 @@
-"""What `serve` and `Endpoint` do when they are not to serve but to replay: the app's side of ``holdfast invocations
-replay`` and ``check``.
+"""The app's side of ``holdfast invocations replay`` and ``check``.
 
-Those run the app as it is always run, with the recording named in the environment. So all that the app gives to
-`serve`, its codec too, is as in production.
+These commands start the app normally, with the recording named in the environment. `serve` and `Endpoint` then replay
+it instead of serving, so everything that the app passes to them, including its codec, is as in production.
 """
 
 from __future__ import annotations
@@ -11,7 +10,7 @@ import asyncio
 import dataclasses
 import inspect
 import os
-import pdb  # noqa: T100 - for whoever asks for it
+import pdb  # noqa: T100 - used by --pdb
 import sys
 from collections.abc import Callable, Iterable
 from dis import findlinestarts
@@ -26,15 +25,15 @@ from holdfast_proto import admin_pb2
 from holdfast_proto.text import escaped, marked_lines, printable_json
 
 RECORDING = "HOLDFAST_REPLAY"
-"""The file with the recording; with CHECK a directory of such files."""
+"""The environment variable that names the recording file or, with CHECK, a directory of them."""
 HOW = "HOLDFAST_REPLAY_AS"
-"""``text``, ``json``, ``pdb``: as text, under the debugger, or CHECK."""
+"""The environment variable with the mode: ``text``, ``json``, ``pdb`` (text, under the debugger) or CHECK."""
 CHECK = "check"
 DIFFERS, NOT_REPLAYABLE = 1, 2
 
 
 def run(services: Iterable[ServiceBase], codec: Codec | None, interceptors: Iterable[Interceptor]) -> int:
-    """Print the replay, and give the exit code."""
+    """Replay the recording, print the result, and return the exit code."""
     if os.environ.get(HOW) == CHECK:
         return _check(services, codec, interceptors)
     recording = _take(Path(os.environ[RECORDING]))
@@ -55,8 +54,10 @@ def run(services: Iterable[ServiceBase], codec: Codec | None, interceptors: Iter
 async def run_and_exit(
     services: Iterable[ServiceBase], codec: Codec | None, interceptors: Iterable[Interceptor]
 ) -> NoReturn:
-    """As `run`, in a program with an event loop of its own. That ends here, without a word to what is around: a web
-    server would take an exception for a start that failed, and a return for leave to serve."""
+    """Call `run` from a program with its own event loop, then exit the process directly.
+
+    An enclosing web server would treat an exception as a failed start, and a return as the signal to serve.
+    """
     code = await asyncio.to_thread(run, services, codec, interceptors)
     sys.stdout.flush()
     sys.stderr.flush()
@@ -64,14 +65,14 @@ async def run_and_exit(
 
 
 def _take(recording: Path) -> admin_pb2.InvocationDetail:
-    """The file goes: by that the command knows that the app has served, and not just ended."""
+    """Read and delete a recording. The deletion shows the CLI that the app reached `serve` before it exited."""
     detail = admin_pb2.InvocationDetail.FromString(recording.read_bytes())
     recording.unlink()
     return detail
 
 
 def _check(services: Iterable[ServiceBase], codec: Codec | None, interceptors: Iterable[Interceptor]) -> int:
-    """Replay many, and print one line of JSON for each: does the code still do what is recorded?"""
+    """Replay each recording, and print a line of JSON that reports whether the code still matches it."""
     for path in sorted(Path(os.environ[RECORDING]).iterdir()):
         recording = _take(path)
         line = {"id": recording.invocation.id}
@@ -96,12 +97,12 @@ def _show(replayed: Replayed) -> None:
 
 
 def _short(text: str) -> str:
-    """Paths as seen from here."""
+    """Make the paths in ``text`` relative to the working directory."""
     return text.replace(f"{Path.cwd()}{os.sep}", "")
 
 
 def _debugged(function: Callable[..., Any]) -> Callable[..., Any]:
-    """The same function; the debugger stops at its first line."""
+    """Wrap ``function`` so that the debugger stops at its first line."""
     if inspect.iscoroutinefunction(function):
 
         async def debugged(*args: Any, **kwargs: Any) -> Any:
@@ -122,7 +123,7 @@ def _stop_in(function: Callable[..., Any]) -> None:
     first = next(line for _, line in findlinestarts(code) if (line or 0) > code.co_firstlineno)
     debugger = pdb.Pdb(nosigint=True)
     debugger.reset()
-    # The bottom of the stack is said here: the debugger would take the handler's caller, and stop at its awaits.
+    # Set the bottom frame explicitly. The default is the handler's caller, at whose awaits pdb would stop.
     debugger.botframe = sys._getframe(2)  # pyright: ignore[reportPrivateUsage]
     debugger.set_break(code.co_filename, first, temporary=True)
     debugger.set_continue()

@@ -1,9 +1,9 @@
-"""State of a virtual object's key, as one attempt sees it.
+"""The state of one virtual object or workflow, as one attempt sees it.
 
-The start of an attempt brings what is stored: all of it, or, when it is large or asked to be lazy, a part or nothing.
-What is known is answered at once (and the answer recorded); what is not is fetched. Own writes are known. On replay,
-the recorded variant decides. A value whose time to live may have passed is no longer known: the node decides whether it
-still exists.
+The start message carries all stored state or, if that is large or configured as lazy, some or none of it. A read of a
+known value, including the attempt's own writes, completes immediately and is recorded with its result (eager). Other
+reads ask the node (lazy). On replay, the recorded variant is used. A value whose time to live may have passed counts as
+unknown, so the node decides whether it still exists.
 """
 
 from __future__ import annotations
@@ -33,12 +33,12 @@ class StateSnapshot(NamedTuple):
 
 
 class State:
-    """See the module."""
+    """The attempt's cache of its object's state, which issues the state commands."""
 
     __slots__ = ("_clock", "_journal", "expires_at_ms", "partial", "values")
 
     def __init__(self, journal: Journal, clock: NodeClock, values: dict[bytes, bytes | None], partial: bool) -> None:
-        """``values``: None for what is known to be absent. ``partial``: there may be more."""
+        """In ``values``, None marks a key known to be absent. ``partial`` means that more keys may exist."""
         self._journal = journal
         self.values = values
         self.partial = partial
@@ -83,7 +83,7 @@ class State:
         future.complete(pb.Notification(state_keys=message.value))
 
     def set(self, name: str, content: bytes, kept_ms: int = 0) -> None:
-        """``kept_ms``: how long; 0: for good."""
+        """Store a value. ``kept_ms`` is its time to live; 0 means forever."""
         key = _key(name)
         command = commands.set_state(key, content)
         if kept_ms:

@@ -1,16 +1,16 @@
-"""OpenTelemetry, where a program has it: one span for each invocation and each execution of a step, none for a replay.
+"""Optional OpenTelemetry tracing: a span for each invocation and each execution of a step, and none for a replay.
 
 ::
 
     caller's span ─▶ span of the invocation ─┬─▶ span of each step that runs; the user's own spans are below it
-                     (made at its end)       └─▶ spans of the invocations that it calls
+                     (created at its end)    └─▶ spans of the invocations that it calls
 
-Where the node traces, it tells of invocations and attempts itself, in whatever language they are written. It says to
-which span an attempt's steps belong, and whom it calls; then only the steps have spans here.
+If the node traces, it exports the spans of invocations and attempts itself, for any SDK, and propagates the trace to
+callees. It sends the parent span for an attempt's steps, and only steps get spans here.
 
-An invocation may live for months and in many processes, so its span is made by the attempt that ends it. Its id is
-known from the beginning, computed from the invocation's: that is what the spans below it name as their parent, in
-whichever attempt they are made, and what called handlers are told in the header ``traceparent``.
+An invocation may run for months and in many processes, so the attempt that ends it creates its span. The span's id is
+derived from the invocation's id. Every attempt can therefore use it as the parent of its steps, and send it to callees
+in the ``traceparent`` header.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ SPAN_ID_BYTES = 8
 
 
 class Telemetry:
-    """Of one process."""
+    """Creates the spans of one process."""
 
     def __init__(self, provider: TracerProvider) -> None:
         self._tracer = provider.get_tracer("holdfast")
@@ -44,7 +44,7 @@ class Telemetry:
 
     @staticmethod
     def installed() -> Telemetry | None:
-        """With the program's provider; None for a program without OpenTelemetry."""
+        """Return a `Telemetry` for the program's tracer provider, or None if it has not imported OpenTelemetry."""
         if "opentelemetry.trace" not in sys.modules:
             return None
         from opentelemetry.trace import get_tracer_provider
@@ -52,7 +52,7 @@ class Telemetry:
         return Telemetry(get_tracer_provider())
 
     def begin(self, invocation: Invocation, opening: ep.Open) -> None:
-        """Say to which trace an invocation belongs: to none when nobody traces here, and its caller does not either."""
+        """Set ``invocation.trace``, unless neither this process, the node nor the caller traces."""
         if opening.traceparent or opening.untraced:
             invocation.trace = Trace(None, self._context_from_node(invocation, opening), None)
             return
@@ -69,11 +69,11 @@ class Telemetry:
         invocation.trace = Trace(caller if caller.is_valid else None, own, opening.created_at_ms)
 
     def traces(self, headers: Iterable[pb.Header]) -> bool:
-        """Whether a call that comes with these belongs to a trace, as far as the node does not say."""
+        """Return whether a call with these headers is traced, if the node leaves that decision to the app."""
         return self._ids.default is not None or any(header.key == TRACEPARENT for header in headers)
 
     def _context_from_node(self, invocation: Invocation, opening: ep.Open) -> SpanContext:
-        """By the node."""
+        """Return the span context that the node has chosen for the attempt."""
         from opentelemetry.trace import SpanContext, get_current_span
         from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
@@ -84,7 +84,7 @@ class Telemetry:
         return get_current_span(TraceContextTextMapPropagator().extract(headers)).get_span_context()
 
     def step(self, step: Step, done: StepDone) -> StepDone:
-        """Begin the span of a step's execution; what is to be called at its end."""
+        """Start the span of a step's execution, and return ``done`` wrapped so that it ends the span."""
         from opentelemetry.trace import StatusCode, set_span_in_context
 
         invocation = step.context[CURRENT][0]
@@ -103,7 +103,7 @@ class Telemetry:
         return ended
 
     def end(self, invocation: Invocation, failure: str | None) -> None:
-        """Make the span of an invocation that has ended."""
+        """Create the span of an invocation that has ended."""
         trace = invocation.trace
         if trace is None or trace.created_ms is None:
             return
@@ -152,7 +152,7 @@ class Trace:
 
 
 class _KnownIds:
-    """An id generator that is told one id now and then."""
+    """An id generator that returns the ids of `next` if that is set, and otherwise delegates to the default."""
 
     def __init__(self, default: Any) -> None:
         self.default = default
@@ -171,7 +171,7 @@ class _KnownIds:
 
 
 def _is_sampled(tracer: Tracer, trace_id: int, invocation: Invocation) -> bool:
-    """What the sampler will say about the invocation's span, so that those below it share its fate."""
+    """Return the sampler's decision for the invocation's span, so that its children are sampled with it."""
     sampler = getattr(tracer, "sampler", None)
     return sampler is None or sampler.should_sample(None, trace_id, invocation.path).decision.is_sampled()
 

@@ -1,5 +1,8 @@
-"""The threads of an endpoint: a bounded set for plain functions, with one wake-up of the event loop for all that
-finished meanwhile; and one that looks out for code that blocks the event loop, and says where it is."""
+"""The threads of an endpoint: a bounded pool for plain functions, and a watchdog that locates code which blocks the
+event loop.
+
+The pool wakes the event loop once for all jobs that finished since the last wake-up.
+"""
 
 from __future__ import annotations
 
@@ -19,15 +22,15 @@ from holdfast._handler.diagnostics.location import innermost
 from holdfast._sdk_logger import SdkLogger
 
 STARVATION_WARNING_SECONDS = 3.0
-"""When no thread came free for so long though work waits for one, it is said who holds them; then again, each time
-after twice the time."""
+"""If work is queued and no job ends for this long, a warning lists the running jobs. It repeats at doubling intervals.
+"""
 HOLDERS_SHOWN_MAX = 5
 
 logger = SdkLogger()
 
 
 class Job:
-    """Work that was handed to threads, until it has ended."""
+    """One piece of work that was submitted to `WorkerThreads`."""
 
     __slots__ = ("abandoned", "function", "has_ended", "on_end", "since")
 
@@ -35,7 +38,7 @@ class Job:
         self.function = function
         self.since = since
         self.abandoned = False
-        """Nobody waits for its end any more."""
+        """Whether its result is no longer needed."""
         self.has_ended = False
         self.on_end: list[Callable[[], None]] = []
         """Callbacks that run on the event loop when the job has ended."""
@@ -46,7 +49,7 @@ Work = Callable[[Job], None]
 
 
 class WorkerThreads:
-    """Threads are made when they are needed, up to ``threads_max``; work beyond that waits in order."""
+    """A thread pool that grows on demand up to ``threads_max``. Further work is queued in order."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, name: str, threads_max: int) -> None:
         self._loop = loop
@@ -54,23 +57,25 @@ class WorkerThreads:
         self._threads_max = threads_max
         self._queue: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
         self._threads = 0
-        self._jobs: dict[Job, None] = {}  # in order, so the first of them are those that have a thread
+        self._jobs: dict[Job, None] = {}  # in order of submission, so the first ones are running
         self._finished: deque[Callable[[], None]] = deque()
         self._waking = False
         self._lock = Lock()
-        self._ended = 0  # jobs
+        self._ended = 0  # number of jobs that have ended
         self._is_monitoring = False
         self.stuck = ""
-        """Who holds all threads, while that is so for long."""
+        """A description of the running jobs while the pool is starved; otherwise empty."""
 
     @property
     def waiting(self) -> int:
-        """Work that no thread is free for."""
+        """The number of jobs that wait for a thread."""
         return max(0, len(self._jobs) - self._threads_max)
 
     def submit(self, work: Work, done: Callable[[], None], function: Callable[..., Any]) -> Job:
-        """Run ``work`` in a thread, then ``done`` on the event loop. To be called on the event loop. ``function`` is
-        what people know it by."""
+        """Run ``work`` in a thread, then ``done`` on the event loop, from which this must be called.
+
+        ``function`` names the job in warnings.
+        """
         job = Job(function, self._loop.time())
 
         def finish() -> None:
@@ -92,12 +97,12 @@ class WorkerThreads:
                 Thread(target=self._serve, name=f"{self._name}-{self._threads}", daemon=True).start()
             elif not self._is_monitoring:
                 self._is_monitoring = True
-                self._loop.call_later(STARVATION_WARNING_SECONDS, self._look, self._ended, STARVATION_WARNING_SECONDS)
+                self._loop.call_later(STARVATION_WARNING_SECONDS, self._check_starvation, self._ended, STARVATION_WARNING_SECONDS)
         self._queue.put(run)
         return job
 
     def on_loop(self, callback: Callable[[], None]) -> None:
-        """Call ``callback`` on the event loop. To be called in a thread."""
+        """Schedule ``callback`` on the event loop, from a worker thread."""
         with self._lock:
             self._finished.append(callback)
             wake = not self._waking
@@ -106,7 +111,7 @@ class WorkerThreads:
             self._wake()
 
     def close(self) -> None:
-        """Threads end when they have finished what they do."""
+        """Stop the threads once they have finished the submitted work."""
         for _ in range(self._threads):
             self._queue.put(None)
 
@@ -114,7 +119,7 @@ class WorkerThreads:
         try:
             self._loop.call_soon_threadsafe(self._drain)
         except RuntimeError:
-            pass  # The event loop is closed: nobody is left who wants to know.
+            pass  # The event loop is closed, so the results are not needed.
 
     def _drain(self) -> None:
         with self._lock:
@@ -123,7 +128,7 @@ class WorkerThreads:
         for callback in finished:
             try:
                 callback()
-            except Exception as error:  # noqa: BLE001 - the others have nothing to do with it
+            except Exception as error:  # noqa: BLE001 - the other callbacks must still run
                 self._loop.call_exception_handler(
                     {"message": f"Exception in callback {callback!r}", "exception": error}
                 )
@@ -131,10 +136,10 @@ class WorkerThreads:
     def _serve(self) -> None:
         while (work := self._queue.get()) is not None:
             work()
-            del work  # which holds what the step was given, until this thread has something else to do
+            del work  # Free the step's arguments now, rather than when the next job arrives.
 
-    def _look(self, ended: int, seconds: float) -> None:
-        """Work that waits while others come to their end is a queue, and no trouble."""
+    def _check_starvation(self, ended: int, seconds: float) -> None:
+        """Warn if work is queued and no job has ended since the last check. A queue that moves is not a problem."""
         if not self.waiting:
             self._is_monitoring, self.stuck = False, ""
             return
@@ -151,7 +156,7 @@ class WorkerThreads:
                 self.waiting,
             )
             seconds *= 2
-        self._loop.call_later(seconds, self._look, self._ended, seconds)
+        self._loop.call_later(seconds, self._check_starvation, self._ended, seconds)
 
     def _describe_holders(self) -> str:
         now, held = self._loop.time(), list(self._jobs)[: self._threads_max]
@@ -166,8 +171,10 @@ class WorkerThreads:
 
 
 def exit_forked_child(error: BaseException | None) -> NoReturn:
-    """Where a function has called ``os.fork`` and its child comes back: that is no second app. It ends as programs
-    do."""
+    """Exit a child process that a step has forked and that has returned, so that it does not become a second app.
+
+    The exit code and output are those of an ordinary Python program that ends with ``error``.
+    """
     code = error.code if isinstance(error, SystemExit) else error
     if isinstance(code, BaseException):
         traceback.print_exception(code)
@@ -180,7 +187,7 @@ def exit_forked_child(error: BaseException | None) -> NoReturn:
 
 
 def describe(function: Any) -> str:
-    """A name for people of something that can be called."""
+    """Return a readable name for a callable."""
     while hasattr(function, "func"):  # functools.partial
         function = function.func
     name: str = getattr(function, "__name__", "") or type(function).__name__
@@ -189,11 +196,11 @@ def describe(function: Any) -> str:
 
 POLL_INTERVAL_SECONDS = 0.5
 BLOCKED_SECONDS_MIN = 2.0
-"""An event loop that does not come by for so long is reported, once for each time that it is blocked."""
+"""An event loop that is blocked for this long is reported, once per incident."""
 
 
 class BlockedLoopWatch:
-    """Made on the event loop that it watches."""
+    """A watchdog thread that logs where the event loop is blocked. Create it on that loop."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -201,7 +208,7 @@ class BlockedLoopWatch:
         self._seen_at = time.monotonic()
         self._stopped = Event()
         self._timer = loop.call_soon(self._tick)
-        self._thread = Thread(target=self._look, name="holdfast-watch", daemon=True)
+        self._thread = Thread(target=self._watch, name="holdfast-watch", daemon=True)
         self._thread.start()
 
     def close(self) -> None:
@@ -212,15 +219,15 @@ class BlockedLoopWatch:
         self._seen_at = time.monotonic()
         self._timer = self._loop.call_later(POLL_INTERVAL_SECONDS, self._tick)
 
-    def _look(self) -> None:
-        """In a thread of its own. It needs the interpreter lock a little while twice a second, no more."""
+    def _watch(self) -> None:
+        """Poll the loop's last tick from the watchdog thread. This takes the GIL only briefly, twice a second."""
         reported = 0.0
         polled_at = time.monotonic()
         while not self._stopped.wait(POLL_INTERVAL_SECONDS):
             now, seen_at = time.monotonic(), self._seen_at
             awake, polled_at = now - polled_at < BLOCKED_SECONDS_MIN, now
             if now - seen_at < BLOCKED_SECONDS_MIN or seen_at == reported or not awake:
-                continue  # not `awake`: the whole process was stopped, which is nobody's fault here
+                continue  # If not `awake`, the whole process was paused, which is not the loop's fault.
             reported = seen_at
             frame = sys._current_frames().get(self._loop_thread)  # pyright: ignore[reportPrivateUsage]
             logger.warning(

@@ -1,4 +1,4 @@
-"""One process of an endpoint: its session, and when to try to have one again."""
+"""One process of an endpoint: its session, and the back-off for reconnecting."""
 
 from __future__ import annotations
 
@@ -18,25 +18,25 @@ PROXY_WARNING_INTERVAL_SECONDS = 60.0
 
 
 class ProcessOwner(Protocol):
-    """The endpoint."""
+    """The interface that a process needs from its endpoint."""
 
     @property
     def in_use(self) -> bool:
-        """Whether a session is worth having: somebody waits, or others of the endpoint have work."""
+        """Whether a session is needed, because callers are waiting or the endpoint's other processes have streams."""
         ...
 
     def on_up(self, process: EndpointProcess) -> None: ...
     def on_room(self) -> None: ...
 
     def on_unreachable(self, process: EndpointProcess, message: str) -> None:
-        """A try to connect has failed."""
+        """Handle a failed connection attempt."""
 
     def on_down(self, process: EndpointProcess, lost: bool) -> None:
-        """The session is over, its streams know it already. ``lost``: we did not end it."""
+        """Handle the end of a session, after its streams were notified. ``lost`` means that we did not end it."""
 
 
 class EndpointProcess:
-    """See the module."""
+    """Maintains the session with one process, reconnecting with jittered exponential back-off while it is needed."""
 
     def __init__(
         self, place: ProcessAddress, node: str, options: SessionOptions, rng: random.Random, owner: ProcessOwner
@@ -44,9 +44,9 @@ class EndpointProcess:
         self.place = place
         self.session: EndpointSession | None = None
         self.listed = True
-        """Whether it is still among those that the address stands for: else it gets no new streams."""
+        """Whether the endpoint's address still resolves to this process. If not, it gets no new streams."""
         self.unreachable = False
-        """A try to connect has failed since somebody began to wait."""
+        """Whether a connection attempt has failed since the current callers started waiting."""
         self._node = node
         self._options = options
         self._rng = rng
@@ -57,7 +57,7 @@ class EndpointProcess:
         self._releasing: set[asyncio.Task[None]] = set()
         self._failures = 0  # in a row
         self._keepalive_ms = options.keepalive_ms
-        self._not_before = 0.0  # loop time of the next try to connect
+        self._not_before = 0.0  # loop time of the next connection attempt
         self._warn_not_before = 0.0  # loop time of the next warning about a proxy
         self._closed = False
 
@@ -67,11 +67,11 @@ class EndpointProcess:
 
     @property
     def must_wait(self) -> bool:
-        """Until the next try to connect."""
+        """Whether the back-off before the next connection attempt is still running."""
         return self._loop.time() < self._not_before
 
     def connect_soon(self) -> None:
-        """Unless there is a session, or it is being made."""
+        """Start connecting, unless a usable session exists or is being established."""
         session = self.session
         if session is not None and session.mux.exhausted:
             self.session = session = None
@@ -134,7 +134,7 @@ class EndpointProcess:
             self._owner.on_down(self, session.lost)
 
     def retire(self) -> None:
-        """It is no longer listed: what runs there may end, then the session is closed for being idle."""
+        """Mark the process as unlisted. Its running streams may finish, and its session closes once it is idle."""
         self.listed = False
         if self.session is not None and not self.streams:
             self.session.end(f"{self.place.name} is no longer among the addresses of its endpoint")

@@ -24,7 +24,7 @@ logger = logging.getLogger(__name__)
 
 UNAVAILABLE = 503
 CLOSE_TIMEOUT_SECONDS = 1.0
-"""For an endpoint to take the last words before the connection is cut."""
+"""How long an endpoint gets to read our final frames before the connection is aborted."""
 PROXY_ADVICE = (
     "a session is one long request, so the proxy must limit neither its size nor its duration"
     " (nginx: client_max_body_size 0; Traefik: readTimeout 0; see docs/endpoint-protocol.md)"
@@ -33,16 +33,17 @@ _SESSION_METHOD = "/holdfast.endpoint.v1.Endpoint/Session"
 
 
 class SessionFailed(Exception):
-    """No session could be made, or it is over. The message names the endpoint and the reason."""
+    """A session could not be established, or has ended. The message names the endpoint and the reason."""
 
 
 class SessionOptions(msgspec.Struct, frozen=True):
     limits: Limits = msgspec.field(default_factory=Limits)
-    connect_timeout_s: float = 5.0  # until the endpoint's hello is there
+    connect_timeout_s: float = 5.0  # includes the wait for the endpoint's hello
     idle_timeout_s: float = 300.0  # a session without streams is closed after this to twice this
     back_off_initial_s: float = 0.1
-    back_off_max_s: float = 1.0  # short: each try serves all attempts that wait, and each of them has its own policy
-    resolve_interval_s: float = 15.0  # how often a host name is looked up again, while there is something to do
+    # short, because all waiting attempts share a connection attempt and have their own back-off
+    back_off_max_s: float = 1.0
+    resolve_interval_s: float = 15.0  # how often a host name is resolved again while the endpoint is in use
     keepalive_ms: int = KEEPALIVE_MS
     proven_after_s: float = 5.0  # a session that lived this long ends the back-off
     tls: MakeTls = ssl.create_default_context  # for addresses that want TLS
@@ -108,11 +109,11 @@ class EndpointSession:
 
     @property
     def load(self) -> int:
-        """Attempts that are at the app."""
+        """The number of attempts on this session."""
         return len(self.mux.streams)
 
     def start(self, on_end: Callable[[EndpointSession, str], None]) -> None:
-        """Read and write until the session is over; then the streams are told first and ``on_end`` after them."""
+        """Start processing frames. When the session ends, its streams are notified first, and then ``on_end``."""
         self._on_end = on_end
         protocol = self._call.protocol
         self._call.on_message, self._call.on_end = self._receive, self._ended
@@ -124,7 +125,7 @@ class EndpointSession:
         self._check_goaway()
 
     def end(self, message: str) -> None:
-        """Close it now. ``message`` is what the attempts on it fail with."""
+        """Close the session now, failing its attempts with ``message``."""
         on_end, self._on_end = self._on_end, None
         if on_end is None:
             return
@@ -136,7 +137,7 @@ class EndpointSession:
         on_end(self, message)
 
     async def closed(self) -> None:
-        """Everything of it is released. Call it once, after the end."""
+        """Wait until the connection is released. Call this once, after `end`."""
         try:
             await asyncio.wait_for(self._disconnected.wait(), CLOSE_TIMEOUT_SECONDS)
         except TimeoutError:
@@ -163,10 +164,10 @@ class EndpointSession:
         self.end(f"the session with endpoint {self.address} is lost: {reason}")
 
     def _check_goaway(self) -> None:
-        """An endpoint that is about to close its connection gets no new streams on it."""
+        """After a GOAWAY, open no new streams, and end the session when its last stream ends."""
         if self._call.protocol.connection.leaving:
             self.mux.last_id = STREAM_ID_MAX
-            self.mux.on_room = self._check_goaway  # nobody else cares any more
+            self.mux.on_room = self._check_goaway  # The endpoint no longer needs this callback.
             if not self.load:
                 self.end(f"endpoint {self.address} closes its connection")
 

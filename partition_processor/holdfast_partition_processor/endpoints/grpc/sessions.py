@@ -1,18 +1,17 @@
-"""Sessions with service endpoints: one with each process that an address stands for, shared by all partitions.
+"""Sessions with service endpoints: one with each process that an address resolves to, shared by all partitions.
 
-Theory of operation. `EndpointSessions.open` asks for a stream at an address. If a session is up and has room, the
-stream is there before the call returns, on the session with the fewest; else the asker waits in line, in order, and
-sessions are connected. When none can be, all who wait are told so (their retry policy decides when they come again),
-and the next try is not made before a growing, jittered pause is over. A session that is lost takes its streams with it
-and is connected again when somebody asks, or hopes for it (`when_up`). A session without streams is closed after a
-while.
+`EndpointSessions.open` requests a stream at an address. If a session has capacity, the stream is opened before the call
+returns, on the least loaded session. Otherwise the request is queued and sessions are connected. If none can be, all
+queued requests fail, and their retry policies decide when they return. The next connection attempt follows a jittered
+exponential back-off. A lost session fails its streams, and is reconnected on the next `open` or `when_up`. An idle
+session is closed after a while.
 
 ::
 
-    address ─▶ host name ─▶ numbers: one process each ─▶ one session each
-               (looked up again now and then, while there is something to do)
+    address ─▶ host name ─▶ IP addresses: one process each ─▶ one session each
+               (resolved again periodically while the endpoint is in use)
 
-A process whose number is not listed any more gets no new streams; what it has may end there.
+A process that the name no longer resolves to gets no new streams, but its running streams may finish.
 """
 
 from __future__ import annotations
@@ -44,11 +43,11 @@ STOPPING = "this node is stopping"
 BROADCASTS_MAX = 1_000
 """Most broadcasts that wait for new sessions with one address; further ones reach only the sessions that are up."""
 PROCESSES_MAX = 64
-"""Of one address. A name that stands for more is a mistake, or wants a proxy in between."""
+"""Most processes of one address. A name that resolves to more is a mistake, or needs a proxy."""
 
 
 class Endpoint:
-    """One address: its processes, and those who wait for room at one of them."""
+    """One address: its processes, and the queue of requests for a stream."""
 
     def __init__(self, address: str, node: str, options: SessionOptions, rng: random.Random, resolver: Resolve) -> None:
         self._address = address
@@ -59,19 +58,19 @@ class Endpoint:
         self._loop = asyncio.get_running_loop()
         self.waiting: deque[StreamUser] = deque()
         self.health = EndpointHealth()
-        self._up_callbacks: list[Callable[[], None]] = []  # to be called when it is back
+        self._up_callbacks: list[Callable[[], None]] = []  # called once when a session comes up
         self._broadcasts: deque[Callable[[EndpointProcess], None]] = deque()  # called for each new session
-        self._probed = False  # somebody wants to know whether it answers
-        self.processes: dict[str, EndpointProcess] = {}  # by what is dialled, the unlisted ones included
+        self._probed = False  # a health probe is pending
+        self.processes: dict[str, EndpointProcess] = {}  # by target, including unlisted ones
         self._up: list[EndpointProcess] = []  # listed, with a session
-        self._round_robin = 0  # of those with equally few streams, the next one in turn gets the next
+        self._round_robin = 0  # breaks ties between equally loaded processes
         self._resolving: asyncio.Task[None] | None = None
         self._refresh: asyncio.TimerHandle | None = None
         self._look_up_not_before = 0.0  # loop time
-        self._family = 0  # which of the families of numbers is used
+        self._family = 0  # selects the address family in use
         self._admitting = False
         self._by_name = False
-        self._stale = False  # nobody needed to know for a while where the processes are
+        self._stale = False  # the name was not refreshed while the endpoint was unused
         self._closed = False
 
     @property
@@ -93,12 +92,12 @@ class Endpoint:
                     self._connect_missing()
                 return
             for process in self.processes.values():
-                process.unreachable = False  # each is tried for those who wait from now on, before they are told
+                process.unreachable = False  # Try each process again before the new waiters fail.
         self.waiting.append(user)
         self._connect_missing()
 
     def when_up(self, call: Callable[[], None]) -> None:
-        """``call`` when there is a session. Until then it is tried again and again."""
+        """Call ``call`` once a session is up, and keep connecting until then."""
         if self._up:
             self._loop.call_soon(call)
         else:
@@ -124,17 +123,17 @@ class Endpoint:
         self._connect_missing()
 
     def probe(self) -> None:
-        """Try once to connect, unless there is a session: `health` tells how it went."""
+        """Attempt one connection unless a session is up. The outcome is recorded in `health`."""
         if not self._up and not self._probed:
             self._probed = True
             self._connect_missing()
 
     def withdraw(self, user: StreamUser) -> None:
-        if user in self.waiting:  # else it is among those being turned away at this moment
+        if user in self.waiting:  # Otherwise `_fail_waiters` is notifying it right now.
             self.waiting.remove(user)
 
     def _choose(self) -> EndpointProcess | None:
-        """One with room, with the fewest streams."""
+        """Return the least loaded process that has capacity, if any."""
         up = self._up
         if len(up) == 1:
             session = up[0].session
@@ -148,7 +147,7 @@ class Endpoint:
                 best, fewest = process, session.load
         return best
 
-    # ------------------------------------------------------------ what processes tell
+    # ------------------------------------------------------------ callbacks from processes
 
     def on_up(self, process: EndpointProcess) -> None:
         if process.listed and process not in self._up:
@@ -163,7 +162,7 @@ class Endpoint:
             call()
 
     def on_room(self) -> None:
-        """Let in who waits, in order, while there is room."""
+        """Open streams for the queued requests, in order, while there is capacity."""
         if not self.waiting or self._admitting:
             return  # A user that gives its stream back at once must not recurse into the loop below.
         self._admitting = True
@@ -179,7 +178,7 @@ class Endpoint:
     def on_unreachable(self, process: EndpointProcess, message: str) -> None:
         listed = [each for each in self.processes.values() if each.listed]
         if any(each.session is not None or not each.unreachable for each in listed):
-            return  # another one is there, or may be in a moment
+            return  # Another process is up, or has not been tried yet.
         if self._by_name:
             self._family += 1
             self._resolve_soon()
@@ -196,7 +195,7 @@ class Endpoint:
             self._connect_missing()
 
     def _fail_waiters(self, message: str) -> None:
-        """Those who wait now, not those who come while they are told."""
+        """Fail the queued requests. Requests that their callbacks add stay queued."""
         self._probed = False
         if not self._closed:
             self.health.unreachable(message)
@@ -204,7 +203,7 @@ class Endpoint:
         for user in waiting:
             user.lost(UNAVAILABLE, message)
 
-    # ------------------------------------------------------------ which processes there are
+    # ------------------------------------------------------------ name resolution
 
     def _connect_missing(self) -> None:
         if self._closed:
@@ -248,11 +247,11 @@ class Endpoint:
             await asyncio.sleep(max(0.0, self._look_up_not_before - self._loop.time()))
             async with asyncio.timeout(self._options.connect_timeout_s):
                 families = await self._resolver(host, port)
-        except (OSError, UnicodeError, TimeoutError) as error:  # Unicode: a name that no lookup can be made of
+        except (OSError, UnicodeError, TimeoutError) as error:  # UnicodeError: an invalid host name
             families = []
             self._look_up_not_before = self._loop.time() + self._options.back_off_max_s
             problem = str(error) or f"no answer within {self._options.connect_timeout_s:g} s"
-            if self.health.up is not False:  # once
+            if self.health.up is not False:  # Log only the first failure.
                 logger.warning("endpoint %s: %s can't be looked up: %s", self._address, host, problem)
         else:
             problem = "it stands for no address"
@@ -271,7 +270,7 @@ class Endpoint:
             self._connect_missing()
 
     def _set_processes(self, places: list[ProcessAddress]) -> None:
-        """These are the processes now."""
+        """Make ``places`` the listed processes, and retire all others."""
         targets = {place.target for place in places}
         for place in places:
             process = self.processes.get(place.target)
@@ -291,7 +290,7 @@ class Endpoint:
             self._forget(process)
 
     def _forget(self, process: EndpointProcess) -> None:
-        """Unless there is something to remember, if only that it could not be reached a moment ago."""
+        """Drop an unlisted process, unless it still has a session, streams or a running back-off."""
         if process.session is None and not process.streams and not process.must_wait:
             self.processes.pop(process.place.target, None)
 
@@ -325,12 +324,12 @@ class EndpointSessions:
 
     @property
     def sessions(self) -> int:
-        """How many are up."""
+        """The number of sessions that are up."""
         processes = [each for endpoint in self._endpoints.values() for each in endpoint.processes.values()]
         return sum(process.session is not None for process in processes)
 
     def open(self, address: str, user: StreamUser) -> None:
-        """Ask for a stream. ``user`` is told `opened`, perhaps before this returns, or `lost`."""
+        """Request a stream. ``user.opened`` or ``user.lost`` is called, possibly before this returns."""
         assert not self._closed, "attempts end before the sessions are closed"
         self._endpoint(address).open(user)
 
@@ -341,17 +340,17 @@ class EndpointSessions:
             self._endpoint(address).broadcast(call, seconds, skip)
 
     def processes_at(self, address: str) -> int:
-        """With how many there is a session."""
+        """Return the number of processes at ``address`` that have a session."""
         endpoint = self._endpoints.get(address)
         return 0 if endpoint is None else endpoint.processes_up
 
     def when_up(self, address: str, call: Callable[[], None]) -> None:
-        """``call`` once, when there is a session with the endpoint, which may be in this turn of the loop."""
+        """Call ``call`` once when a session with the endpoint is up, which may already be the case."""
         if not self._closed:
             self._endpoint(address).when_up(call)
 
     def probe(self, address: str) -> None:
-        """Find out whether the endpoint answers, unless there is a session: `health` tells it soon."""
+        """Attempt a connection unless a session is up. `health` shows the outcome shortly afterwards."""
         if not self._closed:
             self._endpoint(address).probe()
 
@@ -367,10 +366,10 @@ class EndpointSessions:
         return endpoint
 
     def withdraw(self, address: str, user: StreamUser) -> None:
-        """``user`` does not want the stream any more that it waits for."""
+        """Cancel the queued request of ``user``."""
         self._endpoints[address].withdraw(user)
 
     async def close(self) -> None:
-        """End all sessions. Attempts that are still on them fail, so invokers are closed before."""
+        """End all sessions. Attempts that are still on them fail, so close the invokers first."""
         self._closed = True
         await asyncio.gather(*(endpoint.close() for endpoint in self._endpoints.values()))

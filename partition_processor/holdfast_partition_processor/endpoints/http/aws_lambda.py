@@ -1,12 +1,12 @@
-"""Endpoints that are functions at AWS Lambda: each request becomes a call of its Invoke API, which answers as a whole.
+"""Endpoints that are AWS Lambda functions. Each request becomes one call of the Invoke API, which does not stream.
 
 ::
 
     POST /invoke/S/h ─▶ {"path", "httpMethod", "headers", "body"} ─▶ Invoke, signed ─▶ {"statusCode", "headers", "body"}
 
-To `http_stream` and `fetch` this is a connection like any other that can't listen while it answers. Credentials come
-from botocore, by the chain that all of AWS's tools have (environment, profile, web identity, the machine's role). Where
-Invoke and STS are is told as those tools are: AWS_ENDPOINT_URL_LAMBDA, AWS_ENDPOINT_URL_STS, AWS_ENDPOINT_URL.
+To `HttpStream` and `fetch`, a function looks like a request-response connection. Credentials come from botocore's
+standard chain (environment, profile, web identity, instance role). The standard variables AWS_ENDPOINT_URL_LAMBDA,
+AWS_ENDPOINT_URL_STS and AWS_ENDPOINT_URL override the service addresses.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ Sign = Callable[[str, str, bytes], Mapping[str, str]]
 
 
 class Aws:
-    """The node's identity at AWS, and the functions that it reaches."""
+    """Holds the node's AWS credentials, and creates the `Function` for an ARN."""
 
     def __init__(self, origin: Callable[[Uri], Connections]) -> None:
         self._origin = origin
@@ -74,7 +74,7 @@ class Aws:
         return Function(arn, uri, self._origin(uri), sign, compression)
 
     def _signed(self, region: str, role: str, url: str, body: bytes) -> Mapping[str, str]:
-        """In a thread: credentials may have to be fetched."""
+        """Return the signed headers of a request. Call this in a thread, because it may fetch credentials."""
         try:
             from botocore.auth import SigV4Auth
             from botocore.awsrequest import AWSRequest
@@ -104,7 +104,7 @@ class Aws:
 
 
 class Function:
-    """Connection and link at once: there is always room. See `http_client.Connections` and `Link`."""
+    """A Lambda function as both `client.Connections` and `client.Link`. It accepts any number of requests."""
 
     one_way = True
     leaving = False
@@ -127,7 +127,7 @@ class Function:
         user.connected(self)
 
     def withdraw(self, user: LinkUser) -> None:
-        """Nobody waits."""
+        """Do nothing, because `connect` never queues."""
 
     def request(
         self, method: bytes, path: bytes, fields: Fields, receiver: Receiver, body: bytes, end: bool
@@ -153,7 +153,7 @@ class Function:
         except HttpFailed as error:
             call.closed = True
             receiver.on_lost(StreamLost(str(error), ErrorCode.CANCEL))
-        except Exception as error:  # without an answer, the attempt would wait until its time-out
+        except Exception as error:  # Without a response, the attempt would wait until its timeout.
             logger.debug("%s can't be invoked", self._arn.text, exc_info=True)
             call.closed = True
             receiver.on_lost(StreamLost(f"it can't be invoked: {error}", ErrorCode.CANCEL))
@@ -189,7 +189,7 @@ class Function:
 
 
 class FunctionCall:
-    """See `http_client.Exchange`."""
+    """The `client.Exchange` of one invocation of a function."""
 
     def __init__(self, receiver: Receiver) -> None:
         self.receiver = receiver
@@ -197,20 +197,20 @@ class FunctionCall:
         self.task: asyncio.Task[None] | None = None
 
     def send(self, data: bytes, end: bool = False) -> None:
-        """Nothing can be added."""
+        """Do nothing, because the request was sent whole."""
 
     def consumed(self, size: int) -> None:
-        """It came as a whole."""
+        """Do nothing, because a whole response needs no flow control."""
 
     def reset(self, code: int = ErrorCode.CANCEL) -> None:
-        """The function runs on: nobody can stop it. What it answers is not listened to."""
+        """Stop waiting for the response. The function itself can't be stopped."""
         if not self.closed and self.task is not None:
             self.closed = True
             self.task.cancel()
 
 
 def _read(head: Head, body: bytes) -> tuple[Head, bytes]:
-    """What the function answered. Raises Declined, HttpFailed."""
+    """Extract the function's HTTP response from the response of Invoke. Raises Declined, HttpFailed."""
     try:
         response: Any = json.loads(body)
     except (ValueError, RecursionError):
@@ -249,7 +249,7 @@ def _zstd() -> Any:
 
 
 def _unpacked(data: bytes) -> bytes:
-    """Raises HttpFailed."""
+    """Decompress a zstd body, up to `UNPACKED_BYTES_MAX`. Raises HttpFailed."""
     zstd = _zstd()
     if zstd is None:
         raise HttpFailed(MISSING)

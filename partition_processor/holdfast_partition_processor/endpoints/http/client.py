@@ -1,11 +1,11 @@
-"""Connections to endpoints over HTTP, shared by all partitions.
+"""Connection pools for HTTP endpoints, shared by all partitions.
 
-`Origin.connect` asks for room on a connection with one host and port. If there is some, it is given before the call
-returns; else who asks waits in line while another connection is made: HTTP/2 carries many requests at once, HTTP/1.1
-one. When none can be made, all who wait are told so, and the next try comes after a growing, jittered pause.
+`Origin.connect` requests a connection to one host and port. If one has capacity, it is provided before the call
+returns. Otherwise the request is queued while another connection is opened: HTTP/2 carries many requests at once,
+HTTP/1.1 one. If connecting fails, all queued requests fail, and the next attempt follows a jittered exponential
+back-off.
 
-A server that takes no more requests on a connection (GOAWAY) is ordinary: the connection ends with what it has, and
-another one is made.
+A GOAWAY is routine: the connection finishes its running requests, and a new one is opened.
 """
 
 from __future__ import annotations
@@ -29,21 +29,21 @@ from holdfast_proto.http2.headers import Fields
 logger = logging.getLogger(__name__)
 
 CONNECTING_MAX = 64
-"""Connections over HTTP/1.1 that one origin is asked for at once."""
+"""Most HTTP/1.1 connections being opened to one origin at once."""
 REOPENED_MAX = 6
-"""Times that a request is made again because a server did nothing with it."""
+"""Most times that a request is resent because the server did not process it."""
 Tls = Callable[[], ssl.SSLContext]
-"""Asked for with each connection, because certificates are renewed."""
+"""Returns the TLS context. It is called for each connection, because certificates are renewed."""
 
 
 class HttpOptions(msgspec.Struct, frozen=True):
-    streams_max: int = 128  # on one connection; then another one is made
+    streams_max: int = 128  # per connection; further requests open another connection
     settings: Settings = Settings()
     connect_timeout_s: float = 5.0
-    keepalive_s: float = 40.0  # a silent connection is asked whether it lives
+    keepalive_s: float = 40.0  # silence after which a connection is pinged
     keepalive_timeout_s: float = 20.0
     idle_timeout_s: float = 300.0  # closed after this to twice this
-    idle_timeout_http_1_s: float = 4.0  # shorter than servers wait: they close a connection without warning
+    idle_timeout_http_1_s: float = 4.0  # shorter than the timeouts of servers, which close without warning
     back_off_initial_s: float = 0.1
     back_off_max_s: float = 2.0
 
@@ -58,7 +58,7 @@ class Declined(StreamLost):
 
 
 class Exchange(Protocol):
-    """A request with its answer."""
+    """One HTTP request and its response."""
 
     @property
     def closed(self) -> bool: ...
@@ -68,7 +68,7 @@ class Exchange(Protocol):
 
 
 class Http2Link:
-    """Many requests at once."""
+    """One HTTP/2 connection, which carries many requests at once."""
 
     one_way = False
 
@@ -92,7 +92,7 @@ class Http2Link:
         return self._connection.leaving
 
     def ping_if_busy(self) -> None:
-        """Some servers (hypercorn) forget what is under way when they leave, and hang up when they hear from us."""
+        """Ping after a GOAWAY. Some servers (hypercorn) drop running requests, but only disconnect on our next frame."""
         if self._connection.streams and not self._connection.closed:
             self._connection.ping()
 
@@ -122,14 +122,14 @@ class Link(Protocol):
     """A connection that requests are made on."""
 
     one_way: bool
-    """The request is complete before there is an answer."""
+    """Whether a request must be complete before its response starts."""
 
     @property
     def closed(self) -> bool: ...
 
     @property
     def leaving(self) -> bool:
-        """The other side takes no more requests on it."""
+        """Whether the server has announced that it accepts no more requests on this connection."""
 
     def request(
         self, method: bytes, path: bytes, fields: Fields, receiver: Receiver, body: bytes, end: bool
@@ -138,13 +138,13 @@ class Link(Protocol):
 
 class LinkUser(Protocol):
     def connected(self, link: Link) -> None:
-        """There is room on ``link``: begin one request now."""
+        """Start one request on ``link``, which has capacity for it."""
 
     def unreachable(self, message: str) -> None: ...
 
 
 class Connections(Protocol):
-    """What leads to an endpoint."""
+    """A source of connections to an endpoint: an `Origin` or a Lambda function."""
 
     def connect(self, user: LinkUser) -> None: ...
     def withdraw(self, user: LinkUser) -> None: ...
@@ -154,7 +154,7 @@ OwnLink = Http1Link | Http2Link
 
 
 class Origin:
-    """All connections with one host and port."""
+    """The connection pool for one host and port."""
 
     def __init__(self, uri: Uri, http_1: bool, options: HttpOptions, tls: Tls, rng: random.Random) -> None:
         self._uri = uri
@@ -168,9 +168,9 @@ class Origin:
         self._waiting: deque[LinkUser] = deque()
         self._connecting: set[asyncio.Task[None]] = set()
         self._failures = 0  # in a row
-        self._not_before = 0.0  # loop time of the next try to connect
+        self._not_before = 0.0  # loop time of the next connection attempt
         self._idle: asyncio.TimerHandle | None = None
-        self._seen: dict[OwnLink, int] = {}  # requests that each had begun at the last look
+        self._seen: dict[OwnLink, int] = {}  # each link's request count at the last idle check
         self._closed = False
 
     @property
@@ -187,7 +187,7 @@ class Origin:
         self._connect_soon()
 
     def withdraw(self, user: LinkUser) -> None:
-        if user in self._waiting:  # else it is being told at this moment
+        if user in self._waiting:  # Otherwise `_fail_waiters` is notifying it right now.
             self._waiting.remove(user)
 
     def close(self, message: str) -> None:
@@ -203,7 +203,7 @@ class Origin:
     # ------------------------------------------------------------ connecting
 
     def _on_room(self, link: OwnLink) -> None:
-        """Of a link; or it is over."""
+        """Serve queued requests after ``link`` has gained capacity or has closed."""
         if link.closed and link in self._links:
             self._links.remove(link)
             if isinstance(link, Http2Link):
@@ -228,14 +228,14 @@ class Origin:
         try:
             async with asyncio.timeout(self._options.connect_timeout_s):
                 link = await self._dial()
-        except (OSError, UnicodeError, TimeoutError) as error:  # Unicode: a name that no lookup can be made of
+        except (OSError, UnicodeError, TimeoutError) as error:  # UnicodeError: an invalid host name
             reason = str(error) or f"no answer within {self._options.connect_timeout_s:g} s"
             pause = min(self._options.back_off_initial_s * 2 ** min(self._failures, 16), self._options.back_off_max_s)
             self._failures += 1
             self._not_before = self._loop.time() + pause * (0.5 + self._rng.random())
             self._fail_waiters(f"{self._uri} can't be reached: {reason}")
             return
-        except Exception:  # a mistake of our own: who waits must not wait for ever
+        except Exception:  # Even after a bug of ours, queued requests must not wait forever.
             logger.exception("connecting to %s failed", self._uri)
             self._fail_waiters(f"{self._uri} can't be reached; see the node's log")
             return
@@ -249,7 +249,7 @@ class Origin:
         self._on_room(link)
 
     async def _dial(self) -> OwnLink:
-        """Over TLS the server chooses the version of HTTP."""
+        """Open a connection. Over TLS, the server selects the HTTP version through ALPN."""
         uri, links = self._uri, list[OwnLink]()
 
         def choose(transport: asyncio.BaseTransport | None) -> asyncio.Protocol:
@@ -273,7 +273,7 @@ class Origin:
         return links[0]
 
     def _fail_waiters(self, message: str) -> None:
-        """Those who wait now, not those who come while they are told."""
+        """Fail the queued requests. Requests that their callbacks add stay queued."""
         waiting, self._waiting = self._waiting, deque()
         for user in waiting:
             user.unreachable(message)
@@ -295,27 +295,27 @@ class Origin:
 
 
 class _AlpnSelector(asyncio.Protocol):
-    """Stands in until TLS has agreed on a version of HTTP."""
+    """A placeholder protocol that installs the real one once TLS has negotiated the HTTP version."""
 
     def __init__(self, choose: Callable[[asyncio.BaseTransport], asyncio.Protocol]) -> None:
         self._choose = choose
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         protocol = self._choose(transport)
-        cast("asyncio.Transport", transport).set_protocol(protocol)  # uvloop's has no such base class
+        cast("asyncio.Transport", transport).set_protocol(protocol)  # uvloop's transport is no subclass of it
         protocol.connection_made(transport)
 
 
-# ------------------------------------------------------------ whole answers
+# ------------------------------------------------------------ buffered responses
 
 
 class HttpFailed(Exception):
-    """There is no usable answer. The message is for people."""
+    """A request got no usable response. The message is meant for users."""
 
     def __init__(self, message: str, code: int = 0) -> None:
         super().__init__(message)
         self.code = code
-        """Of HTTP/2, when the other side or we ended the exchange."""
+        """The HTTP/2 error code, if either side reset the exchange."""
 
 
 class Unreachable(HttpFailed):
@@ -326,11 +326,11 @@ class FetchedResponse(msgspec.Struct, frozen=True):
     head: Head
     body: bytes
     one_way: bool = False
-    """It came by a connection that can't carry both ways at once."""
+    """Whether it came over a connection that can't stream in both directions at once."""
 
 
 class _ResponseCollector(Receiver):
-    """Gathers one answer."""
+    """Sends one request and buffers its response."""
 
     def __init__(
         self, origin: Connections, method: bytes, path: bytes, fields: Fields, body: bytes, body_bytes_max: int
@@ -403,7 +403,7 @@ async def fetch(
     timeout_s: float,
     body_bytes_max: int,
 ) -> FetchedResponse:
-    """The whole answer to one request. Raises HttpFailed."""
+    """Send one request and return its whole response. Raises HttpFailed."""
     collector = _ResponseCollector(origin, method, path, fields, body, body_bytes_max)
     origin.connect(collector)
     try:

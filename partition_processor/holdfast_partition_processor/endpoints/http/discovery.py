@@ -1,4 +1,4 @@
-"""Asks an endpoint over HTTP what it runs: ``GET {uri}/discover``, answered in JSON."""
+"""Fetches the JSON manifest of an HTTP endpoint with ``GET {uri}/discover``."""
 
 from __future__ import annotations
 
@@ -37,7 +37,10 @@ _MANIFEST_TYPE = re.compile(rb"application/vnd\.restate\.endpointmanifest\.v[1-5
 async def discover_http(
     endpoints: HttpEndpoints, address: str, wanted: HttpEndpoint, *, timeout_s: float = 10.0
 ) -> Manifest:
-    """``wanted`` says how to reach it; the manifest's `http` is how to go on. Raises DiscoveryError."""
+    """Fetch and validate the manifest, connecting with the settings in ``wanted``. Raises DiscoveryError.
+
+    The result's `http` field has the settings to use for invocations.
+    """
     check_headers(wanted.headers)
     try:
         connections, prefix = endpoints.place(address, wanted)
@@ -58,14 +61,14 @@ async def discover_http(
 
 
 def manifest_of(address: str, response: FetchedResponse, wanted: HttpEndpoint) -> Manifest:
-    """Raises DiscoveryError."""
+    """Parse and validate a discovery response. Raises DiscoveryError."""
     if response.head.status != 200:
         text = response.body[:200].decode(errors="replace")
         detail = f"{address} answers GET /discover with HTTP status {response.head.status}: {text!r}"
         advice = "is that where an SDK listens?"
         if response.head.status in (401, 403):
             advice = "does it expect signed requests (security.identity_key), or a header with a token?"
-        if response.head.status == 415:  # as gRPC servers answer, those of our own SDK too
+        if response.head.status == 415:  # gRPC servers respond with this, including our own SDK.
             advice = f"an app with Holdfast's own SDK is registered as {address.partition('://')[2].rstrip('/')}"
         raise DiscoveryError(f"{detail}; {advice}", UNREACHABLE)
     kind = response.head.headers.get(b"content-type", b"").partition(b";")[0].strip().lower()
@@ -99,7 +102,7 @@ def _unreachable_error(address: str, error: HttpFailed, wanted: HttpEndpoint) ->
 
 
 def check_headers(headers: Iterable[tuple[str, str]]) -> None:
-    """Raises DiscoveryError."""
+    """Raise DiscoveryError if the additional headers are too many, malformed or reserved."""
     given = list(headers)
     if len(given) > HEADERS_MAX:
         raise DiscoveryError(f"there are {len(given)} additional headers, the limit is {HEADERS_MAX}")

@@ -1,7 +1,7 @@
-"""Endpoints over HTTP: SDKs of Restate in any language, on servers of their own or as functions at AWS Lambda.
+"""HTTP endpoints: apps that use a Restate SDK in any language, on their own servers or on AWS Lambda.
 
-To the invoker this looks like `EndpointSessions`: it asks for a stream, and is told when there is one. Connections are
-shared by all that lies at the same host and port.
+The invoker uses `HttpEndpoints` like `EndpointSessions`: it requests a stream, and is called back when that is open.
+Deployments at the same host and port share connections.
 """
 
 from __future__ import annotations
@@ -29,16 +29,16 @@ from holdfast_proto.http2 import Settings
 
 INVOCATION_TYPE = "application/vnd.restate.invocation.v{}"
 LINGER_SECONDS = 5.0
-"""An answer that does not end although its attempt is over is cut off after this to twice this."""
+"""A response that outlives its attempt is reset after one to two of these intervals."""
 ATTEMPT_MEMORY_BYTES = 512 * 1024
-"""What an endpoint may have sent for one attempt that is not dealt with."""
+"""Most unprocessed bytes that an endpoint may have sent for one attempt."""
 FRAME_MEMORY_BYTES = 256 * 1024 * 1024
-"""For frames that don't fit into that."""
+"""Memory that all attempts share for frames that exceed their own allowance."""
 CONNECTION_WINDOW_BYTES = 16 * 1024 * 1024
 
 
 class HttpEnvironment(msgspec.Struct, frozen=True):
-    """What all endpoints of a node share. ``cluster`` is the name that they are told."""
+    """The settings that all HTTP endpoints of a node share. ``cluster`` is the name that is sent to them."""
 
     cluster: str = "holdfast"
     identity: RequestIdentity | None = None
@@ -49,7 +49,7 @@ class HttpEnvironment(msgspec.Struct, frozen=True):
 
 
 class HttpTarget:
-    """The endpoint of one deployment, see `http_stream.Target`."""
+    """The `stream.Target` of one deployment."""
 
     def __init__(self, owner: HttpEndpoints, deployment: Deployment, http: HttpEndpoint) -> None:
         self.deployment = deployment
@@ -86,10 +86,12 @@ class HttpTarget:
 
 
 class HttpEndpoints:
+    """Opens a stream per attempt at HTTP endpoints, and owns their connection pools."""
+
     def __init__(self, environment: HttpEnvironment | None = None, rng: random.Random | None = None) -> None:
         self.environment = environment or HttpEnvironment()
         window = self.environment.attempt_memory_bytes
-        # Credit comes back by halves of the window, so what is no more than half of it always arrives.
+        # Credit is returned in halves of the window, so a frame of up to half the window always arrives whole.
         self.large_frames = LargeFrames(self.environment.frame_memory_bytes, window // 2)
         self._settings = Settings(
             stream_window_bytes=window, connection_window_bytes=max(CONNECTION_WINDOW_BYTES, 2 * window)
@@ -109,7 +111,7 @@ class HttpEndpoints:
         return sum(origin.connections for origin in self._origins.values())
 
     def open(self, deployment: Deployment, user: HttpUser) -> None:
-        """Ask for a stream. ``user`` is told `opened`, perhaps before this returns, or `lost`."""
+        """Request a stream. ``user.opened`` or ``user.lost`` is called, possibly before this returns."""
         assert not self._closed, "attempts end before their connections are closed"
         target = self._target(deployment)
         stream = self._opening[user] = HttpStream(target, user)
@@ -123,17 +125,17 @@ class HttpEndpoints:
         return target
 
     def withdraw(self, deployment: Deployment, user: HttpUser) -> None:
-        """``user`` does not want the stream any more that it waits for."""
+        """Cancel the queued request of ``user``."""
         stream = self._opening.pop(user, None)
         if stream is not None:
             stream.reset(0, "")
 
     def dequeued(self, user: HttpUser) -> None:
-        """It is in line no longer."""
+        """Record that ``user`` is no longer waiting for a connection."""
         self._opening.pop(user, None)
 
     def place(self, address: str, http: HttpEndpoint) -> tuple[Connections, str]:
-        """What leads there, and what stands before each path. Raises MalformedAddress."""
+        """Return the connections for an address, and its path prefix. Raises MalformedAddress."""
         if is_arn(address):
             return self._aws.function(parse_arn(address), http.assume_role, http.compression), ""
         uri = parse_uri(address)
@@ -154,7 +156,7 @@ class HttpEndpoints:
         for origin in self._origins.values():
             origin.close("this node is stopping")
 
-    # ------------------------------------------------------------ answers that do not end
+    # ------------------------------------------------------------ responses that outlive their attempt
 
     def linger(self, stream: HttpStream) -> None:
         self._lingering.add(stream)
@@ -174,6 +176,6 @@ class HttpEndpoints:
 
 
 def common_fields(cluster: str, headers: Iterable[tuple[str, str]]) -> list[tuple[bytes, bytes]]:
-    """Of each request to a deployment."""
+    """Return the headers that every request to a deployment carries."""
     named = (b"x-restate-cluster-name", cluster.encode())
     return [named, *((name.lower().encode(), value.encode()) for name, value in headers)]

@@ -1,4 +1,4 @@
-"""A client's connection over HTTP/1.1: one request at a time, with the face that streams of HTTP/2 have."""
+"""An HTTP/1.1 client connection: one request at a time, behind the same interface as an HTTP/2 stream."""
 
 from __future__ import annotations
 
@@ -17,8 +17,11 @@ _HOP_BY_HOP_HEADERS = frozenset({b"connection", b"keep-alive", b"proxy-connectio
 
 
 class Http1Link(asyncio.Protocol):
-    """``on_room`` is called when the next request may begin, or never again. Reading pauses while more than
-    ``window_bytes`` of an answer are received and not consumed."""
+    """One HTTP/1.1 connection.
+
+    ``on_room`` is called when it is ready for the next request, or has closed. Reading pauses while more than
+    ``window_bytes`` of a response are received but not consumed.
+    """
 
     one_way = True
     leaving = False
@@ -32,11 +35,11 @@ class Http1Link(asyncio.Protocol):
         self._parser = httptools.HttpResponseParser(self)
         self._fields: list[tuple[bytes, bytes]] = []
         self._header_bytes = 0
-        self._until_close = False  # the answer's end is that of the connection
+        self._until_close = False  # the response ends when the connection closes
         self._unconsumed = 0
         self._lost = False
         self._reusable = True  # False once the server has announced that it closes the connection
-        self._response_started = False  # anything of the answer
+        self._response_started = False  # True once any byte of the response has arrived
         self.requests = 0
 
     # ------------------------------------------------------------ for its user
@@ -56,7 +59,7 @@ class Http1Link(asyncio.Protocol):
     def request(
         self, method: bytes, path: bytes, fields: Fields, receiver: Receiver, body: bytes, end: bool
     ) -> _Exchange:
-        """All of it at once: HTTP/1.1 can't say more when the answer has begun."""
+        """Send a whole request. With HTTP/1.1, nothing can be added once the response has started."""
         assert end, "a request over HTTP/1.1 is complete when it begins"
         assert self.has_room, "look at has_room before"
         assert self._transport is not None, "it is connected"
@@ -83,7 +86,7 @@ class Http1Link(asyncio.Protocol):
             self._transport.resume_reading()
 
     def abandon(self) -> None:
-        """The rest of an answer is in the way of the next: end the connection."""
+        """Abort the connection, because the unread rest of a response would block the next one."""
         self._exchange = None
         self._lost = True
         if self._transport is not None:
@@ -158,7 +161,7 @@ class Http1Link(asyncio.Protocol):
 
     def _complete(self) -> None:
         exchange, self._exchange = self._exchange, None
-        # The window belongs to one answer. Its exchange returns no credit after this, so reading must resume here.
+        # The window belongs to one response. Its exchange returns no more credit, so reading must resume here.
         self.consumed(self._unconsumed)
         self._until_close = False
         if exchange is None:
@@ -173,7 +176,7 @@ class Http1Link(asyncio.Protocol):
 
 
 class _Exchange:
-    """One request with its answer."""
+    """The `client.Exchange` of one HTTP/1.1 request."""
 
     __slots__ = ("_link", "closed", "receiver")
 
@@ -183,7 +186,7 @@ class _Exchange:
         self.closed = False
 
     def send(self, data: bytes, end: bool = False) -> None:
-        """There is nothing to add: see `Http1Link.request`."""
+        """Do nothing, because `Http1Link.request` has sent the whole request."""
 
     def consumed(self, size: int) -> None:
         if not self.closed:

@@ -1,7 +1,7 @@
-"""What an endpoint over HTTP says that it runs: JSON, of versions 1 to 5, read into the message that endpoints over
-gRPC answer with. So the same rules count for both, see `discovery.validate`.
+"""Converts the JSON manifest of an HTTP endpoint (versions 1 to 5) into the message that gRPC endpoints return.
 
-Each field is held against its type, and what is wrong is named with its place. Fields that are unknown are for others.
+So `discovery.validate` applies the same rules to both. Each field's type is checked here, and errors name its path.
+Unknown fields are ignored.
 """
 
 from __future__ import annotations
@@ -42,23 +42,23 @@ _TYPE_DESCRIPTIONS = {
 
 
 class ManifestError(Exception):
-    """A field has the wrong type, or lacks. The message names it."""
+    """A field is missing or has the wrong type. The message names it."""
 
 
 class MisplacedField(ManifestError):
-    """A field is right, but not there."""
+    """A field has the right type, but is not allowed in this place or with this value."""
 
 
 class HttpManifest(NamedTuple):
     services: ep.DiscoverResponse
     bidirectional: bool
-    """Its handlers can hear of results while they run."""
+    """Whether handlers can receive results while they run."""
     compression: str
-    """Of large requests to a Lambda function: "zstd" or nothing."""
+    """The compression of large requests to a Lambda function: "zstd" or empty."""
 
 
 def read_manifest(text: bytes, sdk: str) -> HttpManifest:
-    """Raises ManifestError."""
+    """Parse a JSON manifest. Raises ManifestError."""
     try:
         found = msgspec.json.decode(text)
     except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as error:
@@ -80,7 +80,7 @@ def read_manifest(text: bytes, sdk: str) -> HttpManifest:
 
 
 class _Fields:
-    """An object of the manifest, and where it stands."""
+    """Typed access to one JSON object of the manifest, with its path for error messages."""
 
     def __init__(self, where: str, fields: Mapping[str, Any]) -> None:
         self._where = where
@@ -90,7 +90,7 @@ class _Fields:
         return f"{self._where}.{field}" if self._where else field
 
     def get(self, field: str, type_: type, default: Any = None) -> Any:
-        """Null counts as absent."""
+        """Return a field's value after checking its type. Null counts as absent."""
         value = self._fields.get(field)
         if value is None:
             return default
@@ -153,7 +153,7 @@ def _service(response: ep.DiscoverResponse, fields: _Fields) -> None:
 
 def _handler(service: ep.ServiceManifest, fields: _Fields) -> None:
     type_ = fields.choice("ty", _HANDLER_TYPES)
-    if service.type == ep.SERVICE and type_ == ep.SHARED:  # which all of them are
+    if service.type == ep.SERVICE and type_ == ep.SHARED:  # All handlers of a plain service are shared.
         type_ = ep.HANDLER_TYPE_UNSPECIFIED
     handler = service.handlers.add(
         name=fields.require("name", str),
@@ -184,7 +184,7 @@ def _handler(service: ep.ServiceManifest, fields: _Fields) -> None:
 
 
 def _payload(fields: _Fields, payload: ep.Payload) -> None:
-    """Without a type there is no body."""
+    """Copy a payload's content type and schema. No content type means no body."""
     content_type = fields.get("contentType", str)
     if content_type is not None:
         payload.content_type = content_type
@@ -194,7 +194,8 @@ def _payload(fields: _Fields, payload: ep.Payload) -> None:
 def _options(fields: _Fields, options: ep.Options) -> None:
     for name, (option, type_) in _OPTIONS.items():
         value = fields.get(name, type_)
-        if value is not None and type_ is not bool:  # Restate has no such limits, and its apps come as they are
+        # Clamp the value: Restate has no such limits, and its apps must work as they are.
+        if value is not None and type_ is not bool:
             least, most = OPTION_LIMITS[option]
             value = type_(min(max(value, least), most))
         if value is not None:

@@ -1,7 +1,7 @@
-"""Signs what is asked of endpoints over HTTP, so that they can tell this cluster from anybody else who reaches them.
+"""Signs requests to HTTP endpoints, so that they can verify that a request comes from this cluster.
 
-Each request carries a JSON Web Token, signed with an Ed25519 key and good for a minute, that names the path and the key
-of the object. Endpoints know the public half, `publickeyv1_...`, and refuse what is not signed with it.
+Each request carries a JSON Web Token that names the path and the object's key. It is signed with an Ed25519 key and
+valid for a minute. Endpoints are configured with the public key, `publickeyv1_...`, and reject other requests.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ logger = logging.getLogger(__name__)
 SCHEME = (b"x-restate-signature-scheme", b"v1")
 VALID_SECONDS = 60
 TOKEN_REUSE_SECONDS = 30
-"""Until then a token is used for all that it fits: a signature takes as long as the rest of a request."""
+"""How long a token is reused for the same path and key. Signing costs as much as the rest of a request."""
 CACHED_TOKENS_MAX = 10_000
 POLL_INTERVAL_SECONDS = 1.0
-"""How often the key's file is looked at, while there are requests."""
+"""How often the key file is checked for changes, while there are requests."""
 _BASE58 = "123456789ABCDEFGHJKLMNPQRSTUVWXYZabcdefghijkmnopqrstuvwxyz"
 
 
@@ -34,7 +34,7 @@ class IdentityError(OSError):
 
 
 def make_key() -> bytes:
-    """A new private key, as a PEM file holds it."""
+    """Generate a private key in PEM format."""
     from cryptography.hazmat.primitives import serialization
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
@@ -44,15 +44,15 @@ def make_key() -> bytes:
 
 
 def public_key(pem: bytes, path: str) -> str:
-    """What endpoints are told. Raises IdentityError."""
+    """Return the public key in the format that endpoints are configured with. Raises IdentityError."""
     return _name(_read(pem, path))
 
 
 class RequestIdentity:
-    """``path`` is that of a PEM file; it is read again when it changes."""
+    """Signs requests with the key in the PEM file at ``path``, which is reloaded when it changes."""
 
     def __init__(self, path: str, clock: Callable[[], float] = time.time) -> None:
-        """Raises IdentityError."""
+        """Load the key. Raises IdentityError."""
         self._path = path
         self._clock = clock
         self._stamp = self._stat()
@@ -61,7 +61,7 @@ class RequestIdentity:
         self._tokens: dict[tuple[str, str], tuple[float, bytes]] = {}
 
     def fields(self, path: str, key: str = "") -> tuple[tuple[bytes, bytes], ...]:
-        """Headers of a request. ``path`` is that of the URI, without its prefix."""
+        """Return the signature headers for a request. ``path`` excludes the URI's prefix."""
         now = self._clock()
         if not 0 <= now - self._checked_at < POLL_INTERVAL_SECONDS:
             self._checked_at = now
@@ -81,7 +81,7 @@ class RequestIdentity:
         return status.st_ino, status.st_mtime_ns, status.st_size
 
     def _reload_if_changed(self) -> None:
-        """What can't be used, perhaps because it is being written, is reported once; the key from before stays."""
+        """Reload a changed key. An unusable file, perhaps half written, is logged once, and the old key stays in use."""
         try:
             stamp = self._stat()
             if stamp != self._stamp:
@@ -138,7 +138,7 @@ def _name(key: Ed25519PrivateKey) -> str:
 
 
 def base58(data: bytes) -> str:
-    """As Bitcoin writes keys: no 0, O, I or l. Leading zero bytes are ones."""
+    """Encode with Bitcoin's Base58 alphabet. Each leading zero byte becomes "1"."""
     number, text = int.from_bytes(data, "big"), ""
     while number:
         number, digit = divmod(number, 58)

@@ -1,15 +1,15 @@
-"""One attempt at an endpoint over HTTP, with the face that streams of a session have.
+"""One attempt at an HTTP endpoint, behind the same interface as a session's stream.
 
 ::
 
-    prepare    ─▶  POST {uri}/invoke/{service}/{handler}, its headers
-    frames     ─▶  the request's body        HalfClose ─▶ its end: nothing can follow
-    frames     ◀─  the answer's body         Reset     ◀─ whatever ends it before End, Suspension or Error
+    prepare    ─▶  POST {uri}/invoke/{service}/{handler}, and its headers
+    frames     ─▶  the request body         HalfClose ─▶ the end of the body
+    frames     ◀─  the response body        Reset     ◀─ any end before End, Suspension or Error
 
-An endpoint that can't listen while it answers (request-response) is sent all that is known, and the end.
+A request-response endpoint can't receive while it responds, so its request ends after the known entries.
 
-What has gone out is kept until the answer says something: a server that ends a connection tells which requests it did
-nothing with, or drops them, and those are made again elsewhere, as if nothing had been.
+The request body is retained until the first frame of the response. A server that closes a connection reports or drops
+the requests that it did not process, and those are resent transparently on another connection.
 """
 
 from __future__ import annotations
@@ -29,16 +29,16 @@ from holdfast_proto.session import PROTOCOL_VIOLATION
 TOO_MANY_REQUESTS = 429
 UNAVAILABLE = 503
 REFUSAL_BYTES_MAX = 2_000
-"""Of the text that comes with a status which is not 200."""
+"""Most bytes of an error response's body that are included in the message."""
 REFUSAL_SECONDS_MAX = 1.0
 REPLAY_BYTES_MAX = 64 * 1024
-"""Of a request whose answer has begun, but says nothing yet: it may have to be made again."""
+"""Largest request body that is retained for resending after the response's headers have arrived."""
 REOPENED_PAUSE_SECONDS = 0.05
-"""Before a request is made again, the second time; it doubles."""
+"""Delay before the second resend of a request; it grows exponentially."""
 FRAMES_AT_ONCE = 100
-"""What a handler says beyond that waits until what it said before is stored: others get their turn in between."""
+"""Most frames of one attempt that wait to be stored. Further ones are held back, so that other attempts can proceed."""
 REFUSED = "refused the invocation with HTTP status"
-"""In the message of a failure; the status follows."""
+"""The phrase that precedes the status in a failure message."""
 _HALF_CLOSE = MessageType.HALF_CLOSE.to_bytes(2, "big")
 _ADVICE = {
     401: "does it expect another identity of this node (security.identity_key)?",
@@ -56,8 +56,11 @@ class HttpUser(Protocol):
     def lost(
         self, code: int, message: str, delay_ms: int | None = None, together: bool = True, declined: bool = False
     ) -> None:
-        """``delay_ms``: how long the endpoint wants to be left alone. ``together``: all on its connection are lost.
-        ``declined``: the handler was not started, for a reason that is expected to pass."""
+        """Handle the loss of the stream.
+
+        ``delay_ms`` is the back-off that the endpoint requested. ``together`` means that its whole connection was lost.
+        ``declined`` means that the handler was not started, for a temporary reason.
+        """
 
 
 class Target(Protocol):
@@ -72,38 +75,41 @@ class Target(Protocol):
     def connect(self, user: LinkUser) -> None: ...
     def withdraw(self, user: LinkUser) -> None: ...
     def head(self, service: str, handler: str, key: str, version: int) -> tuple[bytes, list[tuple[bytes, bytes]]]:
-        """Return the path and the fields of a request. The first field is the content type, of the answer too."""
+        """Return a request's path and headers. The first header is the content type, which the response must match."""
 
     def dequeued(self, user: HttpUser) -> None:
-        """Who waited for a connection has one, or can't get any."""
+        """Record that ``user`` has stopped waiting, because it has a connection or can't get one."""
 
     def linger(self, stream: HttpStream) -> None:
-        """Its attempt is over, but not its answer: see that it ends."""
+        """Reset the response if it does not end soon, now that its attempt has ended."""
 
     def ended(self, stream: HttpStream) -> None:
-        """That answer has ended."""
+        """Record that a lingering response has ended."""
 
 
 class LargeFrames:
-    """Memory for frames that are larger than a stream's window, over all streams. An endpoint has as much as is left
-    for others: one that begins frames and never ends them holds up its own, but nobody else's."""
+    """A memory budget, shared by all streams, for frames that are larger than a stream's window.
+
+    An endpoint may reserve only about as much as remains free. One that starts frames and never finishes them therefore
+    blocks only its own attempts.
+    """
 
     def __init__(self, bytes_max: int, from_bytes: int) -> None:
-        """``from_bytes``: what is smaller needs no room here."""
+        """Frames of up to ``from_bytes`` need no reservation."""
         self.from_bytes = from_bytes
         self._free = bytes_max
         self._reserved: dict[str, int] = {}  # by the endpoint's name
         self._waiting: deque[tuple[HttpStream, str, int]] = deque()
 
     def reserve(self, stream: HttpStream, name: str, size: int) -> bool:
-        """False: `HttpStream.on_memory_reserved` is called when it is there."""
+        """Reserve memory. If this returns False, `HttpStream.on_memory_reserved` is called once it is reserved."""
         if self._fits(name, size):
             return True
         self._waiting.append((stream, name, size))
         return False
 
     def _fits(self, name: str, size: int) -> bool:
-        """Who has nothing always gets one."""
+        """Reserve ``size`` if the budget allows it. An endpoint's first reservation always succeeds."""
         reserved = self._reserved.get(name, 0)
         if reserved and reserved + size > self._free:
             return False
@@ -125,6 +131,8 @@ class LargeFrames:
 
 
 class HttpStream(Receiver):
+    """Sends an attempt's frames as a request body, and splits the response body into frames, with flow control."""
+
     __slots__ = (
         "_ahead",
         "_answered",
@@ -159,22 +167,22 @@ class HttpStream(Receiver):
         self._path = b""
         self._fields: list[tuple[bytes, bytes]] = []
         self._sent: list[bytes] = []  # the body so far, as long as it may be sent again
-        self._answered = False  # its user heard something
+        self._answered = False  # the user has received frames, or the request can't be resent
         self._reopened = 0
         self._refusal: _Refusal | None = None
-        self._parts: list[bytes] = []  # of a frame that is not complete
-        self._missing = 0  # bytes until more can be said of it
-        self._credited = False  # there is room for that frame: its beginning is credited, so that the rest comes
-        self._held = 0  # room taken for large frames
-        self._ahead = 0  # bytes that the endpoint has credit for although they are not dealt with
-        self._backlog: deque[tuple[bytes, int]] = deque()  # whole frames that wait, and how many
-        self._unstored = 0  # frames handed on since all before them was dealt with
-        self._pending = 0  # bytes of those that are not dealt with
+        self._parts: list[bytes] = []  # pieces of an incomplete frame
+        self._missing = 0  # bytes needed to complete that frame or its header
+        self._credited = False  # that frame has reserved memory, so its pieces are credited on arrival
+        self._held = 0  # bytes reserved in LargeFrames
+        self._ahead = 0  # bytes credited to the endpoint before they were consumed
+        self._backlog: deque[tuple[bytes, int]] = deque()  # queued runs of whole frames, each with its count
+        self._unstored = 0  # frames forwarded since everything was last consumed
+        self._pending = 0  # bytes forwarded but not consumed yet
         self._delivering = False
-        self._ends = False  # behind the backlog there is nothing more
-        self._response_ended = False  # nothing more will come
+        self._ends = False  # the response ends after the backlog
+        self._response_ended = False
         self.ended = False
-        """The request is complete."""
+        """Whether the request body is complete."""
         self.awaits_memory = False
 
     # ------------------------------------------------------------ for its user, as `session.SessionStream`
@@ -186,7 +194,7 @@ class HttpStream(Receiver):
 
     def send(self, frames: bytes) -> None:
         if self.ended:
-            return  # the next attempt has it in its journal
+            return  # The next attempt finds these frames in its journal.
         if frames[:2] == _HALF_CLOSE:
             self.ended, frames = True, b""
         elif not self._target.bidirectional:
@@ -197,7 +205,7 @@ class HttpStream(Receiver):
             self._exchange.send(frames, self.ended)
 
     def connected(self, link: Link) -> None:
-        """There is room for its request."""
+        """Start the request on ``link``."""
         if not self._path:
             assert self._user is not None, "who gave up is not in line"
             self._target.dequeued(self._user)
@@ -214,7 +222,7 @@ class HttpStream(Receiver):
         self._lose(UNAVAILABLE, message)
 
     def consumed(self, size: int) -> None:
-        """So many bytes of frames are dealt with."""
+        """Return flow-control credit for ``size`` bytes of processed frames."""
         if self._held:
             self._target.large_frames.release(self._target.name, self._held)
             self._held = 0
@@ -227,13 +235,13 @@ class HttpStream(Receiver):
             self._deliver()
 
     def settle(self) -> None:
-        """There is no credit to return."""
+        """Do nothing, because `consumed` returns credit immediately."""
 
     def granted(self, size: int) -> None:
-        """Credit frames are refused."""
+        """Do nothing, because Credit frames are rejected over HTTP."""
 
     def close(self) -> None:
-        """The attempt is over: End, Suspension or Error came."""
+        """Finish the request after End, Suspension or Error has arrived."""
         self._detach()
         if self._exchange is None:
             self._target.withdraw(self)
@@ -276,7 +284,7 @@ class HttpStream(Receiver):
             self._response_ended = True
         self._lose(code, message)
 
-    # ------------------------------------------------------------ the answer
+    # ------------------------------------------------------------ the response
 
     def on_head(self, head: Head, ended: bool) -> None:
         if head.status != 200 or sum(map(len, self._sent)) > REPLAY_BYTES_MAX:
@@ -314,11 +322,11 @@ class HttpStream(Receiver):
             self._end()
 
     def on_lost(self, error: StreamLost) -> None:
-        left = self._link is not None and self._link.leaving  # then nothing more can come of the first request
+        left = self._link is not None and self._link.leaving  # After a GOAWAY, the first request is dead.
         may_reopen = not self._answered and self._user is not None and self._reopened < REOPENED_MAX
         if may_reopen and (error.unprocessed or left):
             self._exchange = None
-            pause = REOPENED_PAUSE_SECONDS * (2**self._reopened - 1)  # none at first: to leave is ordinary
+            pause = REOPENED_PAUSE_SECONDS * (2**self._reopened - 1)  # no delay at first, as a GOAWAY is routine
             self._reopened += 1
             asyncio.get_running_loop().call_later(pause, self._reopen)
             return
@@ -360,7 +368,7 @@ class HttpStream(Receiver):
     # ------------------------------------------------------------ frames
 
     def _split_frames(self, data: bytes) -> None:
-        """Hand on all that is whole at once: it becomes one command."""
+        """Split ``data`` into whole frames, and forward them together, so that they become one command."""
         if self._missing:
             self._parts.append(data)
             self._missing -= len(data)
@@ -395,14 +403,14 @@ class HttpStream(Receiver):
             elif len(rest) + self._missing > self._target.large_frames.from_bytes:
                 self._reserve_memory(len(rest) + self._missing)
         if count and not (begin or self._backlog or self._pending or self._delivering):
-            self._forward(data if position == size else data[:position], count)  # as nearly always
+            self._forward(data if position == size else data[:position], count)  # the common case
         elif count:
             self._backlog.append((data if not begin and position == size else data[begin:position], count))
         if self._backlog:
             self._deliver()
 
     def _deliver(self) -> None:
-        """What comes at once is handed on at once, as it becomes one command."""
+        """Forward the backlog while at most `FRAMES_AT_ONCE` frames wait to be stored."""
         if self._delivering:
             return
         self._delivering = True
@@ -433,7 +441,7 @@ class HttpStream(Receiver):
             self.awaits_memory = True
 
     def on_memory_reserved(self, size: int) -> None:
-        """For a frame of this size."""
+        """Start crediting the incomplete frame, for which ``size`` bytes have been reserved."""
         self.awaits_memory, self._credited = False, True
         self._held += size
         self._credit_ahead(sum(map(len, self._parts)))
@@ -445,14 +453,14 @@ class HttpStream(Receiver):
 
 
 class _Refusal:
-    """An answer that is no 200: its text may say why, and is waited for a moment."""
+    """A response with a status other than 200. Its body may give the reason, so it is collected for a short time."""
 
     def __init__(self, head: Head, on_complete: Callable[[_Refusal], None]) -> None:
         self.status = head.status
         self._on_complete = on_complete
         self._bytes = b""
         self.delay_ms = retry_after_ms(head.headers) if head.status in (TOO_MANY_REQUESTS, UNAVAILABLE) else None
-        # A proxy also answers a bare 503 when the handler crashes its process, so that one counts as an attempt.
+        # A proxy also returns a bare 503 when the handler crashes its process, so that one counts as an attempt.
         self.declined = head.status == TOO_MANY_REQUESTS or self.delay_ms is not None
         self._timer = asyncio.get_running_loop().call_later(REFUSAL_SECONDS_MAX, self.complete)
 

@@ -14,7 +14,7 @@ _ARN = re.compile(r"arn:aws[a-z-]*:lambda:([a-z0-9-]+):([0-9]{12}):function:([a-
 
 
 class Uri(msgspec.Struct, frozen=True):
-    """``authority`` is what the endpoint is told to be known by, ``prefix`` stands before each path: "" or "/some"."""
+    """A parsed endpoint URI. ``authority`` is sent as the host; ``prefix``, "" or "/some/path", precedes each path."""
 
     scheme: str
     host: str
@@ -35,17 +35,17 @@ def is_arn(address: str) -> bool:
 
 
 def is_http(address: str) -> bool:
-    """Else it is one of an endpoint with sessions over gRPC."""
+    """Return whether the address is that of an HTTP or Lambda endpoint, rather than a gRPC one."""
     return is_arn(address) or address[:8].lower().startswith(("http://", "https://"))
 
 
 def as_uri(address: str) -> str:
-    """As Restate shows it: with a path, at least "/"."""
+    """Format an address as Restate does: an HTTP URI always has a path, at least "/"."""
     return f"{address}/" if is_http(address) and address.count("/") == 2 else address
 
 
 def parse_uri(address: str) -> Uri:
-    """Raises MalformedAddress."""
+    """Parse an HTTP or HTTPS endpoint address. Raises MalformedAddress."""
     shown = repr(address[:200])
     check_length(address, "URI")
     if re.search(r"[\s\x00-\x1f\x7f]", address):
@@ -81,7 +81,7 @@ class FunctionArn(msgspec.Struct, frozen=True):
 
 
 def parse_arn(address: str) -> FunctionArn:
-    """Raises MalformedAddress."""
+    """Parse the ARN of a Lambda function, which must include a version. Raises MalformedAddress."""
     check_length(address, "ARN")
     match = _ARN.fullmatch(address)
     if match is None:
@@ -96,5 +96,5 @@ def parse_arn(address: str) -> FunctionArn:
 
 
 def normal_http_address(address: str) -> str:
-    """One spelling per endpoint. Raises MalformedAddress."""
+    """Return the canonical form of a URI or ARN. Raises MalformedAddress."""
     return parse_arn(address).text if is_arn(address) else str(parse_uri(address))

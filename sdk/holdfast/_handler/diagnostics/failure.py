@@ -1,5 +1,8 @@
-"""How attempts fail: which errors end an invocation for good, because another attempt would come to the same, which
-wait for somebody who mends the program, and what is said about all of them."""
+"""Classifies, explains and logs the errors of attempts.
+
+A terminal error ends the invocation, because another attempt would fail in the same way. A programming error pauses it
+until the code is fixed. Any other error is retried.
+"""
 
 from __future__ import annotations
 
@@ -41,15 +44,15 @@ STACKTRACE_CHARACTERS_MAX = 16_384
 MESSAGE_CHARACTERS_MAX = 8_192
 FINAL_STACKTRACE_CHARACTERS_MAX = 2_000
 SHOWN_CHARACTERS_MAX = 300
-"""Of an error that is logged once more, in one line."""
+"""Longest error text in a one-line log entry."""
 PLACES_MAX = 1_000
 TRACEBACK_INTERVAL_SECONDS = 600.0
-"""A failure that comes again and again is logged with its trace this seldom."""
+"""A recurring failure is logged with its traceback at most this often."""
 
 _NOT_AWAITED = re.compile(r"""\b(AsyncFuture|BlockingFuture)\b|['"]coroutine['"]""")
-"""In Python's own words about something that can't be added, called, looked into, ..."""
+"""Matches Python's own errors about an unsupported operation on a future or coroutine."""
 _MISUSE_TYPES = {TypeError, ValueError, BadQuantity}
-"""And none of the classes below: those have a meaning of their own."""
+"""Exact types of the errors by which the SDK rejects arguments. Their subclasses have other meanings."""
 _NEXT_ACTIONS = {
     pb.RETRY: "will be tried again",
     pb.KEEP_TRYING: "will be tried again",
@@ -59,11 +62,11 @@ _NEXT_ACTIONS = {
 
 
 def final_cause(error: BaseException) -> TerminalError | None:
-    """What the caller is told; None for an error that is to be tried again.
+    """Return the terminal error for the caller, or None if ``error`` is not terminal.
 
-    A timeout that the handler has set itself (``asyncio.timeout``, ``asyncio.wait_for``) is recorded, and goes off in
-    each attempt. asyncio raises it from the cancellation by which it ends what took too long; others raise theirs from
-    something else, or from nothing.
+    A timeout that the handler set itself (``asyncio.timeout``, ``asyncio.wait_for``) is terminal, because it is
+    recorded and fires in every attempt. It is recognised by its cause: only asyncio raises TimeoutError from a
+    CancelledError.
     """
     if isinstance(error, TimeoutError) and isinstance(_timeout_cause(error), asyncio.CancelledError):
         return TerminalError(text_of(error) or "timed out: the handler's own timeout went off", code=TIMED_OUT)
@@ -71,22 +74,24 @@ def final_cause(error: BaseException) -> TerminalError | None:
 
 
 def _timeout_cause(error: TimeoutError) -> BaseException | None:
-    """Before Python 3.11.3, ``asyncio.timeout`` raises a bare TimeoutError without naming its cause."""
+    """Return a timeout's cause. Before Python 3.11.3, ``asyncio.timeout`` sets only the error's context."""
     if sys.version_info < (3, 11, 3) and error.__cause__ is None and not error.args:
         return error.__context__
     return error.__cause__
 
 
 def is_programming_error(error: BaseException) -> bool:
-    """Whether the program has to be mended before another attempt can do better."""
+    """Return whether retrying is pointless until the program is fixed."""
     if isinstance(error, BaseExceptionGroup):
         return any(map(is_programming_error, cast("BaseExceptionGroup[BaseException]", error).exceptions))
     return isinstance(error, UsageError | NotDurable) and not isinstance(error.__cause__, BusyLoop)
 
 
 def with_advice(error: BaseException) -> BaseException:
-    """Python's words for what was not awaited, and asyncio's for what works with its own futures and loops only, don't
-    help; ours do. What our functions refuse is a mistake in the line that calls them."""
+    """Replace an error that shows misuse of the SDK with one that names the user's line and the remedy.
+
+    This covers a missing ``await``, a future of another loop, and arguments that the SDK rejected.
+    """
     text = text_of(error)
     if isinstance(error, RuntimeError) and "attached to a different loop" in text:
         improved: Exception = NotDurable("the handler awaited something of another event loop: wrap this in ctx.run")
@@ -113,14 +118,14 @@ def with_advice(error: BaseException) -> BaseException:
 
 
 def _is_misuse(error: BaseException, text: str) -> bool:
-    """Whether Python or a function of ours says that the context, or what else we offer, can't be used like this."""
+    """Return whether the error is about an invalid use of the context or of another SDK function."""
     if type(error) in (TypeError, AttributeError) and "HandlerContext" in text:
         return True
     return type(error) in _MISUSE_TYPES and raised_by_sdk(error)
 
 
 def _with_public_names(error: BaseException, text: str) -> str:
-    """``text`` with the name that users know the context by, and the one that they may have meant."""
+    """Rewrite ``text`` with the context's public name, and suggest a similar attribute for a misspelled one."""
     name = error.name if isinstance(error, AttributeError) else None
     close = get_close_matches(name, dir(Context), 1, 0.75) if name else []
     advice = f"; did you mean {close[0]}?" if close else ""
@@ -130,8 +135,11 @@ def _with_public_names(error: BaseException, text: str) -> str:
 def error_message(
     error: BaseException, step: Step | None = None, retry_ms: int | None = None, *, gives_up: bool = False
 ) -> pb.ErrorMessage:
-    """``step`` is what failed, when it was not the handler itself; ``retry_ms`` replaces the node's back-off.
-    ``gives_up``: the handler's invocations fail rather than wait for somebody."""
+    """Build the Error message that ends an attempt.
+
+    ``step`` is the failed step, if the handler itself did not fail. ``retry_ms`` overrides the node's back-off. With
+    ``gives_up``, a programming error fails the invocation instead of pausing it.
+    """
     if isinstance(error, JournalMismatch):
         return pb.ErrorMessage(
             code=JOURNAL_MISMATCH,
@@ -163,14 +171,16 @@ def error_message(
 
 
 def raised_at(error: BaseException) -> bytes:
-    """What stands behind an Output that is a failure, for people who look into the journal."""
+    """Encode the location and traceback that are appended to a failed Output, for inspection of the journal."""
     trace = utf8_safe("".join(traceback.format_exception(error))[-FINAL_STACKTRACE_CHARACTERS_MAX:])
     return pb.IssuedAt(place=utf8_safe(raise_location(error)), stacktrace=trace).SerializeToString()
 
 
 def summarize_error(error: BaseException) -> str:
-    """An exception group says nothing by itself: what counts is what is in it. Of a value that does not fit it is the
-    line that asks for it, which the value's own words can't name."""
+    """Describe an error without its traceback.
+
+    An exception group is described by its members. An InvalidValue gets the line that requested the value.
+    """
     if isinstance(error, BaseExceptionGroup):
         group = cast("BaseExceptionGroup[BaseException]", error)
         return f"{type(group).__name__} of " + "; ".join(
@@ -184,13 +194,13 @@ def summarize_error(error: BaseException) -> str:
 
 
 class FailureLog:
-    """Logs each failure with its trace once; what fails again in the same place is one line."""
+    """Logs a failure with its traceback once, and its repetitions from the same line in one line each."""
 
     def __init__(self) -> None:
-        self._logged_at: dict[tuple[str, type[BaseException], object], float] = {}  # when, by what and where
+        self._logged_at: dict[tuple[str, type[BaseException], object], float] = {}  # by handler, error type and line
 
     def report(self, where: str, what: str, error: BaseException, next_action: str) -> None:
-        """``where`` is the same for all that fail in this way, ``what`` is the one that did."""
+        """Log a failure. ``where`` names the handler or step and groups repetitions; ``what`` names the invocation."""
         now = time.monotonic()
         failure = (where, type(error), _line(error))
         logged_at = self._logged_at.get(failure)
@@ -217,7 +227,7 @@ def describe_next_action(message: pb.ErrorMessage) -> str:
 
 
 def _line(error: BaseException) -> object:
-    """Where it was raised."""
+    """Return the code object and line number at which ``error`` was raised."""
     trace = error.__traceback__
     while trace is not None and trace.tb_next is not None:
         trace = trace.tb_next

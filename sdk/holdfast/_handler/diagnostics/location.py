@@ -1,7 +1,7 @@
-"""Where in the user's code something happened.
+"""Finds the line of the user's code that a message should point to.
 
-The user's code is what is neither ours, nor Python's, nor an installed package. An application that is itself installed
-as a package is not told apart from libraries; then the innermost frame that is not ours has to do.
+User code is any file outside the SDK, the standard library and installed packages. An application that is itself
+installed as a package can't be distinguished from a library; then the innermost frame outside the SDK is used.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ _PACKAGES = (str(Path(__file__).parents[2]), str(Path(holdfast_proto.__file__).p
 _OURS = (*_PACKAGES, str(Path(asyncio.__file__).parent), "<frozen")
 _INSTALLED = tuple({sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "purelib", "platlib")})
 _RUN_HANDLERS = str(Path(__file__).parents[1] / "attempt.py")
-"""What is further out on the stack is no part of a handler."""
+"""The file at which a stack search stops, because frames further out do not belong to a handler."""
 
 
 class _Owners(dict[str, bool | None]):
-    """By source file: True for the user's own, False for an installed package's, None for ours and asyncio's."""
+    """Caches the owner of each source file: True for the user, False for a library, None for the SDK and asyncio."""
 
     def __missing__(self, file: str) -> bool | None:
         found = self[file] = None if file.startswith(_OURS) else not file.startswith(_INSTALLED)
@@ -35,23 +35,25 @@ OWNERS = _Owners()
 
 
 def is_installed(frame: FrameType) -> bool:
-    """Whether its code is that of an installed package, or of Python's own."""
+    """Return whether the frame belongs to an installed package or the standard library."""
     return OWNERS[frame.f_code.co_filename] is False
 
 
 def caller() -> str:
-    """``file:line, in function`` of the user's innermost frame on the stack."""
+    """Return ``file:line, in function`` for the user's innermost frame on the current stack."""
     return innermost(sys._getframe(1))  # pyright: ignore[reportPrivateUsage]
 
 
 def innermost(frame: FrameType | None) -> str:
-    """As `caller`, on the stack that ``frame`` is the end of."""
+    """Return ``file:line, in function`` for the user's innermost frame, searching outwards from ``frame``."""
     return _show(_outwards(frame))
 
 
 def innermost_frame(frame: FrameType | None) -> FrameType | None:
-    """The user's innermost frame on the stack that ``frame`` is the end of. Every command asks for it, so this is
-    `_first` of `_outwards`, written out."""
+    """Return the user's innermost frame, searching outwards from ``frame``.
+
+    This is ``_first(_outwards(frame))``, inlined because every command calls it.
+    """
     library: FrameType | None = None
     while frame is not None:
         file = frame.f_code.co_filename
@@ -67,29 +69,28 @@ def innermost_frame(frame: FrameType | None) -> FrameType | None:
 
 
 def is_user_code(file: str) -> bool:
-    """Whether a source file is the user's own."""
     return OWNERS[file] is True
 
 
 def await_location(coroutine: Coroutine[Any, Any, Any]) -> str:
-    """Where ``coroutine`` stands: the innermost await of the user's own code."""
+    """Return the location of the innermost await in the user's code at which ``coroutine`` is suspended."""
     return _show(reversed(list(_inwards(coroutine))))
 
 
 def raise_location(error: BaseException) -> str:
-    """Where in the user's code ``error`` came from."""
+    """Return the location of the user's innermost frame in the traceback of ``error``."""
     frames: list[FrameType] = []
     trace = error.__traceback__
     while trace is not None:
         code = trace.tb_frame.f_code
-        if (code.co_filename, code.co_name) != ("<string>", "__init__"):  # of a dataclass
+        if (code.co_filename, code.co_name) != ("<string>", "__init__"):  # generated for a dataclass
             frames.append(trace.tb_frame)
         trace = trace.tb_next
     return _show(reversed(frames))
 
 
 def raised_by_sdk(error: BaseException) -> bool:
-    """Whether a function of ours did, and none that it called."""
+    """Return whether the innermost frame of the error's traceback belongs to the SDK."""
     trace = error.__traceback__
     while trace is not None and trace.tb_next is not None:
         trace = trace.tb_next
@@ -117,7 +118,7 @@ def _show(frames: Iterable[FrameType]) -> str:
 
 
 def _first(frames: Iterable[FrameType]) -> FrameType | None:
-    """The first of the user's ``frames``, or of a library's if there is none."""
+    """Return the first of ``frames`` that is user code or, failing that, the first that belongs to a library."""
     library: FrameType | None = None
     for frame in frames:
         file = frame.f_code.co_filename

@@ -1,9 +1,8 @@
-"""Reads handlers before they are served, and warns of what would be another thing in each replay: clock, chance,
-IO, and the order of a set.
+"""Scans the source of handlers for non-determinism: clocks, randomness, IO and iteration over sets.
 
-A warning costs nothing at run time, names file and line, and may be wrong: so it is one, and no error. Calls are looked
-up as the handler would find them, also in functions of the user's that it calls; what is handed to ``ctx.run`` is not
-called here.
+The scan runs before serving, so it costs nothing per call. It can be wrong, so it only warns, with file and line. Names
+are resolved as the handler would resolve them, and calls to the user's own functions are followed. Functions passed to
+``ctx.run`` are not scanned.
 """
 
 from __future__ import annotations
@@ -55,7 +54,7 @@ _KNOWN: dict[object, str] = {
 }
 _IO_MODULES = {"socket", "subprocess", "urllib.request"}
 _IO_LIBRARIES = {"aiohttp", "asyncpg", "boto3", "httpx", "psycopg", "requests", "urllib3"}
-"""Whose functions talk to somebody; their classes need not."""
+"""Libraries whose functions do IO. Calls of their classes are not reported."""
 _CALL_DEPTH_MAX = 5
 
 _HINT = re.compile(r"(frozen)?set(?!\[int\])\b", re.IGNORECASE)
@@ -64,7 +63,7 @@ _checked: WeakSet[Callable[..., Any]] = WeakSet()
 
 
 def warn_about_nondeterminism(functions: Iterable[Callable[..., Any]]) -> None:
-    """Once for each function."""
+    """Emit a ReplayWarning for each suspicious call in ``functions``. Each function is scanned only once."""
     for function in functions:
         if isinstance(function, FunctionType) and function not in _checked:
             _checked.add(function)
@@ -72,7 +71,7 @@ def warn_about_nondeterminism(functions: Iterable[Callable[..., Any]]) -> None:
 
 
 def _warn(function: FunctionType, handler: str, depth: int) -> None:
-    function = inspect.unwrap(function)  # of a decorated one the source is that of the function within
+    function = inspect.unwrap(function)  # The source of a decorated function is that of the wrapped one.
     for line, name, called in _calls(function):
         if (problem := _problem(called)) is not None:
             warnings.warn_explicit(
@@ -95,7 +94,7 @@ def _problem(called: object) -> str | None:
     try:
         if called in _KNOWN:
             return _KNOWN[called]
-    except TypeError:  # it has no hash
+    except TypeError:  # unhashable
         return None
     if not isinstance(called, FunctionType):
         return None
@@ -103,8 +102,10 @@ def _problem(called: object) -> str | None:
 
 
 def _calls(function: FunctionType) -> Iterator[tuple[int, str, object]]:
-    """Line, words and object of each call that the function itself makes, as far as they are known beforehand. A loop
-    over a set that waits for something or uses the context counts as a call of `_ORDER`."""
+    """Yield the line, source text and callee of each statically resolvable call in the function's own body.
+
+    A loop over a set that awaits or uses the context is yielded as a call of `_ORDER`.
+    """
     try:
         lines, first = inspect.getsourcelines(function)
         tree = ast.parse(textwrap.dedent("".join(lines)))
@@ -119,7 +120,7 @@ def _calls(function: FunctionType) -> Iterator[tuple[int, str, object]]:
     while pending:
         node = pending.pop(0)
         if isinstance(node, ast.Lambda | ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
-            continue  # Whoever calls it may well be a step.
+            continue  # A nested function may run as a step.
         if (found := sets.iterated_set(node)) is not None:
             yield first + found.lineno - 1, ast.unparse(found), _ORDER
         if isinstance(node, ast.Call) and (called := _resolve(node.func, names)) is not None:
@@ -128,13 +129,13 @@ def _calls(function: FunctionType) -> Iterator[tuple[int, str, object]]:
 
 
 def _names(function: FunctionType) -> dict[str, object]:
-    """What the function's free names stand for."""
+    """Return the values of the function's free names."""
     code = function.__code__
     known: dict[str, object] = {**vars(builtins), **function.__globals__}
     for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
         try:
             known[name] = cell.cell_contents
-        except ValueError:  # it is set later
+        except ValueError:  # The cell is not assigned yet.
             known.pop(name, None)
     for name in (*code.co_varnames, *code.co_cellvars):
         known.pop(name, None)
@@ -142,8 +143,11 @@ def _names(function: FunctionType) -> dict[str, object]:
 
 
 def _resolve(node: ast.expr, names: dict[str, object]) -> object | None:
-    """Only through modules and classes: to ask other objects for an attribute may run code. Paths have none that does,
-    and stand for their class."""
+    """Resolve an expression statically, or return None.
+
+    Attributes are read only from modules and classes, because reading those of other objects may run code. A Path
+    resolves to its class.
+    """
     match node:
         case ast.Name(id=name):
             found = names.get(name)
@@ -159,7 +163,7 @@ def _resolve(node: ast.expr, names: dict[str, object]) -> object | None:
 
 
 class _Sets:
-    """What is surely a set in a function, but for those of numbers: their order is the same everywhere."""
+    """Finds the expressions in a function that are certainly sets. Sets of numbers have a stable order and are skipped."""
 
     def __init__(self, function: ast.FunctionDef | ast.AsyncFunctionDef, names: dict[str, object]) -> None:
         self._names = names
@@ -177,7 +181,7 @@ class _Sets:
                     pass
 
     def iterated_set(self, node: ast.AST) -> ast.expr | None:
-        """The set, if ``node`` is a loop over one in which the order counts."""
+        """Return the set that ``node`` iterates over, if the order of the iteration affects the journal."""
         parts: Sequence[ast.AST]
         match node:
             case ast.For(iter=members, body=parts):

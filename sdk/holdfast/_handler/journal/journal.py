@@ -1,21 +1,21 @@
-"""The journal of one attempt, from the handler's side. No IO: frames in, commands out.
+"""The journal of one attempt, from the handler's side. It does no IO: frames come in, and commands go out.
 
-An attempt begins with what is recorded: commands and notifications, in journal order. The handler runs; each command it
-issues is compared with the next recorded one, and is new when there is none left. Notifications are handed over one at
-a time, in journal order, and each time the handler runs on until it rests. So what a handler does is a function of the
-notifications it has seen; this is why replay gives the same commands.
+An attempt starts with the recorded commands and notifications, in journal order. Each command that the handler issues
+is compared with the next recorded one, and is new if none is left. Notifications are delivered one at a time, in
+journal order, and after each the handler runs until it blocks. A handler's behaviour is thus a function of the
+notifications that it has received, which is why replay produces the same commands.
 
 ::
 
-    server ──▶ recorded commands ──────▶ command(): same as recorded? ──▶ nothing to send
-                                                     └─ none left: new ──▶ out
-    server ──▶ notifications (a queue) ─▶ deliver_next() ─▶ the waiter with that id ─▶ handler runs on
+    node ──▶ recorded commands ──────▶ command(): same as recorded? ──▶ nothing to send
+                                                   └─ none left: new ──▶ out
+    node ──▶ notifications (a queue) ─▶ deliver_next() ─▶ the waiter with that id ─▶ the handler continues
 
-The caller's duties: `load` all known entries before the handler starts; run the handler until it rests before the
-first `deliver_next` and between two; send `out` whenever the handler rests; end the attempt when `failure` is set.
+The caller must `load` all known entries before the handler starts, run the handler until it blocks before each
+`deliver_next`, send `out` whenever the handler blocks, and end the attempt when `failure` is set.
 
-Behind each command stands where in the handler's code it was issued, for the day when the code does something else: one
-more field of the same message, `IssuedAt` of protocol.proto. Whoever does not know that field skips it.
+Each command carries the source line that issued it, to explain a later mismatch. This is an extra field of the same
+message (`IssuedAt` in protocol.proto), which other readers skip.
 """
 
 from __future__ import annotations
@@ -63,16 +63,16 @@ _DEFERRABLE = frozenset(
         *(MessageType.GET_EAGER_STATE, MessageType.GET_EAGER_STATE_KEYS, MessageType.SET_ATTRIBUTES),
     )
 )
-"""Commands that are no news to anybody but the handler itself."""
+"""Commands that affect only this invocation, so that they may be held for a step's result."""
 _pack_header = HEADER.pack
 _RUN_COMPLETION = MessageType.RUN_COMPLETION
 
 LONG_JOURNAL_COMMANDS = 10_000
-"""A handler that has done so much is told of checkpoints."""
+"""Number of commands at which a warning recommends a checkpoint."""
 
 
 class CheckpointTaken(AttemptStopped):
-    """The handler has set a checkpoint."""
+    """Ends the attempt of a handler that has called ``ctx.checkpoint``."""
 
     def __init__(self, checkpoint: ep.Checkpoint) -> None:
         super().__init__("the handler goes on from its checkpoint: nothing that it does after that is recorded")
@@ -102,11 +102,11 @@ class SignalWaiter(Waiter, Protocol):
 
 
 class ProtocolError(Exception):
-    """The server sent what it should not."""
+    """The node sent an invalid or unexpected frame."""
 
 
 class Journal:
-    """See the module. An instance serves one attempt."""
+    """Replays and records the commands of one attempt, and delivers its notifications."""
 
     __slots__ = (
         "_awakeables",
@@ -138,28 +138,28 @@ class Journal:
         self.invocation_id = invocation_id
         self.command_bytes_max = command_bytes_max
         self.out: list[bytes] = []
-        """Frames to send: the caller takes them away."""
+        """Frames to send; the caller removes them with `take_out`."""
         self.urgent = False
-        """Whether somebody waits for one of them: another handler, or a timer."""
+        """Whether `out` has a command that must not be held, such as a call or a timer."""
         self.proposed: dict[int, Any] = {}
         """Decoded results of steps, by completion id, that the node will acknowledge instead of sending them back."""
         self.failure: AttemptStopped | None = None
-        """Why this attempt can't go on. Once set, every command raises it."""
+        """The reason why the attempt must end. Once it is set, every command raises it."""
         self.closed = False
-        """The attempt is over: whatever still runs of the handler is unwinding."""
+        """Whether the attempt has ended. Any handler code that still runs is unwinding."""
         self.cancel_requested = False
         """The cancel signal was taken from the queue and is not yet raised in the handler."""
         self.cancels = 0
-        """How many such signals there were."""
+        """The number of cancel signals delivered."""
         self.delivered = 0
-        """How many notifications the handler has seen."""
+        """The number of notifications delivered."""
         self.command_index: int = 0
         """Index in the journal of the last command issued, counting the input as 0."""
         self._recorded: list[tuple[int, bytes]] = []
         self._recorded_count = 0
-        self._position: int = 0  # how many of them the handler has issued again
+        self._position: int = 0  # number of commands issued in this attempt
         self.notifications: deque[pb.Notification | tuple[int, Any]] = deque()
-        """Notifications that the handler has not seen yet, in journal order. A pair is an item of `proposed`."""
+        """Notifications that are not delivered yet, in journal order. A pair is an item of `proposed`."""
         self._completed: set[int] = set()  # ids whose notification was known at the start
         self.known_left = 0
         """How many of `notifications` were recorded before this attempt started."""
@@ -168,11 +168,11 @@ class Journal:
         """None until a signal arrives, or the handler asks for one."""
         self._next_completion_id = 1
         self._awakeables = SIGNAL_FIRST_AWAKEABLE
-        self._patches: dict[str, bool] = {}  # changes of the code: whether they count here
+        self._patches: dict[str, bool] = {}  # by change name, the result of `patched`
         self.owner = 0
-        """The thread that may issue commands now; 0 while the handler rests."""
+        """The thread that may issue commands now; 0 while the handler is blocked."""
 
-    # ---------------------------------------------------------------- from the server
+    # ---------------------------------------------------------------- from the node
 
     def load(self, code: int, body: bytes) -> None:
         """Take a recorded entry, in journal order, before the handler starts."""
@@ -228,26 +228,28 @@ class Journal:
 
     def _deliver_completion(self, number: int, notification: pb.Notification) -> None:
         if number >= self._next_completion_id:
-            self.check_all_issued(ends=False)  # finds the command that belongs to it, when that is recorded
+            self.check_all_issued(ends=False)  # This reports the result's command, if that is recorded.
             if self.failure is None:
                 self._stop(explain_missing(self.invocation_id, f"a result (number {number}) of a command"), None)
             return
         waiter = self._waiting.pop(number, None)
-        if waiter is not None:  # else a duplicate, or a timer that nobody waits for any more
+        if waiter is not None:  # Otherwise it is a duplicate, or an abandoned timer.
             waiter.complete(notification)
 
     # ---------------------------------------------------------------- from the handler
 
     def completion_id(self) -> int:
-        """The number under which the server will answer the next command."""
+        """Allocate the id under which the node will deliver the next command's result."""
         number = self._next_completion_id
         self._next_completion_id = number + 1
         return number
 
     def command(self, code: int, message: Message | bytes, place: bytes | None = None, depth: int = 1) -> bytes | None:
-        """Issue a command, which may be encoded already. Gives the recorded body when it was issued in an earlier
-        attempt, None when it is new. ``place`` is where, unless it is the line of the handler that runs now.
-        The search for that line skips ``depth`` callers, which must be ours."""
+        """Issue a command, which may already be encoded. Return its recorded body on replay, or None if it is new.
+
+        ``place`` overrides the source location. Without it, the handler's current line is searched for on the stack,
+        skipping ``depth`` callers, which must be SDK frames.
+        """
         if self.owner != get_ident() or self.failure is not None or self.closed:
             self.check()
         body = message if isinstance(message, bytes) else message.SerializeToString()
@@ -287,7 +289,7 @@ class Journal:
         return recorded
 
     def peek(self) -> tuple[int, bytes] | None:
-        """Type and body of the next recorded command, None when the handler has caught up."""
+        """Return the type and body of the next recorded command, or None if all have been replayed."""
         self.check()
         return self._recorded[self._position] if self._position < self._recorded_count else None
 
@@ -295,11 +297,11 @@ class Journal:
         self._waiting[completion_id] = waiter
 
     def waiter(self, completion_id: int) -> Waiter | None:
-        """Whoever waits for this result, or did; None when it was handed over."""
+        """Return the waiter for this result, even a cancelled one, or None if the result was delivered."""
         return self._waiting.get(completion_id)
 
     def awakeable(self, waiter: Waiter) -> int:
-        """The index of the signal that completes a new awakeable."""
+        """Register a new awakeable, and return the index of the signal that completes it."""
         self.check()
         index = self._awakeables
         self._awakeables = index + 1
@@ -307,12 +309,12 @@ class Journal:
         return index
 
     def signal(self, name: str, waiter: SignalWaiter) -> None:
-        """Give ``waiter`` the next signal of that name."""
+        """Complete ``waiter`` with the next signal of that name."""
         self.check()
         self._create_signals().wait_for_name(name, waiter)
 
     def take_checkpoint(self, content: bytes) -> None:
-        """Nothing more is issued in this attempt; the next one has ``content`` as its input, and no other entries."""
+        """Stop this attempt. The next one starts with ``content`` as its input and an otherwise empty journal."""
         self.check_all_issued(ends=True)
         self.check()
         checkpoint = ep.Checkpoint(
@@ -325,15 +327,15 @@ class Journal:
         self.failure = CheckpointTaken(checkpoint)
 
     def skip_awakeables(self, count: int) -> None:
-        """So many were made before the last checkpoint, and may still be completed."""
+        """Reserve the indexes of the awakeables created before the last checkpoint, which may still be completed."""
         self._awakeables += count
 
     def patched(self, change: str) -> bool:
-        """Whether this invocation came here first with code that asks for ``change``: see `Context.patched`.
+        """Return whether this invocation first reached this point with the changed code; see `Context.patched`.
 
-        It did when nothing is recorded from here on. That is written down, so that it is the same on replay: as a sleep
-        that is over when it begins, the one command that does nothing and whose name no handler chooses. When it did
-        not, nothing needs to be written: what is recorded next is the proof.
+        That is the case if nothing is recorded from here on. A marker is then recorded for replay: a sleep that is
+        already due, because it has no effect and handlers can't choose its name. The opposite case needs no marker, as
+        the next recorded command proves it.
         """
         self.check()
         known = self._patches.get(change)
@@ -345,8 +347,11 @@ class Journal:
         return known
 
     def _pass_patches(self) -> None:
-        """Take note of the changes that are recorded at this place. The code need not ask for them any more: so it may
-        forget about a change as soon as no invocation is older."""
+        """Consume the patch markers recorded at this position.
+
+        The code does not have to call `patched` for them, so it can drop the call once no invocation predates the
+        change.
+        """
         while self._position < self._recorded_count:
             code, body = self._recorded[self._position]
             if code != MessageType.SLEEP or PATCHED.encode() not in body:
@@ -359,28 +364,28 @@ class Journal:
             self._next_completion_id += 1
 
     def has_result(self, completion_id: int) -> bool:
-        """Whether the result of this command is recorded, so that a step need not run."""
+        """Return whether this command's result is recorded, so that a step need not run."""
         return completion_id in self._completed
 
     @property
     def cancel_pending(self) -> bool:
-        """Somebody has cancelled the invocation, and the handler does not know yet."""
+        """Whether a cancellation has arrived but has not been raised in the handler yet."""
         return self.cancel_requested or any(
             not isinstance(each, tuple) and each.signal_id == SIGNAL_CANCEL for each in self.notifications
         )
 
-    # ---------------------------------------------------------------- whose turn it is
+    # ---------------------------------------------------------------- ownership
 
     def enter(self) -> None:
-        """The handler runs now, in this thread. Only it may issue commands."""
+        """Mark the handler as running in this thread, which alone may issue commands."""
         self.owner = get_ident()
 
     def leave(self) -> None:
-        """The handler rests."""
+        """Mark the handler as blocked."""
         self.owner = 0
 
     def check(self) -> None:
-        """Raise what keeps the handler from doing anything through its context now."""
+        """Raise if the attempt has ended or failed, or if the calling code is not the running handler."""
         if self.closed:
             raise Suspended("this attempt is over: what runs now is only unwinding, and nothing of it is recorded")
         if self.failure is not None:
@@ -389,29 +394,34 @@ class Journal:
             raise used_outside()
 
     def close(self) -> None:
-        """The attempt is over. What waited here holds what the handler held, and that this: without a cycle all of it
-        goes now, and not when Python looks for such, which may be a hundred large bodies later."""
+        """Mark the attempt as ended, and drop the waiters.
+
+        They form a reference cycle with the handler's frames. Breaking it frees large bodies now, rather than at the
+        next garbage collection.
+        """
         self.closed = True
         self.signals = None
         self._waiting.clear()
         self.proposed.clear()
         self.notifications.clear()
 
-    # ---------------------------------------------------------------- at rest
+    # ---------------------------------------------------------------- while the handler is blocked
 
     @property
     def replaying(self) -> bool:
-        """Whether an earlier attempt has been here before."""
+        """Whether an earlier attempt has already passed this point."""
         return self._position < self._recorded_count or self.known_left > 0
 
     @property
     def has_commands(self) -> bool:
-        """Whether an earlier attempt has recorded any: the handler has begun."""
+        """Whether an earlier attempt has recorded any command."""
         return bool(self._recorded)
 
     def check_all_issued(self, ends: bool) -> None:
-        """At rest with every recorded notification seen, or at its end, the handler must have issued every recorded
-        command again. Sets `failure` if not."""
+        """Set `failure` if a recorded command was not issued again.
+
+        Call this when the handler ends, or blocks after all recorded notifications are delivered.
+        """
         if self._position < self._recorded_count and self.failure is None:
             code, body = self._recorded[self._position]
             does = "ends" if ends else "waits"
@@ -420,7 +430,7 @@ class Journal:
             self._stop(explain_missing(self.invocation_id, what), (self._position, code, describe(code, body)))
 
     def awaited(self) -> Iterator[Waiter]:
-        """Everything that the handler waits for."""
+        """Yield the waiters that the handler is awaiting."""
         for waiter in self._waiting.values():
             if waiter.awaited:
                 yield waiter
@@ -428,7 +438,7 @@ class Journal:
             yield from self.signals.awaited()
 
     def suspension(self) -> pb.SuspensionMessage:
-        """What must happen before the handler can go on. A cancellation always wakes it."""
+        """Build the message that lists what can wake the handler. A cancellation always can."""
         awakeables, names = self._create_signals().awaited_ids()
         return pb.SuspensionMessage(
             waiting_completions=[number for number, waiter in self._waiting.items() if waiter.awaited],
@@ -456,14 +466,16 @@ def used_outside() -> NotDurable:
 
 
 FILE_CHARACTERS_MAX = 60
-"""The end of a path says more than its beginning."""
+"""Longest recorded file path. A longer one loses its start, which is the less informative part."""
 PLACES_MAX = 10_000
 """Most source lines whose encoded field is cached."""
 
 
 def issued_at(depth: int) -> bytes:
-    """Return the `IssuedAt` field for the command that the handler issues right now. The innermost ``depth`` frames
-    are not looked at, which would make an object of each."""
+    """Return the `IssuedAt` field for the command being issued.
+
+    The innermost ``depth`` frames are skipped, which avoids creating a frame object for each.
+    """
     frame = sys._getframe(depth)  # pyright: ignore[reportPrivateUsage]
     code = frame.f_code
     if not OWNERS[code.co_filename]:
@@ -481,6 +493,6 @@ def _place_field(file: str, line: int, function: str) -> bytes:
 
 
 def _imported_as(file: str) -> str:
-    """Without the folder that Python found it in, so that it is the same on every machine."""
+    """Return the path relative to its ``sys.path`` entry, so that it is the same on every machine."""
     folders = [folder for folder in sys.path if folder and file.startswith(folder + os.sep)]
     return file.removeprefix(max(folders, key=len, default="")).lstrip(os.sep)[-FILE_CHARACTERS_MAX:]

@@ -1,4 +1,4 @@
-"""Whether a command is the recorded one; and if not, words that help to find out why."""
+"""Compares an issued command with the recorded one, and explains a mismatch."""
 
 from __future__ import annotations
 
@@ -36,28 +36,28 @@ _NAMES = {
 }
 assert {*_NAMES, M.INPUT} == COMMAND_MESSAGES.keys(), "every command of a handler has a name"
 PATCHED = "patched "
-"""How the names of the sleeps begin that record changes of the code, see `Journal.patched`."""
+"""The name prefix of the sleeps that serve as patch markers, see `Journal.patched`."""
 _IGNORED_FIELDS = {M.SLEEP: ("wake_up_time",), M.ONE_WAY_CALL: ("invoke_time",), M.SET_ATTRIBUTES: ("attributes",)}
-"""Fields that may differ: times, which are others now, and what is for people only."""
+"""Fields that may differ on replay: absolute times, and purely informational attributes."""
 _FAILURES: dict[type, str] = {
     pb.SendSignalCommandMessage: "failure",
     pb.CompleteAwakeableCommandMessage: "failure",
     pb.CompletePromiseCommandMessage: "completion_failure",
 }
 _TRACING = ("traceparent", "tracestate", "baggage")
-"""Headers that say nothing to handlers, and come and go with a program's telemetry."""
+"""Headers that replay ignores, because they depend on the program's telemetry setup."""
 _PLACE = pb.IssuedAt(place="x").SerializeToString()[:-2]
-"""With which the last field of a command begins: where it was issued. That does not count, as code may move."""
+"""The tag of a command's last field, its source location. Replay ignores the field, because code may move."""
 _SHOWN_CHARACTERS_MAX = 200
 
 
 def is_same(recorded: bytes, command: bytes) -> bool:
-    """Whether ``command`` is what was recorded, byte for byte. The answer is nearly always yes."""
+    """Return whether ``command`` equals the recorded one byte for byte, apart from its location: the fast path."""
     return recorded.startswith(command) and (len(recorded) == len(command) or recorded.startswith(_PLACE, len(command)))
 
 
 def same(recorded_code: int, recorded: bytes, code: int, message: Message | bytes) -> bool:
-    """Whether ``message`` is what was recorded, up to the fields that may differ."""
+    """Return whether ``message`` equals the recorded command, apart from the fields that may differ."""
     if recorded_code != code:
         return False
     try:
@@ -71,8 +71,8 @@ def same(recorded_code: int, recorded: bytes, code: int, message: Message | byte
         return False
     now = COMMAND_MESSAGES[code]()
     now.CopyFrom(message)
-    before.DiscardUnknownFields()  # where it was issued
-    now.DiscardUnknownFields()  # the same, when it was made of what is recorded
+    before.DiscardUnknownFields()  # the source location
+    now.DiscardUnknownFields()  # A command rebuilt from the recorded one has a location too.
     for field in ignored:
         before.ClearField(field)
         now.ClearField(field)
@@ -85,8 +85,10 @@ def same(recorded_code: int, recorded: bytes, code: int, message: Message | byte
 
 
 def _same_json_value(before: Message, now: Message) -> bool:
-    """Whether they differ only in how their value is written: releases did not always write 2.0 or True, where a whole
-    number is asked for, as they do now."""
+    """Return whether the commands differ only in the JSON spelling of their value.
+
+    Releases differ in how they encode 2.0 or True where an integer is declared.
+    """
     (holder, field), (other, _) = _value_field(before), _value_field(now)
     if holder is None or other is None:
         return False
@@ -100,7 +102,7 @@ def _same_json_value(before: Message, now: Message) -> bool:
 
 
 def _value_field(command: Message) -> tuple[Any, str]:
-    """What holds the value that a command carries, and the name of its field there."""
+    """Return the message that holds a command's value and the field's name, or None if there is no value."""
     match command:
         case pb.CallCommandMessage() | pb.OneWayCallCommandMessage():
             return command, "parameter"
@@ -115,8 +117,10 @@ def _value_field(command: Message) -> tuple[Any, str]:
 
 
 def _same_failure(before: Any, now: Any) -> bool:
-    """Whether they differ only in what releases did not always record of a failure: a name where its message is empty,
-    and a code that was given as a text."""
+    """Return whether two failures differ only in details that earlier releases did not record.
+
+    These are the class name that replaces an empty message, and a code that was passed as a string.
+    """
     field = _FAILURES.get(before.__class__)
     if field is None or not (before.HasField(field) and now.HasField(field)):
         return False
@@ -135,7 +139,7 @@ def _both_delayed(before: Message, now: Message) -> bool:
 
 
 def describe(code: int, body: bytes) -> str:
-    """A command as people would write it, such as ``run "charge"`` or ``call payments/refund``."""
+    """Return a readable name for a command, such as ``run "charge"`` or ``call payments/refund``."""
     name = _NAMES.get(M(code), M(code).name.lower()) if code in M.__members__.values() else f"type 0x{code:04x}"
     if not body or code not in COMMAND_MESSAGES:
         return name
@@ -160,7 +164,7 @@ def describe(code: int, body: bytes) -> str:
 def explain_mismatch(
     invocation_id: str, position: int, recorded_code: int, recorded: bytes, code: int, body: bytes, where: str
 ) -> str:
-    """What differs, where, and what to do about it. ``position`` counts commands after the input, from 0."""
+    """Describe the difference, its location and the remedies. ``position`` counts from 0, excluding the input."""
     lines = [
         f"The code does something else now than what the journal of {invocation_id} has recorded, at command "
         f"{position + 1}.",
@@ -173,8 +177,7 @@ def explain_mismatch(
 
 
 def format_place(recorded: bytes) -> str:
-    """Where it was issued, in the code as it was then. Empty for the result, which no line issues, and for what another
-    SDK recorded."""
+    """Format the recorded source location. It is empty for the output, and for commands from other SDKs."""
     try:
         place = pb.IssuedAt.FromString(recorded).place
     except DecodeError:
@@ -183,7 +186,7 @@ def format_place(recorded: bytes) -> str:
 
 
 def explain_missing(invocation_id: str, what: str) -> str:
-    """The journal holds ``what``, which the code did not ask for."""
+    """Explain that the journal holds ``what``, but the code did not issue it."""
     lines = [f"The journal of {invocation_id} has recorded {what} that the code does not issue any more.", *_ADVICE]
     return "\n".join(lines)
 

@@ -22,7 +22,7 @@ SignalIds = tuple[tuple[int, ...], tuple[str, ...]]
 
 
 class Signals:
-    """See the module."""
+    """Matches incoming signals with the handler's waiters, and buffers whichever comes first."""
 
     __slots__ = ("_awakeables", "_early_awakeables", "_early_named", "_named", "_taken")
 
@@ -34,7 +34,7 @@ class Signals:
         self._taken: dict[str, list[SignalWaiter]] = {}  # by name, the futures that got one, in order
 
     def deliver(self, signal: pb.Notification) -> None:
-        """Hand a signal to the first waiter that still wants it, or keep it."""
+        """Deliver a signal to the first waiter that is still pending, or buffer it."""
         if signal.HasField("signal_id"):
             awakeable = self._awakeables.pop(signal.signal_id, None)
             if awakeable is None:
@@ -95,6 +95,6 @@ class Signals:
 
 @lru_cache(maxsize=64)
 def awaiting_frame(ids: SignalIds) -> bytes:
-    """Encode the frame that tells operators which signals a handler waits for; the journal does not say it."""
+    """Encode the frame that shows operators which signals a handler awaits, which the journal does not record."""
     future = pb.Future(waiting_signals=ids[0], waiting_named_signals=ids[1])
     return encode_frame(MessageType.AWAITING_ON, pb.AwaitingOnMessage(awaiting_on=future).SerializeToString())

@@ -17,7 +17,7 @@ logger = SdkLogger()
 
 
 def report_abandoned(generator: Any) -> None:
-    """The finalizer hook of a handler's loop. It leaves the generator open."""
+    """Warn about a dropped generator that has cleanup code, and leave it open. This is the loop's finalizer hook."""
     frame = generator.ag_frame
     if frame is not None and _is_in_try_or_with(frame.f_code, frame.f_lasti):
         _report_once(frame.f_code, frame.f_lineno)
@@ -36,7 +36,10 @@ def _report_once(code: CodeType, line: int) -> None:
 
 
 def _is_in_try_or_with(code: CodeType, offset: int) -> bool:
-    """Since Python 3.12, every generator also has an implicit exception handler, which calls an intrinsic."""
+    """Return whether the instruction at ``offset`` is inside a ``try`` or ``with`` block.
+
+    Since Python 3.12, every generator also has an implicit exception handler, which calls an intrinsic.
+    """
     bytecode: Any = dis.Bytecode(code)
     targets: list[int] = [entry.target for entry in bytecode.exception_entries if entry.start <= offset < entry.end]
     return any(dis.opname[code.co_code[target]] != "CALL_INTRINSIC_1" for target in targets)

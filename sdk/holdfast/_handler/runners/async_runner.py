@@ -1,8 +1,8 @@
-"""Runs an ``async def`` handler on an event loop of its own, from callbacks of the process's loop.
+"""Runs an ``async def`` handler on its own event loop, driven by callbacks of the process's loop.
 
-Its futures are asyncio's own, completed by notifications. Their hash is a number given in program order, because
-asyncio keeps futures in sets, and the order of a set must be the same on replay. They are no coroutines, as
-`asyncio.wait` refuses those; `InvocationLoop` makes tasks of them nevertheless.
+The handler's futures are asyncio futures that notifications complete. Their hash is a number assigned in program order,
+because asyncio stores futures in sets, and a set's order must be the same on replay. They are not coroutines, because
+`asyncio.wait` rejects those; `InvocationLoop.create_task` accepts them anyway.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ _TASK_GROUP_ADVICE = (
 
 
 class AsyncRunner:
-    """See `Runner`."""
+    """The `Runner` of an ``async def`` handler."""
 
     __slots__ = ("_cancellation", "_journal", "_loop", "_main", "_must_yield", "outcome")
 
@@ -87,8 +87,11 @@ class AsyncRunner:
         self._main = self._loop.start(function(*args, **kwargs), variables)
 
     def run(self) -> bool:
-        """Hand over all notifications, and return whether the handler rests or has ended. Otherwise it is paused, as a
-        replay that has to yield is. Call this between `enter_handlers` and `exit_handlers`."""
+        """Deliver the queued notifications, and return whether the handler is blocked or has ended.
+
+        False means that it is paused, like a replay that must yield. Call this between `enter_handlers` and
+        `exit_handlers`.
+        """
         journal, main = self._journal, self._main
         assert main is not None
         loop = self._loop
@@ -109,7 +112,7 @@ class AsyncRunner:
         except (SystemExit, KeyboardInterrupt) as error:
             self.outcome = Outcome(error=RuntimeError(f"the handler raised {type(error).__name__}"))
             if main.done() and not main.cancelled():
-                main.exception()  # which is told by that, and not as one that nobody asked for
+                main.exception()  # Retrieve the error, or asyncio would report it a second time.
         except BusyLoop as busy_loop:
             self.outcome = Outcome(error=_busy_loop_error(main, busy_loop))
         finally:
@@ -123,8 +126,10 @@ class AsyncRunner:
         return self.outcome is not None or not loop.paused
 
     def _cancel(self, main: asyncio.Task[Any]) -> None:
-        """Raise Cancelled at what is awaited. A handler that waits for a task of its own, which swallowed it, or for
-        something like an event, is cancelled as a task."""
+        """Raise Cancelled at the awaited futures.
+
+        The main task itself is cancelled if it awaits something like an event, or a task that swallowed the error.
+        """
         cancelled = self._cancellation.execute()
         self._loop.run()
         if not main.done() and (not cancelled or next(self._journal.awaited(), None) is None):
@@ -150,7 +155,7 @@ class AsyncRunner:
         if self._main is None:
             return
         ended = self.outcome is not None
-        self._main = self.outcome = None  # an error holds the handler's frames, which hold the context, and that this
+        self._main = self.outcome = None  # Break the reference cycle: error, handler frames, context, this runner.
         self._journal.close()
         self._loop.close(reports_errors=ended)
 
@@ -165,7 +170,7 @@ def _deadlock_error(main: asyncio.Task[Any]) -> NotDurable:
 
 
 def _busy_loop_error(main: asyncio.Task[Any], busy_loop: BusyLoop) -> NotDurable:
-    """It may have been the machine, which had too much to do: so the cause says that another attempt is worth it."""
+    """Build the error for a busy loop. An overloaded machine can cause it too, so its cause makes it retryable."""
     coroutine: Any = main.get_coro()
     error = NotDurable(
         f"the handler has been looping for {BUSY_LOOP_SECONDS_MAX:g} s without awaiting a durable operation, in "
@@ -177,15 +182,15 @@ def _busy_loop_error(main: asyncio.Task[Any], busy_loop: BusyLoop) -> NotDurable
 
 
 if TYPE_CHECKING:
-    _Future = DurableFuture  # which is one of asyncio's to the type checkers, see `holdfast.context`
+    _Future = DurableFuture  # Type checkers already see it as an asyncio future, see `holdfast.context`.
 else:
 
     class _Future(asyncio.Future, DurableFuture):
-        """What asyncio does goes before what is declared."""
+        """Lists asyncio's future first, so that its methods override the abstract ones."""
 
 
 class AsyncFuture(_Future[T]):
-    """See the module."""
+    """An asyncio future with a deterministic hash, completed by a notification from the journal."""
 
     __slots__ = ("decode", "number")  # The runner sets them, which saves a constructor written in Python.
 
@@ -206,7 +211,7 @@ class AsyncFuture(_Future[T]):
             return
         try:
             self.set_result(self.decode(notification))
-        except Exception as error:  # noqa: BLE001 - a serde of the user's may raise anything; it belongs to the awaiter
+        except Exception as error:  # noqa: BLE001 - a user's serde may raise anything; the awaiter gets it
             self.set_exception(error)
 
     def resolve(self, value: T) -> None:
@@ -220,7 +225,7 @@ class AsyncFuture(_Future[T]):
     def __hash__(self) -> int:
         return self.number
 
-    # ---------------------------------------------------------------- not yet a value
+    # ---------------------------------------------------------------- detecting a missing await
 
     def __bool__(self) -> bool:
         return check_bool(self, "await")

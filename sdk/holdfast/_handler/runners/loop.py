@@ -1,11 +1,11 @@
-"""The event loop of one invocation: asyncio for a handler, made durable.
+"""The deterministic event loop on which one invocation's handler runs.
 
-Everything in asyncio that only schedules works here as everywhere: tasks, gather, TaskGroup, timeout, sleep, Event,
-Queue. Callbacks run in the order in which they were scheduled, timers are durable sleeps, and there is no IO, so what
-happens is the same on replay. Whatever would do IO raises NotDurable, with advice.
+The parts of asyncio that only schedule work as usual: tasks, gather, TaskGroup, timeout, sleep, Event and Queue.
+Callbacks run in the order in which they were scheduled, timers are durable sleeps, and there is no IO, so execution is
+the same on replay. Methods that would do IO raise NotDurable, with advice.
 
-The loop does not run by itself: `run` runs what is ready, inside a callback of the process's loop, and returns when the
-handler rests.
+The loop is passive: `run` executes the ready callbacks inside a callback of the process's loop, and returns when the
+handler blocks.
 """
 
 from __future__ import annotations
@@ -50,10 +50,11 @@ T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
 BUSY_LOOP_SECONDS_MAX = 5.0
-"""A handler that goes round so long, over callbacks without end, is taken for one that will never rest: it holds up
-everything else in its process. (One long computation is not: that is one callback.)"""
+"""A handler that keeps scheduling callbacks for this long without blocking is failed, because it stalls its whole
+process. One long computation is a single callback, and is not detected here.
+"""
 CALLBACKS_PER_CLOCK_CHECK = 16_384
-"""The clock is asked this seldom: nearly every handler rests after a few."""
+"""The clock is read only this rarely, because nearly every handler blocks after a few callbacks."""
 UNWIND_AWAITS_MAX = 1_000
 """Most awaits that are interrupted in one coroutine while it unwinds. Only one that catches BaseException in a loop has
 more."""
@@ -61,14 +62,14 @@ _UNWINDING = "this attempt is over: what runs now is only unwinding, and nothing
 
 
 class BusyLoop(Exception):
-    """A handler does not come to rest; see `BUSY_LOOP_SECONDS_MAX`."""
+    """A handler keeps running without ever blocking; see `BUSY_LOOP_SECONDS_MAX`."""
 
 
 logger = SdkLogger()
 
 
 class DurableTask(asyncio.Task[T]):
-    """A task whose place in a set is the same on replay: asyncio keeps tasks in sets, and cancels in their order."""
+    """A task with a deterministic hash, because asyncio stores tasks in sets and cancels them in set order."""
 
     number = 0
     """Assigned after the constructor has run. That registers the task in one weak set for the whole process, where the
@@ -79,7 +80,7 @@ class DurableTask(asyncio.Task[T]):
 
 
 class _Handle(msgspec.Struct, eq=False):
-    """What asyncio.Handle is, without what only asyncio's own loops need of it."""
+    """A cheaper asyncio.Handle, without the parts that only asyncio's own loops use."""
 
     call: tuple[Any, ...]  # the callback and its arguments
     context: Context
@@ -93,16 +94,16 @@ class _Handle(msgspec.Struct, eq=False):
 
 
 class InvocationLoop(CustomLoop):
-    """See the module."""
+    """An asyncio event loop without IO, whose timers are durable sleeps."""
 
     def __init__(self, invocation: Invocation, clock: HandlerClock) -> None:
         self.invocation = invocation
-        """Whose loop this is, for log records."""
+        """The invocation that owns this loop, for log records."""
         self.paused = False
-        """Nothing more is run for now, but later, in the same order."""
+        """While this is set, no callbacks run. They run later in the same order."""
         self.ready: deque[_Handle] = deque()
         self.last_number = 0
-        """Of the latest task or future. They are numbered in program order."""
+        """The number of the latest task or future. They are numbered in program order."""
         self._clock = clock
         self._main: asyncio.Task[Any] | None = None
         self._tasks: dict[asyncio.Task[Any], Context] = {}  # The main task, and all others that are not done.
@@ -121,13 +122,13 @@ class InvocationLoop(CustomLoop):
         return task
 
     def run(self) -> None:
-        """Run what is ready until nothing is, or the loop is `paused`. The caller has made this the running loop.
-        Raises Restless.
+        """Run callbacks until none is ready or the loop is `paused`. This must be the running loop. Raises BusyLoop.
 
-        In Python 3.12 the frame of a coroutine that has ended keeps the frames that ran it (``f_back``), with the
-        variables that they had when they returned. So the error of a task holds this frame and those of the callers,
-        and none of them may return with a task in a variable: that would be a cycle, in which the handler's memory and
-        the report of an error that nobody retrieved wait for the collector."""
+        In Python 3.12 the frame of a finished coroutine references the frames that ran it (``f_back``), with their
+        final variables. A task's error therefore references this frame and its callers, so none of them may return with
+        a task in a variable. That cycle would delay freeing the handler's memory, and reporting an unretrieved error,
+        until the next garbage collection.
+        """
         ready, left, deadline = self.ready, CALLBACKS_PER_CLOCK_CHECK, 0.0
         while ready and not self.paused:
             handle = ready.popleft()
@@ -170,7 +171,7 @@ class InvocationLoop(CustomLoop):
         """Raise Suspended in each task, in the main task last. No callback runs, so no task sees another one end."""
         tasks = self._tasks
         tasks[main] = tasks.pop(main)
-        generators = list((self._generators or {}).items())  # They must stay alive until their turn.
+        generators = list((self._generators or {}).items())  # Strong references keep them alive until they are closed.
         while tasks:  # Code that unwinds may create further tasks.
             for task, context in list(tasks.items()):
                 if not task.done():
@@ -257,13 +258,13 @@ class InvocationLoop(CustomLoop):
         )
         task.number = number
         self._tasks[task] = context
-        task.add_done_callback(self._tasks.pop)  # else nobody would hear of the error of one that nobody awaits
+        task.add_done_callback(self._tasks.pop)  # Dropping the task lets asyncio report an unretrieved error.
         return task
 
     # ---------------------------------------------------------------- about the loop
 
     if not TYPE_CHECKING:
-        get_debug = staticmethod(bool)  # Always False. Each new future asks, and this is no call into Python.
+        get_debug = staticmethod(bool)  # Always False. Each new future calls it, and `bool` runs in C.
 
     def is_running(self) -> bool:
         return running_loop() is self
@@ -281,20 +282,23 @@ class InvocationLoop(CustomLoop):
         self.call_exception_handler(context)
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
-        """asyncio reports what nobody looked at, such as the error of a task that nobody awaited."""
+        """Log an error that asyncio reports, such as that of a task that was never awaited."""
         if self._reports_errors and not self.invocation.replaying:
             where = f"{self.invocation.path} ({self.invocation.id})"
             logger.error("%s: %s", where, context.get("message"), exc_info=context.get("exception"))
 
     async def shutdown_asyncgens(self) -> None:
-        """Nothing to do: the generators end with the handler."""
+        """Do nothing, because `close` finalizes the generators."""
 
     async def shutdown_default_executor(self, timeout: float | None = None) -> None:
-        """There is none."""
+        """Do nothing, because this loop has no executor."""
 
     def asked_by(self) -> str:
-        """Return where the user's code asks for IO. A library may do its IO in a task of its own, as httpx does: then
-        the code that waits for it is not on the stack."""
+        """Return the location of the user's code that requested IO.
+
+        A library such as httpx does its IO in its own task. The user's code is then not on the stack, and the main
+        task's await is used instead.
+        """
         frame = innermost_frame(sys._getframe(1))  # pyright: ignore[reportPrivateUsage]
         if self._main is not None and (frame is None or not is_user_code(frame.f_code.co_filename)):
             coroutine: Any = self._main.get_coro()
@@ -311,7 +315,7 @@ def enter_handlers() -> Any:
 
 
 def exit_handlers(outer: asyncio.AbstractEventLoop | None, entered: Any) -> None:
-    """Make ``outer`` the running loop again. (To ask which it was would cost a system call in Python 3.11.)"""
+    """Make ``outer`` the running loop again. It is a parameter because a lookup costs a system call in Python 3.11."""
     hooks, interrupted = entered
     sys.set_asyncgen_hooks(*hooks)
     leave_loop(outer, interrupted)
@@ -338,7 +342,7 @@ class _Timer:
             self._loop.call_soon(run_timer, self._handle)
 
     def fail(self, error: BaseException) -> None:
-        """Only ``asyncio.sleep`` is somebody waiting; a timeout is not."""
+        """Raise ``error`` in an ``asyncio.sleep``. Other timers, such as timeouts, have no future to fail."""
         future = sleeping_future(self._handle)
         if future is not None:
             self._handle.cancel()
@@ -355,7 +359,7 @@ def _interrupt(coroutine: Any) -> None:
 
     ``close()`` would not do: it leaves an inner coroutine that awaits in a ``finally`` to the garbage collector, which
     finishes it in another context and prints a traceback."""
-    with suppress(BaseException):  # The result of an attempt that is over is of no interest, and neither is its error.
+    with suppress(BaseException):  # The attempt has ended, so its result and errors are irrelevant.
         for _ in range(UNWIND_AWAITS_MAX):
             coroutine.throw(Suspended(_UNWINDING))
 
@@ -381,9 +385,11 @@ def _starts_anyio_thread(frame: FrameType) -> bool:
 
 
 def _check_order(made_by: FrameType) -> None:
-    """asyncio.as_completed begins coroutines in the order of a set, which is another one in each process. Everything
-    else in asyncio takes them in the order in which they are given; and tasks and futures have a hash of ours. Raises
-    NotDurable."""
+    """Raise NotDurable if ``asyncio.as_completed`` is creating this task.
+
+    It starts coroutines in set order, which differs between processes. The rest of asyncio preserves the given order,
+    and our tasks and futures have deterministic hashes.
+    """
     frame = made_by.f_back
     while frame is not None and frame.f_code.co_filename == made_by.f_code.co_filename:
         if frame.f_code.co_qualname in _AS_COMPLETED:

@@ -1,4 +1,4 @@
-"""What runs a handler: an event loop of its own (`async_runner`) or a thread (`thread_runner`)."""
+"""The interface of the two runners (`async_runner`, `thread_runner`), and checks for futures that were not awaited."""
 
 from __future__ import annotations
 
@@ -32,8 +32,10 @@ class Outcome(msgspec.Struct, frozen=True):
 
 
 class DurableFuture(CallFuture[T], Awakeable[T]):
-    """What a runner makes: a `Future` for the handler, a `Waiter` for the journal. One class serves as `CallFuture` and
-    `Awakeable` too, since they differ in nothing but a member that is set for them."""
+    """A `Future` for the handler and a `Waiter` for the journal.
+
+    The same class serves as `CallFuture` and `Awakeable`, which only add one attribute each.
+    """
 
     invocation_id_future: Future[str]
     awakeable_id: str
@@ -73,8 +75,11 @@ _LOGGING_NAMES = ("print", "debug", "info", "warning", "warn", "error", "excepti
 
 
 def check_bool(future: object, remedy: str) -> bool:
-    """What a condition sees in a result that nobody waited for: always a yes. Raises UsageError where that can't be
-    meant, as in ``if ctx.run(check):``. Of a variable it may be: it may hold None as well. Then it is said once."""
+    """Implement ``bool(future)``, which is always true.
+
+    Testing a call directly, as in ``if ctx.run(check):``, raises UsageError. Testing a variable only warns, once per
+    line, because the variable may also hold None.
+    """
     frame = sys._getframe(2)  # pyright: ignore[reportPrivateUsage]
     line, is_call = (frame.f_code.co_filename, frame.f_lineno), _tests_call_result(frame)
     if is_call or line not in _warned_lines:
@@ -87,7 +92,7 @@ def check_bool(future: object, remedy: str) -> bool:
 
 
 def check_eq(future: object, other: object, remedy: str) -> bool:
-    """Raises UsageError for a comparison with a value, which would always be a no."""
+    """Implement ``future == other``. Raises UsageError for a plain value, which could never be equal."""
     kind = type(other)
     if issubclass(kind, _PLAIN):
         where = innermost(sys._getframe(2))  # pyright: ignore[reportPrivateUsage]
@@ -96,8 +101,10 @@ def check_eq(future: object, other: object, remedy: str) -> bool:
 
 
 def check_str(future: object, remedy: str) -> str:
-    """``f"Hello {ctx.run(compose)}"`` would go out into the world with the name of a class in it: that raises
-    UsageError. What is logged or printed may well be the future itself."""
+    """Implement ``str(future)``. Raises UsageError, except in a library or a statement that logs or prints.
+
+    Otherwise ``f"Hello {ctx.run(compose)}"`` would silently contain a class name.
+    """
     frame = sys._getframe(2)  # pyright: ignore[reportPrivateUsage]
     if is_installed(frame) or _is_logging(frame):
         return repr(future)
@@ -105,7 +112,7 @@ def check_str(future: object, remedy: str) -> str:
 
 
 def _is_logging(frame: FrameType) -> bool:
-    """Whether the statement that runs there has to do with a log, by the names in it so far."""
+    """Return whether the frame's current statement has loaded the name of a logging function so far."""
     is_logging = False
     for instruction in dis.get_instructions(frame.f_code):
         if instruction.offset >= frame.f_lasti:
@@ -118,8 +125,7 @@ def _is_logging(frame: FrameType) -> bool:
 
 
 def check_awaited(remedy: str) -> None:
-    """Raises UsageError where the handler makes nothing of what ``ctx.sleep`` gives it: as a line of its own
-    ``ctx.sleep("3d")`` would go on at once."""
+    """Raise UsageError if the handler discards the future of ``ctx.sleep``, and so would not sleep at all."""
     frame = sys._getframe(2)  # pyright: ignore[reportPrivateUsage]
     if _adjacent_operation(frame, 1) == "POP_TOP" and _is_call_of(frame, "sleep"):
         raise UsageError(f"nothing waits for this, in {innermost(frame)}: write `{remedy}`")
@@ -132,13 +138,13 @@ def _is_call_of(frame: FrameType, method: str) -> bool:
 
 
 def _start_position(instruction: dis.Instruction) -> tuple[int | None, int | None]:
-    """Where its expression begins in the source: line and column."""
+    """Return the line and column at which the instruction's expression starts."""
     positions = instruction.positions
     return (None, None) if positions is None else (positions.lineno, positions.col_offset)
 
 
 def _tests_call_result(frame: FrameType) -> bool:
-    """Whether the condition is a call and not a variable, by the instruction before the one that asks."""
+    """Return whether the condition being evaluated is a call rather than a variable."""
     return _adjacent_operation(frame, -1).startswith("CALL")
 
 
@@ -155,11 +161,11 @@ _IGNORED_OPERATIONS = ("CACHE", "COPY", "PRECALL", "TO_BOOL", "NOP", "EXTENDED_A
 
 
 class Runner(Protocol):
-    """Runs one handler until it rests, hands it one notification, runs it until it rests, and so on."""
+    """Runs one handler until it blocks, delivers one notification, and repeats."""
 
     @property
     def outcome(self) -> Outcome | None:
-        """Set when the handler has ended, or can't go on."""
+        """The handler's result or error; None until it has ended or can't continue."""
         ...
 
     @property
@@ -169,7 +175,7 @@ class Runner(Protocol):
 
     @property
     def should_suspend(self) -> bool:
-        """Whether somebody else needs what this handler holds while it rests."""
+        """Whether this blocked handler holds a thread that another handler is waiting for."""
         ...
 
     def start(
@@ -181,15 +187,15 @@ class Runner(Protocol):
         ...
 
     def future(self, decode: Decode[T]) -> DurableFuture[T]:
-        """A future for the handler to wait for."""
+        """Create a future for the handler to wait for."""
         ...
 
     def signal_future(self, decode: Decode[T]) -> SignalFuture[T]: ...
 
     def yield_point(self) -> DurableFuture[None]:
-        """One that is done when everything else had its turn."""
+        """Return a future that completes after the callbacks that are ready now have run."""
         ...
 
     def pause(self) -> None:
-        """Run nothing more of the handler until the attempt advances. One in a thread waits there."""
+        """Stop running the handler until the attempt next advances."""
         ...

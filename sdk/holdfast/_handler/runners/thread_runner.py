@@ -1,12 +1,12 @@
-"""Runs a ``def`` handler in a thread. It rests when the thread blocks in ``future.result()``.
+"""Runs a ``def`` handler in a thread. The handler is blocked while the thread waits in ``future.result()``.
 
 ::
 
-    event loop:  start ─────────────┐            rested ── deliver ──┐            rested (with the outcome)
+    event loop:  start ─────────────┐        on_blocked ── deliver ──┐        on_blocked (with the outcome)
     thread:                         └─ handler ──┘ (blocked)         └─ handler ──┘
 
-Thread and event loop take turns: the journal belongs to the thread while the handler runs, to the event loop while it
-rests. A handler that rests holds its thread; when another one waits for a thread, it is suspended and gives it up.
+The thread and the event loop alternate: the thread owns the journal while the handler runs, and the event loop while it
+is blocked. A blocked handler occupies its thread, so it is suspended when another handler needs one.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class _State(Enum):
 
 
 class ThreadRunner:
-    """See `Runner`."""
+    """The `Runner` of a plain ``def`` handler."""
 
     __slots__ = (
         "_awaits",
@@ -76,7 +76,7 @@ class ThreadRunner:
         self._function = function
         self._state = _State.RUNNING
         self._awaits: BlockingFuture[Any] | None = None
-        self._wake = Lock()  # held while the thread may not go on
+        self._wake = Lock()  # held while the thread must stay blocked
         self._wake.acquire()
         self.outcome: Outcome | None = None
 
@@ -100,7 +100,7 @@ class ThreadRunner:
         return future
 
     def pause(self) -> None:
-        """It has waited in its thread."""
+        """Do nothing, because the handler has already waited in its own thread."""
 
     # ---------------------------------------------------------------- on the event loop
 
@@ -118,7 +118,7 @@ class ThreadRunner:
         that must yield returns early, with `is_blocked` false.
         """
         if self._state is _State.RUNNING:
-            return  # What came waits in the journal until the handler rests.
+            return  # The notifications stay queued until the handler blocks.
         journal = self._journal
         while self._state is _State.BLOCKED and journal.failure is None and journal.notifications:
             self._yielded = journal.known_left > 0 and self._must_yield()
@@ -138,14 +138,14 @@ class ThreadRunner:
     def close(self) -> None:
         self._journal.close()
         if self._state is _State.ENDED:
-            self.outcome = None  # an error holds the handler's frames, which hold the context, which holds this
+            self.outcome = None  # Break the reference cycle: error, handler frames, context, this runner.
         if self._state is _State.BLOCKED:
             self._state = _State.RUNNING
             self._wake.release()
 
     def _thread_blocked(self) -> None:
         if self._journal.closed:
-            self._wake.release()  # It came to rest while the attempt was ended.
+            self._wake.release()  # The handler blocked while the attempt was ending.
             return
         self._state = _State.BLOCKED
         self.advance()
@@ -165,7 +165,7 @@ class ThreadRunner:
         try:
             self.outcome = Outcome(value=function(*args, **kwargs))
         except Suspended:
-            pass  # The attempt has ended before: nobody asks for the outcome.
+            pass  # The attempt has already ended, so the outcome is not needed.
         except (Exception, AttemptStopped) as error:  # noqa: BLE001 - it is handed to the attempt
             self.outcome = Outcome(error=error)
         except BaseException as error:  # noqa: BLE001 - sys.exit() in a handler must not end the thread
@@ -230,7 +230,7 @@ class BlockingFuture(DurableFuture[T]):
                 self._error = from_failure(notification.failure)
             else:
                 self._value = self._decode(notification)
-        except Exception as error:  # noqa: BLE001 - a serde of the user's may raise anything; it belongs to the waiter
+        except Exception as error:  # noqa: BLE001 - a user's serde may raise anything; the waiter gets it
             self._error = error
         self._done = True
 
@@ -243,7 +243,7 @@ class BlockingFuture(DurableFuture[T]):
             self._error = error
             self._done = True
 
-    # ---------------------------------------------------------------- not yet a value
+    # ---------------------------------------------------------------- detecting a missing .result()
 
     def __bool__(self) -> bool:
         return check_bool(self, ".result()")

@@ -15,7 +15,7 @@ SLICE_MS = 10
 
 
 class TimeSlices:
-    """See the module."""
+    """The replay budget of the current loop iteration, and the queue of replays that wait for the next."""
 
     __slots__ = ("_deadline_ms", "_loop", "_monotonic_ms", "_waiting")
 

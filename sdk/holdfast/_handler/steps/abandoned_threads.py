@@ -11,7 +11,7 @@ from holdfast._handler.threads import Job
 
 
 class AbandonedThreads:
-    """All methods are called on the event loop."""
+    """Tracks the abandoned threads of one process. All methods are called on the event loop."""
 
     def __init__(self) -> None:
         self._jobs: dict[str, dict[Job, int]] = {}  # by invocation id; the value is the step's completion id

@@ -1,4 +1,4 @@
-"""The durable steps that one attempt has under way: starting or adopting them, proposing results, retrying."""
+"""The running steps of one attempt: starting or adopting them, proposing their results, and retrying them."""
 
 from __future__ import annotations
 
@@ -23,20 +23,20 @@ from holdfast_proto.framing import HEADER_BYTES, REQUESTED_ACK, MessageType, enc
 
 
 class StepOwner(ActiveAttempt, Protocol):
-    """The attempt."""
+    """The interface that `AttemptSteps` needs from its attempt."""
 
     def propose(self, frame: bytes) -> None: ...
 
     def retract_items(self, step: Step) -> None:
-        """What it emitted before does not hold."""
+        """Retract the items that earlier executions of the step have emitted."""
         ...
 
     def send_limit_request(self, step: Step, acquire: bool) -> None:
-        """That it is to run under a limit of the whole cluster, or leaves that. Raises RetryableError."""
+        """Request or release the step's permit under a cluster-wide limit. Raises RetryableError."""
         ...
 
     def report_thread(self, step: Step) -> None:
-        """Tell the node that the step is over but its thread still runs, so that the thread keeps its permits."""
+        """Report that the step has ended but its thread still runs, so that the thread retains its permits."""
         ...
 
     def fail(self, error: BaseException, step: Step | None = None, retry_ms: int | None = None) -> None: ...
@@ -62,16 +62,16 @@ class StepOwner(ActiveAttempt, Protocol):
 
     @property
     def hides_values(self) -> bool:
-        """Whether a codec keeps them from those who read the words of errors."""
+        """Whether a codec is in use, so that error messages must not contain values."""
         ...
 
 
 PERMIT_REQUESTS_MAX = 100
-"""Steps of one attempt that have room under limits of the whole cluster, or wait for it there."""
+"""Most steps of one attempt that hold or have requested a permit under a cluster-wide limit."""
 
 
 class AttemptSteps:
-    """See the module. A cancelled step never calls back, so nothing happens here once the attempt is over."""
+    """The steps of one attempt. A cancelled step never calls back, so nothing runs here after the attempt ends."""
 
     __slots__ = (
         "_adopted",
@@ -106,10 +106,10 @@ class AttemptSteps:
         self._detached.owners[invocation.id] = owner.supersede
         self._value_bytes_max = min(frame_bytes_max - PROPOSAL_OVERHEAD_BYTES, executor.result_bytes_max)
         self._executing: set[Step] = set()
-        self._waiting_for_others: list[Step] = []  # until others have ended
-        self._permit_requests: dict[int, Step | None] = {}  # by completion id; None: it has room under its limit
-        self._unrequested: deque[Step] | None = None  # for that there are too many of those
-        self._proposed: deque[Step] = deque()  # whose results were sent, and may not be recorded yet
+        self._waiting_for_others: list[Step] = []  # steps whose `after` steps still run
+        self._permit_requests: dict[int, Step | None] = {}  # by completion id; None once the permit is granted
+        self._unrequested: deque[Step] | None = None  # steps in excess of PERMIT_REQUESTS_MAX
+        self._proposed: deque[Step] = deque()  # results sent, but perhaps not recorded yet
         self._backing_off: dict[int, Step] = {}  # failed steps that wait for the node's permission to run again
         self._adopted: list[Step] = []
 
@@ -128,7 +128,7 @@ class AttemptSteps:
         return [number for number, step in self._backing_off.items() if not step.is_settled]
 
     def continue_back_offs(self, issued: list[Step], recorded: Sequence[ep.StepReport]) -> list[Step]:
-        """Let the steps wait whose back-off from an earlier attempt is not over. Return the other issued steps."""
+        """Resume the back-offs that an earlier attempt started. Return the other issued steps."""
         reports = {report.step: report for report in recorded if report.due_ms}
         issued = [step for step in issued if not step.is_settled]
         others = [step for step in issued if step.completion_id not in reports]
@@ -183,7 +183,7 @@ class AttemptSteps:
         self._executing.update(steps)
         for step in steps:
             if step.cancelled:
-                continue  # by a step before it that failed at once
+                continue  # An earlier step failed immediately and ended the attempt.
             if step.again:
                 self._owner.retract_items(step)
             self._start(step)
@@ -200,7 +200,7 @@ class AttemptSteps:
             self._unrequested.append(step)
 
     def admitted(self, number: int) -> None:
-        """The node says that this one has room."""
+        """Execute the step to which the node has granted a permit."""
         step = self._permit_requests.get(number)
         if step is not None:
             self._permit_requests[number] = None
@@ -212,7 +212,7 @@ class AttemptSteps:
         self._executor.start(step, _deliver)
 
     def _request_next_permit(self, step: Step) -> None:
-        """It has ended, or rests: one that was not asked for has its turn."""
+        """Forget the step's permit request, and send the next queued request in its place."""
         if step.completion_id in self._permit_requests:
             del self._permit_requests[step.completion_id]
             while self._unrequested:
@@ -222,13 +222,13 @@ class AttemptSteps:
                     break
 
     def _release_permit(self, step: Step) -> None:
-        """It does not run now: others may, under its limit."""
+        """Release the permit of a step that has stopped running."""
         if step.completion_id in self._permit_requests:
             self._owner.send_limit_request(step, acquire=False)
             self._request_next_permit(step)
 
     def _must_wait(self, step: Step) -> bool:
-        """For others that run. They are not tried again: only their end is of interest."""
+        """Queue ``step`` and return True if a step in its ``after`` set still runs. Those are not retried any more."""
         others = [each for each in self._executing if each.completion_id in step.after]
         for other in others:
             other.is_last_attempt = True
@@ -256,7 +256,7 @@ class AttemptSteps:
         return sorted(running, key=lambda step: step.completion_id)
 
     def close(self, detach: bool) -> None:
-        """End with the attempt. Cancel all steps or, with ``detach``, only those that have not begun."""
+        """End with the attempt. Cancel all steps or, with ``detach``, only those that have not started."""
         if self._detached.owners.get(self._invocation.id) == self._owner.supersede:
             del self._detached.owners[self._invocation.id]
         for step in self._adopted:
@@ -291,8 +291,10 @@ class AttemptSteps:
             _forget_items(proposed.popleft())
 
     def _done(self, step: Step, value: Any, error: BaseException | None) -> None:
-        """A serde or an exception of the user's may fail where nobody expects it; then the step has failed with that.
-        Or else nobody would ever hear of it again."""
+        """Handle the outcome of an execution.
+
+        If a user's serde or exception class raises here, the step fails with that error, so that it is never lost.
+        """
         if step.job is not None and step.thread_runs:  # It has timed out.
             self._owner.report_thread(step)
         try:
@@ -360,7 +362,7 @@ class AttemptSteps:
             self._report_if_idle()
 
     def _exhausted(self, step: Step, error: BaseException) -> TerminalError | None:
-        """What the step fails with, when its policy allows no more executions, or nobody waits for its result."""
+        """Count a failure. Return the step's terminal error if no retry is allowed or its result is not needed."""
         step.failures += 1
         if not step.is_last_attempt and _may_retry(step, error, self._elapsed_ms(step)):
             return None
@@ -406,7 +408,7 @@ class AttemptSteps:
         self._start(step)
 
     def _report_if_idle(self) -> None:
-        """Let the node know that only failed steps are left, so that ending the attempt would disturb nothing."""
+        """Report when only failed steps remain, so that the node knows that ending the attempt interrupts nothing."""
         if len(self._backing_off) < len(self._executing):
             return
         for step in [step for step in self._backing_off.values() if step.is_settled]:
@@ -466,7 +468,7 @@ def restore_failures(steps: list[Step], recorded: Sequence[ep.StepReport]) -> No
 
 
 def _may_retry(step: Step, error: BaseException, elapsed_ms: int) -> bool:
-    """A delay that the error asks for can't be shortened, so it must end within the policy's ``max_duration``."""
+    """Return whether the policy allows a retry. A delay that the error requests must end within ``max_duration``."""
     requested_ms = (error.after_ms or 0) if isinstance(error, RetryableError) else 0
     return step.retry is None or not step.retry.exhausted(step.failures, elapsed_ms + requested_ms)
 

@@ -28,7 +28,7 @@ logger = SdkLogger()
 RESULT_KEPT_MS = 600_000
 """How long the results of detached steps are kept. Unlike a running step, a result can't duplicate any work."""
 INVOCATIONS_MAX = 10_000
-"""Most invocations with detached steps; the oldest is dropped to make room for another."""
+"""Most invocations with detached steps; beyond that, the oldest is dropped."""
 
 
 @dataclass(slots=True)

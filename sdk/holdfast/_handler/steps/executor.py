@@ -1,9 +1,9 @@
-"""Durable steps: the functions given to ``ctx.run``, and where they run.
+"""Executes durable steps, the functions passed to ``ctx.run``.
 
-An ``async def`` runs as a task on the process's event loop, a ``def`` in a thread; never on the handler's own loop. A
-result goes to the server first and reaches the handler when it comes back from there, recorded.
+An ``async def`` step runs as a task on the process's event loop and a ``def`` step in a thread, never on the handler's
+own loop. The result is sent to the node, and reaches the handler only after it is recorded.
 
-A step with a timeout, a limit or interceptors is a task too when it is a ``def``: one that waits for its thread.
+A ``def`` step with a timeout, a limit or interceptors also gets a task, which waits for the thread.
 """
 
 from __future__ import annotations
@@ -38,12 +38,12 @@ from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import FRAME_BYTES_MAX
 
 PROPOSAL_OVERHEAD_BYTES = 64
-"""What a proposal holds besides the value."""
+"""Bytes reserved in a proposal for everything but the value."""
 RESULT_BYTES_MAX = FRAME_BYTES_MAX - PROPOSAL_OVERHEAD_BYTES
 
 
 STARTED_STEPS: ContextVar[list[int] | None] = ContextVar("holdfast_begun_steps", default=None)
-"""Where a `saga` wants the completion ids of the steps that its block begins."""
+"""The list in which the enclosing `saga` collects the completion ids of the steps that its block starts."""
 
 
 class StepKind(msgspec.Struct, frozen=True):
@@ -111,7 +111,7 @@ class Step(msgspec.Struct, eq=False):
     kwargs: Mapping[str, Any]
     serde: Serde[Any]
     is_async: bool
-    is_plain: bool  # it surely needs no resources
+    is_plain: bool  # certainly needs no resources
     context: Context
     future: Future[Any] | None  # None while it is detached
     invocation: Invocation  # as seen by the attempt that created it
@@ -119,21 +119,21 @@ class Step(msgspec.Struct, eq=False):
     timeout_seconds: float | None = None
     limit: Limit | None = None
     command_index: int = 0
-    failures: int = 0  # executions that failed before
+    failures: int = 0  # number of failed executions so far
     elapsed_ms: int = 0  # from its first execution until `started_ms`
     around: AroundStep | None = None
-    after: frozenset[int] = frozenset()  # completion ids of steps that must have ended before it begins
-    is_last_attempt: bool = False  # only its end is waited for
-    is_backing_off: bool = False  # until it is tried again
+    after: frozenset[int] = frozenset()  # completion ids of the steps that must end before this one starts
+    is_last_attempt: bool = False  # abandoned by the handler, so a failure is not retried
+    is_backing_off: bool = False  # failed, and waiting for its retry
     started_ms: int = 0  # when this attempt first executed it, on the executor's clock
     first_context: Context | None = None  # `context` as it was before the first execution
     task: Cancellable | None = None
-    thread: asyncio.Future[tuple[Any, BaseException | None]] | None = None  # done when a plain `def` is through
-    job: Job | None = None  # in that thread
+    thread: asyncio.Future[tuple[Any, BaseException | None]] | None = None  # done when a plain `def` has returned
+    job: Job | None = None  # the job that runs a plain `def`
     cancelled: bool = False
-    again: bool = False  # an earlier attempt may have begun it
+    again: bool = False  # an earlier attempt may have started it
     has_started: bool = False  # its execution no longer waits for a permit or a thread
-    on_end: StepDone | None = None  # of its current owner: an attempt, or the detached steps
+    on_end: StepDone | None = None  # callback of the current owner: an attempt, or DetachedSteps
     outcome: tuple[Any, BaseException | None] | None = None  # result or error, if it ended while it was detached
     proposal: bytes = b""  # the frame with its result, once that was sent
 
@@ -158,7 +158,7 @@ def new_step(
     completion_id: int,
     future: Future[Any],
 ) -> Step:
-    """As the handler asks for it right now: it gets a copy of the handler's context variables."""
+    """Create a step, with a copy of the handler's current context variables."""
     context = copy_context()
     context.run(CURRENT.set, (invocation, False, completion_id))
     step = Step(
@@ -175,7 +175,7 @@ def new_step(
 
 
 def _limit_of(options: StepOptions) -> Limit | None:
-    """Raises TypeError: what our functions refuse is told with the line that calls them, see `failure.with_advice`."""
+    """Return the step's limit. Raises TypeError, to which `failure.with_advice` adds the user's line."""
     given = options.get("limit")
     limit = Limit(name=given) if isinstance(given, str) else given
     if limit is None:
@@ -195,12 +195,12 @@ StepDone = Callable[[Step, Any, BaseException | None], None]
 
 class StepWatch(Protocol):
     def step(self, step: Step, done: StepDone) -> StepDone:
-        """Is told that a step begins to run, and may put something around what is called at its end."""
+        """Observe the start of an execution, and return the callback for its end: ``done`` or a wrapper of it."""
         ...
 
 
 _thread_state = local()
-"""``step`` and ``job`` of a thread that runs one."""
+"""Holds the ``step`` and ``job`` that the current thread is running."""
 
 
 def step_cancelled() -> bool:
@@ -239,11 +239,11 @@ class StepExecutor:
 
     @property
     def stuck(self) -> str:
-        """Why steps that are plain functions don't begin, if that is so for long."""
+        """A description of what occupies all threads, while steps have long been waiting for one; otherwise empty."""
         return self._threads.stuck
 
     def now_ms(self) -> int:
-        """A clock for how long steps take."""
+        """Return the monotonic time that measures the duration of steps."""
         return int(self._loop.time() * 1000)
 
     def start(self, step: Step, done: StepDone) -> None:
@@ -295,7 +295,7 @@ class StepExecutor:
         self._run_async(step, awaitable, done)
 
     async def _within_limits(self, step: Step) -> Any:
-        """Raises TimeoutError, and what the step raises."""
+        """Run the step under its process-local limit, timeout and interceptors. Raises TimeoutError and its errors."""
         semaphore = None if step.limit is None or step.limit.name else self._semaphore_for(step.limit)
         if semaphore is not None:
             await semaphore.acquire()
@@ -313,18 +313,18 @@ class StepExecutor:
             if semaphore is not None:
                 if step.thread is None:
                     semaphore.release()
-                else:  # it can't be stopped: it has its place until it ends by itself
+                else:  # A thread can't be stopped, so it holds its permit until it ends.
                     step.thread.add_done_callback(lambda _: semaphore.release())
 
     async def _function(self, step: Step) -> Any:
-        """What the step itself does, within a task."""
+        """Open the step's resources and call its function, from within a task."""
         resources = await self.resources.of(needed_by(step.function, step.args, step.kwargs))
         step.kwargs = {**step.kwargs, **resources}
         if inspect.iscoroutinefunction(step.function):
             step.has_started = True
             return await step.function(*step.args, **step.kwargs)
         step.thread = ended = self._loop.create_future()
-        # In a copy: this task is in the step's own context, and so may be a thread that was given up.
+        # Copy the context, because this task has entered it, and an abandoned thread may have too.
         self._in_thread(step, copy_context(), lambda value, error: ended.set_result((value, error)))
         try:
             value, error = await asyncio.shield(ended)
@@ -345,7 +345,7 @@ class StepExecutor:
         return self._loop.call_later(delay_ms / 1000, callback)
 
     def cancel(self, step: Step) -> None:
-        """A step that is a task is cancelled; a thread can't be, so its result is dropped."""
+        """Cancel the step's task. A thread can't be cancelled, so its result is dropped."""
         step.cancelled = True
         self._abandon_thread(step)
         if step.task is not None:
@@ -363,7 +363,7 @@ class StepExecutor:
             if task.cancelled():
                 error = asyncio.CancelledError("the step was cancelled by its own code")
                 if inspect.iscoroutine(awaitable):
-                    awaitable.close()  # it may never have begun
+                    awaitable.close()  # It may never have started.
             else:
                 error = task.exception()
             if not step.cancelled:
@@ -396,7 +396,7 @@ class StepExecutor:
             process = getpid()
             try:
                 value = context.run(step.function, *step.args, **step.kwargs)
-            except BaseException as problem:  # noqa: BLE001 - it is handed to whoever waits for the step
+            except BaseException as problem:  # noqa: BLE001 - it becomes the step's outcome
                 error = _explain_bad_arguments(step, problem)
             finally:
                 _thread_state.step = _thread_state.job = None
@@ -407,7 +407,7 @@ class StepExecutor:
 
 
 def _explain_bad_arguments(step: Step, error: BaseException) -> BaseException:
-    """The function was not even begun when its arguments do not fit: that won't be better the next time."""
+    """Convert a TypeError from binding the step's arguments into a UsageError, because a retry can't fix it."""
     trace = error.__traceback__
     if not isinstance(error, TypeError) or (trace is not None and trace.tb_next is not None):
         return error
@@ -425,7 +425,7 @@ def _wrap_exit(error: BaseException) -> RuntimeError:
 
 
 async def _awaited(awaitable: Awaitable[Any]) -> Any:
-    """For a task: asyncio lets what is to end a program end the process, with everything else that runs there."""
+    """Await a step, wrapping SystemExit and KeyboardInterrupt, with which a task would stop the whole event loop."""
     try:
         return await awaitable
     except (SystemExit, KeyboardInterrupt) as error:

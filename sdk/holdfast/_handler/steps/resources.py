@@ -19,13 +19,13 @@ logger = SdkLogger()
 
 class OpenResources:
     def __init__(self, loop: asyncio.AbstractEventLoop, overrides: Mapping[Provider, Provider] | None = None) -> None:
-        """``overrides`` says what else to call for a provider."""
+        """``overrides`` maps providers to their replacements."""
         self._loop = loop
         self._overrides = overrides or {}
         self._open: dict[Provider, _Resource] = {}  # in the order in which they were opened
 
     async def of(self, needed: Mapping[str, Provider]) -> dict[str, Any]:
-        """Opens what is not open yet. Raises what a provider raises; then the next one who needs it tries again."""
+        """Return the resources by parameter name, opening them if needed. A provider that raises is retried later."""
         return {name: await self._get(provider) for name, provider in needed.items()}
 
     async def _get(self, provider: Provider) -> Any:
@@ -40,20 +40,20 @@ class OpenResources:
             raise
 
     async def close(self) -> None:
-        """The last one first."""
+        """Close all resources in reverse order of opening."""
         while self._open:
             _, resource = self._open.popitem()
             await resource.close()
 
 
 class _Resource:
-    """Is opened and closed by one task, because some context managers insist on that."""
+    """A resource that one task both opens and closes, as some context managers require."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, provider: Provider) -> None:
         self.ready: asyncio.Future[Any] = loop.create_future()
         self._provider = provider
         self._closing = asyncio.Event()
-        # In a context of its own: it belongs to no invocation, though one was the first to need it.
+        # Use an empty context: the resource does not belong to the invocation that first needed it.
         self._task = loop.create_task(self._hold(), name=f"resource {provider!r}", context=Context())
 
     async def close(self) -> None:
@@ -79,7 +79,7 @@ class _Resource:
 
 
 def needs_resources(function: Any) -> bool:
-    """Whether some of its parameters are resources, unless they are given."""
+    """Return whether any of the function's parameters defaults to a resource."""
     plain = plain_function(function)
     positional: tuple[Any, ...] = getattr(plain, "__defaults__", None) or ()
     by_name: dict[str, Any] = getattr(plain, "__kwdefaults__", None) or {}
@@ -87,7 +87,7 @@ def needs_resources(function: Any) -> bool:
 
 
 def needed_by(function: Any, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Provider]:
-    """The parameters that are to be filled with resources, unless they are given."""
+    """Return the providers for the resource parameters that ``args`` and ``kwargs`` do not fill."""
     if not needs_resources(function):
         return {}
     signature = signature_of(function)

@@ -34,7 +34,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, ParamSpec, Self, cast, overload
 
 from holdfast._handler.diagnostics.failure import final_cause
-from holdfast._handler.steps.executor import STARTED_STEPS
+from holdfast._handler.steps.step import STARTED_STEPS
 from holdfast._handler.threads import describe
 from holdfast.context import Context, Future
 from holdfast.errors import Cancelled, TerminalError

@@ -22,10 +22,12 @@ from google.protobuf.message import Message
 from holdfast._handler.attempt import Attempt
 from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.environment import AttemptEnvironment
-from holdfast._handler.journal.journal import Journal, SignalWaiter, Waiter
+from holdfast._handler.journal.journal import Journal
 from holdfast._handler.journal.mismatch import describe
+from holdfast._handler.journal.waiter import SignalWaiter, Waiter
 from holdfast._handler.registration import ServiceBase
-from holdfast._handler.steps.executor import Step, StepDone, StepExecutor
+from holdfast._handler.steps.executor import StepExecutor
+from holdfast._handler.steps.step import Step, StepDone
 from holdfast._handler.threads import WorkerThreads
 from holdfast.codec import MARK, Codec, CodecFailed
 from holdfast.discovery import check_services, handlers_of

@@ -191,13 +191,13 @@ async def test_exhausted_thread_pool_logs_the_functions_that_hold_it(
 
     workers, quick = WorkerThreads(asyncio.get_running_loop(), "steps", 2), asyncio.Event()
     jobs = [workers.submit(lambda job: hang(), lambda: None, hang) for _ in range(2)]
-    jobs[0].unwanted = True
+    jobs[0].abandoned = True
     workers.submit(lambda job: None, quick.set, time.time)
     while not caplog.records:  # noqa: ASYNC110
         await asyncio.sleep(0.01)
     text = caplog.records[0].getMessage()
     assert "all 2 threads of steps are held" in text
-    assert "by hang (2), 1 of which nobody waits for any more" in text
+    assert "by hang (2), 1 of which are abandoned" in text
     assert "1 more wait for one" in text
     assert workers.stuck
     go.set()
@@ -430,8 +430,8 @@ async def free() -> int:
         (lambda ctx: ctx.run(free()), "ctx.run takes a function and its arguments, as in ctx.run(function, argument)"),
         (lambda ctx: ctx.run(p.greet, "Ada"), "write ctx.call(greet, ...)"),
         (lambda ctx: ctx.run(p.add, 1), "write ctx.call(add[key], ...)"),
-        (lambda ctx: ctx.run(check, ctx.run(free)), "is given a result that was not waited for"),
-        (lambda ctx: ctx.call(p.greet, "Ada", "Bob"), "things/greet can't be called like this"),
+        (lambda ctx: ctx.run(check, ctx.run(free)), "argument is a future that was not awaited"),
+        (lambda ctx: ctx.call(p.greet, "Ada", "Bob"), "things/greet can't be called with these arguments"),
         (lambda ctx: ctx.sleep(datetime(2030, 1, 1)), "has no time zone"),
         (lambda ctx: ctx.sleep("5 minits"), "is not a duration"),
         (lambda ctx: ctx.sleep(None), "the length of a sleep must be a duration"),
@@ -441,13 +441,16 @@ async def free() -> int:
             lambda ctx: ctx.call(p.greet, "Ada", idempotency_key=7),
             "the idempotency key must be a string, got 7; convert it with str(...)",
         ),
-        (lambda ctx: ctx.run(check, retry=3), "retry is a RetryPolicy, such as RetryPolicy(max_attempts=3), not 3"),
+        (
+            lambda ctx: ctx.run(check, retry=3),
+            "retry must be a RetryPolicy, such as RetryPolicy(max_attempts=3), got 3",
+        ),
         (lambda ctx: ctx.run(check, retry=RetryPolicy(max_attempts=0)), "at least 1, not 0"),
         (lambda ctx: ctx.step(timeout="soon")(check), "is not a duration"),
         (lambda ctx: ctx.run("check", check), "ctx.step(name='check')(function, argument)"),
         (lambda ctx: ctx.runs(check), "the context has no attribute 'runs'; did you mean run?"),
-        (lambda ctx: f"free: {ctx.run(free)}", "is made a text"),
-        (lambda ctx: {"error": f"{ctx.run(free)}"}, "is made a text"),
+        (lambda ctx: f"free: {ctx.run(free)}", "is converted to a string"),
+        (lambda ctx: {"error": f"{ctx.run(free)}"}, "is converted to a string"),
         (lambda ctx: [*ctx.run(free)], "write `await` before it"),
     ],
 )

@@ -69,7 +69,7 @@ BAD_STREAMS: dict[str, tuple[bytes, int, str]] = {
     "no invocation id": (opening() + start(id=b"") + entry(), 400, "no invocation id"),
     "no entry": (opening() + start(2) + entry() + encode_frame(M.END, b""), 400, "0x0003 among the known entries"),
     "notification that does not decode": (RUNNING + broken(M.RUN_COMPLETION), 400, "DecodeError"),
-    "notification for nothing": (RUNNING + encode_frame(M.RUN_COMPLETION, b""), 400, "says not what it is for"),
+    "notification for nothing": (RUNNING + encode_frame(M.RUN_COMPLETION, b""), 400, "has no id"),
     "command after the start": (RUNNING + encode_frame(M.RUN, b""), 400, "0x0411 after the known entries"),
     "unknown message type": (RUNNING + encode_frame(0x0099, b""), 400, "0x0099 after the known entries"),
     "unknown control type": (RUNNING + encode_frame(0xFC99, b""), 400, "0xfc99 after the known entries"),

@@ -237,7 +237,7 @@ INVALID_MANIFESTS: dict[str, tuple[Callable[[ep.DiscoverResponse], None], str]] 
     "no services": (without_services, "services: there are 0"),
     "a service twice": (duplicate_service, "'greeter' is listed twice"),
     "a handler type that does not fit": (wrong_handler_type, "WORKFLOW_RUN of handler 'greeter/greet'"),
-    "another protocol": (other_protocol, "this node speaks 6"),
+    "another protocol": (other_protocol, "this node supports 6"),
     "a bad name": (bad_name, "'../etc'"),
     "a bad schema": (bad_schema, "json_schema of input of handler 'greeter/greet' is not JSON"),
     "a bad option": (bad_option, "retry_factor 0.5 of service 'greeter'"),

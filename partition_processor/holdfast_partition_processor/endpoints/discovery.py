@@ -154,7 +154,7 @@ def validate(response: ep.DiscoverResponse, http: HttpEndpoint | None = None) ->
     spoken = protocol_versions(http)
     if low > high or high < spoken[0] or low > spoken[-1]:
         own = " to ".join(map(str, sorted({spoken[0], spoken[-1]})))
-        message = f"min_protocol_version {low} to max_protocol_version {high}: this node speaks {own}"
+        message = f"min_protocol_version {low} to max_protocol_version {high}: this node supports {own}"
         raise DiscoveryError(message, PROTOCOL_VERSIONS)
     _check_count("services", len(response.services), SERVICES_MAX)
     services = tuple(_service(service) for service in response.services)
@@ -166,14 +166,14 @@ def _service(manifest: ep.ServiceManifest) -> Service:
     _check_name("service name", manifest.name, _SERVICE_NAME)
     if manifest.name.lower().startswith(_RESERVED):
         raise DiscoveryError(
-            f"service name {manifest.name!r} is reserved: it begins with one of {', '.join(_RESERVED)}", RESERVED
+            f"service name {manifest.name!r} is reserved: it starts with one of {', '.join(_RESERVED)}", RESERVED
         )
     where = f"service '{manifest.name}'"
     try:
         kind = ServiceType(manifest.type)
     except ValueError:
         known = ", ".join(f"{kind.value} {kind.name}" for kind in ServiceType)
-        raise DiscoveryError(f"type {manifest.type} of {where} is unknown; there are {known}") from None
+        raise DiscoveryError(f"type {manifest.type} of {where} is unknown; the types are {known}") from None
     _check_count(f"handlers of {where}", len(manifest.handlers), HANDLERS_MAX)
     handlers = tuple(_handler(manifest.name, kind, handler) for handler in manifest.handlers)
     _check_unique(f"handlers of {where}", (handler.name for handler in handlers))
@@ -203,7 +203,7 @@ def _schedules(where: str, manifest: ep.ServiceManifest, handlers: Iterable[Hand
     for schedule in manifest.schedules:
         if schedule.handler not in types:
             raise DiscoveryError(
-                f"schedule {schedule.name!r} of {where} calls {schedule.handler!r}, which is not there"
+                f"schedule {schedule.name!r} of {where} calls {schedule.handler!r}, which does not exist"
             )
         try:
             found.append(read_schedule(schedule, manifest.name, types[schedule.handler], in_code=True))

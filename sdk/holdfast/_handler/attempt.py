@@ -45,7 +45,7 @@ from holdfast._handler.runners.runner import Outcome, Runner
 from holdfast._handler.runners.thread_runner import ThreadRunner
 from holdfast._handler.state import StateSnapshot
 from holdfast._handler.steps.attempt_steps import AttemptSteps, restore_failures
-from holdfast._handler.steps.executor import Step
+from holdfast._handler.steps.step import Step
 from holdfast._sdk_logger import SdkLogger
 from holdfast._values import wire
 from holdfast.codec import CodecFailed
@@ -219,7 +219,7 @@ class Attempt:
     def advance_all(attempts: Sequence[Attempt], loop: asyncio.AbstractEventLoop) -> None:
         """Advance attempts in stages: prepare all, run all handlers, then send each one's output.
 
-        Repeating one short stage keeps its code in the CPU caches, which saves a fifth of the time.
+        Repeating a short stage keeps its code in the CPU caches, which saves a fifth of the time.
         """
         prepared = [(attempt, runner) for attempt in attempts if (runner := attempt._prepare()) is not None]
         if not prepared:
@@ -242,7 +242,7 @@ class Attempt:
             attempt._on_blocked()
 
     def _prepare(self) -> AsyncRunner | None:
-        """Return the runner of an ``async def`` handler that is ready to run. A handler in a thread is advanced here."""
+        """Return the runner of an ``async def`` handler that is ready. A handler in a thread is advanced here."""
         if self.phase is not RUNNING or self.is_queued or self._stream.congested:
             return None
         try:
@@ -285,7 +285,7 @@ class Attempt:
             self._start = pb.StartMessage.FromString(body)
             self._entries_left = self._start.known_entries
             if not 1 <= self._entries_left <= KNOWN_ENTRIES_MAX:
-                raise ProtocolError(f"{self._entries_left} known entries; at least the input must be there")
+                raise ProtocolError(f"{self._entries_left} known entries; expected at least the input")
             return
         if not self._invocation.raw_id:
             if code != _INPUT:
@@ -354,7 +354,7 @@ class Attempt:
             if not (invocation.body or journal.has_commands):
                 name = argument_in_url(definition, invocation.raw_headers)
                 if name is not None:  # The parameter would silently get its default.
-                    raise InvalidValue(f"`{name}` stands behind the ? of the URL; arguments go into the body, as JSON")
+                    raise InvalidValue(f"`{name}` is in the URL's query string; arguments go into the body, as JSON")
             args, kwargs = definition.resolved()[0].decode(invocation.body)
         except InvalidValue as error:
             text = f"input of {definition.path} is not valid: {error}"
@@ -476,8 +476,8 @@ class Attempt:
         """The attempt's emitter, created on first use. Raises RetryableError if the node can't store items yet."""
         with _EMITTER_LOCK:
             if self._emitter is None:
-                assert self._opening is not None, "the attempt is under way"
-                self.check_features("emit something")
+                assert self._opening is not None, "the attempt is running"
+                self.check_features("emit items")
                 opening = self._opening
                 self._emitter = Emitter(
                     self, self._environment.loop, self._environment.thread, opening.items, opening.step_items
@@ -488,7 +488,7 @@ class Attempt:
     def check_features(self, what: str) -> None:
         if self._opening is None or self._opening.features < 1:
             raise RetryableError(
-                f"to {what} has to wait until all nodes of the cluster are of the release that can do it"
+                f"cannot {what} until all nodes of the cluster are upgraded to a release that supports it"
             )
 
     def send_items(self, frames: list[bytes]) -> None:
@@ -504,7 +504,7 @@ class Attempt:
             self.emitter.add(step.completion_id, None)
 
     def send_limit_request(self, step: Step, acquire: bool) -> None:
-        self.check_features("run a step under a limit of the whole cluster")
+        self.check_features("run a step under a cluster-wide limit")
         assert step.limit is not None
         limit = json.dumps(for_nodes(step.limit)) if acquire else ""
         message = ep.StepLimit(step=step.completion_id, limit=limit)
@@ -606,10 +606,10 @@ class Attempt:
         unstarted = self._context.new_steps
         if unstarted and error is None and (names := ", ".join(step.name for step in unstarted if not step.is_settled)):
             logger.warning(
-                "%s has ended without waiting for %s: it did not run. Write %s",
+                "%s returned without awaiting %s, so the step did not run. Write %s",
                 self._invocation.path,
                 names,
-                "`await` before ctx.run" if self._definition.is_async else "`.result()` behind ctx.run(...)",
+                "`await` before ctx.run" if self._definition.is_async else "`.result()` after ctx.run(...)",
             )
         output: pb.OutputCommandMessage | bytes | None
         try:
@@ -674,12 +674,14 @@ class Attempt:
     def _fail_unexpectedly(self, error: Exception) -> None:
         """Report an unexpected exception to the node, which would otherwise wait for this attempt in vain."""
         if self.phase is ENDED:
-            logger.error("%s (%s) raised at its end", self._invocation.path, self._invocation.id, exc_info=error)
+            logger.error(
+                "%s (%s) raised after its attempt ended", self._invocation.path, self._invocation.id, exc_info=error
+            )
             return
         try:
             self.fail(error)
         except Exception:
-            logger.exception("%s (%s) can't say how it failed", self._invocation.path, self._invocation.id)
+            logger.exception("%s (%s) could not report its failure", self._invocation.path, self._invocation.id)
             self._journal.take_out()
             message = pb.ErrorMessage(code=500, message=type(error).__name__)
             self._end(encode_frame(MessageType.ERROR, message.SerializeToString()))

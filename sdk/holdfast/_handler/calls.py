@@ -137,8 +137,8 @@ class Calls:
         waits_for_itself = own.type is definition.type and own.type.writes_state and own.service == definition.service
         if waits_for_itself and handler.key == invocation.key:
             raise TerminalError(
-                f"{own.path} calls {definition.path} of its own key {invocation.key!r} and would wait for itself: of "
-                "those handlers one runs at a time. Send it, or call the function itself",
+                f"{own.path} calls {definition.path} of its own key {invocation.key!r} and would wait for itself: "
+                "these handlers run one at a time. Use ctx.send, or call the function directly",
                 code=508,
             )
 
@@ -239,7 +239,7 @@ def _result_of(invocation: Any, type: Any, idempotency_key: str | None) -> tuple
 def check_id(decode: Callable[[str], object], id: str) -> None:
     """Raise TerminalError (400) if ``id`` is malformed."""
     if not isinstance(id, str):  # pyright: ignore[reportUnnecessaryIsInstance]
-        raise TypeError(f"an id is a text, not {id!r}")
+        raise TypeError(f"an id must be a string, got {id!r}")
     try:
         decode(id)
     except MalformedIdentifier as error:
@@ -250,7 +250,7 @@ def encoded_argument(definition: HandlerDefinition, args: tuple[Any, ...], kwarg
     try:
         return definition.parameters.encode(args, kwargs)
     except TypeError as error:
-        raise UsageError(f"{definition.path} can't be called like this, in {caller()}: {error}") from error
+        raise UsageError(f"{definition.path} can't be called with these arguments, in {caller()}: {error}") from error
     except ValueError as error:
         raise TerminalError(f"argument of {definition.path} can't be serialised: {error}") from error
 

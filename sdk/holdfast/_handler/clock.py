@@ -14,7 +14,8 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-from holdfast._handler.journal.journal import Journal, Waiter
+from holdfast._handler.journal.journal import Journal
+from holdfast._handler.journal.waiter import Waiter
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType
 

@@ -12,15 +12,11 @@ different items when it runs again, so the node is first asked to retract the st
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Generator
 from threading import Condition, Lock, get_ident
-from typing import Any, Protocol, cast
+from typing import Any, Protocol
 
-from holdfast._handler.diagnostics.location import caller
-from holdfast._handler.invocation import CURRENT, ActiveAttempt, EmittedItems, current
-from holdfast._handler.steps.executor import Step, step_cancelled
 from holdfast._values import wire
-from holdfast.errors import TerminalError, UsageError
+from holdfast.errors import TerminalError
 from holdfast.serde import Serde, serde_of
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.framing import MessageType, encode_frame
@@ -35,10 +31,6 @@ ITEM_BYTES_MAX = 1024 * 1024
 ITEM_OVERHEAD_BYTES = 32
 HANDLER = 0
 """The step number of items that the handler itself emits."""
-RESENT_BYTES_MAX = 4 * 1024 * 1024
-"""A step's items are kept up to this size until its result is recorded. A step with more is not adopted, but rerun."""
-_ADOPTION = Lock()
-"""Keeps a step's thread from emitting while the step moves to another attempt."""
 
 
 class EmitterOwner(Protocol):
@@ -194,90 +186,5 @@ def serialize_item(item: Any, serde: Serde[Any] | None) -> bytes:
         content = wire.write_value(chosen, item, "an emitted item")  # This raises the detailed error.
     if len(content) > ITEM_BYTES_MAX:
         message = f"an emitted item has {len(content):,} bytes, the limit is {ITEM_BYTES_MAX:,}"
-        raise TerminalError(f"{message}: store it elsewhere, and emit where", code=413)
+        raise TerminalError(f"{message}: store it elsewhere, and emit a reference", code=413)
     return content
-
-
-def emit(item: Any, /, *, serde: Serde[Any] | None = None) -> Awaitable[None]:
-    """From a long-running step: send ``item`` to all readers of the invocation's stream, while the step runs::
-
-        async def answer(question: str) -> str:
-            text = ""
-            async for token in model.stream(question):
-                await emit(token)
-                text += token
-            return text
-
-    A plain ``def`` step calls it without ``await``. When the step runs again, its earlier items are retracted: readers
-    learn how many of their items are still valid. A handler uses `Context.emit`."""
-    invocation, is_handler, step = CURRENT.get()
-    if invocation is None or is_handler:
-        invocation, is_handler = current()
-        remedy = "a handler emits by ctx.emit" if is_handler else "whatever else runs has no stream"
-        raise UsageError(f"emit is for functions given to ctx.run, {remedy}, in {caller()}")
-    content = serialize_item(item, serde)
-    if step_cancelled():
-        return _ACCEPTED
-    with _ADOPTION:
-        if invocation.emitted is None:
-            invocation.emitted = {}
-        retained = invocation.emitted.get(step) or invocation.emitted.setdefault(step, EmittedItems())
-        retained.size += len(content) + ITEM_OVERHEAD_BYTES
-        if retained.size <= RESENT_BYTES_MAX:
-            retained.values.append(content)
-        else:
-            retained.values.clear()
-        attempt = invocation.active_attempt
-        if attempt is None:
-            return _ACCEPTED
-        emitter = attempt.emitter
-        emitter.add(step, content)
-    if not emitter.is_full:
-        return _ACCEPTED
-    if get_ident() != emitter.thread:
-        emitter.wait_in_thread()
-        return _ACCEPTED
-    return _Backpressure(emitter)
-
-
-def move_items(steps: list[Step], attempt: ActiveAttempt) -> list[Step]:
-    """Send everything that detached steps have emitted, and will emit, through ``attempt``.
-
-    Return the steps for which that is possible. The others have emitted more than was kept."""
-    moved: list[Step] = []
-    with _ADOPTION:
-        for step in steps:
-            retained = (step.invocation.emitted or {}).get(step.completion_id)
-            if retained is not None:
-                if retained.size > RESENT_BYTES_MAX:
-                    continue
-                for value in (None, *retained.values):
-                    attempt.emitter.add(step.completion_id, value)
-            step.invocation.active_attempt = attempt
-            moved.append(step)
-    return moved
-
-
-class _Accepted:
-    """There is room for more: who awaits it goes on."""
-
-    __slots__ = ()
-
-    def __await__(self) -> Generator[Any, Any, None]:
-        return _NOTHING
-
-
-class _Backpressure:
-    """Is waited for until there is room."""
-
-    __slots__ = ("_emitter",)
-
-    def __init__(self, emitter: Emitter) -> None:
-        self._emitter = emitter
-
-    def __await__(self) -> Generator[Any, Any, None]:
-        return self._emitter.wait().__await__()
-
-
-_ACCEPTED = _Accepted()
-_NOTHING = cast("Generator[Any, Any, None]", iter(()))

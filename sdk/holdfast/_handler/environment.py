@@ -14,7 +14,8 @@ from holdfast._handler.held_commands import HeldCommands
 from holdfast._handler.invocation import Invocation
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.runners.time_slices import TimeSlices
-from holdfast._handler.steps.executor import Step, StepExecutor
+from holdfast._handler.steps.executor import StepExecutor
+from holdfast._handler.steps.step import Step
 from holdfast._handler.telemetry import Telemetry
 from holdfast._handler.threads import WorkerThreads
 from holdfast.codec import Codec

@@ -12,19 +12,19 @@ from holdfast._handler.invocation import Invocation
 from holdfast._handler.steps.resources import OpenResources, needed_by
 from holdfast.context import Context
 from holdfast.errors import DefinitionError, NotDurable
-from holdfast.handler import HandlerDefinition
+from holdfast.handler import HandlerDefinition, InterceptorLike
 from holdfast.interceptor import HandlerCall, Interceptor, Proceed, StepCall
 
 AroundStep = Callable[[Proceed, OpenResources], Awaitable[Any]]
 """Runs a step, passed as a `Proceed`, inside its interceptors."""
 
 
-def check_interceptors(interceptors: Iterable[Interceptor], owner: str) -> tuple[Interceptor, ...]:
+def check_interceptors(interceptors: Iterable[InterceptorLike], owner: str) -> tuple[InterceptorLike, ...]:
     """Validate interceptors and return them as a tuple. Raises DefinitionError."""
     checked = tuple(interceptors)
     for each in checked:
-        if not isinstance(each, Interceptor):  # pyright: ignore[reportUnnecessaryIsInstance]
-            raise DefinitionError(f"{owner}: interceptors are objects of a class based on Interceptor, not {each!r}")
+        if not isinstance(each, Interceptor):
+            raise DefinitionError(f"{owner}: interceptors must be instances of a subclass of Interceptor, got {each!r}")
         for method in (each.handler, each.step):
             if not inspect.iscoroutinefunction(method):
                 raise DefinitionError(f"{owner}: {method.__qualname__} must be an `async def`")
@@ -67,12 +67,12 @@ class Interception:
         return partial(_run_step, self._of_steps, StepCall(self._call, name, args, kwargs)) if self._of_steps else None
 
 
-def _overriding(interceptors: Sequence[Interceptor], method: Literal["handler", "step"]) -> list[Interceptor]:
+def _overriding(interceptors: Sequence[InterceptorLike], method: Literal["handler", "step"]) -> list[InterceptorLike]:
     """Return the interceptors that override ``method``."""
     return [each for each in interceptors if getattr(type(each), method) is not getattr(Interceptor, method)]
 
 
-async def _run_step(interceptors: list[Interceptor], step: StepCall, run: Proceed, resources: OpenResources) -> Any:
+async def _run_step(interceptors: list[InterceptorLike], step: StepCall, run: Proceed, resources: OpenResources) -> Any:
     proceed = run
     for interceptor in reversed(interceptors):
         needed = await resources.of(needed_by(interceptor.step, (), {}))
@@ -108,6 +108,6 @@ def _run_here(proceed: Callable[[], Any]) -> Any:
 
 def _no_loop(where: str) -> NotDurable:
     return NotDurable(
-        "the thread of a plain `def` handler has no event loop, also for what goes around it: an interceptor may await "
-        f"proceed() and what ctx gives, in {where}"
+        "the thread of a plain `def` handler has no event loop, and neither do its interceptors: they may await only "
+        f"proceed() and operations of ctx, in {where}"
     )

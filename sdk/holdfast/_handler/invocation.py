@@ -6,16 +6,14 @@ from collections import deque
 from collections.abc import Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
+from holdfast._handler.emitter import Emitter
 from holdfast._handler.journal.journal import Journal
+from holdfast._handler.trace import Trace
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.asyncio_internals import running_loop
-
-if TYPE_CHECKING:
-    from holdfast._handler.emitter import Emitter
-    from holdfast._handler.telemetry import Trace
 
 LINES_MAX = 200
 """Most log lines that wait to be sent; the latest are kept."""

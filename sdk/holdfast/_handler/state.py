@@ -14,7 +14,8 @@ from typing import Any, NamedTuple
 
 from holdfast._handler.clock import NodeClock
 from holdfast._handler.journal import commands
-from holdfast._handler.journal.journal import Journal, Waiter
+from holdfast._handler.journal.journal import Journal
+from holdfast._handler.journal.waiter import Waiter
 from holdfast._values.wire import STATE_NAME_BYTES_MAX, VOID, validate_name
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType

@@ -21,7 +21,8 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
 from holdfast._handler.invocation import CURRENT, Invocation
-from holdfast._handler.steps.executor import Step, StepDone
+from holdfast._handler.steps.step import Step, StepDone
+from holdfast._handler.trace import Trace, attach_context
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 
@@ -91,7 +92,7 @@ class Telemetry:
         if invocation is None or invocation.trace is None:
             return done
         span = self._tracer.start_span(f"run {step.name}", invocation.trace.context, attributes=_attributes(invocation))
-        step.context.run(_attach, set_span_in_context(span))
+        step.context.run(attach_context, set_span_in_context(span))
 
         def ended(step: Step, value: Any, error: BaseException | None) -> None:
             if error is not None:
@@ -123,32 +124,6 @@ class Telemetry:
         if failure is not None:
             span.set_status(StatusCode.ERROR, failure)
         span.end(max(time.time_ns(), trace.created_ms * 1_000_000))
-
-
-class Trace:
-    """Where an invocation stands in its trace."""
-
-    __slots__ = ("caller", "context", "created_ms", "headers", "own")
-
-    def __init__(self, caller: SpanContext | None, own: SpanContext, created_ms: int | None) -> None:
-        """``created_ms`` None: the node tells of the invocation, and of its span to those that it calls."""
-        from opentelemetry.context import Context
-        from opentelemetry.propagate import inject
-        from opentelemetry.trace import NonRecordingSpan, set_span_in_context
-
-        self.caller = caller
-        self.own = own
-        self.created_ms = created_ms
-        self.context = set_span_in_context(NonRecordingSpan(own), Context())
-        """For what belongs below it."""
-        self.headers: dict[str, str] = {}
-        """For those that it calls: the same in each attempt."""
-        if created_ms is not None:
-            inject(self.headers, self.context)
-
-    def enter(self) -> None:
-        """Make it the current one, in the current context."""
-        _attach(self.context)
 
 
 class _KnownIds:
@@ -184,9 +159,3 @@ def _attributes(invocation: Invocation) -> dict[str, str]:
         "holdfast.handler": invocation.handler,
     }
     return {**attributes, "holdfast.key": invocation.key} if invocation.key else attributes
-
-
-def _attach(context: Any) -> None:
-    from opentelemetry.context import attach
-
-    attach(context)

@@ -97,7 +97,9 @@ class WorkerThreads:
                 Thread(target=self._serve, name=f"{self._name}-{self._threads}", daemon=True).start()
             elif not self._is_monitoring:
                 self._is_monitoring = True
-                self._loop.call_later(STARVATION_WARNING_SECONDS, self._check_starvation, self._ended, STARVATION_WARNING_SECONDS)
+                self._loop.call_later(
+                    STARVATION_WARNING_SECONDS, self._check_starvation, self._ended, STARVATION_WARNING_SECONDS
+                )
         self._queue.put(run)
         return job
 
@@ -148,8 +150,8 @@ class WorkerThreads:
         else:
             self.stuck = self._describe_holders()
             logger.warning(
-                "%s, and none came free for %.0f s; %d more wait for one. A function that hangs keeps its thread, also "
-                "when its step has timed out: give a timeout to what it waits for, let long loops ask "
+                "%s, and none became free for %.0f s; %d more wait for one. A function that hangs keeps its thread, "
+                "also when its step has timed out: set a timeout on its blocking calls, make long loops check "
                 "holdfast.step_cancelled(), or serve with more threads",
                 self.stuck,
                 seconds,
@@ -163,7 +165,7 @@ class WorkerThreads:
         names = Counter(describe(job.function) for job in held)
         shown = ", ".join(f"{name} ({count})" for name, count in names.most_common(HOLDERS_SHOWN_MAX))
         abandoned_count = sum(job.abandoned for job in held)
-        abandoned = f", {abandoned_count} of which nobody waits for any more" if abandoned_count else ""
+        abandoned = f", {abandoned_count} of which are abandoned" if abandoned_count else ""
         return (
             f"all {self._threads_max} threads of {self._name} are held, the longest for {now - held[0].since:.0f} s, "
             f"by {shown}{abandoned}"
@@ -232,7 +234,8 @@ class BlockedLoopWatch:
             frame = sys._current_frames().get(self._loop_thread)  # pyright: ignore[reportPrivateUsage]
             logger.warning(
                 "the event loop is blocked for %.1f s now, in %s: no other handler of this process runs meanwhile. "
-                "Put what takes long or waits into a plain `def` function and call it by ctx.run, which uses a thread",
+                "Move slow or blocking code into a plain `def` function and call it through ctx.run, which uses a "
+                "thread",
                 now - seen_at,
                 innermost(frame),
             )

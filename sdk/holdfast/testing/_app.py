@@ -15,8 +15,9 @@ from typing import Any
 from holdfast._handler.environment import AttemptEnvironment
 from holdfast._handler.invocation import Invocation
 from holdfast._handler.registration import ServiceBase
-from holdfast._handler.steps.executor import Cancellable, Step, StepDone, StepExecutor
+from holdfast._handler.steps.executor import StepExecutor
 from holdfast._handler.steps.resources import OpenResources
+from holdfast._handler.steps.step import Cancellable, Step, StepDone
 from holdfast._handler.telemetry import Telemetry
 from holdfast._handler.threads import WorkerThreads
 from holdfast._schedule_inputs import with_encoded_inputs

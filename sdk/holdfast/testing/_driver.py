@@ -20,7 +20,7 @@ from holdfast._client.ingress import check_size
 from holdfast._handler.diagnostics.failure import summarize_error
 from holdfast._handler.invocation import Invocation
 from holdfast._handler.registration import ServiceBase
-from holdfast._handler.steps.executor import Step
+from holdfast._handler.steps.step import Step
 from holdfast.codec import Codec
 from holdfast.errors import JournalMismatch, NotDurable, RetryableError, UsageError
 from holdfast.ingress_errors import CallTimeout, Unavailable

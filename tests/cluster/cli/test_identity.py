@@ -76,7 +76,7 @@ def test_keys_of_another_kind_are_refused(tmp_path: Path) -> None:
     path = tmp_path / "ec.pem"
     key = generate_private_key(SECP256R1())
     path.write_bytes(key.private_bytes(s.Encoding.PEM, s.PrivateFormat.PKCS8, s.NoEncryption()))
-    with pytest.raises(IdentityError, match="not of the kind Ed25519"):
+    with pytest.raises(IdentityError, match="not an Ed25519 key"):
         RequestIdentity(str(path))
     locked = Ed25519PrivateKey.generate()
     path.write_bytes(locked.private_bytes(s.Encoding.PEM, s.PrivateFormat.PKCS8, s.BestAvailableEncryption(b"x")))

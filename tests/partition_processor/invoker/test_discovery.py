@@ -91,7 +91,7 @@ def handler_twice(answer: ep.DiscoverResponse) -> None:
 
 
 INVALID: list[tuple[str, Change, str]] = [
-    ("too old", set_to("max_protocol_version", 5), "max_protocol_version 5: this node speaks 6"),
+    ("too old", set_to("max_protocol_version", 5), "max_protocol_version 5: this node supports 6"),
     ("too new", set_to("min_protocol_version", 7), "min_protocol_version 7"),
     ("no services", lambda a: a.ClearField("services"), "services: there are 0, allowed are 1 to 1000"),
     ("service name", set_to("services.0.name", "1st"), "service name '1st' does not match"),
@@ -104,7 +104,7 @@ INVALID: list[tuple[str, Change, str]] = [
     ("handler name", set_to("services.0.handlers.0.name", "a.b"), "'a.b' does not match"),
     ("service twice", twice, "'greeter' is listed twice"),
     ("handler twice", handler_twice, "'greet' is listed twice"),
-    ("unknown type", set_to("services.0.type", 9), "type 9 of service 'greeter' is unknown; there are 1 SERVICE"),
+    ("unknown type", set_to("services.0.type", 9), "type 9 of service 'greeter' is unknown; the types are 1 SERVICE"),
     ("no type", set_to("services.0.type", 0), "type 0 of service 'greeter' is unknown"),
     ("no handlers", lambda a: a.services[0].ClearField("handlers"), "handlers of service 'greeter': there are 0"),
     ("shared service", set_to("services.0.handlers.0.type", ep.SHARED), "type SHARED of handler 'greeter/greet'"),

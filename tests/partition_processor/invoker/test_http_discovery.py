@@ -132,9 +132,9 @@ WRONG: dict[str, tuple[object, str, str]] = {
     "an unknown mode": (manifest(protocolMode="SMOKE"), 'protocolMode is "SMOKE"', "META0013"),
     "a version as text": (manifest(minProtocolVersion="5"), 'minProtocolVersion is "5"', "META0013"),
     "a version that is true": (manifest(minProtocolVersion=True), "minProtocolVersion is true", "META0013"),
-    "old versions": (manifest(minProtocolVersion=1, maxProtocolVersion=4), "this node speaks 5 to 7", "META0012"),
-    "new versions": (manifest(minProtocolVersion=8, maxProtocolVersion=9), "this node speaks 5 to 7", "META0012"),
-    "versions upside down": (manifest(minProtocolVersion=7, maxProtocolVersion=5), "this node speaks", "META0012"),
+    "old versions": (manifest(minProtocolVersion=1, maxProtocolVersion=4), "this node supports 5 to 7", "META0012"),
+    "new versions": (manifest(minProtocolVersion=8, maxProtocolVersion=9), "this node supports 5 to 7", "META0012"),
+    "versions upside down": (manifest(minProtocolVersion=7, maxProtocolVersion=5), "this node supports", "META0012"),
     "a service twice": (manifest(service(), service()), "'Greeter' is listed twice", "META0013"),
     "a handler twice": (manifest(service(handlers=[{"name": "a"}, {"name": "a"}])), "'a' is listed twice", "META0013"),
     "a service that is none": (manifest(7), "services[0] is 7, it must be an object", "META0013"),
@@ -189,7 +189,7 @@ async def test_a_response_that_is_no_manifest_is_refused(server: ManifestServer)
     with pytest.raises(DiscoveryError, match=r"own SDK is registered as 127.0.0.1:\d+"):
         await server.ask(b"this port speaks gRPC")
     server.status, server.kind = 200, "text/html"
-    with pytest.raises(DiscoveryError, match="text/html, which is no manifest"):
+    with pytest.raises(DiscoveryError, match="text/html, which is not an SDK"):
         await server.ask(b"<html>")
 
 

@@ -488,7 +488,7 @@ INVALID: dict[str, tuple[Script, str]] = {
     "sends nothing": (nothing, "without End, Suspension or Error"),
     "announces more than the limit": (too_large, f"the limit is {FRAME_BYTES_MAX}"),
     "knows no such handler": (refuses(404), "HTTP status 404; does it still have this handler"),
-    "does not speak the version": (refuses(415), "does not speak this version"),
+    "does not speak the version": (refuses(415), "no longer supports this protocol version"),
     "finds the journal too large": (refuses(413), "the journal is too large"),
     "fails with words": (refuses(500, b"out of\n memory"), "HTTP status 500: out of  memory"),
     "redirects": (refuses(302, location="/elsewhere"), "HTTP status 302"),

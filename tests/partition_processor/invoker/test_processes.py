@@ -221,7 +221,7 @@ async def test_waiting_streams_fail_when_no_process_can_be_reached(pool: Pool) -
 @pytest.mark.parametrize(
     ("families", "error", "expected"),
     [
-        ([], None, "pool.test: it stands for no address"),
+        ([], None, "pool.test: it resolves to no address"),
         ([], OSError("Name or service not known"), "pool.test: Name or service not known"),
         ([], UnicodeError("label too long"), "pool.test: label too long"),
         ([], TimeoutError(), "pool.test: no answer within 2 s"),

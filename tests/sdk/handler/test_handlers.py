@@ -446,7 +446,7 @@ async def test_an_option_that_steps_do_not_have_is_refused(make_driver: MakeDriv
 
     made, target = service(handler)
     error = await failure(make_driver(made), target)
-    assert "ctx.step has no option retries; there are name, retry, timeout, limit, type" in error.message
+    assert "ctx.step has no option retries; the options are name, retry, timeout, limit, type" in error.message
 
 
 async def test_wrong_arguments_of_a_step_fail_the_attempt_clearly(make_driver: MakeDriver) -> None:

@@ -13,7 +13,7 @@ import pytest
 
 from holdfast import Context, Limit, RetryPolicy, Service, StepLimit, TerminalError, needs
 from holdfast._handler.steps.attempt_steps import AttemptSteps
-from holdfast._handler.steps.executor import Step
+from holdfast._handler.steps.step import Step
 from tests.sdk.driver import MakeDriver
 
 SOON = 0.02
@@ -193,5 +193,5 @@ def test_a_step_that_is_given_up_before_its_turn_leaves_its_limit() -> None:
     assert [call.kwargs["acquire"] for call in owner.send_limit_request.call_args_list] == [True, False, True]
     undo = step(3, after=frozenset({1}))
     steps.start([undo])
-    assert owner.send_limit_request.call_args.kwargs == {"wanted": False}
+    assert owner.send_limit_request.call_args.kwargs == {"acquire": False}
     assert executor.start.call_args.args[0] is undo

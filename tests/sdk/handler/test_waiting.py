@@ -198,10 +198,10 @@ async def test_a_step_that_nobody_waits_for_is_reported(
     def plain(ctx: Context) -> None:
         ctx.run(str, 1)
 
-    for function, advice in ((handler, "Write `await` before"), (plain, r"Write `.result()` behind")):
+    for function, advice in ((handler, "Write `await` before"), (plain, r"Write `.result()` after")):
         made, target = service(function)
         await make_driver(made).call(target)
-        words = f"made/{function.__name__} has ended without waiting for str: it did not run. {advice}"
+        words = f"made/{function.__name__} returned without awaiting str, so the step did not run. {advice}"
         assert words in caplog.text
 
 

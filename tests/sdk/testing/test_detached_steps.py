@@ -10,7 +10,7 @@ from datetime import timedelta
 import pytest
 
 from holdfast import Context, Limit, RetryPolicy, Service, TerminalError, emit, step_cancelled
-from holdfast._handler import emitter
+from holdfast._handler.steps import items as step_items
 from holdfast.logging import InvocationFilter
 from holdfast.testing import Engine
 from holdfast_partition_processor.model import command as c
@@ -233,9 +233,9 @@ async def test_cut_sessions_do_not_use_up_the_attempts_of_a_long_step() -> None:
         assert gate.begun == 1
 
 
-@pytest.mark.parametrize(("kept_bytes", "executions"), [(emitter.RESENT_BYTES_MAX, 1), (40, 2)])
+@pytest.mark.parametrize(("kept_bytes", "executions"), [(step_items.RESENT_BYTES_MAX, 1), (40, 2)])
 async def test_readers_get_each_item_of_the_step_once(kept_bytes, executions, monkeypatch) -> None:
-    monkeypatch.setattr(emitter, "RESENT_BYTES_MAX", kept_bytes)
+    monkeypatch.setattr(step_items, "RESENT_BYTES_MAX", kept_bytes)
     gate, detached, adopted = Gate(), asyncio.Event(), asyncio.Event()
 
     async def tell() -> str:

@@ -117,7 +117,7 @@ async def test_time_goes_on_while_a_result_is_awaited(days: int) -> None:
 
 async def test_a_handler_that_is_not_durable_is_found() -> None:
     async with Engine(SERVICES) as engine:
-        with pytest.raises(HandlerFailed, match="does something else now"):
+        with pytest.raises(HandlerFailed, match="does not match the journal"):
             await engine.call(app.by_chance)
 
 
@@ -443,7 +443,7 @@ async def test_an_argument_in_the_url_is_not_taken_for_its_default() -> None:
     async with Engine([shop]) as engine:
         for query in ("?page=7", "?size=3&page="):
             asked = engine.options(headers={"x-restate-ingress-path": f"/shop/listing{query}"})
-            with pytest.raises(TerminalError, match=r"`page` stands behind the \? of the URL") as refused:
+            with pytest.raises(TerminalError, match=r"`page` is in the URL's query string") as refused:
                 await asked.call(listing)
             assert refused.value.code == 400
             assert await asked.call(listing, 2) == 2

@@ -202,7 +202,7 @@ class Impatient(Interceptor):
 )
 async def test_around_a_plain_handler_only_what_blocks_can_be_awaited(wait: Any) -> None:
     async with Engine([waiting], interceptors=[Impatient(wait)]) as engine:
-        with pytest.raises(AssertionError, match=r"may await proceed\(\) and what ctx gives, in .*test_interc"):
+        with pytest.raises(AssertionError, match=r"may await only proceed\(\) and operations of ctx, in .*test_interc"):
             await engine.call(wait_plain)
 
 
@@ -290,7 +290,9 @@ class Blocking(Interceptor):
 def test_what_is_no_interceptor_is_refused_where_it_is_given() -> None:
     async def run(ctx: Context) -> None: ...
 
-    with pytest.raises(DefinitionError, match="a: interceptors are objects of a class based on Interceptor, not <cl"):
+    with pytest.raises(
+        DefinitionError, match="a: interceptors must be instances of a subclass of Interceptor, got <cl"
+    ):
         Service("a", interceptors=[Witness])  # type: ignore[list-item]
     with pytest.raises(DefinitionError, match=r"a/run: Blocking.handler must be an `async def`"):
         Service("a").handler(interceptors=[Blocking()])(run)

@@ -94,7 +94,7 @@ async def test_what_was_begun_goes_on_as_it_was_recorded(versions: Any, result: 
 
 
 async def test_without_asking_the_new_code_does_not_fit() -> None:
-    with pytest.raises(HandlerFailed, match=r"ask ctx\.patched which way to go"):
+    with pytest.raises(HandlerFailed, match=r"branch on ctx\.patched"):
         await through([old, newer])
 
 

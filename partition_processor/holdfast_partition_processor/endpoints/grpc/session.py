@@ -100,7 +100,7 @@ class EndpointSession:
             if protocol is not None:
                 protocol.abort("no session")
             if isinstance(error, TimeoutError):
-                silence = f"did not say hello within {options.connect_timeout_s:g} s"
+                silence = f"did not send its hello within {options.connect_timeout_s:g} s"
                 raise SessionFailed(f"endpoint {place.name} {silence}") from error
             if isinstance(error, SessionViolation | CallFailed | OSError):
                 raise SessionFailed(f"no session with endpoint {place.name}: {_reason(error)}") from error
@@ -121,7 +121,7 @@ class EndpointSession:
         protocol.connection.on_room = self._check_goaway
         self._idle_timer = self._loop.call_later(self._idle_timeout_s, self._check_idle, 0)
         if self._call.stream.closed:
-            self._loop.call_soon(self._lost, "it ended at once")
+            self._loop.call_soon(self._lost, "it ended immediately")
         self._check_goaway()
 
     def end(self, message: str) -> None:
@@ -180,5 +180,5 @@ class EndpointSession:
 
 def _reason(error: BaseException) -> str:
     if isinstance(error, CallFailed) and error.code is Code.UNIMPLEMENTED:
-        return "what answers there is not a Holdfast endpoint (gRPC status UNIMPLEMENTED)"
+        return "the server is not a Holdfast endpoint (gRPC status UNIMPLEMENTED)"
     return describe_os_error(error) if isinstance(error, OSError) else str(error)

@@ -254,7 +254,7 @@ class Endpoint:
             if self.health.up is not False:  # Log only the first failure.
                 logger.warning("endpoint %s: %s can't be looked up: %s", self._address, host, problem)
         else:
-            problem = "it stands for no address"
+            problem = "it resolves to no address"
             if not families:
                 self._look_up_not_before = self._loop.time() + self._options.back_off_max_s
         finally:

@@ -132,7 +132,7 @@ class Function:
     def request(
         self, method: bytes, path: bytes, fields: Fields, receiver: Receiver, body: bytes, end: bool
     ) -> FunctionCall:
-        assert end, "a function is told all at once"
+        assert end, "a function receives the whole request at once"
         call = FunctionCall(receiver)
         call.task = asyncio.get_running_loop().create_task(self._call(method, path, fields, receiver, body, call))
         self._calls.add(call.task)
@@ -225,15 +225,17 @@ def _read(head: Head, body: bytes) -> tuple[Head, bytes]:
             raise Declined(message, head.status, delay_ms)
         raise HttpFailed(message)
     if b"x-amz-function-error" in head.headers:
-        detail = f"{document.get('errorType', 'Error')}: {document.get('errorMessage', 'it says nothing')}"
+        detail = f"{document.get('errorType', 'Error')}: {document.get('errorMessage', 'no message')}"
         raise HttpFailed(f"the function failed before its handler answered: {detail[:1_000]}")
     status, headers, text = document.get("statusCode"), document.get("headers") or {}, document.get("body") or ""
     if not isinstance(status, int) or not isinstance(headers, dict) or not isinstance(text, str):
-        raise HttpFailed("the function answers in no way that an SDK's adapter does: is that its handler?")
+        raise HttpFailed(
+            "the function's response is not in the format of an SDK's Lambda adapter: is the adapter its handler?"
+        )
     try:
         answered = b64decode(text, validate=True) if document.get("isBase64Encoded") else text.encode()
     except ValueError as error:
-        raise HttpFailed("the function's answer is not in Base64") from error
+        raise HttpFailed("the function's response is not valid Base64") from error
     fields = [(str(name).lower().encode(), str(value).encode()) for name, value in headers.items()]
     if (b"content-encoding", b"zstd") in fields:
         answered = _unpacked(answered)
@@ -257,7 +259,7 @@ def _unpacked(data: bytes) -> bytes:
         reader = zstd.ZstdDecompressor().stream_reader(data)
         unpacked: bytes = reader.read(UNPACKED_BYTES_MAX + 1)
     except zstd.ZstdError as error:
-        raise HttpFailed(f"the function's answer is not in zstd: {error}") from error
+        raise HttpFailed(f"the function's response is not valid zstd: {error}") from error
     if len(unpacked) > UNPACKED_BYTES_MAX:
-        raise HttpFailed(f"the function's answer has more than {UNPACKED_BYTES_MAX} bytes")
+        raise HttpFailed(f"the function's response has more than {UNPACKED_BYTES_MAX} bytes")
     return unpacked

@@ -92,7 +92,7 @@ class Http2Link:
         return self._connection.leaving
 
     def ping_if_busy(self) -> None:
-        """Ping after a GOAWAY. Some servers (hypercorn) drop running requests, but only disconnect on our next frame."""
+        """Ping after a GOAWAY. Some servers (hypercorn) drop running requests but disconnect only on our next frame."""
         if self._connection.streams and not self._connection.closed:
             self._connection.ping()
 
@@ -244,7 +244,7 @@ class Origin:
         if self._idle is None:
             self._watch_idle()
         task = asyncio.current_task()
-        assert task is not None, "it runs as one"
+        assert task is not None, "this coroutine runs as a task"
         self._connecting.discard(task)  # another one may be needed at once
         self._on_room(link)
 
@@ -364,7 +364,7 @@ class _ResponseCollector(Receiver):
         if self._size > self._body_bytes_max:
             if self.exchange is not None:
                 self.exchange.reset()
-            self._fail(HttpFailed(f"it answers more than {self._body_bytes_max} bytes"))
+            self._fail(HttpFailed(f"its response has more than {self._body_bytes_max} bytes"))
             return
         self._parts.append(data)
         if ended:

@@ -74,13 +74,13 @@ def manifest_of(address: str, response: FetchedResponse, wanted: HttpEndpoint) -
     kind = response.head.headers.get(b"content-type", b"").partition(b";")[0].strip().lower()
     if not _MANIFEST_TYPE.fullmatch(kind):
         shown = kind.decode(errors="replace")[:80] or "nothing"
-        raise DiscoveryError(f"{address} answers GET /discover with {shown}, which is no manifest of an SDK")
+        raise DiscoveryError(f"{address} answers GET /discover with {shown}, which is not an SDK's manifest")
     sdk = response.head.headers.get(b"x-restate-server", b"").decode(errors="replace")
     try:
         found = read_manifest(response.body, "".join(character for character in sdk if character.isprintable()))
         if found.bidirectional and response.one_way:
             raise DiscoveryError(
-                f"{address} wants to hear of results while its handlers run (BIDI_STREAM), which "
+                f"{address} needs to receive results while its handlers run (BIDI_STREAM), which "
                 f"{'Lambda' if is_arn(address) else 'HTTP/1.1'} can't do; serve it over HTTP/2, or have the SDK use "
                 "request-response",
                 ONE_WAY,

@@ -120,7 +120,7 @@ class HttpEndpoints:
     def _target(self, deployment: Deployment) -> HttpTarget:
         target = self._targets.get(deployment.id)
         if target is None or target.deployment is not deployment:
-            assert deployment.http is not None, "the others have sessions"
+            assert deployment.http is not None, "other deployments use sessions"
             target = self._targets[deployment.id] = HttpTarget(self, deployment, deployment.http)
         return target
 

@@ -60,8 +60,8 @@ class Http1Link(asyncio.Protocol):
         self, method: bytes, path: bytes, fields: Fields, receiver: Receiver, body: bytes, end: bool
     ) -> _Exchange:
         """Send a whole request. With HTTP/1.1, nothing can be added once the response has started."""
-        assert end, "a request over HTTP/1.1 is complete when it begins"
-        assert self.has_room, "look at has_room before"
+        assert end, "an HTTP/1.1 request is sent whole"
+        assert self.has_room, "the caller checks has_room first"
         assert self._transport is not None, "it is connected"
         lines = [method + b" " + path + b" HTTP/1.1", b"host: " + self._authority]
         lines += [name + b": " + value for name, value in fields]
@@ -102,7 +102,7 @@ class Http1Link(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         if self._exchange is None:
-            self.close("it sent an answer without a request")
+            self.close("it sent a response without a request")
             return
         self._response_started = True
         try:

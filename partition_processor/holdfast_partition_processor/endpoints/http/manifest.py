@@ -36,7 +36,7 @@ _OPTIONS: dict[str, tuple[str, type]] = {
     "retryPolicyMaxAttempts": ("retry_max_attempts", int),
 }
 _TYPE_DESCRIPTIONS = {
-    int: "a whole number that is not negative", float: "a number", bool: "true or false", str: "a text",
+    int: "a whole number that is not negative", float: "a number", bool: "true or false", str: "a string",
     list: "a list", dict: "an object",
 }  # fmt: skip
 
@@ -103,7 +103,7 @@ class _Fields:
             try:
                 value.encode()
             except UnicodeEncodeError:
-                raise ManifestError(f"{self.name(field)} has half a character in it") from None
+                raise ManifestError(f"{self.name(field)} contains an unpaired surrogate") from None
         return value
 
     def require(self, field: str, type_: type) -> Any:
@@ -117,7 +117,7 @@ class _Fields:
         if value is None:
             return 0
         if value not in known:
-            raise ManifestError(f"{self.name(field)} is {_shown(value)}, there are {', '.join(known)}")
+            raise ManifestError(f"{self.name(field)} is {_shown(value)}, it must be one of {', '.join(known)}")
         return known[value]
 
     def child(self, place: str, value: Any) -> _Fields:
@@ -173,7 +173,7 @@ def _handler(service: ep.ServiceManifest, fields: _Fields) -> None:
         _payload(input_fields, handler.input)
         if handler.input.HasField("content_type") and "/" not in handler.input.content_type:
             raise MisplacedField(
-                f"{input_fields.name('contentType')} is {_shown(handler.input.content_type)}, no body has such a type"
+                f"{input_fields.name('contentType')} is {_shown(handler.input.content_type)}, which is not a media type"
             )
     output_fields = fields.part("output")
     if output_fields is None:
@@ -206,7 +206,7 @@ def _options(fields: _Fields, options: ep.Options) -> None:
     names = fields.get("eagerStateKeysWhitelist", list)
     for number, name in enumerate(names or ()):
         if not isinstance(name, str):
-            raise ManifestError(f"{fields.name('eagerStateKeysWhitelist')}[{number}] is {_shown(name)}, not a text")
+            raise ManifestError(f"{fields.name('eagerStateKeysWhitelist')}[{number}] is {_shown(name)}, not a string")
         options.eager_state.append(name)
 
 

@@ -81,7 +81,7 @@ class RequestIdentity:
         return status.st_ino, status.st_mtime_ns, status.st_size
 
     def _reload_if_changed(self) -> None:
-        """Reload a changed key. An unusable file, perhaps half written, is logged once, and the old key stays in use."""
+        """Reload a changed key. An unusable file, perhaps half written, is logged once; the old key stays in use."""
         try:
             stamp = self._stat()
             if stamp != self._stamp:
@@ -92,7 +92,7 @@ class RequestIdentity:
         except IdentityError as error:
             if self._problem != str(error):
                 self._problem = str(error)
-                logger.error("%s; the key from before stays in use", error)
+                logger.error("%s; the previous key stays in use", error)
         else:
             self._problem = ""
 
@@ -129,7 +129,7 @@ def _read(pem: bytes, path: str) -> Ed25519PrivateKey:
     except (ValueError, TypeError, UnsupportedAlgorithm) as error:
         raise IdentityError(f"identity key {path} holds no private key without a password (PEM, PKCS#8)") from error
     if not isinstance(key, Ed25519PrivateKey):
-        raise IdentityError(f"identity key {path} is not of the kind Ed25519; `holdfast identity` makes one")
+        raise IdentityError(f"identity key {path} is not an Ed25519 key; `holdfast identity` creates one")
     return key
 
 

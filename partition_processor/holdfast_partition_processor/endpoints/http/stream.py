@@ -44,7 +44,7 @@ _ADVICE = {
     401: "does it expect another identity of this node (security.identity_key)?",
     404: "does it still have this handler?",
     413: "the journal is too large for it",
-    415: "it does not speak this version of the protocol any more",
+    415: "it no longer supports this protocol version",
 }
 
 
@@ -207,7 +207,7 @@ class HttpStream(Receiver):
     def connected(self, link: Link) -> None:
         """Start the request on ``link``."""
         if not self._path:
-            assert self._user is not None, "who gave up is not in line"
+            assert self._user is not None, "a withdrawn stream is not queued"
             self._target.dequeued(self._user)
             self._user.opened(self)
             if self._user is None or not self._path:
@@ -296,7 +296,7 @@ class HttpStream(Receiver):
             self._refusal = _Refusal(head, self._refused)
         elif kind != wanted and (kind := kind.partition(b";")[0].strip().lower()) != wanted:
             shown = kind.decode(errors="replace")[:80] or "nothing"
-            self._fail(PROTOCOL_VIOLATION, f"{self._target.name} answers {shown} where {wanted.decode()} was wanted")
+            self._fail(PROTOCOL_VIOLATION, f"{self._target.name} answers {shown} instead of {wanted.decode()}")
             return
         if ended:
             self._end()
@@ -349,9 +349,9 @@ class HttpStream(Receiver):
         elif self._refusal is not None:
             self._refusal.complete()
         elif self._parts:
-            self._lose(PROTOCOL_VIOLATION, f"{self._target.name} ended its answer within a message")
+            self._lose(PROTOCOL_VIOLATION, f"{self._target.name} ended its response within a message")
         else:
-            self._lose(PROTOCOL_VIOLATION, f"{self._target.name} ended its answer without End, Suspension or Error")
+            self._lose(PROTOCOL_VIOLATION, f"{self._target.name} ended its response without End, Suspension or Error")
 
     def _refused(self, refusal: _Refusal) -> None:
         status, text = refusal.status, refusal.text
@@ -427,7 +427,7 @@ class HttpStream(Receiver):
             self._end()
 
     def _forward(self, frames: bytes, count: int) -> None:
-        assert self._user is not None, "nothing is gathered for nobody"
+        assert self._user is not None, "frames are forwarded only while there is a user"
         self._answered = True
         self._sent.clear()
         self._unstored = count if not self._pending else self._unstored + count

@@ -90,7 +90,7 @@ def parse_arn(address: str) -> FunctionArn:
     if match[4] is None:
         raise MalformedAddress(
             f"{address} names no version: end it with one (:1), with an alias, or with :$LATEST while developing. "
-            "An invocation goes on with the code that it began with"
+            "An invocation must continue with the code that it started with"
         )
     return FunctionArn(match[1], address)
 

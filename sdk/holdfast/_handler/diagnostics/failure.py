@@ -12,10 +12,11 @@ import sys
 import time
 import traceback
 from difflib import get_close_matches
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 from holdfast._handler.diagnostics.location import raise_location, raised_by_sdk
 from holdfast._handler.runners.loop import BusyLoop
+from holdfast._handler.steps.step import Step
 from holdfast._sdk_logger import SdkLogger
 from holdfast._values.wire import format_error, terminal_cause, utf8_safe
 from holdfast.context import Context
@@ -31,9 +32,6 @@ from holdfast.errors import (
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType
 from holdfast_proto.quantity import BadQuantity
-
-if TYPE_CHECKING:
-    from holdfast._handler.steps.executor import Step
 
 logger = SdkLogger()
 
@@ -56,8 +54,8 @@ _MISUSE_TYPES = {TypeError, ValueError, BadQuantity}
 _NEXT_ACTIONS = {
     pb.RETRY: "will be tried again",
     pb.KEEP_TRYING: "will be tried again",
-    pb.PAUSE: "is paused until somebody resumes it",
-    pb.FAIL: "is given up",
+    pb.PAUSE: "is paused until it is resumed",
+    pb.FAIL: "will not be tried again",
 }
 
 
@@ -69,7 +67,7 @@ def final_cause(error: BaseException) -> TerminalError | None:
     CancelledError.
     """
     if isinstance(error, TimeoutError) and isinstance(_timeout_cause(error), asyncio.CancelledError):
-        return TerminalError(text_of(error) or "timed out: the handler's own timeout went off", code=TIMED_OUT)
+        return TerminalError(text_of(error) or "timed out: the handler's own timeout expired", code=TIMED_OUT)
     return terminal_cause(error)
 
 
@@ -94,7 +92,7 @@ def with_advice(error: BaseException) -> BaseException:
     """
     text = text_of(error)
     if isinstance(error, RuntimeError) and "attached to a different loop" in text:
-        improved: Exception = NotDurable("the handler awaited something of another event loop: wrap this in ctx.run")
+        improved: Exception = NotDurable("the handler awaited a future of another event loop: wrap this in ctx.run")
     elif isinstance(error, asyncio.InvalidStateError) and error.args == ("Result is not set.",):
         improved = UsageError(
             f"there is no result yet, in {raise_location(error)}: an `async def` handler awaits it; .result() waits "
@@ -104,10 +102,12 @@ def with_advice(error: BaseException) -> BaseException:
         if isinstance(error, UsageError):
             return error
         remedy = "wait for it with .result()" if found[1] == "BlockingFuture" else "write `await` before it"
-        improved = UsageError(f"a result was used before it was there, in {raise_location(error)}: {remedy} ({text})")
+        improved = UsageError(
+            f"a future was used as if it were its result, in {raise_location(error)}: {remedy} ({text})"
+        )
     elif "await wasn't used with future" in text:
         improved = UsageError(
-            f"a result was used before it was there, in {raise_location(error)}: write `await` before it"
+            f"a future was used as if it were its result, in {raise_location(error)}: write `await` before it"
         )
     elif _is_misuse(error, text):
         improved = UsageError(f"{_with_public_names(error, text)}, in {raise_location(error)}")
@@ -213,7 +213,7 @@ class FailureLog:
             self._logged_at.clear()
         self._logged_at[failure] = now
         text = text_of(error)
-        if len(text) > MESSAGE_CHARACTERS_MAX:  # such as a whole response: a log has no room for it
+        if len(text) > MESSAGE_CHARACTERS_MAX:  # for example a whole HTTP response
             shown = f"{text[:SHOWN_CHARACTERS_MAX]}..."
             logger.warning(
                 "%s failed and %s, in %s: %s: %s", what, next_action, raise_location(error), type(error).__name__, shown

@@ -114,7 +114,7 @@ def _inwards(coroutine: Coroutine[Any, Any, Any]) -> Iterator[FrameType]:
 
 def _show(frames: Iterable[FrameType]) -> str:
     found = _first(frames)
-    return "unknown place" if found is None else _text(found)
+    return "unknown location" if found is None else _text(found)
 
 
 def _first(frames: Iterable[FrameType]) -> FrameType | None:

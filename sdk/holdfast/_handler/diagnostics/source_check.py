@@ -28,12 +28,12 @@ from weakref import WeakSet
 from holdfast._handler.diagnostics.location import is_user_code
 from holdfast.errors import ReplayWarning
 
-_CLOCK = "gives another time in each replay; ctx.now() gives the same"
-_RANDOMNESS = "gives something else in each replay; ctx.random and ctx.uuid() give the same"
-_IO = "happens again in each replay; call it by ctx.run, as in `await ctx.run(function, argument)`"
-_SLEEP = "waits again in each replay, and holds up its thread; ctx.sleep does not"
-_PROCESS = "gives something else in each process, so in a replay after a restart"
-_ORDER = "comes in another order in each process, so in a replay after a restart; that of sorted(...) stays"
+_CLOCK = "returns a different time in each replay; use ctx.now()"
+_RANDOMNESS = "returns a different value in each replay; use ctx.random or ctx.uuid()"
+_IO = "runs again in each replay; call it through ctx.run, as in `await ctx.run(function, argument)`"
+_SLEEP = "waits again in each replay, and blocks its thread; use ctx.sleep"
+_PROCESS = "returns a different value in each process, and so in a replay after a restart"
+_ORDER = "has a different order in each process, and so in a replay after a restart; use sorted(...)"
 _RANDOM_SEEDED = ("seed", "getstate", "setstate")
 _KNOWN: dict[object, str] = {
     **dict.fromkeys((time.time, time.time_ns, time.monotonic, time.monotonic_ns), _CLOCK),
@@ -163,7 +163,7 @@ def _resolve(node: ast.expr, names: dict[str, object]) -> object | None:
 
 
 class _Sets:
-    """Finds the expressions in a function that are certainly sets. Sets of numbers have a stable order and are skipped."""
+    """Finds the expressions that are certainly sets, except sets of numbers, whose order is stable."""
 
     def __init__(self, function: ast.FunctionDef | ast.AsyncFunctionDef, names: dict[str, object]) -> None:
         self._names = names

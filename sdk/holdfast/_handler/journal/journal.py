@@ -26,7 +26,7 @@ from collections import deque
 from collections.abc import Iterator
 from functools import lru_cache
 from threading import get_ident
-from typing import Any, Protocol
+from typing import Any
 
 from google.protobuf.message import Message
 
@@ -41,6 +41,7 @@ from holdfast._handler.journal.mismatch import (
     same,
 )
 from holdfast._handler.journal.signals import Signals
+from holdfast._handler.journal.waiter import SignalWaiter, Waiter
 from holdfast._sdk_logger import SdkLogger
 from holdfast.errors import AttemptStopped, JournalMismatch, NotDurable, Suspended, TerminalError
 from holdfast_proto import endpoint_pb2 as ep
@@ -75,30 +76,8 @@ class CheckpointTaken(AttemptStopped):
     """Ends the attempt of a handler that has called ``ctx.checkpoint``."""
 
     def __init__(self, checkpoint: ep.Checkpoint) -> None:
-        super().__init__("the handler goes on from its checkpoint: nothing that it does after that is recorded")
+        super().__init__("the handler continues from its checkpoint: nothing after ctx.checkpoint is recorded")
         self.checkpoint = checkpoint
-
-
-class Waiter(Protocol):
-    """Somebody who wants a notification."""
-
-    @property
-    def awaited(self) -> bool:
-        """Whether the handler would go on if it came now."""
-        ...
-
-    def complete(self, notification: pb.Notification) -> None: ...
-
-    def fail(self, error: BaseException) -> None: ...
-
-
-class SignalWaiter(Waiter, Protocol):
-    noticed: bool
-    """Whether the handler has waited for the signal or looked at it since it arrived."""
-
-    def done(self) -> bool:
-        """Whether it takes nothing any more: a timeout went off, say."""
-        ...
 
 
 class ProtocolError(Exception):
@@ -190,7 +169,7 @@ class Journal:
         """Put a notification into the queue. Raises DecodeError and ProtocolError."""
         notification = pb.Notification.FromString(body)
         if notification.WhichOneof("id") is None:
-            raise ProtocolError(f"notification of type 0x{code:04x} says not what it is for")
+            raise ProtocolError(f"notification of type 0x{code:04x} has no id")
         if code == _RUN_COMPLETION:
             self.proposed.pop(notification.completion_id, None)
         self.notifications.append(notification)
@@ -266,7 +245,7 @@ class Journal:
         self._position = self.command_index = position + 1
         if position == LONG_JOURNAL_COMMANDS:
             logger.warning(
-                "%s has %d entries in its journal, which each attempt replays: ctx.checkpoint(state) lets it go on "
+                "%s has %d entries in its journal, which each attempt replays: ctx.checkpoint(state) lets it continue "
                 "with an empty one",
                 self.invocation_id,
                 position,
@@ -387,7 +366,7 @@ class Journal:
     def check(self) -> None:
         """Raise if the attempt has ended or failed, or if the calling code is not the running handler."""
         if self.closed:
-            raise Suspended("this attempt is over: what runs now is only unwinding, and nothing of it is recorded")
+            raise Suspended("this attempt has ended: the handler is unwinding, and nothing more is recorded")
         if self.failure is not None:
             raise self.failure
         if self.owner != get_ident():
@@ -460,7 +439,7 @@ class Journal:
 
 def used_outside() -> NotDurable:
     return NotDurable(
-        f"a context was used outside of its handler, in {caller()}: a function that is given to ctx.run, or a "
+        f"a context was used outside of its handler, in {caller()}: a function passed to ctx.run, or a "
         "thread or task of your own, must not use the context; do it in the handler, before or after"
     )
 

@@ -166,8 +166,7 @@ def explain_mismatch(
 ) -> str:
     """Describe the difference, its location and the remedies. ``position`` counts from 0, excluding the input."""
     lines = [
-        f"The code does something else now than what the journal of {invocation_id} has recorded, at command "
-        f"{position + 1}.",
+        f"The code does not match the journal of {invocation_id} at command {position + 1}.",
         f"  recorded: {describe(recorded_code, recorded)}{format_place(recorded)}",
         f"  now:      {describe(code, body)}  ({where})",
         *(f"  {line}" for line in _differences(recorded_code, recorded, code, body)),
@@ -192,9 +191,9 @@ def explain_missing(invocation_id: str, what: str) -> str:
 
 
 _ADVICE = (
-    "Nothing was changed. Either the code was changed under an invocation that had begun (serve the new code as a new",
-    "deployment, so that this one stays with the old, or ask ctx.patched which way to go), or the handler does not do",
-    "the same each time: look for the clock, random numbers, the order of a set, or a network call outside of ctx.run.",
+    "Nothing was changed. Either the code changed while the invocation was running (serve the new code as a new",
+    "deployment, so that this invocation stays on the old one, or branch on ctx.patched), or the handler is not",
+    "deterministic: look for the clock, random numbers, the order of a set, or a network call outside of ctx.run.",
 )
 
 

@@ -8,14 +8,11 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterator
 from functools import lru_cache
-from typing import TYPE_CHECKING
 
+from holdfast._handler.journal.waiter import SignalWaiter, Waiter
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType, encode_frame
-
-if TYPE_CHECKING:
-    from holdfast._handler.journal.journal import SignalWaiter, Waiter
 
 SignalIds = tuple[tuple[int, ...], tuple[str, ...]]
 """The indexes of awakeables, and the names of signals."""

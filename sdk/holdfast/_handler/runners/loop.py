@@ -58,7 +58,7 @@ CALLBACKS_PER_CLOCK_CHECK = 16_384
 UNWIND_AWAITS_MAX = 1_000
 """Most awaits that are interrupted in one coroutine while it unwinds. Only one that catches BaseException in a loop has
 more."""
-_UNWINDING = "this attempt is over: what runs now is only unwinding, and nothing of it is recorded"
+_UNWINDING = "this attempt has ended: the handler is unwinding, and nothing more is recorded"
 
 
 class BusyLoop(Exception):
@@ -394,7 +394,7 @@ def _check_order(made_by: FrameType) -> None:
     while frame is not None and frame.f_code.co_filename == made_by.f_code.co_filename:
         if frame.f_code.co_qualname in _AS_COMPLETED:
             raise NotDurable(
-                f"asyncio.as_completed takes coroutines in any order, in {caller()}: give it futures of the context or "
+                f"asyncio.as_completed takes coroutines in any order, in {caller()}: pass it futures of the context or "
                 "tasks, as in `as_completed([asyncio.create_task(c) for c in coroutines])`"
             )
         frame = frame.f_back

@@ -83,11 +83,11 @@ def check_bool(future: object, remedy: str) -> bool:
     frame = sys._getframe(2)  # pyright: ignore[reportPrivateUsage]
     line, is_call = (frame.f_code.co_filename, frame.f_lineno), _tests_call_result(frame)
     if is_call or line not in _warned_lines:
-        message = f"a condition asks for a result that was not waited for, and gets a yes, in {innermost(frame)}"
+        message = f"a condition tests a future that was not awaited, which is always true, in {innermost(frame)}"
         if is_call:
             raise UsageError(f"{message}: write `{remedy}`")
         _warned_lines.add(line)
-        logger.warning("%s: write `%s` if it is the result that is meant, `is not None` if not", message, remedy)
+        logger.warning("%s: write `%s` to test its result, or `is not None` to test the variable", message, remedy)
     return True
 
 
@@ -96,7 +96,7 @@ def check_eq(future: object, other: object, remedy: str) -> bool:
     kind = type(other)
     if issubclass(kind, _PLAIN):
         where = innermost(sys._getframe(2))  # pyright: ignore[reportPrivateUsage]
-        raise UsageError(f"a result that was not waited for is compared with {kind.__name__}, in {where}: {remedy}")
+        raise UsageError(f"a future that was not awaited is compared with {kind.__name__}, in {where}: {remedy}")
     return future is other
 
 
@@ -108,7 +108,7 @@ def check_str(future: object, remedy: str) -> str:
     frame = sys._getframe(2)  # pyright: ignore[reportPrivateUsage]
     if is_installed(frame) or _is_logging(frame):
         return repr(future)
-    raise UsageError(f"a result that was not waited for is made a text, in {innermost(frame)}: write `{remedy}`")
+    raise UsageError(f"a future that was not awaited is converted to a string, in {innermost(frame)}: write `{remedy}`")
 
 
 def _is_logging(frame: FrameType) -> bool:
@@ -128,7 +128,7 @@ def check_awaited(remedy: str) -> None:
     """Raise UsageError if the handler discards the future of ``ctx.sleep``, and so would not sleep at all."""
     frame = sys._getframe(2)  # pyright: ignore[reportPrivateUsage]
     if _adjacent_operation(frame, 1) == "POP_TOP" and _is_call_of(frame, "sleep"):
-        raise UsageError(f"nothing waits for this, in {innermost(frame)}: write `{remedy}`")
+        raise UsageError(f"this sleep is never awaited, in {innermost(frame)}: write `{remedy}`")
 
 
 def _is_call_of(frame: FrameType, method: str) -> bool:

@@ -8,11 +8,12 @@ from functools import partial
 from typing import Any, Protocol
 
 from holdfast._handler.diagnostics.failure import is_programming_error, with_advice
-from holdfast._handler.emitter import move_items
 from holdfast._handler.invocation import ActiveAttempt, Invocation
 from holdfast._handler.journal import commands
 from holdfast._handler.steps.detached import is_same_step
-from holdfast._handler.steps.executor import PROPOSAL_OVERHEAD_BYTES, Step, StepExecutor
+from holdfast._handler.steps.executor import PROPOSAL_OVERHEAD_BYTES, StepExecutor
+from holdfast._handler.steps.items import move_items
+from holdfast._handler.steps.step import Step
 from holdfast._values import wire
 from holdfast.errors import RetryableError, TerminalError, UsageError
 from holdfast.retry_policy import RetryPolicy, to_ms
@@ -175,7 +176,7 @@ class AttemptSteps:
                 self._permit_requests[step.completion_id] = None
                 self._owner.send_limit_request(
                     step, acquire=True
-                )  # The node has kept the permit, or counts the step again.
+                )  # The node has retained the permit, or counts the step again.
 
     def start(self, steps: list[Step]) -> None:
         self.release_recorded()
@@ -315,7 +316,7 @@ class AttemptSteps:
         if len(content) > self._value_bytes_max:
             message = (
                 f"result of step {step.name!r} has {len(content):,} bytes, the limit is {self._value_bytes_max:,} "
-                "(step_result_bytes_max of the endpoint): store it elsewhere, and return where"
+                "(step_result_bytes_max of the endpoint): store it elsewhere, and return a reference"
             )
             self._propose_failure(step, TerminalError(message, code=413))
             return
@@ -325,7 +326,7 @@ class AttemptSteps:
             shown = kind if self._owner.hides_values else f"{repr(value)[: wire.SHOWN_CHARACTERS_MAX]} ({kind})"
             raise UsageError(
                 f"step {step.name!r} returned {shown}, but declares {type_name(step.serde)}: {problem}. Nothing is "
-                "recorded: mend the function or its type hint, then it runs again"
+                "recorded: fix the function or its type hint, and the step runs again"
             )
         flags = 0
         if self._results is not None:

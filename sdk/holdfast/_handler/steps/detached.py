@@ -14,14 +14,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from holdfast._handler.invocation import Invocation
+from holdfast._handler.steps.step import Cancellable, Step
 from holdfast._sdk_logger import SdkLogger
 from holdfast_proto.framing import DETACHED_STEP_MS
-
-if TYPE_CHECKING:
-    from holdfast._handler.steps.executor import Cancellable, Step, StepExecutor
 
 logger = SdkLogger()
 
@@ -29,6 +27,14 @@ RESULT_KEPT_MS = 600_000
 """How long the results of detached steps are kept. Unlike a running step, a result can't duplicate any work."""
 INVOCATIONS_MAX = 10_000
 """Most invocations with detached steps; beyond that, the oldest is dropped."""
+
+
+class _Executor(Protocol):
+    """The part of `StepExecutor` that detached steps need."""
+
+    def call_later(self, delay_ms: int, callback: Callable[[], None]) -> Cancellable: ...
+
+    def cancel(self, step: Step) -> None: ...
 
 
 @dataclass(slots=True)
@@ -41,7 +47,7 @@ class _Entry:
 class DetachedSteps:
     """The detached steps of one process."""
 
-    def __init__(self, executor: StepExecutor) -> None:
+    def __init__(self, executor: _Executor) -> None:
         self._executor = executor
         self._entries: dict[str, _Entry] = {}  # by invocation id
         self.owners: dict[str, Callable[[object], None]] = {}

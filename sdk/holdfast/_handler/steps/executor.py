@@ -10,187 +10,26 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Awaitable, Callable, Mapping
-from contextvars import Context, ContextVar, copy_context
+from collections.abc import Awaitable, Callable
+from contextvars import Context, copy_context
 from functools import partial
 from os import getpid
 from threading import local
-from types import FunctionType, MethodType
 from typing import Any, Protocol
 from weakref import WeakKeyDictionary
 
-import msgspec
-
-from holdfast._handler.interception import AroundStep
-from holdfast._handler.invocation import CURRENT, Invocation
 from holdfast._handler.steps.abandoned_threads import AbandonedThreads
 from holdfast._handler.steps.detached import DetachedSteps
-from holdfast._handler.steps.resources import OpenResources, needed_by, needs_resources
-from holdfast._handler.threads import Job, WorkerThreads, describe, exit_forked_child
-from holdfast._values.hints import result_serde
-from holdfast._values.wire import Decode, validate_name, value_decoder
-from holdfast.context import Future, StepOptions
+from holdfast._handler.steps.resources import OpenResources, needed_by
+from holdfast._handler.steps.step import Cancellable, Step, StepDone
+from holdfast._handler.threads import Job, WorkerThreads, exit_forked_child
 from holdfast.errors import UsageError
 from holdfast.limit import Limit
-from holdfast.retry_policy import RetryPolicy, to_ms
-from holdfast.serde import Serde, as_serde
-from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import FRAME_BYTES_MAX
 
 PROPOSAL_OVERHEAD_BYTES = 64
 """Bytes reserved in a proposal for everything but the value."""
 RESULT_BYTES_MAX = FRAME_BYTES_MAX - PROPOSAL_OVERHEAD_BYTES
-
-
-STARTED_STEPS: ContextVar[list[int] | None] = ContextVar("holdfast_begun_steps", default=None)
-"""The list in which the enclosing `saga` collects the completion ids of the steps that its block starts."""
-
-
-class StepKind(msgspec.Struct, frozen=True):
-    """Everything about a step that follows from its function, its name and its result type."""
-
-    name: str
-    serde: Serde[Any]
-    decode: Decode[Any]
-    is_async: bool
-    is_plain: bool  # it needs no resources, and is an `async def` or a `def` itself
-    name_field: bytes  # the encoded name, as in a Run command
-
-
-KINDS_MAX = 10_000
-"""Most cached kinds; the cache is cleared when it is full."""
-_kinds: dict[tuple[Callable[..., Any], str | None], StepKind] = {}
-
-
-def kind_of(function: Any, options: StepOptions) -> StepKind:
-    """Inspect a step's function; ``options`` take precedence. Functions that each call creates anew are not cached."""
-    given, hint = options.get("name"), options.get("type")
-    plain = function.__func__ if type(function) is MethodType else function
-    cached = type(plain) is FunctionType and hint is None and (given is None or type(given) is str)
-    if cached and (kind := _kinds.get((plain, given))) is not None:
-        return kind
-    name = validate_name(describe(function) if given is None else given, "the name of a step", FRAME_BYTES_MAX)
-    serde = result_serde(function) if hint is None else as_serde(hint)
-    is_async = inspect.iscoroutinefunction(function)
-    code = getattr(function, "__code__", None)
-    is_unwrapped = code is not None and is_async == bool(code.co_flags & inspect.CO_COROUTINE)
-    kind = StepKind(
-        name,
-        serde,
-        value_decoder(serde, f"the result of step {name!r}"),
-        is_async,
-        is_unwrapped and not needs_resources(function),
-        pb.RunCommandMessage(name=name).SerializeToString(),
-    )
-    if cached and "<locals>" not in plain.__qualname__:
-        if len(_kinds) >= KINDS_MAX:
-            _kinds.clear()
-        _kinds[plain, given] = kind
-    return kind
-
-
-def timeout_of(options: StepOptions) -> float | None:
-    """Return the step's timeout in seconds. Raises TypeError, ValueError."""
-    timeout = options.get("timeout")
-    return None if timeout is None else to_ms(timeout, "timeout") / 1000
-
-
-class Cancellable(Protocol):
-    """A task, or a timer."""
-
-    def cancel(self) -> object: ...
-
-
-class Step(msgspec.Struct, eq=False):
-    """One ``ctx.run`` whose result is not recorded yet."""
-
-    completion_id: int
-    name: str
-    function: Callable[..., Any]
-    args: tuple[Any, ...]
-    kwargs: Mapping[str, Any]
-    serde: Serde[Any]
-    is_async: bool
-    is_plain: bool  # certainly needs no resources
-    context: Context
-    future: Future[Any] | None  # None while it is detached
-    invocation: Invocation  # as seen by the attempt that created it
-    retry: RetryPolicy | None = None
-    timeout_seconds: float | None = None
-    limit: Limit | None = None
-    command_index: int = 0
-    failures: int = 0  # number of failed executions so far
-    elapsed_ms: int = 0  # from its first execution until `started_ms`
-    around: AroundStep | None = None
-    after: frozenset[int] = frozenset()  # completion ids of the steps that must end before this one starts
-    is_last_attempt: bool = False  # abandoned by the handler, so a failure is not retried
-    is_backing_off: bool = False  # failed, and waiting for its retry
-    started_ms: int = 0  # when this attempt first executed it, on the executor's clock
-    first_context: Context | None = None  # `context` as it was before the first execution
-    task: Cancellable | None = None
-    thread: asyncio.Future[tuple[Any, BaseException | None]] | None = None  # done when a plain `def` has returned
-    job: Job | None = None  # the job that runs a plain `def`
-    cancelled: bool = False
-    again: bool = False  # an earlier attempt may have started it
-    has_started: bool = False  # its execution no longer waits for a permit or a thread
-    on_end: StepDone | None = None  # callback of the current owner: an attempt, or DetachedSteps
-    outcome: tuple[Any, BaseException | None] | None = None  # result or error, if it ended while it was detached
-    proposal: bytes = b""  # the frame with its result, once that was sent
-
-    @property
-    def is_settled(self) -> bool:
-        """Whether the handler has received its result, or has stopped waiting for it."""
-        return self.future is not None and self.future.done()
-
-    @property
-    def thread_runs(self) -> bool:
-        """Whether its function was handed to a thread and has not returned."""
-        return self.job is not None and not self.job.has_ended
-
-
-def new_step(
-    kind: StepKind,
-    options: StepOptions,
-    function: Callable[..., Any],
-    args: tuple[Any, ...],
-    kwargs: Mapping[str, Any],
-    invocation: Invocation,
-    completion_id: int,
-    future: Future[Any],
-) -> Step:
-    """Create a step, with a copy of the handler's current context variables."""
-    context = copy_context()
-    context.run(CURRENT.set, (invocation, False, completion_id))
-    step = Step(
-        completion_id, kind.name, function, args, kwargs, kind.serde, kind.is_async, kind.is_plain, context, future,
-        invocation,
-    )  # fmt: skip
-    if options:
-        step.retry = options.get("retry")
-        if "limit" in options:
-            step.limit = _limit_of(options)
-        if not (step.retry is None or isinstance(step.retry, RetryPolicy)):  # pyright: ignore[reportUnnecessaryIsInstance]
-            raise TypeError(f"retry is a RetryPolicy, such as RetryPolicy(max_attempts=3), not {step.retry!r}")
-    return step
-
-
-def _limit_of(options: StepOptions) -> Limit | None:
-    """Return the step's limit. Raises TypeError, to which `failure.with_advice` adds the user's line."""
-    given = options.get("limit")
-    limit = Limit(name=given) if isinstance(given, str) else given
-    if limit is None:
-        return None
-    if not isinstance(limit, Limit):  # pyright: ignore[reportUnnecessaryIsInstance]
-        raise TypeError(f"the limit of a step is a Limit or the name of one, not {limit!r}")
-    if not limit.name and (limit.rate or limit.at_once is None):
-        raise TypeError(f"{limit!r} needs a name: a step's limit without one holds in one process, as Limit(5)")
-    if "{" in limit.name or "}" in limit.name:
-        raise TypeError(f"nothing is put between the braces of {limit.name!r} for a step: make it an f-string")
-    return limit
-
-
-StepDone = Callable[[Step, Any, BaseException | None], None]
-"""Called on the event loop with the result or the error."""
 
 
 class StepWatch(Protocol):
@@ -413,7 +252,7 @@ def _explain_bad_arguments(step: Step, error: BaseException) -> BaseException:
         return error
     code = getattr(step.function, "__code__", None)
     where = "" if code is None else f", which is in {code.co_filename}:{code.co_firstlineno}"
-    usage_error = UsageError(f"step {step.name!r} can't be called like this: {error}{where}")
+    usage_error = UsageError(f"step {step.name!r} can't be called with these arguments: {error}{where}")
     usage_error.__cause__ = error
     return usage_error
 

@@ -1,0 +1,108 @@
+"""Emitting items from a step.
+
+A step's items are retained until its result is recorded. An attempt that adopts a detached step can't know which of
+them the node has stored, so it retracts them all and sends them again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Generator
+from threading import Lock, get_ident
+from typing import Any, cast
+
+from holdfast._handler.diagnostics.location import caller
+from holdfast._handler.emitter import ITEM_OVERHEAD_BYTES, Emitter, serialize_item
+from holdfast._handler.invocation import CURRENT, ActiveAttempt, EmittedItems, current
+from holdfast._handler.steps.executor import Step, step_cancelled
+from holdfast.errors import UsageError
+from holdfast.serde import Serde
+
+RESENT_BYTES_MAX = 4 * 1024 * 1024
+"""A step's items are kept up to this size until its result is recorded. A step with more is not adopted, but rerun."""
+_ADOPTION = Lock()
+"""Keeps a step's thread from emitting while the step moves to another attempt."""
+
+
+def emit(item: Any, /, *, serde: Serde[Any] | None = None) -> Awaitable[None]:
+    """From a long-running step: send ``item`` to all readers of the invocation's stream, while the step runs::
+
+        async def answer(question: str) -> str:
+            text = ""
+            async for token in model.stream(question):
+                await emit(token)
+                text += token
+            return text
+
+    A plain ``def`` step calls it without ``await``. When the step runs again, its earlier items are retracted: readers
+    learn how many of their items are still valid. A handler uses `Context.emit`."""
+    invocation, is_handler, step = CURRENT.get()
+    if invocation is None or is_handler:
+        invocation, is_handler = current()
+        remedy = "a handler uses ctx.emit" if is_handler else "other code has no stream"
+        raise UsageError(f"emit is for functions passed to ctx.run, {remedy}, in {caller()}")
+    content = serialize_item(item, serde)
+    if step_cancelled():
+        return _ACCEPTED
+    with _ADOPTION:
+        if invocation.emitted is None:
+            invocation.emitted = {}
+        retained = invocation.emitted.get(step) or invocation.emitted.setdefault(step, EmittedItems())
+        retained.size += len(content) + ITEM_OVERHEAD_BYTES
+        if retained.size <= RESENT_BYTES_MAX:
+            retained.values.append(content)
+        else:
+            retained.values.clear()
+        attempt = invocation.active_attempt
+        if attempt is None:
+            return _ACCEPTED
+        emitter = attempt.emitter
+        emitter.add(step, content)
+    if not emitter.is_full:
+        return _ACCEPTED
+    if get_ident() != emitter.thread:
+        emitter.wait_in_thread()
+        return _ACCEPTED
+    return _Backpressure(emitter)
+
+
+def move_items(steps: list[Step], attempt: ActiveAttempt) -> list[Step]:
+    """Send everything that detached steps have emitted, and will emit, through ``attempt``.
+
+    Return the steps for which that is possible. The others have emitted more than was kept."""
+    moved: list[Step] = []
+    with _ADOPTION:
+        for step in steps:
+            retained = (step.invocation.emitted or {}).get(step.completion_id)
+            if retained is not None:
+                if retained.size > RESENT_BYTES_MAX:
+                    continue
+                for value in (None, *retained.values):
+                    attempt.emitter.add(step.completion_id, value)
+            step.invocation.active_attempt = attempt
+            moved.append(step)
+    return moved
+
+
+class _Accepted:
+    """An awaitable that completes immediately, because the buffer is not full."""
+
+    __slots__ = ()
+
+    def __await__(self) -> Generator[Any, Any, None]:
+        return _NOTHING
+
+
+class _Backpressure:
+    """An awaitable that completes when the buffer is no longer full."""
+
+    __slots__ = ("_emitter",)
+
+    def __init__(self, emitter: Emitter) -> None:
+        self._emitter = emitter
+
+    def __await__(self) -> Generator[Any, Any, None]:
+        return self._emitter.wait().__await__()
+
+
+_ACCEPTED = _Accepted()
+_NOTHING = cast("Generator[Any, Any, None]", iter(()))

@@ -48,30 +48,20 @@ STATEMENTS = (ast.stmt, ast.excepthandler, ast.match_case)
 """The only nodes that can contain imports. Skipping all others saves most of the traversal."""
 
 
-def imports(path: Path, *, at_run_time_only: bool = False) -> frozenset[str]:
-    """Full names of the imported modules; of ``from a import b`` both ``a`` and ``a.b``, since b may be a module.
-    ``at_run_time_only`` leaves out what stands under ``if TYPE_CHECKING``."""
-    return _imports(path)[at_run_time_only]
-
-
 @functools.cache
-def _imports(path: Path) -> tuple[frozenset[str], frozenset[str]]:
-    """All, and those at run time. No tree is kept: the memory of all of them costs more time than they do."""
-    found: tuple[set[str], set[str]] = set(), set()
-    pending: list[tuple[ast.AST, bool]] = [(ast.parse(path.read_text()), True)]
+def imports(path: Path) -> frozenset[str]:
+    """Return the full names of all modules that a file imports, also in functions and under ``if TYPE_CHECKING``.
+
+    For ``from a import b`` that is both ``a`` and ``a.b``, since ``b`` may be a module."""
+    found: set[str] = set()
+    pending: list[ast.AST] = [ast.parse(path.read_text())]
     while pending:
-        node, runs = pending.pop()
-        names: list[str] = []
+        node = pending.pop()
         if isinstance(node, ast.Import):
-            names = [alias.name for alias in node.names]
+            found.update(alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
             assert node.level == 0, f"{path}:{node.lineno}: relative import; write the full name"
             assert node.module is not None
-            names = [node.module, *(f"{node.module}.{alias.name}" for alias in node.names)]
-        for known in found if runs else found[:1]:
-            known.update(names)
-        if isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING":
-            pending += [(child, False) for child in node.body] + [(child, runs) for child in node.orelse]
-        else:
-            pending += [(child, runs) for child in ast.iter_child_nodes(node) if isinstance(child, STATEMENTS)]
-    return frozenset(found[0]), frozenset(found[1])
+            found.update([node.module, *(f"{node.module}.{alias.name}" for alias in node.names)])
+        pending += [child for child in ast.iter_child_nodes(node) if isinstance(child, STATEMENTS)]
+    return frozenset(found)

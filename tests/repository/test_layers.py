@@ -93,7 +93,7 @@ def test_a_folder_imports_only_those_below_it(package):
     upward = [
         f"{module.title} imports {name}"
         for module in mine
-        for name in imports(module.path, at_run_time_only=True) & set(known)
+        for name in imports(module.path) & set(known)
         if known[name].package == package
         and folder(known[name])
         and order.index(folder(known[name])) > order.index(folder(module))
@@ -103,7 +103,7 @@ def test_a_folder_imports_only_those_below_it(package):
 
 def test_there_are_no_import_cycles():
     known = {module.title: module for module in modules()}
-    left = {title: imports(module.path, at_run_time_only=True) & set(known) for title, module in known.items()}
+    left = {title: imports(module.path) & set(known) for title, module in known.items()}
     while left:
         imported = set[str]().union(*left.values())
         ends = [title for title, needed in left.items() if not needed & set(left) or title not in imported]
@@ -153,4 +153,3 @@ def test_every_form_of_import_is_found(tmp_path: Path):
         "if TYPE_CHECKING:\n    import e\nelse:\n    import f\ndef g():\n    import h\n"
     )
     assert {"a.b", "c", "c.d", "e", "f", "h"} <= imports(source)
-    assert "e" not in imports(source, at_run_time_only=True)

@@ -1,4 +1,4 @@
-"""A shop at work on a node of its own, and the system's Chromium to look at it."""
+"""Fixtures for browser tests: a node that runs the sample shop, and the system's Chromium."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.cluster.real_node import RealNode, start_node
 from tests.waiting import eventually
 
 HOSTILE = "<img src=x onerror=hacked=1>"
-"""In every place that takes a text."""
+"""An injection attempt that the fixtures put into every field that accepts a string."""
 
 
 def chromium() -> str | None:
@@ -26,7 +26,7 @@ def chromium() -> str | None:
 
 @pytest.fixture(scope="module")
 def browser() -> Iterator[Any]:
-    """Not for longer: while it is there no test with an event loop of its own can run."""
+    """The scope is one module, because no test with its own event loop can run while Playwright is active."""
     sync_api = pytest.importorskip("playwright.sync_api", reason="playwright is missing: `make install` brings it")
     path = chromium()
     if path is None:
@@ -39,15 +39,17 @@ def browser() -> Iterator[Any]:
 
 @pytest.fixture
 def page(browser: Any) -> Iterator[Any]:
-    """Fails the test when the page had an error of its own, or something hostile was carried out."""
+    """A browser page. The test fails if the page raises an error or executes injected markup."""
     context = browser.new_context(viewport={"width": 1440, "height": 900})
     opened = context.new_page()
     opened.set_default_timeout(15_000)
     errors: list[str] = []
     opened.on("pageerror", lambda error: errors.append(str(error)))
-    opened.on("console", lambda said: errors.append(said.text) if "Content Security Policy" in said.text else None)
+    opened.on(
+        "console", lambda message: errors.append(message.text) if "Content Security Policy" in message.text else None
+    )
     yield opened
-    assert opened.evaluate("window.hacked") is None, "a text was taken for a part of the page"
+    assert opened.evaluate("window.hacked") is None, "a string was interpreted as HTML"
     context.close()
     assert not errors
 
@@ -59,15 +61,15 @@ def shop() -> Iterator[RealNode]:
         app = node.app(Path(name) / "app.sock", "-m tests.ui.shop")
         try:
             node.done("deployments", "register", f"unix:{name}/app.sock", "-m", f"note={HOSTILE}")
-            keep_shop(node)
+            populate_shop(node)
             yield node
         finally:
             app.stop()
             node.process.stop()
 
 
-def keep_shop(node: RealNode, hostile: str = HOSTILE) -> str:
-    """Work of every kind that the pages show. The order that waits for a courier."""
+def populate_shop(node: RealNode, hostile: str = HOSTILE) -> str:
+    """Create every kind of work that the pages show, and return the id of the order that waits for a courier."""
     order = {"customer": "Ada", "city": "Longyearbyen", "items": ["kettle", "mug"]}
     waits = send(node, "checkout/place", order)
     for _ in range(11):
@@ -87,12 +89,12 @@ def keep_shop(node: RealNode, hostile: str = HOSTILE) -> str:
 
 
 def send(node: RealNode, target: str, body: object = None) -> str:
-    """Over HTTP, which takes any text in a key. The invocation's id."""
+    """Send a call over HTTP, which accepts any string as a key, and return the invocation's id."""
     content = None if body is None else json.dumps(body).encode()
     headers = {"content-type": "application/json"} if content else {}
     wanted = Request(f"http://127.0.0.1:{node.http}/{quote(target)}/send", content or b"", headers)
-    with urlopen(wanted, timeout=20) as answer:
-        found: str = json.load(answer)["invocationId"]
+    with urlopen(wanted, timeout=20) as response:
+        found: str = json.load(response)["invocationId"]
         return found
 
 

@@ -10,7 +10,7 @@ from tempfile import TemporaryDirectory
 from playwright.sync_api import sync_playwright
 
 from tests.cluster.real_node import start_node
-from tests.ui.conftest import chromium, keep_shop, open_page, send
+from tests.ui.conftest import chromium, open_page, populate_shop, send
 
 CITIES = ("Oslo", "Lyon", "Kobe", "Turku")
 CUSTOMERS = ("Ada", "Bjarne", "Chidi", "Mei", "Noor")
@@ -27,7 +27,7 @@ def main(into: Path) -> None:
         browser = playwright.chromium.launch(executable_path=chromium())
         try:
             node.done("deployments", "register", f"unix:{name}/app.sock")
-            waits = keep_shop(node, hostile="Solveig")
+            waits = populate_shop(node, hostile="Solveig")
             for number in range(240):
                 order = {"customer": CUSTOMERS[number % 5], "city": CITIES[number % 4], "items": ["kettle", "mug"]}
                 send(node, "checkout/place", order)

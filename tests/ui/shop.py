@@ -1,5 +1,7 @@
-"""A shop with all that the pages show: orders that run through, one that waits for a person, a courier that does not
-answer, an invoice that can't be written. Served on HOLDFAST_BIND."""
+"""A sample shop, served on HOLDFAST_BIND, that produces every state that the pages show.
+
+It has orders that complete, one that waits for a person, an unreachable courier, and an invoice that always fails.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +33,7 @@ refund = Workflow("refund")
 
 @dataclass
 class Order:
-    """What a customer wants."""
+    """A customer's order."""
 
     customer: str
     city: str
@@ -58,9 +60,9 @@ async def offers(city: str) -> int:
 
 @checkout.handler(limit=20)
 async def place(ctx: Context, order: Order) -> str:
+    """Reserve the items, charge the customer, and book a courier."""
     ctx.set_attributes(customer=order.customer, city=order.city)
     ctx.log.info("packs %s", ", ".join(order.items))
-    """Reserve, charge, send."""
     amount = await ctx.run(price, order.items)
     for item in order.items:
         await ctx.call(reserve[item], 1)
@@ -71,7 +73,7 @@ async def place(ctx: Context, order: Order) -> str:
 
 @courier.handler(retry=RetryPolicy(initial_interval=0.2, max_interval=60))
 async def book(ctx: Context, city: str) -> str:
-    """The cheapest pony."""
+    """Book the cheapest courier."""
     return f"arrives in {await ctx.run(offers, city)} h"
 
 
@@ -92,7 +94,7 @@ async def reserve(ctx: ObjectContext, count: int) -> int:
 
 @stock.handler
 async def recount(ctx: ObjectContext) -> int:
-    """Somebody has to count the shelf; until then nobody takes anything off it."""
+    """Hold the object's lock until a person has counted the shelf."""
     counted = ctx.awakeable(int)
     ctx.set("counted by", counted.id)
     left = await counted
@@ -102,7 +104,7 @@ async def recount(ctx: ObjectContext) -> int:
 
 @stock.handler
 async def tally(ctx: ObjectContext, times: int) -> None:
-    """A long journal."""
+    """Produce a long journal."""
     for number in range(times):
         ctx.set("seen", number)
 

@@ -1,4 +1,4 @@
-"""The live chat of the examples, in a real browser: its page goes on where it was when the server is killed."""
+"""The live chat example in a real browser."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def shown(page: Any) -> str:
 
 
 @pytest.mark.slow
-def test_the_page_goes_on_where_it_was_when_the_server_is_killed(tmp_path: Path, page: Any) -> None:
+def test_the_page_resumes_the_stream_after_the_server_is_killed(tmp_path: Path, page: Any) -> None:
     with create(tmp_path) as site:
         site.start_node()
         site.start_endpoint("tests.ui.live_chat_app", PAUSE="0.1")

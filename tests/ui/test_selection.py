@@ -22,7 +22,7 @@ def test_the_list_shows_what_the_command_line_selects(site, page):
     page.set_viewport_size({"width": 1440, "height": 2400})
     for query in FILTERS:
         open_page(page, site.node, f"invocations?{urlencode(parameters_of(site, query))}")
-        page.locator(".rows, .empty strong:text('None is like that')").wait_for()
+        page.locator(".rows, .empty strong:text('No matching invocations')").wait_for()
         shown = page.evaluate("[...document.querySelectorAll('.rows tr[data-key^=inv_]')].map(row => row.dataset.key)")
         assert set(shown) == selected_by(labels, query), query
 

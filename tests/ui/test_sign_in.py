@@ -1,4 +1,4 @@
-"""Who may see and change what: the cookie, the roles, and pages of other origins."""
+"""Access control of the web UI: the cookie, roles, and cross-origin requests."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ from tests.cluster.real_node import RealNode, start_node
 from tests.ui.conftest import open_page
 
 
-def ask(port: int, method: str, path: str, body: bytes = b"", **headers: str) -> tuple[int, bytes, str]:
-    """Status, body, and the cookie that is set."""
+def http_request(port: int, method: str, path: str, body: bytes = b"", **headers: str) -> tuple[int, bytes, str]:
+    """Send a request and return the status, the body and the Set-Cookie header."""
     connection = HTTPConnection("127.0.0.1", port, timeout=20)
     connection.request(method, path, body, headers)
-    answer = connection.getresponse()
-    found = answer.status, answer.read(), answer.getheader("set-cookie", "")
+    response = connection.getresponse()
+    found = response.status, response.read(), response.getheader("set-cookie", "")
     connection.close()
     return found
 
 
 @pytest.fixture(scope="module")
 def guarded() -> Iterator[tuple[RealNode, dict[str, str]]]:
-    """With a token for each role."""
+    """A node that requires tokens, and a token for each role."""
     with TemporaryDirectory(prefix="holdfast-ui-", ignore_cleanup_errors=True) as name:
         os.chmod(name, 0o700)
         file = Path(name) / "tokens.toml"
@@ -45,25 +45,25 @@ def guarded() -> Iterator[tuple[RealNode, dict[str, str]]]:
         node.process.stop()
 
 
-def test_the_cookie_opens_what_the_token_does_and_nothing_beside_the_pages(
+def test_the_cookie_grants_the_permissions_of_its_token_only_below_ui(
     guarded: tuple[RealNode, dict[str, str]],
 ) -> None:
     node, tokens = guarded
-    assert ask(node.admin, "GET", "/ui/")[0] == 200
-    assert ask(node.admin, "GET", "/ui/api/services")[0] == 401
-    assert ask(node.admin, "POST", "/ui/session", b"hf_no_aaaaaaaaaaaaaaaaaaaaaaaaaa")[0] == 401
-    cookie = ask(node.admin, "POST", "/ui/session", tokens["read-only"].encode())[2]
+    assert http_request(node.admin, "GET", "/ui/")[0] == 200
+    assert http_request(node.admin, "GET", "/ui/api/services")[0] == 401
+    assert http_request(node.admin, "POST", "/ui/session", b"hf_no_aaaaaaaaaaaaaaaaaaaaaaaaaa")[0] == 401
+    cookie = http_request(node.admin, "POST", "/ui/session", tokens["read-only"].encode())[2]
     assert {"HttpOnly", "SameSite=Strict", "Path=/ui"} <= {part.strip() for part in cookie.split(";")}
     sent = {"cookie": cookie.partition(";")[0]}
-    assert ask(node.admin, "GET", "/ui/api/services", **sent)[0] == 200
-    assert ask(node.admin, "GET", "/services", **sent)[0] == 401, "only below /ui"
-    steer = "/ui/api/invocations/inv_1/kill"
-    assert ask(node.admin, "PATCH", steer, **sent)[0] == 403, "the role does not allow it"
-    assert ask(node.admin, "POST", "/ui/call/stock/a/left", **sent)[0] == 403
+    assert http_request(node.admin, "GET", "/ui/api/services", **sent)[0] == 200
+    assert http_request(node.admin, "GET", "/services", **sent)[0] == 401, "only below /ui"
+    kill_path = "/ui/api/invocations/inv_1/kill"
+    assert http_request(node.admin, "PATCH", kill_path, **sent)[0] == 403, "the role does not allow it"
+    assert http_request(node.admin, "POST", "/ui/call/stock/a/left", **sent)[0] == 403
     operator = {"cookie": f"holdfast={tokens['operator']}"}
-    assert ask(node.admin, "PATCH", steer, **operator)[0] == 400, "it may; there is no such id"
-    assert ask(node.admin, "POST", "/ui/call/stock/a/left", **operator)[1] == b"1000"
-    assert ask(node.admin, "PATCH", "/ui/api/services/stock/state", b"{}", **operator)[0] == 403
+    assert http_request(node.admin, "PATCH", kill_path, **operator)[0] == 400, "it may; there is no such id"
+    assert http_request(node.admin, "POST", "/ui/call/stock/a/left", **operator)[1] == b"1000"
+    assert http_request(node.admin, "PATCH", "/ui/api/services/stock/state", b"{}", **operator)[0] == 403
 
 
 @pytest.mark.parametrize("header", [{"origin": "http://evil.example"}, {"sec-fetch-site": "cross-site"}])
@@ -71,15 +71,15 @@ def test_pages_of_other_origins_are_refused(guarded: tuple[RealNode, dict[str, s
     node, tokens = guarded
     sent = {"cookie": f"holdfast={tokens['admin']}", **header}
     for method, path in (("GET", "/ui/api/services"), ("POST", "/ui/call/stock/a/left"), ("POST", "/ui/session")):
-        assert ask(node.admin, method, path, **sent)[0] == 403
+        assert http_request(node.admin, method, path, **sent)[0] == 403
 
 
-def test_people_sign_in_once_and_see_what_they_may_not_do(guarded: tuple[RealNode, dict[str, str]], page: Any) -> None:
+def test_after_sign_in_forbidden_actions_are_disabled(guarded: tuple[RealNode, dict[str, str]], page: Any) -> None:
     node, tokens = guarded
     open_page(page, node, "services/stock/left")
     page.get_by_label("Token").fill("hf_wrong_aaaaaaaaaaaaaaaaaaaaaaaa")
     page.get_by_role("button", name="Sign in").click()
-    page.get_by_text("this node knows no such token").wait_for()
+    page.get_by_text("unknown token").wait_for()
     page.get_by_label("Token").fill(tokens["read-only"])
     page.get_by_role("button", name="Sign in").click()
     page.get_by_text("Try left").wait_for()
@@ -89,7 +89,9 @@ def test_people_sign_in_once_and_see_what_they_may_not_do(guarded: tuple[RealNod
     page.get_by_label("Token").wait_for()
 
 
-def test_who_is_slow_to_find_the_token_signs_in_too(guarded: tuple[RealNode, dict[str, str]], page: Any) -> None:
+def test_the_sign_in_form_retains_its_input_beyond_the_retry_interval(
+    guarded: tuple[RealNode, dict[str, str]], page: Any
+) -> None:
     node, tokens = guarded
     open_page(page, node)
     page.get_by_label("Token").fill(tokens["read-only"])

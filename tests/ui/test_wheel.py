@@ -1,4 +1,4 @@
-"""Who installs the package has the pages: they are files, which a wheel can lack without any import failing."""
+"""The wheel contains the UI's static files, whose absence no import would reveal."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 
 
-def test_the_wheel_brings_the_pages(tmp_path: Path) -> None:
+def test_the_wheel_contains_the_static_files(tmp_path: Path) -> None:
     build = [sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", str(tmp_path)]
     subprocess.run(build, cwd=ROOT, check=True, capture_output=True, timeout=60)
     (wheel,) = tmp_path.glob("*.whl")
     zipfile.ZipFile(wheel).extractall(tmp_path / "installed")
     program = "from holdfast_cluster.ui.pages import DIRECTORY as d; print(d, *(file.name for file in d.iterdir()))"
     outside = {"cwd": tmp_path, "env": {"PYTHONPATH": str(tmp_path / "installed")}}
-    told = subprocess.check_output([sys.executable, "-c", program], text=True, timeout=60, **outside).split()
-    assert told[0] == str(tmp_path / "installed" / "holdfast_cluster" / "ui" / "static")
-    assert {"index.html", "app.js", "style.css"} <= set(told)
+    output = subprocess.check_output([sys.executable, "-c", program], text=True, timeout=60, **outside).split()
+    assert output[0] == str(tmp_path / "installed" / "holdfast_cluster" / "ui" / "static")
+    assert {"index.html", "app.js", "style.css"} <= set(output)

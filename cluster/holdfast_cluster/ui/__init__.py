@@ -1,1 +1,1 @@
-"""The web UI: pages for browsers, and their way to the node's interfaces."""
+"""The web UI: its static files, and the browser's access to the node's interfaces."""

@@ -1,14 +1,14 @@
-"""What lies under /ui on the admin port: files for everybody, and for who has signed in the node's interfaces.
+"""Serves /ui on the admin port: public static files, and the node's interfaces for signed-in users.
 
 ::
 
     /ui/…            the pages
-    /ui/session      POST a token to sign in, DELETE to sign out; GET says who one is
-    /ui/api/…        the REST interface     ┐ with the token of the cookie in place of a header,
-    /ui/call/…       the HTTP ingress       ┘ and never for a page of another origin
+    /ui/session      POST a token to sign in, DELETE to sign out; GET returns the permissions
+    /ui/api/…        the REST interface     ┐ authenticated by the token in the cookie,
+    /ui/call/…       the HTTP ingress       ┘ and refused for cross-origin requests
 
-The cookie holds the token itself: so any node of the cluster knows it, none has to remember anything, and it ends when
-the token does. Scripts can't read it, and browsers send it only from these pages, and only below /ui.
+The cookie holds the token itself, so every node accepts it, no node stores sessions, and it expires with the token.
+Scripts cannot read it, and browsers send it only from these pages and only to paths below /ui.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from holdfast_cluster.security.tokens import Tokens
 
 DIRECTORY = Path(__file__).parent / "static"
 TYPES = {".html": "text/html", ".css": "text/css", ".js": "text/javascript", ".svg": "image/svg+xml"}
-SAFETY = (
+SECURITY_HEADERS = (
     b"content-security-policy: default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; "
     b"connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'\r\n"
     b"x-content-type-options: nosniff\r\nreferrer-policy: no-referrer\r\ncross-origin-opener-policy: same-origin\r\n"
@@ -44,24 +44,24 @@ class PageFile(msgspec.Struct, frozen=True):
 
 
 class PageFiles:
-    """As browsers get them: compressed once, asked for again only when they changed."""
+    """The static files, compressed once and served with ETags."""
 
     def __init__(self, directory: Path = DIRECTORY) -> None:
         self._directory = directory
         self._files: dict[str, PageFile] | None = None
 
-    def answer(self, path: str, request: Request, responder: Responder) -> None:
-        """``path`` is what stands behind /ui/: a file, or the address of a page."""
+    def serve(self, path: str, request: Request, responder: Responder) -> None:
+        """Serve ``path``, the part of the URL after /ui/. The path of a page gets index.html."""
         if request.method not in (b"GET", b"HEAD"):
-            responder.respond(405, SAFETY + b"allow: GET, HEAD\r\n")
+            responder.respond(405, SECURITY_HEADERS + b"allow: GET, HEAD\r\n")
             return
         found = self.read().get(path)
         if found is None:
             if "." in path.rpartition("/")[2] and path.rpartition(".")[2] in ("js", "css", "svg", "map"):
-                responder.respond(404, SAFETY)
+                responder.respond(404, SECURITY_HEADERS)
                 return
             found = self.read()["index.html"]
-        headers = SAFETY + b"etag: " + found.tag + b"\r\n"
+        headers = SECURITY_HEADERS + b"etag: " + found.tag + b"\r\n"
         if request.headers.get(b"if-none-match") == found.tag:
             responder.respond(304, headers)
             return
@@ -72,7 +72,7 @@ class PageFiles:
             responder.respond(200, headers, found.plain)
 
     def read(self) -> dict[str, PageFile]:
-        """When the first page is asked for: a node that shows nobody anything needs none of them."""
+        """Return the files. They are loaded on first use, so that a node whose UI is unused does not hold them."""
         if self._files is None:
             self._files = {path.name: _file(path) for path in self._directory.iterdir() if path.suffix in TYPES}
         return self._files
@@ -89,17 +89,19 @@ Handler = Callable[[Request, Responder], None]
 COOKIE = "holdfast"
 COOKIE_SECONDS = 30 * 86_400
 TOKEN_BYTES_MAX = 1_024
-_PRIVATE = JSON_TYPE + b"cache-control: no-store\r\nx-content-type-options: nosniff\r\n"
+_PRIVATE_HEADERS = JSON_TYPE + b"cache-control: no-store\r\nx-content-type-options: nosniff\r\n"
 
 
 class Pages(Screening):
-    """Stands before the listener's handler."""
+    """Handles requests for /ui, and passes all others to the admin handler."""
 
     def __init__(
         self, admin: Handler, ingress: Handler, tokens: Tokens | None, *, secure: bool, grpc_port: Callable[[], int]
     ) -> None:
-        """``admin`` and ``ingress`` ask for tokens themselves. ``secure``: the listener has TLS. ``grpc_port``: where
-        the command line asks, as the pages name commands."""
+        """``admin`` and ``ingress`` check tokens themselves. ``secure`` is whether the listener has TLS.
+
+        ``grpc_port`` returns the port that the pages put into the CLI commands they show.
+        """
         self._admin = admin
         self._ingress = ingress
         self._tokens = tokens
@@ -114,7 +116,7 @@ class Pages(Screening):
         elif path != b"/ui" and not path.startswith(b"/ui/"):
             self._admin(request, responder)
         elif path == b"/ui":
-            responder.respond(302, b"location: /ui/\r\n")  # so that what the page names is found below it
+            responder.respond(302, b"location: /ui/\r\n")  # Relative URLs need the trailing slash.
         elif path == b"/ui/session":
             self._session(request, responder)
         elif path.startswith(b"/ui/api/"):
@@ -122,7 +124,7 @@ class Pages(Screening):
         elif path.startswith(b"/ui/call/"):
             self._forward(self._ingress, b"/ui/call", request, responder)
         else:
-            self._files.answer(path.decode("latin-1").removeprefix("/ui/"), request, responder)
+            self._files.serve(path.decode("latin-1").removeprefix("/ui/"), request, responder)
 
     def screen(self, request: Request) -> bool:
         path = request.target.partition(b"?")[0]
@@ -135,7 +137,7 @@ class Pages(Screening):
 
     def _forward(self, handler: Handler, prefix: bytes, request: Request, responder: Responder) -> None:
         if is_foreign(request):
-            responder.respond(403, _PRIVATE, _message("pages of other origins have nothing to ask here"))
+            responder.respond(403, _PRIVATE_HEADERS, _message("cross-origin requests are not allowed"))
             return
         handler(_forwarded(request, prefix), responder)
 
@@ -143,29 +145,35 @@ class Pages(Screening):
 
     def _session(self, request: Request, responder: Responder) -> None:
         if is_foreign(request):
-            responder.respond(403, _PRIVATE, _message("pages of other origins can't sign in"))
+            responder.respond(403, _PRIVATE_HEADERS, _message("cross-origin sign-in is not allowed"))
         elif request.method == b"GET":
             responder.respond(
-                200, _PRIVATE, json.dumps(self._who(_cookie(request.headers.get(b"cookie", b"")))).encode()
+                200,
+                _PRIVATE_HEADERS,
+                json.dumps(self._describe_session(_cookie(request.headers.get(b"cookie", b"")))).encode(),
             )
         elif request.method == b"DELETE":
             responder.respond(204, self._set_cookie(b"", 0))
         elif request.method == b"POST":
             self._sign_in(request.body.strip(), responder)
         else:
-            responder.respond(405, _PRIVATE + b"allow: GET, POST, DELETE\r\n", _message("use GET, POST or DELETE"))
+            responder.respond(
+                405, _PRIVATE_HEADERS + b"allow: GET, POST, DELETE\r\n", _message("use GET, POST or DELETE")
+            )
 
     def _sign_in(self, token: bytes, responder: Responder) -> None:
-        who = self._who(token) if len(token) <= TOKEN_BYTES_MAX else {"needed": True, "permits": []}
-        if not who["needed"]:
-            responder.respond(200, _PRIVATE, json.dumps(who).encode())
-        elif not who["permits"]:
-            responder.respond(401, _PRIVATE, _message("this node knows no such token; `holdfast token` makes one"))
+        session = self._describe_session(token) if len(token) <= TOKEN_BYTES_MAX else {"needed": True, "permits": []}
+        if not session["needed"]:
+            responder.respond(200, _PRIVATE_HEADERS, json.dumps(session).encode())
+        elif not session["permits"]:
+            responder.respond(401, _PRIVATE_HEADERS, _message("unknown token; create one with `holdfast token`"))
         else:
-            responder.respond(200, _PRIVATE + self._set_cookie(token, COOKIE_SECONDS), json.dumps(who).encode())
+            responder.respond(
+                200, _PRIVATE_HEADERS + self._set_cookie(token, COOKIE_SECONDS), json.dumps(session).encode()
+            )
 
-    def _who(self, token: bytes) -> dict[str, object]:
-        """Whether tokens are needed, and what this one permits."""
+    def _describe_session(self, token: bytes) -> dict[str, object]:
+        """Return whether the node requires a token, and the permissions of ``token``."""
         permits: Iterable[Permission] = Permission
         if self._tokens is not None:
             role = self._tokens.role(f"Bearer {token.decode('latin-1')}")
@@ -189,7 +197,7 @@ def _forwarded(request: Request, prefix: bytes) -> Request:
 
 
 def _cookie(header: bytes) -> bytes:
-    """The token; empty when there is none."""
+    """Return the token in a Cookie header, or empty bytes if it has none."""
     try:
         found = SimpleCookie(header.decode("latin-1")).get(COOKIE)
     except CookieError:

@@ -1,51 +1,51 @@
-// The node's interfaces, as far as the pages use them: the REST routes, SQL, and calls by way of the ingress.
+// The client for the node's interfaces: the REST routes, SQL, and calls through the ingress.
 
-export class Problem extends Error {
+export class ApiError extends Error {
 	constructor(message, status) {
 		super(message);
-		this.status = status; // 0: no answer
+		this.status = status; // 0 if there was no response
 	}
 }
 
-/** Numbers that a browser would round become texts. */
-export const whole = json => json.replace(/"(?:[^"\\]|\\.)*"|[-+.\w]+/g, word => (/^-?\d{16,}$/.test(word) ? `"${word}"` : word));
+/** Quotes the integers in a JSON string that JavaScript would round. */
+export const quoteBigIntegers = json => json.replace(/"(?:[^"\\]|\\.)*"|[-+.\w]+/g, word => (/^-?\d{16,}$/.test(word) ? `"${word}"` : word));
 
-async function ask(method, path, body, seconds = 20) {
-	let answer;
+async function request(method, path, body, seconds = 20) {
+	let response;
 	try {
-		answer = await fetch(`/ui/${path}`, {
+		response = await fetch(`/ui/${path}`, {
 			method,
 			headers: { accept: "application/json", ...(body === undefined ? {} : { "content-type": "application/json" }) },
 			body,
 			signal: AbortSignal.timeout(seconds * 1000)
 		});
 	} catch (error) {
-		throw new Problem(error.name === "TimeoutError" ? `no answer within ${seconds} s` : "the node does not answer", 0);
+		throw new ApiError(error.name === "TimeoutError" ? `no response within ${seconds} s` : "the node is not responding", 0);
 	}
-	const text = await answer.text();
+	const text = await response.text();
 	let document = text || null;
 	try {
-		document = JSON.parse(whole(text));
+		document = JSON.parse(quoteBigIntegers(text));
 	} catch {
-		// a handler may answer anything
+		// A handler's response need not be JSON.
 	}
-	if (!answer.ok) throw new Problem(document?.message ?? `it answered ${answer.status}`, answer.status);
-	return { document, text, id: answer.headers.get("x-restate-id"), missing: answer.headers.get("x-holdfast-missing-partitions") };
+	if (!response.ok) throw new ApiError(document?.message ?? `the node returned HTTP ${response.status}`, response.status);
+	return { document, text, id: response.headers.get("x-restate-id"), missing: response.headers.get("x-holdfast-missing-partitions") };
 }
 
-const rest = async (method, path, body, seconds) => (await ask(method, `api/${path}`, JSON.stringify(body), seconds)).document;
+const rest = async (method, path, body, seconds) => (await request(method, `api/${path}`, JSON.stringify(body), seconds)).document;
 const part = encodeURIComponent;
 export const quote = text => `'${String(text).replaceAll("'", "''")}'`;
 export const list = texts => `(${texts.map(quote).join(", ")})`;
-/** For LIKE … ESCAPE '\': what people type is found as it stands. */
+/** Returns a LIKE pattern that matches any string containing `text` literally. */
 export const like = text => `${quote(`%${text.replace(/[\\%_]/g, "\\$&")}%`)} ESCAPE '\\'`;
 
-export const session = async () => (await ask("GET", "session")).document;
-export const signIn = async token => (await ask("POST", "session", token)).document;
-export const signOut = () => ask("DELETE", "session");
+export const session = async () => (await request("GET", "session")).document;
+export const signIn = async token => (await request("POST", "session", token)).document;
+export const signOut = () => request("DELETE", "session");
 
 async function table(method, path, body) {
-	const { document, missing } = await ask(method, `api/${path}`, body);
+	const { document, missing } = await request(method, `api/${path}`, body);
 	document.rows.missing = missing; // partitions without a leader
 	return document.rows;
 }
@@ -55,7 +55,7 @@ const COLUMNS =
 function readable(rows) {
 	for (const row of rows) {
 		row.waiting_for = (row.waiting_for ?? []).join("; ");
-		row.attributes = Object.entries(JSON.parse(whole(row.attributes ?? "{}"))).map(pair => pair.join("="));
+		row.attributes = Object.entries(JSON.parse(quoteBigIntegers(row.attributes ?? "{}"))).map(pair => pair.join("="));
 	}
 	return rows;
 }
@@ -70,7 +70,7 @@ export const service = name => rest("GET", `services/${part(name)}`);
 export const act = (verb, ids) => rest("POST", `internal/invocations_batch_operations/${verb}`, { invocation_ids: ids }, 60);
 export const restartFrom = (id, entry) => rest("PATCH", `invocations/${part(id)}/restart-as-new?keep_through=${entry - 1}`);
 export const state = (name, key) => rest("GET", `services/${part(name)}/state?key=${part(key)}`);
-/** Refused when the state is not what it was at `version`. */
+/** The node refuses the edit if the state has changed since `version`. */
 export const editState = (name, object_key, set, clear, version) => rest("PATCH", `services/${part(name)}/state`, { object_key, set, clear, version });
 
 export const limits = async () => (await rest("GET", "limits?limit=200")).limits;
@@ -85,7 +85,7 @@ export const cluster = () => rest("GET", "cluster-health");
 export const troubles = () => rest("GET", "troubles");
 export const history = minutes => rest("GET", `metrics/history?minutes=${minutes}`);
 export const version = () => rest("GET", "version");
-/** Answers when something has changed since `mark`, or after a while. */
+/** Long-polls until something has changed since `mark`, or until the node's timeout. */
 export const changes = mark => rest("GET", `changes?after=${part(mark ?? "")}`, undefined, 40);
-/** `body` is JSON already. */
-export const call = (path, body) => ask("POST", `call/${path}`, body, 900);
+/** Calls a handler. `body` is already encoded as JSON. */
+export const call = (path, body) => request("POST", `call/${path}`, body, 900);

@@ -1,8 +1,8 @@
-// The frame around all pages: navigation, addresses, refreshing, and what to say when the node doesn't answer.
+// The shell around all pages: navigation, routing, refreshing, and error handling.
 import { h, patch } from "./dom.js";
 import * as api from "./api.js";
 import { clock, count } from "./format.js";
-import { empty, icon, link, permits, said, state, stateOf, target, toObject } from "./parts.js";
+import { empty, icon, link, permits, richText, state, stateOf, target, toObject } from "./parts.js";
 
 const PAGES = [
 	["", "Home", "home"],
@@ -14,9 +14,9 @@ const PAGES = [
 	["sql", "SQL", "sql"]
 ];
 
-const IDLE = 20_000; // a page is asked for anew after this although the node says that nothing has changed
+const IDLE_REFRESH_MS = 20_000; // A page is reloaded after this long even if the node reports no change.
 
-let page; // what is shown now
+let page; // The current page.
 let health = { text: "", tone: "" };
 let attention = 0;
 let mustSignIn = false;
@@ -43,7 +43,7 @@ function frame() {
 					{ "aria-current": path === first ? "page" : null },
 					icon(shape),
 					h("span", name),
-					path === "" && attention > 0 && h("span.count", { title: `${count(attention, "thing")} to look at` }, String(attention))
+					path === "" && attention > 0 && h("span.count", { title: `${count(attention, "problem")}` }, String(attention))
 				)
 			)
 		),
@@ -56,7 +56,7 @@ function frame() {
 }
 const drawFrame = () => patch(document.getElementById("nav"), frame());
 
-/** Each page is a function that answers { title, every, load, view }: `load` asks the node, `view` draws its answer. */
+/** Shows the page for the URL. Its module returns { title, every, load, view }: `load` fetches data and `view` renders it. */
 async function show() {
 	page?.stop();
 	const [name = "", ...rest] = here();
@@ -67,7 +67,7 @@ async function show() {
 	drawFrame();
 	const current = document.querySelector("#nav [aria-current]");
 	current?.parentNode.scrollTo(current.offsetLeft - 99, 0);
-	if (!module) return void main.replaceChildren(empty("There is no such page", link("", {}, "Home")));
+	if (!module) return void main.replaceChildren(empty("Page not found", link("", {}, "Home")));
 
 	let data, failed, since;
 	const draw = () => {
@@ -81,7 +81,7 @@ async function show() {
 				"div.stale",
 				{ role: "alert", key: "stale" },
 				icon("warning"),
-				`${failed.status ? failed.message : "The node does not answer"}. This is what was known at ${clock(since)}; trying again.`
+				`${failed.status ? failed.message : "The node is not responding"}. Showing data from ${clock(since)}; retrying.`
 			);
 		patch(main, h("main", { id: "main", tabindex: "-1", class: stale ? "old" : null }, stale, h("div", { class: `page ${module}`, key: location.pathname }, content)));
 		me.page.drawn?.();
@@ -91,30 +91,31 @@ async function show() {
 			? signIn()
 			: h(
 					"div.empty",
-					h("strong", error.status === 404 || error.status === 410 ? "Not here" : error.status === 0 || error.status === 503 ? "This node does not answer" : "That did not work"),
+					h("strong", error.status === 404 || error.status === 410 ? "Not found" : error.status === 0 || error.status === 503 ? "This node is not responding" : "Request failed"),
 					h("p", `${error.message[0].toUpperCase()}${error.message.slice(1)}.`),
 					error.status === 0 || error.status === 503
-						? h("p", said("Any other node of the cluster shows the same. On this one, `holdfast status` and its log say more."))
-						: h("p", link(name, {}, "Back to all")),
+						? h("p", richText("Any other node of the cluster serves the same pages. To diagnose this one, check `holdfast status` and its log."))
+						: h("p", link(name, {}, "Back to the list")),
 					h("button", { onclick: load }, "Try again")
 				);
 	async function load() {
 		clearTimeout(me.timer);
 		if (me.stopped) return;
-		const began = Date.now();
+		const startedAt = Date.now();
 		if (!document.hidden || data === undefined) {
 			try {
 				const answer = await me.page.load();
 				[data, failed, since] = [answer, null, new Date()];
 			} catch (error) {
-				if (!(error instanceof api.Problem)) console.error(error);
+				if (!(error instanceof api.ApiError)) console.error(error);
 				failed = error;
 				if (error.status === 401) data = undefined;
 			}
 			draw();
 		}
-		me.next = Date.now() + Math.max(me.page.every ?? 0, 5 * (Date.now() - began)); // what takes the node long is asked less often
-		if (!me.stopped && me.page.every && !mustSignIn) me.timer = setTimeout(load, failed ? 3000 : IDLE);
+		// Slow requests are repeated less often.
+		me.next = Date.now() + Math.max(me.page.every ?? 0, 5 * (Date.now() - startedAt));
+		if (!me.stopped && me.page.every && !mustSignIn) me.timer = setTimeout(load, failed ? 3000 : IDLE_REFRESH_MS);
 	}
 	me.changed = () => {
 		if (me.stopped || !me.page?.every || failed || mustSignIn) return;
@@ -126,9 +127,9 @@ async function show() {
 	if (me.stopped) return;
 	me.page = make({ parts: rest, draw, load, go });
 	me.left = () => me.page.left?.();
-	const patience = setTimeout(() => data === undefined && !failed && draw(), 150);
+	const loadingTimer = setTimeout(() => data === undefined && !failed && draw(), 150);
 	await load();
-	clearTimeout(patience);
+	clearTimeout(loadingTimer);
 }
 
 export function go(to, { replace = false } = {}) {
@@ -141,7 +142,7 @@ export function go(to, { replace = false } = {}) {
 
 function signIn() {
 	mustSignIn = true;
-	health = { text: "Nobody is signed in", tone: "" };
+	health = { text: "Not signed in", tone: "" };
 	drawFrame();
 	return h(
 		"form.signin",
@@ -153,21 +154,21 @@ function signIn() {
 					await api.signIn(box.querySelector("input").value.trim());
 					location.reload();
 				} catch (error) {
-					box.querySelector("output").replaceChildren(...said(error.message));
+					box.querySelector("output").replaceChildren(...richText(error.message));
 				}
 			}
 		},
 		h("h1", "Sign in"),
-		h("p.quiet", said("This node asks for a token. `holdfast token NAME --role operator` makes one; with the role read-only one sees all and changes nothing.")),
+		h("p.quiet", richText("This node requires a token. Create one with `holdfast token NAME --role operator`. The role read-only can view everything but change nothing.")),
 		h("label.field", h("span", "Token"), h("input", { type: "password", name: "token", autocomplete: "current-password", required: true, placeholder: "hf_…" })),
 		h("output.bad", { role: "alert" }),
 		h("button.primary", { type: "submit" }, "Sign in")
 	);
 }
 
-/** Waits for the node to say that something has changed, and tells the page. */
+/** Long-polls the node for changes and notifies the current page. */
 async function watch(mark) {
-	// Pages are drawn anew less often than that.
+	// No page refreshes more often than this.
 	let pause = 500;
 	try {
 		if (document.hidden) pause = 1000;
@@ -177,30 +178,30 @@ async function watch(mark) {
 			mark = answer.mark;
 		}
 	} catch {
-		page?.changed?.(); // which finds out what is the matter
+		page?.changed?.(); // The reload shows the error.
 		pause = 3000;
 	}
 	setTimeout(watch, pause, mark);
 }
 
-async function pulse() {
+async function pollHealth() {
 	if (!document.hidden && !mustSignIn) {
 		try {
 			const [cluster, { troubles }] = await Promise.all([api.cluster(), api.troubles()]);
 			const there = cluster.nodes.filter(node => node.state !== "removed"),
 				alive = there.filter(node => node.alive).length;
 			const led = cluster.partitions.every(one => one.leader);
-			health = { text: led ? `${alive} of ${count(there.length, "node")} up` : "Look at the cluster", tone: led && alive === there.length ? "good" : "bad" };
+			health = { text: led ? `${alive} of ${count(there.length, "node")} up` : "Partitions without a leader", tone: led && alive === there.length ? "good" : "bad" };
 			attention = troubles.length;
 		} catch {
-			health = { text: "No answer", tone: "bad" };
+			health = { text: "No response", tone: "bad" };
 		}
 		drawFrame();
 	}
-	setTimeout(pulse, 10_000);
+	setTimeout(pollHealth, 10_000);
 }
 
-/** One field that finds everything that has a name. */
+/** Opens the search dialog for pages, services, objects and invocations. */
 async function jump() {
 	if (document.querySelector("dialog")) return;
 	let found = [],
@@ -210,9 +211,9 @@ async function jump() {
 	const results = () =>
 		h(
 			"ul",
-			{ role: "listbox", id: "found", label: "Found" },
+			{ role: "listbox", id: "found", label: "Results" },
 			found.map((entry, n) => h("li", { role: "option", id: `found-${n}`, "aria-selected": String(n === at), onclick: () => open(entry) }, ...entry.text)),
-			!found.length && h("li.quiet", "Nothing has such a name.")
+			!found.length && h("li.quiet", "No matches.")
 		);
 	const search = async () => {
 		const text = field.value.trim(),
@@ -282,7 +283,7 @@ addEventListener("keydown", event => {
 });
 
 document.body.append(
-	h("a.skip", { href: "#main" }, "To the content"),
+	h("a.skip", { href: "#main" }, "Skip to content"),
 	frame(),
 	h("main", { id: "main", tabindex: "-1" }),
 	h("div", { id: "say", role: "status", "aria-live": "polite" })
@@ -295,5 +296,5 @@ if (who)
 		address: `${location.hostname}:${who.grpc_port}`.replace(/^(localhost|127.0.0.1):8081$/, "")
 	});
 show();
-pulse();
+pollHealth();
 watch();

@@ -1,4 +1,4 @@
-// A small chart over time in SVG: one scale, its top named, and the values under the pointer in words.
+// A small SVG time-series chart with one scale, a label for its maximum, and a readout of the values under the pointer.
 import { h } from "./dom.js";
 import { clock } from "./format.js";
 
@@ -47,7 +47,7 @@ export function chart({ name, points, series, show, log, tone = "" }) {
 		const n = Math.max(0, Math.min(points.length - 1, Math.round(((event.clientX - area.left) / area.width) * (points.length - 1))));
 		const values = series.filter(line => line.values[n] != null).map(line => `${line.name ? `${line.name} ` : ""}${show(line.values[n])}`);
 		live.querySelector(".mark").setAttribute("d", `M${x(n)} 0V${H}`);
-		live.querySelector("output").textContent = `${clock(points[n].at)}  ${values.join(", ") || "nothing"}`;
+		live.querySelector("output").textContent = `${clock(points[n].at)}  ${values.join(", ") || "no data"}`;
 		live.classList.add("reading");
 	};
 	box.onpointerleave = event => event.currentTarget.classList.remove("reading");

@@ -1,4 +1,4 @@
-// Nodes and partitions: who leads, who follows, how far behind.
+// The cluster page: nodes and partitions, with leaders, followers and replication lag.
 import { h } from "./dom.js";
 import * as api from "./api.js";
 import { count, number } from "./format.js";
@@ -10,7 +10,7 @@ export default function cluster() {
 		every: 2000,
 		load: api.cluster,
 		view({ cluster: name, controller, replication, nodes, partitions, findings }) {
-			const wrong = findings.filter(finding => finding.severity !== "note"); // notes stand with their partitions
+			const wrong = findings.filter(finding => finding.severity !== "note"); // Notes are shown with their partitions.
 			const copies = Math.min(replication, nodes.length),
 				spare = (copies - 1) >> 1;
 			const leaderless = partitions.filter(one => !one.leader).length;
@@ -24,7 +24,7 @@ export default function cluster() {
 					: h(
 							"p.allwell",
 							icon("completed"),
-							`All is well: ${count(partitions.length, "partition")} on ${count(nodes.length, "node")}, ${count(copies, "copy", "copies")} of each. ${spare ? `Any ${spare} of them may fail` : "None may be lost"}.`
+							`Healthy: ${count(partitions.length, "partition")} on ${count(nodes.length, "node")}, ${count(copies, "replica")} of each. ${spare ? `The cluster tolerates the failure of ${count(spare, "node")}` : "The cluster tolerates no node failure"}.`
 						),
 				h(
 					"div.scroll",
@@ -37,8 +37,8 @@ export default function cluster() {
 								h("th", "Node"),
 								partitions.map(one => h("th", { scope: "col", title: `partition ${one.partition}` }, String(one.partition))),
 								h("th.n", "Leads"),
-								h("th.n", "Keeps"),
-								h("th", "Reached at")
+								h("th.n", "Replicas"),
+								h("th", "Address")
 							)
 						),
 						h(
@@ -52,7 +52,7 @@ export default function cluster() {
 										{ scope: "row" },
 										state(node.alive ? "completed" : "failed", ""),
 										h("span", node.name),
-										h("small", node.alive ? "up " : "silent ", ago(node.since_ms), node.state !== "active" && ` · ${node.state}`, node.name === controller && " · plans")
+										h("small", node.alive ? "up " : "unreachable ", ago(node.since_ms), node.state !== "active" && ` · ${node.state}`, node.name === controller && " · controller")
 									),
 									partitions.map(one => cell(one, node)),
 									h("td.n", String(node.leads)),
@@ -72,13 +72,13 @@ export default function cluster() {
 					mark("behind", "12"),
 					"entries behind",
 					mark("silent"),
-					"silent",
+					"unreachable",
 					leaderless > 0 && h("strong.bad", `${count(leaderless, "partition")} without a leader`)
 				),
 				part(
 					"Partitions",
 					grid(
-						["Partition", "Leader", "#Term", "#Log ends at", "#Running", "Going on"],
+						["Partition", "Leader", "#Term", "#Last index", "#Running", "Activity"],
 						partitions.map(one => [
 							String(one.partition),
 							String(one.partition),
@@ -101,7 +101,7 @@ function cell(partition, node) {
 	const replica = partition.replicas.find(one => one.node === node.name),
 		lag = Number(replica?.lag ?? 0);
 	const kind = !replica ? "none" : !replica.alive || !node.alive ? "silent" : partition.leader === node.name ? "leads" : lag > 0 ? "behind" : "follows";
-	const words = { none: "does not keep", silent: "is silent about", leads: "leads", follows: "follows", behind: `is ${lag} entries behind in` }[kind];
-	const said = `${node.name} ${words} partition ${partition.partition}${replica && !replica.voter ? ", and has no vote yet" : ""}`;
-	return h("td", { title: said }, mark(kind, kind === "behind" ? (lag > 999 ? "999+" : String(lag)) : ""), h("span.unseen", said));
+	const words = { none: "has no replica of", silent: "is unreachable for", leads: "leads", follows: "follows", behind: `is ${lag} entries behind in` }[kind];
+	const description = `${node.name} ${words} partition ${partition.partition}${replica && !replica.voter ? ", as a learner" : ""}`;
+	return h("td", { title: description }, mark(kind, kind === "behind" ? (lag > 999 ? "999+" : String(lag)) : ""), h("span.unseen", description));
 }

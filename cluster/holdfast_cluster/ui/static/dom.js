@@ -1,24 +1,24 @@
-// Elements with text nodes only: there is no way to pass HTML. `patch` makes what is shown like what was drawn anew, and
-// keeps focus, scroll positions, open details and what somebody types.
+// Builds DOM elements. Strings always become text nodes, so there is no way to inject HTML. `patch` updates the
+// document to match a newly rendered tree, and preserves focus, scroll positions, open details and typed input.
 
 const SVG = new Set(["svg", "path", "g", "line", "circle", "rect"]);
 const EVENTS = ["onclick", "oninput", "onchange", "onsubmit", "onkeydown", "ontoggle", "onpointermove", "onpointerleave"];
-const GIVEN = ["value", "checked", "indeterminate"];
+const CONTROLLED = ["value", "checked", "indeterminate"];
 
-/** h("p.quiet", { title: "…" }, "text", h("b", "more")); the properties may be left out. */
+/** Creates an element, as in h("p.quiet", { title: "…" }, "text", h("b", "more")). The properties are optional. */
 export function h(what, ...children) {
 	const [tag, ...classes] = what.split("."),
 		first = children[0];
 	const props = first && Object.getPrototypeOf(first) === Object.prototype ? children.shift() : {};
 	const node = SVG.has(tag) ? document.createElementNS("http://www.w3.org/2000/svg", tag) : document.createElement(tag);
-	if (tag === "button") node.type = "button"; // one that submits a form says so
+	if (tag === "button") node.type = "button"; // A submit button must set its type explicitly.
 	if (classes.length) node.setAttribute("class", classes.join(" "));
 	for (const [name, value] of Object.entries(props)) {
 		if (value == null || value === false) continue;
 		if (name.startsWith("on"))
-			node[name] = event => void value(event); // to return false would prevent what follows
+			node[name] = event => void value(event); // Returning false would prevent the default action.
 		else if (name === "style") for (const [key, v] of Object.entries(value)) node.style.setProperty(key, v);
-		else if (GIVEN.includes(name)) (node.given ??= {})[name] = value;
+		else if (CONTROLLED.includes(name)) (node.given ??= {})[name] = value;
 		else node.setAttribute({ key: "data-key", label: "aria-label" }[name] ?? name, value === true ? "" : value);
 	}
 	node.append(...children.flat(Infinity).filter(child => child != null && child !== false && child !== ""));
@@ -46,7 +46,7 @@ export function patch(old, now) {
 	if (old.style.cssText !== now.style.cssText) old.style.cssText = now.style.cssText;
 	for (const name of EVENTS) if (old[name] !== now[name]) old[name] = now[name];
 	if (now.dataset.own == null) children(old, now);
-	for (const name of GIVEN) {
+	for (const name of CONTROLLED) {
 		const value = now.given?.[name];
 		if (value !== old.given?.[name]) old[name] = value ?? (name === "value" ? "" : false);
 	}

@@ -1,4 +1,4 @@
-// Numbers and times as people read them; the same words as the command line.
+// Formats numbers and times in the same way as the command line.
 
 export function duration(ms) {
 	if (ms == null) return "";
@@ -16,7 +16,7 @@ export function duration(ms) {
 	return `${Math.floor(ms / size)}${big}${rest ? ` ${rest}${next[0]}` : ""}`;
 }
 
-/** Times are texts as the node sends them, or milliseconds. */
+/** A time is an ISO string or milliseconds since the epoch. */
 export const since = time => Date.now() - new Date(time);
 export const took = row => Date.parse(row.completed_at) - Date.parse(row.created_at);
 export const clock = iso => new Date(iso).toLocaleTimeString(undefined, { hour12: false });
@@ -25,7 +25,7 @@ export const number = n => n.toLocaleString("en").replaceAll(",", "\u202f");
 export const count = (n, one, many = `${one}s`) => `${number(n)} ${n === 1 ? one : many}`;
 export const short = id => `${id.slice(0, 4)}…${id.slice(-6)}`;
 
-/** JSON with a line for each value, which stay as they were written: a browser's own numbers have 53 bits. */
+/** Indents JSON without converting its values, because JavaScript's numbers have only 53 bits of precision. */
 export function pretty(text) {
 	try {
 		JSON.parse(text);

@@ -1,9 +1,9 @@
-// What needs somebody, and how things go.
+// The home page: problems that need an operator, and charts of throughput, latency and failures.
 import { h } from "./dom.js";
 import * as api from "./api.js";
 import { chart } from "./chart.js";
 import { count, duration, number } from "./format.js";
-import { ago, choice, copy, doing, empty, grid, head, icon, link, needs, perform, quiet, said, toObject, url } from "./parts.js";
+import { ago, choice, copy, actionLabel, empty, grid, head, icon, link, needs, perform, quiet, richText, toObject, url } from "./parts.js";
 
 const SPANS = [
 	[15, "15 min"],
@@ -38,14 +38,14 @@ export default function home({ draw, load }) {
 					"section",
 					{ "aria-labelledby": "todo" },
 					h("h2", { id: "todo" }, "Needs attention"),
-					todo.length ? h("ul.todo", todo) : h("p.allwell", icon("completed"), "Nothing needs attention. What fails is retried, and shows up here when that does not help.")
+					todo.length ? h("ul.todo", todo) : h("p.allwell", icon("completed"), "Nothing needs attention. Failures are retried, and appear here if they persist.")
 				),
 				h(
 					"section",
-					{ label: "How it goes" },
+					{ label: "Activity" },
 					h(
 						"div.row",
-						h("h2", "How it goes"),
+						h("h2", "Activity"),
 						choice(
 							"Time",
 							SPANS,
@@ -63,9 +63,9 @@ export default function home({ draw, load }) {
 	function attention({ troubles, held, cluster }) {
 		const item = (key, shape, tone, title, detail, ...side) =>
 			h("li", { class: tone, key }, icon(shape), h("div", h("p", ...title), detail && h("p.why", ...detail)), h("div.side", ...side));
-		const told = new Set(troubles.map(one => one.service || one.address || one.source));
+		const reported = new Set(troubles.map(one => one.service || one.address || one.source));
 		const found = cluster.findings
-			.filter(finding => finding.severity !== "note" && ![...told].some(name => finding.message.includes(name)))
+			.filter(finding => finding.severity !== "note" && ![...reported].some(name => finding.message.includes(name)))
 			.map(finding => item(finding.message, "warning", "failed", [finding.message], null, link("cluster", { class: "button" }, "Cluster")));
 		for (const one of troubles) {
 			const name = `${one.service}/${one.handler}`,
@@ -88,9 +88,9 @@ export default function home({ draw, load }) {
 						one.address,
 						shape,
 						tone,
-						[h("b", one.address), " does not answer", lasts],
+						[h("b", one.address), " is not responding", lasts],
 						[n > 0 && `${count(n, "invocation waits", "invocations wait")} for it. `, why],
-						link("services", { class: "button" }, "Look")
+						link("services", { class: "button" }, "Services")
 					)
 				);
 				continue;
@@ -99,7 +99,7 @@ export default function home({ draw, load }) {
 				to = n === 1 && one.invocation_id ? `invocations/${one.invocation_id}` : `invocations?status=${status}&service=${url(one.service)}&handler=${url(one.handler)}`;
 			const words = {
 				paused: n === 1 ? " is paused" : `: ${number(n)} are paused`,
-				failing: " fails each time",
+				failing: " fails on every attempt",
 				backing_off: n === 1 ? " keeps failing" : `: ${number(n)} keep failing`
 			}[one.kind];
 			const again = async () => {
@@ -113,13 +113,13 @@ export default function home({ draw, load }) {
 					tone,
 					[link(to, {}, h("b", name)), words, lasts],
 					[why],
-					n > 0 && h("button", { onclick: again, ...needs("operate") }, doing("resume", n, one.kind === "paused" ? "Resume" : "Try now"))
+					n > 0 && h("button", { onclick: again, ...needs("operate") }, actionLabel("resume", n, one.kind === "paused" ? "Resume" : "Retry now"))
 				)
 			);
 		}
 		for (const { service_name: service, service_key: key, scope, waiting } of held) {
 			const to = toObject(service, key, scope);
-			found.push(item(to, "pending", "pending", [link(to, {}, h("b", `${service}/${key}`)), ` keeps ${number(waiting)} waiting`], null, link(to, { class: "button" }, "Why")));
+			found.push(item(to, "pending", "pending", [link(to, {}, h("b", `${service}/${key}`)), ` has ${number(waiting)} queued calls`], null, link(to, { class: "button" }, "Details")));
 		}
 		return found;
 	}
@@ -137,19 +137,19 @@ export default function home({ draw, load }) {
 			box(
 				"Completed",
 				rate(done.at(-2) ?? 0),
-				`${number(sum("completed"))} in all`,
+				`${number(sum("completed"))} in total`,
 				chart({ name: "Completed per second", points, series: [{ values: done, area: true }], show: rate })
 			),
 			box(
-				"Time to complete",
+				"Latency",
 				duration(last.p50) || "none",
-				last.p99 == null ? "" : `half are faster; 99 % within ${duration(last.p99)}`,
+				last.p99 == null ? "" : `p50; p99 is ${duration(last.p99)}`,
 				chart({
-					name: "Time to complete",
+					name: "Latency",
 					points,
 					series: [
-						{ name: "99 %", values: points.map(p => p.p99), dashed: true },
-						{ name: "half", values: points.map(p => p.p50) }
+						{ name: "p99", values: points.map(p => p.p99), dashed: true },
+						{ name: "p50", values: points.map(p => p.p50) }
 					],
 					show: duration,
 					log: true
@@ -158,16 +158,16 @@ export default function home({ draw, load }) {
 			box(
 				"Failed",
 				percent(sum("completed") ? (100 * sum("failed")) / sum("completed") : 0),
-				`${number(sum("failed"))} ended with a failure`,
-				chart({ name: "Share that failed", points, series: [{ values: points.map(share), bars: true }], show: percent, tone: "bad" })
+				`${number(sum("failed"))} failed`,
+				chart({ name: "Failure rate", points, series: [{ values: points.map(share), bars: true }], show: percent, tone: "bad" })
 			)
 		);
 	}
 
 	function handlers({ handlers: all }) {
-		if (!all.length) return empty("Nothing completed in this time", "Choose a longer one above, or ", link("invocations", {}, "look at all invocations"), ".");
+		if (!all.length) return empty("No invocations completed in this period", "Choose a longer period above, or ", link("invocations", {}, "view all invocations"), ".");
 		return grid(
-			["Handler", "#Completed", "#Half within", "#99 % within", "#Failed"],
+			["Handler", "#Completed", "#p50", "#p99", "#Failed"],
 			all
 				.slice(0, 8)
 				.map(one => [
@@ -182,15 +182,15 @@ export default function home({ draw, load }) {
 	}
 
 	function first() {
-		const step = (title, text, command) => h("li", h("h2", title), h("p", said(text)), copy(command));
+		const step = (title, text, command) => h("li", h("h2", title), h("p", richText(text)), copy(command));
 		return [
 			head("The node is up"),
 			h("p.lead", "Three commands from here to a function that survives crashes:"),
 			h(
 				"ol.steps",
 				step("Serve your handlers", "The greeter from the quickstart, or any file that calls `serve([…])`.", "python app.py"),
-				step("Tell the node where they are", "`holdfast dev app.py` does this for you.", "holdfast deployments register 127.0.0.1:9080"),
-				step("Call one", "Then kill the process in the middle, start it again, and look here.", `curl localhost:8080/greeter/greet --json '"Ada"'`)
+				step("Register them with the node", "`holdfast dev app.py` does this for you.", "holdfast deployments register 127.0.0.1:9080"),
+				step("Call one", "Then kill the process in the middle, restart it, and watch this page.", `curl localhost:8080/greeter/greet --json '"Ada"'`)
 			)
 		];
 	}

@@ -1,19 +1,19 @@
-// One invocation: what it waits for, where its time went, line by line, and what can be done about it.
+// The page of one invocation: what it waits for, its timeline and journal, and the available actions.
 import { h } from "./dom.js";
 import * as api from "./api.js";
 import { clock, count, duration, moment, number, pretty, took } from "./format.js";
-import { ago, copy, dialog, doing, facts, grid, icon, link, needs, part, perform, quiet, said, say, state, tags, target, VERBS, stateOf, toInvocation } from "./parts.js";
+import { ago, copy, dialog, actionLabel, facts, grid, icon, link, needs, part, perform, quiet, richText, toast, state, tags, target, ACTIONS, stateOf, toInvocation } from "./parts.js";
 import { lanesOf, timeline } from "./timeline.js";
 
 const PART = 200;
 const ITEMS = 100;
-const sentence = text => said(text.replace(/^[a-z](?=[a-z]* )/, letter => letter.toUpperCase()));
+const sentence = text => richText(text.replace(/^[a-z](?=[a-z]* )/, letter => letter.toUpperCase()));
 const TONES = { debug: "quiet", error: "bad", critical: "bad" };
 
 export default function invocation({ parts: [id], draw, load, go }) {
-	const inner = new Map(); // journals of callees that were unfolded
-	let lead = []; // the beginning of a long journal, as much of it as was asked for
-	const items = []; // that it has emitted
+	const inner = new Map(); // The journals of expanded callees.
+	let lead = []; // The entries loaded from the start of a long journal.
+	const items = []; // The items of the invocation's stream.
 	let next = 0;
 	let scale = "auto",
 		name = id;
@@ -23,7 +23,7 @@ export default function invocation({ parts: [id], draw, load, go }) {
 		every: 1500,
 		async load() {
 			const [[row], first, lines] = await Promise.all([api.invocations(`id = ${api.quote(id)}`), api.journal(id, 0, PART), api.logs(id), emitted()]);
-			if (!row) throw new api.Problem("there is no such invocation; a completed one is forgotten after its retention", 404);
+			if (!row) throw new api.ApiError("invocation not found; a completed invocation is removed after its retention period", 404);
 			const journal = await rest(first),
 				called = journal.journal.filter(entry => entry.entry_type.endsWith("CallInvocationId")).map(entry => entry.detail);
 			const callees = called.length ? await api.invocations(`id IN ${api.list(called.slice(0, 200))} ORDER BY created_at`) : [];
@@ -37,7 +37,7 @@ export default function invocation({ parts: [id], draw, load, go }) {
 			return { row, journal, callees, callers, lines, why: row.completed_at ? null : await api.why(id) };
 		},
 		view({ row, journal, callees, callers, lines, why }) {
-			const begun = Date.parse(row.created_at),
+			const createdAt = Date.parse(row.created_at),
 				now = row.completed_at ? Date.parse(row.completed_at) : Date.now();
 			const known = new Map(callees.map(callee => [callee.id, callee]));
 			const input = journal.journal.find(entry => entry.entry_type === "Command: Input");
@@ -61,8 +61,8 @@ export default function invocation({ parts: [id], draw, load, go }) {
 				why?.invocations.length > 0 && whySection(why),
 				failures(row, journal),
 				journal.size > 0 && !journal.journal.length
-					? h("p.note", icon("warning"), "Its journal is gone: it is kept for journal_retention after the end.")
-					: timeline({ lanes, begun, now, row, scale, gap: journal.gap, rescale: to => ((scale = to), draw()), unfold, restart: row.completed_at && restart }),
+					? h("p.note", icon("warning"), "The journal has been removed: it is retained for journal_retention after completion.")
+					: timeline({ lanes, createdAt, now, row, scale, gap: journal.gap, rescale: to => ((scale = to), draw()), unfold, restart: row.completed_at && restart }),
 				h(
 					"div.pair",
 					body("Input", input?.detail),
@@ -81,19 +81,19 @@ export default function invocation({ parts: [id], draw, load, go }) {
 							lines.map(line => h("span", { class: TONES[line.level] ?? "own", title: `${line.logger}, attempt ${line.attempt}` }, `${clock(line.at)} ${line.text}\n`))
 						)
 					),
-				journal.journal.length > 0 && entries(journal, begun)
+				journal.journal.length > 0 && entries(journal, createdAt)
 			];
 		}
 	};
 
-	/** Each part goes to its place, and takes back what stood there and behind. */
+	/** Loads new stream items. Each part replaces all items from its index on. */
 	async function emitted() {
 		const page = await api.stream(id, next);
 		for (const { index, items: more } of page.parts) items.splice(index, Infinity, ...more);
 		next = page.next;
 	}
 
-	/** Of a long journal its beginning and its end; what lies between comes when somebody wants it. */
+	/** Adds the end of a long journal to its first page. The entries in between are loaded on request. */
 	async function rest(first) {
 		if (!first.next) return first;
 		if (!lead.length) lead = first.journal;
@@ -109,7 +109,7 @@ export default function invocation({ parts: [id], draw, load, go }) {
 	}
 
 	function title(row) {
-		const fits = Object.entries(VERBS).filter(([, [, states]]) => states.includes(stateOf(row)));
+		const fits = Object.entries(ACTIONS).filter(([, [, states]]) => states.includes(stateOf(row)));
 		return h(
 			"header.head",
 			state(stateOf(row)),
@@ -131,7 +131,7 @@ export default function invocation({ parts: [id], draw, load, go }) {
 								else if (answer) load();
 							}
 						},
-						doing(verb, 1)
+						actionLabel(verb, 1)
 					)
 				)
 			)
@@ -141,16 +141,16 @@ export default function invocation({ parts: [id], draw, load, go }) {
 	function about(row) {
 		return facts([
 			["Id", copy(row.id)],
-			row.completed_at ? ["Took", duration(took(row))] : ["For", ago(row.created_at)],
+			row.completed_at ? ["Duration", duration(took(row))] : ["Age", ago(row.created_at)],
 			[
-				"Begun",
+				"Started",
 				h("time", { datetime: row.created_at }, moment(row.created_at)),
 				` by ${{ ingress: "a client", service: "a handler", schedule: "a schedule" }[row.invoked_by] ?? "an operator"}`
 			],
 			["Attempts", String(row.attempt)],
 			row.pinned_deployment_id && ["Deployment", link(`invocations?deployment=${row.pinned_deployment_id}`, {}, h("code", row.pinned_deployment_id))],
 			row.idempotency_key && ["Idempotency key", h("code", row.idempotency_key)],
-			row.attributes.length > 0 && ["Known by", tags(row)],
+			row.attributes.length > 0 && ["Attributes", tags(row)],
 			["Partition", link("cluster", {}, String(row.partition))]
 		]);
 	}
@@ -159,14 +159,14 @@ export default function invocation({ parts: [id], draw, load, go }) {
 		return h(
 			"section.waiting",
 			{ "aria-labelledby": "why" },
-			h("h2", { id: "why" }, deadlock.length ? "It waits for itself: a deadlock" : "Why it waits"),
+			h("h2", { id: "why" }, deadlock.length ? "Deadlock: the invocation waits for itself" : "Waiting for"),
 			h(
 				"ol",
 				invocations.map(({ invocation: one, causes }) =>
 					h(
 						"li",
 						one.id === id
-							? h("span.unseen", "This one")
+							? h("span.unseen", "This invocation")
 							: h("p", toInvocation(one.id, [one.service, one.key, one.handler].filter(part => part != null).join("/")), quiet(` ${one.status.replace("_", " ")}`)),
 						causes.map(cause =>
 							h(
@@ -177,7 +177,7 @@ export default function invocation({ parts: [id], draw, load, go }) {
 										"p.remedy",
 										one.id !== id &&
 											["paused", "backing_off"].includes(one.status) &&
-											h("button", { ...needs("operate"), onclick: () => resume(one.id) }, one.status === "paused" ? "Resume it" : "Try it now"),
+											h("button", { ...needs("operate"), onclick: () => resume(one.id) }, one.status === "paused" ? "Resume it" : "Retry it now"),
 										h("span", sentence(cause.remedy))
 									)
 							)
@@ -193,20 +193,20 @@ export default function invocation({ parts: [id], draw, load, go }) {
 	}
 
 	async function restart({ index, name }) {
-		const sure = await dialog({
+		const confirmed = await dialog({
 			title: `Restart from ${name || "here"}?`,
 			confirm: "Restart",
 			body: () =>
 				h(
 					"div",
-					h("p", "A new invocation begins with what the journal has before this line. Steps from here on run again."),
-					h("p.quiet", said(`The same as \`holdfast invocations restart ${id} --keep-through ${index - 1}\``))
+					h("p", "A new invocation starts with the journal entries before this line. Steps from here on run again."),
+					h("p.quiet", richText(`Equivalent command: \`holdfast invocations restart ${id} --keep-through ${index - 1}\``))
 				)
 		});
-		if (sure)
+		if (confirmed)
 			await api.restartFrom(id, index).then(
 				answer => go(`invocations/${answer.new_invocation_id}`),
-				error => say(error.message)
+				error => toast(error.message)
 			);
 	}
 
@@ -220,7 +220,7 @@ export default function invocation({ parts: [id], draw, load, go }) {
 		}
 		const latest = groups.findLast(same => same[0].message);
 		return part(
-			"Failures and repairs",
+			"Failures and operator actions",
 			groups.reverse().map(same => {
 				const [first, last] = [same[0], same.at(-1)];
 				return h(
@@ -238,18 +238,18 @@ export default function invocation({ parts: [id], draw, load, go }) {
 		);
 	}
 
-	/** Lines of one's own code stand out from those of libraries. */
+	/** Renders a traceback with the user's frames highlighted and library frames dimmed. */
 	function trace(text) {
 		return text.split(/(?=^ {2}File )/m).map(piece => h("span", { class: /site-packages|\/lib\/python|holdfast\//.test(piece) ? "quiet" : "own" }, piece));
 	}
 
 	function body(name, text) {
-		return text != null && h("section", h("h2", name), h("pre", pretty(text) || "nothing"));
+		return text != null && h("section", h("h2", name), h("pre", pretty(text) || "(empty)"));
 	}
 
 	function family(callees) {
 		return part(
-			"What it called",
+			"Calls",
 			h(
 				"ul.list",
 				callees.map(callee =>
@@ -265,18 +265,18 @@ export default function invocation({ parts: [id], draw, load, go }) {
 		);
 	}
 
-	function entries({ journal: all, size }, begun) {
+	function entries({ journal: all, size }, createdAt) {
 		return h(
 			"details.journal",
 			{ key: "journal" },
-			h("summary", h("h2", "Journal"), quiet(count(size, "entry", "entries"), all.length < size && `, ${number(all.length)} of them here`)),
-			h("p.quiet", "Run the handler on it, on your machine and without touching anything: ", copy(`holdfast invocations replay ${id} app.py`)),
+			h("summary", h("h2", "Journal"), quiet(count(size, "entry", "entries"), all.length < size && `, ${number(all.length)} shown`)),
+			h("p.quiet", "Replay the handler against this journal locally, without side effects: ", copy(`holdfast invocations replay ${id} app.py`)),
 			grid(
 				["##", "#After", "Entry", "Name", "Line", "Detail"],
 				all.map(entry => [
 					null,
 					String(entry.index),
-					`+${duration(Date.parse(entry.appended_at) - begun)}`,
+					`+${duration(Date.parse(entry.appended_at) - createdAt)}`,
 					entry.entry_type.startsWith("Notification") ? [quiet("↳ "), entry.entry_type.slice(14)] : entry.entry_type.slice(9),
 					entry.name,
 					h("code", entry.issued_at.split(",")[0]),

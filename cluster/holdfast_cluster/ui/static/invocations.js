@@ -1,13 +1,14 @@
-// All invocations: filters live in the address, rows come as they are scrolled to, and nothing moves under the pointer.
+// The list of invocations. Filters are stored in the URL, rows load on scrolling, and rows never move under the
+// pointer.
 import { h } from "./dom.js";
 import * as api from "./api.js";
 import { count, duration, number, since, took } from "./format.js";
-import { ago, choice, doing, empty, filters, head, icon, incomplete, link, needs, perform, quiet, said, say, state, tags, target, until, STATES, VERBS, stateOf } from "./parts.js";
+import { ago, choice, actionLabel, empty, filters, head, icon, incomplete, link, needs, perform, quiet, richText, toast, state, tags, target, until, STATES, ACTIONS, stateOf } from "./parts.js";
 
 const PAGE = 100;
-const PATIENCE = 400;
-const REACH = 16_848_000; // pixels: no browser draws more
-const NOTHING = { rows: [], fresh: [], at: 0, took: 0 };
+const COUNT_WAIT_MS = 400;
+const HEIGHT_MAX_PX = 16_848_000; // Browsers cannot render a taller element.
+const NO_COUNTS = { rows: [], fresh: [], at: 0, took: 0 };
 const BULK_MAX = 1000;
 const SORTS = { state: "status", target: "target", age: "created_at", took: "duration", tries: "attempt" };
 const WITH_CONTROLS = ["status", "target", "since", "sort"]; // Each other filter in the address is shown as a button that removes it.
@@ -30,7 +31,7 @@ export default function invocations({ draw, load, go }) {
 		live = true,
 		at = -1,
 		counting,
-		counted = NOTHING,
+		counted = NO_COUNTS,
 		busy,
 		typing;
 	const filter = () => new URLSearchParams(location.search);
@@ -43,7 +44,7 @@ export default function invocations({ draw, load, go }) {
 
 	const sorted = () => filter().get("sort") ?? "-age";
 	const order = () => sorted().replace(/\w+/, name => SORTS[name] ?? name);
-	/** A column's head. Clicked once the greatest come first, clicked again the smallest. */
+	/** Renders a sortable column header. The first click sorts in descending order, the second in ascending order. */
 	const by = (name, title, kind) =>
 		h(
 			`th${kind}`,
@@ -61,33 +62,33 @@ export default function invocations({ draw, load, go }) {
 			});
 	}
 
-	/** From a known row on, if there is one: to count up to there takes longer, and some may go. */
+	/** Fetches page `n`, from a known row if possible: an offset is slower, and skips rows after a purge. */
 	function newest(limit, n = 0, [row, from] = starts[n] ?? [{ created_at: anchor }]) {
 		const position = [["where", `created_at <= '${row.created_at}'`]];
 		if (from) position.push(["where", `created_at < '${row.created_at}' OR id ${from} '${row.id}'`]);
 		return api.matching([...parameters(), ...position], { sort: order(), limit, offset: from ? 0 : n * PAGE });
 	}
 
-	/** What takes the node long is asked less often. */
+	/** Refreshes the counts, less often if counting is slow. */
 	function recount() {
-		const began = Date.now(),
+		const startedAt = Date.now(),
 			which = parameters("status");
-		if (counting || began - counted.at < 10 * counted.took) return counting;
+		if (counting || startedAt - counted.at < 10 * counted.took) return counting;
 		counting = Promise.all([api.countMatching(which), api.countMatching([...which, ["where", `created_at > '${anchor}'`]])])
 			.catch(() => [counted.rows, counted.fresh])
 			.then(([rows, fresh]) => {
 				counting = null;
-				if (String(which) === String(parameters("status"))) counted = { rows, fresh, at: Date.now(), took: Date.now() - began };
-				if (counted.took > PATIENCE) load();
+				if (String(which) === String(parameters("status"))) counted = { rows, fresh, at: Date.now(), took: Date.now() - startedAt };
+				if (counted.took > COUNT_WAIT_MS) load();
 			});
 		return counting;
 	}
 
-	/** In turn, each from the end of the one before, or a purge leaves a gap. One row more tells whether the list goes on. */
+	/** Fetches missing pages in order, each from the end of the previous one, so a purge leaves no gap. One extra row shows whether more follow. */
 	async function fetchPages(into) {
 		const known = starts,
 			byAge = sorted() === "-age";
-		for (const n of lacking(into)) {
+		for (const n of missingPages(into)) {
 			const last = byAge && into.get(n - 1)?.[PAGE - 1],
 				rows = await newest(PAGE + 1, n, last ? [last, ">"] : undefined);
 			into.set(n, rows);
@@ -97,15 +98,15 @@ export default function invocations({ draw, load, go }) {
 			}
 		}
 	}
-	function lacking(among) {
+	function missingPages(among) {
 		const [from, to] = visible();
 		return new Set([from, Math.max(0, to - 1)].map(row => Math.floor(row / PAGE)).filter(n => !among.has(n)));
 	}
 
-	/** Pages know of rows that a later count lacks. */
+	/** Sets the list's length. Loaded pages may hold rows that a later count no longer includes. */
 	function measure(count) {
 		all = Math.max(count, ...[...pages].map(([n, rows]) => n * PAGE + rows.length));
-		total = Math.min(all, REACH / rowHeight());
+		total = Math.min(all, HEIGHT_MAX_PX / rowHeight());
 	}
 
 	function set(name, value) {
@@ -113,18 +114,18 @@ export default function invocations({ draw, load, go }) {
 		value ? asked.set(name, value) : asked.delete(name);
 		const text = asked.toString().replaceAll("%2F", "/").replaceAll("%2C", ",");
 		go(`invocations${text ? `?${text}` : ""}`, { replace: true });
-		counted = NOTHING;
-		anew();
+		counted = NO_COUNTS;
+		reset();
 	}
-	const anew = () => (([anchor, at] = [null, -1]), chosen.clear(), load());
+	const reset = () => (([anchor, at] = [null, -1]), chosen.clear(), load());
 
 	const scrolled = () => {
 		if (!document.querySelector(".rows")) return;
 		measure(all);
 		draw();
-		if (!busy && lacking(pages).size)
-			busy = fetchPages(pages) // not each that is scrolled past
-				.then(onscroll, error => say(error.message))
+		if (!busy && missingPages(pages).size)
+			busy = fetchPages(pages)  // Pages that are scrolled past during a fetch are skipped.
+				.then(onscroll, error => toast(error.message))
 				.finally(() => (busy = 0));
 	};
 	let frame;
@@ -163,7 +164,7 @@ export default function invocations({ draw, load, go }) {
 			const renew = !anchor || (live && !hover && !chosen.size && at < 0 && scrollY < 40);
 			if (renew) [anchor, starts] = [new Date(Date.now() + 60_000).toISOString(), []]; // the node's clock may be ahead
 			const fetched = new Map();
-			await Promise.all([Promise.race([recount(), new Promise(enough => setTimeout(enough, PATIENCE))]), fetchPages(fetched)]);
+			await Promise.all([Promise.race([recount(), new Promise(enough => setTimeout(enough, COUNT_WAIT_MS))]), fetchPages(fetched)]);
 			const counts = {},
 				states = wanted();
 			const names = row => [row.status, { success: "succeeded", failure: "failed" }[row.completion_result]].filter(Boolean);
@@ -172,7 +173,7 @@ export default function invocations({ draw, load, go }) {
 			[fresh, pages] = [sum(counted.fresh), fetched];
 			measure(sum(counted.rows) - fresh);
 			if (renew && sorted() === "-age") anchor = fetched.get(0)?.[0]?.created_at ?? new Date().toISOString();
-			onscroll(); // the window may have moved on
+			onscroll(); // The user may have scrolled during the request.
 			return { counts };
 		},
 		view({ counts }) {
@@ -184,7 +185,7 @@ export default function invocations({ draw, load, go }) {
 				head(
 					"Invocations",
 					quiet(number(all)),
-					fresh > 0 && h("button", { onclick: () => (scrollTo(0, 0), anew()) }, `${number(fresh)} new`),
+					fresh > 0 && h("button", { onclick: () => (scrollTo(0, 0), reset()) }, `${number(fresh)} new`),
 					h("span.grow"),
 					h("input", {
 						type: "search",
@@ -195,7 +196,7 @@ export default function invocations({ draw, load, go }) {
 					}),
 					h(
 						"select",
-						{ label: "Begun", value: asked.get("since") ?? "", onchange: event => set("since", event.target.value) },
+						{ label: "Started", value: asked.get("since") ?? "", onchange: event => set("since", event.target.value) },
 						TIMES.map(([value, name]) => h("option", { value }, name))
 					),
 					h("label.live", h("input", { type: "checkbox", checked: live, onchange: event => ((live = event.target.checked), draw()) }), "Live")
@@ -208,16 +209,16 @@ export default function invocations({ draw, load, go }) {
 						flip
 					),
 					[...asked].map(([name, value]) => !WITH_CONTROLS.includes(name) && h("button", { onclick: () => set(name, "") }, `${name} `, h("code", value), icon("failed"))),
-					narrowed && h("button.plainly", { onclick: () => (go("invocations", { replace: true }), anew()) }, "Clear")
+					narrowed && h("button.plainly", { onclick: () => (go("invocations", { replace: true }), reset()) }, "Clear")
 				),
 				incomplete(counted.rows),
 				total
 					? table()
 					: empty(
-							narrowed ? "None is like that" : "Nothing was called yet",
+							narrowed ? "No matching invocations" : "No invocations yet",
 							narrowed
-								? "Completed ones are kept for a day, unless their handler says otherwise."
-								: ["Call a handler from ", link("services", {}, "its page"), said(" or with `holdfast call`.")]
+								? "Completed invocations are retained for a day, unless their handler sets another retention."
+								: ["Call a handler from ", link("services", {}, "its page"), richText(" or with `holdfast call`.")]
 						),
 				chosen.size > 0 && bulk()
 			];
@@ -247,9 +248,9 @@ export default function invocations({ draw, load, go }) {
 					by("target", "Target", ""),
 					h("th.c-id", "Id"),
 					by("age", "Age", ".c-n"),
-					by("took", "Took", ".c-n"),
-					by("tries", "Tries", ".c-n.c-tries"),
-					h("th.c-info", "What it waits for, or how it failed")
+					by("took", "Duration", ".c-n"),
+					by("tries", "Attempts", ".c-n.c-tries"),
+					h("th.c-info", "Waiting for, or failure")
 				)
 			),
 			h("tbody", from > 0 && space(from, "above"), rows, to < total && space(total - to, "below"))
@@ -279,7 +280,7 @@ export default function invocations({ draw, load, go }) {
 				name === "backing-off" && row.next_retry_at && quiet("next ", until(row.next_retry_at), " after "),
 				failure && name !== "suspended" && name !== "running"
 					? h("span", { class: name === "failed" ? "bad" : "", title: failure }, failure)
-					: quiet(row.waiting_for && !row.completed_at && name !== "running" && ["waits for ", said(row.waiting_for, false)])
+					: quiet(row.waiting_for && !row.completed_at && name !== "running" && ["waits for ", richText(row.waiting_for, false)])
 			)
 		);
 	}
@@ -292,7 +293,7 @@ export default function invocations({ draw, load, go }) {
 	function bulk() {
 		const rows = [...chosen.values()],
 			states = new Set(rows.map(stateOf));
-		const fits = Object.entries(VERBS).filter(([, [, allowed]]) => allowed.some(name => states.has(name)));
+		const fits = Object.entries(ACTIONS).filter(([, [, allowed]]) => allowed.some(name => states.has(name)));
 		return h(
 			"div.bulk",
 			{ role: "toolbar", label: "Selected", key: "bulk" },
@@ -305,7 +306,7 @@ export default function invocations({ draw, load, go }) {
 						...needs("operate"),
 						onclick: () => perform(verb, rows).then(done => done && (chosen.clear(), load()))
 					},
-					doing(verb, rows.length)
+					actionLabel(verb, rows.length)
 				)
 			),
 			h("button.plainly", { onclick: () => (chosen.clear(), draw()) }, "Clear")

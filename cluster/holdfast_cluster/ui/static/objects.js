@@ -1,8 +1,8 @@
-// Keys of virtual objects and workflows: their state, who holds the lock, who waits for it.
+// The pages of virtual objects and workflows: each key's state, lock holder and queue.
 import { h } from "./dom.js";
 import * as api from "./api.js";
 import { count, number } from "./format.js";
-import { ago, dialog, empty, facts, filters, grid, head, icon, link, needs, part, quiet, said, say, state, toInvocation, toObject, url } from "./parts.js";
+import { ago, dialog, empty, facts, filters, grid, head, icon, link, needs, part, quiet, richText, toast, state, toInvocation, toObject, url } from "./parts.js";
 
 const SHOWN = 200;
 
@@ -11,7 +11,7 @@ export default function objects(page) {
 	return service ? one(service, rest.join("/"), page) : all(page);
 }
 
-/** Who holds which key, and how many wait for it. */
+/** Returns the lock holder and queue length of each key that matches an SQL condition. */
 const locks = which => api.query(`SELECT service_name, service_key, scope, invocation_id, target, created_at, waiting FROM sys_keyed_service_status WHERE ${which}`);
 
 function all({ go, load }) {
@@ -48,18 +48,18 @@ function all({ go, load }) {
 			),
 			found.length
 				? grid(
-						["Object", "State", "Held by", "#Waiting"],
+						["Object", "State", "Lock holder", "#Waiting"],
 						found
 							.slice(0, SHOWN)
 							.map(([name, row]) => [
 								name,
 								link(name, { class: "detail" }, quiet(`${row.service_name}/`), h("b", row.service_key), row.scope && quiet(` in ${row.scope}`)),
 								row.names ? [h("code.detail", row.sample), row.names > 1 && quiet(` and ${row.names - 1} more`)] : quiet("none"),
-								row.target ? [toInvocation(row.invocation_id, row.target.split("/").at(-1)), quiet(" for ", ago(row.created_at))] : quiet("nobody"),
+								row.target ? [toInvocation(row.invocation_id, row.target.split("/").at(-1)), quiet(" for ", ago(row.created_at))] : quiet("none"),
 								row.waiting ? h("b", number(row.waiting)) : quiet("0")
 							])
 					)
-				: empty(wanted() ? "No key has such a name" : "No object has state yet", "A key is here once a handler has set something, or holds it."),
+				: empty(wanted() ? "No matching keys" : "No object has state yet", "A key appears here once it has state or is locked."),
 			found.length > SHOWN && h("p.quiet", `These are the first ${SHOWN}. Type a part of the key to see others.`)
 		]
 	};
@@ -70,7 +70,7 @@ function one(service, stored, { draw, load }) {
 	const which = `service_name = ${api.quote(service)} AND service_key = ${api.quote(key)}${scope && ` AND scope = ${api.quote(scope)}`}`;
 	let text = null,
 		base,
-		seen; // what somebody types, and what the node said when they began
+		seen; // The edited text, and the state and its version when editing started.
 	const same = (a, b) => JSON.stringify(a) === JSON.stringify(b);
 
 	return {
@@ -83,22 +83,22 @@ function one(service, stored, { draw, load }) {
 				api.query(`SELECT id, created_at, (SELECT target FROM sys_invocation v WHERE v.id = i.id) AS target FROM sys_inbox i WHERE ${which} ORDER BY sequence_number LIMIT 50`)
 			]);
 			const now = {},
-				apart = []; // what is no JSON, or would be rounded here, is shown and left alone
+				readOnly = []; // Values that are not JSON, or that JavaScript would round, are read-only.
 			for (const { name, text: its } of entries) {
 				try {
 					if (its === null || /\d{16}/.test(its)) throw new SyntaxError();
 					now[name] = JSON.parse(its);
 				} catch {
-					apart.push([name, its ?? "bytes"]);
+					readOnly.push([name, its ?? "bytes"]);
 				}
 			}
-			return { now, apart, version, lock, queue };
+			return { now, readOnly, version, lock, queue };
 		},
-		view({ now, apart, version, lock, queue }) {
+		view({ now, readOnly, version, lock, queue }) {
 			let next, wrong;
 			try {
 				next = text === null ? now : JSON.parse(text);
-				if (typeof next !== "object" || !next || Array.isArray(next)) wrong = "The state is an object: its names, and a value for each.";
+				if (typeof next !== "object" || !next || Array.isArray(next)) wrong = "The state must be a JSON object that maps names to values.";
 			} catch (error) {
 				wrong = error.message;
 			}
@@ -121,19 +121,19 @@ function one(service, stored, { draw, load }) {
 								draw();
 							}
 						}),
-						apart.length > 0 &&
+						readOnly.length > 0 &&
 							h(
 								"details",
-								{ key: "apart" },
-								h("summary.quiet", said(`${count(apart.length, "value")} can only be edited with \`holdfast state\``)),
-								facts(apart.map(([name, its]) => [name, h("code.detail", its)]))
+								{ key: "readOnly" },
+								h("summary.quiet", richText(`${count(readOnly.length, "value")} can only be edited with \`holdfast state\``)),
+								facts(readOnly.map(([name, its]) => [name, h("code.detail", its)]))
 							),
 						wrong && h("p.note.bad", { role: "alert" }, icon("warning"), wrong),
-						moved && h("p.note", icon("warning"), "A handler has changed the state since you began: discard yours and begin again."),
+						moved && h("p.note", icon("warning"), "A handler has changed the state since you started editing. Discard your changes and start again."),
 						names.length > 0 &&
 							h(
 								"div.diff",
-								{ role: "region", label: "What would change" },
+								{ role: "region", label: "Pending changes" },
 								names.map(name =>
 									h("div", h("b", name), name in now && h("del", JSON.stringify(now[name])), name in next ? h("ins", JSON.stringify(next[name])) : quiet("removed"))
 								)
@@ -153,11 +153,11 @@ function one(service, stored, { draw, load }) {
 								),
 								h("button", { class: "plainly", onclick: () => ((text = null), draw()) }, "Discard")
 							),
-						text === null && h("p.quiet", "Type to change it. You see the difference first.")
+						text === null && h("p.quiet", "Edit the JSON to change the state. The difference is shown before you save.")
 					),
 					part(
 						"Lock",
-						lock ? h("p", toInvocation(lock.invocation_id, lock.target), quiet(" for ", ago(lock.created_at))) : h("p.quiet", "Nobody holds it: the next call begins at once."),
+						lock ? h("p", toInvocation(lock.invocation_id, lock.target), quiet(" for ", ago(lock.created_at))) : h("p.quiet", "Not locked: the next call starts immediately."),
 						queue.length > 0 && [
 							h("h2", `${count(queue.length, "call")} wait${queue.length === 1 ? "s" : ""}, in this order`),
 							grid(
@@ -172,17 +172,17 @@ function one(service, stored, { draw, load }) {
 	};
 
 	async function save(next, names, lock) {
-		const sure = await dialog({
+		const confirmed = await dialog({
 			title: `Change ${service}/${key}?`,
 			confirm: `Change ${names.join(", ")}`,
 			body: () =>
 				h(
 					"div",
-					h("p", "The change counts at once."),
-					lock && h("p.note", icon("warning"), `${lock.target} is at work. It goes on with the state that it began with, and what it sets later wins.`)
+					h("p", "The change takes effect immediately."),
+					lock && h("p.note", icon("warning"), `${lock.target} is running. It continues with the state that it started with, and its later writes override this change.`)
 				)
 		});
-		if (!sure) return;
+		if (!confirmed) return;
 		const set = Object.fromEntries(names.filter(name => name in next).map(name => [name, JSON.stringify(next[name])]));
 		await api
 			.editState(
@@ -193,8 +193,8 @@ function one(service, stored, { draw, load }) {
 				seen
 			)
 			.then(
-				() => ((text = null), say("Changed")),
-				error => say(error.message)
+				() => ((text = null), toast("Changed")),
+				error => toast(error.message)
 			);
 		load();
 	}

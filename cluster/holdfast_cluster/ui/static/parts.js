@@ -1,9 +1,9 @@
-// What all pages are made of.
+// Components that all pages share.
 import { h, patch } from "./dom.js";
 import { act } from "./api.js";
 import { count, duration, moment, since } from "./format.js";
 
-// 16 x 16, drawn with a line of 1.5. Each state has a shape of its own, so that nobody needs the colour.
+// Icons of 16 x 16 with a stroke of 1.5. Each state has its own shape, so that colour is never the only cue.
 const SHAPES = {
 	running: "M8 2.5a5.5 5.5 0 1 1-5.5 5.5M8 5.5v2.7l1.8 1.3",
 	ready: "M5 3.5l7 4.5-7 4.5z",
@@ -46,13 +46,13 @@ export const until = iso => {
 	return h("time", dated(iso), left > 0 ? `in ${duration(left)}` : "now");
 };
 
-/** service/key/handler, the handler strongest and a long key cut in the middle by CSS. */
+/** Renders service/key/handler, with the handler in bold. CSS truncates a long key. */
 export function target(row) {
 	const key = row.target_service_key;
 	return h("span.target", { title: row.target }, h("span", row.target_service_name, "/"), key != null && h("span.key", key), key != null && "/", h("b", row.target_handler_name));
 }
 
-/** The address of an object's page. It names the key as it is stored: in its scope, if it has one. */
+/** Returns the path of an object's page. It contains the stored key, which includes the scope if there is one. */
 export const toObject = (service, key, scope) => `objects/${url(service)}/${url(scope ? `\x1f${scope}\x1f${key}` : key)}`;
 
 export function copy(given, label) {
@@ -60,16 +60,16 @@ export function copy(given, label) {
 	const button = h("button.copy", { title: "Copy", key: `copy ${text}` }, h("code", label ?? text), icon("copy"));
 	button.onclick = async () => {
 		await navigator.clipboard?.writeText(text).catch(() => {});
-		say("Copied");
+		toast("Copied");
 	};
 	return button;
 }
 
-/** As it has to be typed for this node, if it doesn't listen where the command line looks. */
+/** Adds --address to a command if this node does not listen on the command line's default address. */
 const command = text => (permits.address && /^holdfast (?!dev|token)/.test(text) ? `${text} --address ${permits.address}` : text);
 
-/** What the node says in words: `commands`, ids and times in it are drawn as such, times as "in 42 s". */
-export function said(text, links = true) {
+/** Renders a message from the node, with `commands` as code, ids as links, and times as "in 42 s". */
+export function richText(text, links = true) {
 	return text.split(/(`[^`]+`|\w*(?:inv|sign)_\w+|(?:at |until )?\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d+ UTC)/).map((piece, n) => {
 		if (n % 2 === 0) return piece;
 		if (piece[0] === "`") return h("code", command(piece.slice(1, -1)));
@@ -84,9 +84,9 @@ export const quiet = (...text) => h("span.quiet", ...text);
 export const part = (title, ...content) => h("section", { label: title }, h("h2", title), ...content);
 export const empty = (title, ...more) => h("div.empty", h("strong", title), h("p", ...more));
 
-export const incomplete = ({ missing }) => missing && h("p.note", icon("warning"), `Without a leader at present, so not here: partition ${missing}`);
+export const incomplete = ({ missing }) => missing && h("p.note", icon("warning"), `Results are incomplete. No leader for partition ${missing}`);
 
-/** Pairs of a term and what it is; what is false is left out. */
+/** Renders [term, ...description] pairs as a definition list, skipping falsy pairs. */
 export const facts = pairs =>
 	h(
 		"dl.facts",
@@ -95,7 +95,7 @@ export const facts = pairs =>
 
 export const filters = (...fields) => h("form.filters", { role: "search", onsubmit: event => event.preventDefault() }, ...fields);
 
-/** Buttons of which some are pressed. An option: [value, ...what stands on it]. */
+/** Renders a group of toggle buttons. Each option is [value, ...label]. */
 export const choice = (label, options, isChosen, choose) =>
 	h(
 		"div.chips",
@@ -103,7 +103,7 @@ export const choice = (label, options, isChosen, choose) =>
 		options.map(([value, ...words]) => h("button.chip", { key: value, "aria-pressed": String(isChosen(value)), onclick: () => choose(value) }, ...words))
 	);
 
-/** A plain table. Before the name of a column of numbers stands "#", before that of any other "=" or nothing. A row: [key, ...cells]. */
+/** Renders a table of [key, ...cells] rows. The prefix "#" marks a numeric column's name; "=" is an optional prefix for any other. */
 export function grid(names, rows) {
 	const kinds = names.map(name => ({ "#": "n", "=": " " })[name[0]]);
 	return h(
@@ -131,17 +131,17 @@ export function grid(names, rows) {
 	);
 }
 
-/** What people know an invocation by; each leads to all that have it. */
+/** Renders an invocation's attributes, each as a link to the invocations that share it. */
 export const tags = row => row.attributes.map(tag => link(`invocations?target=${url(tag)}`, { class: "tag" }, tag));
 
-export function say(text) {
+export function toast(text) {
 	const box = document.getElementById("say");
 	box.textContent = text;
 	clearTimeout(box.timer);
 	box.timer = setTimeout(() => (box.textContent = ""), 3500);
 }
 
-/** A modal question; `body()` is drawn again when `redraw` is called. Answers true when it was confirmed. */
+/** Shows a modal dialog and resolves to true if it is confirmed. `body(redraw)` is rendered again on each `redraw`. */
 export function dialog({ title, body, confirm, danger, ready = () => true }) {
 	return new Promise(resolve => {
 		let box;
@@ -172,38 +172,38 @@ export function dialog({ title, body, confirm, danger, ready = () => true }) {
 	});
 }
 
-// What may be done to invocations, in which states, and what it means.
-export const VERBS = {
-	resume: ["Resume", ["paused", "backing-off"], "The next attempt begins now: finished steps do not run again."],
-	pause: ["Pause", ["running", "ready", "backing-off", "suspended"], "It is paused until it is resumed; a running handler from its next wait on."],
-	"restart-as-new": ["Restart", ["completed", "failed"], "Begins again from the start with the same input, as a new invocation. All steps are done again."],
-	purge: ["Purge", ["completed", "failed"], "Journal and result are removed before their time."],
+// The actions on invocations: [label, states that allow it, explanation].
+export const ACTIONS = {
+	resume: ["Resume", ["paused", "backing-off"], "The next attempt starts now. Finished steps do not run again."],
+	pause: ["Pause", ["running", "ready", "backing-off", "suspended"], "The invocation is paused until it is resumed. A running handler pauses at its next wait."],
+	"restart-as-new": ["Restart", ["completed", "failed"], "Starts a new invocation with the same input. All steps run again."],
+	purge: ["Purge", ["completed", "failed"], "Removes the journal and the result before their retention expires."],
 	cancel: [
 		"Cancel",
 		["running", "ready", "backing-off", "suspended", "pending", "scheduled", "paused"],
-		"The handler is told and may clean up; what it called is cancelled first."
+		"The handler is notified and may clean up. Its callees are cancelled first."
 	],
-	kill: ["Kill", ["running", "ready", "backing-off", "suspended", "pending", "scheduled", "paused"], "Ends at once: no code runs to clean up. What was called is killed too."]
+	kill: ["Kill", ["running", "ready", "backing-off", "suspended", "pending", "scheduled", "paused"], "Ends the invocation immediately: no code runs to clean up. Its callees are killed too."]
 };
 
-/** What the token allows, by permission; a node without tokens allows everything. */
+/** The permissions of the current token. A node without tokens allows everything. */
 export const permits = {};
 const NEEDS = { operate: "operator", administer: "admin", call: "ingress or operator" };
-/** For a button that needs a permission. */
-export const needs = permission => (permits.known && !permits[permission] ? { disabled: true, title: `The role ${NEEDS[permission]} is needed for this` } : {});
+/** Returns the properties that disable a button if the token lacks `permission`. */
+export const needs = permission => (permits.known && !permits[permission] ? { disabled: true, title: `Requires the role ${NEEDS[permission]}` } : {});
 
-/** A button that asks first ends in "…". One invocation is resumed or paused at once: that can be taken back. */
-const asks = (verb, n) => n > 1 || !["resume", "pause"].includes(verb);
-export const doing = (verb, n, word = VERBS[verb][0]) => word + (asks(verb, n) ? "…" : "");
+/** Pausing or resuming one invocation is reversible and needs no confirmation. The labels of other actions end in "…". */
+const needsConfirmation = (verb, n) => n > 1 || !["resume", "pause"].includes(verb);
+export const actionLabel = (verb, n, word = ACTIONS[verb][0]) => word + (needsConfirmation(verb, n) ? "…" : "");
 
-/** Shows what would be done to which of `rows`, asks, does it. Answers what the node answered, or null. */
+/** Previews an action on `rows`, asks for confirmation, and performs it. Resolves to the node's response, or null. */
 export async function perform(verb, rows) {
-	const [word, states, meaning] = VERBS[verb];
+	const [word, states, meaning] = ACTIONS[verb];
 	const fit = rows.filter(row => states.includes(stateOf(row)));
 	const groups = Map.groupBy(fit, row => `${row.target_service_name}/${row.target_handler_name}`);
-	if (permits.known && !permits.operate) return void say("Your token does not allow that");
-	const sure =
-		!asks(verb, rows.length) ||
+	if (permits.known && !permits.operate) return void toast("Your token does not allow that");
+	const confirmed =
+		!needsConfirmation(verb, rows.length) ||
 		(await dialog({
 			title: `${word} ${rows.length === 1 ? rows[0].target : count(fit.length, "invocation")}${rows.length === 1 ? "?" : ""}`,
 			confirm: fit.length ? (fit.length === 1 ? word : `${word} ${count(fit.length, "invocation")}`) : null,
@@ -219,16 +219,16 @@ export async function perform(verb, rows) {
 						),
 					fit.length < rows.length &&
 						h("p.note", icon("warning"), `${count(rows.length - fit.length, "is", "are")} left out: ${rows.length - fit.length === 1 ? "its" : "their"} state does not allow it.`),
-					fit.length > 0 && h("p.quiet", said(`The same as \`holdfast invocations ${verb.replace("-as-new", "")} ${fit.length === 1 ? fit[0].id : "ID…"}\``))
+					fit.length > 0 && h("p.quiet", richText(`Equivalent command: \`holdfast invocations ${verb.replace("-as-new", "")} ${fit.length === 1 ? fit[0].id : "ID…"}\``))
 				)
 		}));
-	if (!sure) return null;
+	if (!confirmed) return null;
 	const answer = await act(
 		verb,
 		fit.map(row => row.id)
-	).catch(error => say(`Nothing was changed: ${error.message}`));
+	).catch(error => toast(`Nothing was changed: ${error.message}`));
 	if (!answer) return null;
 	const { succeeded, failed } = answer;
-	say(failed.length ? `${succeeded.length} done, ${failed.length} refused: ${failed[0].error}` : `${word}: done`);
+	toast(failed.length ? `${succeeded.length} done, ${failed.length} refused: ${failed[0].error}` : `${word}: done`);
 	return answer;
 }

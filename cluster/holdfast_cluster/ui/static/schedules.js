@@ -1,8 +1,8 @@
-// What runs by itself: when next, how the last run went, and whether one goes on.
+// The schedules page: each schedule's next due time and the outcome of its last run.
 import { h } from "./dom.js";
 import * as api from "./api.js";
 import { number } from "./format.js";
-import { ago, empty, grid, head, icon, link, needs, quiet, say, state, toInvocation, until, url } from "./parts.js";
+import { ago, empty, grid, head, icon, link, needs, quiet, toast, state, toInvocation, until, url } from "./parts.js";
 
 const when = ({ cron, every, time_zone }) => (cron ? [h("code", cron), quiet(` ${time_zone}`)] : `every ${every}`);
 
@@ -20,8 +20,8 @@ export default function schedules({ draw, load }) {
 		api
 			.schedule(verb, name)
 			.then(
-				() => say(done),
-				error => say(error.message)
+				() => toast(done),
+				error => toast(error.message)
 			)
 			.finally(load);
 	const button = (word, verb, one, done) => h("button", { key: verb, ...needs("operate"), onclick: () => act(verb, one.name, `${one.name} ${done}`) }, word);
@@ -48,12 +48,12 @@ export default function schedules({ draw, load }) {
 									one.name,
 									[h("b", one.name), h("p.quiet", link(`services/${url(one.service)}/${url(one.handler)}`, {}, one.target))],
 									when(one),
-									one.problem ? h("span.bad", icon("warning"), one.problem) : one.paused ? state("paused") : one.next.length ? until(one.next[0]) : quiet("it is over"),
+									one.problem ? h("span.bad", icon("warning"), one.problem) : one.paused ? state("paused") : one.next.length ? until(one.next[0]) : quiet("ended"),
 									last(one),
-									[button("Run now", "run", one, "begins"), " ", one.paused ? button("Resume", "resume", one, "goes on") : button("Pause", "pause", one, "is paused")]
+									[button("Run now", "run", one, "was triggered"), " ", one.paused ? button("Resume", "resume", one, "is resumed") : button("Pause", "pause", one, "is paused")]
 								])
 						)
-					: empty("There are no schedules", "A line of code lets a handler do so: ", h("code", 'service.schedule(handler, "0 7 * * 1-5")'))
+					: empty("There are no schedules", "Schedule a handler in code: ", h("code", 'service.schedule(handler, "0 7 * * 1-5")'))
 			];
 		}
 	};

@@ -1,9 +1,9 @@
-// One service: its handlers, the settings in force, and a form to try one, made from its JSON schema.
+// The page of one service: its handlers, their effective settings, and a call form generated from the JSON schema.
 import { h } from "./dom.js";
 import * as api from "./api.js";
 import { duration, pretty } from "./format.js";
-import { copy, facts, head, icon, link, needs, quiet, say, toInvocation } from "./parts.js";
-import { TYPES, answers } from "./services.js";
+import { copy, facts, head, icon, link, needs, quiet, toast, toInvocation } from "./parts.js";
+import { TYPES, endpointStatus } from "./services.js";
 
 const HIDDEN = /^(name|ty|documentation|metadata|info)$|_schema$|_description$/;
 
@@ -31,7 +31,7 @@ export default function service({ parts: [name, wanted], draw }) {
 			const { retry_policy: retries, ...rest } = handler;
 			const force = Object.entries({ ...rest, ...Object.fromEntries(Object.entries(retries ?? {}).map(([term, set]) => [`retry ${term}`, set])) });
 			return [
-				head(name, quiet(TYPES[ty]), h("span.grow"), deployment && answers(deployment), quiet(`revision ${revision} on ${deployment?.address}`)),
+				head(name, quiet(TYPES[ty]), h("span.grow"), deployment && endpointStatus(deployment), quiet(`revision ${revision} on ${deployment?.address}`)),
 				documentation && h("p.lead", documentation),
 				h(
 					"div.split",
@@ -43,7 +43,7 @@ export default function service({ parts: [name, wanted], draw }) {
 								`services/${name}/${one.name}`,
 								{ "aria-current": one === handler ? "page" : null },
 								h("b", one.name),
-								quiet(one.documentation || (one.ty === "Shared" ? "reads only" : ""))
+								quiet(one.documentation || (one.ty === "Shared" ? "read-only" : ""))
 							)
 						)
 					),
@@ -55,14 +55,14 @@ export default function service({ parts: [name, wanted], draw }) {
 							h(
 								"section",
 								{ class: result.bad ? "answer bad" : "answer", role: "status" },
-								h("h2", result.bad ? "It failed" : "Result", quiet(` after ${duration(result.took)}`)),
+								h("h2", result.bad ? "Failure" : "Result", quiet(` after ${duration(result.took)}`)),
 								h("pre", result.text),
-								result.id && h("p", toInvocation(result.id, "See how it went"))
+								result.id && h("p", toInvocation(result.id, "View invocation"))
 							),
 						h(
 							"details.journal",
 							{ key: "settings" },
-							h("summary", h("h2", "Settings in force")),
+							h("summary", h("h2", "Effective settings")),
 							facts(force.filter(([term, set]) => !HIDDEN.test(term) && set != null && set !== "").map(([term, set]) => [term.replaceAll("_", " "), String(set)]))
 						)
 					)
@@ -80,18 +80,18 @@ export default function service({ parts: [name, wanted], draw }) {
 				try {
 					value = JSON.parse(text);
 				} catch (error) {
-					result = { bad: true, text: `This is not JSON: ${error.message}`, took: 0 };
+					result = { bad: true, text: `Invalid JSON: ${error.message}`, took: 0 };
 					return draw();
 				}
 			}
-			const began = performance.now();
+			const startedAt = performance.now();
 			busy = true;
 			draw();
 			try {
 				const { id, text: output } = await api.call(path, schema ? (raw ? text : JSON.stringify(value ?? null)) : undefined);
-				result = { id, text: pretty(output) || "nothing", took: performance.now() - began };
+				result = { id, text: pretty(output) || "(empty)", took: performance.now() - startedAt };
 			} catch (error) {
-				result = { bad: true, text: error.message, took: performance.now() - began };
+				result = { bad: true, text: error.message, took: performance.now() - startedAt };
 			}
 			busy = false;
 			draw();
@@ -104,7 +104,7 @@ export default function service({ parts: [name, wanted], draw }) {
 				(raw
 					? h("label.field", h("span", "JSON"), h("textarea", { rows: 8, spellcheck: "false", value: text, oninput: event => ((text = event.target.value), draw()) }))
 					: field("", schema, schema, value, to => ((value = to), draw()), true)),
-			!schema && h("p.quiet", "It takes nothing."),
+			!schema && h("p.quiet", "This handler takes no input."),
 			h(
 				"footer",
 				h("button.primary", { type: "submit", disabled: busy, ...needs("call") }, busy ? "Calling…" : "Call"),
@@ -114,12 +114,12 @@ export default function service({ parts: [name, wanted], draw }) {
 						{
 							class: "plainly",
 							onclick: () => {
-								if (raw && api.whole(text) !== text) return say("A form would round its numbers");
+								if (raw && api.quoteBigIntegers(text) !== text) return toast("The form would round the large numbers in this input");
 								if (raw)
 									try {
 										value = JSON.parse(text);
 									} catch {
-										/* what was typed stays for the next time */
+										/* The form retains its last valid value. */
 									}
 								raw = !raw;
 								text = JSON.stringify(value, null, 2);
@@ -165,7 +165,7 @@ export default function service({ parts: [name, wanted], draw }) {
 
 	function field(label, of, root, now, set, required) {
 		const schema = resolve(of, root);
-		// What is not required and left empty is not sent: the code's default counts.
+		// An empty optional field is not sent, so the handler's default applies.
 		const nothing = required ? null : undefined;
 		const named = control =>
 			h("label.field", h("span", label || "input", required && h("small", " required"), schema.description && h("small", ` ${schema.description}`)), control);
@@ -186,7 +186,7 @@ export default function service({ parts: [name, wanted], draw }) {
 					required,
 					value: now ?? "",
 					oninput: ({ target }) => {
-						target.setCustomValidity(api.whole(target.value) === target.value ? "" : "A form would round this: write it as JSON");
+						target.setCustomValidity(api.quoteBigIntegers(target.value) === target.value ? "" : "The form would round this number; enter it as JSON");
 						set(target.value === "" ? nothing : Number(target.value));
 					}
 				})
@@ -212,11 +212,12 @@ export default function service({ parts: [name, wanted], draw }) {
 						h("button", { class: "plainly", label: `Remove ${n + 1}`, onclick: () => set(all.toSpliced(n, 1)) }, icon("failed"))
 					)
 				),
-				h("button", { onclick: () => set([...all, blank(schema.items, root)]) }, "Add one")
+				h("button", { onclick: () => set([...all, blank(schema.items, root)]) }, "Add item")
 			);
 		}
 		if (schema.properties) {
-			const place = ([one]) => (schema.required ?? []).indexOf(one) >>> 0; // the order in the code, as far as it is known
+			// Required fields come first, in their declared order.
+			const place = ([one]) => (schema.required ?? []).indexOf(one) >>> 0;
 			const fields = Object.entries(schema.properties)
 				.sort((a, b) => place(a) - place(b))
 				.map(([one, its]) => field(one, its, root, now?.[one], to => set({ ...now, [one]: to }), schema.required?.includes(one)));

@@ -1,12 +1,12 @@
-// What can be called, on which processes it runs, and what old versions have still to finish.
+// The services page: services, limits, and deployments with their unfinished invocations.
 import { h } from "./dom.js";
 import * as api from "./api.js";
 import { count, number } from "./format.js";
 import { ago, copy, empty, grid, head, icon, link, part, quiet } from "./parts.js";
 
 export const TYPES = { Service: "service", VirtualObject: "object", Workflow: "workflow" };
-const SHAPES = { up: ["completed", "up"], down: ["failed", "no answer"], unknown: ["pending", "not tried yet"] };
-export function answers({ endpoint: { state, since_ms, failure } }) {
+const SHAPES = { up: ["completed", "up"], down: ["failed", "unreachable"], unknown: ["pending", "not contacted yet"] };
+export function endpointStatus({ endpoint: { state, since_ms, failure } }) {
 	const [shape, word] = SHAPES[state];
 	return h("span", { class: `state ${shape}`, title: failure || null }, icon(shape), h("span", word, state === "down" && [" for ", ago(since_ms)]));
 }
@@ -30,7 +30,7 @@ export default function services() {
 			if (!deployments.length)
 				return [
 					head("Services"),
-					empty("No deployment is registered", "Start a process with handlers, and tell the node its address:"),
+					empty("No deployment is registered", "Start a process with handlers, and register its address:"),
 					h("p.center", copy("holdfast deployments register 127.0.0.1:9080"))
 				];
 			const at = new Map(deployments.map(dp => [dp.id, dp]));
@@ -48,11 +48,11 @@ export default function services() {
 								"div.handlers",
 								handlers.map(one => link(`services/${name}/${one.name}`, { class: "chip", title: one.documentation }, one.name))
 							),
-							h("div.where", dp && answers(dp), quiet(`revision ${revision}`)),
+							h("div.where", dp && endpointStatus(dp), quiet(`revision ${revision}`)),
 							h(
 								"div.n",
 								open[name]
-									? link(`invocations?status=running,ready,pending,suspended,backing-off,paused,scheduled&service=${name}`, {}, `${number(open[name])} under way`)
+									? link(`invocations?status=running,ready,pending,suspended,backing-off,paused,scheduled&service=${name}`, {}, `${number(open[name])} in progress`)
 									: quiet("idle")
 							)
 						);
@@ -62,7 +62,7 @@ export default function services() {
 					part(
 						"Limits",
 						grid(
-							["Limit", "#Running", "#At once", "#Rate", "#Waiting", "Next in line"],
+							["Limit", "#Running", "#Concurrency", "#Rate", "#Waiting", "Next in queue"],
 							limits.map(one => [
 								one.name,
 								h("b", one.name),
@@ -84,7 +84,7 @@ export default function services() {
 							return h(
 								"li",
 								{ key: dp.id, class: dp.endpoint.state === "down" && (pinned || !old) ? "down" : "" },
-								h("header", answers(dp), h("b", dp.address), h("code.quiet", dp.id)),
+								h("header", endpointStatus(dp), h("b", dp.address), h("code.quiet", dp.id)),
 								h(
 									"p",
 									Object.entries(dp.metadata).map(([name, value]) => h("span.tag", `${name} ${value}`))
@@ -100,7 +100,7 @@ export default function services() {
 									"p",
 									pinned
 										? link(`invocations?deployment=${dp.id}&status=running,ready,pending,suspended,backing-off,paused`, {}, `${count(pinned, "invocation")} to finish`)
-										: "Nothing to finish",
+										: "No unfinished invocations",
 									quiet(", registered ", ago(dp.created_at), " ago. "),
 									old && !pinned && "It can be removed."
 								),

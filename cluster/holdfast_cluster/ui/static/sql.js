@@ -1,16 +1,16 @@
-// Questions that no page answers.
+// The SQL console.
 import { h } from "./dom.js";
 import * as api from "./api.js";
 import { count, duration } from "./format.js";
-import { choice, empty, grid, head, icon, incomplete, quiet, said, toInvocation } from "./parts.js";
+import { choice, empty, grid, head, icon, incomplete, quiet, richText, toInvocation } from "./parts.js";
 
 const EXAMPLES = [
 	[
 		"SELECT target_service_name, target_handler_name, completion_failure, count(*) AS n\nFROM sys_invocation\nWHERE completion_result = 'failure'\nGROUP BY 1, 2, 3\nORDER BY n DESC\nLIMIT 20",
-		"What fails most"
+		"Most frequent failures"
 	],
-	["SELECT id, target, status, created_at, waiting_for\nFROM sys_invocation\nWHERE completed_at IS NULL\nORDER BY created_at\nLIMIT 50", "Oldest under way"],
-	["SELECT service_name, service_key, waiting\nFROM sys_keyed_service_status\nORDER BY waiting DESC\nLIMIT 50", "Keys that wait"]
+	["SELECT id, target, status, created_at, waiting_for\nFROM sys_invocation\nWHERE completed_at IS NULL\nORDER BY created_at\nLIMIT 50", "Oldest unfinished"],
+	["SELECT service_name, service_key, waiting\nFROM sys_keyed_service_status\nORDER BY waiting DESC\nLIMIT 50", "Longest queues"]
 ];
 const SHOWN = 500;
 
@@ -22,7 +22,7 @@ export default function sql({ draw, go }) {
 		busy = false;
 
 	async function run() {
-		const began = performance.now();
+		const startedAt = performance.now();
 		busy = true;
 		go(`sql?q=${encodeURIComponent(text)}`, { replace: true });
 		draw();
@@ -31,7 +31,7 @@ export default function sql({ draw, go }) {
 		} catch (error) {
 			failed = error.message;
 		}
-		[took, busy] = [performance.now() - began, false];
+		[took, busy] = [performance.now() - startedAt, false];
 		draw();
 	}
 
@@ -56,7 +56,7 @@ export default function sql({ draw, go }) {
 			}),
 			h(
 				"div.row",
-				h("button", { class: "primary", disabled: busy, onclick: run }, busy ? "Asking…" : "Run"),
+				h("button", { class: "primary", disabled: busy, onclick: run }, busy ? "Running…" : "Run"),
 				quiet(h("kbd", "Ctrl"), " ", h("kbd", "Enter")),
 				h("span.grow"),
 				rows && !failed && quiet(`${count(rows.length, "row")} in ${duration(took)}`)
@@ -64,7 +64,7 @@ export default function sql({ draw, go }) {
 			!failed && rows && incomplete(rows),
 			failed
 				? h("p.note.bad", { role: "alert" }, icon("warning"), failed)
-				: rows && (rows.length ? result() : !rows.missing && empty("No rows", "The query is right; nothing is like that."))
+				: rows && (rows.length ? result() : !rows.missing && empty("No rows", "The query succeeded and returned no rows."))
 		]
 	};
 
@@ -82,7 +82,7 @@ export default function sql({ draw, go }) {
 					})
 				])
 			),
-			rows.length > SHOWN && h("p.quiet", said(`The first ${SHOWN} are shown; \`holdfast sql --csv\` writes all.`))
+			rows.length > SHOWN && h("p.quiet", richText(`The first ${SHOWN} are shown; \`holdfast sql --csv\` exports all rows.`))
 		];
 	}
 }

@@ -1,5 +1,5 @@
-// The waterfall: a line for each command of the journal, from its start to its result. Calls unfold into the lines of
-// what they called. Long waits are drawn shorter, and say so.
+// The waterfall chart of an invocation: one lane per journal command, from its start to its result. A call expands into
+// the lanes of its callee. Long waits can be compressed, which a caption then points out.
 import { h } from "./dom.js";
 import { duration, number, pretty } from "./format.js";
 import { choice, icon, quiet, state, stateOf, toInvocation } from "./parts.js";
@@ -14,7 +14,7 @@ const KINDS = {
 	Awakeable: ["suspended", "awakeable"]
 };
 const STEPS = [1, 10, 100, 1000, 1e4, 6e4, 6e5, 36e5, 864e5, 864e6].flatMap(one => [one, 2 * one, 5 * one]);
-const AT_ONCE = /^(OneWayCall|Set|Clear|GetEager|Complete|Send|Output|Input)/;
+const INSTANT_COMMAND = /^(OneWayCall|Set|Clear|GetEager|Complete|Send|Output|Input)/;
 
 export function lanesOf(row, { journal, events, awaiting }, known, inner, now, depth = 0) {
 	const done = new Map(),
@@ -63,7 +63,7 @@ export function lanesOf(row, { journal, events, awaiting }, known, inner, now, d
 			line: entry.issued_at,
 			name: called ?? (entry.name || (kind === "Run" ? "step" : /State$|Promise/.test(kind) ? entry.detail.split(/ = | is /)[0] : "")),
 			start: at(entry),
-			end: result ? at(result) : AT_ONCE.test(kind) || (entry.completed && entry.completion_id) ? at(entry) : null,
+			end: result ? at(result) : INSTANT_COMMAND.test(kind) || (entry.completed && entry.completion_id) ? at(entry) : null,
 			argument: called ? entry.detail.slice(called.length + 1) : kind === "Sleep" || /State|Output/.test(kind) ? entry.detail : "",
 			result: result?.detail,
 			of
@@ -78,7 +78,7 @@ export function lanesOf(row, { journal, events, awaiting }, known, inner, now, d
 			depth,
 			icon: "suspended",
 			what: "waits for",
-			name: row.status === "pending" ? "its turn" : "its start",
+			name: row.status === "pending" ? "a lock or permit" : "its start time",
 			start: Date.parse(row.created_at),
 			end: null,
 			argument: row.waiting_for
@@ -97,8 +97,8 @@ export function lanesOf(row, { journal, events, awaiting }, known, inner, now, d
 	return lanes;
 }
 
-/** Where a moment is drawn, 0 to 1. Shortened, a gap of which nothing is known counts by the logarithm of its length. */
-function scaleOf(lanes, from, to, wish) {
+/** Maps times to positions from 0 to 1. When compressed, a long gap between events grows with the logarithm of its length. */
+function scaleOf(lanes, from, to, mode) {
 	const moments = [...new Set([from, to, ...lanes.flatMap(lane => [lane.start, lane.end ?? to, ...(lane.fails ?? []).map(fail => fail.at)])])]
 		.filter(t => t >= from && t <= to)
 		.sort((a, b) => a - b);
@@ -106,7 +106,7 @@ function scaleOf(lanes, from, to, wish) {
 		whole = to - from || 1;
 	const spans = lanes.filter(lane => lane.end > lane.start && !lane.fails).map(lane => lane.end - lane.start);
 	const slivers = spans.filter(span => span / whole < 0.01).length;
-	const cut = wish === "short" || (wish === "auto" && slivers > spans.length / 3 && whole > 2000);
+	const cut = mode === "short" || (mode === "auto" && slivers > spans.length / 3 && whole > 2000);
 	const unit = [...gaps].filter(gap => gap > 2).sort((a, b) => a - b)[Math.floor(gaps.length * 0.4)] || 50;
 	const widths = gaps.map(gap => (cut && gap > unit ? unit * (1 + Math.log2(gap / unit) * 0.7) : gap));
 	const sum = widths.reduce((a, b) => a + b, 0) || 1,
@@ -129,10 +129,10 @@ function scaleOf(lanes, from, to, wish) {
 	return { cut, place, ticks };
 }
 
-export function timeline({ lanes, begun, now, row, scale: wish, gap, rescale, unfold, restart }) {
-	const first = Math.min(begun, ...lanes.map(lane => lane.start)),
+export function timeline({ lanes, createdAt, now, row, scale: mode, gap, rescale, unfold, restart }) {
+	const first = Math.min(createdAt, ...lanes.map(lane => lane.start)),
 		last = Math.max(now, ...lanes.map(lane => lane.end ?? 0));
-	const scale = scaleOf(lanes, first, last, wish),
+	const scale = scaleOf(lanes, first, last, mode),
 		percent = t => `${(100 * scale.place(t)).toFixed(2)}%`;
 	const waits = !row.completed_at;
 
@@ -198,7 +198,7 @@ export function timeline({ lanes, begun, now, row, scale: wish, gap, rescale, un
 					lane.line && [h("dt", "Line"), h("dd", h("code", lane.line))],
 					h("dt", "Issued"),
 					h("dd", `+${duration(lane.start - first)}`),
-					lane.argument && [h("dt", lane.callee ? "With" : "What"), h("dd", h("pre", pretty(lane.argument)))],
+					lane.argument && [h("dt", lane.callee ? "Input" : "Details"), h("dd", h("pre", pretty(lane.argument)))],
 					lane.result != null && lane.result !== "done" && [h("dt", "Result"), h("dd", h("pre", pretty(lane.result)))],
 					lane.callee && [h("dt", "Invocation"), h("dd", toInvocation(lane.callee, lane.callee))]
 				),
@@ -212,12 +212,12 @@ export function timeline({ lanes, begun, now, row, scale: wish, gap, rescale, un
 		h(
 			"div.row",
 			h("h2", { id: "time" }, "Timeline"),
-			quiet(scale.cut ? "long waits are drawn shorter" : ""),
+			quiet(scale.cut ? "long waits are compressed" : ""),
 			choice(
 				"Scale",
 				[
-					["linear", "True to scale"],
-					["short", "Short waits"]
+					["linear", "Linear"],
+					["short", "Compressed"]
 				],
 				to => (to === "short") === scale.cut,
 				rescale
@@ -235,9 +235,9 @@ export function timeline({ lanes, begun, now, row, scale: wish, gap, rescale, un
 				)
 			),
 			gap ? lanes.filter(lane => !(lane.index >= gap.to)).map(line) : lanes.map(line),
-			gap && h("p.gap", { key: "gap" }, `${number(gap.to - gap.from)} more entries`, h("button", { onclick: gap.more }, "Show some of them")),
+			gap && h("p.gap", { key: "gap" }, `${number(gap.to - gap.from)} more entries`, h("button", { onclick: gap.more }, "Load more")),
 			gap && lanes.filter(lane => lane.index >= gap.to).map(line),
-			!lanes.length && h("p.note.quiet", "Nothing is in its journal yet.")
+			!lanes.length && h("p.note.quiet", "The journal is empty.")
 		)
 	);
 }

@@ -1,4 +1,4 @@
-"""More of asyncio in handlers, a thing each: what people write who do not know that they are replayed."""
+"""Handlers that each use one asyncio feature in the ordinary way, for the determinism tests."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from holdfast import Context, Service, TerminalError
 from tests.sdk.programs import broke, double, triple
 
 more = Service("more")
-who: ContextVar[str] = ContextVar("who", default="nobody")
+label: ContextVar[str] = ContextVar("who", default="nobody")
 
 
 @more.handler
@@ -28,7 +28,7 @@ async def as_completed(ctx: Context) -> list[int]:
 
 @more.handler
 async def semaphores(ctx: Context, n: int) -> list[int]:
-    """Three at a time, and a list that all of them append to."""
+    """Run three tasks at a time, which all append to one list."""
     limit, lock, done = asyncio.Semaphore(3), asyncio.Lock(), list[int]()
 
     async def work(number: int) -> None:
@@ -124,19 +124,19 @@ async def generators(ctx: Context) -> list[int]:
 
 @more.handler
 async def contexts(ctx: Context) -> list[str]:
-    """Each task has its own context, and a step that of whoever issued it."""
+    """Each task has its own context variables, and a step inherits those of the task that started it."""
 
     async def one(name: str) -> str:
-        who.set(name)
+        label.set(name)
         await ctx.sleep(1)
-        return f"{who.get()} {await ctx.run(asked)}"
+        return f"{label.get()} {await ctx.run(asked)}"
 
     names = await asyncio.gather(one("ada"), one("bob"))
-    return [*names, who.get()]
+    return [*names, label.get()]
 
 
 def asked() -> str:
-    return who.get()
+    return label.get()
 
 
 @more.handler
@@ -158,7 +158,7 @@ async def groups_of_errors(ctx: Context) -> list[str]:
 
 @more.handler
 async def detached(ctx: Context) -> str:
-    """A task that nobody awaits goes on as long as its handler."""
+    """A task that is never awaited runs until its handler ends."""
     log: list[int] = []
 
     async def beside() -> None:

@@ -1,4 +1,4 @@
-"""What a handler's author is told about limits and mistakes: what, and in which line."""
+"""Errors for exceeded limits and programming mistakes name the cause and the user's line."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ LONG = "é" * 600
 
 
 @pytest.mark.parametrize(
-    ("act", "words"),
+    ("act", "text"),
     [
         (lambda ctx: ctx.call(p.add[LONG], 1), "the key of counter/add has 1200 bytes, the limit is 1024: 'éé"),
         (lambda ctx: ctx.send(p.add[LONG], 1), "the key of counter/add has 1200 bytes, the limit is 1024: 'éé"),
@@ -54,10 +54,10 @@ LONG = "é" * 600
         (lambda ctx: ctx.reject_awakeable("sign_nonsense", "no"), "sign_nonsense"),
     ],
 )
-async def test_what_data_make_wrong_is_told_to_the_caller(
-    make_driver: MakeDriver, act: Callable[[Any], Any], words: str
+async def test_invalid_names_and_ids_are_terminal_errors(
+    make_driver: MakeDriver, act: Callable[[Any], Any], text: str
 ) -> None:
-    """A node would refuse the frame, and the attempt be repeated until somebody looks at it."""
+    """Otherwise the node would reject the frame, and the attempt would be retried until it is paused."""
     box = VirtualObject("box")
 
     @box.handler
@@ -67,17 +67,17 @@ async def test_what_data_make_wrong_is_told_to_the_caller(
     with pytest.raises(TerminalError) as failed:
         await make_driver(box, p.things, p.counter).call(handler["k"])
     assert failed.value.code == 400
-    assert words in failed.value.message
+    assert text in failed.value.message
 
 
-def test_the_limits_are_those_of_a_node() -> None:
+def test_sdk_limits_equal_the_node_limits() -> None:
     assert wire.OBJECT_KEY_BYTES_MAX == catalog.KEY_BYTES_MAX
     assert wire.IDEMPOTENCY_KEY_BYTES_MAX == catalog.IDEMPOTENCY_KEY_BYTES_MAX
     assert wire.STATE_NAME_BYTES_MAX == frame_body.STATE_KEY_BYTES_MAX
     assert wire.PROMISE_NAME_BYTES_MAX == frame_body.PROMISE_NAME_BYTES_MAX
 
 
-async def test_a_handler_that_would_wait_for_itself_is_told_so(make_driver: MakeDriver) -> None:
+async def test_exclusive_call_to_the_own_key_fails_instead_of_deadlocking(make_driver: MakeDriver) -> None:
     box, flow = VirtualObject("box"), Workflow("flow")
 
     @box.handler
@@ -105,7 +105,7 @@ async def test_a_handler_that_would_wait_for_itself_is_told_so(make_driver: Make
         assert failed.value.code == 508
 
 
-async def test_a_sleep_until_a_time_that_has_passed_is_none(make_driver: MakeDriver) -> None:
+async def test_negative_sleep_returns_immediately(make_driver: MakeDriver) -> None:
     async def handler(ctx: Context) -> bool:
         before = ctx.now()
         await ctx.sleep(-5)
@@ -121,7 +121,7 @@ async def test_a_sleep_until_a_time_that_has_passed_is_none(make_driver: MakeDri
 
 
 @pytest.mark.parametrize(
-    ("function", "words"),
+    ("function", "text"),
     [
         (lambda: asyncio.to_thread(time.sleep, 0), "asyncio.to_thread"),
         (lambda: asyncio.open_connection("localhost", 1), "a network connection"),
@@ -129,20 +129,20 @@ async def test_a_sleep_until_a_time_that_has_passed_is_none(make_driver: MakeDri
         (lambda: asyncio.get_running_loop().getaddrinfo("localhost", 1), "a network connection"),
     ],
 )
-async def test_io_in_a_handler_is_refused_with_advice_and_place(
-    make_driver: MakeDriver, function: Callable[[], Any], words: str
+async def test_io_in_a_handler_is_refused_with_advice_and_location(
+    make_driver: MakeDriver, function: Callable[[], Any], text: str
 ) -> None:
     async def handler(ctx: Context) -> None:
         await function()
 
     made, target = service(handler)
     error = await failure(make_driver(made), target)
-    assert words in error.message
+    assert text in error.message
     assert "wrap this in ctx.run" in error.message
     assert "test_advice.py:" in error.message
 
 
-async def test_coroutines_in_an_order_that_replay_can_not_repeat_are_refused(make_driver: MakeDriver) -> None:
+async def test_as_completed_with_bare_coroutines_is_refused(make_driver: MakeDriver) -> None:
     async def handler(ctx: Context) -> None:
         async def late(n: int) -> None:
             await ctx.sleep(n)
@@ -161,7 +161,7 @@ async def test_coroutines_in_an_order_that_replay_can_not_repeat_are_refused(mak
     assert "test_advice.py:" in error.message
 
 
-async def test_waiting_for_something_that_never_comes_is_found(make_driver: MakeDriver) -> None:
+async def test_awaiting_a_future_that_cannot_complete_is_reported(make_driver: MakeDriver) -> None:
     async def handler(ctx: Context) -> None:
         await asyncio.get_running_loop().create_future()
 
@@ -172,7 +172,7 @@ async def test_waiting_for_something_that_never_comes_is_found(make_driver: Make
     assert "in handler" in error.message
 
 
-async def test_a_future_of_another_loop_is_found(make_driver: MakeDriver) -> None:
+async def test_awaiting_a_future_of_another_loop_is_reported(make_driver: MakeDriver) -> None:
     foreign: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     async def handler(ctx: Context) -> None:
@@ -195,7 +195,7 @@ async def test_await_in_a_plain_handler_is_explained(make_driver: MakeDriver) ->
     assert "waits with .result()" in (await failure(make_driver(made), target)).message
 
 
-async def test_the_place_is_the_users_own_and_not_the_library_that_it_called(make_driver: MakeDriver) -> None:
+async def test_error_location_is_in_user_code_not_in_the_library(make_driver: MakeDriver) -> None:
     async def handler(ctx: Context) -> None:
         await anyio.getaddrinfo("localhost", 1)
 
@@ -204,10 +204,8 @@ async def test_the_place_is_the_users_own_and_not_the_library_that_it_called(mak
     assert "test_advice.py:" in error.message
 
 
-async def test_a_handler_that_polls_without_end_is_stopped_and_told_what_to_do(
-    make_driver: MakeDriver, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """It would hold up the whole process, for ever."""
+async def test_busy_polling_handler_fails_with_advice(make_driver: MakeDriver, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise it would block the whole process forever."""
     monkeypatch.setattr("holdfast._handler.runners.loop.BUSY_LOOP_SECONDS_MAX", 0.2)
 
     async def handler(ctx: Context) -> None:
@@ -221,7 +219,7 @@ async def test_a_handler_that_polls_without_end_is_stopped_and_told_what_to_do(
     assert "test_advice.py:" in error.message
 
 
-async def test_a_handler_that_cancels_itself_is_told_what_may_have_done_it(make_driver: MakeDriver) -> None:
+async def test_self_cancellation_is_reported_with_a_likely_cause(make_driver: MakeDriver) -> None:
     async def handler(ctx: Context) -> None:
         task = asyncio.current_task()
         assert task is not None

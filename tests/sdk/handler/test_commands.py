@@ -1,4 +1,4 @@
-"""The hand-written encoders give the same bytes as protobuf."""
+"""The hand-written encoders produce the same bytes as protobuf."""
 
 import pytest
 

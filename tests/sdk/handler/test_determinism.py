@@ -1,4 +1,4 @@
-"""Whatever asyncio a handler uses, replay gives the same commands: suspended at every wait, and from every prefix."""
+"""Replay issues the same commands for every asyncio feature, when suspended at each wait and from each prefix."""
 
 from __future__ import annotations
 
@@ -45,13 +45,13 @@ CASES: list[tuple[Handler[..., Any], tuple[Any, ...], Any]] = [
     (more.detached, (), "[0, 2, 4]"),
 ]
 SOME_STATE = (b"value", b"b", b"absent")
-"""Names that the programs use, and one that they don't."""
+"""State names that the programs use, and one that they don't."""
 IDS = [handler.name for handler, _, _ in CASES]
 
 
 @pytest.mark.parametrize(("handler", "args", "expected"), CASES, ids=IDS)
 @pytest.mark.parametrize("eager_state", [None, (), SOME_STATE], ids=["eager", "lazy", "chosen"])
-async def test_replay_at_every_wait_gives_the_same_journal(
+async def test_replay_at_every_wait_produces_the_same_journal(
     make_driver: MakeDriver, handler: Handler[..., Any], args: tuple[Any, ...], expected: Any, eager_state: Any
 ) -> None:
     live = make_driver(p.things, p.counter, p.publish, more.more, eager_state=eager_state)
@@ -61,7 +61,7 @@ async def test_replay_at_every_wait_gives_the_same_journal(
     assert await replayed.call(handler, *args) == expected
 
     if handler is p.queues:
-        return  # Two things race in it: which one wins may be recorded either way.
+        return  # This program has a race, and either winner may be recorded.
     journals = [
         [timeless(entry) for entry in next(iter(driver.records.values())).commands()] for driver in (live, replayed)
     ]
@@ -70,7 +70,7 @@ async def test_replay_at_every_wait_gives_the_same_journal(
 
 
 @pytest.mark.parametrize(("handler", "args", "expected"), CASES, ids=IDS)
-async def test_every_prefix_of_a_journal_is_continued_as_it_went(
+async def test_replay_from_every_journal_prefix_issues_the_recorded_commands(
     make_driver: MakeDriver, handler: Handler[..., Any], args: tuple[Any, ...], expected: Any
 ) -> None:
     driver = make_driver(p.things, p.counter, p.publish, more.more)
@@ -82,17 +82,17 @@ async def test_every_prefix_of_a_journal_is_continued_as_it_went(
     assert prefixes == len(record.journal) > 1
 
 
-class Whimsical(Driver):
-    """Sends other state with each attempt."""
+class VaryingState(Driver):
+    """A driver that sends a different part of the state with each attempt."""
 
-    whim = Random(1)
+    rng = Random(1)
 
     def attempt(self, record: Record, journal: list[Entry], stream: DriverStream) -> Attempt:
-        self.eager_state = self.whim.choice(((), SOME_STATE, None))
+        self.eager_state = self.rng.choice(((), SOME_STATE, None))
         return super().attempt(record, journal, stream)
 
 
-async def test_a_journal_is_replayed_whatever_state_comes_with_the_attempt() -> None:
+async def test_replay_is_independent_of_the_eager_state_sent() -> None:
     shelf = VirtualObject("shelf")
 
     @shelf.handler
@@ -104,7 +104,7 @@ async def test_a_journal_is_replayed_whatever_state_comes_with_the_attempt() -> 
             ctx.set("value", await ctx.run(p.double, n))
         return seen
 
-    driver = Whimsical([shelf], replay=True)
+    driver = VaryingState([shelf], replay=True)
     driver.state["shelf", "k"] = {b"value": b"7", b"other": b"8"}
     try:
         seen = await driver.call(look["k"])

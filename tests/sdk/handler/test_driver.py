@@ -1,4 +1,4 @@
-"""How the app drives a handler: a replay yields, and a suspended handler is unwound cleanly."""
+"""How the app runs a handler: replays yield, suspended handlers unwind cleanly, and results are acknowledged."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ VARIABLE: ContextVar[str] = ContextVar("variable")
 
 
 class Replays:
-    """Handlers whose replay takes one time slice for each entry, on a clock of their own."""
+    """Handlers whose replay takes one time slice per entry, on a fake clock."""
 
     def __init__(self):
         self.now_ms = 0
@@ -86,7 +86,7 @@ async def test_replays_share_one_time_slice_in_each_iteration_and_other_calls_ru
     bench.close()
 
 
-async def test_a_replay_that_makes_progress_shows_life_and_does_not_suspend_midway():
+async def test_progressing_replay_sends_heartbeats_and_does_not_suspend_midway():
     app = Replays()
     bench = Bench([app.service], monotonic_ms=lambda: app.now_ms)
     call = bench.begin(app.coroutine, 50, journal=journal_of(50))
@@ -188,7 +188,7 @@ async def test_each_task_of_a_suspended_handler_unwinds_in_its_own_context(group
     assert not any(task() for task in tasks)
 
 
-async def test_creating_a_task_does_not_compare_it_with_those_alive(monkeypatch):
+async def test_creating_a_task_does_not_compare_it_with_other_tasks(monkeypatch):
     compared = []
     monkeypatch.setattr("holdfast._handler.runners.loop.DurableTask.__eq__", lambda a, b: compared.append(1) or a is b)
 
@@ -241,7 +241,7 @@ async def test_anyio_to_thread_is_refused_before_its_function_runs():
     assert {thread for thread in threading.enumerate() if not thread.daemon} <= before
 
 
-async def test_a_handler_runs_once_when_a_step_fails_for_good():
+async def test_a_handler_runs_once_when_a_step_fails_terminally():
     events = []
 
     async def decline() -> None:
@@ -294,7 +294,7 @@ class Counting(JsonSerde):
 
 
 @pytest.mark.parametrize("is_async", [True, False])
-async def test_an_acknowledged_result_is_decoded_once_and_is_what_a_replay_would_see(is_async):
+async def test_acknowledged_result_is_decoded_once_and_equals_the_replayed_value(is_async):
     serde, original = Counting(), {"z": (1, 2), "a": None}
 
     async def coroutine(ctx: Context) -> str:

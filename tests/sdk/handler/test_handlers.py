@@ -1,4 +1,4 @@
-"""What a handler's author notices: errors, retries, and advice about mistakes."""
+"""Errors and retries of handlers and steps, as their author sees them."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ async def test_an_exception_is_reported_with_its_trace_and_not_recorded(make_dri
     assert [code for code, _ in next(iter(driver.records.values())).journal] == [M.INPUT]
 
 
-async def test_a_failing_attempt_is_replayed_and_goes_on(make_driver: MakeDriver) -> None:
+async def test_failed_attempt_is_replayed_without_repeating_its_steps(make_driver: MakeDriver) -> None:
     runs: list[str] = []
 
     def step() -> int:
@@ -90,7 +90,7 @@ async def test_terminal_errors_in_a_task_group_are_terminal(make_driver: MakeDri
 
 
 @pytest.mark.parametrize(
-    ("body", "words"),
+    ("body", "text"),
     [
         (b'{"id": "1", "cents": "x"}', r"input of things/saga is not valid: `order`: .*\$\.cents"),
         pytest.param(b'{"id": "1", "x": ' + b"[" * 2_000_000, "`order`: the JSON is nested too deeply", id="deep"),
@@ -98,12 +98,10 @@ async def test_terminal_errors_in_a_task_group_are_terminal(make_driver: MakeDri
         (b"{", "`order`: "),
     ],
 )
-async def test_input_that_does_not_fit_is_a_400_that_names_the_field(
-    make_driver: MakeDriver, body: bytes, words: str
-) -> None:
+async def test_invalid_input_is_a_400_that_names_the_field(make_driver: MakeDriver, body: bytes, text: str) -> None:
     driver = make_driver(p.things)
     record = driver.begin_raw(p.saga.definition, "", body)
-    with pytest.raises(TerminalError, match=words) as error:
+    with pytest.raises(TerminalError, match=text) as error:
         await driver.result(record)
     assert error.value.code == 400
 
@@ -119,14 +117,14 @@ async def test_a_result_that_cannot_be_serialised_is_a_clear_500(make_driver: Ma
 
 
 @pytest.mark.parametrize(
-    ("use", "words"),
+    ("use", "text"),
     [
         (lambda ctx: ctx.step(name="weird")(object), "result of step 'weird' can't be serialised"),
         (lambda ctx: ctx.set("weird", object()), "state 'weird' can't be serialised"),
         (lambda ctx: ctx.call(p.greet, object()), "argument of things/greet .*`name`"),
     ],
 )
-async def test_a_value_that_cannot_be_serialised_is_named(make_driver: MakeDriver, use: Any, words: str) -> None:
+async def test_a_value_that_cannot_be_serialised_is_named(make_driver: MakeDriver, use: Any, text: str) -> None:
     box = VirtualObject("box")
 
     @box.handler
@@ -134,7 +132,7 @@ async def test_a_value_that_cannot_be_serialised_is_named(make_driver: MakeDrive
         if (done := use(ctx)) is not None:
             await done
 
-    with pytest.raises(TerminalError, match=words):
+    with pytest.raises(TerminalError, match=text):
         await make_driver(box, p.things).call(handler["k"])
 
 
@@ -147,7 +145,7 @@ class Tariff:
 
 
 @pytest.mark.parametrize(
-    ("declared", "given", "words"),
+    ("declared", "given", "text"),
     [
         (Tariff, Tariff("Basic"), "but declares Tariff: KeyError: 'basic'"),
         (int, "five", "step 'count' returned 'five' (str), but declares int: Expected `int`, got `str`"),
@@ -161,9 +159,9 @@ class Tariff:
     ],
 )
 async def test_a_step_result_of_another_type_is_not_recorded(
-    make_driver: MakeDriver, declared: Any, given: Any, words: str
+    make_driver: MakeDriver, declared: Any, given: Any, text: str
 ) -> None:
-    """Or the invocation could not read it in any later attempt, whatever the function returns then."""
+    """Otherwise no later attempt could decode it, even after the function is fixed."""
     results = [given]
 
     def count() -> Any:
@@ -177,7 +175,7 @@ async def test_a_step_result_of_another_type_is_not_recorded(
     made, target = service(handler)
     driver = make_driver(made)
     error = await failure(driver, target)
-    assert words in error.message
+    assert text in error.message
     assert error.behavior == pb.PAUSE
     assert [code for code, _ in next(iter(driver.records.values())).journal] == [M.INPUT, M.RUN]
 
@@ -212,10 +210,10 @@ async def test_sys_exit_in_a_handler_does_not_end_the_process(make_driver: MakeD
 
 
 @pytest.mark.parametrize(
-    ("given", "told"), [(402, 402), (1_001, 1_001), (0, 500), (-1, 500), (2**32, 500), (None, 500)]
+    ("given", "expected"), [(402, 402), (1_001, 1_001), (0, 500), (-1, 500), (2**32, 500), (None, 500)]
 )
 async def test_a_terminal_error_ends_the_invocation_whatever_its_code(
-    make_driver: MakeDriver, given: Any, told: int
+    make_driver: MakeDriver, given: Any, expected: int
 ) -> None:
     async def handler(ctx: Context) -> None:
         raise TerminalError("no", code=given)
@@ -223,26 +221,26 @@ async def test_a_terminal_error_ends_the_invocation_whatever_its_code(
     made, target = service(handler)
     with pytest.raises(TerminalError, match="no") as failed:
         await make_driver(made).call(target)
-    assert failed.value.code == told
+    assert failed.value.code == expected
 
 
-async def test_a_terminal_error_may_say_anything(make_driver: MakeDriver) -> None:
-    """An exception instead of its words, the name of a file that is no UTF-8, a whole response."""
-    words: list[Any] = [KeyError("x"), "file \udcff", "x" * 40_000_000]
+async def test_terminal_error_accepts_any_message(make_driver: MakeDriver) -> None:
+    """The messages are an exception object, a file name that is not UTF-8, and a huge response."""
+    text: list[Any] = [KeyError("x"), "file \udcff", "x" * 40_000_000]
     metadata: dict[str, Any] = {"file": "\udcff", "\udcff": "file"}
 
     async def handler(ctx: Context, number: int) -> None:
         def step() -> None:
-            raise TerminalError(words[number], **metadata)
+            raise TerminalError(text[number], **metadata)
 
         await ctx.run(step)
 
     made, target = service(handler)
     driver = make_driver(made)
-    for number, told in enumerate(["'x'", "file \\udcff", "x" * 1_000_000]):
+    for number, expected in enumerate(["'x'", "file \\udcff", "x" * 1_000_000]):
         with pytest.raises(TerminalError) as failed:
             await driver.call(target, number)
-        assert (failed.value.message, failed.value.metadata) == (told, {"file": "\\udcff", "\\udcff": "file"})
+        assert (failed.value.message, failed.value.metadata) == (expected, {"file": "\\udcff", "\\udcff": "file"})
 
 
 NO_UTF8: dict[str, Callable[[Context], object]] = {
@@ -254,7 +252,7 @@ NO_UTF8: dict[str, Callable[[Context], object]] = {
 
 
 @pytest.mark.parametrize("what", NO_UTF8)
-async def test_a_text_that_is_no_utf8_is_an_error_for_the_caller(make_driver: MakeDriver, what: str) -> None:
+async def test_string_that_is_not_utf8_is_a_terminal_error(make_driver: MakeDriver, what: str) -> None:
     async def handler(ctx: Context) -> None:
         NO_UTF8[what](ctx)
 
@@ -277,7 +275,7 @@ class _Unwritable:
 
 
 async def test_a_result_that_breaks_its_serde_fails_the_attempt(make_driver: MakeDriver) -> None:
-    """And does not leave the handler waiting for ever."""
+    """The handler must not be left waiting forever."""
 
     async def handler(ctx: Context) -> None:
         await ctx.step(type=_Unwritable())(lambda: "field")
@@ -298,7 +296,7 @@ async def test_sys_exit_in_a_step_does_not_end_the_process(make_driver: MakeDriv
     assert "the step raised SystemExit" in (await failure(make_driver(made), target)).message
 
 
-async def test_a_step_is_retried_by_its_policy_and_then_fails_for_good(make_driver: MakeDriver) -> None:
+async def test_step_fails_terminally_when_its_attempts_are_exhausted(make_driver: MakeDriver) -> None:
     runs = 0
 
     async def charge() -> None:
@@ -316,9 +314,9 @@ async def test_a_step_is_retried_by_its_policy_and_then_fails_for_good(make_driv
 
     made, target = service(handler)
     driver = make_driver(made, retries=10)
-    words = await driver.call(target)
+    text = await driver.call(target)
 
-    assert words == "step 'charge' failed 4 times, the last time with ConnectionError: card service is down"
+    assert text == "step 'charge' failed 4 times, the last time with ConnectionError: card service is down"
     assert runs == 4
     errors = next(iter(driver.records.values())).errors
     assert [error.next_retry_delay for error in errors] == [1000, 3000, 9000]
@@ -327,7 +325,7 @@ async def test_a_step_is_retried_by_its_policy_and_then_fails_for_good(make_driv
     }
 
 
-async def test_a_step_gives_up_when_its_time_is_over(make_driver: MakeDriver) -> None:
+async def test_step_fails_terminally_after_max_duration(make_driver: MakeDriver) -> None:
     async def fails() -> None:
         raise ConnectionError("down")
 
@@ -408,7 +406,7 @@ async def test_steps_may_be_functions_methods_lambdas_and_partials(make_driver: 
     assert names == ["Adder", "method", "<lambda>", "triple", "max"]
 
 
-async def test_what_a_step_without_a_type_hint_returns_comes_back_as_it_was_or_is_refused(
+async def test_result_of_an_untyped_step_round_trips_or_is_refused(
     make_driver: MakeDriver,
 ) -> None:
     async def same(ctx: Context) -> list[Any]:
@@ -430,7 +428,7 @@ async def test_what_a_step_without_a_type_hint_returns_comes_back_as_it_was_or_i
         await make_driver(made).call(target)
 
 
-async def test_result_in_an_async_handler_says_to_await(make_driver: MakeDriver) -> None:
+async def test_result_in_an_async_handler_advises_await(make_driver: MakeDriver) -> None:
     async def handler(ctx: Context) -> None:
         ctx.sleep(1).result()
 
@@ -440,7 +438,7 @@ async def test_result_in_an_async_handler_says_to_await(make_driver: MakeDriver)
     assert "test_handlers.py:" in error.message
 
 
-async def test_an_option_that_steps_do_not_have_is_refused(make_driver: MakeDriver) -> None:
+async def test_unknown_step_option_is_refused(make_driver: MakeDriver) -> None:
     async def handler(ctx: Context) -> None:
         await ctx.step(retries=3)(int)  # type: ignore[call-arg]
 
@@ -457,7 +455,7 @@ async def test_wrong_arguments_of_a_step_fail_the_attempt_clearly(make_driver: M
     assert "takes 1 positional argument" in (await failure(make_driver(made), target)).message
 
 
-async def test_a_plain_step_runs_beside_the_event_loop(make_driver: MakeDriver) -> None:
+async def test_plain_steps_run_in_parallel_threads(make_driver: MakeDriver) -> None:
     barrier = threading.Barrier(5, timeout=60)  # opens only if all five steps run at the same time
 
     async def handler(ctx: Context) -> list[int]:
@@ -467,7 +465,7 @@ async def test_a_plain_step_runs_beside_the_event_loop(make_driver: MakeDriver) 
     assert await make_driver(made).call(target) == [0, 1, 2, 3, 4]
 
 
-async def test_a_step_that_uses_the_context_is_told_so(make_driver: MakeDriver) -> None:
+async def test_using_the_context_in_a_step_is_reported(make_driver: MakeDriver) -> None:
     async def handler(ctx: Context) -> None:
         async def step() -> None:
             ctx.send(p.greet, "x")
@@ -480,8 +478,8 @@ async def test_a_step_that_uses_the_context_is_told_so(make_driver: MakeDriver) 
     assert "test_handlers.py" in error.message
 
 
-async def test_an_error_says_when_to_try_again(make_driver: MakeDriver) -> None:
-    """Also for a step, whose policy would say something else; alone, and beside another one."""
+async def test_retryable_error_sets_the_retry_delay(make_driver: MakeDriver) -> None:
+    """The delay overrides a step's policy, whether the step runs alone or beside another."""
     tries = {"alone": 0, "beside": 0, "handler": 0}
 
     def busy(name: str) -> int:
@@ -501,7 +499,7 @@ async def test_an_error_says_when_to_try_again(make_driver: MakeDriver) -> None:
     assert [error.next_retry_delay for error in next(iter(driver.records.values())).errors] == [2, 2]
 
 
-async def test_an_error_asks_for_somebody_to_look(make_driver: MakeDriver) -> None:
+async def test_retryable_error_can_pause_the_invocation(make_driver: MakeDriver) -> None:
     async def unknown() -> None:
         raise RetryableError("who are you?", pause=True)
 

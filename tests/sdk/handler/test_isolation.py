@@ -23,7 +23,7 @@ CALLS = 5
 
 
 async def run(what: str, number: int) -> object:
-    """A step that does something with what asyncio has around it."""
+    """A step that uses its task or context variables in the way that ``what`` names."""
     RUNS.append(what)
     task = asyncio.current_task()
     assert task is not None
@@ -32,7 +32,7 @@ async def run(what: str, number: int) -> object:
             is_new = all(each is not task for each in KEPT)
             KEPT.append(task)
             return is_new
-        case "knows its task":  # as scoped sessions of databases do
+        case "knows its task":  # like a database library's scoped sessions
             return WEAK.setdefault(task, str(number)) == str(number)
         case "has a variable":
             before = SEEN.get()
@@ -57,7 +57,7 @@ async def run(what: str, number: int) -> object:
                 await part
             except asyncio.CancelledError as error:
                 return error.__context__ is None
-        case "hears of an error":
+        case "receives an error":
             answer = asyncio.get_running_loop().create_future()
             asyncio.get_running_loop().call_soon(answer.set_exception, Failed())
             try:
@@ -99,11 +99,11 @@ async def bench():
         ("waits", b'[["nothing",true,true],["nothing",true,true]]'),
         ("has a time limit", b'[[0,"in time"],[0,"in time"]]'),
         ("cancels a part", b"[true,true]"),
-        ("hears of an error", b'[["run"],["run"]]'),
+        ("receives an error", b'[["run"],["run"]]'),
         ("asks in a part", b"[[true],[true]]"),
     ],
 )
-async def test_each_step_has_asyncio_for_itself(bench, what, result):
+async def test_each_step_has_its_own_task_and_context(bench, what, result):
     calls = [bench.begin(runs, what, number) for number in range(CALLS)]
     await bench.settle(*calls)
     assert [call.output for call in calls] == [result] * CALLS
@@ -143,7 +143,7 @@ async def may_fail(ctx: Context, how: str) -> str:
 
 
 @pytest.mark.parametrize("how", ["cancels itself", "exits", "exits late", "raises"])
-async def test_a_step_that_fails_concerns_its_own_call_only(bench, how):
+async def test_failing_step_affects_only_its_own_call(bench, how):
     calls = [bench.begin(may_fail, each) for each in ("works", how, "works", "works")]
     failing = calls.pop(1)
     await bench.settle(*calls)
@@ -156,7 +156,7 @@ async def test_a_step_that_fails_concerns_its_own_call_only(bench, how):
 @shared.handler
 async def knows_its_task(ctx: Context, name: str) -> list[str]:
     task = asyncio.current_task()
-    WEAK[task] = name  # as scoped sessions of databases do
+    WEAK[task] = name  # like a database library's scoped sessions
     seen = [SEEN.get()]
     SEEN.set(name)
     seen.append(str(await ctx.run(run, "has a variable", 0)))

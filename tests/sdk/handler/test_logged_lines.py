@@ -1,4 +1,4 @@
-"""What handlers log is kept with their invocation, and a careless line costs nobody the attempt."""
+"""A malformed log call in a handler or step does not fail the attempt."""
 
 import logging
 
@@ -10,7 +10,7 @@ careless = Service("careless")
 
 @careless.handler
 async def pay(ctx: Context, cents: int) -> int:
-    ctx.log.info("paid", cents)  # an argument without a place for it
+    ctx.log.info("paid", cents)  # an argument without a placeholder
     return await ctx.run(charge, cents)
 
 
@@ -19,7 +19,7 @@ async def charge(cents: int) -> int:
     return cents
 
 
-async def test_a_line_whose_arguments_do_not_fit_fails_nothing(monkeypatch):
+async def test_log_call_with_mismatched_arguments_does_not_fail_the_call(monkeypatch):
     monkeypatch.setattr(logging, "raiseExceptions", False)
     async with Engine([careless]) as engine:
         assert await engine.call(pay, 5) == 5

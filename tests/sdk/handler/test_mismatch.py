@@ -1,4 +1,4 @@
-"""Code that was changed under a running invocation is found out, and told what, where and what to do."""
+"""Code that changed under a running invocation is detected, and the error names the difference and the remedies."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ async def other_result(ctx: Context) -> str:
 
 
 async def replayed(make_driver: MakeDriver, old: Any, new: Any) -> tuple[list[tuple[int, bytes]], Driver]:
-    """What an attempt of ``new`` sends that is given the journal of ``old``."""
+    """Replay the journal of ``old`` with the code of ``new``, and return the frames that the attempt sends."""
     service, handler = named(old)
     driver = make_driver(service, p.things)
     record = driver.begin(handler)
@@ -116,14 +116,14 @@ async def test_the_first_difference_is_explained(
         assert f"test_mismatch.py:{new.__code__.co_firstlineno + (1 if index == 1 else 2)}" in error.message
 
 
-async def test_both_places_are_named_the_recorded_one_as_it_was_then(make_driver: MakeDriver) -> None:
+async def test_mismatch_names_the_recorded_and_the_current_location(make_driver: MakeDriver) -> None:
     error, _ = await mismatch(make_driver, before, sends_instead)
     recorded, now = error.message.splitlines()[1:3]
     assert recorded.endswith(f"tests/sdk/handler/test_mismatch.py:{before.__code__.co_firstlineno + 2}, in before)")
     assert now.endswith(f"{__file__}:{sends_instead.__code__.co_firstlineno + 2}, in sends_instead)")
 
 
-async def test_a_command_that_has_moved_is_the_same(make_driver: MakeDriver) -> None:
+async def test_command_on_another_line_still_matches(make_driver: MakeDriver) -> None:
     async def moved(ctx: Context) -> str:
         number = 1
         a = await ctx.run(p.double, number)
@@ -134,7 +134,7 @@ async def test_a_command_that_has_moved_is_the_same(make_driver: MakeDriver) -> 
     assert [code for code, _ in sent] == [M.END]
 
 
-async def test_a_result_for_a_command_that_is_not_issued_any_more_is_found(make_driver: MakeDriver) -> None:
+async def test_recorded_result_without_its_command_is_a_mismatch(make_driver: MakeDriver) -> None:
     error, _ = await mismatch(make_driver, before, fewer_first)
     assert error.code == 570
     place = f"tests/sdk/handler/test_mismatch.py:{before.__code__.co_firstlineno + 1}, in before"
@@ -153,15 +153,15 @@ async def test_a_mismatch_can_not_be_swallowed(make_driver: MakeDriver) -> None:
     assert error.code == 570
 
 
-async def test_a_handler_that_does_not_do_the_same_each_time_is_found(make_driver: MakeDriver) -> None:
+async def test_nondeterministic_handler_is_detected(make_driver: MakeDriver) -> None:
     runs = 0
 
-    async def fickle(ctx: Context) -> None:
+    async def nondeterministic(ctx: Context) -> None:
         nonlocal runs
         runs += 1
         await ctx.step(name=f"step {runs}")(p.double, 1)
 
-    service, handler = named(fickle)
+    service, handler = named(nondeterministic)
     driver = make_driver(service, replay=True)
     record = driver.begin(handler)
     with pytest.raises(Exception, match='recorded: run "step 1"'):
@@ -169,7 +169,7 @@ async def test_a_handler_that_does_not_do_the_same_each_time_is_found(make_drive
 
 
 @pytest.mark.parametrize(("now", "fits"), [(b"2", True), (b"3", False), (b"", False), (b'"2"', False)])
-def test_a_value_may_be_written_otherwise_than_by_an_earlier_release(now: bytes, fits: bool) -> None:
+def test_value_matches_the_json_spelling_of_an_earlier_release(now: bytes, fits: bool) -> None:
     def commands(content: bytes) -> list[tuple[M, Any]]:
         value = pb.Value(content=content)
         return [
@@ -196,7 +196,7 @@ def test_a_value_may_be_written_otherwise_than_by_an_earlier_release(now: bytes,
         ((409, "gone"), (404, "gone"), False),
     ],
 )
-def test_a_failure_may_be_written_otherwise_than_by_an_earlier_release(recorded, now, fits) -> None:
+def test_failure_matches_the_encoding_of_an_earlier_release(recorded, now, fits) -> None:
     def commands(code: int, message: str) -> list[tuple[M, Any]]:
         failure = pb.Failure(code=code, message=message)
         return [

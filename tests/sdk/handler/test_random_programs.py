@@ -1,7 +1,7 @@
-"""Handlers drawn at random: trees of all that asyncio and a context offer. Whatever comes out, each prefix of its
-journal must be continued as it went, live and when the handler is suspended at every wait.
+"""Replays random handlers, which are trees of asyncio and context operations.
 
-A failure prints the seed; with ``HOLDFAST_SEED=123`` that program is drawn first.
+From each prefix of its journal, a handler must issue the recorded commands, both when it runs live and when it is
+suspended at every wait. A failure prints the seed; ``HOLDFAST_SEED=123`` runs that program first.
 """
 
 from __future__ import annotations
@@ -23,9 +23,7 @@ PROGRAMS = 40
 
 
 @pytest.mark.parametrize("replay", [False, True], ids=["live", "replayed"])
-async def test_every_prefix_of_a_drawn_programs_journal_is_continued_as_it_went(
-    make_driver: MakeDriver, replay: bool
-) -> None:
+async def test_random_programs_replay_from_every_journal_prefix(make_driver: MakeDriver, replay: bool) -> None:
     for seed in range(FIRST_SEED, FIRST_SEED + PROGRAMS):
         program = draw(Random(seed))
         driver = make_driver(machine, replay=replay)
@@ -36,7 +34,7 @@ async def test_every_prefix_of_a_drawn_programs_journal_is_continued_as_it_went(
             try:
                 await driver.result(record)
             except TerminalError:
-                pass  # as good a result as any
+                pass  # A failure is a valid outcome.
             await check_every_prefix(driver, record)
         except BaseException:
             print(f"HOLDFAST_SEED={seed}: {json.dumps(program)}")

@@ -1,4 +1,4 @@
-"""Warnings of handlers that can't be replayed, with file and line; and none of those that can."""
+"""Non-deterministic handlers get a warning with file and line, and deterministic ones get none."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ async def around() -> AsyncGenerator[None]:
     yield
 
 
-@around()  # a wrapper in another module, whose names are none of the handler's
+@around()  # The wrapper is in another module, with other globals.
 async def decorated(ctx: Context) -> float:
     return time.time()
 
@@ -93,14 +93,14 @@ def warned(handler: Callable[..., Any]) -> list[tuple[int, str]]:
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         check_services([service])
-        check_services([service])  # is not said twice
+        check_services([service])  # must not warn again
     assert all(item.filename == __file__ and item.category is ReplayWarning for item in caught)
     return [(item.lineno, str(item.message)) for item in caught]
 
 
-def test_clock_chance_and_io_are_found_with_their_lines() -> None:
+def test_clock_randomness_and_io_are_reported_with_their_lines() -> None:
     first = wrong.__code__.co_firstlineno
-    found = [(line - first, words.partition("()")[0]) for line, words in warned(wrong)]
+    found = [(line - first, text.partition("()")[0]) for line, text in warned(wrong)]
     in_token = token.__code__.co_firstlineno + 1 - first
     assert sorted(found) == sorted(
         [
@@ -116,25 +116,25 @@ def test_clock_chance_and_io_are_found_with_their_lines() -> None:
     )
 
 
-def test_handlers_in_decorators_are_looked_at_as_well() -> None:
-    [(line, words)] = warned(decorated)
-    assert (line, words.partition("()")[0]) == (unwrap(decorated).__code__.co_firstlineno + 2, "time.time")
+def test_decorated_handlers_are_scanned() -> None:
+    [(line, text)] = warned(decorated)
+    assert (line, text.partition("()")[0]) == (unwrap(decorated).__code__.co_firstlineno + 2, "time.time")
 
 
-def test_loops_over_sets_are_found_where_their_order_counts() -> None:
-    """It is another one after a restart, and the journal would not fit any more."""
+def test_loops_over_sets_are_reported_when_order_matters() -> None:
+    """The order differs after a restart, so the journal would no longer match."""
     first = unsorted.__code__.co_firstlineno
-    found = [(line - first, words.partition(" in handler")[0]) for line, words in warned(unsorted)]
+    found = [(line - first, text.partition(" in handler")[0]) for line, text in warned(unsorted)]
     assert sorted(found) == [(1, "tags"), (4, "skus"), (5, "hash()"), (5, "set(lines)")]
 
 
-def test_steps_and_the_context_are_fine() -> None:
+def test_steps_and_context_calls_cause_no_warning() -> None:
     assert warned(right) == []
     assert warned(sorted_first) == []
 
 
 @pytest.mark.parametrize("app", sorted(ROOT.glob("examples/*/app.py")), ids=lambda app: app.parent.name)
-def test_the_examples_are_fine(app: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_examples_cause_no_warning(app: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     services = find_services(f"examples.{app.parent.name}.app:services")
     with warnings.catch_warnings():

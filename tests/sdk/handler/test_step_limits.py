@@ -1,4 +1,4 @@
-"""What bounds a step: its time, how many run at once, how much it may return."""
+"""The limits of a step: its timeout, its concurrency, and the size of its result."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from holdfast._handler.steps.step import Step
 from tests.sdk.driver import MakeDriver
 
 SOON = 0.02
-"""Seconds, for steps that never end by themselves."""
+"""A timeout in seconds for steps that never end by themselves."""
 POLICY = RetryPolicy(initial_interval=0.001, max_attempts=2)
 
 
@@ -26,7 +26,7 @@ def handler(function: Callable[[Context], Any]) -> tuple[Service, Any]:
     return service, service.handler(name="handler")(function)
 
 
-async def test_an_async_step_that_takes_too_long_is_cancelled_and_tried_again(make_driver: MakeDriver) -> None:
+async def test_timed_out_async_step_is_cancelled_and_retried(make_driver: MakeDriver) -> None:
     ended: list[str] = []
 
     async def hangs() -> str:
@@ -46,12 +46,12 @@ async def test_an_async_step_that_takes_too_long_is_cancelled_and_tried_again(ma
     assert error.message == "TimeoutError: step 'hangs' took longer than 0.02 s"
 
 
-async def test_a_plain_step_that_takes_too_long_is_left_to_itself(make_driver: MakeDriver) -> None:
-    began, go_on = threading.Semaphore(0), threading.Event()  # a thread that begins after the time is up does nothing
+async def test_timed_out_plain_step_is_abandoned_and_retried(make_driver: MakeDriver) -> None:
+    began, proceed = threading.Semaphore(0), threading.Event()  # A thread that starts after the timeout does nothing.
 
     def hangs() -> None:
         began.release()
-        go_on.wait(30)
+        proceed.wait(30)
 
     async def run(ctx: Context) -> str:
         try:
@@ -61,16 +61,16 @@ async def test_a_plain_step_that_takes_too_long_is_left_to_itself(make_driver: M
         return "never"
 
     made, target = handler(run)
-    words = await make_driver(made, retries=1).call(target)
-    go_on.set()
-    assert words == (
+    message = await make_driver(made, retries=1).call(target)
+    proceed.set()
+    assert message == (
         "step 'hangs' failed 2 times, the last time with TimeoutError: step 'hangs' took longer than 0.4 s"
     )
     for _ in range(2):
         assert await asyncio.to_thread(began.acquire, timeout=30)
 
 
-async def test_what_is_in_time_is_as_without_a_limit(make_driver: MakeDriver) -> None:
+async def test_timeout_does_not_affect_a_step_that_ends_in_time(make_driver: MakeDriver) -> None:
     async def late() -> str:
         raise TimeoutError("of the step's own")
 
@@ -90,7 +90,7 @@ async def test_what_is_in_time_is_as_without_a_limit(make_driver: MakeDriver) ->
     assert await make_driver(made, retries=1).call(target) == [7, "awaited", "TimeoutError: of the step's own"]
 
 
-async def test_no_more_run_at_once_than_their_limit_allows(make_driver: MakeDriver) -> None:
+async def test_concurrent_steps_never_exceed_their_limit(make_driver: MakeDriver) -> None:
     limit, lock = StepLimit(2), threading.Lock()
     running, most = 0, 0
 
@@ -100,7 +100,7 @@ async def test_no_more_run_at_once_than_their_limit_allows(make_driver: MakeDriv
             running += by
             most = max(most, running)
 
-    async def in_turn(n: int) -> int:
+    async def on_loop(n: int) -> int:
         enter(1)
         await asyncio.sleep(0.001)
         enter(-1)
@@ -114,7 +114,7 @@ async def test_no_more_run_at_once_than_their_limit_allows(make_driver: MakeDriv
 
     async def run(ctx: Context) -> list[int]:
         step = ctx.step(limit=limit)
-        calls = [step(in_turn, n) for n in range(6)] + [step(in_thread, n) for n in range(6, 12)]
+        calls = [step(on_loop, n) for n in range(6)] + [step(in_thread, n) for n in range(6, 12)]
         return [*await asyncio.gather(*calls)]
 
     made, target = handler(run)
@@ -124,11 +124,11 @@ async def test_no_more_run_at_once_than_their_limit_allows(make_driver: MakeDriv
     assert most == 2
 
 
-async def test_a_thread_that_is_given_up_keeps_its_place_until_it_ends(make_driver: MakeDriver) -> None:
-    limit, go_on, order = StepLimit(1), threading.Event(), list[str]()
+async def test_abandoned_thread_holds_its_permit_until_it_ends(make_driver: MakeDriver) -> None:
+    limit, proceed, order = StepLimit(1), threading.Event(), list[str]()
 
     def hangs() -> None:
-        go_on.wait(30)
+        proceed.wait(30)
         order.append("given up")
 
     def next_one() -> None:
@@ -139,7 +139,7 @@ async def test_a_thread_that_is_given_up_keeps_its_place_until_it_ends(make_driv
             await ctx.step(limit=limit, timeout=SOON, retry=RetryPolicy(max_attempts=1))(hangs)
         except TerminalError:
             after = ctx.step(limit=limit)(next_one)
-            await ctx.run(go_on.set)
+            await ctx.run(proceed.set)
             await after
 
     made, target = handler(run)
@@ -156,26 +156,26 @@ async def test_a_result_over_the_limit_is_a_terminal_error_that_names_it(make_dr
     assert e.value.code == 413
 
 
-def test_a_limit_lets_somebody_through() -> None:
+def test_step_limit_of_zero_is_refused() -> None:
     with pytest.raises(ValueError, match="at_once must be at least 1, not 0"):
         StepLimit(0)
 
 
-def test_a_number_that_is_a_text_is_not_taken_for_the_name_of_a_limit_in_silence() -> None:
-    """As environment variables have it. Nobody says how many such a limit lets through, so it would be all."""
+def test_numeric_string_is_not_silently_used_as_a_limit_name() -> None:
+    """Environment variables produce such strings. A limit with only a name would be unlimited."""
     with pytest.raises(TypeError, match="'5'"):
         StepLimit("5")  # type: ignore[arg-type]
     with pytest.warns(UserWarning, match="write 5, without quotes"):
         Service("some", limit="5")
 
 
-def test_a_limit_may_be_named_by_a_number_and_be_a_quotient() -> None:
+def test_limit_accepts_a_numeric_name_and_a_fractional_count() -> None:
     assert StepLimit(name="4711").name == "4711"
     assert [StepLimit(cores / 2).at_once for cores in (8, 3)] == [4, 2]  # type: ignore[arg-type]
 
 
-def test_a_step_that_is_given_up_before_its_turn_leaves_its_limit() -> None:
-    """Else what undoes it could wait for ever for the place that it holds."""
+def test_step_abandoned_while_waiting_for_a_permit_releases_it() -> None:
+    """Otherwise its compensation could wait forever for that permit."""
     owner, executor = Mock(node_retries_steps=False), Mock(result_bytes_max=1_000, now_ms=lambda: 0)
     executor.detached.owners = {}
     steps = AttemptSteps(owner, executor, Mock(), 1_000)

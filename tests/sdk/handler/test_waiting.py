@@ -1,4 +1,4 @@
-"""Handlers that wait: how cancellation reaches them, and what a suspension names and does not do."""
+"""Cancellation and suspension of handlers that are waiting."""
 
 from __future__ import annotations
 
@@ -108,7 +108,7 @@ async def test_cancelling_ends_every_kind_of_wait(
     await check_every_prefix(driver, record)
 
 
-async def test_a_handler_may_go_on_after_cancellation(make_driver: MakeDriver) -> None:
+async def test_handler_may_continue_after_cancellation(make_driver: MakeDriver) -> None:
     async def handler(ctx: Context) -> str:
         try:
             await ctx.sleep(1000)
@@ -122,8 +122,8 @@ async def test_a_handler_may_go_on_after_cancellation(make_driver: MakeDriver) -
     assert await cancelled(driver, driver.begin(target)) == '"kept going after 409"'
 
 
-async def test_a_handler_that_fails_before_it_hears_of_its_cancellation_ends_by_it(make_driver: MakeDriver) -> None:
-    """Else an invocation that always fails could not be cancelled."""
+async def test_handler_that_fails_before_receiving_its_cancellation_ends_as_cancelled(make_driver: MakeDriver) -> None:
+    """Otherwise an invocation that always fails could not be cancelled."""
 
     async def handler(ctx: Context) -> None:
         await ctx.run(str, 1)
@@ -141,8 +141,8 @@ async def test_a_handler_that_fails_before_it_hears_of_its_cancellation_ends_by_
     assert (output.failure.code, output.failure.message) == (409, "cancelled")
 
 
-async def test_a_handler_that_fails_while_it_cleans_up_is_tried_again(make_driver: MakeDriver) -> None:
-    """It has heard of its cancellation, and may not leave before it has undone what it did."""
+async def test_handler_that_fails_during_cleanup_is_retried(make_driver: MakeDriver) -> None:
+    """The handler has received its cancellation, and must be allowed to finish compensating."""
     tries = 0
 
     async def handler(ctx: Context) -> None:
@@ -164,12 +164,12 @@ async def test_a_handler_that_fails_while_it_cleans_up_is_tried_again(make_drive
     assert any(code == M.RUN for code, _ in record.commands())
 
 
-async def test_a_step_that_was_given_up_is_not_begun_again_by_a_replay(make_driver: MakeDriver) -> None:
-    begun = attempts = 0
+async def test_replay_does_not_restart_an_abandoned_step(make_driver: MakeDriver) -> None:
+    started = attempts = 0
 
     async def slow() -> None:
-        nonlocal begun
-        begun += 1
+        nonlocal started
+        started += 1
         await asyncio.sleep(3600)
 
     async def handler(ctx: Context) -> str:
@@ -186,12 +186,10 @@ async def test_a_step_that_was_given_up_is_not_begun_again_by_a_replay(make_driv
 
     made, target = service(handler)
     assert await make_driver(made, retries=1).call(target) == "went on"
-    assert (attempts, begun) == (2, 1)
+    assert (attempts, started) == (2, 1)
 
 
-async def test_a_step_that_nobody_waits_for_is_reported(
-    make_driver: MakeDriver, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_unawaited_step_is_reported(make_driver: MakeDriver, caplog: pytest.LogCaptureFixture) -> None:
     async def handler(ctx: Context) -> None:
         ctx.run(str, 1)
 
@@ -201,16 +199,16 @@ async def test_a_step_that_nobody_waits_for_is_reported(
     for function, advice in ((handler, "Write `await` before"), (plain, r"Write `.result()` after")):
         made, target = service(function)
         await make_driver(made).call(target)
-        words = f"made/{function.__name__} returned without awaiting str, so the step did not run. {advice}"
-        assert words in caplog.text
+        text = f"made/{function.__name__} returned without awaiting str, so the step did not run. {advice}"
+        assert text in caplog.text
 
 
 # -------------------------------------------------------------------- suspension
 
 
-async def test_a_suspension_names_all_that_is_awaited_and_the_cancel_signal(make_driver: MakeDriver) -> None:
+async def test_suspension_lists_all_awaited_results_and_the_cancel_signal(make_driver: MakeDriver) -> None:
     async def handler(ctx: Context) -> None:
-        _ = ctx.sleep(500)  # nobody waits for this one
+        _ = ctx.sleep(500)  # never awaited
         await asyncio.gather(ctx.awakeable(str), ctx.sleep(1000), ctx.call(p.waits_long))
 
     made, target = service(handler)
@@ -224,7 +222,7 @@ async def test_a_suspension_names_all_that_is_awaited_and_the_cancel_signal(make
     assert list(suspension.waiting_completions) == [2, 4]
 
 
-async def test_a_handler_that_waits_for_signals_says_so_once_as_long_as_it_does(make_driver: MakeDriver) -> None:
+async def test_awaited_signals_are_reported_only_when_they_change(make_driver: MakeDriver) -> None:
     async def handler(ctx: Context) -> None:
         await ctx.sleep(1)
         await asyncio.gather(ctx.awakeable(str), ctx.sleep(1))
@@ -239,7 +237,7 @@ async def test_a_handler_that_waits_for_signals_says_so_once_as_long_as_it_does(
     assert [list(each.waiting_signals) for each in record.awaited] == [[17], []]
 
 
-async def test_suspending_runs_no_code_of_the_handler_with_effect(make_driver: MakeDriver) -> None:
+async def test_unwinding_a_suspended_handler_has_no_effects(make_driver: MakeDriver) -> None:
     seen: list[str] = []
 
     async def handler(ctx: Context) -> str:
@@ -261,7 +259,7 @@ async def test_suspending_runs_no_code_of_the_handler_with_effect(make_driver: M
     assert [code for code, _ in record.commands()] == [M.INPUT, M.SLEEP, M.ONE_WAY_CALL, M.RUN, M.OUTPUT]
 
 
-async def test_a_step_that_runs_is_finished_before_the_handler_leaves(make_driver: MakeDriver) -> None:
+async def test_running_step_finishes_before_the_handler_suspends(make_driver: MakeDriver) -> None:
     may_end = asyncio.Event()
 
     async def slow() -> str:
@@ -283,7 +281,7 @@ async def test_a_step_that_runs_is_finished_before_the_handler_leaves(make_drive
     assert await driver.result(record) == b'"done"'
 
 
-async def test_handlers_that_wait_give_up_their_threads(make_driver: MakeDriver) -> None:
+async def test_blocked_handlers_release_their_threads(make_driver: MakeDriver) -> None:
     made = Service("made")
 
     @made.handler
@@ -301,11 +299,10 @@ async def test_handlers_that_wait_give_up_their_threads(make_driver: MakeDriver)
     assert suspended, "two threads can't hold ten handlers that wait"
 
 
-async def test_unwinding_begins_no_tasks_and_leaves_no_warnings(
+async def test_unwinding_runs_no_tasks_and_emits_no_warnings(
     make_driver: MakeDriver, caplog: pytest.LogCaptureFixture, recwarn: pytest.WarningsRecorder
 ) -> None:
-    """A `finally` is run when a handler leaves memory; what it begins there would be lost, with words that mean nothing
-    to anybody."""
+    """A `finally` block runs when its handler suspends. A task created there must not cause asyncio warnings."""
 
     async def handler(ctx: Context) -> str:
         async def work() -> None:
@@ -328,10 +325,10 @@ async def test_unwinding_begins_no_tasks_and_leaves_no_warnings(
     assert caplog.text == ""
 
 
-async def test_a_handler_that_is_to_leave_does_not_do_so_for_an_answer_that_comes_at_once(
+async def test_handler_does_not_suspend_while_a_step_result_is_being_recorded(
     make_driver: MakeDriver,
 ) -> None:
-    """It would be replayed after each of its steps."""
+    """Otherwise it would be replayed after each of its steps."""
 
     async def handler(ctx: Context) -> int:
         total = 0

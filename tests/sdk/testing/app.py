@@ -1,4 +1,4 @@
-"""Handlers to try the engine on, beside those of `tests.app`: what their steps do is seen in the test's own process."""
+"""Handlers for the engine tests, in addition to `tests.app`. Their steps record their effects in `effects`."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ approval = Workflow("approval")
 SERVICES = [work, counter, approval]
 
 effects: list[str] = []
-"""What steps did to the world."""
+"""The side effects of steps, in order."""
 
 
 def effect(name: str) -> str:
@@ -53,8 +53,8 @@ async def sleeper(ctx: Context, days: int) -> list[datetime]:
 
 
 @work.handler
-async def by_chance(ctx: Context) -> None:
-    """Not durable: it decides by something that is another thing in each attempt."""
+async def nondeterministic(ctx: Context) -> None:
+    """A non-deterministic handler, which branches on a random number."""
     for _ in range(20):
         await (ctx.run(effect, "left") if random.random() < 0.5 else ctx.sleep(1))
 
@@ -88,7 +88,7 @@ async def fan_out(ctx: Context, items: int) -> int:
 
 @approval.main
 async def ask(ctx: WorkflowContext, who: str) -> str:
-    """Reminds every day until somebody decides."""
+    """Send a reminder every day until a decision arrives."""
     while True:
         try:
             async with asyncio.timeout(86_400):

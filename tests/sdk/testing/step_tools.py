@@ -1,4 +1,4 @@
-"""What tests of steps do to an engine beyond its public methods."""
+"""Helpers for the step tests that reach into an engine's internals."""
 
 from __future__ import annotations
 

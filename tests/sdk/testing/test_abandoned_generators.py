@@ -1,4 +1,4 @@
-"""An asynchronous generator that a handler leaves unfinished is not closed, and the log says so."""
+"""An asynchronous generator that a handler leaves unfinished is not closed, and a warning is logged."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Types that change under what is recorded: a mistake in them ends nothing, and is mended by new code."""
+"""A type that no longer fits a recorded value does not end the invocation, and corrected code lets it continue."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ class Booked:
 
 @dataclass
 class Priced:
-    """A field was added, and nothing said for those that lack it."""
+    """`Booked` with an added field that has no default."""
 
     seat: str
     cents: int
 
 
 @dataclass
-class Mended:
+class Corrected:
     seat: str
     cents: int = 0
 
@@ -55,7 +55,7 @@ def trip(kind: Any) -> tuple[Service, Any]:
     return service, travel
 
 
-async def test_a_recorded_result_that_a_new_type_does_not_fit_waits_for_code_that_it_fits() -> None:
+async def test_step_result_that_no_longer_decodes_waits_for_corrected_code() -> None:
     service, travel = trip(Booked)
     undone.clear()
     async with Engine([service]) as engine:
@@ -64,12 +64,12 @@ async def test_a_recorded_result_that_a_new_type_does_not_fit_waits_for_code_tha
         await engine.deploy([trip(Priced)[0]], take_over=True)
         with pytest.raises(HandlerFailed) as failed:
             await under_way.result()
-        words = str(failed.value)
-        assert "the result of step 'book' is recorded, but does not fit the type" in words
-        assert "asks for, Priced: Object missing required field `cents`" in words
-        assert f"{__file__}:" in words
-        assert "in travel)" in words
-        await engine.deploy([trip(Mended)[0]], take_over=True)
+        text = str(failed.value)
+        assert "the result of step 'book' is recorded, but does not fit the type" in text
+        assert "asks for, Priced: Object missing required field `cents`" in text
+        assert f"{__file__}:" in text
+        assert "in travel)" in text
+        await engine.deploy([trip(Corrected)[0]], take_over=True)
         assert await under_way.result() == "4a for 0"
     assert undone == []
 
@@ -86,7 +86,7 @@ def keeper(read: Callable[[ObjectContext], Any]) -> tuple[VirtualObject, Any]:
 
 
 @pytest.mark.parametrize("replay", ["always", "never"])
-async def test_state_of_another_type_waits_for_code_that_it_fits(replay: Any) -> None:
+async def test_state_of_another_type_waits_for_corrected_code(replay: Any) -> None:
     async def wrong(ctx: ObjectContext) -> str:
         return f"{await ctx.get('value', int)}"
 
@@ -112,8 +112,8 @@ async def test_state_of_another_type_waits_for_code_that_it_fits(replay: Any) ->
         assert [await each.result() for each in waiting] == ["secret", "secret"]
 
 
-async def test_a_callee_that_gives_something_else_ends_no_caller() -> None:
-    """It has done its work, and what it gave is recorded: only the caller's code can come to terms with it."""
+async def test_callee_result_of_another_type_does_not_end_the_caller() -> None:
+    """The callee has done its work and its result is recorded, so only the caller's code can be corrected."""
 
     def services(kind: Any) -> list[Service]:
         there, here = Service("there"), Service("here")
@@ -142,8 +142,8 @@ async def test_a_callee_that_gives_something_else_ends_no_caller() -> None:
         assert await run.result() == "x"
 
 
-async def test_arguments_that_new_code_does_not_take_are_told_as_such() -> None:
-    """Once something is recorded they have fitted before: it is the code that has changed."""
+async def test_input_that_new_code_rejects_waits_for_corrected_code() -> None:
+    """If commands are recorded, the input was valid before, so the code must have changed."""
 
     def greeter(kind: Any) -> Service:
         service = Service("greeter")
@@ -166,8 +166,8 @@ async def test_arguments_that_new_code_does_not_take_are_told_as_such() -> None:
         assert await run.result() == "Hello Ada"
 
 
-async def test_a_value_from_outside_that_does_not_fit_is_an_error_that_the_handler_can_answer() -> None:
-    """It must not hold up the invocation, and with it the key of an object: nobody could ever mend it."""
+async def test_invalid_signal_or_awakeable_value_is_a_catchable_error() -> None:
+    """The value can never be corrected, so it must not block the invocation and its object's key."""
     service = Service("door")
 
     @service.handler

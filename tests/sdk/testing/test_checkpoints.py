@@ -1,4 +1,4 @@
-"""Handlers that begin anew with an empty journal: what stays, and what comes back."""
+"""``ctx.checkpoint`` restarts a handler with an empty journal: what it preserves, and what is delivered again."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ homes = VirtualObject("homes")
 
 @lives.handler
 async def sums(ctx: Context, total: int = 0, left: int = 3) -> int:
-    """Adds up three numbers that come as signals, each in a journal of its own."""
+    """Add three numbers that arrive as signals, with a checkpoint after each."""
     if not left:
         return total
     total += await ctx.signal("numbers", int)
     await ctx.emit(total)
     await ctx.checkpoint(total, left=left - 1)
-    raise AssertionError("nothing runs behind a checkpoint")
+    raise AssertionError("nothing runs after a checkpoint")
 
 
 @lives.handler
@@ -36,7 +36,7 @@ def plain(ctx: Context, left: int) -> str:
 
 @lives.handler
 async def asks(ctx: Context, before: str = "") -> list[str]:
-    """An awakeable of before the checkpoint is none of those behind it."""
+    """Create one awakeable before a checkpoint and one after it."""
     question = ctx.awakeable(str)
     if not before:
         await ctx.checkpoint(question.id)
@@ -53,7 +53,7 @@ async def draws(ctx: Context, before: list[str]) -> list[str]:
 
 @lives.handler
 async def stubborn(ctx: Context, seen: int = 0) -> int:
-    """Is cancelled, and goes on all the same; once."""
+    """Catch the first cancellation and continue from a checkpoint."""
     try:
         await ctx.sleep(3600)
     except Cancelled:
@@ -82,7 +82,7 @@ async def move_in(ctx: ObjectContext, rooms: int) -> int:
 
 
 @pytest.mark.parametrize("delay", [0, 10], ids=["signals come one by one", "all are there at the beginning"])
-async def test_state_goes_on_and_signals_that_were_not_taken_come_again(delay: int):
+async def test_arguments_carry_over_and_unread_signals_are_redelivered(delay: int):
     async with Engine([lives]) as engine:
         handle = await engine.send(sums, delay=delay)
         for number in (1, 2, 3):
@@ -91,12 +91,12 @@ async def test_state_goes_on_and_signals_that_were_not_taken_come_again(delay: i
         assert [item async for item in handle.stream(int)] == [1, 3, 6]
 
 
-async def test_it_can_be_done_from_a_thread_and_without_waiting():
+async def test_plain_handler_can_checkpoint_without_waiting():
     async with Engine([lives]) as engine:
         assert await engine.call(plain, 3) == "ended with 0"
 
 
-async def test_callers_and_idempotency_keys_find_it_as_before():
+async def test_callers_and_idempotency_keys_follow_the_invocation_across_checkpoints():
     async with Engine([lives]) as engine:
         first, again = await asyncio.gather(*(engine.call(draws, [], idempotency_key="k") for _ in range(2)))
         assert first == again
@@ -104,7 +104,7 @@ async def test_callers_and_idempotency_keys_find_it_as_before():
         assert len(set(first)) == 3, "what was made at random is not made again"
 
 
-async def test_awakeables_of_before_are_not_those_of_now():
+async def test_awakeable_ids_are_not_reused_after_a_checkpoint():
     async with Engine([lives]) as engine:
         handle = await engine.send(asks)
         await engine.settle()
@@ -126,7 +126,7 @@ async def _ids(engine: Engine, invocation_id: str) -> tuple[str, str]:
     return encode_awakeable_id(raw, 17), encode_awakeable_id(raw, 18)
 
 
-async def test_a_cancellation_counts_once():
+async def test_handled_cancellation_is_not_redelivered():
     async with Engine([lives]) as engine:
         handle = await engine.send(stubborn)
         await engine.settle()
@@ -134,19 +134,19 @@ async def test_a_cancellation_counts_once():
         assert await handle.result() == 1
 
 
-async def test_timers_of_before_do_not_go_off():
+async def test_timers_from_before_the_checkpoint_do_not_fire():
     async with Engine([lives]) as engine:
-        begun = engine.now
+        started = engine.now
         assert await engine.call(dozes) == 1
-        assert (engine.now - begun).total_seconds() < 102
+        assert (engine.now - started).total_seconds() < 102
 
 
-async def test_an_object_stays_with_its_handler():
+async def test_object_stays_locked_across_checkpoints():
     async with Engine([homes]) as engine:
         assert await asyncio.gather(*(engine.call(move_in["a"], 3) for _ in range(2))) == [3, 6]
 
 
-async def test_it_goes_on_with_the_latest_code():
+async def test_checkpoint_continues_on_the_latest_deployment():
     first, newer = globals()["sums"], Service("lives")
 
     @newer.handler
@@ -161,7 +161,7 @@ async def test_it_goes_on_with_the_latest_code():
         assert await engine.invocation(handle.id, str).result() == "5 so far"
 
 
-async def test_a_long_journal_is_warned_of(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture):
+async def test_long_journal_logs_one_warning(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture):
     long = Service("long")
 
     @long.handler
@@ -178,7 +178,7 @@ async def test_a_long_journal_is_warned_of(monkeypatch: pytest.MonkeyPatch, capl
 
 @lives.handler
 async def skips(ctx: Context, how: str, read: list[str] | None = None) -> list[str]:
-    """Asks for three signals, notices only the second, and reads all that are left after a checkpoint."""
+    """Request three signals, inspect only the second, and read the remaining ones after a checkpoint."""
     if read is not None:
         while (letter := await ctx.signal("letters", str)) != "end":
             read.append(letter)
@@ -192,7 +192,7 @@ async def skips(ctx: Context, how: str, read: list[str] | None = None) -> list[s
     else:
         assert futures[1].done()
     await ctx.checkpoint(how, [])
-    raise AssertionError("nothing runs behind a checkpoint")
+    raise AssertionError("nothing runs after a checkpoint")
 
 
 @lives.handler

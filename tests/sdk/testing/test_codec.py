@@ -1,4 +1,4 @@
-"""A codec: nodes store nothing that it did not make, and handlers see nothing of it."""
+"""With a codec, nodes store only encoded values, and handlers see only plaintext."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ plan = Workflow("plan")
 
 
 class Scrambled:
-    """Gives something else each time, as good ciphers do."""
+    """A codec whose output differs on each call, like a real cipher's."""
 
     def encode(self, data: bytes) -> bytes:
         mask = os.urandom(1)[0] | 1  # with 0 it would change nothing
@@ -60,7 +60,7 @@ async def tell(ctx: WorkflowSharedContext, what: str) -> None:
 
 @orders.handler
 async def give(ctx: Context, text: str) -> str:
-    """Has the text in every place where a node keeps something."""
+    """Pass the text through a step, a call, state, a promise and an awakeable."""
     assert dict(ctx.headers).keys() <= {"content-type"}
     same = await ctx.run(str, text)
     notes = await ctx.call(note["today"], same)
@@ -76,7 +76,7 @@ def refuse() -> None:
     raise TerminalError("no")
 
 
-async def test_nodes_see_nothing_and_handlers_everything() -> None:
+async def test_stored_values_are_encoded_and_handlers_see_plaintext() -> None:
     async with Engine([orders, book, plan], codec=Scrambled()) as engine:
         assert await engine.call(give, SECRET) == SECRET
         assert await (await engine.send(note["today"], "x")).result() == [SECRET, "x"]
@@ -93,8 +93,8 @@ async def test_callers_without_a_codec_are_answered_in_plain_text() -> None:
         assert await engine.call(note["today"], "there") == ["hello", "there"]
 
 
-async def test_what_a_codec_can_not_read_is_tried_again() -> None:
-    """A key that is missing today may be there tomorrow."""
+async def test_decoding_failure_is_retried() -> None:
+    """A missing encryption key may become available later."""
 
     class Keyless(Scrambled):
         tries = 0

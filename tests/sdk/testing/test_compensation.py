@@ -1,4 +1,4 @@
-"""``async with saga(ctx)``: what is undone, in which order, and when nothing is."""
+"""``async with saga(ctx)``: when compensations run, and in which order."""
 
 from __future__ import annotations
 
@@ -74,18 +74,18 @@ async def ender(ctx: Context, invocation_id: str) -> None:
 
 
 @pytest.fixture(autouse=True)
-def nothing_happened() -> None:
+def reset_records() -> None:
     world.clear()
 
 
-async def test_what_succeeds_stays() -> None:
+async def test_success_runs_no_compensation() -> None:
     async with Engine([travel]) as engine:
         assert await engine.call(trip, "well") == "have a nice trip"
         assert world == ["flight", "hotel"]
 
 
 @pytest.mark.parametrize(("end", "code"), [("no car", 410), ("late", 504)])
-async def test_what_fails_for_good_is_undone(end: str, code: int) -> None:
+async def test_terminal_failure_is_compensated(end: str, code: int) -> None:
     async with Engine([travel]) as engine:
         with pytest.raises(TerminalError) as failed:
             await engine.call(trip, end)
@@ -96,7 +96,7 @@ async def test_what_fails_for_good_is_undone(end: str, code: int) -> None:
         assert world == []
 
 
-async def test_what_is_cancelled_is_undone() -> None:
+async def test_cancellation_is_compensated() -> None:
     async with Engine([travel]) as engine:
         run = await engine.send(trip, "forever")
         await engine.settle()
@@ -107,7 +107,7 @@ async def test_what_is_cancelled_is_undone() -> None:
         assert world == []
 
 
-async def test_a_client_cancels_what_has_not_ended() -> None:
+async def test_client_cancellation_affects_only_unfinished_invocations() -> None:
     async with Engine([travel]) as engine:
         running, waiting = await engine.send(trip, "forever"), await engine.send(trip, "well", delay=60)
         await engine.settle()
@@ -124,14 +124,14 @@ async def test_a_client_cancels_what_has_not_ended() -> None:
             await engine.cancel(trip, idempotency_key="nobody's")
 
 
-async def test_nothing_is_undone_while_there_are_more_attempts() -> None:
+async def test_retryable_failure_runs_no_compensation() -> None:
     async with Engine([travel]) as engine:
         with pytest.raises(HandlerFailed, match="mistake"):
             await engine.call(trip, "mistake")
         assert world == ["flight", "hotel"]
 
 
-async def test_what_could_not_be_undone_is_said_and_the_rest_is_undone() -> None:
+async def test_failed_compensation_is_reported_and_the_others_still_run() -> None:
     async with Engine([travel]) as engine:
         with pytest.raises(TerminalError, match="no car left; these steps could not be undone: fail") as failed:
             await engine.call(half_undone)
@@ -201,7 +201,7 @@ async def waits_for_a_room(ctx: Context) -> None:
 
 @pytest.mark.parametrize("handler", [in_a_group, gathered, plain])
 @pytest.mark.parametrize("crash_rate", [0.0, 1.0])
-async def test_what_still_runs_ends_before_it_is_undone(handler: Handler[[], None], crash_rate: float) -> None:
+async def test_running_step_ends_before_its_compensation(handler: Handler[[], None], crash_rate: float) -> None:
     async with Engine([tour], crash_rate=crash_rate) as engine:
         with pytest.raises(TerminalError, match="no car left"):
             await engine.call(handler)
@@ -209,7 +209,7 @@ async def test_what_still_runs_ends_before_it_is_undone(handler: Handler[[], Non
         assert world == []
 
 
-async def test_what_runs_when_it_is_cancelled_ends_before_it_is_undone() -> None:
+async def test_running_step_ends_before_its_compensation_on_cancel() -> None:
     async with Engine([tour]) as engine:
         run = await engine.send(waits_for_a_room)
         await asyncio.sleep(0.02)
@@ -220,7 +220,7 @@ async def test_what_runs_when_it_is_cancelled_ends_before_it_is_undone() -> None
         assert world == []
 
 
-async def test_cancelled_once_more_it_does_not_wait_for_a_step_that_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_second_cancellation_stops_waiting_for_a_hung_step(monkeypatch: pytest.MonkeyPatch) -> None:
     hangs = threading.Event()
     monkeypatch.setitem(globals(), "book_slowly", lambda what: hangs.wait(10))
     monkeypatch.setitem(globals(), "cancel_booking", lambda what: world.append("undone"))
@@ -236,7 +236,7 @@ async def test_cancelled_once_more_it_does_not_wait_for_a_step_that_hangs(monkey
         hangs.set()
 
 
-async def test_a_step_that_is_only_waited_for_is_not_tried_again() -> None:
+async def test_abandoned_step_is_not_retried() -> None:
     tries.clear()
     async with Engine([tour]) as engine:
         with pytest.raises(TerminalError, match="no flight"):
@@ -258,7 +258,7 @@ async def hurried(ctx: Context) -> None:
         raise TerminalError("no car left", code=410)
 
 
-async def test_a_time_out_leaves_nothing_half_undone() -> None:
+async def test_timeout_does_not_interrupt_compensation() -> None:
     async with Engine([tour]) as engine:
         with pytest.raises(TerminalError, match="no car left"):
             await engine.call(hurried)

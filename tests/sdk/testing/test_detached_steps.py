@@ -24,11 +24,11 @@ class Gate:
     """Steps that run until the test lets them end."""
 
     def __init__(self) -> None:
-        self.begun = self.ended = self.stopped = 0
+        self.started = self.ended = self.stopped = 0
         self.open = threading.Event()
 
     async def waits(self) -> str:
-        self.begun += 1
+        self.started += 1
         try:
             await until(self.open.is_set)
         except asyncio.CancelledError:
@@ -38,7 +38,7 @@ class Gate:
         return "done"
 
     def blocks(self) -> str:
-        self.begun += 1
+        self.started += 1
         while not self.open.wait(0.001):
             if step_cancelled():
                 self.stopped += 1
@@ -60,7 +60,7 @@ def serving(function, step=None, **options):
 async def start(engine: Engine, handler, gate: Gate):
     """Send a call, and wait until its step runs and the step's command is stored."""
     handle = await engine.send(handler)
-    await until(lambda: gate.begun == 1)
+    await until(lambda: gate.started == 1)
     await flush(engine)
     return handle
 
@@ -87,7 +87,7 @@ async def interrupt(engine: Engine, how: str) -> None:
 @pytest.mark.parametrize("kind", ["waits", "blocks"])
 @pytest.mark.parametrize("how", ["node", "session", "unnoticed"])
 @pytest.mark.parametrize("replay", ["always", "never"])
-async def test_a_running_step_is_not_retract_items(kind, how, replay) -> None:
+async def test_a_running_step_is_not_run_again(kind, how, replay) -> None:
     gate = Gate()
     service, do = serving(getattr(gate, kind))
     async with Engine([service], replay=replay) as engine:
@@ -97,7 +97,7 @@ async def test_a_running_step_is_not_retract_items(kind, how, replay) -> None:
             await pass_time(engine, 5)
         gate.open.set()
         assert await handle.result() == "done"
-        assert (gate.begun, gate.stopped) == (1, 0)
+        assert (gate.started, gate.stopped) == (1, 0)
 
 
 async def test_a_step_is_lost_with_its_app() -> None:
@@ -108,7 +108,7 @@ async def test_a_step_is_lost_with_its_app() -> None:
         await engine.crash("app")
         gate.open.set()
         assert await handle.result() == "done"
-        assert (gate.begun, gate.stopped) == (2, 1)
+        assert (gate.started, gate.stopped) == (2, 1)
 
 
 async def test_a_result_waits_for_a_late_attempt() -> None:
@@ -119,7 +119,7 @@ async def test_a_result_waits_for_a_late_attempt() -> None:
         await interrupt(engine, "session")
         gate.open.set()
         assert await handle.result() == "done"
-        assert gate.begun == 1
+        assert gate.started == 1
 
 
 @pytest.mark.parametrize(("argument", "executions"), [(lambda run: 7, [7]), (lambda run: run, [1, 2])])
@@ -165,7 +165,7 @@ async def test_a_step_is_not_adopted_under_another_random_seed() -> None:
         # As if another process had reached a checkpoint meanwhile, which gives the invocation a new seed.
         engine._driver.app.steps.detached._entries[handle.id].invocation.random_seed += 1
         await pass_time(engine, 5)
-        await until(lambda: (gate.stopped, gate.begun) == (1, 2))
+        await until(lambda: (gate.stopped, gate.started) == (1, 2))
 
 
 @pytest.mark.parametrize("kind", ["waits", "blocks"])
@@ -196,7 +196,7 @@ async def test_cancel_and_kill_reach_the_step(kind, command, seconds) -> None:
         with pytest.raises(TerminalError, match=r"cancelled|killed"):
             await handle.result()
         await until(lambda: usage(engine, "bank") == (0, 0))
-        assert gate.begun == 1
+        assert gate.started == 1
 
 
 @pytest.mark.parametrize("how", ["node", "session"])
@@ -213,11 +213,11 @@ async def test_the_step_keeps_its_permit(how, step, handler) -> None:
         await flush(engine)
         await interrupt(engine, how)
         await pass_time(engine, 90)
-        assert (gate.begun, gate.stopped) == (1, 0)
+        assert (gate.started, gate.stopped) == (1, 0)
         gate.open.set()
         assert [await first.result(), await second.result()] == ["done", "done"]
         await engine.settle()
-        assert (gate.begun, usage(engine, "bank")) == (2, (0, 0))
+        assert (gate.started, usage(engine, "bank")) == (2, (0, 0))
 
 
 async def test_cut_sessions_do_not_use_up_the_attempts_of_a_long_step() -> None:
@@ -230,7 +230,7 @@ async def test_cut_sessions_do_not_use_up_the_attempts_of_a_long_step() -> None:
             await pass_time(engine, 1)
         gate.open.set()
         assert await handle.result() == "done"
-        assert gate.begun == 1
+        assert gate.started == 1
 
 
 @pytest.mark.parametrize(("kept_bytes", "executions"), [(step_items.RESENT_BYTES_MAX, 1), (40, 2)])
@@ -239,7 +239,7 @@ async def test_readers_get_each_item_of_the_step_once(kept_bytes, executions, mo
     gate, detached, adopted = Gate(), asyncio.Event(), asyncio.Event()
 
     async def tell() -> str:
-        gate.begun += 1
+        gate.started += 1
         await emit("before")
         await detached.wait()
         await emit("between")
@@ -256,7 +256,7 @@ async def test_readers_get_each_item_of_the_step_once(kept_bytes, executions, mo
         adopted.set()
         assert await handle.result() == "done"
         assert [item async for item in handle.stream(str)] == ["before", "between", "after"]
-        assert gate.begun == executions
+        assert gate.started == executions
 
 
 class Reversed:
@@ -273,19 +273,19 @@ async def test_log_lines_and_an_encoded_result_reach_the_next_attempt(monkeypatc
     monkeypatch.setattr(log, "filters", [InvocationFilter()])
 
     async def pay() -> str:
-        gate.begun += 1
+        gate.started += 1
         await detached.wait()
         log.warning("while detached")
         return "paid"
 
     service, do = serving(pay, journal_retention=timedelta(1))
     for codec in (None, Reversed()):
-        gate.begun = 0
+        gate.started = 0
         detached.clear()
         async with Engine([service], replay="never", codec=codec) as engine:
             handle = await start(engine, do, gate)
             await interrupt(engine, "session")
             detached.set()
-            assert (await handle.result(), gate.begun) == ("paid", 1)
+            assert (await handle.result(), gate.started) == ("paid", 1)
             logged = repr(list(engine._driver.node.storage.scan(t.LOGS, t.sortable_id(row_of(engine, handle.id).id))))
             assert ("while detached" in logged) == (codec is None), "an app with a codec sends no log lines"

@@ -1,4 +1,4 @@
-"""The engine that users test with: real parts, virtual time, replays and crashes."""
+"""The test engine: real components on virtual time, with replays and crashes."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ START = datetime(2024, 2, 28, 12, tzinfo=UTC)
 
 
 @pytest.fixture(autouse=True)
-def nothing_happened() -> None:
+def reset_records() -> None:
     effects.clear()
 
 
@@ -61,8 +61,8 @@ async def test_time_stands_still_until_it_is_moved() -> None:
         assert await run.result() == "Ada: yes"
 
 
-async def test_a_handler_may_be_tried_without_end() -> None:
-    """And at once. None would leave it to the node, which gives up after 10 attempts here."""
+async def test_handler_can_be_retried_without_limit_or_delay() -> None:
+    """Without ``max_attempts``, the engine's node would stop after 10 attempts."""
     work = Service("work")
     runs = 0
 
@@ -78,9 +78,10 @@ async def test_a_handler_may_be_tried_without_end() -> None:
         assert await engine.call(at_last) == 51
 
 
-async def test_a_step_with_limits_of_its_own_comes_to_their_end() -> None:
-    """Though invocations are paused after 10 attempts here: whoever gives up after a day wants to undo things then. An
-    attempt that fails otherwise among them is the handler's first."""
+async def test_step_policy_outlasts_the_attempt_limit_of_the_invocation() -> None:
+    """The engine pauses an invocation after 10 attempts, but a step that fails after a day must reach its handler,
+    which may need to compensate. A failure of the handler in between counts as the handler's first.
+    """
     work = Service("work")
     asked: list[datetime] = []
     stumbled: list[int] = []
@@ -107,7 +108,7 @@ async def test_a_step_with_limits_of_its_own_comes_to_their_end() -> None:
 
 
 @pytest.mark.parametrize("days", [0, 1, 1000])
-async def test_time_goes_on_while_a_result_is_awaited(days: int) -> None:
+async def test_time_advances_while_a_result_is_awaited(days: int) -> None:
     async with Engine(SERVICES, start=START) as engine:
         before, after = await engine.call(app.sleeper, days)
         assert before == START
@@ -115,14 +116,14 @@ async def test_time_goes_on_while_a_result_is_awaited(days: int) -> None:
         assert await engine.call(app.plain, "in a thread") == "in a thread"
 
 
-async def test_a_handler_that_is_not_durable_is_found() -> None:
+async def test_nondeterministic_handler_is_detected() -> None:
     async with Engine(SERVICES) as engine:
         with pytest.raises(HandlerFailed, match="does not match the journal"):
-            await engine.call(app.by_chance)
+            await engine.call(app.nondeterministic)
 
 
-async def test_io_outside_of_a_step_is_told_by_the_line_that_asked_for_it() -> None:
-    """Though httpx connects in a task of its own, whose errors come in a group."""
+async def test_io_outside_a_step_is_reported_at_the_users_line() -> None:
+    """httpx connects in its own task, whose errors arrive in an exception group."""
     web = Service("web")
 
     @web.handler
@@ -138,7 +139,7 @@ async def test_io_outside_of_a_step_is_told_by_the_line_that_asked_for_it() -> N
             await engine.call(read)
 
 
-async def test_errors_that_another_attempt_does_not_cure_end_the_test() -> None:
+async def test_persistent_errors_raise_handler_failed() -> None:
     async with Engine(SERVICES) as engine:
         with pytest.raises(HandlerFailed, match="no such thing") as failed:
             await engine.call(app.broken)
@@ -150,7 +151,7 @@ async def test_errors_that_another_attempt_does_not_cure_end_the_test() -> None:
         assert effects == ["try"] * 10
 
 
-async def test_an_error_says_when_to_try_again_or_that_somebody_has_to_look() -> None:
+async def test_retryable_error_can_set_a_delay_or_pause() -> None:
     bank = Service("bank")
     tries: list[datetime] = []
 
@@ -168,7 +169,7 @@ async def test_an_error_says_when_to_try_again_or_that_somebody_has_to_look() ->
         assert timedelta(hours=2) <= engine.now - tries[1] < timedelta(hours=2, minutes=1)
 
 
-async def test_errors_are_those_of_a_client() -> None:
+async def test_engine_raises_the_same_errors_as_a_client() -> None:
     async with Engine(SERVICES) as engine:
         with pytest.raises(TerminalError, match="sold out") as refused:
             await engine.call(app.refused)
@@ -199,7 +200,7 @@ async def test_an_app_that_crashes_in_a_step_runs_it_again() -> None:
 
 
 async def test_handlers_are_unwound_when_their_node_crashes(caplog: pytest.LogCaptureFixture) -> None:
-    """Those that are only forgotten are reported by asyncio when their memory is freed."""
+    """asyncio would log a warning when it collects a task that was merely dropped."""
     async with Engine(SERVICES, replay="never") as engine:
         run = await engine.send(app.sleeper, 1)
         await engine.settle()
@@ -209,8 +210,8 @@ async def test_handlers_are_unwound_when_their_node_crashes(caplog: pytest.LogCa
     assert caplog.text == ""
 
 
-async def test_time_goes_on_for_plain_handlers_that_were_replayed_after_a_crash() -> None:
-    """They come to rest in a thread, and have nothing new to say."""
+async def test_time_advances_for_plain_handlers_replayed_after_a_crash() -> None:
+    """They block in a thread without sending any new command."""
     async with Engine(SERVICES, replay="never") as engine:
         run = await engine.send(app.plain, "in a thread")
         await engine.advance(30)
@@ -218,8 +219,8 @@ async def test_time_goes_on_for_plain_handlers_that_were_replayed_after_a_crash(
         assert await run.result(timeout=20) == "in a thread"
 
 
-async def test_time_goes_on_while_failed_steps_wait_for_their_next_try() -> None:
-    """The node does not hear of a step that failed beside another: it is tried again where it is."""
+async def test_time_advances_while_failed_steps_back_off() -> None:
+    """Steps that fail beside each other are retried within the same attempt."""
     tries: Counter[str] = Counter()
     shop = Service("shop")
 
@@ -242,7 +243,7 @@ async def test_time_goes_on_while_failed_steps_wait_for_their_next_try() -> None
         assert await run.result() == [2, 2]
 
 
-async def test_steps_that_are_tried_again_for_hours_are_not_taken_for_stuck() -> None:
+async def test_steps_retried_for_hours_are_not_treated_as_stuck() -> None:
     attempts: list[int] = []
     shop = Service("shop")
 
@@ -261,7 +262,7 @@ async def test_steps_that_are_tried_again_for_hours_are_not_taken_for_stuck() ->
         assert max(attempts) in (600, 601), "one attempt a minute; the last one is due just as the time ends"
 
 
-async def test_a_sum_that_json_does_not_have_is_not_stored_as_nothing() -> None:
+async def test_infinite_float_is_refused_instead_of_stored_as_null() -> None:
     account = VirtualObject("account")
 
     @account.handler
@@ -273,7 +274,7 @@ async def test_a_sum_that_json_does_not_have_is_not_stored_as_nothing() -> None:
             await engine.call(add["ada"], 1.0)
 
 
-async def test_what_was_acknowledged_survives_a_crash_of_the_node() -> None:
+async def test_acknowledged_work_survives_a_node_crash() -> None:
     async with Engine(SERVICES) as engine:
         assert await engine.call(app.add["k"], 5) == 5
         run = await engine.send(app.sleeper, 3)
@@ -292,7 +293,7 @@ async def test_wide_fan_out_in_bounded_time() -> None:
         assert sum([await engine.call(value[f"k{number}"]) for number in range(7)]) == sum(range(300))
 
 
-async def test_a_result_that_never_comes_ends_the_test(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_result_that_never_arrives_raises_call_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_driver, "TIMERS_MAX", 50)
     async with Engine(SERVICES) as engine:
         with pytest.raises(CallTimeout, match="50 timers fired"):
@@ -300,7 +301,9 @@ async def test_a_result_that_never_comes_ends_the_test(monkeypatch: pytest.Monke
         assert Counter(effects)["remind Ada"] > 10
 
 
-async def test_a_test_that_waits_for_itself_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_waiting_test_that_deadlocks_on_its_own_signal_raises_call_timeout(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(_driver, "IDLE_SECONDS_MAX", 0.1)
     door = Service("door")
 
@@ -311,7 +314,7 @@ async def test_a_test_that_waits_for_itself_is_told(monkeypatch: pytest.MonkeyPa
     async with Engine([door]) as engine:
         with pytest.raises(CallTimeout, match="waits for the test to act"):
             await engine.call(knock)
-        monkeypatch.setattr(_driver, "IDLE_SECONDS_MAX", 10)  # on a busy machine a moment takes longer
+        monkeypatch.setattr(_driver, "IDLE_SECONDS_MAX", 10)  # allow for a busy machine
         run = await engine.send(knock)
         result = asyncio.create_task(run.result())
         await asyncio.sleep(0.05)
@@ -338,8 +341,8 @@ async def test_time_waits_for_steps(monkeypatch: pytest.MonkeyPatch) -> None:
         assert await run.result() == ["one", "two"]
 
 
-def test_a_start_takes_a_moment() -> None:
-    """Processor time: that of the clock depends on what else the machine does."""
+def test_engine_starts_quickly() -> None:
+    """This measures CPU time, because wall time depends on the machine's load."""
 
     async def start() -> float:
         before = time.process_time()
@@ -362,7 +365,7 @@ async def test_bad_options_are_named() -> None:
         await engine.call(app.two_steps)
 
 
-async def test_a_send_may_name_the_time_at_which_it_begins() -> None:
+async def test_send_accepts_a_start_time() -> None:
     async with Engine([orders]) as engine:
         at = engine.now + timedelta(days=2)
         for delay in (at, "2d", timedelta(days=2)):
@@ -381,10 +384,10 @@ orders = Service("timed_orders")
 async def remind(ctx: Context) -> None: ...
 
 
-async def test_attributes_find_an_invocation_and_its_logs_come_once(
+async def test_attributes_find_an_invocation_and_log_lines_are_stored_once(
     caplog: pytest.LogCaptureFixture, request: pytest.FixtureRequest
 ) -> None:
-    """Though each await is a replay."""
+    """The engine replays the handler at each await."""
     shop = Service("shop")
 
     @shop.handler
@@ -411,7 +414,7 @@ async def test_attributes_find_an_invocation_and_its_logs_come_once(
 
 
 @pytest.mark.parametrize(
-    ("attributes", "words"),
+    ("attributes", "text"),
     [
         ({"customer": "é" * 513}, "the attribute customer has 1026 bytes, the limit is 1024"),
         ({f"n{number}": 1 for number in range(33)}, "33 attributes, the limit is 32"),
@@ -420,7 +423,7 @@ async def test_attributes_find_an_invocation_and_its_logs_come_once(
         ({"amount": 2**63}, "not a finite 64-bit number"),
     ],
 )
-async def test_attributes_have_limits(attributes: dict[str, Any], words: str) -> None:
+async def test_attributes_have_limits(attributes: dict[str, Any], text: str) -> None:
     shop = Service("shop")
 
     @shop.handler
@@ -428,12 +431,12 @@ async def test_attributes_have_limits(attributes: dict[str, Any], words: str) ->
         ctx.set_attributes(**attributes)
 
     async with Engine([shop]) as engine:
-        with pytest.raises(TerminalError, match=words):
+        with pytest.raises(TerminalError, match=text):
             await engine.call(order)
 
 
-async def test_an_argument_in_the_url_is_not_taken_for_its_default() -> None:
-    """As somebody asks who is used to web frameworks: `GET /shop/listing?page=7`."""
+async def test_argument_in_the_query_string_is_refused_instead_of_defaulted() -> None:
+    """Users of web frameworks expect `GET /shop/listing?page=7` to work."""
     shop = Service("shop")
 
     @shop.handler

@@ -1,4 +1,4 @@
-"""What goes around handlers and steps: in which order, how often, and what becomes of what it does."""
+"""Interceptors of handlers and steps: their order, how often they run, and their effects."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ tenant: ContextVar[str] = ContextVar("tenant", default="nobody")
 
 
 @pytest.fixture(autouse=True)
-def nothing_happened() -> None:
+def reset_records() -> None:
     log.clear()
 
 
@@ -72,7 +72,7 @@ def plain(ctx: Context, name: str) -> str:
 
 
 @pytest.mark.parametrize("handler", [greet, plain])
-async def test_the_first_is_the_outermost_and_steps_are_surrounded_once_though_the_handler_is_replayed(
+async def test_first_interceptor_is_outermost_and_steps_are_intercepted_once(
     handler: Any,
 ) -> None:
     async with Engine([shop], interceptors=[Noted("app")]) as engine:
@@ -81,20 +81,20 @@ async def test_the_first_is_the_outermost_and_steps_are_surrounded_once_though_t
     assert result == f"{''.join(steps)} handler service app"
     name = handler.name
     assert log == [
-        *(f"{who}: shop/{name} ['ada']" for who in ("app", "service", "handler")),
-        *(f"{who}: step loud ('ada',) of {name}" for who in ("app", "service", "handler")),
-        *(f"{who}: step louder ('ada',) of {name}" for who in ("app", "service", "handler")),
+        *(f"{label}: shop/{name} ['ada']" for label in ("app", "service", "handler")),
+        *(f"{label}: step loud ('ada',) of {name}" for label in ("app", "service", "handler")),
+        *(f"{label}: step louder ('ada',) of {name}" for label in ("app", "service", "handler")),
         f"handler: {''.join(steps)}",
         f"service: {''.join(steps)} handler",
         f"app: {''.join(steps)} handler service",
     ]
 
 
-# -------------------------------------------------------------------- what they do to a handler
+# -------------------------------------------------------------------- around handlers
 
 
 class Tenants(Interceptor):
-    """Looks the tenant up once, and has it known to the handler and its steps."""
+    """Looks up the tenant in a step, and passes it to the handler and its steps in a context variable."""
 
     async def handler(self, ctx: Context, call: HandlerCall, proceed: Proceed) -> Any:
         if "x-token" not in call.headers:
@@ -107,11 +107,11 @@ class Tenants(Interceptor):
         return f"owner of {token}"
 
 
-def whose() -> str:
+def current_tenant() -> str:
     return tenant.get()
 
 
-async def whose_async() -> str:
+async def current_tenant_async() -> str:
     return tenant.get()
 
 
@@ -120,16 +120,16 @@ private = Service("private")
 
 @private.handler
 async def show(ctx: Context) -> list[str]:
-    return [tenant.get(), await ctx.run(whose), await ctx.run(whose_async)]
+    return [tenant.get(), await ctx.run(current_tenant), await ctx.run(current_tenant_async)]
 
 
 @private.handler
 def show_plain(ctx: Context) -> list[str]:
-    return [tenant.get(), ctx.run(whose).result(), ctx.run(whose_async).result()]
+    return [tenant.get(), ctx.run(current_tenant).result(), ctx.run(current_tenant_async).result()]
 
 
 @pytest.mark.parametrize("handler", [show, show_plain])
-async def test_what_a_handlers_interceptor_does_is_durable_and_what_it_sets_reaches_the_steps(handler: Any) -> None:
+async def test_handler_interceptor_is_durable_and_its_variables_reach_the_steps(handler: Any) -> None:
     async with Engine([private], interceptors=[Tenants()]) as engine:
         known = engine.options(headers={"x-token": "t1"})
         assert await known.call(handler) == ["owner of t1"] * 3
@@ -140,7 +140,7 @@ async def test_what_a_handlers_interceptor_does_is_durable_and_what_it_sets_reac
 
 
 class Witness(Interceptor):
-    """Says how what it surrounds ends."""
+    """Logs how each handler and step ends."""
 
     async def handler(self, ctx: Context, call: HandlerCall, proceed: Proceed) -> Any:
         return await self.watch("handler", proceed)
@@ -175,11 +175,11 @@ def wait_plain(ctx: Context) -> None:
 
 
 @pytest.mark.parametrize("handler", [wait, wait_plain])
-async def test_a_cancellation_is_seen_and_leaving_memory_is_no_error(handler: Any) -> None:
+async def test_interceptor_sees_cancellation_but_no_error_on_suspension(handler: Any) -> None:
     async with Engine([waiting], interceptors=[Witness()]) as engine:
         sent = await engine.send(handler)
         await engine.settle()
-        await until(lambda: log == ["handler left"])  # a plain handler's thread takes its time
+        await until(lambda: log == ["handler left"])  # A plain handler unwinds in its thread.
         await engine.cancel(sent.id)
         with pytest.raises(TerminalError, match="cancelled"):
             await sent.result()
@@ -187,7 +187,7 @@ async def test_a_cancellation_is_seen_and_leaving_memory_is_no_error(handler: An
 
 
 class Impatient(Interceptor):
-    """Awaits what is neither its handler nor of its context."""
+    """Awaits something other than ``proceed()`` or an operation of the context."""
 
     def __init__(self, wait: Callable[[Context], Awaitable[Any]]) -> None:
         self.wait = wait
@@ -198,15 +198,16 @@ class Impatient(Interceptor):
 
 
 @pytest.mark.parametrize(
-    "wait", [lambda ctx: asyncio.sleep(0), lambda ctx: asyncio.sleep(1), lambda ctx: asyncio.gather(ctx.run(whose))]
+    "wait",
+    [lambda ctx: asyncio.sleep(0), lambda ctx: asyncio.sleep(1), lambda ctx: asyncio.gather(ctx.run(current_tenant))],
 )
-async def test_around_a_plain_handler_only_what_blocks_can_be_awaited(wait: Any) -> None:
+async def test_interceptor_of_a_plain_handler_cannot_use_the_event_loop(wait: Any) -> None:
     async with Engine([waiting], interceptors=[Impatient(wait)]) as engine:
         with pytest.raises(AssertionError, match=r"may await only proceed\(\) and operations of ctx, in .*test_interc"):
             await engine.call(wait_plain)
 
 
-# -------------------------------------------------------------------- what they do to a step
+# -------------------------------------------------------------------- around steps
 
 
 class Connection:
@@ -267,7 +268,7 @@ async def book(ctx: Context) -> str:
     return "nothing was lost"
 
 
-async def test_a_step_runs_within_a_transaction_each_time_that_it_is_tried() -> None:
+async def test_step_interceptor_wraps_each_retry() -> None:
     tries.clear()
     async with Engine([books], interceptors=[Transactions()]) as engine:
         assert await engine.call(book) == "503 translated: gone"
@@ -287,7 +288,7 @@ class Blocking(Interceptor):
         return proceed()
 
 
-def test_what_is_no_interceptor_is_refused_where_it_is_given() -> None:
+def test_invalid_interceptor_is_refused_at_definition() -> None:
     async def run(ctx: Context) -> None: ...
 
     with pytest.raises(

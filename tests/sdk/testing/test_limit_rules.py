@@ -102,14 +102,14 @@ async def test_a_limit_of_zero_stops_a_call_that_holds_its_permit_and_waits_for_
     async with Engine([service]) as engine:
         await engine.send(do, "ada")
         await engine.send(do, "bob")
-        await until(lambda: work.begun == ["ada"])
+        await until(lambda: work.started == ["ada"])
         set_rule(engine, "tenant:bob", flow.Limit(0))
         await engine.send(do, "eve")
         await drain(work, 2)
-        assert (work.begun, usage(engine, "tenant:bob")) == (["ada", "eve"], (0, 1))
+        assert (work.started, usage(engine, "tenant:bob")) == (["ada", "eve"], (0, 1))
         set_rule(engine, "tenant:bob", None)
         work.finish()
-        await until(lambda: work.begun == ["ada", "eve", "bob"])
+        await until(lambda: work.started == ["ada", "eve", "bob"])
 
 
 @pytest.mark.parametrize(("of_handler", "of_step"), [(Limit(5, "model"), None), ([], Limit(5, "model"))])
@@ -126,14 +126,14 @@ async def test_a_limit_of_zero_stops_the_retry_after_a_crash_of_the_app(of_handl
         def is_step_stored() -> bool:
             engine._driver.clock.scheduler.run(0.1)  # App and node hold a step's command back for a moment.
             [(_, row)] = engine._driver.node.storage.scan(t.INVOCATIONS, b"")
-            return row.commands > 1 and work.begun == ["step"]
+            return row.commands > 1 and work.started == ["step"]
 
         await until(is_step_stored)
         set_rule(engine, "model", flow.Limit(0))
         await engine.crash()
         work.finish()
         await engine.advance("10m")
-        assert work.begun == ["step"]
+        assert work.started == ["step"]
         set_rule(engine, "model", None)
         await sent.result()
 
@@ -152,7 +152,7 @@ async def test_priorities_hold_for_calls_that_found_their_app_down(monkeypatch) 
         await engine.send(do, "high", headers={"x-holdfast-priority": "high"})
         set_rule(engine, "worker/do", None)
         await drain(work, 4)
-        assert work.begun == ["high", "low", "low", "low"]
+        assert work.started == ["high", "low", "low", "low"]
 
 
 @pytest.mark.parametrize("before", [[], [Limit(1, "narrow:one")]])
@@ -183,7 +183,7 @@ async def test_a_delayed_call_is_not_held_by_a_rule_that_was_reset() -> None:
         set_rule(engine, "worker/do", None)
         work.finish()
         await engine.advance("2h")
-        assert work.begun == ["late"]
+        assert work.started == ["late"]
 
 
 @pytest.mark.parametrize(
@@ -225,7 +225,7 @@ async def test_a_deployment_adds_or_lowers_the_limit_of_delayed_calls(before) ->
         await advancing
 
 
-async def test_a_rule_reaches_calls_that_wait_for_a_place_in_the_invoker(monkeypatch) -> None:
+async def test_a_rule_reaches_calls_that_wait_for_an_invoker_slot(monkeypatch) -> None:
     options = _node.InvokerOptions
     monkeypatch.setattr(_node, "InvokerOptions", lambda **given: options(concurrent_attempts_max=3, **given))
     work = Work()
@@ -238,7 +238,7 @@ async def test_a_rule_reaches_calls_that_wait_for_a_place_in_the_invoker(monkeyp
         work.finish(3)
         await until(lambda: usage(engine, "worker") == (1, 5) and work.running == ["3"])
         await drain(work, 9)
-        assert work.begun == list("012345678")
+        assert work.started == list("012345678")
 
 
 async def test_a_name_alone_shares_the_declared_limit() -> None:
@@ -348,7 +348,7 @@ async def test_steps_queue_by_the_priority_and_fairness_key_of_their_calls() -> 
             await engine.send(do, tenant, headers={"x-holdfast-priority": priority})
             await until(lambda count=count: usage(engine, "model") == (1, count))
         await drain(work, len(calls))
-        assert work.begun == ["big", "urgent", "big", "small", "big", "big", "big", "idle"]
+        assert work.started == ["big", "urgent", "big", "small", "big", "big", "big", "idle"]
 
 
 # ------------------------------------------------------------ declarations and templates that can't work
@@ -406,7 +406,7 @@ async def test_a_call_expires_while_its_app_is_down(monkeypatch, stopped) -> Non
         work.finish()
         with pytest.raises(TerminalError, match="expired"):
             await sent.result()
-        assert (work.begun, engine.now) == ([], began)
+        assert (work.started, engine.now) == ([], began)
 
 
 async def test_a_call_that_is_resumed_while_its_app_is_down_still_expires(monkeypatch) -> None:
@@ -454,7 +454,7 @@ async def test_a_call_that_reached_its_handler_does_not_expire() -> None:
 # ------------------------------------------------------------ holders that wait for calls
 
 
-async def test_a_holder_makes_way_for_the_call_that_it_waits_for() -> None:
+async def test_a_holder_yields_its_permit_to_the_call_that_it_waits_for() -> None:
     model, agents, chat, ended = Limit(1, "model"), Service("agents"), VirtualObject("chat"), []
 
     @chat.handler
@@ -502,12 +502,12 @@ async def test_a_holder_keeps_its_permit_while_its_call_makes_progress() -> None
 @pytest.mark.parametrize("on", ["step", "handler"])
 @pytest.mark.parametrize("how", ["timeout", "cancel", "kill"])
 async def test_a_thread_keeps_its_permit_until_it_ends(how, on) -> None:
-    db, service, go_on, events = Limit(1, "db"), Service("worker"), threading.Event(), []
+    db, service, release, events = Limit(1, "db"), Service("worker"), threading.Event(), []
     options = {"limit": db} if on == "step" else {}
 
     def query(name: str) -> None:
         events.append(f"{name} starts")
-        go_on.wait(30)
+        release.wait(30)
         events.append(f"{name} ends")
 
     @service.handler(limit=db if on == "handler" else [])
@@ -530,7 +530,7 @@ async def test_a_thread_keeps_its_permit_until_it_ends(how, on) -> None:
         await until(lambda: list(node.storage.scan(t.RETAINED_PERMITS, b"")))
         second = await engine.send(report, "second", 60)
         await until(lambda: usage(engine, "db")[1] > 0)
-        go_on.set()
+        release.set()
         await second.result()
         await engine.settle()
         assert events == ["first starts", "first ends", "second starts", "second ends"]
@@ -539,11 +539,11 @@ async def test_a_thread_keeps_its_permit_until_it_ends(how, on) -> None:
 
 @pytest.mark.parametrize("part", ["app", "node"])
 async def test_the_permit_of_an_abandoned_thread_is_released_after_a_crash(part) -> None:
-    service, go_on = Service("worker"), threading.Event()
+    service, release = Service("worker"), threading.Event()
 
     @service.handler
     async def report(ctx: Context) -> None:
-        await ctx.step(limit=Limit(1, "db"), timeout=0.05, retry=RetryPolicy(max_attempts=1))(go_on.wait, 30)
+        await ctx.step(limit=Limit(1, "db"), timeout=0.05, retry=RetryPolicy(max_attempts=1))(release.wait, 30)
 
     async with Engine([service]) as engine:
         with pytest.raises(TerminalError):
@@ -552,4 +552,4 @@ async def test_the_permit_of_an_abandoned_thread_is_released_after_a_crash(part)
         await engine.crash(part)
         await engine.settle()
         assert usage(engine, "db") == (0, 0)
-        go_on.set()
+        release.set()

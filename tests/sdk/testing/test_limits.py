@@ -1,4 +1,4 @@
-"""Limits as users write them, in the engine that they test with."""
+"""Concurrency and rate limits through the public API, on the test engine."""
 
 from __future__ import annotations
 
@@ -24,18 +24,18 @@ from tests.waiting import until
 
 
 class Work:
-    """Steps that go on until they are let go."""
+    """Steps that run until the test calls `finish`."""
 
     def __init__(self) -> None:
         self.running: list[str] = []
-        self.begun: list[str] = []
+        self.started: list[str] = []
         self.ended = 0
         self.most = 0
         self._go = asyncio.Semaphore(0)
 
     async def do(self, name: str) -> None:
         self.running.append(name)
-        self.begun.append(name)
+        self.started.append(name)
         self.most = max(self.most, len(self.running))
         await self._go.acquire()
         self.running.remove(name)
@@ -46,7 +46,7 @@ class Work:
             self._go.release()
 
 
-async def test_no_more_than_so_many_run_at_once_and_all_get_their_turn() -> None:
+async def test_limit_caps_concurrency_and_all_calls_run_in_order() -> None:
     work, service = Work(), Service("worker")
 
     @service.handler(limit=2)
@@ -63,7 +63,7 @@ async def test_no_more_than_so_many_run_at_once_and_all_get_their_turn() -> None
         work.finish()
         await until(lambda: work.ended == 6)
         assert work.most == 2
-        assert work.begun == list("012345")
+        assert work.started == list("012345")
 
 
 async def test_each_tenant_has_a_limit_of_its_own() -> None:
@@ -80,10 +80,10 @@ async def test_each_tenant_has_a_limit_of_its_own() -> None:
         assert sorted(work.running) == ["a", "b"]
         work.finish(5)
         await until(lambda: work.ended == 5)
-        assert Counter(work.begun) == {"a": 2, "b": 3}
+        assert Counter(work.started) == {"a": 2, "b": 3}
 
 
-async def test_who_has_sent_much_does_not_hold_up_who_has_sent_little() -> None:
+async def test_busy_tenant_does_not_delay_a_quiet_one() -> None:
     work, service = Work(), Service("worker")
 
     @service.handler(limit=1, fair="{input}")
@@ -96,11 +96,11 @@ async def test_who_has_sent_much_does_not_hold_up_who_has_sent_little() -> None:
         await engine.send(do, "urgent", headers={"x-holdfast-priority": "high"})
         work.finish(10)
         await until(lambda: work.ended == 10)
-        assert work.begun[:4] == ["big", "urgent", "big", "small"]
+        assert work.started[:4] == ["big", "urgent", "big", "small"]
 
 
-async def test_what_is_less_urgent_gets_a_turn_however_much_is_urgent() -> None:
-    """Of ten places one. Urgent calls keep coming here: there are always some that wait."""
+async def test_lower_priorities_are_not_starved() -> None:
+    """One permit in ten goes to a lower priority, although high-priority calls are always waiting here."""
     work, service = Work(), Service("worker")
 
     @service.handler(limit=1)
@@ -117,14 +117,14 @@ async def test_what_is_less_urgent_gets_a_turn_however_much_is_urgent() -> None:
             await engine.send(do, "urgent", headers={"x-holdfast-priority": "high"})
             work.finish()
             await until(lambda count=count: work.ended == count)
-        assert sorted(name for name in work.begun if name != "urgent") == ["low", "normal"]
-        assert set(work.begun[:10]) == {"urgent"}, "they come first"
+        assert sorted(name for name in work.started if name != "urgent") == ["low", "normal"]
+        assert set(work.started[:10]) == {"urgent"}, "they come first"
         work.finish(50)
         await until(lambda: work.ended == 49)
         assert work.most == 1
 
 
-async def test_who_waits_for_a_tenant_s_limit_takes_no_place_that_others_could_use() -> None:
+async def test_call_waiting_for_its_tenant_holds_no_shared_permit() -> None:
     work, service = Work(), Service("worker")
 
     @service.handler(limit=[Limit(2, "model"), Limit(1, "tenant:{input}")])
@@ -149,7 +149,7 @@ async def test_steps_of_all_invocations_share_a_limit() -> None:
 
     @service.handler(limit=bank)
     async def alone(ctx: Context, name: str) -> None:
-        await ctx.step(limit=bank)(work.do, name)  # its handler has the place already
+        await ctx.step(limit=bank)(work.do, name)  # Its handler already holds the permit.
 
     async with Engine([service]) as engine:
         for name in "ab":
@@ -161,16 +161,16 @@ async def test_steps_of_all_invocations_share_a_limit() -> None:
             work.finish()
             await until(lambda ended=ended: work.ended == ended + 1)
         assert work.most == 2
-        assert sorted(work.begun) == ["a1", "a2", "a3", "b1", "b2", "b3", "c"]
+        assert sorted(work.started) == ["a1", "a2", "a3", "b1", "b2", "b3", "c"]
 
 
-async def test_a_step_that_fails_gives_its_place_back_until_it_is_tried_again() -> None:
-    begun: list[str] = []
+async def test_failed_step_releases_its_permit_until_the_retry() -> None:
+    started: list[str] = []
     service = Service("worker")
 
     async def once(name: str) -> None:
-        begun.append(name)
-        if begun.count(name) == 1:
+        started.append(name)
+        if started.count(name) == 1:
             raise OSError("not yet")
 
     @service.handler
@@ -180,10 +180,10 @@ async def test_a_step_that_fails_gives_its_place_back_until_it_is_tried_again() 
     async with Engine([service]) as engine:
         await engine.call(do, "ab")
         await engine.call(do, "c")
-    assert sorted(begun) == ["a", "a", "b", "b", "c", "c"]
+    assert sorted(started) == ["a", "a", "b", "b", "c", "c"]
 
 
-async def test_more_steps_than_may_ask_at_a_time_all_run() -> None:
+async def test_steps_beyond_the_permit_request_limit_all_run() -> None:
     service = Service("worker")
 
     @service.handler
@@ -202,7 +202,7 @@ async def test_more_steps_than_may_ask_at_a_time_all_run() -> None:
         (3, "a Limit or the name of one"),
     ],
 )
-async def test_a_limit_that_no_step_can_have(limit: Limit, problem: str) -> None:
+async def test_invalid_step_limit_is_refused(limit: Limit, problem: str) -> None:
     service = Service("worker", retry=RetryPolicy(max_attempts=1), on_max_attempts="kill")
 
     @service.handler
@@ -214,7 +214,7 @@ async def test_a_limit_that_no_step_can_have(limit: Limit, problem: str) -> None
             await engine.call(do)
 
 
-async def test_who_comes_while_one_waits_or_runs_joins_it() -> None:
+async def test_idempotency_key_without_retention_coalesces_concurrent_calls() -> None:
     ended: list[str] = []
     service = Service("worker")
 
@@ -232,7 +232,7 @@ async def test_who_comes_while_one_waits_or_runs_joins_it() -> None:
             assert [await handle.result() for handle in handles] == [run] * 3
 
 
-async def test_only_the_last_of_several_changes_counts() -> None:
+async def test_delayed_send_debounces_changes() -> None:
     documents, indexed = VirtualObject("documents"), list[str]()
 
     @documents.handler
@@ -257,25 +257,25 @@ async def test_only_the_last_of_several_changes_counts() -> None:
     assert indexed == ["c", "d"]
 
 
-async def test_so_many_begin_in_a_time() -> None:
-    begun: list[timedelta] = []
+async def test_rate_caps_starts_per_period() -> None:
+    started: list[timedelta] = []
     service = Service("worker")
 
     @service.handler(rate="3/m")
     async def do(ctx: Context) -> None:
-        begun.append(timedelta())
+        started.append(timedelta())
 
     async with Engine([service]) as engine:
         sent = [await engine.send(do) for _ in range(7)]
         await engine.advance("59s")
-        assert len(begun) == 3
+        assert len(started) == 3
         await engine.advance("2s")
-        assert len(begun) == 6
+        assert len(started) == 6
         await engine.advance("1m")
         assert [await one.result() for one in sent] == [None] * 7
 
 
-async def test_who_wakes_up_does_not_wait_for_what_is_less_urgent_and_may_not_begin_yet() -> None:
+async def test_woken_call_does_not_wait_behind_a_rate_limited_lower_priority() -> None:
     ended: list[str] = []
     service = Service("worker")
 
@@ -293,7 +293,7 @@ async def test_who_wakes_up_does_not_wait_for_what_is_less_urgent_and_may_not_be
         assert sorted(ended) == ["low"] + ["urgent"] * 19
 
 
-async def test_a_handler_that_sleeps_takes_no_room_and_what_comes_too_late_ends() -> None:
+async def test_sleeping_handler_holds_no_permit_and_does_not_expire() -> None:
     service = Service("worker")
 
     @service.handler(limit=1, expires="1h")
@@ -309,7 +309,7 @@ async def test_a_handler_that_sleeps_takes_no_room_and_what_comes_too_late_ends(
         assert await sleeper.result() == 30
 
 
-async def test_what_has_not_begun_in_time_ends() -> None:
+async def test_call_that_does_not_start_in_time_expires() -> None:
     service = Service("worker")
 
     @service.handler(rate="1/2h", expires="1h")
@@ -324,7 +324,7 @@ async def test_what_has_not_begun_in_time_ends() -> None:
             await late.result()
 
 
-async def test_a_template_that_means_nothing_is_refused() -> None:
+async def test_unknown_template_field_is_refused() -> None:
     service = Service("worker")
 
     @service.handler(limit="tenant:{inptu.tenant}")
@@ -345,6 +345,6 @@ async def test_a_template_that_means_nothing_is_refused() -> None:
         ({"limit": Limit(rate="3/s"), "rate": "3/s"}, "twice"),
     ],
 )
-def test_what_can_not_be_meant_is_refused_where_it_is_written(options: dict, problem: str) -> None:
+def test_invalid_limit_options_are_refused_at_definition(options: dict, problem: str) -> None:
     with pytest.raises(DefinitionError, match=problem):
         Service("worker", **options)

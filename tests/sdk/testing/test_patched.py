@@ -1,4 +1,4 @@
-"""Code that changes under invocations that have begun: `ctx.patched`, and engines that serve another version."""
+"""Changing the code of running invocations, with `ctx.patched` and `Engine.deploy`."""
 
 from __future__ import annotations
 
@@ -13,45 +13,45 @@ from holdfast.testing import Engine, HandlerFailed
 PACKED, CHARGED, CHECKED = "packed", "charged", "checked"
 
 
-def say(what: str) -> str:
+def echo(what: str) -> str:
     return what
 
 
 async def old(ctx: Context) -> list[str]:
-    done = [await ctx.run(say, "first")]
-    done.append(await ctx.run(say, CHARGED))
+    done = [await ctx.run(echo, "first")]
+    done.append(await ctx.run(echo, CHARGED))
     await ctx.sleep(60)
-    return [*done, await ctx.run(say, PACKED)]
+    return [*done, await ctx.run(echo, PACKED)]
 
 
 async def new(ctx: Context) -> list[str]:
-    done = [await ctx.run(say, "first")]
+    done = [await ctx.run(echo, "first")]
     if ctx.patched("charge last"):
         await ctx.sleep(60)
-        done.append(await ctx.run(say, PACKED))
+        done.append(await ctx.run(echo, PACKED))
         assert ctx.patched("charge last")
-        return [*done, await ctx.run(say, CHARGED)]
-    done.append(await ctx.run(say, CHARGED))
+        return [*done, await ctx.run(echo, CHARGED)]
+    done.append(await ctx.run(echo, CHARGED))
     await ctx.sleep(60)
     assert not ctx.patched("charge last")
-    return [*done, await ctx.run(say, PACKED)]
+    return [*done, await ctx.run(echo, PACKED)]
 
 
 async def newer(ctx: Context) -> list[str]:
     """No invocation from before the first change is left."""
-    done = [await ctx.run(say, "first")]
+    done = [await ctx.run(echo, "first")]
     await ctx.sleep(60)
-    done.append(await ctx.run(say, PACKED))
+    done.append(await ctx.run(echo, PACKED))
     if ctx.patched("check"):
-        done.append(await ctx.run(say, CHECKED))
-    return [*done, await ctx.run(say, CHARGED)]
+        done.append(await ctx.run(echo, CHECKED))
+    return [*done, await ctx.run(echo, CHARGED)]
 
 
 def plain(ctx: Context) -> list[str]:
-    done = [ctx.run(say, "first").result()]
+    done = [ctx.run(echo, "first").result()]
     if ctx.patched("charge last"):
         ctx.sleep(60).result()
-        return [*done, ctx.run(say, PACKED).result(), ctx.run(say, CHARGED).result()]
+        return [*done, ctx.run(echo, PACKED).result(), ctx.run(echo, CHARGED).result()]
     return done
 
 
@@ -60,8 +60,8 @@ def shop(handler: Callable[..., Any]) -> tuple[Service, Any]:
     return service, service.handler(name="buy")(handler)
 
 
-async def through(versions: list[Callable[..., Any]], replay: Any = "always") -> list[str]:
-    """What an invocation gives that meets the versions one after the other, half a minute each."""
+async def run_across(versions: list[Callable[..., Any]], replay: Any = "always") -> list[str]:
+    """Return the result of an invocation that is moved to each version in order, 25 seconds apart."""
     service, buy = shop(versions[0])
     async with Engine([service], replay=replay) as engine:
         order = await engine.send(buy)
@@ -89,17 +89,17 @@ OLD, NEW = ["first", CHARGED, PACKED], ["first", PACKED, CHARGED]
     ],
     ids=lambda case: "-".join(each.__name__ for each in case) if callable(case[0]) else "",
 )
-async def test_what_was_begun_goes_on_as_it_was_recorded(versions: Any, result: list[str], replay: str) -> None:
-    assert await through(versions, replay) == result
+async def test_running_invocation_follows_its_recorded_branch(versions: Any, result: list[str], replay: str) -> None:
+    assert await run_across(versions, replay) == result
 
 
-async def test_without_asking_the_new_code_does_not_fit() -> None:
+async def test_change_without_patched_is_a_mismatch() -> None:
     with pytest.raises(HandlerFailed, match=r"branch on ctx\.patched"):
-        await through([old, newer])
+        await run_across([old, newer])
 
 
-async def test_what_went_the_new_way_outlives_a_meeting_with_the_old_code(caplog: pytest.LogCaptureFixture) -> None:
-    """As while processes are replaced one after the other."""
+async def test_patched_invocation_survives_an_attempt_on_the_old_code(caplog: pytest.LogCaptureFixture) -> None:
+    """This happens during a rolling deployment."""
     service, buy = shop(new)
     async with Engine([service]) as engine:
         order = await engine.send(buy)
@@ -110,7 +110,7 @@ async def test_what_went_the_new_way_outlives_a_meeting_with_the_old_code(caplog
         assert await order.result() == NEW
 
 
-async def test_others_stay_with_the_code_they_began_with() -> None:
+async def test_running_invocation_stays_on_its_deployment_by_default() -> None:
     service, buy = shop(old)
     async with Engine([service]) as engine:
         before = await engine.send(buy)
@@ -121,7 +121,7 @@ async def test_others_stay_with_the_code_they_began_with() -> None:
         assert await before.result() == OLD
 
 
-async def test_a_change_has_a_name() -> None:
+async def test_empty_change_name_is_refused() -> None:
     async def nameless(ctx: Context) -> bool:
         return ctx.patched("")
 

@@ -1,4 +1,4 @@
-"""Calls that are queued on one object run behind each other in the app, and nobody can tell but by their speed."""
+"""Calls queued on one object are pipelined in the app, which changes nothing but their speed."""
 
 from __future__ import annotations
 
@@ -200,7 +200,7 @@ async def test_a_call_that_is_ended_after_it_ran_speculatively_has_no_effect(ope
         assert account.steps == []
 
 
-async def test_calls_that_ran_on_the_state_of_a_killed_holder_retract_items():
+async def test_calls_that_ran_on_the_state_of_a_killed_holder_run_again():
     account = Account()
     async with Engine([account.service], replay="never") as engine:
         calls = await account.queue(engine, "a", "b", "c step")

@@ -1,4 +1,4 @@
-"""The fixture that users name in their conftest.py."""
+"""The ``holdfast_engine`` fixture."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ pytestmark = [
 __all__ = ["holdfast_engine"]  # a fixture is found by its name in the module
 
 
-async def test_engines_are_made_with_options_and_beside_each_other(holdfast_engine: EngineFactory) -> None:
+async def test_fixture_creates_independent_engines_with_options(holdfast_engine: EngineFactory) -> None:
     first, second = holdfast_engine(app.SERVICES), holdfast_engine(app.SERVICES, replay="never")
     assert await first.call(app.add["k"], 1) == 1
     assert await second.call(app.add["k"], 5) == 5

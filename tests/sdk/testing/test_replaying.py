@@ -1,4 +1,4 @@
-"""Offline replay: what it says about code that still fits a journal, and about code that does not."""
+"""Offline replay: its report for code that matches a journal, and for code that does not."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ async def waits(ctx: Context) -> str:
 
 
 def recording(code: Code, ends: bool = True, codec: Codec | None = None) -> admin_pb2.InvocationDetail:
-    """What a run of ``code`` leaves; as an operator gets it."""
+    """Run ``code`` and return its recording, as the admin API would."""
 
     async def record() -> admin_pb2.InvocationDetail:
         async with Engine([app(code)], codec=codec) as engine:
@@ -57,7 +57,7 @@ def recording(code: Code, ends: bool = True, codec: Codec | None = None) -> admi
     return detail
 
 
-def test_code_that_fits_is_followed_line_by_line_and_runs_nothing() -> None:
+def test_matching_code_is_listed_line_by_line_and_runs_no_step() -> None:
     replayed = replay([app(before)], recording(before))
     assert (replayed.end, replayed.target, ran) == ("ended", "app/code", [])
     assert [(line.command, line.result) for line in replayed.lines] == [
@@ -74,17 +74,17 @@ def test_code_that_fits_is_followed_line_by_line_and_runs_nothing() -> None:
     ]
 
 
-async def hears(ctx: Context) -> str:
+async def receives_signals(ctx: Context) -> str:
     ctx.send_signal(ctx.id, "news", "x")
     return await ctx.signal("news", str) + await ctx.signal("news", str)
 
 
-def test_signals_are_told_from_those_that_did_not_come() -> None:
-    replayed = replay([app(hears)], recording(hears, ends=False))
+def test_received_and_pending_signals_are_distinguished() -> None:
+    replayed = replay([app(receives_signals)], recording(receives_signals, ends=False))
     assert [line.result for line in replayed.lines] == ['"x"', "came", ""]
 
 
-def test_what_an_unfinished_one_waits_for_is_said() -> None:
+def test_unfinished_invocation_reports_what_it_awaits() -> None:
     replayed = replay([app(waits)], recording(waits, ends=False))
     assert replayed.end == "waits"
     assert "it waits for awakeable, in" in replayed.message
@@ -98,7 +98,7 @@ async def reminds(ctx: Context) -> str:
     return await ctx.awakeable(str)
 
 
-def test_a_step_that_gave_nothing_is_not_taken_for_one_that_has_not_run() -> None:
+def test_step_that_returned_none_is_shown_as_done() -> None:
     replayed = replay([app(reminds)], recording(reminds, ends=False))
     assert [line.result for line in replayed.lines] == ["done", ""]
     assert "mail" not in replayed.message
@@ -127,7 +127,7 @@ async def patched(ctx: Context) -> str:
     return first + "".join(both)
 
 
-def test_a_change_that_is_asked_for_fits_what_was_begun_before() -> None:
+def test_patched_code_matches_old_and_new_journals() -> None:
     replayed = replay([app(patched)], recording(before))
     assert replayed.end == "ended"
     assert ('patched "no b"', "no") in [(line.command, line.result) for line in replayed.lines]
@@ -145,7 +145,9 @@ def test_a_change_that_is_asked_for_fits_what_was_begun_before() -> None:
         (before, True, fails, "failed", "KeyError: 'aa'"),
     ],
 )
-def test_other_code(recorded: Code, ends: bool, now: Code, end: str, message: str) -> None:
+def test_changed_code_reports_how_the_replay_ends(
+    recorded: Code, ends: bool, now: Code, end: str, message: str
+) -> None:
     replayed = replay([app(now)], recording(recorded, ends))
     assert replayed.end == end
     assert message in replayed.message
@@ -167,7 +169,7 @@ class OtherKey(Reversed):
 
 
 def test_a_journal_that_was_encoded_needs_its_codec() -> None:
-    """``FILE:ATTRIBUTE`` has none: that is no fault of the code."""
+    """A replay of ``FILE:ATTRIBUTE`` has no codec, which must not be reported as a mismatch."""
     encoded = recording(before, codec=Reversed())
     assert replay([app(before)], encoded, codec=Reversed()).end == "ended"
     without = replay([app(before)], encoded)

@@ -1,4 +1,4 @@
-"""Resources that steps need: opened once, when they are needed, closed at the end, replaced in tests."""
+"""The resources of steps are opened once on demand, closed at shutdown, and can be replaced in tests."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ async def buy(ctx: Context, cents: int) -> list[str]:
 
 
 @pytest.fixture(autouse=True)
-def nothing_happened() -> None:
+def reset_records() -> None:
     log.clear()
 
 
@@ -59,7 +59,7 @@ async def test_resources_are_opened_once_and_closed_at_the_end() -> None:
     assert log[-1] == "close database"
 
 
-async def test_a_test_gives_others_instead() -> None:
+async def test_engine_can_override_resources() -> None:
     resources = {database: lambda: Database("fake"), settings: lambda: {"currency": "USD"}}
     async with Engine([shop], resources=resources) as engine:
         assert await engine.call(buy, 5) == ["5 USD from fake", "fake", "given"]

@@ -1,4 +1,4 @@
-"""Schedules in code, on virtual time: when they run, what they get, and what a new deployment makes of them."""
+"""Schedules on virtual time: their due times, their inputs, and the effect of a new deployment."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ ran: list[str] = []
 
 
 @pytest.fixture(autouse=True)
-def nothing_ran() -> None:
+def reset_runs() -> None:
     ran.clear()
 
 
@@ -44,7 +44,7 @@ def reports_of(cron: str, region: str = "eu") -> Service:
     return reports
 
 
-async def test_a_cron_line_runs_by_the_clocks_of_its_time_zone() -> None:
+async def test_cron_follows_the_clock_changes_of_its_time_zone() -> None:
     async with Engine([reports_of("30 2 * * *")], start=START) as engine:
         await engine.advance("4 d")
     assert ran == [
@@ -55,7 +55,7 @@ async def test_a_cron_line_runs_by_the_clocks_of_its_time_zone() -> None:
     ]
 
 
-async def test_objects_and_workflows_run_too() -> None:
+async def test_objects_and_workflows_can_be_scheduled() -> None:
     cache, closing = VirtualObject("cache"), Workflow("closing")
 
     @cache.handler
@@ -78,7 +78,7 @@ async def test_objects_and_workflows_run_too() -> None:
     ]
 
 
-async def test_a_new_deployment_brings_its_own_schedules() -> None:
+async def test_new_deployment_replaces_the_schedules() -> None:
     async with Engine([reports_of("0 9 * * *")], start=START) as engine:
         await engine.advance("1 d")
         await engine.deploy([reports_of("0 10 * * *", "us")])
@@ -90,7 +90,7 @@ async def test_a_new_deployment_brings_its_own_schedules() -> None:
     assert ran == ["2026-03-28T08:00:00Z eu", "2026-03-29T08:00:00Z us"]
 
 
-async def test_what_passed_while_the_node_was_down_runs_once_or_each_time() -> None:
+async def test_runs_missed_during_an_outage_follow_the_missed_option() -> None:
     jobs = Service("jobs")
 
     @jobs.handler
@@ -101,7 +101,7 @@ async def test_what_passed_while_the_node_was_down_runs_once_or_each_time() -> N
         jobs.schedule(work, every="1 h", name=how, input=how, missed=how)  # type: ignore[arg-type]
     async with Engine([jobs], start=START) as engine:
         await engine.advance("1 s")
-        engine._driver.node.end()  # nobody sees to anything for as long
+        engine._driver.node.end()  # an outage of three and a half hours
         engine._driver.clock.go_to(engine._driver.clock.now_ms() + round(timedelta(hours=3.5).total_seconds() * 1000))
         engine._driver._start_node()
         await engine.advance("1 h")
@@ -113,14 +113,14 @@ async def test_what_passed_while_the_node_was_down_runs_once_or_each_time() -> N
     ("overlap", "expected"),
     [("skip", ["0 ok", "2 ok"]), ("queue", ["0 ok", "1 ok"]), ("parallel", ["0 ok", "1 ok", "2 ok"])],
 )
-async def test_a_run_that_takes_longer(overlap: str, expected: list[str]) -> None:
+async def test_overlapping_runs_follow_the_overlap_option(overlap: str, expected: list[str]) -> None:
     jobs = Service("jobs")
 
     @jobs.handler
     async def work(ctx: Context) -> None:
-        begun = ctx.headers["holdfast-due"]
+        started = ctx.headers["holdfast-due"]
         await ctx.sleep("90 min")
-        ran.append(f"{int(begun[11:13]) - 13} ok")
+        ran.append(f"{int(started[11:13]) - 13} ok")
 
     jobs.schedule(work, every="1 h", overlap=overlap)  # type: ignore[arg-type]
     async with Engine([jobs], start=START) as engine:
@@ -128,7 +128,7 @@ async def test_a_run_that_takes_longer(overlap: str, expected: list[str]) -> Non
     assert ran == expected
 
 
-async def test_the_run_before_is_cancelled_if_that_is_wanted() -> None:
+async def test_overlap_cancel_cancels_the_previous_run() -> None:
     jobs = Service("jobs")
 
     @jobs.handler
@@ -146,7 +146,7 @@ async def test_the_run_before_is_cancelled_if_that_is_wanted() -> None:
     assert ran == ["2026-03-27T13:00:00Z cancelled", "2026-03-27T14:00:00Z ended"]
 
 
-async def test_a_crash_of_node_or_app_doubles_nothing() -> None:
+async def test_crash_of_node_or_app_duplicates_no_run() -> None:
     async with Engine([reports_of("*/10 * * * *")], start=START) as engine:
         for part in ("node", "app", "node"):
             await engine.advance("10 min")
@@ -155,7 +155,7 @@ async def test_a_crash_of_node_or_app_doubles_nothing() -> None:
     assert sorted(ran) == [f"2026-03-27T12:{minute}:00Z eu" for minute in (10, 20, 30, 40)]
 
 
-async def test_who_waits_in_vain_beside_a_schedule_is_told_why(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_failing_call_is_reported_while_a_schedule_keeps_firing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_driver, "TIMERS_MAX", 100)
     jobs = reports_of("* * * * *")
 
@@ -172,7 +172,7 @@ async def test_who_waits_in_vain_beside_a_schedule_is_told_why(monkeypatch: pyte
     assert ran, "time went on"
 
 
-async def test_programs_make_schedules_from_data() -> None:
+async def test_clients_create_replace_and_delete_schedules() -> None:
     reminder = VirtualObject("reminder")
 
     @reminder.handler
@@ -199,7 +199,7 @@ async def test_programs_make_schedules_from_data() -> None:
     ]
 
 
-def test_mistakes_are_named_where_they_are_made() -> None:
+def test_invalid_schedule_is_refused_at_definition() -> None:
     service, other = Service("service"), VirtualObject("other")
 
     @service.handler
@@ -209,7 +209,7 @@ def test_mistakes_are_named_where_they_are_made() -> None:
     async def keyed(ctx: ObjectContext) -> None: ...
 
     service.schedule(take, "@daily", input=1)
-    for wrong, words in [
+    for wrong, text in [
         (lambda: service.schedule(take, "@daily"), "has a schedule 'take' already"),
         (lambda: service.schedule(take, "0 7 * *", name="a"), "service/a: the cron line '0 7 \\* \\*' has 4 fields"),
         (lambda: service.schedule(take, "@daily", name="a", time_zone="Berlin"), "did you mean Europe/Berlin"),
@@ -225,11 +225,11 @@ def test_mistakes_are_named_where_they_are_made() -> None:
         (lambda: service.schedule(keyed, "@daily"), "belongs to another service"),
         (lambda: other.schedule(keyed, "@daily"), "needs a key, as in keyed\\['key'\\]"),
     ]:
-        with pytest.raises(DefinitionError, match=words):
+        with pytest.raises(DefinitionError, match=text):
             wrong()
 
 
-async def test_an_input_that_does_not_fit_is_refused_when_it_is_served() -> None:
+async def test_invalid_schedule_input_is_refused_when_served() -> None:
     service = Service("service")
 
     @service.handler

@@ -23,15 +23,15 @@ talk = Service("talk")
 
 @talk.handler
 async def listen(ctx: Context) -> list[str]:
-    """All words up to the last one; whoever is silent for a minute is noted."""
-    heard: list[str] = []
-    while "end" not in heard:
+    """Collect words up to "end", and note each minute without one."""
+    received: list[str] = []
+    while "end" not in received:
         try:
             async with asyncio.timeout(60):
-                heard.append(await ctx.signal("words", str))
+                received.append(await ctx.signal("words", str))
         except TimeoutError:
-            heard.append("...")
-    return [*heard, *await asyncio.gather(ctx.signal("more", str), ctx.signal("more", str))]
+            received.append("...")
+    return [*received, *await asyncio.gather(ctx.signal("more", str), ctx.signal("more", str))]
 
 
 @talk.handler
@@ -40,8 +40,8 @@ def plain(ctx: Context) -> int:
 
 
 @talk.handler
-async def say(ctx: Context, listener: str, name: str, words: list[str]) -> None:
-    for word in words:
+async def send_words(ctx: Context, listener: str, name: str, text: list[str]) -> None:
+    for word in text:
         ctx.send_signal(listener, name, word)
 
 
@@ -51,16 +51,16 @@ async def count(ctx: Context, listener: str, numbers: list[int]) -> None:
         ctx.send_signal(listener, "number", number)
 
 
-async def test_signals_come_in_order_and_each_is_taken_once() -> None:
+async def test_signals_are_delivered_once_and_in_order() -> None:
     async with Engine([talk]) as engine:
         listener = await engine.send(listen)
         await engine.settle()
-        await engine.call(say, listener.id, "more", ["early"])
-        await engine.call(say, listener.id, "words", ["a", "b"])
+        await engine.call(send_words, listener.id, "more", ["early"])
+        await engine.call(send_words, listener.id, "words", ["a", "b"])
         await engine.advance(61)
         await engine.crash()
-        await engine.call(say, listener.id, "words", ["c", "end"])
-        await engine.call(say, listener.id, "more", ["late"])
+        await engine.call(send_words, listener.id, "words", ["c", "end"])
+        await engine.call(send_words, listener.id, "more", ["late"])
         assert await listener.result() == ["a", "b", "...", "c", "end", "early", "late"]
 
 
@@ -72,11 +72,11 @@ async def test_a_plain_handler_waits_for_signals() -> None:
         assert await listener.result() == 7
 
 
-async def test_a_name_is_needed() -> None:
+async def test_empty_signal_name_is_refused() -> None:
     async with Engine([talk]) as engine:
         listener = await engine.send(plain)
         with pytest.raises(TerminalError, match="the name of a signal must not be empty"):
-            await engine.call(say, listener.id, "", ["x"])
+            await engine.call(send_words, listener.id, "", ["x"])
 
 
 # ---------------------------------------------------------------- from clients
@@ -98,7 +98,7 @@ async def fulfil(ctx: WorkflowContext) -> str:
         return f"{error.code} {error}"
 
 
-async def test_a_client_sends_signals_also_to_what_waits_in_line() -> None:
+async def test_client_can_signal_queued_and_delayed_calls() -> None:
     async with Engine([desk]) as engine:
         first = await engine.send(work["a"], 1)
         second = await engine.send(work["a"], 2)
@@ -108,7 +108,7 @@ async def test_a_client_sends_signals_also_to_what_waits_in_line() -> None:
         assert [await each.result() for each in (first, second, later)] == [[1], [2, 3], [4]]
 
 
-async def test_a_workflow_is_told_by_its_key_and_by_its_handlers() -> None:
+async def test_workflow_can_be_signalled_by_key_or_by_id() -> None:
     async with Engine([order, talk]) as engine:
         runs = [await engine.send(fulfil[key]) for key in "abc"]
         await engine.signal(fulfil["a"], "paid", "in cash")
@@ -122,7 +122,7 @@ async def refuse(ctx: Context, id: str) -> None:
     ctx.reject_signal(id, "paid", "not today", code=402)
 
 
-async def test_a_signal_with_a_key_counts_once() -> None:
+async def test_signal_with_an_idempotency_key_is_delivered_once() -> None:
     async with Engine([desk]) as engine:
         run = await engine.send(work["a"], 2)
         for _ in range(2):
@@ -131,7 +131,7 @@ async def test_a_signal_with_a_key_counts_once() -> None:
         assert await run.result() == [1, 2]
 
 
-async def test_signals_that_nobody_gets_are_refused() -> None:
+async def test_signal_to_an_unknown_or_ended_invocation_is_refused() -> None:
     async with Engine([order]) as engine:
         with pytest.raises(IngressError, match="not found") as unknown:
             await engine.signal(fulfil["a"], "paid", "in cash")

@@ -23,7 +23,7 @@ SOON = {"initial_interval": 0.1, "factor": 1.0}
 
 
 class Program:
-    """A handler that runs steps concurrently; each fails as often as ``failures`` says."""
+    """A handler that runs steps concurrently. ``failures`` has the number of times that each one fails."""
 
     def __init__(self, failures: dict[str, int], step: dict | None = None, **options) -> None:
         self.service, self.replays, self.executions = Service("worker"), 0, Counter()
@@ -284,7 +284,7 @@ async def test_each_retry_counts_for_a_rate(on) -> None:
         assert program.executions == {"a": 2}
 
 
-async def test_a_step_that_the_handler_gave_up_is_not_retried() -> None:
+async def test_an_abandoned_step_is_not_retried() -> None:
     service, executions = Service("worker"), []
 
     async def fails() -> None:

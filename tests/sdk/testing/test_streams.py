@@ -1,4 +1,4 @@
-"""What handlers and steps emit, and what readers get of it."""
+"""Items that handlers and steps emit, as readers of the stream receive them."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ tries: list[int] = []
 
 @service.handler
 async def count(ctx: Context, to: int) -> int:
-    """Is replayed at each await."""
+    """Emit numbers, with a replay at each await."""
     for number in range(to):
         await ctx.emit(number)
         await ctx.sleep(1)
@@ -94,7 +94,7 @@ async def test_a_stream_ends_with_the_failure_of_its_invocation():
             await anext(stream)
 
 
-async def test_a_step_that_is_retract_items_takes_back_what_it_emitted():
+async def test_retried_step_retracts_its_earlier_items():
     tries.clear()
     async with Engine([service]) as engine:
         handle = await engine.send(chat, "a b c")
@@ -109,7 +109,7 @@ async def test_a_step_that_is_retract_items_takes_back_what_it_emitted():
                 held.append(item)
         assert Rewind(1) in seen
         assert held == ["first", "a2", "b2", "c2", "last"]
-        assert [item async for item in handle.stream(str)] == held, "who comes later sees only what holds"
+        assert [item async for item in handle.stream(str)] == held, "a later reader sees no retracted items"
 
 
 @pytest.mark.parametrize("part", ["app", "node"])
@@ -123,7 +123,7 @@ async def test_a_crash_leaves_neither_gap_nor_duplicate(part):
         assert got == [0, 1, 2, 3, 4, 5]
 
 
-async def test_a_stream_is_kept_as_long_as_its_handler_says():
+async def test_stream_is_retained_for_stream_retention():
     async with Engine([service]) as engine:
         handles = [await engine.send(handler) for handler in (brief, fail)]
         await engine.advance(50)
@@ -138,7 +138,7 @@ async def test_a_stream_is_kept_as_long_as_its_handler_says():
         assert [*storage.scan_groups(t.STREAMS, b""), *storage.scan(t.TIMERS, b"")] == []
 
 
-async def test_who_emits_more_than_the_node_takes_has_to_wait():
+async def test_emitting_beyond_the_buffer_loses_no_items():
     async with Engine([service]) as engine:
         handle = await engine.send(flood, 3_000)
         await handle.result()
@@ -153,7 +153,7 @@ async def test_concurrent_steps_keep_their_own_items():
         assert sorted(item for item in items if isinstance(item, str)) == ["x0", "x1", "x2", "y0", "y1", "y2"]
 
 
-async def test_a_step_among_many_takes_back_only_its_own():
+async def test_retried_step_retracts_only_its_own_items():
     tries.clear()
     async with Engine([service]) as engine:
         handle = await engine.send(crowd, 40)

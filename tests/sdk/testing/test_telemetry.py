@@ -1,5 +1,4 @@
-"""OpenTelemetry: one span for each invocation and each execution of a step, in the caller's trace, however often it is
-replayed."""
+"""OpenTelemetry: one span per invocation and per execution of a step, in the caller's trace, despite replays."""
 
 from __future__ import annotations
 
@@ -50,7 +49,7 @@ def plain(ctx: Context) -> None:
 
 @pytest.fixture(scope="module", autouse=True)
 def provider() -> None:
-    """A process has one for ever."""
+    """Install the tracer provider, which a process can set only once."""
     provider = TracerProvider()
     provider.add_span_processor(SilentOnReplay(SimpleSpanProcessor(exporter)))
     trace.set_tracer_provider(provider)
@@ -62,7 +61,7 @@ def no_spans() -> None:
 
 
 def tree() -> list[str]:
-    """Each span as the path to it."""
+    """Return the path from the root to each finished span."""
     found = {span.context.span_id: span for span in exporter.get_finished_spans()}
 
     def path(span: ReadableSpan) -> str:
@@ -74,19 +73,19 @@ def tree() -> list[str]:
 
 
 @pytest.mark.parametrize("crash_rate", [0.0, 1.0])
-async def test_a_trace_is_whole_and_has_nothing_twice(crash_rate: float, caplog: pytest.LogCaptureFixture) -> None:
+async def test_trace_is_complete_and_has_no_duplicates(crash_rate: float, caplog: pytest.LogCaptureFixture) -> None:
     async with Engine([shop], crash_rate=crash_rate) as engine:
         with tracer.start_as_current_span("request"):
             assert await engine.call(order, 5) == 5
     assert not [record for record in caplog.records if record.name.startswith("opentelemetry")]
     step = "request > shop/order > shop/pay > run charge"
-    runs = 2 if crash_rate else 1  # the step itself ran twice, and that is told
+    runs = 2 if crash_rate else 1  # The step ran twice, so it has two spans.
     assert tree() == sorted(
         [
             "request",
             "request > shop/order",
             "request > shop/order > all of it",
-            "request > shop/order > the end of it",  # its own parent was made again in the replay, and is not told
+            "request > shop/order > the end of it",  # Its parent was recreated by a replay, and is not exported.
             "request > shop/order > shop/pay",
             *[step] * runs,
             *[f"{step} > ask the bank"] * runs,

@@ -1,4 +1,4 @@
-"""``ctx.set(..., ttl=...)``: what is stored for a time is gone after it, and what a handler saw stays what it saw."""
+"""``ctx.set(..., ttl=...)``: a value expires after its time to live, but recorded reads replay unchanged."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ async def look_twice(ctx: ObjectContext) -> list[str | None]:
     return [first, await ctx.get("other", str)]
 
 
-async def test_a_value_is_gone_when_its_time_is_over():
+async def test_value_expires_after_its_ttl():
     async with Engine([cache]) as engine:
         await engine.call(put["a"], "x", 60)
         await engine.advance(59)
@@ -42,7 +42,7 @@ async def test_a_value_is_gone_when_its_time_is_over():
         assert list(storage.scan(t.EXPIRING, b"")) == []
 
 
-async def test_what_is_stored_anew_has_a_time_of_its_own():
+async def test_overwriting_a_value_replaces_its_ttl():
     async with Engine([cache]) as engine:
         for seconds in (10, 60, None):
             await engine.call(put["a"], f"for {seconds}", seconds)
@@ -52,13 +52,13 @@ async def test_what_is_stored_anew_has_a_time_of_its_own():
         assert await engine.call(look["a"]) == ["for None", ["value"]]
 
 
-async def test_a_handler_that_has_seen_it_sees_it_again():
+async def test_replay_returns_a_value_that_has_expired_since():
     async with Engine([cache]) as engine:
         await engine.call(put["a"], "x", 50)
         assert await engine.call(look_twice["a"]) == ["x", None], "it is replayed after the value is gone"
 
 
-async def test_it_outlives_a_crash_of_the_node():
+async def test_ttl_survives_a_node_crash():
     async with Engine([cache]) as engine:
         await engine.call(put["a"], "x", 60)
         await engine.crash("node")

@@ -395,7 +395,7 @@ async def test_an_endpoint_that_sends_no_hello_times_out(bench: Bench) -> None:
     bench.endpoint.hello = None
     row = bench.row()
     bench.start(row, INPUT)
-    assert "did not say hello within 2 s" in (await bench.failure(row.id)).failure.message
+    assert "did not send its hello within 2 s" in (await bench.failure(row.id)).failure.message
 
 
 async def test_attempts_succeed_again_after_a_refused_connection(bench: Bench) -> None:

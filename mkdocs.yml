@@ -32,9 +32,14 @@ theme:
       toggle: {icon: material/weather-sunny, name: Switch to light mode}
 extra_css: [site/style.css]
 
+plugins:
+  - search:
+      separator: '[\s\-.,:=/()\[\]"]+'  # so that "patched" finds `ctx.patched("x")`
+
 markdown_extensions:
   - tables
-  - pymdownx.highlight
+  - pymdownx.highlight:
+      pygments_lang_class: true
   - pymdownx.superfences
   - toc:
       permalink: true
@@ -44,6 +49,7 @@ nav:
   - Overview: index.md
   - Tutorials:
       - Quickstart: quickstart.md
+      - A checkout: tutorial.md
       - Node.js: nodejs.md
       - Coming from other systems: coming-from.md
   - Guides:
@@ -73,6 +79,7 @@ nav:
           - log.md
       - Operating:
           - operations.md
+          - invocations.md
           - web-ui.md
           - security.md
           - platforms.md

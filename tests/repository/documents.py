@@ -8,6 +8,8 @@ them otherwise:
 * ``<!-- doc: engine -->``: the same with `holdfast.testing`, so it needs no node.
 * ``<!-- doc: file NAME -->``: a file that is written under this name before the sh blocks run.
 * ``<!-- doc: background -->``: one shell command that keeps running, such as ``holdfast dev``.
+* ``<!-- doc: edit NAME -->``: a diff that is applied to this file while ``holdfast dev`` serves it.
+* ``<!-- doc: until TEXT -->``: a sh block that is repeated until its output contains this text.
 * ``<!-- doc: output -->``: the output of the previous block, ignoring white space.
 * ``<!-- doc: skip: REASON -->``: not run.
 """
@@ -21,8 +23,8 @@ from pathlib import Path
 from tests.repository.sources import ROOT
 
 DOCUMENTS = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").glob("*.md"))]
-CODE = {"python", "sh"}
-MARKS = {"", "endpoint", "client", "engine", "file", "background", "output", "skip"}
+CODE = {"python", "sh", "diff"}
+MARKS = {"", "endpoint", "client", "engine", "file", "background", "edit", "until", "output", "skip"}
 
 _FENCE = re.compile(r"^```(\w*)\s*$")
 _MARK = re.compile(r"^<!-- doc: (.+?) -->$")

@@ -12,6 +12,7 @@ import pytest
 from examples.demo import processes
 from tests.repository.documents import DOCUMENTS, Block, blocks, handlers
 from tests.system.site import Site
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
@@ -24,7 +25,7 @@ BLOCK_SECONDS_MAX = 60
 
 
 def runnable(document: Path) -> list[Block]:
-    return [b for b in blocks(document) if b.mark == "client" or (b.language == "sh" and b.mark == "")]
+    return [b for b in blocks(document) if b.mark == "client" or (b.language == "sh" and b.mark in ("", "until"))]
 
 
 @pytest.mark.parametrize("document", [d for d in DOCUMENTS if runnable(d)], ids=lambda document: document.name)
@@ -35,7 +36,11 @@ def test_commands_and_programs_of_a_document(document: Path, site: Site, tmp_pat
     printed = ""
     try:
         for block in blocks(document):
-            if block in runnable(document):
+            if block.mark == "edit":
+                edit(block, work)
+            elif block.mark == "until":
+                repeat(block, site, work)
+            elif block in runnable(document):
                 printed = run(block, site, work, handlers(document))
             elif block.mark == "output":
                 assert "".join(printed.split()) == "".join(block.text.split()), block.place
@@ -66,6 +71,25 @@ def start(document: Path, site: Site, work: Path) -> list[processes.Process]:
             (work / "handlers.py").write_text(handlers(document) + SERVE)
             site.start_endpoint(str(work / "handlers.py"))
     return started
+
+
+def edit(block: Block, work: Path) -> None:
+    """Apply the block's diff to its file, and wait until ``holdfast dev`` serves the new code."""
+
+    def lines(sign: str) -> str:
+        return "".join(line[1:] for line in block.text.splitlines(keepends=True) if line[0] in (sign, " "))
+
+    def starts() -> int:
+        return (work / "background.log").read_text().count(f"{block.argument} serves")
+
+    file, before = work / block.argument, starts()
+    assert lines("-") in file.read_text(), block.place
+    file.write_text(file.read_text().replace(lines("-"), lines("+")))
+    eventually(lambda: starts() > before, f"a reload of {block.argument}")
+
+
+def repeat(block: Block, site: Site, work: Path) -> None:
+    eventually(lambda: block.argument in run(block, site, work, ""), f"{block.argument} in the output of {block.place}")
 
 
 def run(block: Block, site: Site, work: Path, handlers_text: str) -> str:

@@ -7,9 +7,11 @@ import time
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from playwright.sync_api import sync_playwright
+from playwright.sync_api import Route, sync_playwright
 
 from tests.cluster.real_node import start_node
+from tests.repository.documents import blocks
+from tests.repository.sources import ROOT
 from tests.ui.conftest import chromium, open_page, populate_shop, send
 
 CITIES = ("Oslo", "Lyon", "Kobe", "Turku")
@@ -46,5 +48,38 @@ def main(into: Path) -> None:
             node.process.stop()
 
 
+def take_tutorial_picture(into: Path) -> None:
+    """Run the tutorial's app until its faulty order is paused, and take a picture of that invocation."""
+    app_code = next(block for block in blocks(ROOT / "docs" / "tutorial.md") if block.argument == "checkout.py")
+    with (
+        TemporaryDirectory(prefix="holdfast-shots-", ignore_cleanup_errors=True) as name,
+        sync_playwright() as playwright,
+    ):
+        (Path(name) / "checkout.py").write_text(app_code.text)
+        node = start_node(Path(name))
+        app = node.app(Path(name) / "app.sock", f"{name}/checkout.py")
+        browser = playwright.chromium.launch(executable_path=chromium())
+
+        def shorten_paths(route: Route) -> None:
+            """Remove this machine's directories from the traceback."""
+            response = route.fetch()
+            route.fulfill(response=response, body=response.text().replace(f"{ROOT}/sdk/", "").replace(f"{name}/", ""))
+
+        try:
+            node.done("deployments", "register", f"unix:{name}/app.sock")
+            order = send(node, "checkout/place", {"id": "order-3", "cents": 4200, "country": "NL"})
+            page = browser.new_page(viewport={"width": 1280, "height": 720}, device_scale_factor=1.5)
+            page.route("**/journal*", shorten_paths)
+            open_page(page, node, f"invocations/{order}")
+            page.wait_for_selector("text=It is paused")
+            page.wait_for_timeout(1_500)
+            page.screenshot(path=into / "tutorial.png")
+        finally:
+            browser.close()
+            app.stop()
+            node.process.stop()
+
+
 if __name__ == "__main__":
     main(Path(sys.argv[1]))
+    take_tutorial_picture(Path(sys.argv[1]))

@@ -28,12 +28,12 @@ class Core:
 
 @dataclass(frozen=True)
 class Transcripts:
-    """All scenarios of tests/transcripts/raft."""
+    """Detection by the scenarios in tests/transcripts/raft."""
 
 
 @dataclass(frozen=True)
 class Tests:
-    """Directed tests, as pytest selects them: a file, or one test of it."""
+    """Detection by the tests that the pytest selector ``where`` names."""
 
     where: str
 

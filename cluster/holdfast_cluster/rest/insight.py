@@ -14,7 +14,7 @@ from holdfast_cluster.admin.servicer import AdminServicer as Admin
 from holdfast_cluster.metrics.history import Point
 from holdfast_cluster.rest.routes import Query, Reply, RestRequest, Routes
 from holdfast_cluster.sql.query import Answer
-from holdfast_cluster.sql.rows import time_text
+from holdfast_cluster.sql.scan.rows import time_text
 from holdfast_proto import admin_pb2 as pb
 
 ROUTES = Routes()
@@ -205,7 +205,9 @@ async def query_reply(request: RestRequest, statement: str, in_json: bool = True
 
 
 def _encode(in_json: bool, answer: Answer) -> tuple[bytes, dict[int, str]]:
-    from holdfast_cluster.sql import answers  # Imported on first use, because nanoarrow takes 5 MiB.
+    from holdfast_cluster.sql import result_formats  # Imported on first use, because nanoarrow takes 5 MiB.
 
-    encoded = answers.as_json(answer.result, answer.missing) if in_json else answers.as_arrow(answer.result)
+    encoded = (
+        result_formats.as_json(answer.result, answer.missing) if in_json else result_formats.as_arrow(answer.result)
+    )
     return encoded, answer.missing

@@ -62,7 +62,7 @@ async def list_limits(
 
 async def _rows(request: RestRequest, statement: str) -> list[dict[str, Any]]:
     def encode(answer: Answer) -> bytes:
-        from holdfast_cluster.sql.answers import as_json
+        from holdfast_cluster.sql.result_formats import as_json
 
         return as_json(answer.result, {})
 

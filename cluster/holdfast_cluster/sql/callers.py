@@ -1,31 +1,31 @@
-"""Who called an invocation. A partition knows that of its own; what handlers in others called is completed here."""
+"""Fills in the columns about an invocation's caller when the caller is in another partition."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 
 from holdfast_cluster.sql.columns import INVOCATIONS, Row
-from holdfast_cluster.sql.pages import Filter
+from holdfast_cluster.sql.scan.pages import Filter
 
 Fetch = Callable[[str, tuple[str, ...], tuple[Filter, ...]], Iterator[Sequence[Row]]]
 
 _ID = "invoked_by_id"
-OF_CALLER = {"invoked_by_target": "target", "invoked_by_service_name": "target_service_name"}
-"""No partition can filter by these columns."""
+CALLER_COLUMNS = {"invoked_by_target": "target", "invoked_by_service_name": "target_service_name"}
+"""Maps each caller column to the caller's own column. No partition can filter by these columns."""
 
 
 def with_callers(
     fetch: Fetch, table: str, columns: tuple[str, ...], filters: tuple[Filter, ...]
 ) -> Iterator[Sequence[Row]]:
-    """As ``fetch``."""
-    wanted = [name for name in columns if name in OF_CALLER]
+    """Yield the pages of ``fetch``, with the caller columns filled in."""
+    wanted = [name for name in columns if name in CALLER_COLUMNS]
     if table not in INVOCATIONS or not wanted:
         yield from fetch(table, columns, filters)
         return
-    asked = columns if _ID in columns else (*columns, _ID)
-    by, places = asked.index(_ID), [columns.index(name) for name in wanted]
-    own = ("id", *(OF_CALLER[name] for name in wanted))
-    for page in fetch(table, asked, filters):
+    requested = columns if _ID in columns else (*columns, _ID)
+    by, places = requested.index(_ID), [columns.index(name) for name in wanted]
+    own = ("id", *(CALLER_COLUMNS[name] for name in wanted))
+    for page in fetch(table, requested, filters):
         missing = {row[by] for row in page if row[places[0]] is None and row[by] is not None}
         found: dict[object, Row] = {}
         if missing:

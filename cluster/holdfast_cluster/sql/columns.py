@@ -1,7 +1,9 @@
-"""Tables and columns: the names and types that Restate's have, so that its CLI and its users' queries work, and ours
-behind them. What Holdfast has no word for is always NULL; tables of features that it lacks are empty.
+"""The SQL schema: tables, columns and types.
 
-Where a column's type is not said it is text. SQLite knows only four types, so each has a form there:
+Restate's tables and columns come first, with its names and types, so that its CLI and its users' queries work. A column
+without an equivalent in Holdfast is always NULL, and the table of a missing feature is empty.
+
+A column without a declared type is text. SQLite has only four types, so each of ours is mapped to one of them:
 
 =========  =========================================  ==========================
 type       in SQLite                                  Arrow
@@ -65,7 +67,7 @@ ARROW = {
     Type.U32S: "List(UInt32)",
     Type.TEXTS: "List(LargeUtf8)",
 }
-"""What information_schema calls them, as Restate does."""
+"""The name of each type in information_schema, which is the same as Restate's."""
 
 
 class Column(msgspec.Struct, frozen=True):
@@ -83,11 +85,11 @@ Row: TypeAlias = tuple[Value, ...]
 
 
 class QueryError(Exception):
-    """The statement can't be run. The message is for the person who wrote it."""
+    """The statement cannot be run. The message is meant for its author."""
 
 
-class TooMuch(QueryError):
-    """It can, but not within the limits."""
+class QueryLimitExceeded(QueryError):
+    """The statement is valid, but exceeds a limit on time, rows or memory."""
 
 
 class Result(msgspec.Struct, frozen=True):
@@ -95,7 +97,7 @@ class Result(msgspec.Struct, frozen=True):
     rows: list[Row]
 
 
-_WORDS = {
+_DECLARATIONS = {
     "sys_attributes": """
         id name value
     """,
@@ -222,14 +224,14 @@ _WORDS = {
     """,
 }
 
-ALIKE = "#"
-"""A hidden column of every table: how many rows a row stands for, see `shortcuts`."""
+ROW_COUNT = "#"
+"""A hidden column of every table that holds the number of equal rows that a row represents; see `shortcuts`."""
 
 INVOCATIONS = frozenset({"sys_invocation", "sys_invocation_status"})
-"""Tables with a row for each."""
+"""The tables that have one row per invocation."""
 
 COLUMNS: dict[str, tuple[Column, ...]] = {
-    table: tuple(Column.of(word) for word in words.split()) for table, words in _WORDS.items()
+    table: tuple(Column.of(word) for word in words.split()) for table, words in _DECLARATIONS.items()
 }
 
 SCHEMA_TABLE = "information_schema.columns"
@@ -266,4 +268,4 @@ KEYS: dict[str, tuple[str, ...]] = {
     "schedules": ("name",),
     "limits": ("name",),
 }
-"""Columns that identify a row while its other columns change. In the remaining tables it takes all of them."""
+"""The columns that identify a row while its other columns change. In the other tables, all columns together do."""

@@ -1,4 +1,4 @@
-"""Runs one statement in SQLite, whose tables ask the partitions for their rows.
+"""Runs one statement in SQLite, over virtual tables that fetch their rows from the partitions.
 
 ::
 
@@ -6,8 +6,8 @@
                               ▲                                                                        │
                               └────────────────────────────────────────────────────────────────────────┘
 
-It has a connection of its own that holds no data and may only read, and limits on time, rows and memory. All of it
-happens in a worker thread.
+Each statement gets its own read-only connection, which holds no data and has limits on time, rows and memory.
+Everything here runs in a worker thread.
 """
 
 from __future__ import annotations
@@ -21,48 +21,50 @@ from typing import Any
 import apsw
 import msgspec
 
-from holdfast_cluster.sql import runtime
-from holdfast_cluster.sql.callers import OF_CALLER
+from holdfast_cluster.sql.callers import CALLER_COLUMNS
 from holdfast_cluster.sql.columns import (
-    ALIKE,
     ARROW,
     COLUMNS,
     INVOCATIONS,
     KEYS,
+    ROW_COUNT,
     SCHEMA_COLUMNS,
     SCHEMA_TABLE,
     Column,
     QueryError,
+    QueryLimitExceeded,
     Result,
     Row,
-    TooMuch,
     Type,
     Value,
 )
-from holdfast_cluster.sql.dialect import Translation, translate
-from holdfast_cluster.sql.pages import ID_COLUMNS, Filter
+from holdfast_cluster.sql.dialect import runtime
+from holdfast_cluster.sql.dialect.translation import Translation, translate
+from holdfast_cluster.sql.scan.pages import ID_COLUMNS, Filter
 
 STATEMENT_BYTES_MAX = 100_000
 ROWS_MAX = 100_000
-"""Of an answer. Whoever wants more asks for it in parts."""
-ANSWER_BYTES_MAX = 64 * 1024 * 1024
-"""Of texts and blobs."""
+"""The maximum number of rows in a result. Larger results must be paged."""
+RESULT_BYTES_MAX = 64 * 1024 * 1024
+"""The maximum total size of the strings and blobs in a result."""
 MEMORY_BYTES_MAX = 256 * 1024 * 1024
-"""Of SQLite, for all queries at once: what sorting and grouping need."""
-STEPS_PER_LOOK = 10_000
-"""Of SQLite's machine, between two looks at the clock."""
+"""SQLite's heap limit for sorting and grouping, shared by all running queries."""
+STEPS_PER_DEADLINE_CHECK = 10_000
+"""The number of SQLite VM instructions between two checks of the deadline."""
 
 Fetch = Callable[[str, tuple[str, ...], tuple[Filter, ...]], Iterator[Sequence[Row]]]
-"""Table, columns and comparisons to pages of rows. Between two pages it may raise TooMuch, when it is late."""
+"""Yields pages of rows, given a table, columns and filters. May raise QueryLimitExceeded between two pages."""
 
 Newest = Callable[[str, tuple[Filter, ...], int, bool], tuple[int, Iterator[str]]]
-"""Ids of the newest invocations, as ``ORDER BY created_at DESC, id`` has them, or if the last argument is true of the
-oldest ones: all that these comparisons leave, and perhaps others. The number is how many of the first to leave out, and
-comes back as how many it did. Raises TooFew when it does not know more."""
-TOLD_MAX = 10_000
-LOOKED_UP_AT_ONCE = 100
-LOOKED_UP_MAX = 2_000
-"""In vain. To look for more one by one takes longer than to sort all."""
+"""Lists invocation ids by creation time, given a table, filters, an offset, and whether the oldest come first.
+
+The default order is ``created_at DESC, id``. The ids include all that match the filters, and possibly others. It
+returns the part of the offset that it has applied, and the ids. Raises FullSortRequired if it cannot continue.
+"""
+PUSHED_VALUES_MAX = 10_000
+LOOKUP_BATCH_ROWS = 100
+LOOKUP_MISSES_MAX = 2_000
+"""The maximum number of look-ups that may yield no wanted row. Beyond it, sorting all rows is faster."""
 _NEWEST_FIRST = (("created_at", True), ("id", False))
 _OLDEST_FIRST = (("created_at", False), ("id", False))
 
@@ -73,9 +75,9 @@ _OPERATORS = {
     apsw.SQLITE_INDEX_CONSTRAINT_GT: ">",
     apsw.SQLITE_INDEX_CONSTRAINT_GE: ">=",
 }
-_ENDS = (apsw.SQLITE_INDEX_CONSTRAINT_LIMIT, apsw.SQLITE_INDEX_CONSTRAINT_OFFSET)
-_LOOKED_UP = {"id": 1.0, "canonical_id": 1.0, "service_key": 10.0, "value": 10.0, "service_name": 1_000.0}
-"""How many rows a comparison with it leaves, roughly."""
+_LIMIT_AND_OFFSET = (apsw.SQLITE_INDEX_CONSTRAINT_LIMIT, apsw.SQLITE_INDEX_CONSTRAINT_OFFSET)
+_ESTIMATED_ROWS = {"id": 1.0, "canonical_id": 1.0, "service_key": 10.0, "value": 10.0, "service_name": 1_000.0}
+"""The estimated number of rows that match an equality on each column."""
 _MANY = 1_000_000.0
 _ALLOWED = frozenset({apsw.SQLITE_SELECT, apsw.SQLITE_READ, apsw.SQLITE_RECURSIVE, apsw.SQLITE_FUNCTION})
 
@@ -83,39 +85,42 @@ _ALLOWED = frozenset({apsw.SQLITE_SELECT, apsw.SQLITE_READ, apsw.SQLITE_RECURSIV
 apsw.hard_heap_limit(MEMORY_BYTES_MAX)
 
 
-class TooFew(Exception):
-    """It is better to sort all invocations."""
+class FullSortRequired(Exception):
+    """Listing ids by creation time is impossible or too slow, so the statement must run again with a full sort."""
 
 
 class _NoRowid(Exception):
-    """SQLite has to recognise rows of the table that this names: for ``OR`` over several look-ups, or a RIGHT JOIN."""
+    """SQLite needs rowids of the named table, for ``OR`` over several look-ups or for a RIGHT JOIN."""
 
 
-class _Way(msgspec.Struct):
-    """How a statement is run: the quickest way first, and again without what turned out not to work for it."""
+class _Strategy(msgspec.Struct):
+    """The optimizations that are enabled for a statement. If one fails, the statement runs again without it."""
 
     newest: Newest | None
     skips: bool
-    """Tables may apply the OFFSET. Of ``(a, b) > (1, 2)`` SQLite tells a table only ``a >= 1``, and the OFFSET."""
+    """Whether tables may apply the OFFSET.
+
+    For ``(a, b) > (1, 2)`` SQLite passes a table only ``a >= 1`` but also the OFFSET, which would skip wrong rows.
+    """
     about_scope: bool
-    """A condition names the scope. Without one, a key that is looked up is taken to be in no scope."""
+    """Whether a condition names the scope. If none does, a key that is looked up is assumed to have no scope."""
     whole_sets: bool
-    """Of ``IN``; else its values come one by one, see `shortcuts.never_empty`."""
+    """Whether SQLite passes the values of ``IN`` all at once; see `shortcuts.never_empty`."""
     with_rowids: set[str] = set()
-    """Tables that read the key of each row, too."""
+    """The tables that also read each row's key, to compute a rowid."""
 
 
 def run(
     statement: str, fetch: Fetch, seconds_max: float, *, rows_max: int = ROWS_MAX, newest: Newest | None = None
 ) -> Result:
-    """Raises QueryError, and whatever ``fetch`` raises."""
+    """Run a statement and return its result. Raises QueryError, and any exception of ``fetch``."""
     if len(statement) > STATEMENT_BYTES_MAX:
         raise QueryError(f"the statement has {len(statement):,} characters, the limit is {STATEMENT_BYTES_MAX:,}")
     deadline = time.monotonic() + seconds_max
-    late = TooMuch(f"the query took more than {seconds_max:g} s; ask for less, for example by id or service")
+    late = QueryLimitExceeded(f"the query took more than {seconds_max:g} s; narrow it, for example by id or service")
 
     translation = translate(statement, time.time_ns() // 1_000_000)
-    way = _Way(
+    strategy = _Strategy(
         newest if " LIMIT " in translation.sql else None,
         skips=not translation.has_row_values,
         about_scope=translation.names_scope,
@@ -123,8 +128,8 @@ def run(
     )
 
     def read() -> Result:
-        connection = _connect(translation.sql, fetch, way)
-        connection.set_progress_handler(lambda: time.monotonic() > deadline, STEPS_PER_LOOK)
+        connection = _connect(translation.sql, fetch, strategy)
+        connection.set_progress_handler(lambda: time.monotonic() > deadline, STEPS_PER_DEADLINE_CHECK)
         try:
             return _read(connection, translation, rows_max)
         finally:
@@ -134,14 +139,16 @@ def run(
         while True:
             try:
                 return read()
-            except TooFew:
-                way.newest = None
+            except FullSortRequired:
+                strategy.newest = None
             except _NoRowid as error:
-                way.with_rowids.add(str(error))
+                strategy.with_rowids.add(str(error))
     except apsw.InterruptError:
         raise late from None
     except apsw.NoMemError:
-        raise TooMuch(f"the query needs more than {MEMORY_BYTES_MAX >> 20} MiB; sort or group less") from None
+        raise QueryLimitExceeded(
+            f"the query needs more than {MEMORY_BYTES_MAX >> 20} MiB; sort or group less"
+        ) from None
     except (apsw.Error, UnicodeEncodeError, ValueError) as error:
         raise QueryError(str(error)) from None
 
@@ -156,25 +163,25 @@ def _read(connection: apsw.Connection, translation: Translation, rows_max: int) 
         rows.append(row)
         size += sum([len(value) for value in row if type(value) is str or type(value) is bytes])
         if len(rows) > rows_max:
-            raise TooMuch(f"the answer has more than {rows_max:,} rows, the limit; add a LIMIT")
-        if size > ANSWER_BYTES_MAX:
-            raise TooMuch(f"the answer has more than {ANSWER_BYTES_MAX >> 20} MiB, the limit; add a LIMIT")
+            raise QueryLimitExceeded(f"the result has more than {rows_max:,} rows, the limit; add a LIMIT")
+        if size > RESULT_BYTES_MAX:
+            raise QueryLimitExceeded(f"the result has more than {RESULT_BYTES_MAX >> 20} MiB, the limit; add a LIMIT")
     return Result(columns or (), rows)
 
 
 # ---------------------------------------------------------------- connection
 
 
-def _connect(sql: str, fetch: Fetch, way: _Way) -> apsw.Connection:
+def _connect(sql: str, fetch: Fetch, strategy: _Strategy) -> apsw.Connection:
     connection = apsw.Connection(":memory:")
-    connection.execute("PRAGMA case_sensitive_like = ON; PRAGMA temp_store = MEMORY")  # as elsewhere
+    connection.execute("PRAGMA case_sensitive_like = ON; PRAGMA temp_store = MEMORY")  # as in PostgreSQL
     connection.config(apsw.SQLITE_DBCONFIG_DQS_DML, 0)  # a quoted name is never taken for a string
     if SCHEMA_TABLE in sql:
         _describe_tables(connection)
     for table in COLUMNS:
         connection.create_module(
             table,
-            _Module(table, fetch, way),
+            _Module(table, fetch, strategy),
             use_bestindex_object=True,
             eponymous=True,
             eponymous_only=True,
@@ -184,7 +191,7 @@ def _connect(sql: str, fetch: Fetch, way: _Way) -> apsw.Connection:
         if name in sql:
             connection.create_scalar_function(name, function, deterministic=True)
     connection.create_aggregate_function(runtime.FirstValue.NAME, runtime.FirstValue, 1)
-    connection.limit(apsw.SQLITE_LIMIT_LENGTH, ANSWER_BYTES_MAX)
+    connection.limit(apsw.SQLITE_LIMIT_LENGTH, RESULT_BYTES_MAX)
     connection.limit(apsw.SQLITE_LIMIT_LIKE_PATTERN_LENGTH, 1_000)
     connection.limit(apsw.SQLITE_LIMIT_ATTACHED, 1)
     connection.authorizer = _authorize
@@ -212,14 +219,14 @@ def _describe_tables(connection: apsw.Connection) -> None:
 
 
 class _Module:
-    def __init__(self, name: str, fetch: Fetch, way: _Way) -> None:
+    def __init__(self, name: str, fetch: Fetch, strategy: _Strategy) -> None:
         self.name = name
         self.fetch = fetch
-        self.way = way
+        self.strategy = strategy
 
     def Connect(self, connection: apsw.Connection, module: str, database: str, table: str) -> tuple[str, _Table]:
         declared = ", ".join(f'"{column.name}" {column.type.declared}' for column in COLUMNS[self.name])
-        declared += f', "{ALIKE}" INT HIDDEN'
+        declared += f', "{ROW_COUNT}" INT HIDDEN'
         return f"CREATE TABLE ignored ({declared})", _Table(self)
 
 
@@ -227,9 +234,9 @@ class _Plan(msgspec.Struct, frozen=True):
     columns: tuple[str, ...]
     comparisons: tuple[tuple[str, str], ...]  # column and operator, in the order of the arguments
     by_time: bool
-    oldest: bool = False  # first
-    all_wanted: bool = False  # SQLite compares nothing else
-    skips: bool = False  # the last argument is how many of the first rows to leave out
+    oldest: bool = False  # whether the oldest rows come first
+    all_wanted: bool = False  # whether SQLite applies no further conditions
+    skips: bool = False  # whether the last argument is the OFFSET
     unscoped: bool = False  # scope IS NULL
 
 
@@ -237,12 +244,12 @@ class _Table:
     def __init__(self, module: _Module) -> None:
         self.name = module.name
         self.fetch = module.fetch
-        self.way = module.way
-        self.newest = self.way.newest if self.name in INVOCATIONS else None
-        self.columns = (*COLUMNS[self.name], Column(ALIKE, Type.U64))
+        self.strategy = module.strategy
+        self.newest = self.strategy.newest if self.name in INVOCATIONS else None
+        self.columns = (*COLUMNS[self.name], Column(ROW_COUNT, Type.U64))
         self.types = {column.name: column.type for column in self.columns}
         self.key: tuple[str, ...] = ()
-        if self.name in self.way.with_rowids:
+        if self.name in self.strategy.with_rowids:
             self.key = KEYS.get(self.name) or tuple(column.name for column in COLUMNS[self.name])
         self.plans: list[_Plan] = []
 
@@ -253,7 +260,7 @@ class _Table:
         unscoped = False
         for number in range(index.nConstraint):
             kind, is_usable = index.get_aConstraint_op(number), index.get_aConstraint_usable(number)
-            if kind in _ENDS and is_usable:
+            if kind in _LIMIT_AND_OFFSET and is_usable:
                 ends[kind] = number
                 continue
             operator = _OPERATORS.get(kind)
@@ -262,17 +269,17 @@ class _Table:
                 continue
             column = self.columns[place]
             unscoped |= column.name == "scope" and kind == apsw.SQLITE_INDEX_CONSTRAINT_ISNULL
-            if operator is None or column.name in OF_CALLER or index.get_aConstraint_collation(number) != "BINARY":
+            if operator is None or column.name in CALLER_COLUMNS or index.get_aConstraint_collation(number) != "BINARY":
                 continue
             if column.type is Type.KEY:  # partitions hold it as a signed integer, which sorts differently
                 continue
             comparisons.append((column.name, operator))
             index.set_aConstraintUsage_argvIndex(number, len(comparisons))
             if index.get_aConstraintUsage_in(number):
-                index.set_aConstraintUsage_in(number, self.way.whole_sets)
+                index.set_aConstraintUsage_in(number, self.strategy.whole_sets)
             elif column.type is Type.TIME:
                 index.set_aConstraintUsage_omit(number, True)
-            rows = min(rows, _LOOKED_UP.get(column.name, _MANY / 2) if operator == "=" else _MANY / 2)
+            rows = min(rows, _ESTIMATED_ROWS.get(column.name, _MANY / 2) if operator == "=" else _MANY / 2)
         used = tuple(self.columns[place].name for place in sorted(index.colUsed) if place < len(self.columns))
         used += tuple(name for name in self.key if name not in used)
         ordered = [
@@ -283,15 +290,17 @@ class _Table:
         oldest = tuple(ordered) == _OLDEST_FIRST[: index.nOrderBy]
         by_time = (
             self.newest is not None
-            and rows > LOOKED_UP_AT_ONCE
-            and ALIKE not in used
+            and rows > LOOKUP_BATCH_ROWS
+            and ROW_COUNT not in used
             and bool(ordered)
             and (oldest or tuple(ordered) == _NEWEST_FIRST[: index.nOrderBy])
         )
         index.orderByConsumed = by_time
-        # SQLite only tells a limit when it has no conditions but those that it told as well.
+        # SQLite passes a LIMIT only if it has also passed all of its conditions.
         all_wanted = apsw.SQLITE_INDEX_CONSTRAINT_LIMIT in ends and len(comparisons) + len(ends) == index.nConstraint
-        skipped = ends.get(apsw.SQLITE_INDEX_CONSTRAINT_OFFSET) if by_time and all_wanted and self.way.skips else None
+        skipped = (
+            ends.get(apsw.SQLITE_INDEX_CONSTRAINT_OFFSET) if by_time and all_wanted and self.strategy.skips else None
+        )
         if skipped is not None:
             index.set_aConstraintUsage_argvIndex(skipped, len(comparisons) + 1)
             index.set_aConstraintUsage_omit(skipped, True)
@@ -304,13 +313,13 @@ class _Table:
         return _Cursor(self)
 
     def Disconnect(self) -> None:
-        """Nothing to let go of."""
+        """Do nothing: the table holds no resources."""
 
     Destroy = Disconnect
 
 
 class _Cursor:
-    """Rows as `fetch` gives them, which hold the columns of the plan and no others."""
+    """Iterates over the rows of `fetch`, which hold only the columns of the plan."""
 
     def __init__(self, table: _Table) -> None:
         self._table = table
@@ -329,17 +338,17 @@ class _Cursor:
             Filter(column, operator, tuple((value if isinstance(value, set | frozenset) else {value}) - {None}))
             for (column, operator), value in zip(plan.comparisons, arguments, strict=False)
         ]
-        told = tuple(item for item in filters if _can_be_told(item, table.types[item.column]))
-        if table.way.about_scope and not plan.unscoped and not any(map(_is_one_scope, told)):
-            told = tuple(item for item in told if item.column != "service_key")  # it may be in any scope
+        pushed = tuple(item for item in filters if _can_push_down(item, table.types[item.column]))
+        if table.strategy.about_scope and not plan.unscoped and not any(map(_is_one_scope, pushed)):
+            pushed = tuple(item for item in pushed if item.column != "service_key")  # it may be in any scope
         if not all(item.values for item in filters):
             self._rows = iter(())  # no comparison with NULL is true
         elif plan.by_time:
-            if plan.all_wanted and len(told) < len(filters):
-                raise TooFew  # SQLite may not want what it compares itself
-            self._rows = _by_time(table, plan, told, max(0, arguments[-1]) if plan.skips else 0)
+            if plan.all_wanted and len(pushed) < len(filters):
+                raise FullSortRequired  # SQLite may discard rows by a condition that was not pushed down.
+            self._rows = _by_time(table, plan, pushed, max(0, arguments[-1]) if plan.skips else 0)
         else:
-            self._rows = chain.from_iterable(table.fetch(table.name, plan.columns, told))
+            self._rows = chain.from_iterable(table.fetch(table.name, plan.columns, pushed))
         for name, place in placed.items():
             if table.types[name] is Type.KEY:
                 self._rows = _with_key_text(self._rows, place)
@@ -348,7 +357,7 @@ class _Cursor:
         self._row = next(self._rows, None)
 
     def _identified(self, rows: Iterator[Row], key: list[int]) -> Iterator[Row]:
-        """The rowid is a 64-bit hash of the key. Where there is none, equal rows are told apart by their number."""
+        """Set each row's rowid to a 64-bit hash of its key. In a table without a key, equal rows are numbered."""
         seen: Counter[int] = Counter()
         for row in rows:
             self._rowid = rowid = hash(repr([row[place] for place in key]))
@@ -364,7 +373,7 @@ class _Cursor:
         self._row = next(self._rows, None)
 
     def Column(self, place: int) -> Value:
-        assert self._row is not None, "SQLite asks for `Eof` first"
+        assert self._row is not None, "SQLite calls `Eof` first"
         return self._row[self._places[place]]
 
     def Rowid(self) -> int:
@@ -383,29 +392,31 @@ def _with_key_text(rows: Iterator[Row], place: int) -> Iterator[Row]:
 
 
 def _by_time(table: _Table, plan: _Plan, filters: tuple[Filter, ...], skipped: int) -> Iterator[Row]:
-    """As many as SQLite wants. Raises TooFew."""
+    """Yield rows lazily in the order of their creation time. Raises FullSortRequired."""
     assert table.newest is not None
-    left_out, ids = table.newest(table.name, filters, skipped, plan.oldest)
+    applied_offset, ids = table.newest(table.name, filters, skipped, plan.oldest)
 
     def found() -> Iterator[Row]:
-        in_vain, at_once = 0, LOOKED_UP_AT_ONCE
-        while some := tuple(islice(ids, at_once)):
-            if in_vain >= LOOKED_UP_MAX:
-                raise TooFew
+        misses, batch_size = 0, LOOKUP_BATCH_ROWS
+        while some := tuple(islice(ids, batch_size)):
+            if misses >= LOOKUP_MISSES_MAX:
+                raise FullSortRequired
             pages = table.fetch(table.name, (*plan.columns, "id"), (*filters, Filter("id", "=", some)))
             rows = {row[-1]: row for row in chain.from_iterable(pages)}
             yield from (rows[each] for each in some if each in rows)
-            in_vain += len(some) - len(rows) if plan.all_wanted else len(some)
-            at_once = min(2 * at_once, LOOKED_UP_MAX)
+            misses += len(some) - len(rows) if plan.all_wanted else len(some)
+            batch_size = min(2 * batch_size, LOOKUP_MISSES_MAX)
 
-    return islice(found(), skipped - left_out, None)
+    return islice(found(), skipped - applied_offset, None)
 
 
-def _can_be_told(item: Filter, of: Type) -> bool:
-    """Whether values of the column can be compared with these as they are; if not, SQLite alone does it; also when
-    there are very many, which would have to travel to each partition."""
+def _can_push_down(item: Filter, of: Type) -> bool:
+    """Return whether partitions can evaluate the filter. Otherwise only SQLite does.
+
+    Its values must be directly comparable with the column's, and few enough to send to every partition.
+    """
     kinds = _COMPARABLE.get(of, (int, float))
-    is_few = len(item.values) <= TOLD_MAX or item.column in ID_COLUMNS
+    is_few = len(item.values) <= PUSHED_VALUES_MAX or item.column in ID_COLUMNS
     return is_few and all(type(value) in kinds for value in item.values)
 
 

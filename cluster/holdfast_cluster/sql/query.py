@@ -1,12 +1,12 @@
-"""Queries over the live cluster: one thread runs the statement, and each partition is asked where it is led.
+"""Runs queries over the live cluster. One thread runs the statement and fetches rows from each partition's leader.
 
 ::
 
-    here       confirm that this node still leads ─▶ a view of the tables ─▶ a page, read in the query's own thread
-    elsewhere  the same there, for as many rows as one message holds; the next page is on its way while one is used
+    local    confirm that this node still leads ─▶ a view of the tables ─▶ a page, read in the query's own thread
+    remote   the same on the leader, one message per page; the next page is prefetched while one is consumed
 
-The event loop only opens views and carries messages. A partition that does not answer in time is left out, and the
-result says so.
+The event loop only opens views and carries messages. A partition that does not respond in time is omitted, and the
+result reports it as missing.
 """
 
 from __future__ import annotations
@@ -29,10 +29,19 @@ from holdfast_cluster.admin.leader_requests import at_leader
 from holdfast_cluster.admin.node_requests import AdminNode
 from holdfast_cluster.routing.admin_error import AdminError, InvalidRequest, LeaderGone, NoRoom, Unavailable
 from holdfast_cluster.sql.callers import with_callers
-from holdfast_cluster.sql.columns import ALIKE, COLUMNS, INVOCATIONS, QueryError, Result, Row, TooMuch, Value
-from holdfast_cluster.sql.older import Aged, Older, read_older
-from holdfast_cluster.sql.pages import ID_COLUMNS, Filter, Page, Scan, read_page, wanted
-from holdfast_cluster.sql.rows import ROWS, Part, id_text, signed, time_text
+from holdfast_cluster.sql.columns import (
+    COLUMNS,
+    INVOCATIONS,
+    ROW_COUNT,
+    QueryError,
+    QueryLimitExceeded,
+    Result,
+    Row,
+    Value,
+)
+from holdfast_cluster.sql.scan.pages import ID_COLUMNS, Filter, Page, Scan, lookup_of, read_page
+from holdfast_cluster.sql.scan.rows import ROWS, PartitionView, id_text, signed, time_text
+from holdfast_cluster.sql.scan.time_order import TimeOrderPage, TimeOrderRequest, read_time_order_page
 from holdfast_log.types import LogError, NotLeader
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.catalog.flow_rules import format_rate
@@ -52,28 +61,31 @@ logger = logging.getLogger(__name__)
 READ_ROWS = "ReadRows"
 NEWEST_INVOCATIONS = "NewestInvocations"
 OLDER_INVOCATIONS = "OlderInvocations"
-"""What nodes ask each other beside the rpcs of the Admin service."""
+"""The names of the requests that nodes send each other for queries, in addition to the Admin service's rpcs."""
 SECONDS_MAX = 15.0
 QUERIES_MAX = 2
-"""At a time; they share the interpreter with everything else."""
+"""The maximum number of concurrent queries. They share the interpreter with the rest of the node."""
 WAITING_MAX = 16
 REMOTE_ROWS_FIRST = 1_000
 REMOTE_ROWS_MAX = 20_000
-ANSWER_SECONDS_MAX = 5.0
-"""For the leader of a partition to answer, an election included."""
+RESPONSE_SECONDS_MAX = 5.0
+"""How long to wait for a partition's leader to respond, including an election."""
 
-FEW_NEWEST = 500
-"""Of each partition. Mostly that is enough."""
-FEW_OF_A_KIND = 200
-"""Of all partitions, when only some are wanted. If these are rare, they are found sooner among all."""
-FEW_OLDER = 200
-"""Then so many, and four times as many with each question more."""
-FAR = 1_000
-"""So many rows are read to leave them out."""
-FAR_STEP = 200
+RECENT_PER_PARTITION = 500
+"""The number of recent invocations requested from each partition, which is usually enough for one page."""
+RECENT_FILTERED = 200
+"""The number of recent invocations requested from all partitions together when there are filters.
+
+It is small because a scan finds rare matches faster.
+"""
+OLDER_COUNT_FIRST = 200
+"""The size of the first request for older invocations. Each further request is four times as large."""
+SEEK_OFFSET_MIN = 1_000
+"""The smallest OFFSET that is skipped by counting instead of by reading rows."""
+SEEK_STEP = 200
 
 OPEN_SECONDS_MAX = 0.5
-"""For tables that may not be wanted after all."""
+"""The longest time to spend on, and to hold, a view that is opened in advance and may not be used."""
 _INVOCATION_ID = re.compile(r"\bid\s*=\s*'(inv_\w+)'")
 
 T = TypeVar("T")
@@ -82,10 +94,12 @@ T = TypeVar("T")
 class Answer(msgspec.Struct, frozen=True):
     result: Result
     missing: dict[int, str] = msgspec.field(default_factory=dict)
-    """Partitions whose rows are not in it, and why."""
+    """The partitions whose rows are missing from the result, with the reasons."""
 
 
 class Queries:
+    """Runs this node's SQL queries, and serves rows to the queries of other nodes."""
+
     def __init__(
         self,
         node: AdminNode,
@@ -96,18 +110,18 @@ class Queries:
         self._protocol_max = protocol_max
         self._cluster = cluster
         self._threads = ThreadPoolExecutor(QUERIES_MAX, thread_name_prefix="query")
-        self._for_others = ThreadPoolExecutor(QUERIES_MAX, thread_name_prefix="rows")
-        """Of their own: else two nodes could wait for each other."""
+        self._peer_threads = ThreadPoolExecutor(QUERIES_MAX, thread_name_prefix="rows")
+        """Threads for other nodes' requests. With one shared pool, two nodes could deadlock."""
         self._running = 0
 
     async def run(self, statement: str, encode: Callable[[Answer], T], *, seconds_max: float = SECONDS_MAX) -> T:
-        """``encode`` is called in the query's thread as well. Raises InvalidRequest, NoRoom."""
+        """Run a statement, and call ``encode`` on its result in the query's thread. Raises InvalidRequest or NoRoom."""
         if self._running >= QUERIES_MAX + WAITING_MAX:
-            raise NoRoom(f"{self._running} queries are under way already; try again later")
+            raise NoRoom(f"{self._running} queries are already in progress; try again later")
         query = _Query(self, asyncio.get_running_loop())
         self._running += 1
         try:
-            await query.open_beforehand(statement)
+            await query.open_in_advance(statement)
             work = partial(query.run, statement, encode, seconds_max)
             return await asyncio.get_running_loop().run_in_executor(self._threads, work)
         except QueryError as error:
@@ -117,10 +131,10 @@ class Queries:
             query.close()
 
     async def answer(self, request: pb.QueryRequest) -> pb.QueryResponse:
-        """Raises InvalidRequest, NoRoom."""
+        """Handle the Query rpc. Raises InvalidRequest or NoRoom."""
 
         def encoded(answer: Answer) -> pb.QueryResponse:
-            from holdfast_cluster.sql.answers import as_lists
+            from holdfast_cluster.sql.result_formats import as_lists
 
             missing = [pb.MissingPartition(partition=number, reason=why) for number, why in answer.missing.items()]
             columns = [column.name for column in answer.result.columns]
@@ -129,67 +143,73 @@ class Queries:
         return await self.run(request.statement, encoded)
 
     async def rows_for_another(self, request: bytes) -> bytes:
-        """Answers READ_ROWS, of a partition that this node leads. Raises InvalidRequest, LeaderGone."""
+        """Handle READ_ROWS for a partition that this node leads. Raises InvalidRequest or LeaderGone."""
         try:
             number, scan = msgspec.msgpack.decode(request, type=tuple[int, Scan])
-            known = {column.name for column in COLUMNS[scan.table]} | {ALIKE} if scan.table in ROWS else set()
+            known = {column.name for column in COLUMNS[scan.table]} | {ROW_COUNT} if scan.table in ROWS else set()
         except msgspec.DecodeError as error:
-            raise InvalidRequest(f"a question of another release: {error}") from None
+            raise InvalidRequest(
+                f"cannot decode the scan request, which may be from another release: {error}"
+            ) from None
         if not known.issuperset([*scan.columns, *(item.column for item in scan.filters)]):
             raise InvalidRequest(f"this release does not know all columns of {scan.table[:80]}")
         part = await self.open(number, scan)
-        return await read_in_thread(part.view, lambda: msgspec.msgpack.encode(read_page(part, scan)), self._for_others)
+        return await read_in_thread(
+            part.view, lambda: msgspec.msgpack.encode(read_page(part, scan)), self._peer_threads
+        )
 
     async def newest_for_another(self, request: bytes) -> bytes:
-        """Answers NEWEST_INVOCATIONS, of a partition that this node leads. Raises LeaderGone."""
+        """Handle NEWEST_INVOCATIONS for a partition that this node leads. Raises LeaderGone."""
         number, limit = msgspec.msgpack.decode(request, type=tuple[int, int])
         await self._confirmed(number)
         return msgspec.msgpack.encode(self._node.stalled[number].recent.newest(limit))
 
     async def older_for_another(self, request: bytes) -> bytes:
-        """Answers OLDER_INVOCATIONS, of a partition that this node leads. Raises LeaderGone."""
-        number, asked = msgspec.msgpack.decode(request, type=tuple[int, Older])
+        """Handle OLDER_INVOCATIONS for a partition that this node leads. Raises LeaderGone."""
+        number, request = msgspec.msgpack.decode(request, type=tuple[int, TimeOrderRequest])
         part = await self.open(number)
         return await read_in_thread(
-            part.view, lambda: msgspec.msgpack.encode(read_older(part, asked)), self._for_others
+            part.view, lambda: msgspec.msgpack.encode(read_time_order_page(part, request)), self._peer_threads
         )
 
-    async def older_elsewhere(self, number: int, asked: Older) -> Aged:
-        """Raises AdminError."""
-        question = msgspec.msgpack.encode((number, asked))
-        answer = await at_leader(self._node.router, number, OLDER_INVOCATIONS, question, seconds_max=ANSWER_SECONDS_MAX)
-        return msgspec.msgpack.decode(answer, type=Aged)
+    async def fetch_remote_older(self, number: int, request: TimeOrderRequest) -> TimeOrderPage:
+        """Send OLDER_INVOCATIONS to a partition's leader. Raises AdminError."""
+        encoded_request = msgspec.msgpack.encode((number, request))
+        answer = await at_leader(
+            self._node.router, number, OLDER_INVOCATIONS, encoded_request, seconds_max=RESPONSE_SECONDS_MAX
+        )
+        return msgspec.msgpack.decode(answer, type=TimeOrderPage)
 
     async def newest(self, limit: int) -> tuple[int, set[Creation]]:
-        """Of all partitions: none is missing that began after the time. Raises AdminError."""
+        """Return a time, and recent invocations of all partitions that are complete after it. Raises AdminError."""
 
         async def of(number: int) -> tuple[int, list[Creation]]:
             if self.leads(number):
                 await self._confirmed(number)
                 return self._node.stalled[number].recent.newest(limit)
-            asked = msgspec.msgpack.encode((number, limit))
+            request = msgspec.msgpack.encode((number, limit))
             answer = await at_leader(
-                self._node.router, number, NEWEST_INVOCATIONS, asked, seconds_max=ANSWER_SECONDS_MAX
+                self._node.router, number, NEWEST_INVOCATIONS, request, seconds_max=RESPONSE_SECONDS_MAX
             )
             return msgspec.msgpack.decode(answer, type=tuple[int, list[Creation]])
 
         if not self._node.router.ready:
-            raise Unavailable("a partition has no leader")  # to wait for it is up to those who read its rows
+            raise Unavailable("a partition has no leader")  # The scan that follows waits for the leader.
         parts = await asyncio.gather(*map(of, range(self.partitions)))
-        return max(since for since, _ in parts), {began for _, found in parts for began in found}
+        return max(since for since, _ in parts), {created for _, found in parts for created in found}
 
-    async def open(self, number: int, scan: Scan | None = None) -> Part:
-        """A partition that this node leads; the caller closes its view. Raises LeaderGone."""
+    async def open(self, number: int, scan: Scan | None = None) -> PartitionView:
+        """Open a view of a partition that this node leads. The caller must close it. Raises LeaderGone."""
         processor, node = await self._confirmed(number), self._node
-        after_ms = None if scan is None else wanted(scan.filters).after_ms
+        after_ms = None if scan is None else lookup_of(scan.filters).after_ms
         invoker = node.invokers.get(number)
         attempt = _no_attempt if invoker is None else invoker.attempt
         view = await processor.view()
         newest = None if after_ms is None else node.stalled[number].recent.after(after_ms)
-        return Part(number, view, attempt, node.catalog, release(), newest, self._protocol_max)
+        return PartitionView(number, view, attempt, node.catalog, release(), newest, self._protocol_max)
 
     async def _confirmed(self, number: int) -> PartitionProcessor:
-        """Its tables hold all that was acknowledged. Raises LeaderGone."""
+        """Return the partition's processor once its tables hold every acknowledged write. Raises LeaderGone."""
         processor = self._node.processors.get(number)
         if processor is None:
             raise LeaderGone(NotLeader(number, None))
@@ -197,8 +217,8 @@ class Queries:
         try:
             processor.confirm(lambda error: None if confirmed.done() else confirmed.set_result(error))
             error = await confirmed
-        except NotLeader as gone:
-            error = gone
+        except NotLeader as not_leader:
+            error = not_leader
         if isinstance(error, NotLeader):
             raise LeaderGone(error)
         if error is not None:
@@ -209,10 +229,10 @@ class Queries:
         processor = self._node.processors.get(number)
         return processor is not None and processor.is_leading
 
-    async def page_elsewhere(self, number: int, scan: Scan) -> Page:
-        """Raises AdminError."""
-        asked = msgspec.msgpack.encode((number, scan))
-        answer = await at_leader(self._node.router, number, READ_ROWS, asked, seconds_max=ANSWER_SECONDS_MAX)
+    async def fetch_remote_page(self, number: int, scan: Scan) -> Page:
+        """Fetch a page from a partition's leader. Raises AdminError."""
+        request = msgspec.msgpack.encode((number, scan))
+        answer = await at_leader(self._node.router, number, READ_ROWS, request, seconds_max=RESPONSE_SECONDS_MAX)
         return msgspec.msgpack.decode(answer, type=Page)
 
     async def cluster(self) -> pb.ClusterStatus:
@@ -228,12 +248,12 @@ class Queries:
 
     def close(self) -> None:
         self._threads.shutdown(wait=False, cancel_futures=True)
-        self._for_others.shutdown(wait=False, cancel_futures=True)
+        self._peer_threads.shutdown(wait=False, cancel_futures=True)
 
 
 def _is_bound(item: Filter) -> bool:
-    """Whether a range of creation times says all that it does."""
-    bounds = wanted((item,))
+    """Return whether the filter is fully expressed by a range of creation times."""
+    bounds = lookup_of((item,))
     return bounds.after_ms is not None or bounds.before_ms is not None
 
 
@@ -242,18 +262,20 @@ def _no_attempt(_: bytes) -> None:
 
 
 class _Query:
-    """One statement, in a thread of its own."""
+    """The execution of one statement, in a worker thread."""
 
     def __init__(self, queries: Queries, loop: asyncio.AbstractEventLoop) -> None:
         self._queries = queries
         self._loop = loop
         self._missing: dict[int, str] = {}
         self._deadline = 0.0
-        self._opened: dict[int, Part] = {}
+        self._opened: dict[int, PartitionView] = {}
 
-    async def open_beforehand(self, statement: str) -> None:
-        """The partition of the one invocation that is asked for, if it is led here: on a busy node the thread would
-        wait for the event loop longer than it reads."""
+    async def open_in_advance(self, statement: str) -> None:
+        """Open the view in advance if the statement names a single invocation whose partition this node leads.
+
+        On a busy node, the query's thread would otherwise wait longer for the event loop than it reads.
+        """
         named = set(_INVOCATION_ID.findall(statement))
         if len(named) != 1:
             return
@@ -264,121 +286,123 @@ class _Query:
                     self._opened[number] = await self._queries.open(number)
                 self._loop.call_later(OPEN_SECONDS_MAX, self.close)
         except (MalformedIdentifier, AdminError, TimeoutError):
-            return  # whoever reads it is told
+            return  # The scan reports the error.
 
     def close(self) -> None:
-        """What was opened and not wanted. On the event loop's thread, while the other may take it."""
+        """Close the unused views. Runs on the event loop, while the query's thread may still take one."""
         for number in list(self._opened):
             part = self._opened.pop(number, None)
             if part is not None:
                 part.view.close()
 
     def run(self, statement: str, encode: Callable[[Answer], T], seconds_max: float) -> T:
-        """Raises QueryError, AdminError."""
-        from holdfast_cluster.sql.engine import run  # SQLite takes 3 MiB, which a node that nobody asks does not need
+        """Run the statement. Raises QueryError or AdminError."""
+        from holdfast_cluster.sql.engine import run  # Imported on first use, because SQLite takes 3 MiB.
 
         self._deadline = time.monotonic() + seconds_max
         result = run(statement, partial(with_callers, self._fetch), seconds_max, newest=self._newest)
         return encode(Answer(result, self._missing))
 
     def _newest(self, table: str, filters: tuple[Filter, ...], skipped: int, oldest: bool) -> tuple[int, Iterator[str]]:
-        from holdfast_cluster.sql.engine import TooFew
+        from holdfast_cluster.sql.engine import FullSortRequired
 
-        bounds = wanted(filters)
+        bounds = lookup_of(filters)
         after_ms = -1 if bounds.after_ms is None else bounds.after_ms
         before_ms = END_OF_TIME_MS if bounds.before_ms is None else bounds.before_ms
         alike = tuple(item for item in filters if ROWS[table].alike(frozenset({item.column})) is not None)
-        asked = Older(table, before_ms, 0, alike)
+        request = TimeOrderRequest(table, before_ms, 0, alike)
         if oldest:
-            asked, after_ms = Older(table, -after_ms, FEW_OLDER, alike, oldest=True), -before_ms
-        if skipped < FAR or any(item not in alike and not _is_bound(item) for item in filters):
-            return 0, self._ids(asked, after_ms)
+            request, after_ms = TimeOrderRequest(table, -after_ms, OLDER_COUNT_FIRST, alike, oldest=True), -before_ms
+        if skipped < SEEK_OFFSET_MIN or any(item not in alike and not _is_bound(item) for item in filters):
+            return 0, self._ids(request, after_ms)
         try:
-            begin, left = self._far(asked, skipped)
+            start, left = self._seek(request, skipped)
         except AdminError:
-            raise TooFew from None
-        return skipped, islice(self._ids(begin, after_ms), left, None)
+            raise FullSortRequired from None
+        return skipped, islice(self._ids(start, after_ms), left, None)
 
-    def _far(self, asked: Older, skipped: int) -> tuple[Older, int]:
-        """From where on to ask when so many of the newest are left out, and how many of those come first."""
-        parts = self._older(msgspec.structs.replace(asked, count=0, every=FAR_STEP))
+    def _seek(self, request: TimeOrderRequest, skipped: int) -> tuple[TimeOrderRequest, int]:
+        """Seek past ``skipped`` invocations. Return the request to continue with, and how many rows remain to skip."""
+        parts = self._older(msgspec.structs.replace(request, count=0, every=SEEK_STEP))
         marks = sorted(chain.from_iterable(each.marks for each in parts), reverse=True)
-        place = min(skipped // FAR_STEP - self._queries.partitions, len(marks))
-        begin, left = asked, skipped
+        place = min(skipped // SEEK_STEP - self._queries.partitions, len(marks))
+        start, left = request, skipped
         if place > 0:
-            begin = msgspec.structs.replace(asked, before_ms=marks[place - 1] + 1, count=0, until_ms=asked.before_ms)
-            left = max(0, skipped - sum(each.later for each in self._older(begin)))
-        return msgspec.structs.replace(begin, count=FEW_OLDER + left // self._queries.partitions), left
+            start = msgspec.structs.replace(
+                request, before_ms=marks[place - 1] + 1, count=0, until_ms=request.before_ms
+            )
+            left = max(0, skipped - sum(each.later for each in self._older(start)))
+        return msgspec.structs.replace(start, count=OLDER_COUNT_FIRST + left // self._queries.partitions), left
 
-    def _ids(self, asked: Older, after_ms: int) -> Iterator[str]:
-        """The newest first. With a ``count`` of 0 they may be among those that are at hand."""
-        from holdfast_cluster.sql.engine import TooFew
+    def _ids(self, request: TimeOrderRequest, after_ms: int) -> Iterator[str]:
+        """Yield ids in the requested order. A ``count`` of 0 starts with the leaders' recent invocations."""
+        from holdfast_cluster.sql.engine import FullSortRequired
 
-        told: set[str] = set()  # an id may be used again when its invocation is forgotten
-        while asked.before_ms > after_ms + 1:
+        seen: set[str] = set()  # An id can be reused after its invocation is purged.
+        while request.before_ms > after_ms + 1:
             try:
-                if asked.count:
-                    parts = self._older(asked)
+                if request.count:
+                    parts = self._older(request)
                     since_ms, found = (
                         max(each.since_ms for each in parts),
-                        {one for each in parts for one in each.began},
+                        {one for each in parts for one in each.created},
                     )
                 else:
-                    few = 1 + FEW_OF_A_KIND // self._queries.partitions if asked.filters else FEW_NEWEST
+                    few = 1 + RECENT_FILTERED // self._queries.partitions if request.filters else RECENT_PER_PARTITION
                     since_ms, found = self._await(self._queries.newest(few))
             except AdminError:
-                raise TooFew from None
-            begin_ms = max(since_ms, after_ms)
-            among = sorted([began for began in found if begin_ms < began[0] < asked.before_ms], reverse=True)
+                raise FullSortRequired from None
+            start_ms = max(since_ms, after_ms)
+            among = sorted([created for created in found if start_ms < created[0] < request.before_ms], reverse=True)
             for _, together in groupby(among, itemgetter(0)):
                 for each in sorted([id_text(item) for _, item in together]):
-                    if each not in told:
-                        told.add(each)
+                    if each not in seen:
+                        seen.add(each)
                         yield each
-            before_ms, count = min(asked.before_ms, since_ms + 1), 4 * asked.count or FEW_OLDER
-            asked = msgspec.structs.replace(asked, before_ms=before_ms, count=count)
+            before_ms, count = min(request.before_ms, since_ms + 1), 4 * request.count or OLDER_COUNT_FIRST
+            request = msgspec.structs.replace(request, before_ms=before_ms, count=count)
 
-    def _older(self, asked: Older) -> list[Aged]:
-        """Of each partition. Raises AdminError."""
-        here, elsewhere = [], []
+    def _older(self, request: TimeOrderRequest) -> list[TimeOrderPage]:
+        """Send the request to every partition and return the pages. Raises AdminError."""
+        local, remote = [], []
         for number in range(self._queries.partitions):
             if self._queries.leads(number):
-                here.append(number)
+                local.append(number)
             else:
-                work = self._queries.older_elsewhere(number, asked)
-                elsewhere.append(asyncio.run_coroutine_threadsafe(work, self._loop))
+                work = self._queries.fetch_remote_older(number, request)
+                remote.append(asyncio.run_coroutine_threadsafe(work, self._loop))
         parts = []
-        for number in here:
+        for number in local:
             self._check_time()
             part = self._open(number)
             try:
-                parts.append(read_older(part, asked))
+                parts.append(read_time_order_page(part, request))
             finally:
                 self._loop.call_soon_threadsafe(part.view.close)
-        return parts + [answer.result() for answer in elsewhere]
+        return parts + [answer.result() for answer in remote]
 
     def _fetch(self, table: str, columns: tuple[str, ...], filters: tuple[Filter, ...]) -> Iterator[Sequence[Row]]:
         if table not in ROWS:
             named = _GLOBAL.get(table)
             rows = () if named is None else named(self)
-            yield [tuple([row.get(name, 1 if name == ALIKE else None) for name in columns]) for row in rows]
+            yield [tuple([row.get(name, 1 if name == ROW_COUNT else None) for name in columns]) for row in rows]
             return
         scan = Scan(table, columns, filters)
-        here, elsewhere = [], {}
+        local, remote = [], {}
         scans = self._scans(scan)
-        for number, its in scans.items():
+        for number, partition_scan in scans.items():
             if self._queries.leads(number):
-                here.append(number)
+                local.append(number)
             else:
-                elsewhere[number] = self._ask(number, its)
-        for number in here:
-            yield from self._rows_here(number, scans[number])
-        for number, first in elsewhere.items():
-            yield from self._rows_elsewhere(number, scans[number], first)
+                remote[number] = self._request_page(number, partition_scan)
+        for number in local:
+            yield from self._local_rows(number, scans[number])
+        for number, first in remote.items():
+            yield from self._remote_rows(number, scans[number], first)
 
     def _scans(self, scan: Scan) -> dict[int, Scan]:
-        """By partition, of those that can have such rows. Each is only asked for its own ids."""
-        found, count = wanted(scan.filters), self._queries.partitions
+        """Return a scan for each partition that may hold matching rows. Each gets only its own ids."""
+        found, count = lookup_of(scan.filters), self._queries.partitions
         if found.ids is not None:
             own: dict[int, list[str]] = {}
             for invocation_id in found.ids:
@@ -395,13 +419,13 @@ class _Query:
             return {partition_of(partition_key_of(found.service, found.key), count): scan}
         return dict.fromkeys(range(count), scan)
 
-    def _rows_here(self, number: int, scan: Scan) -> Iterator[Sequence[Row]]:
+    def _local_rows(self, number: int, scan: Scan) -> Iterator[Sequence[Row]]:
         while True:
             try:
-                opened = None if wanted(scan.filters).ids is None else self._opened.pop(number, None)
+                opened = None if lookup_of(scan.filters).ids is None else self._opened.pop(number, None)
                 part = opened or self._open(number, scan)
             except LeaderGone:
-                yield from self._rows_elsewhere(number, scan, self._ask(number, scan))
+                yield from self._remote_rows(number, scan, self._request_page(number, scan))
                 return
             except AdminError as error:
                 self._missing[number] = error.message
@@ -417,45 +441,47 @@ class _Query:
             scan = msgspec.structs.replace(scan, start=page.next)
 
     def _check_time(self) -> None:
-        """SQLite looks at the clock too, but not while a table has nothing for it."""
+        """Enforce the deadline. SQLite checks it too, but not while a table yields no rows."""
         if time.monotonic() > self._deadline:
-            raise TooMuch("the query took too long; ask for less, for example by id or service")
+            raise QueryLimitExceeded("the query took too long; narrow it, for example by id or service")
 
-    def _rows_elsewhere(self, number: int, scan: Scan, asked: Future[Page]) -> Iterator[Sequence[Row]]:
+    def _remote_rows(self, number: int, scan: Scan, request: Future[Page]) -> Iterator[Sequence[Row]]:
         while True:
             try:
-                page = asked.result(max(0.0, self._deadline - time.monotonic()))
+                page = request.result(max(0.0, self._deadline - time.monotonic()))
             except AdminError as error:
                 self._missing[number] = error.message
                 return
             except TimeoutError:
                 self._missing[number] = "its leader did not answer in time"
-                asked.cancel()
+                request.cancel()
                 return
             if page.next is None:
                 yield page.rows
                 return
             scan = msgspec.structs.replace(scan, start=page.next)
-            asked = self._ask(number, scan)
+            request = self._request_page(number, scan)
             yield page.rows
 
-    def _ask(self, number: int, scan: Scan) -> Future[Page]:
+    def _request_page(self, number: int, scan: Scan) -> Future[Page]:
         rows_max = REMOTE_ROWS_FIRST if scan.start is None else REMOTE_ROWS_MAX
-        question = msgspec.structs.replace(scan, rows_max=rows_max)
-        return asyncio.run_coroutine_threadsafe(self._queries.page_elsewhere(number, question), self._loop)
+        limited = msgspec.structs.replace(scan, rows_max=rows_max)
+        return asyncio.run_coroutine_threadsafe(self._queries.fetch_remote_page(number, limited), self._loop)
 
-    def _open(self, number: int, scan: Scan | None = None) -> Part:
-        """Raises AdminError. A view that comes too late is closed: the tables could not be closed as long as it is
-        open."""
-        asked = asyncio.run_coroutine_threadsafe(self._queries.open(number, scan), self._loop)
+    def _open(self, number: int, scan: Scan | None = None) -> PartitionView:
+        """Open a view from the query's thread. Raises AdminError.
+
+        A view that arrives after the deadline is closed, because an open view prevents closing the tables.
+        """
+        request = asyncio.run_coroutine_threadsafe(self._queries.open(number, scan), self._loop)
         try:
-            return asked.result(max(0.1, self._deadline - time.monotonic()))
+            return request.result(max(0.1, self._deadline - time.monotonic()))
         except TimeoutError:
-            asked.add_done_callback(_close_late)
+            request.add_done_callback(_close_late)
             raise Unavailable("it did not answer in time") from None
 
     def _await(self, work: Coroutine[Any, Any, T]) -> T:
-        """Raises AdminError."""
+        """Run a coroutine on the event loop and wait for its result. Raises AdminError."""
         try:
             return asyncio.run_coroutine_threadsafe(work, self._loop).result(
                 max(0.1, self._deadline - time.monotonic())
@@ -463,7 +489,7 @@ class _Query:
         except TimeoutError:
             raise Unavailable("the cluster did not answer in time") from None
 
-    # ------------------------------------------------------------ what every node knows
+    # ------------------------------------------------------------ tables that need no partition scan
 
     def services(self) -> Iterator[dict[str, Value]]:
         for name, registered in self._queries.catalog.services.items():
@@ -503,7 +529,7 @@ class _Query:
             }
 
     def rules_for_scopes(self) -> Iterator[dict[str, Value]]:
-        """As Restate has them."""
+        """Yield the limit rules for scopes, in the form of Restate's ``sys_rules``."""
         for rule in self.limit_rules():
             pattern = str(rule["pattern"])
             if pattern.startswith(SCOPE):
@@ -539,8 +565,8 @@ class _Query:
             }
 
 
-def _close_late(opened: Future[Part]) -> None:
-    """On the event loop's thread."""
+def _close_late(opened: Future[PartitionView]) -> None:
+    """Close a view that arrived too late. Runs on the event loop."""
     if not opened.cancelled() and opened.exception() is None:
         opened.result().view.close()
 

@@ -1,4 +1,4 @@
-"""Who called an invocation is known in every partition."""
+"""The columns about an invocation's caller are filled in across partitions."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from holdfast_cluster.sql.callers import with_callers
 from holdfast_cluster.sql.columns import Row
-from holdfast_cluster.sql.pages import Filter
+from holdfast_cluster.sql.scan.pages import Filter
 
 CALLED = [("a", "shop/buy", "inv_1"), ("b", None, "inv_2"), ("c", None, None), ("d", None, "inv_gone")]
 CALLERS = {"inv_2": "shop/sell"}

@@ -7,11 +7,11 @@ import nanoarrow as na
 import pytest
 from nanoarrow.ipc import InputStream
 
-from holdfast_cluster.sql import functions
-from holdfast_cluster.sql.answers import as_arrow, as_json
-from holdfast_cluster.sql.columns import ALIKE, QueryError
-from holdfast_cluster.sql.dialect import translate
+from holdfast_cluster.sql.columns import ROW_COUNT, QueryError
+from holdfast_cluster.sql.dialect import functions
+from holdfast_cluster.sql.dialect.translation import translate
 from holdfast_cluster.sql.engine import run
+from holdfast_cluster.sql.result_formats import as_arrow, as_json
 
 
 def result(statement):
@@ -192,9 +192,9 @@ def test_a_page_of_the_newest_does_not_read_all_invocations(columns):
 
 
 def test_rows_are_counted_in_bulk_unless_each_one_matters():
-    assert scans("SELECT status, count(*) + 1 FROM sys_invocation GROUP BY 1")[0][1] == {"status", ALIKE}
+    assert scans("SELECT status, count(*) + 1 FROM sys_invocation GROUP BY 1")[0][1] == {"status", ROW_COUNT}
     for statement in ("SELECT count(*) FROM state WHERE random() > 0.5", "SELECT count(*), sum(key_length) FROM state"):
-        assert ALIKE not in scans(statement)[0][1]
+        assert ROW_COUNT not in scans(statement)[0][1]
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Entries of a journal as clients of Restate read them: the texts are what restate-server 1.8.1 answers."""
+"""Journal entries as JSON for Restate's clients. The expected strings are responses of restate-server 1.8.1."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ import json
 
 import pytest
 
-from holdfast_cluster.sql.journal_json import (
-    WHOLE_BYTES_MAX,
-    documented,
+from holdfast_cluster.sql.scan.journal_json import (
+    FULL_ENTRY_BYTES_MAX,
+    full_json,
     future_json,
     lite_json,
+    restate_error_code,
     waiting_json,
-    whole_json,
 )
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.endpoints.http.stream import REFUSED
@@ -61,7 +61,7 @@ ENTRIES = [
 
 
 @pytest.mark.parametrize(("code", "message", "text"), ENTRIES, ids=[text[:40] for _, _, text in ENTRIES])
-def test_an_entry_is_told_without_its_payload(code: int, message: pb.InputCommandMessage, text: str) -> None:
+def test_the_lite_form_of_an_entry_has_no_payload(code: int, message: pb.InputCommandMessage, text: str) -> None:
     given = lite_json(code, message.SerializeToString(), Catalog.of((), {}), lambda: CALLEE)
     assert given == text
     assert json.loads(text)
@@ -130,21 +130,21 @@ WHOLE = [
 
 
 @pytest.mark.parametrize(("code", "message", "text"), WHOLE, ids=[text[:40] for _, _, text in WHOLE])
-def test_an_entry_is_told_with_its_payload(code: int, message: pb.InputCommandMessage, text: str) -> None:
-    assert whole_json(code, message.SerializeToString(), Catalog.of(()), lambda: CALLEE) == text
+def test_the_full_form_of_an_entry_has_its_payload(code: int, message: pb.InputCommandMessage, text: str) -> None:
+    assert full_json(code, message.SerializeToString(), Catalog.of(()), lambda: CALLEE) == text
 
 
-def test_a_large_entry_is_not_told_byte_by_byte() -> None:
-    large = pb.InputCommandMessage(value=pb.Value(content=bytes(WHOLE_BYTES_MAX))).SerializeToString()
-    assert whole_json(M.INPUT, large, Catalog.of(()), lambda: None) is None
+def test_a_large_entry_has_no_full_form() -> None:
+    large = pb.InputCommandMessage(value=pb.Value(content=bytes(FULL_ENTRY_BYTES_MAX))).SerializeToString()
+    assert full_json(M.INPUT, large, Catalog.of(()), lambda: None) is None
 
 
-def test_what_is_ours_or_broken_has_none() -> None:
+def test_holdfast_specific_and_malformed_entries_have_no_json() -> None:
     assert lite_json(M.SET_ATTRIBUTES, b"", Catalog.of((), {}), lambda: None) is None
     assert lite_json(M.SLEEP, b"\xff", Catalog.of((), {}), lambda: None) is None
 
 
-def test_what_is_waited_for_is_a_tree() -> None:
+def test_awaited_futures_form_a_tree() -> None:
     later = pb.Future(waiting_completions=[3, 4], combinator_type=pb.FIRST_COMPLETED)
     all_ = pb.Future(
         waiting_completions=[2], waiting_named_signals=["x"], nested_futures=[later],
@@ -169,5 +169,5 @@ def test_what_is_waited_for_is_a_tree() -> None:
         (503, f"http://a {REFUSED} 503: full", "RT0023"), (404, f"http://a {REFUSED} 404", "RT0012"),
     ],
 )  # fmt: skip
-def test_errors_have_the_codes_by_which_people_find_help(code: int, message: str, documented_as: str) -> None:
-    assert documented(Failure(code, message)) == documented_as
+def test_failures_map_to_restates_error_codes(code: int, message: str, documented_as: str) -> None:
+    assert restate_error_code(Failure(code, message)) == documented_as

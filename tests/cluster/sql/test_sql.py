@@ -1,4 +1,4 @@
-"""SQL over a running node: what people, the web UI and Restate's CLI ask."""
+"""SQL over a running node, with the queries of operators, the web UI and Restate's CLI."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ from nanoarrow.ipc import InputStream
 from holdfast_cluster.routing.admin_error import Unavailable
 from holdfast_cluster.routing.router import Router
 from holdfast_cluster.sql.columns import QueryError
-from holdfast_cluster.sql.dialect import translate
-from holdfast_cluster.sql.engine import TooFew, run
-from holdfast_cluster.sql.pages import Filter, Page, Scan
+from holdfast_cluster.sql.dialect.translation import translate
+from holdfast_cluster.sql.engine import FullSortRequired, run
 from holdfast_cluster.sql.query import Queries
-from holdfast_cluster.sql.rows import time_text
+from holdfast_cluster.sql.scan.pages import Filter, Page, Scan
+from holdfast_cluster.sql.scan.rows import time_text
 from holdfast_partition_processor.model.ids import partition_key_of
 from tests.cluster.sql.twins import Twins
 from tests.waiting import eventually
@@ -53,7 +53,7 @@ def refusal(real, statement):
 
 @pytest.fixture
 def paused(real, key):
-    """The id of an invocation that gave up, with ``key`` in its failure."""
+    """The id of a paused invocation whose failure message contains ``key``."""
     invocation_id = real.json("send", "greeter/give_up", json.dumps(key))["invocation_id"]
     eventually(
         lambda: rows(real, f"select 1 from sys_invocation where id = '{invocation_id}' and status = 'paused'"), ""
@@ -61,7 +61,7 @@ def paused(real, key):
     return invocation_id
 
 
-def test_an_invocation_is_found_by_its_id_with_what_happened_to_it(real, key, paused):
+def test_an_invocation_is_found_by_its_id_with_its_failure(real, key, paused):
     (row,) = rows(real, f"select * from sys_invocation where id = '{paused}'")
     assert row["target"] == "greeter/give_up"
     assert row["last_failure"] == f"ValueError: {key}"
@@ -84,7 +84,7 @@ def test_state_journal_and_a_join_of_both(real, key):
     assert [row["entry_type"] for row in names][:2] == ["Command: Input", "Command: GetEagerState"]
 
 
-def test_who_holds_an_object_and_who_queues_for_it(real, key):
+def test_the_lock_holder_and_queue_of_an_object_are_listed(real, key):
     holder = real.json("send", f"desk/{key}/wait", '"a"')["invocation_id"]
     second = real.json("send", f"desk/{key}/wait", '"b"')["invocation_id"]
     assert rows(real, f"select acquired_by from sys_locks where lock_name = 'desk/{key}'") == [{"acquired_by": holder}]
@@ -121,7 +121,7 @@ def test_the_time_between_two_moments_is_in_seconds(real, paused):
     assert rows(real, "select 7 - 5 as two") == [{"two": 2}]
 
 
-def test_keys_that_look_like_numbers_or_hold_quotes_are_texts(real):
+def test_keys_that_look_like_numbers_or_hold_quotes_stay_strings(real):
     for key in ("0017", "it's", "2026-01-01T00:00:00Z", "ключ"):
         real.done("call", f"counter/{key}/add", "1")
         quoted = key.replace("'", "''")
@@ -147,7 +147,7 @@ def test_keys_that_look_like_numbers_or_hold_quotes_are_texts(real):
         ("", "empty"),
     ],
 )
-def test_what_is_no_question_is_refused_with_the_reason(real, statement, why):
+def test_an_invalid_statement_is_refused_with_the_reason(real, statement, why):
     assert re.search(why, refusal(real, statement))
 
 
@@ -196,7 +196,7 @@ def test_invocations_are_selected_by_a_condition(real, key, paused):
         "select i.id from sys_invocation i where i.id in (select id from sys_attributes where name = 'none' limit 3)",
     ],
 )
-def test_a_set_in_which_nothing_is_gives_no_rows(real, statement):
+def test_an_empty_set_gives_no_rows(real, statement):
     assert rows(real, statement) == []
 
 
@@ -220,7 +220,7 @@ def test_partition_keys_are_unsigned(real, key):
     ]
 
 
-def test_a_condition_that_cannot_mean_what_it_says_ends_no_invocation(real, paused):
+def test_an_invalid_condition_kills_no_invocation(real, paused):
     for condition in ("created_at < 'yesterday'", "\"target_service\" != 'greeter'", "status <> 'failed'"):
         assert real.cli("invocations", "kill", "--where", f"id = '{paused}' AND {condition}", "--yes").code == 2
     assert rows(real, f"select status from sys_invocation where id = '{paused}'") == [{"status": "paused"}]
@@ -245,7 +245,7 @@ def test_a_page_of_another_origin_is_refused(real):
     assert status == 403
 
 
-def test_questions_and_pages_travel_between_nodes():
+def test_scans_and_pages_survive_encoding():
     scan = Scan("state", ("key", "value"), (Filter("service_key", "=", ("a", b"b", 1, None)),), (b"group", b"sub"))
     assert decode(encode((3, scan)), type=tuple[int, Scan]) == (3, scan)
     page = Page([("key", b"\xff", 1, 1.5, None)], (b"", b"next"))
@@ -267,10 +267,11 @@ PLAIN = [
 
 
 @pytest.mark.parametrize("statement", PLAIN)
-def test_a_shortcut_answers_what_the_whole_statement_does(real, key, statement):
+def test_a_shortcut_gives_the_same_result_as_the_plain_statement(real, key, statement):
     for n in (1, 2, 3):
         real.done("call", f"counter/{key}/add", str(n))
-    whole = re.sub(r"FROM (sys_invocation|state)", r"FROM (SELECT * FROM \1)", statement)  # which has no shortcuts
+    # A subquery disables the shortcuts.
+    whole = re.sub(r"FROM (sys_invocation|state)", r"FROM (SELECT * FROM \1)", statement)
     assert re.search('"#"|UNION ALL', translate(statement, 0).sql)
     assert not re.search('"#"|UNION ALL', translate(whole, 0).sql)
     assert rows(real, statement) == rows(real, whole)
@@ -280,7 +281,7 @@ def test_a_shortcut_answers_what_the_whole_statement_does(real, key, statement):
 
 
 def test_the_newest_are_the_same_as_after_sorting_all(real, key):
-    """However they began: called, sent for later, behind another one at an object, by another one, anew."""
+    """The invocations start in every way: called, delayed, queued on an object, called by a handler, and restarted."""
     real.json("send", "greeter/greet", '"a"', "--delay", "1h")
     held = [real.json("send", f"desk/{key}/wait", '"a"')["invocation_id"] for _ in range(2)]
     real.done("call", f"counter/{key}/add", "1")
@@ -322,7 +323,7 @@ def test_the_newest_are_the_same_as_after_sorting_all(real, key):
 
 
 class Invocations:
-    """So many, of which the ``known`` newest are at hand."""
+    """A fake table of ``count`` invocations, of which the ``known`` newest are in the list of recent invocations."""
 
     def __init__(self, count, known):
         self.rows = [(f"inv_{number:04}", time_text(1_000 + number // 3), number % 2) for number in range(count)]
@@ -347,11 +348,11 @@ class Invocations:
     def ids(self, ordered):
         yield from (row[0] for row in ordered[: self.known])
         if self.known < len(self.rows):
-            raise TooFew
+            raise FullSortRequired
 
 
 @pytest.mark.parametrize("known", [0, 150, 400])
-def test_what_is_known_of_the_newest_changes_no_answer(known):
+def test_the_list_of_recent_invocations_does_not_change_results(known):
     there = Invocations(400, known)
     for rest, among in (
         ("order by created_at desc limit 5", there.rows[:5]),
@@ -367,8 +368,8 @@ def test_what_is_known_of_the_newest_changes_no_answer(known):
         assert there.ask(rest) == [(row[0],) for row in among], rest
 
 
-async def test_for_the_newest_nobody_waits_for_a_leader():
-    """Who reads the rows does that, and would do it for the second time."""
+async def test_listing_recent_invocations_does_not_wait_for_a_leader():
+    """The scan that follows waits for the leader, so waiting here would double the delay."""
     queries = Queries(SimpleNamespace(router=Router(2, alone=False), processors={}, stalled={}), None)
     with pytest.raises(Unavailable):
         await asyncio.wait_for(queries.newest(5), 1)
@@ -506,7 +507,7 @@ def test_any_form_of_a_time_compares_wherever_it_stands(twins, condition, moment
         "created_at > interval '1 hour'",
     ],
 )
-def test_what_would_be_calculated_with_the_year_of_a_time_is_refused(twins, expression):
+def test_arithmetic_that_sqlite_would_apply_to_the_year_of_a_time_is_refused(twins, expression):
     with pytest.raises(QueryError, match="INTERVAL"):
         twins.ask(f"select {expression} from sys_invocation")
 
@@ -538,7 +539,7 @@ def test_a_lock_names_its_scope(real, key):
     assert rows(real, f"select scope from sys_locks where lock_name = 'desk/{key}'") == [{"scope": "acme"}]
 
 
-def test_drawn_questions_have_the_answers_of_plain_sqlite(twins):
+def test_random_statements_give_the_same_results_as_plain_sqlite(twins):
     drawn, moment = random.Random(1), time_text(9_000)
     conditions = [
         *("id = 'inv_021'", "id in ('inv_002', 'inv_035')", "status = 'paused'", "attempt > 2", "attempt <> 1"),
@@ -581,7 +582,7 @@ def test_any_two_times_are_subtracted_in_seconds(twins, difference, seconds):
     assert twins.ask(f"select {difference} from sys_invocation i where id = 'inv_005'") == [(seconds,)]
 
 
-def test_what_restates_engine_has_besides():
+def test_functions_of_restates_sql_engine_are_supported():
     def answer(statement):
         return run(statement, lambda *_: iter(()), 10).rows
 

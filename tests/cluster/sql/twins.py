@@ -5,9 +5,9 @@ from collections import Counter
 from functools import partial
 
 from holdfast_cluster.sql.callers import with_callers
-from holdfast_cluster.sql.columns import ALIKE, COLUMNS
+from holdfast_cluster.sql.columns import COLUMNS, ROW_COUNT
 from holdfast_cluster.sql.engine import run
-from holdfast_cluster.sql.pages import _test
+from holdfast_cluster.sql.scan.pages import _test
 
 
 class Twins:
@@ -29,8 +29,8 @@ class Twins:
 
     def fetch(self, table, columns, filters):
         found = [tuple(map(row.get, columns)) for row in self.passing(table, filters)]
-        if ALIKE in columns:
-            at = columns.index(ALIKE)
+        if ROW_COUNT in columns:
+            at = columns.index(ROW_COUNT)
             found = [(*row[:at], count, *row[at + 1 :]) for row, count in Counter(found).items()]
         yield found
 

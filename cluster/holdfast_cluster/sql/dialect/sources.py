@@ -6,15 +6,18 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from holdfast_cluster.sql import syntax as s
 from holdfast_cluster.sql.columns import COLUMNS, INVOCATIONS, NOT_NULL, SCHEMA_COLUMNS, SCHEMA_TABLE, QueryError, Type
-from holdfast_cluster.sql.expressions import Context, Expressions, connected
-from holdfast_cluster.sql.operators import document
-from holdfast_cluster.sql.scope import Field, Relation, Scope
-from holdfast_cluster.sql.typed import Typed, comparable, convert, unify
+from holdfast_cluster.sql.dialect import syntax as s
+from holdfast_cluster.sql.dialect.expressions import Context, Expressions, connected
+from holdfast_cluster.sql.dialect.operators import document
+from holdfast_cluster.sql.dialect.scope import Field, Relation, Scope
+from holdfast_cluster.sql.dialect.typed import Typed, comparable, convert, unify
 
 COLUMNS_MAX = 2_000
-"""Of a result, which is SQLite's own limit, and of all tables in one FROM. Each ``*`` can multiply the columns."""
+"""The maximum number of columns in a result, which is SQLite's own limit, and in all tables of one FROM.
+
+Each ``*`` can multiply the columns.
+"""
 
 
 def alias_of(source: s.Source) -> str:
@@ -53,7 +56,7 @@ def _rows(source: s.Source, context: Context, scope: Scope) -> tuple[str, Sequen
         # Without an alias its columns keep their qualifiers. Restate's CLI relies on that.
         relation = context.subquery(rows, Scope(scope.outer, scope.common_tables))
         sql, name, fields = f"({relation.sql})", source.alias, _columns_of(relation, alias)
-    elif isinstance(rows, s.Call):
+    elif isinstance(rows, s.FunctionCall):
         sql, fields = _json_each(rows, alias, Expressions(context, scope))
         name = source.alias or rows.name
     elif rows in scope.common_tables:
@@ -87,7 +90,7 @@ def _table_columns(table: str, alias: str) -> list[Field]:
     return fields
 
 
-def _json_each(call: s.Call, alias: str, expressions: Expressions) -> tuple[str, list[Field]]:
+def _json_each(call: s.FunctionCall, alias: str, expressions: Expressions) -> tuple[str, list[Field]]:
     if call.name != "json_each" or len(call.arguments) > 2:
         raise QueryError("the only function in FROM is json_each(document) or json_each(document, path)")
     value, *path = map(expressions.translate, call.arguments)

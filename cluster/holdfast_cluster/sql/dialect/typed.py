@@ -12,11 +12,11 @@ from collections.abc import Sequence
 
 import msgspec
 
-from holdfast_cluster.sql import literals, runtime
 from holdfast_cluster.sql.columns import QueryError, Type
+from holdfast_cluster.sql.dialect import literals, runtime
+from holdfast_cluster.sql.dialect.literals import MIDNIGHT, shown
+from holdfast_cluster.sql.dialect.runtime import invoke
 from holdfast_cluster.sql.enumerations import ENUMERATIONS
-from holdfast_cluster.sql.literals import MIDNIGHT, shown
-from holdfast_cluster.sql.runtime import invoke
 
 INTEGERS = frozenset({Type.U32, Type.U64, Type.INTEGER})
 NUMBERS = INTEGERS | {Type.FLOAT}
@@ -111,7 +111,7 @@ def mismatch(problem: str, *values: Typed) -> QueryError:
 
 
 def convert(value: Typed, to: Type, user: str) -> Typed:
-    """Convert implicitly, which never changes what a value means. ``user`` names who needs the type, for errors."""
+    """Convert implicitly, which never changes what a value means. ``user`` names the construct in error messages."""
     if value.type is to:
         return value
     if isinstance(value.literal, str):

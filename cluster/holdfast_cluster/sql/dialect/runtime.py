@@ -14,9 +14,9 @@ from datetime import datetime, timedelta
 from decimal import ROUND_HALF_UP, Context, Decimal
 from typing import Any, NoReturn, TypeVar
 
-from holdfast_cluster.sql import literals
 from holdfast_cluster.sql.columns import QueryError, Value
-from holdfast_cluster.sql.literals import DAY_MS, milliseconds_of, shown, time_at, time_text
+from holdfast_cluster.sql.dialect import literals
+from holdfast_cluster.sql.dialect.literals import DAY_MS, milliseconds_of, shown, time_at, time_text
 from holdfast_proto.text import attribute_text, parse_attribute
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -39,7 +39,7 @@ def _register(function: F) -> F:
 
 
 def invoke(function: Callable[..., Any], *arguments: str) -> str:
-    """The SQL that calls a function of this module."""
+    """Return the SQL that calls a function of this module."""
     name = f"holdfast_{function.__name__}"
     assert name in SCALARS, name
     return f"{name}({', '.join(arguments)})"

@@ -21,13 +21,13 @@ from itertools import dropwhile
 import msgspec
 
 from holdfast_cluster.sql.columns import COLUMNS, SCHEMA_TABLE, Column, QueryError, Type
-from holdfast_cluster.sql.literals import time_at
-from holdfast_cluster.sql.parser import parse
-from holdfast_cluster.sql.scope import Field
-from holdfast_cluster.sql.selects import Translator
-from holdfast_cluster.sql.sources import no_such_table
-from holdfast_cluster.sql.tokens import Token, tokens_of
-from holdfast_cluster.sql.typed import Typed, quoted
+from holdfast_cluster.sql.dialect.literals import time_at
+from holdfast_cluster.sql.dialect.parser import parse
+from holdfast_cluster.sql.dialect.scope import Field
+from holdfast_cluster.sql.dialect.selects import Translator
+from holdfast_cluster.sql.dialect.sources import no_such_table
+from holdfast_cluster.sql.dialect.tokens import Token, tokens_of
+from holdfast_cluster.sql.dialect.typed import Typed, quoted
 
 _SHOW_TABLES = f"SELECT DISTINCT table_name FROM {SCHEMA_TABLE} ORDER BY table_name"
 _DESCRIBE = (

@@ -1,4 +1,4 @@
-"""A result as JSON and as a stream of Arrow's IPC format, in the types that Restate's own answers have."""
+"""Encodes a query result as JSON or as an Arrow IPC stream, with the same types as Restate's responses."""
 
 from __future__ import annotations
 
@@ -13,11 +13,13 @@ import nanoarrow as na
 from nanoarrow.ipc import StreamWriter
 
 from holdfast_cluster.sql.columns import Column, Result, Type, Value
-from holdfast_cluster.sql.literals import DAY_MS, MIDNIGHT, milliseconds_of
+from holdfast_cluster.sql.dialect.literals import DAY_MS, MIDNIGHT, milliseconds_of
 
 
 def as_json(result: Result, missing: dict[int, str]) -> bytes:
-    """``missing``: partitions whose rows are not among these, and why. Only then the answer says so."""
+    """Encode a result as JSON objects. ``missing`` maps each unreachable partition to the reason, and is omitted if
+    empty.
+    """
     names = [column.name for column in result.columns]
     answer: dict[str, Any] = {"rows": [dict(zip(names, row, strict=True)) for row in _values(result)]}
     if missing:
@@ -26,18 +28,18 @@ def as_json(result: Result, missing: dict[int, str]) -> bytes:
 
 
 def as_lists(result: Result) -> bytes:
-    """JSON without the names."""
+    """Encode a result as a JSON list of rows, without column names."""
     return msgspec.json.encode(list(_values(result)))
 
 
 def _values(result: Result) -> Iterator[list[Any]]:
-    written = [_IN_JSON.get(column.type, _same) for column in result.columns]
+    written = [_IN_JSON.get(column.type, _json_value) for column in result.columns]
     for row in result.rows:
         yield [None if value is None else write(value) for write, value in zip(written, row, strict=True)]
 
 
-def _same(value: Any) -> Any:
-    """But for bytes, which JSON has none of."""
+def _json_value(value: Any) -> Any:
+    """Return the value unchanged, except that bytes, which JSON lacks, become hexadecimal."""
     return value.hex() if type(value) is bytes else value
 
 
@@ -60,10 +62,10 @@ _IN_JSON: dict[Type, Callable[[Any], Any]] = {
 def as_arrow(result: Result) -> bytes:
     arrays = [_array(column, [row[place] for row in result.rows]) for place, column in enumerate(result.columns)]
     schema = na.struct({column.name: array.schema for column, array in zip(result.columns, arrays, strict=True)})
-    whole = na.c_array_from_buffers(schema, len(result.rows), [None], children=arrays, validation_level="none")
+    batch = na.c_array_from_buffers(schema, len(result.rows), [None], children=arrays, validation_level="none")
     target = io.BytesIO()
     with StreamWriter.from_writable(target) as writer:
-        writer.write_stream(whole)
+        writer.write_stream(batch)
     return target.getvalue()
 
 
@@ -107,19 +109,19 @@ def _array_of_computed(values: list[Value]) -> Any:
         return na.c_array(values, na.float64())
     if kinds == {bytes}:
         return na.c_array(values, na.large_binary())
-    texts = [value if value is None or type(value) is str else str(_same(value)) for value in values]
+    texts = [value if value is None or type(value) is str else str(_json_value(value)) for value in values]
     return na.c_array(texts, na.large_string())
 
 
 def _lists(values: Sequence[str | None], item: Any) -> Any:
-    """Each value is a JSON list."""
+    """Build an Arrow list array from values that are JSON lists."""
     lists = [None if value is None else json.loads(value) for value in values]
     ends = array("i", [0])
     for value in lists:
         ends.append(ends[-1] + len(value or ()))
-    there = bytearray((len(lists) + 7) // 8)
+    validity = bytearray((len(lists) + 7) // 8)
     for place, value in enumerate(lists):
         if value is not None:
-            there[place // 8] |= 1 << place % 8
+            validity[place // 8] |= 1 << place % 8
     items = na.c_array([one for value in lists for one in value or ()], item)
-    return na.c_array_from_buffers(na.list_(item), len(lists), [bytes(there), ends.tobytes()], children=[items])
+    return na.c_array_from_buffers(na.list_(item), len(lists), [bytes(validity), ends.tobytes()], children=[items])

@@ -13,9 +13,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TypeVar
 
-from holdfast_cluster.sql import syntax as s
 from holdfast_cluster.sql.columns import QueryError
-from holdfast_cluster.sql.tokens import Token, syntax_error
+from holdfast_cluster.sql.dialect import syntax as s
+from holdfast_cluster.sql.dialect.tokens import Token, syntax_error
 
 T = TypeVar("T")
 
@@ -209,11 +209,11 @@ class _Parser:
 
     def _source(self, join: str) -> s.Source:
         position = self._peek().start
-        rows: str | s.Query | s.Call
+        rows: str | s.Query | s.FunctionCall
         if self._keyword() == "(":
             rows = self._enclosed(self._query)
         elif self._keyword(1) == "(":
-            rows = s.Call(self._name(), self._enclosed(self._expressions))
+            rows = s.FunctionCall(self._name(), self._enclosed(self._expressions))
         else:
             rows = self._name()
             rows += f".{self._name()}" if self._accept(".") else ""
@@ -368,7 +368,7 @@ class _Parser:
         if word in _TYPED_LITERALS and (self._peek(1).kind == "text" or self._keyword(2) == "time"):
             return self._typed_literal()
         if self._accept_one("current_timestamp", "current_date"):
-            now = s.Call("now", ())
+            now = s.FunctionCall("now", ())
             return now if word == "current_timestamp" else s.Cast(now, "date")
         if self._keyword(1) == "(" and (self._at_name() or word in ("left", "right")):
             return self._call()
@@ -401,7 +401,7 @@ class _Parser:
         if cast.type not in ("numeric", "decimal"):
             raise self._error(f"{cast.type} takes no length or precision here")
         sizes = self._enclosed(lambda: self._list(self._integer))
-        return s.Call("round", (cast, s.Literal("number", str(sizes[1] if len(sizes) > 1 else 0))))
+        return s.FunctionCall("round", (cast, s.Literal("number", str(sizes[1] if len(sizes) > 1 else 0))))
 
     def _type(self) -> str:
         name = self._name()
@@ -420,7 +420,7 @@ class _Parser:
             text += f" {self._next().text}"
         return s.Cast(s.Literal("text", text), type)
 
-    def _call(self) -> s.Call:
+    def _call(self) -> s.FunctionCall:
         name = self._label().lower()
         self._expect("(")
         distinct = self._accept("distinct")
@@ -436,7 +436,7 @@ class _Parser:
             condition = self._expression()
             self._expect(")")
         window = self._enclosed(self._window) if self._accept("over") else None
-        return s.Call(name, arguments, distinct, order, condition, window)
+        return s.FunctionCall(name, arguments, distinct, order, condition, window)
 
     def _arguments(self, name: str) -> tuple[str, tuple[s.Expression, ...]]:
         """The function and its arguments. EXTRACT and POSITION become the ordinary functions that they stand for."""

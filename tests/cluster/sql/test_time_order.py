@@ -1,4 +1,4 @@
-"""A page of a long list is the same wherever its rows lie, and only these are read."""
+"""Paging by creation time gives the same pages as a full sort, and reads only the rows of each page."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from types import SimpleNamespace
 import pytest
 
 from holdfast_cluster.routing.admin_error import Unavailable
-from holdfast_cluster.sql import older
-from holdfast_cluster.sql.older import NO_MORE, Aged, Older, read_older
-from holdfast_cluster.sql.pages import Filter
 from holdfast_cluster.sql.query import _Query
-from holdfast_cluster.sql.rows import id_text
+from holdfast_cluster.sql.scan import time_order
+from holdfast_cluster.sql.scan.pages import Filter
+from holdfast_cluster.sql.scan.rows import id_text
+from holdfast_cluster.sql.scan.time_order import NO_MORE, TimeOrderPage, TimeOrderRequest, read_time_order_page
 from holdfast_partition_processor.leader.recent import END_OF_TIME_MS
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import Failure, HandlerType, InvokedBy, Target
@@ -25,7 +25,7 @@ FAILED = Filter("completion_result", "=", ("failure",))
 
 
 def row(drawn, created_ms):
-    """Its id begins with its time, or with anything, as those with an idempotency key do."""
+    """Return an invocation whose id starts with its creation time, or is random like one with an idempotency key."""
     unique = created_ms.to_bytes(6, "big") + drawn.randbytes(10) if drawn.random() < 0.8 else drawn.randbytes(16)
     target = Target(drawn.choice(("greeter", "shop")), "greet", None, HandlerType.SERVICE)
     status = drawn.choice((Status.COMPLETED, Status.COMPLETED, Status.PAUSED))
@@ -40,13 +40,13 @@ async def asked(store, question):
     view = await store.view()
     part = SimpleNamespace(view=view, number=0, attempt=lambda _: None)
     try:
-        return read_older(part, question)
+        return read_time_order_page(part, question)
     finally:
         view.close()
 
 
 async def test_pages_are_those_of_a_sorted_list(tmp_path, monkeypatch):
-    """While rows come and go, many of them in the same millisecond, and some are not in the file yet."""
+    """Rows are added and removed meanwhile, many share a millisecond, and some are not yet written back."""
     monkeypatch.setattr(stored_table, "BULK_ROWS", 16)
     store, drawn = LmdbStore.open(tmp_path, partition=0), random.Random(5)
     there, now_ms = {}, 1_000_000
@@ -72,14 +72,16 @@ async def test_pages_are_those_of_a_sorted_list(tmp_path, monkeypatch):
             every = {(each.created_ms, each.id) for each in there.values() if passes(each)}
             oldest = drawn.random() < 0.3
             if oldest:
-                every = {(-began, its) for began, its in every}
+                every = {(-created, its) for created, its in every}
             passed, since_ms, count, end = 0, END_OF_TIME_MS, drawn.choice((1, 7, 100)), END_OF_TIME_MS + 1
             while since_ms > NO_MORE:
-                answer = await asked(store, Older("sys_invocation", since_ms + 1, count, filters, end, 9, oldest))
-                began = sorted((began for began, _ in every), reverse=True)
-                assert answer.marks == began[8::9]
+                answer = await asked(
+                    store, TimeOrderRequest("sys_invocation", since_ms + 1, count, filters, end, 9, oldest)
+                )
+                created = sorted((created for created, _ in every), reverse=True)
+                assert answer.marks == created[8::9]
                 assert answer.later == passed
-                since_ms, found = answer.since_ms, answer.began
+                since_ms, found = answer.since_ms, answer.created
                 assert len(found) == len(set(found))
                 assert set(found) == {each for each in every if each[0] > since_ms}
                 assert len(found) >= min(count, len(every))
@@ -91,7 +93,7 @@ async def test_pages_are_those_of_a_sorted_list(tmp_path, monkeypatch):
 
 
 class Listing(_Query):
-    """Over several partitions, of which this one knows what would be asked."""
+    """A query over fake partitions, whose requests are answered from lists in memory."""
 
     def __init__(self, partitions):
         super().__init__(SimpleNamespace(partitions=len(partitions)), None)
@@ -101,17 +103,17 @@ class Listing(_Query):
         sign = -1 if asked.oldest else 1
 
         def answer(rows):
-            rows = [(sign * began, its) for began, its in rows]
-            began = sorted((row for row in rows if row[0] < asked.before_ms), reverse=True)
+            rows = [(sign * created, its) for created, its in rows]
+            created = sorted((row for row in rows if row[0] < asked.before_ms), reverse=True)
             later = sum(asked.before_ms <= row[0] < asked.until_ms for row in rows)
-            marks = [row[0] for row in began[asked.every - 1 :: asked.every]] if asked.every else []
-            since_ms = began[asked.count - 1][0] - 1 if asked.count <= len(began) and asked.count else NO_MORE
-            return Aged(since_ms, [row for row in began if row[0] > since_ms], later, marks)
+            marks = [row[0] for row in created[asked.every - 1 :: asked.every]] if asked.every else []
+            since_ms = created[asked.count - 1][0] - 1 if asked.count <= len(created) and asked.count else NO_MORE
+            return TimeOrderPage(since_ms, [row for row in created if row[0] > since_ms], later, marks)
 
         return list(map(answer, self.rows))
 
 
-def test_who_leaves_out_most_of_the_list_gets_what_comes_then():
+def test_a_large_offset_gives_the_same_rows_as_a_full_sort():
     drawn = random.Random(7)
     for partitions, moments in (1, 9_000), (3, 50), (4, 9_000), (4, 3), (24, 900):
         rows = [(drawn.randrange(1, moments), drawn.randbytes(24)) for _ in range(12_000)]
@@ -127,7 +129,7 @@ def test_who_leaves_out_most_of_the_list_gets_what_comes_then():
                     assert list(islice(ids, 5)) == [id_text(row[1]) for row in ordered[skipped : skipped + 5]]
 
 
-async def test_of_a_long_list_only_the_page_is_read(tmp_path, monkeypatch):
+async def test_only_the_requested_page_of_a_long_list_is_read(tmp_path, monkeypatch):
     store, drawn, decoded = LmdbStore.open(tmp_path, partition=0), random.Random(5), []
     for number in range(20_000):
         made = row(SimpleNamespace(random=lambda: 0.5, choice=drawn.choice, randbytes=drawn.randbytes), 9_000 + number)
@@ -141,33 +143,33 @@ async def test_of_a_long_list_only_the_page_is_read(tmp_path, monkeypatch):
     )
     for before_ms in (20_000, 10_000, 25_000):
         decoded.clear()
-        answer = await asked(store, Older("sys_invocation", before_ms, 100))
-        assert min(answer.began)[0] == answer.since_ms + 1 == before_ms - 100
+        answer = await asked(store, TimeOrderRequest("sys_invocation", before_ms, 100))
+        assert min(answer.created)[0] == answer.since_ms + 1 == before_ms - 100
     assert sum(decoded) < 1_000
     await store.close()
 
 
-async def test_what_takes_too_long_is_given_up_and_gets_further_the_next_time(tmp_path, monkeypatch):
+async def test_a_request_that_times_out_gets_further_on_each_retry(tmp_path, monkeypatch):
     store, drawn = LmdbStore.open(tmp_path, partition=0), random.Random(5)
     for number in range(5_000):
         made = row(drawn, 9_000 + number)
         store.put(t.INVOCATIONS, b"", t.sortable_id(made.id), made)
     await store.flush(1)
     clock = count()
-    monkeypatch.setattr(older, "time", SimpleNamespace(monotonic=lambda: next(clock) / 4))
+    monkeypatch.setattr(time_order, "time", SimpleNamespace(monotonic=lambda: next(clock) / 4))
     read = stored_table.StoredTable._decoded
     chunks = []
     monkeypatch.setattr(
         stored_table.StoredTable, "_decoded", lambda table, *more: chunks.append(1) or read(table, *more)
     )
     with pytest.raises(Unavailable):
-        await asked(store, Older("sys_invocation", 20_000, 10))
+        await asked(store, TimeOrderRequest("sys_invocation", 20_000, 10))
     before = len(chunks)
     monkeypatch.undo()
     monkeypatch.setattr(
         stored_table.StoredTable, "_decoded", lambda table, *more: chunks.append(1) or read(table, *more)
     )
-    assert len((await asked(store, Older("sys_invocation", 20_000, 10))).began) == 10
+    assert len((await asked(store, TimeOrderRequest("sys_invocation", 20_000, 10))).created) == 10
     assert 5 < before < 5_000 / stored_table.BULK_ROWS
     assert len(chunks) < 5_000 / stored_table.BULK_ROWS + 15
     await store.close()

@@ -7,13 +7,13 @@ from itertools import islice
 
 from msgspec.structs import replace
 
-from holdfast_cluster.sql import shortcuts
-from holdfast_cluster.sql import syntax as s
 from holdfast_cluster.sql.columns import COLUMNS, INVOCATIONS, KEYS, QueryError
-from holdfast_cluster.sql.expressions import Context, Expressions, not_a_position, order_by, sort_key
-from holdfast_cluster.sql.scope import Field, Relation, Scope
-from holdfast_cluster.sql.sources import COLUMNS_MAX, alias_of, renamed, translate_from
-from holdfast_cluster.sql.typed import INTEGERS, Typed, unify
+from holdfast_cluster.sql.dialect import shortcuts
+from holdfast_cluster.sql.dialect import syntax as s
+from holdfast_cluster.sql.dialect.expressions import Context, Expressions, not_a_position, order_by, sort_key
+from holdfast_cluster.sql.dialect.scope import Field, Relation, Scope
+from holdfast_cluster.sql.dialect.sources import COLUMNS_MAX, alias_of, renamed, translate_from
+from holdfast_cluster.sql.dialect.typed import INTEGERS, Typed, unify
 
 CommonTables = Mapping[str, Relation]
 

@@ -1,13 +1,13 @@
-"""A million invocations by what they are alike in: most rows begin like others, and each beginning is decoded once.
+"""Groups invocation rows that are equal in the columns of a query, so that a million of them can be counted quickly.
 
-::
+Most stored rows have the same bytes for their target and status, and each such prefix is decoded only once::
 
     a value of INVOCATIONS   | checksum 4 | array 3 | id 26 | target | status 1 | created, modified, …
                                                             └── compared ──┘
 
-MessagePack says how long each part is, so rows with the same bytes there have the same target and status. What is
-damaged looks like none that was seen before, so it is decoded, and its checksum is looked at. The target of an object's
-call has the key in it: those are all decoded.
+MessagePack is self-delimiting, so rows with the same bytes there have the same target and status. A damaged prefix
+matches no known one, so its row is decoded and its checksum is verified. The target of a call to an object contains the
+key, so those rows are always decoded.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.tables.count_cache import KindCounts
 from holdfast_partition_processor.tables.row_format import CHECKSUM_BYTES
 
-_BEGIN = CHECKSUM_BYTES + 3 + 26
-_ENDS_MAX = 8
-"""So many lengths are tried."""
-_MADE_OF = {
+_PREFIX_START = CHECKSUM_BYTES + 3 + 26
+_PREFIX_LENGTHS_MAX = 8
+"""The maximum number of distinct prefix lengths that are tried."""
+_COLUMN_FIELDS = {
     "partition": (),
     "status": (),
     "target": ("target",),
@@ -41,15 +41,17 @@ _MADE_OF = {
     "attempt": ("attempt",),
     "retry_count": ("retry_count",),
 }
-"""Columns that say the same of invocations with the same status and the same in these fields. Not of those that run:
-their status depends on what their attempt does."""
-_BRIEF = frozenset(name for name in _MADE_OF if name.startswith("target")) | {
+"""The fields of an invocation that determine each column, together with its status.
+
+Running invocations are never grouped, because their status column depends on their attempt.
+"""
+_PREFIX_COLUMNS = frozenset(name for name in _COLUMN_FIELDS if name.startswith("target")) | {
     "status", "partition", "id", "partition_key", "created_at", "modified_at",
 }  # fmt: skip
 
 
-class Brief(msgspec.Struct, array_like=True, gc=False):
-    """The first fields of an `Invocation`: enough to count and sort a million of them in a third of the time."""
+class InvocationPrefix(msgspec.Struct, array_like=True, gc=False):
+    """The first fields of an `Invocation`, which suffice for most counts and decode three times as fast."""
 
     id: bytes
     target: Target
@@ -58,14 +60,14 @@ class Brief(msgspec.Struct, array_like=True, gc=False):
     modified_ms: int
 
 
-def enough_for(columns: frozenset[str]) -> type[Brief | Invocation]:
-    """What has to be read of a row."""
-    return Brief if columns <= _BRIEF else Invocation
+def row_type_for(columns: frozenset[str]) -> type[InvocationPrefix | Invocation]:
+    """Return the smallest row type that provides these columns."""
+    return InvocationPrefix if columns <= _PREFIX_COLUMNS else Invocation
 
 
 @cache
 def narrow(fields: frozenset[str]) -> Any:
-    """The beginning of an `Invocation`, in which only these fields are decoded."""
+    """Return a struct type for the leading fields of an `Invocation` that decodes only ``fields``."""
     known = msgspec.structs.fields(Invocation)
     last = max(place for place, field in enumerate(known) if field.name in fields)
     named = [
@@ -80,43 +82,43 @@ def narrow(fields: frozenset[str]) -> Any:
     )
 
 
-class Alike:
-    """Implements `Kinds` for some columns of INVOCATIONS, all of them in `_MADE_OF`."""
+class RowGrouper:
+    """Groups rows of INVOCATIONS that are equal in some columns of `_COLUMN_FIELDS`. Implements `Kinds`."""
 
     def __init__(self, columns: frozenset[str]) -> None:
-        fields = {field for column in columns for field in _MADE_OF[column]}
+        fields = {field for column in columns for field in _COLUMN_FIELDS[column]}
         self.question = frozenset(fields)
         self._read = frozenset(field.partition(".")[0] for field in fields)
         self.type = narrow(self._read | {"id", "status"})
         self._decode = msgspec.msgpack.Decoder(self.type).decode
-        self._same = attrgetter("status", *{"status", *fields})
+        self._key_of = attrgetter("status", *{"status", *fields})
         self._known: dict[int, dict[bytes, Any]] = {}
-        """By the place where they end."""
+        """An example row for each known prefix, by the offset at which the prefix ends."""
 
     @classmethod
-    def of(cls, columns: frozenset[str]) -> Alike | None:
-        """None: they differ from row to row."""
-        return cls(columns) if columns <= _MADE_OF.keys() else None
+    def of(cls, columns: frozenset[str]) -> RowGrouper | None:
+        """Return a grouper for these columns, or None if they cannot be grouped."""
+        return cls(columns) if columns <= _COLUMN_FIELDS.keys() else None
 
     def recognise(self, stored: list[tuple[bytes, bytes]]) -> tuple[KindCounts, list[tuple[bytes, bytes]]]:
         found: KindCounts = []
         for end, known in self._known.items():
-            heads = Counter([value[_BEGIN:end] for _, value in stored])
+            heads = Counter([value[_PREFIX_START:end] for _, value in stored])
             here = heads.keys() & known.keys()
             found += [(known[head], heads[head]) for head in here]
             if len(here) == len(heads):
                 return found, []
             if here:
-                stored = [pair for pair in stored if pair[1][_BEGIN:end] not in here]
+                stored = [pair for pair in stored if pair[1][_PREFIX_START:end] not in here]
         return found, stored
 
     def learn(self, rows: list[Any]) -> None:
-        """From the first and the last one: there will be more."""
+        """Remember the prefixes of the first and last row. Later batches supply the others."""
         for row in (rows[0], rows[-1]) if self._read <= {"target"} else ():
             target = msgspec.msgpack.encode(row.target)
             if row.status is not Status.INVOKED and not msgspec.msgpack.decode(target, type=Target).key:
-                end = _BEGIN + len(target) + 1
-                if end in self._known or len(self._known) < _ENDS_MAX:
+                end = _PREFIX_START + len(target) + 1
+                if end in self._known or len(self._known) < _PREFIX_LENGTHS_MAX:
                     self._known.setdefault(end, {})[target + bytes((row.status,))] = self.examples([0], [row])[0]
 
     def count(self, rows: list[Any]) -> KindCounts:
@@ -125,13 +127,13 @@ class Alike:
         return [(examples[key], count) for key, count in Counter(keys).items()]
 
     def examples(self, keys: list[Any], rows: list[Any]) -> dict[Any, Any]:
-        """One row for each key, to be kept: as it was read it would hold on to the bytes of all of them."""
+        """Return one row per key. It is a copy, because a decoded row would retain the buffer of the whole batch."""
         found = dict(zip(keys, rows, strict=True))
         return {key: self._decode(msgspec.msgpack.encode(row)) for key, row in found.items()}
 
     def keys(self, rows: list[Any]) -> list[Any]:
-        """Those with the same key say the same in these columns. All of it runs in C, for each of a million rows."""
-        found = list(map(self._same, rows))
+        """Return each row's grouping key. The common case runs entirely in C, because there may be a million rows."""
+        found = list(map(self._key_of, rows))
         if any(key[0] is Status.INVOKED for key in set(found)):
             return [row.id if row.status is Status.INVOKED else key for row, key in zip(rows, found, strict=True)]
         return found

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import json
 
-from holdfast_cluster.sql import literals, runtime
 from holdfast_cluster.sql.columns import QueryError, Type
-from holdfast_cluster.sql.runtime import invoke
-from holdfast_cluster.sql.typed import (
+from holdfast_cluster.sql.dialect import literals, runtime
+from holdfast_cluster.sql.dialect.runtime import invoke
+from holdfast_cluster.sql.dialect.typed import (
     INTEGERS,
     INTERVALS,
     LISTS,

@@ -12,11 +12,11 @@ from typing import Any
 
 import msgspec
 
-from holdfast_cluster.sql import literals, runtime
 from holdfast_cluster.sql.columns import QueryError, Type
-from holdfast_cluster.sql.operators import arithmetic, cast, document, json_member, milliseconds
-from holdfast_cluster.sql.runtime import invoke
-from holdfast_cluster.sql.typed import (
+from holdfast_cluster.sql.dialect import literals, runtime
+from holdfast_cluster.sql.dialect.operators import arithmetic, cast, document, json_member, milliseconds
+from holdfast_cluster.sql.dialect.runtime import invoke
+from holdfast_cluster.sql.dialect.typed import (
     INTEGERS,
     INTERVALS,
     LISTS,
@@ -383,4 +383,4 @@ WINDOW_FUNCTIONS: dict[str, Function] = {
     **dict.fromkeys(("lag", "lead"), Function(1, 3, _neighbour)),
     "last_value": Function(1, 1, _one_of_the_values),
 }
-"""These need OVER. Aggregates may have it."""
+"""The functions that require OVER. For aggregates it is optional."""

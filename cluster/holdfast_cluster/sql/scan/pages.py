@@ -1,8 +1,7 @@
-"""Rows of one partition, a page at a time: what a query asks the partition's leader for, this node or another.
+"""Reads the rows of one partition a page at a time, on the partition's leader.
 
-A page ends after so many rows, so many bytes or so long a time, and says where the next one begins. So the tables are
-held open for a moment only, however long the query takes. What a filter says is looked at here: rows that nobody wants
-don't travel.
+A page ends at a limit on rows, bytes or time, and names the position of the next page. So a view of the tables is open
+only briefly, however long the query takes. Filters are applied here, so that only matching rows are sent.
 """
 
 from __future__ import annotations
@@ -15,43 +14,45 @@ from typing import Any
 
 import msgspec
 
-from holdfast_cluster.sql.columns import ALIKE, COLUMNS, INVOCATIONS, Row, Type, Value
-from holdfast_cluster.sql.rows import ROWS, Counted, Many, Part, Place, Wanted
+from holdfast_cluster.sql.columns import COLUMNS, INVOCATIONS, ROW_COUNT, Row, Type, Value
+from holdfast_cluster.sql.scan.rows import ROWS, Batches, Counted, Lookup, PartitionView, Position
 from holdfast_partition_processor.model.scope import within
 from holdfast_proto.identifiers import MalformedIdentifier, decode_invocation_id
 
 PAGE_ROWS_MAX = 50_000
 PAGE_BYTES_MAX = 4 * 1024 * 1024
-"""Of texts and blobs. A single row may be larger."""
+"""The maximum size of the strings and blobs in a page. A single row may exceed it."""
 PAGE_SECONDS_MAX = 0.5
-LOOKS = 16
-"""After so many times that rows came the clock is looked at."""
+BATCHES_PER_DEADLINE_CHECK = 16
+"""The number of batches between two checks of the deadline."""
 
 
 class Filter(msgspec.Struct, frozen=True, array_like=True):
-    """``column`` compared with one of ``values``; ``operator`` is one of COMPARISONS."""
+    """Compares ``column`` with ``values``. ``operator`` is "=", which matches any value, or one of COMPARISONS."""
 
     column: str
     operator: str
-    values: tuple[Any, ...]  # a `Value` each; msgspec can't tell texts from blobs by a type
+    values: tuple[Any, ...]  # Each is a `Value`, but msgspec cannot decode a union of str and bytes.
 
 
 class Scan(msgspec.Struct, frozen=True, array_like=True):
-    """The question to a partition. Fields are only added, at the end and with a default: nodes of two releases ask each
-    other. ``start``: the place that the page before named."""
+    """A request for a page of a partition's rows. ``start`` is the previous page's ``next``.
+
+    Nodes of different releases exchange this struct, so fields may only be appended, with a default.
+    """
 
     table: str
     columns: tuple[str, ...]
     filters: tuple[Filter, ...] = ()
-    start: Place | None = None
+    start: Position | None = None
     rows_max: int = PAGE_ROWS_MAX
 
 
 class Page(msgspec.Struct, frozen=True, array_like=True):
-    """``next`` None: that was all."""
+    """A page of rows. ``next`` is the position of the next page, or None after the last one."""
 
     rows: list[tuple[Any, ...]]
-    next: Place | None = None
+    next: Position | None = None
 
 
 COMPARISONS: dict[str, Callable[[Any, Any], bool]] = {
@@ -60,12 +61,11 @@ COMPARISONS: dict[str, Callable[[Any, Any], bool]] = {
     ">": lambda left, right: left > right,
     ">=": lambda left, right: left >= right,
 }
-"""And "=", which is true for any one of the values."""
 
 
-def read_page(part: Part, scan: Scan) -> Page:
-    """In a worker thread. Raises StoreCorrupted."""
-    if ALIKE in scan.columns:
+def read_page(part: PartitionView, scan: Scan) -> Page:
+    """Read one page. Runs in a worker thread. Raises StoreCorrupted."""
+    if ROW_COUNT in scan.columns:
         return _counted_page(part, scan)
     source = ROWS[scan.table]
     read = [source.read.get(name, _null) for name in scan.columns]
@@ -82,10 +82,10 @@ def read_page(part: Part, scan: Scan) -> Page:
     return Page(rows)
 
 
-def _counted_page(part: Part, scan: Scan) -> Page:
-    """Rows that are alike come once, with their number in the column ALIKE."""
-    at = scan.columns.index(ALIKE)
-    read = [ROWS[scan.table].read.get(name, _null) for name in scan.columns if name != ALIKE]
+def _counted_page(part: PartitionView, scan: Scan) -> Page:
+    """Read a page in which equal rows are merged, with their count in the column ROW_COUNT."""
+    at = scan.columns.index(ROW_COUNT)
+    read = [ROWS[scan.table].read.get(name, _null) for name in scan.columns if name != ROW_COUNT]
     counts: Counter[Row] = Counter()
     deadline, next_place = time.monotonic() + PAGE_SECONDS_MAX, None
     for number, (place, found) in enumerate(_counted(part, scan)):
@@ -97,12 +97,12 @@ def _counted_page(part: Part, scan: Scan) -> Page:
     return Page([(*row[:at], count, *row[at:]) for row, count in counts.items()], next_place)
 
 
-def _counted(part: Part, scan: Scan) -> Counted:
-    """What the filters leave, by kind."""
-    source, told = ROWS[scan.table], wanted(scan.filters)
-    alike = source.alike(frozenset(scan.columns) - {ALIKE})
+def _counted(part: PartitionView, scan: Scan) -> Counted:
+    """Yield the rows that pass the filters, grouped and counted."""
+    source, lookup = ROWS[scan.table], lookup_of(scan.filters)
+    alike = source.alike(frozenset(scan.columns) - {ROW_COUNT})
     both = source.alike(_needed(scan))
-    if source.counted is not None and both is not None and part.newest is None and told.ids is None:
+    if source.counted is not None and both is not None and part.newest is None and lookup.ids is None:
         passes = all_pass(part, scan.table, scan.filters)
         for place, found in source.counted(part, scan.start, both):
             yield place, [kind for kind in found if passes(kind[0])] if scan.filters else found
@@ -112,20 +112,22 @@ def _counted(part: Part, scan: Scan) -> Counted:
 
 
 def _needed(scan: Scan) -> frozenset[str]:
-    return frozenset(item.column for item in scan.filters).union(scan.columns) - {ALIKE}
+    return frozenset(item.column for item in scan.filters).union(scan.columns) - {ROW_COUNT}
 
 
 def _is_over(number: int, deadline: float) -> bool:
-    return number % LOOKS == LOOKS - 1 and time.monotonic() > deadline
+    return number % BATCHES_PER_DEADLINE_CHECK == BATCHES_PER_DEADLINE_CHECK - 1 and time.monotonic() > deadline
 
 
-def _passing(part: Part, scan: Scan) -> Many:
-    """What the filters leave. Where rows are alike in what a filter looks at, one of them is enough."""
+def _passing(part: PartitionView, scan: Scan) -> Batches:
+    """Yield the rows that pass the filters. A filter on groupable columns is evaluated once per group."""
     source, needed = ROWS[scan.table], _needed(scan)
     if source.many is None:
-        found: Many = ((place, [item]) for place, item in source.find(part, wanted(scan.filters), scan.start, needed))
+        found: Batches = (
+            (place, [item]) for place, item in source.find(part, lookup_of(scan.filters), scan.start, needed)
+        )
     else:
-        found = source.many(part, wanted(scan.filters), scan.start, needed)
+        found = source.many(part, lookup_of(scan.filters), scan.start, needed)
     of_kinds = [item for item in scan.filters if source.alike(frozenset({item.column})) is not None]
     alike = source.alike(frozenset(item.column for item in of_kinds)) if of_kinds else None
     kind_passes = all_pass(part, scan.table, of_kinds)
@@ -139,19 +141,20 @@ def _passing(part: Part, scan: Scan) -> Many:
         yield place, [item for item in items if passes(item)] if others else items
 
 
-def all_pass(part: Part, table: str, filters: Sequence[Filter]) -> Callable[[Any], bool]:
+def all_pass(part: PartitionView, table: str, filters: Sequence[Filter]) -> Callable[[Any], bool]:
     read = ROWS[table].read
     tests = [(read.get(item.column, _null), _test(table, item)) for item in filters]
     if table in INVOCATIONS and len(filters) == 1 and filters[0].column == "created_at":
         bound = _milliseconds(as_moment(filters[0].values[0]))
-        if bound is not None and filters[0].operator in COMPARISONS:  # without a text for each of a million rows
+        # Comparing integers avoids formatting a time for each row.
+        if bound is not None and filters[0].operator in COMPARISONS:
             compare = COMPARISONS[filters[0].operator]
             return lambda item: compare(item.created_ms, bound)
     return lambda item: all(test(value(part, item)) for value, test in tests)
 
 
 ID_COLUMNS = ("id", "canonical_id")
-_LOOKED_UP = {
+_LOOKUP_FIELDS = {
     "service_name": "service",
     "target_service_name": "service",
     "service_key": "key",
@@ -159,11 +162,11 @@ _LOOKED_UP = {
     "name": "attribute",
     "value": "value",
 }
-"""A column, and the field of `Wanted` for it. Each table's rows are found by the fields that it has."""
+"""The field of `Lookup` for each column. A table uses only the fields that apply to it."""
 
 
-def wanted(filters: Sequence[Filter]) -> Wanted:
-    """What can be looked up instead of searched for."""
+def lookup_of(filters: Sequence[Filter]) -> Lookup:
+    """Extract from the filters the keys and time bounds that avoid a full scan."""
     ids: tuple[bytes, ...] | None = None
     named: dict[str, str] = {}
     scope = ""
@@ -180,13 +183,13 @@ def wanted(filters: Sequence[Filter]) -> Wanted:
             continue
         if item.column in ID_COLUMNS:
             ids = tuple(found for value in item.values if (found := _id(value)) is not None)
-        elif item.column in _LOOKED_UP and len(item.values) == 1 and isinstance(item.values[0], str):
-            named[_LOOKED_UP[item.column]] = item.values[0]
+        elif item.column in _LOOKUP_FIELDS and len(item.values) == 1 and isinstance(item.values[0], str):
+            named[_LOOKUP_FIELDS[item.column]] = item.values[0]
         elif item.column == "scope" and len(item.values) == 1 and isinstance(item.values[0], str):
             scope = item.values[0]
     if "key" in named:
         named["key"] = within(scope, named["key"])
-    return Wanted(ids, **named, after_ms=after_ms, before_ms=before_ms)
+    return Lookup(ids, **named, after_ms=after_ms, before_ms=before_ms)
 
 
 def _id(value: Value) -> bytes | None:
@@ -196,7 +199,7 @@ def _id(value: Value) -> bytes | None:
         return None
 
 
-def _null(_: Part, item: Any) -> None:
+def _null(_: PartitionView, item: Any) -> None:
     return None
 
 
@@ -210,8 +213,7 @@ def _test(table: str, item: Filter) -> Callable[[Value], bool]:
 
 
 def as_moment(value: Value) -> Value:
-    """A time as people write it, in the form in which times are stored: so it can be compared with them. Numbers are
-    milliseconds since 1970."""
+    """Convert an ISO time, or milliseconds since 1970, to the comparable form in which rows hold times."""
     if isinstance(value, int | float):
         return _moment_text(value)
     if not isinstance(value, str):
@@ -226,7 +228,7 @@ def as_moment(value: Value) -> Value:
 
 
 def _moment_text(milliseconds: float) -> str:
-    """Unlike in a row, 0 is a time here. One outside the years 1 to 9999 becomes the nearest within them."""
+    """Format a time, clamped to the years 1 to 9999. Unlike in a row, 0 is a valid time here."""
     moment = _EPOCH + int(min(max(milliseconds, _FIRST_MS), _LAST_MS)) * _MILLISECOND
     return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
@@ -236,7 +238,7 @@ _FIRST_MS, _LAST_MS = -62_135_596_800_000, 253_402_300_799_999
 
 
 def _milliseconds(value: Value) -> int | None:
-    """Of a time as it is stored."""
+    """Convert a row's time to milliseconds since 1970; None if the value is not a time."""
     try:
         return (datetime.fromisoformat(str(value)) - _EPOCH) // _MILLISECOND
     except (ValueError, TypeError):

@@ -1,7 +1,7 @@
-"""Columns that are documents for clients of Restate: an entry of a journal, with its payloads as lists of bytes
-(``entry_json``) and without them (``entry_lite_json``), and what an invocation waits for.
+"""The JSON columns that Restate's clients read.
 
-::
+These are a journal entry with its payloads as lists of bytes (``entry_json``) or without them (``entry_lite_json``),
+and the futures that an invocation waits for::
 
     {"Command": {"Sleep": {"wake_up_time": 1766203200000, "completion_id": 1, "name": "nap"}}}
     {"Notification": {"ty": {"Completion": "Sleep"}, "id": {"CompletionId": 1}, "result": "Void"}}
@@ -37,7 +37,10 @@ Fields = dict[str, Any]
 
 
 def lite_json(code: int, body: bytes, catalog: Catalog, callee: Callable[[], str | None]) -> str | None:
-    """``callee`` finds the id of the invocation that a call has begun. None: what is ours alone, or can't be read."""
+    """Return an entry without its payloads, or None if it is specific to Holdfast or cannot be decoded.
+
+    ``callee`` returns the id of the invocation that a call has started.
+    """
     kind = type_name(code).partition(": ")[2]
     try:
         if not is_command(code):
@@ -55,18 +58,18 @@ def lite_json(code: int, body: bytes, catalog: Catalog, callee: Callable[[], str
     return _text({"Command": {kind: fields | ({"name": name} if name else {})}})
 
 
-WHOLE_BYTES_MAX = 1024 * 1024
-"""Of an entry: its document is four times as long."""
+FULL_ENTRY_BYTES_MAX = 1024 * 1024
+"""The size of the largest entry that is rendered with its payloads. The JSON is four times as long."""
 
 
-def whole_json(code: int, body: bytes, catalog: Catalog, callee: Callable[[], str | None]) -> str | None:
-    """As `lite_json`; None also for what is larger than WHOLE_BYTES_MAX."""
+def full_json(code: int, body: bytes, catalog: Catalog, callee: Callable[[], str | None]) -> str | None:
+    """Return an entry with its payloads. Like `lite_json`, but also None if it exceeds FULL_ENTRY_BYTES_MAX."""
     kind = type_name(code).partition(": ")[2]
-    if len(body) > WHOLE_BYTES_MAX:
+    if len(body) > FULL_ENTRY_BYTES_MAX:
         return None
     try:
         if not is_command(code):
-            return _text({"Notification": _whole_notification(code, kind, pb.Notification.FromString(body))})
+            return _text({"Notification": _full_notification(code, kind, pb.Notification.FromString(body))})
         fields_of = _COMMANDS.get(code)
         if fields_of is None:
             return None
@@ -75,7 +78,7 @@ def whole_json(code: int, body: bytes, catalog: Catalog, callee: Callable[[], st
         return None
     fields: Fields = fields_of(message)
     if "result" in fields:
-        fields["result"] = _whole_result(message)
+        fields["result"] = _full_result(message)
     if isinstance(message, _CALLS):
         fields = {"request": _request(message, catalog, callee()), **fields}
     elif code in _PAYLOADS:
@@ -92,11 +95,11 @@ def _name(message: Any) -> str:
 
 
 def _request(message: pb.CallCommandMessage | pb.OneWayCallCommandMessage, catalog: Catalog, callee: str | None) -> Any:
-    """Its retentions are today's."""
+    """Describe a call's request. The retentions come from the current catalog."""
     found = catalog.found(message.service_name, message.handler_name)
     settings = catalog.defaults if found is None else found.settings
     is_run = found is not None and found.handler.type is HandlerType.WORKFLOW_RUN
-    kept_ms = settings.workflow_completion_retention_ms if is_run else settings.idempotency_retention_ms
+    retention_ms = settings.workflow_completion_retention_ms if is_run else settings.idempotency_retention_ms
     return {
         "invocation_id": callee,
         "invocation_target": _target(message, catalog),
@@ -104,7 +107,7 @@ def _request(message: pb.CallCommandMessage | pb.OneWayCallCommandMessage, catal
         "parameter": list(message.parameter),
         "headers": _headers(message),
         "idempotency_key": message.idempotency_key if message.HasField("idempotency_key") else None,
-        "completion_retention_duration": _duration(kept_ms),
+        "completion_retention_duration": _duration(retention_ms),
         "journal_retention_duration": _duration(settings.journal_retention_ms),
     }
 
@@ -113,7 +116,7 @@ _NO_SPAN = {
     "span_context": {"trace_id": [0] * 16, "span_id": [0] * 8, "trace_flags": 0, "is_remote": False, "trace_state": ""},
     "cause": None,
 }
-"""Restate's command line reads no call without one. The trace of an invocation is in `sys_invocation.trace_id`."""
+"""An empty span, without which Restate's CLI rejects a call. The real trace is in `sys_invocation.trace_id`."""
 
 
 def _headers(message: Any) -> list[Fields]:
@@ -133,19 +136,19 @@ _COMPLETION, _SIGNAL, _NAMED = "CompletionId", "SignalIndex", "SignalName"
 
 
 def waiting_json(waiting: Waiting) -> str:
-    """Of what is suspended."""
+    """Return the futures that a suspended invocation waits for."""
     if not waiting.tree:
         return _text(_combined(pb.FIRST_COMPLETED, waiting.completions, waiting.signals, waiting.named_signals))
     nodes = [{_COMBINATORS.get(node.type, "FirstCompleted"): list(map(_single, node.keys))} for node in waiting.tree]
     for node, document in zip(waiting.tree[1:], nodes[1:], strict=True):
         (parent,) = nodes[node.parent].values()
         parent.append(document)
-    (parts,) = nodes[0].values()  # of the message, around what it awaits
+    (parts,) = nodes[0].values()  # The root is the suspension message, which wraps the awaited future.
     return _text(parts[0] if len(parts) == 1 and not waiting.tree[0].keys else nodes[0])
 
 
 def _single(key: bytes) -> Fields:
-    """Of a notification's key, see `machine.notification`."""
+    """Return the future for a notification's key; see `machine.journal.notification`."""
     if is_completion(key):
         return {"Single": {_COMPLETION: int.from_bytes(key, "big")}}
     name = name_of_signal(key)
@@ -155,12 +158,12 @@ def _single(key: bytes) -> Fields:
 
 
 def future_json(future: pb.Future) -> str:
-    """Of what a handler under way has told."""
+    """Return the future that a running handler has reported waiting for."""
     return _text(_future(future))
 
 
 def _future(future: pb.Future) -> Fields:
-    """The decoder lets nothing in that is nested deeper than Python goes."""
+    """Convert a future recursively. Protobuf's decoder limits the depth to less than Python's recursion limit."""
     found = _combined(
         future.combinator_type, future.waiting_completions, future.waiting_signals, future.waiting_named_signals
     )
@@ -194,22 +197,22 @@ def _result(message: Any, oneof: str = "result") -> str:
     return _RESULTS.get(message.WhichOneof(oneof) or "", "Void")
 
 
-def _whole_notification(code: int, kind: str, message: pb.Notification) -> Fields:
+def _full_notification(code: int, kind: str, message: pb.Notification) -> Fields:
     if code == M.SIGNAL:
         named = message.WhichOneof("id") == "signal_name"
         about: Fields = {"Name": message.signal_name} if named else {"Index": message.signal_id}
-        return {"Signal": {"id": about, "result": _whole_result(message)}}
+        return {"Signal": {"id": about, "result": _full_result(message)}}
     fields: Fields = {"completion_id": message.completion_id}
     if code == M.CALL_INVOCATION_ID_COMPLETION:
         fields["invocation_id"] = message.invocation_id
     elif code == M.GET_LAZY_STATE_KEYS_COMPLETION:
         fields["state_keys"] = _state_keys(message.state_keys)
     elif code != M.SLEEP_COMPLETION:
-        fields["result"] = _whole_result(message)
+        fields["result"] = _full_result(message)
     return {"Completion": {kind: fields}}
 
 
-def _whole_result(message: Any, oneof: str = "result") -> Any:
+def _full_result(message: Any, oneof: str = "result") -> Any:
     which = message.WhichOneof(oneof) or ""
     kind, given = _RESULTS.get(which, "Void"), getattr(message, which, None)
     if isinstance(given, pb.Value):
@@ -250,17 +253,18 @@ def _attached(message: pb.AttachInvocationCommandMessage | pb.GetInvocationOutpu
             target: Fields = {"Workflow": {"service_name": workflow.workflow_name, "key": workflow.workflow_key,
                                            "partition_key": _key(found), "scope": workflow.scope or None}}  # fmt: skip
         case "idempotent_request_target":
-            asked = message.idempotent_request_target
-            key = asked.service_key if asked.HasField("service_key") else None
+            request = message.idempotent_request_target
+            key = request.service_key if request.HasField("service_key") else None
             found = idempotent_id(
-                asked.service_name,
-                None if key is None else within(asked.scope, key),
-                asked.handler_name,
-                within(asked.scope, asked.idempotency_key),
+                request.service_name,
+                None if key is None else within(request.scope, key),
+                request.handler_name,
+                within(request.scope, request.idempotency_key),
             )
             target = {"IdempotentRequest": {
-                "service_name": asked.service_name, "service_key": key, "service_handler": asked.handler_name,
-                "idempotency_key": asked.idempotency_key, "scope": asked.scope or None, "partition_key": _key(found),
+                "service_name": request.service_name, "service_key": key, "service_handler": request.handler_name,
+                "idempotency_key": request.idempotency_key, "scope": request.scope or None,
+                "partition_key": _key(found),
             }}  # fmt: skip
         case _:
             target = {"InvocationId": message.invocation_id}
@@ -309,17 +313,17 @@ _PAYLOADS: Mapping[int, Callable[[Any], Fields]] = {
     M.INPUT: lambda m: {"headers": _headers(m), "payload": list(m.value.content)},
     M.SET_STATE: lambda m: {"value": list(m.value.content)},
     M.GET_EAGER_STATE_KEYS: lambda m: {"state_keys": _state_keys(m.value)},
-    M.COMPLETE_PROMISE: lambda m: {"value": _whole_result(m, "completion")},
+    M.COMPLETE_PROMISE: lambda m: {"value": _full_result(m, "completion")},
 }
-"""What an entry's whole document says besides, but for results."""
+"""The payload fields, other than results, that the full form of each command adds."""
 
 _DOCUMENTED = {413: "RT0019", 415: "RT0015", 429: "RT0023", 504: "RT0001", 570: "RT0016", 571: "RT0012"}
-"""Where Restate's documentation explains an error, by our code for it; all others are failures of the handler."""
+"""Restate's documented error code for each of our failure codes. All others are failures of the handler."""
 _REFUSALS = {413: "RT0019", 415: "RT0015", 429: "RT0023", 502: "RT0010", 503: "RT0023", 504: "RT0010"}
-"""The same by the HTTP status of an endpoint; with any other it breaks the protocol."""
+"""Restate's error code for each HTTP status of an endpoint. Any other status is a protocol violation."""
 
 
-def documented(failure: Failure) -> str:
+def restate_error_code(failure: Failure) -> str:
     if f" {REFUSED} " in failure.message:
         return _REFUSALS.get(failure.code, "RT0012")
     return _DOCUMENTED.get(failure.code, "RT0007")

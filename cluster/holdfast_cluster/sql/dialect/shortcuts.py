@@ -15,11 +15,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from holdfast_cluster.sql import syntax as s
-from holdfast_cluster.sql.columns import ALIKE, Type
-from holdfast_cluster.sql.runtime import scalar_text
-from holdfast_cluster.sql.scope import Field
-from holdfast_cluster.sql.typed import Typed, quoted
+from holdfast_cluster.sql.columns import ROW_COUNT, Type
+from holdfast_cluster.sql.dialect import syntax as s
+from holdfast_cluster.sql.dialect.runtime import scalar_text
+from holdfast_cluster.sql.dialect.scope import Field
+from holdfast_cluster.sql.dialect.typed import Typed, quoted
 
 ATTRIBUTE_LOOKUPS_MAX = 100
 """Longest IN list whose values are looked up one by one. SQLite allows 500 terms in a compound SELECT."""
@@ -59,7 +59,7 @@ def by_target(term: s.Expression, used: Sequence[Field], sql: str, table: str, a
     is_search = isinstance(term, s.Operation) and term.operator == "or" and any(map(_is_pattern, term.operands))
     if not is_search or not used or any(field.name not in _TARGET_COLUMNS for field in used):
         return None
-    targets = f'SELECT target FROM {table} AS {alias} WHERE {sql} GROUP BY 1 HAVING sum("{ALIKE}")'
+    targets = f'SELECT target FROM {table} AS {alias} WHERE {sql} GROUP BY 1 HAVING sum("{ROW_COUNT}")'
     return f'({alias}."target" IN ({never_empty(targets)}))'
 
 
@@ -67,19 +67,19 @@ def _is_pattern(node: s.Expression) -> bool:
     return isinstance(node, s.Operation) and node.operator in ("like", "ilike")
 
 
-def counts_rows(call: s.Call) -> bool:
-    return call in (s.Call("count", ()), s.Call("count", (s.Literal("number", "1"),)))
+def counts_rows(call: s.FunctionCall) -> bool:
+    return call in (s.FunctionCall("count", ()), s.FunctionCall("count", (s.Literal("number", "1"),)))
 
 
-def row_count(aggregates: Sequence[s.Call], alias: str) -> str | None:
+def row_count(aggregates: Sequence[s.FunctionCall], alias: str) -> str | None:
     """What replaces ``count(*)``; None if there is none, or another aggregate depends on how often a row comes."""
     others = [call for call in aggregates if not counts_rows(call)]
     if len(others) == len(aggregates) or not all(call.name in ("min", "max") or call.distinct for call in others):
         return None
-    return f'coalesce(sum({alias}."{ALIKE}"), 0)'
+    return f'coalesce(sum({alias}."{ROW_COUNT}"), 0)'
 
 
 def ids_first(items: str, source: str, alias: str, where: str, order: str, limit: str) -> str:
-    """The inner query reuses the alias, so the translated clauses are valid in both queries."""
+    """Build a query that finds the ids first. The inner query reuses the alias, so the clauses are valid in both."""
     ids = f'SELECT * FROM (SELECT {alias}."id"{source}{where}{order}{limit})'
     return f'SELECT {items}{source} WHERE {alias}."id" IN ({never_empty(ids)}){order}'

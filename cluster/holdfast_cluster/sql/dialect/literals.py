@@ -12,7 +12,7 @@ EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 MILLISECOND = timedelta(milliseconds=1)
 DAY_MS = 86_400_000
 MIDNIGHT = "T00:00:00.000Z"
-"""What turns the text of a date into the text of a time."""
+"""The suffix that turns a formatted date into a formatted time."""
 
 _TIME = re.compile(
     r"(\d{4}-\d\d-\d\d)(?:[T ](\d\d:\d\d(?::\d\d(?:\.\d+)?)?) ?(?:Z|UTC|GMT|([+-]\d\d(?::?\d\d)?))?)?",

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from holdfast_cluster.sql import functions, literals, operators, runtime, shortcuts, typed
-from holdfast_cluster.sql import syntax as s
 from holdfast_cluster.sql.columns import QueryError, Type
-from holdfast_cluster.sql.scope import Relation, Scope, suggestion
-from holdfast_cluster.sql.typed import Typed, comparable, condition, unify
+from holdfast_cluster.sql.dialect import functions, literals, operators, runtime, shortcuts, typed
+from holdfast_cluster.sql.dialect import syntax as s
+from holdfast_cluster.sql.dialect.scope import Relation, Scope, suggestion
+from holdfast_cluster.sql.dialect.typed import Typed, comparable, condition, unify
 
 EXPANSION_CHARACTERS_MAX = 20_000_000
 """Limit on the summed lengths of all translated subexpressions. Aliases, BETWEEN and greatest() repeat their operands,
@@ -65,7 +65,7 @@ class Expressions:
                 return self._name(node)
             case s.Operation():
                 return self._operation(node)
-            case s.Call():
+            case s.FunctionCall():
                 return self._call(node)
             case s.Cast():
                 return operators.cast(self.translate(node.value), operators.cast_type(node.type))
@@ -205,10 +205,10 @@ class Expressions:
 
     # ------------------------------------------------------------ functions
 
-    def _call(self, node: s.Call) -> Typed:
+    def _call(self, node: s.FunctionCall) -> Typed:
         name = node.name
         if name in functions.SCALARS and (name not in functions.AGGREGATES or len(node.arguments) > 1):
-            if node != s.Call(name, node.arguments):
+            if node != s.FunctionCall(name, node.arguments):
                 raise QueryError(f"{name} is not an aggregate: it takes no DISTINCT, ORDER BY, FILTER or OVER")
             self._context.is_random |= name == "random"
             arguments = functions.Arguments(name, self._all(node.arguments), self._context.now, str)
@@ -226,7 +226,7 @@ class Expressions:
             raise QueryError(f"{name} needs OVER (…)")
         return self._aggregate(node, function)
 
-    def _aggregate(self, node: s.Call, function: functions.Function) -> Typed:
+    def _aggregate(self, node: s.FunctionCall, function: functions.Function) -> Typed:
         scope = self._scope
         scope.aggregates.append(node)
         if scope.row_count_sql is not None and shortcuts.counts_rows(node):
@@ -240,7 +240,7 @@ class Expressions:
         del scope.used[mark:]
         return value
 
-    def _arguments(self, node: s.Call) -> functions.Arguments:
+    def _arguments(self, node: s.FunctionCall) -> functions.Arguments:
         values = self._all(node.arguments)
         after = self._order(node.order) + ")"
         if node.filter is not None:

@@ -1,4 +1,4 @@
-"""Rows of which only target and status are wanted are recognised by their beginning."""
+"""Rows are grouped by their encoded prefix when a query reads only their target and status."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from holdfast_cluster.sql.beginnings import Alike
+from holdfast_cluster.sql.scan.grouping import RowGrouper
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import HandlerType, InvokedBy, Target
 from holdfast_partition_processor.model.invocation import Invocation, Status
@@ -39,12 +39,12 @@ async def filled(directory: Path) -> tuple[LmdbStore, list[Invocation]]:
     return store, rows
 
 
-async def test_they_say_what_whole_rows_say(tmp_path: Path) -> None:
+async def test_grouped_counts_equal_those_of_fully_decoded_rows(tmp_path: Path) -> None:
     store, rows = await filled(tmp_path)
     view = await store.view()
 
     def counted(*columns: str) -> tuple[Counter[object], list[bytes]]:
-        alike = Alike.of(frozenset(columns))
+        alike = RowGrouper.of(frozenset(columns))
         assert alike is not None
         found = [kind for _, some in view.counted(t.INVOCATIONS, b"", alike) for kind in some]
         kinds: Counter[object] = Counter()
@@ -62,7 +62,7 @@ async def test_they_say_what_whole_rows_say(tmp_path: Path) -> None:
     ):
         wanted = Counter(attrgetter("status", *{"status", key})(row) for row in others)
         wanted[Status.INVOKED] = len(running)
-        for _ in range(2):  # what is kept of the first time is the same
+        for _ in range(2):  # The second pass uses the cache.
             assert counted(*columns) == (wanted, running)
     view.close()
     await store.close()
@@ -78,6 +78,6 @@ async def test_a_damaged_target_is_found(tmp_path: Path) -> None:
     store = LmdbStore.open(tmp_path, partition=0)
     view = await store.view()
     with pytest.raises(StoreCorrupted, match="checksum"):
-        list(view.counted(t.INVOCATIONS, b"", Alike(frozenset({"status"}))))
+        list(view.counted(t.INVOCATIONS, b"", RowGrouper(frozenset({"status"}))))
     view.close()
     await store.close()

@@ -1,6 +1,6 @@
-"""What the rows of one partition say: for each table where its rows are found, and what stands in each column.
+"""Maps a partition's stored rows to SQL rows: how each table's rows are found, and how each column is computed.
 
-All of it runs in a worker thread over a `View`. A column that has no entry here is NULL.
+Everything here runs in a worker thread over a `View`. A column without an entry is NULL.
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ import msgspec
 from holdfast_cluster.admin.display import format_target
 from holdfast_cluster.admin.invocations.journal_view import describe, type_name
 from holdfast_cluster.admin.invocations.view import is_ready, log_lines, waiting_in_detail
-from holdfast_cluster.sql.beginnings import Alike, enough_for
 from holdfast_cluster.sql.columns import Value
 from holdfast_cluster.sql.enumerations import INVOKED_BY, LIVE_STATUS, SERVICE_TYPES, STORED_STATUS
-from holdfast_cluster.sql.journal_json import documented, future_json, lite_json, waiting_json, whole_json
+from holdfast_cluster.sql.scan.grouping import RowGrouper, row_type_for
+from holdfast_cluster.sql.scan.journal_json import full_json, future_json, lite_json, restate_error_code, waiting_json
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.catalog.flow_rules import format_rate
 from holdfast_partition_processor.invoker.attempt import Attempt
@@ -39,12 +39,12 @@ from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import HEADER, HEADER_BYTES, PROTOCOL_VERSION_MAX, MessageType, is_command
 from holdfast_proto.identifiers import encode_invocation_id, invocation_id_bytes
 
-Place = tuple[bytes, bytes]
-"""Group and sub of a row: where a page ended."""
+Position = tuple[bytes, bytes]
+"""The group and sub of a stored row, which mark the position at which a page starts."""
 
 
-class Part(msgspec.Struct, frozen=True):
-    """One partition as its leader has it."""
+class PartitionView(msgspec.Struct, frozen=True):
+    """A view of one partition on its leader, with the node's state that some columns need."""
 
     number: int
     view: View
@@ -52,14 +52,16 @@ class Part(msgspec.Struct, frozen=True):
     catalog: Catalog
     release: str
     newest: Sequence[bytes] | None = None
-    """The invocations that began after `Wanted.after_ms`; None: not all of them are known."""
+    """The ids of the invocations created after `Lookup.after_ms`; None if they are not all known."""
     protocol_max: int = PROTOCOL_VERSION_MAX
-    """That this node speaks with endpoints over HTTP."""
+    """The highest protocol version that this node uses with HTTP endpoints."""
 
 
-class Wanted(msgspec.Struct, frozen=True):
-    """By what rows may be looked up: ids, service and key of objects, name and value of attributes, and the times after
-    and before which invocations began. None: all."""
+class Lookup(msgspec.Struct, frozen=True):
+    """The keys and bounds by which rows can be found without a full scan. None leaves a field unrestricted.
+
+    They are invocation ids, an object's service and key, an attribute's name and value, and creation times.
+    """
 
     ids: tuple[bytes, ...] | None = None
     service: str | None = None
@@ -70,37 +72,39 @@ class Wanted(msgspec.Struct, frozen=True):
     before_ms: int | None = None
 
 
-Read = Callable[[Part, Any], Value]
-Many = Iterator[tuple[Place | None, list[Any]]]
-"""Rows, each time with the place of the first. None: they are the first of all."""
-Counted = Iterator[tuple[Place | None, KindCounts]]
-"""How many there are of each kind, in the same way."""
+Read = Callable[[PartitionView, Any], Value]
+Batches = Iterator[tuple[Position | None, list[Any]]]
+"""Batches of rows, each with the position of its first row; None stands for the start of the table."""
+Counted = Iterator[tuple[Position | None, KindCounts]]
+"""Batches of grouped and counted rows, with positions as in `Batches`."""
 
 
-class Rows(msgspec.Struct, frozen=True):
-    find: Callable[[Part, Wanted, Place | None, frozenset[str]], Iterator[tuple[Place, Any]]]
-    """From a place on (inclusive), in order. Last, the columns that will be read."""
+class SqlTable(msgspec.Struct, frozen=True):
+    """How one SQL table's rows are found and read."""
+
+    find: Callable[[PartitionView, Lookup, Position | None, frozenset[str]], Iterator[tuple[Position, Any]]]
+    """Yields rows in order from a position (inclusive). The last argument is the columns that will be read."""
     read: Mapping[str, Read]
-    many: Callable[[Part, Wanted, Place | None, frozenset[str]], Many] | None = None
-    """The same in no order, but hundreds at a time, where there can be a million."""
-    alike: Callable[[frozenset[str]], Alike | None] = lambda columns: None
-    """Tells which rows say the same in these columns, if those depend on little."""
-    counted: Callable[[Part, Place | None, Alike], Counted] | None = None
-    """All rows; where there can be a million."""
+    many: Callable[[PartitionView, Lookup, Position | None, frozenset[str]], Batches] | None = None
+    """Like ``find``, but unordered and in batches of hundreds, for tables that can have a million rows."""
+    alike: Callable[[frozenset[str]], RowGrouper | None] = lambda columns: None
+    """Returns a grouper for these columns, or None if rows cannot be grouped by them."""
+    counted: Callable[[PartitionView, Position | None, RowGrouper], Counted] | None = None
+    """Counts all rows by group, for tables that can have a million rows."""
 
 
 # ---------------------------------------------------------------- values
 
 
 def time_text(milliseconds: int) -> str | None:
-    """0 is no time."""
+    """Format a time; 0 means that it is not set."""
     second = _second_text(milliseconds // 1000) if milliseconds else None
     return None if second is None else f"{second}.{milliseconds % 1000:03}Z"
 
 
 @lru_cache(maxsize=1_024)
 def _second_text(seconds: int) -> str | None:
-    """Of invocations that lie beside each other most have begun in the same second."""
+    """Format a second. The cache pays because neighbouring invocations were mostly created in the same second."""
     try:
         return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%dT%H:%M:%S}"
     except (OverflowError, ValueError, OSError):
@@ -113,7 +117,7 @@ def id_text(raw: bytes) -> str:
 
 
 def signed(number: int) -> int:
-    """An unsigned number of 64 bits as SQLite holds it."""
+    """Convert an unsigned 64-bit number to the signed form that SQLite holds."""
     return number - (1 << 64) if number >= 1 << 63 else number
 
 
@@ -132,67 +136,67 @@ def _key_of(service: str, key: str) -> int:
     return signed(partition_key_of(service, key))
 
 
-# ---------------------------------------------------------------- where rows are
+# ---------------------------------------------------------------- finding rows
 
 
-def _sub(start: Place | None) -> bytes:
+def _sub(start: Position | None) -> bytes:
     return b"" if start is None else start[1]
 
 
 def _invocations(
-    part: Part, wanted: Wanted, start: Place | None, columns: frozenset[str]
-) -> Iterator[tuple[Place, Invocation]]:
-    ids = part.newest if wanted.ids is None else wanted.ids
+    part: PartitionView, lookup: Lookup, start: Position | None, columns: frozenset[str]
+) -> Iterator[tuple[Position, Invocation]]:
+    ids = part.newest if lookup.ids is None else lookup.ids
     if ids is not None:
         for sub in sorted(map(t.sortable_id, ids)):
             row = part.view.get(t.INVOCATIONS, b"", sub) if start is None or sub >= start[1] else None
             if row is not None:
                 yield (b"", sub), row
         return
-    type = enough_for(columns)
+    type = row_type_for(columns)
     for sub, row in part.view.scan(t.INVOCATIONS, b"", _sub(start), row=type):
         yield (b"", sub), row
 
 
-def _many_invocations(part: Part, wanted: Wanted, start: Place | None, columns: frozenset[str]) -> Many:
-    if part.newest is not None or wanted.ids is not None:
-        yield from ((place, [row]) for place, row in _invocations(part, wanted, start, columns))
+def _many_invocations(part: PartitionView, lookup: Lookup, start: Position | None, columns: frozenset[str]) -> Batches:
+    if part.newest is not None or lookup.ids is not None:
+        yield from ((place, [row]) for place, row in _invocations(part, lookup, start, columns))
         return
     place = start
-    for behind, rows in part.view.bulk(t.INVOCATIONS, b"", _sub(start), enough_for(columns)):
+    for next_sub, rows in part.view.bulk(t.INVOCATIONS, b"", _sub(start), row_type_for(columns)):
         yield place, rows
-        place = b"", behind
+        place = b"", next_sub
 
 
-def _counted_invocations(part: Part, start: Place | None, alike: Alike) -> Counted:
+def _counted_invocations(part: PartitionView, start: Position | None, alike: RowGrouper) -> Counted:
     place = start
-    for behind, found in part.view.counted(t.INVOCATIONS, _sub(start), alike):
+    for next_sub, found in part.view.counted(t.INVOCATIONS, _sub(start), alike):
         yield place, found
-        place = b"", behind
+        place = b"", next_sub
 
 
-def _under_way(
-    part: Part, wanted: Wanted, start: Place | None, columns: frozenset[str]
-) -> Iterator[tuple[Place, Invocation]]:
-    """Those that an attempt works on, or that wait for their next one."""
-    for place, row in _invocations(part, wanted, start, columns):
+def _in_flight(
+    part: PartitionView, lookup: Lookup, start: Position | None, columns: frozenset[str]
+) -> Iterator[tuple[Position, Invocation]]:
+    """Yield the invocations that have a running attempt or wait for a retry."""
+    for place, row in _invocations(part, lookup, start, columns):
         if row.status in (Status.INVOKED, Status.BACKING_OFF):
             yield place, row
 
 
-def _groups_by_id(table: t.Table[Any], part: Part, wanted: Wanted, start: Place | None) -> Iterator[bytes]:
-    begin = b"" if start is None else start[0]
-    if wanted.ids is None:
-        return part.view.scan_groups(table, b"", begin)
-    return (group for group in sorted(map(t.sortable_id, wanted.ids)) if group >= begin)
+def _groups_by_id(table: t.Table[Any], part: PartitionView, lookup: Lookup, start: Position | None) -> Iterator[bytes]:
+    first_group = b"" if start is None else start[0]
+    if lookup.ids is None:
+        return part.view.scan_groups(table, b"", first_group)
+    return (group for group in sorted(map(t.sortable_id, lookup.ids)) if group >= first_group)
 
 
-def _by_id(table: t.Table[Any]) -> Callable[..., Iterator[tuple[Place, Any]]]:
+def _by_id(table: t.Table[Any]) -> Callable[..., Iterator[tuple[Position, Any]]]:
     def find(
-        part: Part, wanted: Wanted, start: Place | None, columns: frozenset[str]
-    ) -> Iterator[tuple[Place, tuple[bytes, bytes, Any]]]:
-        """With the invocation's id and the row's sub."""
-        for group in _groups_by_id(table, part, wanted, start):
+        part: PartitionView, lookup: Lookup, start: Position | None, columns: frozenset[str]
+    ) -> Iterator[tuple[Position, tuple[bytes, bytes, Any]]]:
+        """Yield each row as (invocation id, sub, row)."""
+        for group in _groups_by_id(table, part, lookup, start):
             first = start[1] if start is not None and group == start[0] else b""
             for sub, row in part.view.scan(table, group, first):
                 yield (group, sub), (t.from_sortable_id(group), sub, row)
@@ -201,16 +205,16 @@ def _by_id(table: t.Table[Any]) -> Callable[..., Iterator[tuple[Place, Any]]]:
 
 
 def _attributes(
-    part: Part, wanted: Wanted, start: Place | None, columns: frozenset[str]
-) -> Iterator[tuple[Place, tuple[str, str, bytes, Any]]]:
-    """Name and value, and the sub of the invocation that has them."""
-    return _by_object(t.ATTRIBUTES)(part, Wanted(None, wanted.attribute, wanted.value), start, columns)
+    part: PartitionView, lookup: Lookup, start: Position | None, columns: frozenset[str]
+) -> Iterator[tuple[Position, tuple[str, str, bytes, Any]]]:
+    """Yield each attribute as (name, value, the invocation's sub, row)."""
+    return _by_object(t.ATTRIBUTES)(part, Lookup(None, lookup.attribute, lookup.value), start, columns)
 
 
 def _logs(
-    part: Part, wanted: Wanted, start: Place | None, columns: frozenset[str]
-) -> Iterator[tuple[Place, tuple[bytes, admin_pb2.LogLine]]]:
-    for group in _groups_by_id(t.LOGS, part, wanted, start):
+    part: PartitionView, lookup: Lookup, start: Position | None, columns: frozenset[str]
+) -> Iterator[tuple[Position, tuple[bytes, admin_pb2.LogLine]]]:
+    for group in _groups_by_id(t.LOGS, part, lookup, start):
         first = int.from_bytes(start[1], "big") if start is not None and group == start[0] else 0
         invocation_id = t.from_sortable_id(group)
         for number, line in enumerate(log_lines(part.view, invocation_id)):
@@ -218,18 +222,18 @@ def _logs(
                 yield (group, number.to_bytes(4, "big")), (invocation_id, line)
 
 
-def _by_object(table: t.Table[Any]) -> Callable[..., Iterator[tuple[Place, Any]]]:
+def _by_object(table: t.Table[Any]) -> Callable[..., Iterator[tuple[Position, Any]]]:
     def find(
-        part: Part, wanted: Wanted, start: Place | None, columns: frozenset[str]
-    ) -> Iterator[tuple[Place, tuple[str, str, bytes, Any]]]:
-        """With service and key, and the row's sub."""
-        begin = b"" if start is None else start[0]
-        if wanted.service is not None and wanted.key is not None:
-            group = t.object_group(wanted.service, wanted.key)
-            groups = iter((group,) if group >= begin else ())
+        part: PartitionView, lookup: Lookup, start: Position | None, columns: frozenset[str]
+    ) -> Iterator[tuple[Position, tuple[str, str, bytes, Any]]]:
+        """Yield each row as (service, key, sub, row)."""
+        first_group = b"" if start is None else start[0]
+        if lookup.service is not None and lookup.key is not None:
+            group = t.object_group(lookup.service, lookup.key)
+            groups = iter((group,) if group >= first_group else ())
         else:
-            prefix = b"" if wanted.service is None else t.service_prefix(wanted.service)
-            groups = part.view.scan_groups(table, prefix, begin)
+            prefix = b"" if lookup.service is None else t.service_prefix(lookup.service)
+            groups = part.view.scan_groups(table, prefix, first_group)
         for group in groups:
             service, key = _object_of(group)
             first = start[1] if start is not None and group == start[0] else b""
@@ -245,50 +249,50 @@ def _object_of(group: bytes) -> tuple[str, str]:
 
 
 def _locks(
-    part: Part, wanted: Wanted, start: Place | None, columns: frozenset[str]
-) -> Iterator[tuple[Place, tuple[str, str, t.Lock]]]:
-    if wanted.service is not None and wanted.key is not None:
-        group = t.object_group(wanted.service, wanted.key)
+    part: PartitionView, lookup: Lookup, start: Position | None, columns: frozenset[str]
+) -> Iterator[tuple[Position, tuple[str, str, t.Lock]]]:
+    if lookup.service is not None and lookup.key is not None:
+        group = t.object_group(lookup.service, lookup.key)
         lock = part.view.get(t.LOCKS, b"", group)
         if lock is not None and (start is None or start[1] <= group):
-            yield (b"", group), (wanted.service, wanted.key, lock)
+            yield (b"", group), (lookup.service, lookup.key, lock)
         return
     for group, lock in part.view.scan(t.LOCKS, b"", _sub(start)):
         yield (b"", group), (*_object_of(group), lock)
 
 
 def _schedules(
-    part: Part, wanted: Wanted, start: Place | None, columns: frozenset[str]
-) -> Iterator[tuple[Place, Schedule]]:
+    part: PartitionView, lookup: Lookup, start: Position | None, columns: frozenset[str]
+) -> Iterator[tuple[Position, Schedule]]:
     for sub, row in part.view.scan(t.SCHEDULES, b"", _sub(start)):
         yield (b"", sub), row
 
 
 def _limits(
-    part: Part, wanted: Wanted, start: Place | None, columns: frozenset[str]
-) -> Iterator[tuple[Place, tuple[bytes, LimitState]]]:
+    part: PartitionView, lookup: Lookup, start: Position | None, columns: frozenset[str]
+) -> Iterator[tuple[Position, tuple[bytes, LimitState]]]:
     for sub, row in part.view.scan(t.LIMITS, b"", _sub(start)):
         if row.used or row.waiting:
             yield (b"", sub), (sub, row)
 
 
 def _limits_of_scopes(
-    part: Part, wanted: Wanted, start: Place | None, columns: frozenset[str]
-) -> Iterator[tuple[Place, tuple[bytes, LimitState]]]:
-    return (found for found in _limits(part, wanted, start, columns) if found[1][1].name.startswith(SCOPE))
+    part: PartitionView, lookup: Lookup, start: Position | None, columns: frozenset[str]
+) -> Iterator[tuple[Position, tuple[bytes, LimitState]]]:
+    return (found for found in _limits(part, lookup, start, columns) if found[1][1].name.startswith(SCOPE))
 
 
-def _next_since(part: Part, row: tuple[bytes, LimitState]) -> str | None:
-    """Since when the one waits that is next."""
+def _next_since(part: PartitionView, row: tuple[bytes, LimitState]) -> str | None:
+    """Return the time since which the limit's next waiter has waited."""
     for _, waiter in part.view.scan(t.LIMIT_QUEUE, row[0]) if row[1].waiting else ():
         return time_text(waiter.since_ms)
     return None
 
 
 def _level(number: int) -> Read:
-    """A scope, or a part of the limit key behind it."""
+    """Return a reader for one level of a limit's name: 0 is the scope, and the others are parts of the limit key."""
 
-    def value(_: Part, row: tuple[bytes, LimitState]) -> str | None:
+    def value(_: PartitionView, row: tuple[bytes, LimitState]) -> str | None:
         parts = row[1].name.removeprefix(SCOPE).split("/")
         return parts[number] if number < len(parts) else None
 
@@ -298,22 +302,22 @@ def _level(number: int) -> Read:
 # ---------------------------------------------------------------- invocations
 
 
-def _live_status(part: Part, row: Invocation) -> str:
+def _live_status(part: PartitionView, row: Invocation) -> str:
     if row.status is Status.INVOKED:
         return "ready" if is_ready(part.attempt(row.id)) else "running"
     return _LIVE_BY_NUMBER[row.status]
 
 
 _LIVE_BY_NUMBER = tuple(LIVE_STATUS.get(Status(number), "") if number else "" for number in range(len(Status) + 1))
-"""An enum's hash is a call of Python; this is looked up for each row."""
+"""The status names by number. Hashing an enum calls Python code, which is too slow to do for every row."""
 
 
-def _target(_: Part, row: Invocation) -> str:
+def _target(_: PartitionView, row: Invocation) -> str:
     return _target_of(row.target)
 
 
-def _scope(_: Part, row: Invocation) -> str | None:
-    """Of a service's calls only their flow knows it."""
+def _scope(_: PartitionView, row: Invocation) -> str | None:
+    """Return the scope, which is part of the key for objects and workflows, and in the flow for services."""
     in_key = split_scope(row.target.key or "")[0]
     return in_key or (None if row.flow is None else row.flow.scope or None)
 
@@ -322,32 +326,35 @@ def _target_of(target: Target) -> str:
     return format_target(target.service, target.handler, target.key)
 
 
-def _invoked_by_target(part: Part, row: Invocation) -> str | None:
-    """Known as long as the caller lives in the same partition and is kept."""
+def _invoked_by_target(part: PartitionView, row: Invocation) -> str | None:
+    """Return the caller's target, if the caller is in the same partition and still retained."""
     caller = _caller(part, row)
     return None if caller is None else _target(part, caller)
 
 
-def _caller(part: Part, row: Invocation) -> Invocation | None:
+def _caller(part: PartitionView, row: Invocation) -> Invocation | None:
     if row.by is not InvokedBy.SERVICE:
         return None
     return part.view.get(t.INVOCATIONS, b"", t.sortable_id(row.by_id))
 
 
-def _invoked_by_id(_: Part, row: Invocation) -> str | None:
+def _invoked_by_id(_: PartitionView, row: Invocation) -> str | None:
     if row.by is InvokedBy.SCHEDULE:
         return row.by_id.decode()
     return encode_invocation_id(row.by_id) if row.by is InvokedBy.SERVICE else None
 
 
-def _trace_id(part: Part, row: Invocation) -> str | None:
+def _trace_id(part: PartitionView, row: Invocation) -> str | None:
     first = part.view.get(t.JOURNAL, t.sortable_id(row.id), bytes(4))
     context = None if first is None else context_of(first.raw)
     return None if context is None else context.trace_id.hex()
 
 
-def _protocol_version(part: Part, row: Invocation) -> int | None:
-    """Short calls don't have it in their rows, and sessions with apps have none: what would be spoken stands for it."""
+def _protocol_version(part: PartitionView, row: Invocation) -> int | None:
+    """Return the invocation's protocol version, or else the version that would be negotiated with its deployment.
+
+    Short calls do not store a version, and sessions with apps have none.
+    """
     if row.protocol:
         return row.protocol
     deployment = part.catalog.deployments.get(row.deployment)
@@ -357,53 +364,53 @@ def _protocol_version(part: Part, row: Invocation) -> int | None:
     return min(deployment.max_protocol_version, own)
 
 
-def _last_server(part: Part, row: Invocation) -> str | None:
+def _last_server(part: PartitionView, row: Invocation) -> str | None:
     deployment = part.catalog.deployments.get(row.deployment)
     return None if deployment is None else deployment.sdk
 
 
 def _last_failure(row: Invocation) -> Any:
-    """What follows is of interest while it has not ended."""
+    """Return the last failure, which is shown only until the invocation completes."""
     return row.last_failure if row.status is not Status.COMPLETED else None
 
 
 def _related(read: Callable[[Any], Value]) -> Read:
-    def value(_: Part, row: Invocation) -> Value:
+    def value(_: PartitionView, row: Invocation) -> Value:
         last = _last_failure(row)
         return None if last is None or last.related_index < 0 else read(last)
 
     return value
 
 
-def _result(_: Part, row: Invocation) -> str | None:
+def _result(_: PartitionView, row: Invocation) -> str | None:
     if row.status is not Status.COMPLETED:
         return None
     return "success" if row.failure is None else "failure"
 
 
-def _failure(_: Part, row: Invocation) -> str | None:
+def _failure(_: PartitionView, row: Invocation) -> str | None:
     return None if row.failure is None else f"[{row.failure.code}] {row.failure.message}"
 
 
 def _waiting_list(name: str) -> Read:
-    def value(_: Part, row: Invocation) -> str | None:
+    def value(_: PartitionView, row: Invocation) -> str | None:
         return None if row.waiting is None else _document(getattr(row.waiting, name))
 
     return value
 
 
-def _waits_for(_: Part, row: Invocation) -> str | None:
+def _waits_for(_: PartitionView, row: Invocation) -> str | None:
     return None if row.waiting is None else waiting_json(row.waiting)
 
 
-def _told_to_wait_for(part: Part, row: Invocation) -> str | None:
-    """By a handler that is under way."""
+def _awaited_future(part: PartitionView, row: Invocation) -> str | None:
+    """Return the future that a running handler has reported waiting for."""
     attempt = part.attempt(row.id) if row.status is Status.INVOKED else None
     return None if attempt is None or attempt.awaiting is None else future_json(attempt.awaiting)
 
 
-def _inboxed_at(_: Part, row: Invocation) -> str | None:
-    """When it could have begun."""
+def _inboxed_at(_: PartitionView, row: Invocation) -> str | None:
+    """Return the earliest time at which the invocation could have started."""
     return None if row.status is Status.SCHEDULED else time_text(max(row.created_ms, row.execute_at_ms))
 
 
@@ -420,12 +427,12 @@ _ATTEMPT: dict[str, Read] = {
     "id": lambda _, row: id_text(row.id),
     "partition": lambda part, _: part.number,
     "partition_key": lambda _, row: signed(int.from_bytes(row.id[:8], "big")),
-    "retry_count": lambda _, row: row.retry_count + (row.status is Status.INVOKED),  # the attempt under way counts
+    "retry_count": lambda _, row: row.retry_count + (row.status is Status.INVOKED),  # The running attempt counts.
     "last_start_at": _since(Status.INVOKED),
     "next_retry_at": lambda _, row: time_text(row.next_retry_ms) if row.status is Status.BACKING_OFF else None,
     "last_attempt_deployment_id": lambda _, row: row.deployment or None,
     "last_attempt_server": _last_server,
-    "last_awaiting_on_future_json": _told_to_wait_for,
+    "last_awaiting_on_future_json": _awaited_future,
     "last_failure": lambda _, row: None if (last := _last_failure(row)) is None else last.failure.message,
     "last_failure_error_code": lambda _, row: None if (last := _last_failure(row)) is None else str(last.failure.code),
     **_RELATED,
@@ -476,16 +483,16 @@ _INVOCATION: dict[str, Read] = {
 
 
 def _frame(read: Callable[[int, bytes], Value]) -> Read:
-    """``read`` is given code and body."""
+    """Return a column reader that calls ``read`` with a frame's code and body."""
 
-    def value(_: Part, row: tuple[bytes, bytes, t.Frame]) -> Value:
+    def value(_: PartitionView, row: tuple[bytes, bytes, t.Frame]) -> Value:
         raw = row[2].raw
         return read(HEADER.unpack_from(raw)[0], raw[HEADER_BYTES:])
 
     return value
 
 
-def _is_completed(part: Part, row: tuple[bytes, bytes, t.Frame]) -> bool:
+def _is_completed(part: PartitionView, row: tuple[bytes, bytes, t.Frame]) -> bool:
     code, body = HEADER.unpack_from(row[2].raw)[0], row[2].raw[HEADER_BYTES:]
     number = describe(code, body).completion_id if is_command(code) else 0
     if not number:
@@ -494,7 +501,7 @@ def _is_completed(part: Part, row: tuple[bytes, bytes, t.Frame]) -> bool:
     return part.view.get(t.COMPLETED_COMMANDS, group, number.to_bytes(4, "big")) is not None
 
 
-def _invoked_id(part: Part, row: tuple[bytes, bytes, t.Frame]) -> str | None:
+def _invoked_id(part: PartitionView, row: tuple[bytes, bytes, t.Frame]) -> str | None:
     code, body = HEADER.unpack_from(row[2].raw)[0], row[2].raw[HEADER_BYTES:]
     if code == MessageType.CALL:
         number = pb.CallCommandMessage.FromString(body).invocation_id_notification_idx
@@ -522,7 +529,7 @@ def _wake_up(code: int, body: bytes) -> str | None:
 
 
 def _entry(write: Callable[[int, bytes, Catalog, Callable[[], str | None]], str | None]) -> Read:
-    def value(part: Part, row: tuple[bytes, bytes, t.Frame]) -> str | None:
+    def value(part: PartitionView, row: tuple[bytes, bytes, t.Frame]) -> str | None:
         raw = row[2].raw
         return write(HEADER.unpack_from(raw)[0], raw[HEADER_BYTES:], part.catalog, lambda: _invoked_id(part, row))
 
@@ -530,7 +537,7 @@ def _entry(write: Callable[[int, bytes, Catalog, Callable[[], str | None]], str 
 
 
 def _promise(code: int, body: bytes) -> str | None:
-    """They all have their name in the same field."""
+    """Return the name of a promise command's promise. All such commands store it in the same field."""
     return pb.GetPromiseCommandMessage.FromString(body).key if code in _PROMISES else None
 
 
@@ -550,35 +557,35 @@ _JOURNAL: dict[str, Read] = {
     "raw": lambda _, row: row[2].raw[HEADER_BYTES:],
     "raw_length": lambda _, row: len(row[2].raw) - HEADER_BYTES,
     "version": lambda _, row: 2,
-    "entry_json": _entry(whole_json),
+    "entry_json": _entry(full_json),
     "entry_lite_json": _entry(lite_json),
     "appended_at": lambda _, row: time_text(row[2].appended_ms),
 }
 
 
-def _event_type(_: Part, row: tuple[bytes, bytes, t.Event]) -> str:
+def _event_type(_: PartitionView, row: tuple[bytes, bytes, t.Event]) -> str:
     event = row[2]
     if event.failure is not None:
         return "Paused" if event.then is Status.PAUSED else "TransientError"
     return "Paused" if event.then is Status.PAUSED else "Resumed"
 
 
-def _event_document(part: Part, row: tuple[bytes, bytes, t.Event]) -> str:
-    """Of the latest failure also which command it is about."""
+def _event_document(part: PartitionView, row: tuple[bytes, bytes, t.Event]) -> str:
+    """Return an event as JSON. For the latest failure it includes the related command."""
     event, failure = row[2], row[2].failure
     about: dict[str, Any] = {"ty": _event_type(part, row), "attempt": event.attempt, "then": LIVE_STATUS[event.then]}
     if failure is not None:
-        said = {"error_code": failure.code, "error_message": failure.message}
-        said["restate_doc_error_code"] = documented(failure)
+        details = {"error_code": failure.code, "error_message": failure.message}
+        details["restate_doc_error_code"] = restate_error_code(failure)
         invocation = part.view.get(t.INVOCATIONS, b"", t.sortable_id(row[0]))
         last = None if invocation is None else invocation.last_failure
         if last is not None and last.at_ms == event.at_ms and last.related_index >= 0:
             kind = type_name(last.related_type).partition(": ")[2]
-            said |= {"related_command_index": last.related_index, "related_command_type": kind}
-            said |= {"related_command_name": last.related_name} if last.related_name else {}
-        about |= said | dict(failure.metadata)
+            details |= {"related_command_index": last.related_index, "related_command_type": kind}
+            details |= {"related_command_name": last.related_name} if last.related_name else {}
+        about |= details | dict(failure.metadata)
         if event.then is Status.PAUSED:
-            about["last_failure"] = said
+            about["last_failure"] = details
     return _document(about)
 
 
@@ -601,36 +608,36 @@ _OBJECT: dict[str, Read] = {
 }
 
 
-def _queued(part: Part, row: tuple[str, str, bytes, bytes]) -> str | None:
+def _queued(part: PartitionView, row: tuple[str, str, bytes, bytes]) -> str | None:
     waiting = part.view.get(t.INVOCATIONS, b"", t.sortable_id(row[3]))
     return None if waiting is None else time_text(waiting.status_ms)
 
 
-def _holder_target(part: Part, row: tuple[str, str, t.Lock]) -> str | None:
+def _holder_target(part: PartitionView, row: tuple[str, str, t.Lock]) -> str | None:
     holder = part.view.get(t.INVOCATIONS, b"", t.sortable_id(row[2].holder))
     return None if holder is None else _target(part, holder)
 
 
-def _held_since(part: Part, row: tuple[str, str, t.Lock]) -> str | None:
+def _held_since(part: PartitionView, row: tuple[str, str, t.Lock]) -> str | None:
     holder = part.view.get(t.INVOCATIONS, b"", t.sortable_id(row[2].holder))
     return None if holder is None else time_text(holder.status_ms)
 
 
-ROWS: dict[str, Rows] = {
-    "sys_invocation": Rows(
-        _invocations, _INVOCATION | {"status": _live_status}, _many_invocations, Alike.of, _counted_invocations
+ROWS: dict[str, SqlTable] = {
+    "sys_invocation": SqlTable(
+        _invocations, _INVOCATION | {"status": _live_status}, _many_invocations, RowGrouper.of, _counted_invocations
     ),
-    "sys_invocation_status": Rows(
+    "sys_invocation_status": SqlTable(
         _invocations,
         _INVOCATION | {"status": lambda _, row: STORED_STATUS[row.status]},
         _many_invocations,
-        Alike.of,
+        RowGrouper.of,
         _counted_invocations,
     ),
-    "sys_invocation_state": Rows(
-        _under_way, _ATTEMPT | {"in_flight": lambda part, row: _live_status(part, row) == "running"}
+    "sys_invocation_state": SqlTable(
+        _in_flight, _ATTEMPT | {"in_flight": lambda part, row: _live_status(part, row) == "running"}
     ),
-    "sys_attributes": Rows(
+    "sys_attributes": SqlTable(
         _attributes,
         {
             "id": lambda _, row: encode_invocation_id(t.from_sortable_id(row[2])),
@@ -638,7 +645,7 @@ ROWS: dict[str, Rows] = {
             "value": lambda _, row: row[1],
         },
     ),
-    "sys_logs": Rows(
+    "sys_logs": SqlTable(
         _logs,
         {
             "id": lambda _, row: encode_invocation_id(row[0]),
@@ -649,9 +656,9 @@ ROWS: dict[str, Rows] = {
             "attempt": lambda _, row: row[1].attempt,
         },
     ),
-    "sys_journal": Rows(_by_id(t.JOURNAL), _JOURNAL),
-    "sys_journal_events": Rows(_by_id(t.EVENTS), _EVENTS),
-    "state": Rows(
+    "sys_journal": SqlTable(_by_id(t.JOURNAL), _JOURNAL),
+    "sys_journal_events": SqlTable(_by_id(t.EVENTS), _EVENTS),
+    "state": SqlTable(
         _by_object(t.STATE),
         _OBJECT
         | {
@@ -662,7 +669,7 @@ ROWS: dict[str, Rows] = {
             "value_length": lambda _, row: len(t.state_value(row[3]) or b""),
         },
     ),
-    "sys_promise": Rows(
+    "sys_promise": SqlTable(
         _by_object(t.PROMISES),
         _OBJECT
         | {
@@ -673,7 +680,7 @@ ROWS: dict[str, Rows] = {
             "completion_failure": lambda part, row: _failure(part, row[3]),
         },
     ),
-    "sys_inbox": Rows(
+    "sys_inbox": SqlTable(
         _by_object(t.INBOX),
         _OBJECT
         | {
@@ -682,7 +689,7 @@ ROWS: dict[str, Rows] = {
             "created_at": _queued,
         },
     ),
-    "sys_keyed_service_status": Rows(
+    "sys_keyed_service_status": SqlTable(
         _locks,
         _OBJECT
         | {
@@ -692,7 +699,7 @@ ROWS: dict[str, Rows] = {
             "waiting": lambda _, row: row[2].waiting,
         },
     ),
-    "limits": Rows(
+    "limits": SqlTable(
         _limits,
         {
             "partition": lambda part, _: part.number,
@@ -706,7 +713,7 @@ ROWS: dict[str, Rows] = {
             "rule": lambda _, row: row[1].rule is not None,
         },
     ),
-    "sys_user_limits": Rows(
+    "sys_user_limits": SqlTable(
         _limits_of_scopes,
         {
             "partition_key": lambda _, row: signed(int.from_bytes(row[0][:8], "big")),
@@ -720,7 +727,7 @@ ROWS: dict[str, Rows] = {
             "num_waiters": lambda _, row: row[1].waiting,
         },
     ),
-    "schedules": Rows(
+    "schedules": SqlTable(
         _schedules,
         {
             "partition": lambda part, _: part.number,
@@ -749,7 +756,7 @@ ROWS: dict[str, Rows] = {
             "modified_at": lambda _, row: time_text(row.modified_ms),
         },
     ),
-    "sys_locks": Rows(
+    "sys_locks": SqlTable(
         _locks,
         {
             "partition_key": lambda _, row: _key_of(row[0], row[1]),
@@ -760,4 +767,4 @@ ROWS: dict[str, Rows] = {
         },
     ),
 }
-"""Of the tables that lie in partitions."""
+"""The tables whose rows are stored in partitions."""

@@ -40,7 +40,7 @@ class Window(Struct, frozen=True):
     """The frame clause, which consists of keywords and integers only; empty for the default frame."""
 
 
-class Call(Struct, frozen=True):
+class FunctionCall(Struct, frozen=True):
     """A call of a function. ``count(*)`` has no arguments."""
 
     name: str
@@ -91,7 +91,7 @@ class Star(Struct, frozen=True):
 class Source(Struct, frozen=True):
     """An entry of FROM: the name of a table, a subquery or a table-valued function."""
 
-    rows: str | Query | Call
+    rows: str | Query | FunctionCall
     alias: str | None
     column_names: tuple[str, ...]
     position: int
@@ -138,7 +138,7 @@ class Query(Struct, frozen=True):
     offset: int | None
 
 
-Expression: TypeAlias = Literal | Name | Operation | Call | Cast | Case | RowValue | Subquery | Exists
+Expression: TypeAlias = Literal | Name | Operation | FunctionCall | Cast | Case | RowValue | Subquery | Exists
 Body: TypeAlias = Select | Values | SetOperation | Query
 
 NULL = Literal("null", "")

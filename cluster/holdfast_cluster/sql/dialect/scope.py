@@ -8,9 +8,9 @@ from dataclasses import dataclass, field
 
 import msgspec
 
-from holdfast_cluster.sql import syntax as s
 from holdfast_cluster.sql.columns import QueryError
-from holdfast_cluster.sql.typed import Typed
+from holdfast_cluster.sql.dialect import syntax as s
+from holdfast_cluster.sql.dialect.typed import Typed
 
 
 class Field(msgspec.Struct, frozen=True):
@@ -47,7 +47,7 @@ class Scope:
     """The columns that were used outside of aggregates and GROUP BY expressions, also by subqueries."""
     group_keys: set[str] = field(default_factory=set)
     """The SQL of the GROUP BY expressions."""
-    aggregates: list[s.Call] = field(default_factory=list)
+    aggregates: list[s.FunctionCall] = field(default_factory=list)
     aggregates_refused_in: str | None = "FROM"
     """The clause that is being translated, if it may not contain aggregates."""
     has_window: bool = False

@@ -9,20 +9,23 @@ from __future__ import annotations
 
 import base64
 import binascii
-import hashlib
 from collections.abc import Mapping
+
+from msgspec.structs import replace
 
 from holdfast_cluster.admin.commands import ask
 from holdfast_cluster.admin.invocations.listing import page_size
 from holdfast_cluster.routing.admin_error import InvalidRequest, NotFound, Refused
 from holdfast_partition_processor.catalog.catalog import KEY_BYTES_MAX, Catalog
 from holdfast_partition_processor.leader.processor import PartitionProcessor
+from holdfast_partition_processor.machine.objects.state_version import state_version
 from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.action import Outcome
 from holdfast_partition_processor.model.command import EditState, ServiceType
 from holdfast_partition_processor.model.frame_body import STATE_KEY_BYTES_MAX
 from holdfast_partition_processor.model.ids import partition_key_of, partition_of
+from holdfast_partition_processor.model.release import required_format
 from holdfast_partition_processor.model.scope import split
-from holdfast_partition_processor.model.tables import TableReader
 from holdfast_proto import admin_pb2
 
 RESPONSE_BYTES_MAX = 2 * 1024 * 1024
@@ -65,19 +68,18 @@ class StateAdmin:
         """Apply an edit. Raises InvalidRequest, NotFound, Refused, NoRoom, Unavailable."""
         _check_keyed(catalog, request.service)
         _check_edit(request)
-        if request.version:
-            found = state_version(self._partition(request.service, request.key).storage, request.service, request.key)
-            if found != request.version:
-                raise Refused(
-                    f"the state of {request.service}/{request.key} has changed since it was read: it has version "
-                    f"{found}, not {request.version[:40]}; read it again"
-                )
+        partition, version = self._partition(request.service, request.key), request.version
         changes = tuple((entry.name.encode(), entry.value) for entry in request.set)
         cleared = tuple(name.encode() for name in request.clear)
-        await ask(
-            self._partition(request.service, request.key),
-            lambda number: EditState(request.service, request.key, changes, cleared, request.replace, number),
-        )
+        edit = EditState(request.service, request.key, changes, cleared, request.replace, expected_version=version)
+        if version and partition.behind(required_format(edit)):
+            # Nodes of an earlier release would overlook the version, so during an upgrade only the leader checks it.
+            if (found := state_version(partition.storage, request.service, request.key)) != version:
+                raise _state_changed(request, found)
+            edit = replace(edit, expected_version="")
+        reply = await ask(partition, lambda number: replace(edit, request=number))
+        if reply.outcome is Outcome.CONFLICT:
+            raise _state_changed(request, reply.detail)
 
     def _partition(self, service: str, key: str) -> PartitionProcessor:
         return self._processors[self.partition_of(service, key)]
@@ -117,15 +119,11 @@ class StateAdmin:
         return response
 
 
-def state_version(storage: TableReader, service: str, key: str) -> str:
-    """Return a hash of all names and values of a key's state, without the pending writes of a running handler.
-
-    Restate's command line computes the same hash, so the algorithm is fixed.
-    """
-    digest = hashlib.sha256()
-    for number, (name, row) in enumerate(storage.scan(t.STATE, t.object_group(service, key))):
-        digest.update(b"%b\x01%b\x02%b\x03" % (number.to_bytes(8, "big"), name, t.state_value(row) or b""))
-    return base64.urlsafe_b64encode(digest.digest()).rstrip(b"=").decode()
+def _state_changed(request: admin_pb2.EditStateRequest, found: str) -> Refused:
+    return Refused(
+        f"the state of {request.service}/{request.key} has changed since it was read: it has version "
+        f"{found}, not {request.version[:40]}; read it again"
+    )
 
 
 def _check_keyed(catalog: Catalog, service: str) -> None:

@@ -90,7 +90,7 @@ class RetryOnReconnect:
 
     def _fire(self, row: Invocation) -> None:
         """Fire the retry timer. The command has no effect unless the invocation is still in the same back-off."""
-        if not self._closed:
+        if not self._closed and self._processor.paused_since_ms is None:
             try:
                 self._processor.submit(TimerFired(row.next_retry_ms, t.timer(TimerKind.RETRY, row.id, row.attempt)))
             except NotLeader:

@@ -84,6 +84,7 @@ class TimerService:
         self._wake: asyncio.TimerHandle | None = None
         self._wake_ms = 0
         self._firing = False  # A batch is in the log and not applied yet.
+        self._paused = False
         self._closed = False
 
     def start(self) -> None:
@@ -105,6 +106,12 @@ class TimerService:
         if not self._firing and (self._wake is None or due_ms < self._wake_ms):
             self._sleep()
 
+    def set_paused(self, paused: bool) -> None:
+        """Stop firing timers, or continue with those that are due by now."""
+        self._paused = paused
+        if not self._firing:
+            self._sleep()
+
     def close(self) -> None:
         self._closed = True
         if self._wake is not None:
@@ -122,10 +129,12 @@ class TimerService:
         if self._wake is not None:
             self._wake.cancel()
             self._wake = None
-        if self._deferred and not self._closed:
+        if self._closed or self._paused:
+            return
+        if self._deferred:
             self._wake_ms = 0
             self._wake = self._loop.call_later(self._pause(), self._fire)
-        elif self._heap and not self._closed:
+        elif self._heap:
             self._wake_ms = int.from_bytes(self._heap[0][:DUE_BYTES], "big")
             seconds = min(max(0.0, (self._wake_ms - self._clock_ms()) / 1000), SLEEP_SECONDS_MAX)
             self._wake = self._loop.call_later(seconds, self._fire)

@@ -50,6 +50,7 @@ from holdfast_partition_processor.machine.limits.queued_calls import apply_find,
 from holdfast_partition_processor.machine.limits.retained_permits import apply_release
 from holdfast_partition_processor.machine.limits.rules import apply_update_rules, read_rules
 from holdfast_partition_processor.machine.limits.step_permits import apply_taken
+from holdfast_partition_processor.machine.partition_pause import apply_set_paused
 from holdfast_partition_processor.machine.schedules import (
     apply_drop_schedule,
     apply_pause_schedule,
@@ -142,5 +143,6 @@ _APPLY: dict[type, Callable[[ApplyContext, Any], None]] = {
     c.QueuedCallFound: apply_found,
     c.RetainPermit: apply_retain,
     c.ReleasePermits: apply_release,
+    c.SetPartitionPaused: apply_set_paused,
 }
 assert set(_APPLY) | set(get_args(c.Many)) == set(get_args(c.Command)), "each command is applied"

@@ -198,6 +198,12 @@ class StallChanged(msgspec.Struct, frozen=True, gc=False):
     invocation: Invocation
 
 
+class PauseChanged(msgspec.Struct, frozen=True):
+    """The partition was paused or resumed: stop or continue starting attempts and firing timers."""
+
+    paused: bool
+
+
 class DeploymentsChanged(msgspec.Struct, frozen=True):
     """Reload the catalog from partition 0. Followers do this too, since the catalog is only a view of the tables."""
 
@@ -224,5 +230,6 @@ Action: TypeAlias = (
     | SetTimer
     | Ship
     | StallChanged
+    | PauseChanged
     | DeploymentsChanged
 )

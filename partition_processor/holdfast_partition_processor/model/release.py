@@ -33,6 +33,7 @@ _COMMANDS_BY_FORMAT: dict[int, tuple[type, ...]] = {
     ),
     3: (
         c.UpdateLimitRules, c.WithdrawAttempt, c.FindQueuedCall, c.QueuedCallFound, c.RetainPermit, c.ReleasePermits,
+        c.SetPartitionPaused,
     ),
 }  # fmt: skip
 COMMAND_FORMATS: dict[type, int] = {kind: number for number, kinds in _COMMANDS_BY_FORMAT.items() for kind in kinds}
@@ -67,6 +68,8 @@ def required_format(command: c.Command) -> int:
         case c.AttemptFailed(detached=True) | c.AttemptFailed(waiting_steps=[_, *_]):
             return 3
         case c.AttemptFailed(suspension=suspension) if suspension:
+            return 3
+        case c.EditState(expected_version=version) if version:
             return 3
         case c.Ingest(message=message):
             return required_format(message)

@@ -26,7 +26,7 @@ OUTBOX              target partition u16     sequence u64                    Mes
 DEDUP               b""                      partition u16, or producer      highest sequence applied
 DEPLOYMENTS         b""                      deployment id                   Deployment
 OVERRIDES           b""                      service, or service/handler     HandlerOptions set by operators
-META                b""                      name                            outbox counter, format, rules version
+META                b""                      name                            counters, format, time of a pause
 SCHEDULES           b""                      schedule id                     Schedule
 LARGE_READS         sortable invocation id   index u32 of the command        index of the entry with the value
 DOCUMENTS           b""                      name                            bytes; see `PutDocument`

@@ -42,6 +42,7 @@ from holdfast_partition_processor.model.command import (
 from holdfast_partition_processor.model.counts import AttemptCounts
 from holdfast_partition_processor.model.ids import invocation_id_of, partition_of_id
 from holdfast_partition_processor.model.invocation import Invocation
+from holdfast_partition_processor.model.pause import paused_since_ms
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
 from holdfast_proto import protocol_pb2 as pb
 
@@ -70,6 +71,7 @@ class Partition:
         self.durable_index = self.file_bytes = 0
         self.refuse: LogError | None = None
         self.silent = False
+        self.outdated_nodes: list[str] = []
         self.waiters = Waiters()
         self._node = node
         self._machine = StateMachine(self.storage, number, PARTITIONS)
@@ -80,6 +82,13 @@ class Partition:
 
     def invocation(self, invocation_id: bytes) -> Invocation | None:
         return self.storage.get(t.INVOCATIONS, b"", t.sortable_id(invocation_id))
+
+    def behind(self, format_needed: int) -> list[str]:
+        return self.outdated_nodes
+
+    @property
+    def paused_since_ms(self) -> int | None:
+        return paused_since_ms(self.storage)
 
     def confirm(self, done: Callable[[LogError | None], None]) -> None:
         done(None)

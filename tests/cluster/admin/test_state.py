@@ -9,8 +9,10 @@ import pytest
 from holdfast_cluster.admin import state as state_admin
 from holdfast_cluster.admin.state import StateAdmin
 from holdfast_cluster.routing.admin_error import AdminError, InvalidRequest, NotFound, Refused
-from holdfast_partition_processor.model.command import ServiceType
+from holdfast_partition_processor.model.command import Effects, ServiceType, StoredFrame
 from holdfast_proto import admin_pb2
+from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.framing import MessageType
 
 from .conftest import PARTITIONS, MemoryNode, service
 
@@ -105,3 +107,37 @@ async def test_bad_edits_name_field_value_and_limit(
     request = admin_pb2.EditStateRequest(**({"service": "counter", "key": "k"} | fields))
     with pytest.raises(error, match=words):
         await state.edit_state(node.catalog, request)
+
+
+async def test_an_edit_is_refused_if_a_write_precedes_it_in_the_log(node: MemoryNode, state: StateAdmin) -> None:
+    invocation_id = node.invoke(1, "counter", key="k")
+    partition, listing = node.of(invocation_id), admin_pb2.ListStateRequest(service="counter", key="k")
+    write = pb.SetStateCommandMessage(key=b"a", value=pb.Value(content=b"2")).SerializeToString()
+    submit = partition.submit
+
+    def submit_behind_a_write(command) -> None:
+        """Commit a handler's write that was proposed, but not yet applied, when the edit arrived."""
+        submit(Effects(invocation_id, 1, (StoredFrame(MessageType.SET_STATE, write),), "dp_1"))
+        submit(command)
+
+    edit = admin_pb2.EditStateRequest(service="counter", key="k", set=[admin_pb2.StateEntry(name="a", value=b"1")])
+    await state.edit_state(node.catalog, edit)
+    edit.version = state.list_state(node.catalog, listing).objects[0].version
+    partition.submit = submit_behind_a_write
+    with pytest.raises(Refused, match="has changed since it was read"):
+        await state.edit_state(node.catalog, edit)
+    assert state.list_state(node.catalog, listing).objects[0].entries[0].value == b"2"
+
+
+@pytest.mark.parametrize("outdated_nodes", [[], ["node-2"]])
+async def test_an_edit_needs_the_current_version(node: MemoryNode, state: StateAdmin, outdated_nodes) -> None:
+    node.partitions[state.partition_of("counter", "k")].outdated_nodes = outdated_nodes
+    edit = admin_pb2.EditStateRequest(service="counter", key="k", set=[admin_pb2.StateEntry(name="a", value=b"1")])
+    await state.edit_state(node.catalog, edit)
+    edit.version = (
+        state.list_state(node.catalog, admin_pb2.ListStateRequest(service="counter", key="k")).objects[0].version
+    )
+    edit.set[0].value = b"2"
+    await state.edit_state(node.catalog, edit)
+    with pytest.raises(Refused, match="has changed since it was read"):
+        await state.edit_state(node.catalog, edit)

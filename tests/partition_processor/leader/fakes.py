@@ -174,6 +174,9 @@ class FakeInvoker:
     def stored(self, action: EffectsStored) -> None:
         self.credited.append(action)
 
+    def wind_down(self) -> list[bytes]:
+        return []
+
     async def close(self) -> None:
         self.closed = True
 

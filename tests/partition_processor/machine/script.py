@@ -417,5 +417,7 @@ _VERBS: dict[str, Callable[[World, list[str]], c.Command]] = {
     "queued-found": lambda world, words: c.QueuedCallFound(*world.attempt(words[0])[:2]),
     "retain-permit": lambda _, words: c.RetainPermit(limit_id(words[0])),
     "release-permits": lambda world, words: c.ReleasePermits(world.id_of(words[0]), ALL_STEPS),
+    "pause-partition": lambda _, words: c.SetPartitionPaused(True, 1),
+    "resume-partition": lambda _, words: c.SetPartitionPaused(False, 1),
     "shipped": lambda world, words: c.OutboxShipped(int(words[0]), int(words[1])),
 }

@@ -101,6 +101,8 @@ class Formatter:
                 return f"stop the detached steps of {self._name(row.id)}"
             case a.PermitsRetained(id=who):
                 return f"watch the threads of {self._name(who)}"
+            case a.PauseChanged(paused=paused):
+                return "pause the partition" if paused else "resume the partition"
             case a.DeploymentsChanged():
                 return "deployments changed"
 

@@ -189,6 +189,7 @@ commands = st.one_of(
     st.builds(c.UpdateLimitRules, limit_rules),
     st.builds(c.WithdrawAttempt, ids, small, small),
     st.builds(c.ReleasePermits, ids, numbers),
+    st.builds(c.SetPartitionPaused, st.booleans(), small),
 )
 common_targets = st.builds(c.Target, st.just("s"), st.just("h"), st.just("k"), st.sampled_from(c.HandlerType))
 retentions = st.sampled_from([0, 0, 10, -5, 2**64 - 1])

@@ -70,6 +70,7 @@ def test_every_command_occurs_in_a_transcript() -> None:
         c.QueuedCallFound: "queued-found ",
         c.RetainPermit: "retain-permit ",
         c.ReleasePermits: "release-permits ",
+        c.SetPartitionPaused: "pause-partition",
     }
     assert set(verbs) == set(c.Command.__args__)
     lines = [line for path in TRANSCRIPTS for line in path.read_text().splitlines()]

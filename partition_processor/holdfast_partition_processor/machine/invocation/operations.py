@@ -18,6 +18,7 @@ from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.invocation import lifecycle, retention
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
 from holdfast_partition_processor.machine.objects import locks
+from holdfast_partition_processor.machine.objects.state_version import state_version
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome, SuspendAttempt
@@ -50,6 +51,11 @@ def apply_purge(context: ApplyContext, command: c.Purge) -> None:
 
 
 def apply_edit_state(context: ApplyContext, command: c.EditState) -> None:
+    if command.expected_version:
+        found = state_version(context.storage, command.service, command.key)
+        if found != command.expected_version:
+            context.reply(command.request, Outcome.CONFLICT, found)
+            return
     group = t.object_group(command.service, command.key)
     locks.interrupt(context, group)
     if command.replace:

@@ -234,3 +234,17 @@ class ReadableLog(PartitionLog, Protocol):
         ``bytes_max``, or an error such as damage, which the reader must handle. Raises Trimmed immediately, and
         NotLeader if the node no longer hosts the group.
         """
+
+
+PROCESS_SEPARATOR = "+"
+"""Separates a server's name from the number of one of its processes. A configured name can't contain it."""
+
+
+def process_name(server: str, number: int) -> str:
+    """Return the node name of a server's process. The first process, number 0, has the server's own name."""
+    return f"{server}{PROCESS_SEPARATOR}{number}" if number else server
+
+
+def server_of(node: str) -> str:
+    """Return the name of the server that runs ``node``. Its processes share a machine, a disk and a certificate."""
+    return node.partition(PROCESS_SEPARATOR)[0]

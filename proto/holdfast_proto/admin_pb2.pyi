@@ -2628,6 +2628,7 @@ class ClusterNode(_message.Message):
     ADMIN_ADDRESS_FIELD_NUMBER: _builtins.int
     LEADS_FIELD_NUMBER: _builtins.int
     KEEPS_FIELD_NUMBER: _builtins.int
+    MACHINE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     state: Global___ClusterNode.State.ValueType
     alive: _builtins.bool
@@ -2642,6 +2643,8 @@ class ClusterNode(_message.Message):
     """The number of partitions that it leads."""
     keeps: _builtins.int
     """The number of partitions of which it hosts a replica."""
+    machine: _builtins.str
+    """Its cluster.machine, or else the name of its server."""
     def __init__(
         self,
         *,
@@ -2656,10 +2659,11 @@ class ClusterNode(_message.Message):
         admin_address: _builtins.str = ...,
         leads: _builtins.int = ...,
         keeps: _builtins.int = ...,
+        machine: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["admin_address", b"admin_address", "alive", b"alive", "fabric_address", b"fabric_address", "grpc_address", b"grpc_address", "http_address", b"http_address", "keeps", b"keeps", "leads", b"leads", "name", b"name", "since_ms", b"since_ms", "state", b"state", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["admin_address", b"admin_address", "alive", b"alive", "fabric_address", b"fabric_address", "grpc_address", b"grpc_address", "http_address", b"http_address", "keeps", b"keeps", "leads", b"leads", "machine", b"machine", "name", b"name", "since_ms", b"since_ms", "state", b"state", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -193,7 +193,7 @@ class ClusterConfig(Section, frozen=True):
         Meta(
             ge=1,
             le=REPLICATION_MAX,
-            description="Replicas per partition; one on every node, if there are fewer nodes. Applies when the "
+            description="Replicas per partition; one on every machine, if there are fewer machines. Applies when the "
             "cluster is created; later `holdfast cluster configure` changes it.",
         ),
     ] = 3
@@ -211,6 +211,15 @@ class ClusterConfig(Section, frozen=True):
             pattern=r"^[a-zA-Z0-9._-]{0,62}$",
             title="a name: up to 62 letters, digits, '.', '_' or '-'",
             description="The node's failure domain: a rack, a data centre. Replicas are spread over zones.",
+        ),
+    ] = ""
+    machine: Annotated[
+        str,
+        Meta(
+            pattern=r"^[a-zA-Z0-9._-]{0,128}$",
+            title="a name: up to 128 letters, digits, '.', '_' or '-'",
+            description="The machine that this server shares with other servers; empty: it has its own. A machine "
+            "never holds two replicas of a partition.",
         ),
     ] = ""
 

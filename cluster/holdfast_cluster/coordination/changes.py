@@ -25,6 +25,7 @@ from holdfast_cluster.coordination.metadata import (
     Rows,
     from_rows,
 )
+from holdfast_log.types import server_of
 
 NODES_MAX = 256
 """Far more nodes than a cluster has; the limit stops announcements from filling every node's memory. Removed nodes
@@ -66,13 +67,21 @@ class Announce(msgspec.Struct, frozen=True, tag="announce"):
 
     name: Name
     addresses: Addresses
-    zone: Annotated[str, Meta(max_length=255)] = ""
+    location: Annotated[str, Meta(max_length=255)] = msgspec.field(default="", name="zone")
     at_ms: int = 0
 
 
 class SetState(msgspec.Struct, frozen=True, tag="state"):
+    """Sets the state of a node. For a server's first process, it also sets the state of the other processes."""
+
     name: Name
     state: NodeState
+
+
+class Forget(msgspec.Struct, frozen=True, tag="forget"):
+    """Deletes the row of a process that its server no longer runs, unless replicas are still assigned to it."""
+
+    name: Name
 
 
 class SetReplication(msgspec.Struct, frozen=True, tag="replication"):
@@ -97,7 +106,7 @@ class SetPlacements(msgspec.Struct, frozen=True, tag="wishes"):
     """The version of the view from which the placements were computed."""
 
 
-Change = Found | Adopt | Announce | SetState | SetReplication | SetAlive | SetPlacements | SetVoters
+Change = Found | Adopt | Announce | SetState | Forget | SetReplication | SetAlive | SetPlacements | SetVoters
 
 
 class Outcome(Enum):
@@ -152,7 +161,9 @@ def apply(view: ClusterView, change: Change) -> tuple[ClusterView, Outcome]:
         case Announce():
             return _announce(view, change)
         case SetState():
-            return _update(view, change.name, state=change.state)
+            return _set_state(view, change)
+        case Forget():
+            return _forget(view, change.name)
         case SetReplication(replication):
             if replication == view.replication:
                 return view, Outcome.DONE
@@ -175,14 +186,36 @@ def _announce(view: ClusterView, change: Announce) -> tuple[ClusterView, Outcome
             if departed is None:
                 return view, Outcome.REFUSED
             view = replace(view, nodes={name: row for name, row in view.nodes.items() if name != departed})
-        row = NodeRow(change.name, change.addresses, change.zone, since_ms=change.at_ms)
+        server = view.nodes.get(server_of(change.name))
+        state = NodeState.ACTIVE if server is None else server.state
+        row = NodeRow(change.name, change.addresses, change.location, state, since_ms=change.at_ms)
     elif known.state is NodeState.REMOVED:
         return view, Outcome.REFUSED
     else:
-        row = msgspec.structs.replace(known, addresses=change.addresses, zone=change.zone)
+        row = msgspec.structs.replace(known, addresses=change.addresses, location=change.location)
         if not known.alive:
             row = msgspec.structs.replace(row, alive=True, since_ms=change.at_ms, seen_by="")
     return (view if row == known else _with_nodes(view, {change.name: row})), Outcome.DONE
+
+
+def _set_state(view: ClusterView, change: SetState) -> tuple[ClusterView, Outcome]:
+    if change.name not in view.nodes:
+        return view, Outcome.NO_SUCH_NODE
+    rows = {
+        name: replace(row, state=change.state)
+        for name, row in view.nodes.items()
+        if change.name in (name, server_of(name)) and row.state is not change.state
+    }
+    return (_with_nodes(view, rows) if rows else view), Outcome.DONE
+
+
+def _forget(view: ClusterView, name: str) -> tuple[ClusterView, Outcome]:
+    if name not in view.nodes:
+        return view, Outcome.DONE
+    if name in view.voters or any(name in desired.voters for desired in view.placements.values()):
+        return view, Outcome.REFUSED
+    remaining = {other: row for other, row in view.nodes.items() if other != name}
+    return _next(view, nodes=MappingProxyType(remaining)), Outcome.DONE
 
 
 def _oldest_removed(view: ClusterView) -> str | None:

@@ -26,6 +26,7 @@ from holdfast_cluster.coordination.changes import (
     Announce,
     BadChange,
     Change,
+    Forget,
     Found,
     Outcome,
     SetAlive,
@@ -62,6 +63,7 @@ from holdfast_cluster.coordination.metadata import (
 )
 from holdfast_cluster.routing.links import Channel, Links
 from holdfast_log.runtime.files import Disk
+from holdfast_log.types import server_of
 
 logger = logging.getLogger(__name__)
 
@@ -94,10 +96,12 @@ class Coordination:
         directory: str,
         clock_ms: Callable[[], int],
         guarded: bool = False,
+        retiring: bool = False,
     ) -> None:
         """``founding`` is the change that the first controller proposes. ``links`` is None for a single node.
 
-        With ``guarded``, only founders and nodes that an operator has added may take part.
+        With ``guarded``, only founders and nodes that an operator has added may take part. With ``retiring``, this
+        node drains itself.
         """
         self.name = own.name
         self.controller = ""
@@ -106,6 +110,7 @@ class Coordination:
         self._links = links
         self._clock_ms = clock_ms
         self._guarded = guarded
+        self._retiring = retiring
         self._group = CoordinationGroup(own.name, sorted(voters)[:VOTERS_MAX], disk, directory, self._reported)
         self._subscribers: list[Callable[[], None]] = []
         self._contacts = {own.name: Contact(True, clock_ms())}
@@ -129,13 +134,28 @@ class Coordination:
         self._maintenance = asyncio.create_task(self._maintain())
 
     async def close(self) -> None:
-        if self._maintenance is not None:
-            self._maintenance.cancel()
-            await asyncio.wait((self._maintenance,))
+        await self._stop_maintenance()
         member = self._group.member
         if member is not None and self.controller == self.name and self._group.voters & self._connected():
             await self._leave(member)
         await self._group.close()
+
+    async def withdraw(self) -> bool:
+        """Delete this node's row, and return whether that succeeded. If it did, the node must stop."""
+        await self._stop_maintenance()  # Otherwise the node would announce itself again.
+        try:
+            if await self.change(Forget(self.name)) is Outcome.DONE:
+                return True
+        except NotCoordinated as error:
+            logger.warning("this node can't leave the cluster yet: %s", error)
+        self._maintenance = asyncio.create_task(self._maintain())
+        self._check_due.set()
+        return False
+
+    async def _stop_maintenance(self) -> None:
+        if self._maintenance is not None:
+            self._maintenance.cancel()
+            await asyncio.wait((self._maintenance,))
 
     async def _leave(self, member: MemberThread) -> None:
         member.leave()
@@ -169,6 +189,7 @@ class Coordination:
         """Return why ``node`` may not take part; empty if it may, or if this node has no metadata yet."""
         if not self._guarded or not self.view.founded:
             return ""
+        node = server_of(node)  # A server is admitted with all its processes.
         row = self.view.nodes.get(node)
         if node in self._founding.founders if row is None else row.state is not NodeState.REMOVED:
             return ""
@@ -262,7 +283,9 @@ class Coordination:
         first = None
         if not self._voters_started:
             first = Adopt(to_rows(self.view)) if self.view.founded else self._founding
-        change = next_change(self.view, self._own, first, self._contacts, controls=controls, now_ms=now_ms)
+        change = next_change(
+            self.view, self._own, first, self._contacts, controls=controls, now_ms=now_ms, retiring=self._retiring
+        )
         contacts = [(row, self._contacts[name]) for name, row in self.view.nodes.items()]
         silent = any(
             not at.connected and (row.alive or row.seen_by != at.seen_by or row.name in self.view.voters)

@@ -6,8 +6,9 @@ from collections.abc import Mapping
 
 import msgspec
 
-from holdfast_cluster.coordination.changes import Adopt, Announce, Change, Found, SetAlive, SetVoters
+from holdfast_cluster.coordination.changes import Adopt, Announce, Change, Found, SetAlive, SetState, SetVoters
 from holdfast_cluster.coordination.metadata import ClusterView, NodeRow, NodeState
+from holdfast_log.types import server_of
 
 VOTERS_MAX = 5
 """Five voters tolerate the loss of two. More would only slow each change."""
@@ -40,18 +41,26 @@ def next_change(
     *,
     controls: bool,
     now_ms: int,
+    retiring: bool = False,
 ) -> Change | None:
     """Return the change that this node should propose, if any.
 
-    ``first`` is the change that the controller must propose while the voters have committed nothing.
+    ``first`` is the change that the controller must propose while the voters have committed nothing. ``retiring``
+    means that this node is a process that its server no longer needs.
     """
     if controls and first is not None:
         return first
     if not view.founded:
         return None
     row = view.nodes.get(own.name)
-    if row is None or (row.state is not NodeState.REMOVED and (row.addresses, row.zone) != (own.addresses, own.zone)):
+    if row is None:
         return own
+    if row.state is not NodeState.REMOVED:
+        if (row.addresses, row.location) != (own.addresses, own.location):
+            return own
+        state = NodeState.DRAINING if retiring else view.nodes.get(server_of(own.name), row).state
+        if row.state is not state:
+            return SetState(own.name, state)
     if controls:
         voters = better_voters(view, now_ms)
         if voters != view.voters:
@@ -66,18 +75,22 @@ def next_change(
 def better_voters(view: ClusterView, now_ms: int) -> tuple[str, ...]:
     """Return the best set of voters: an odd number of stable nodes, at most VOTERS_MAX, preferring the current voters.
 
-    A lost node retains its vote while there are too few others.
+    A machine has at most one vote, and only a server's first process votes. A lost node retains its vote while there
+    are too few others.
     """
     drawbacks = dict.fromkeys(view.voters, 0)  # founders may not have announced themselves yet
     for name, row in view.nodes.items():
-        if row.state is NodeState.REMOVED or (not row.alive and name not in view.voters):
+        if row.state is NodeState.REMOVED or name != server_of(name) or (not row.alive and name not in view.voters):
             drawbacks.pop(name, None)
         elif not row.alive and now_ms - row.since_ms >= REPLACE_MS:
             drawbacks[name] = _LOST
         else:
             drawbacks[name] = _DRAINING if row.state is NodeState.DRAINING else 0
-    preferred = sorted(drawbacks, key=lambda name: (drawbacks[name], name not in view.voters, name))
-    able = sum(drawback != _LOST for drawback in drawbacks.values())
+    best_by_machine: dict[str, str] = {}
+    for name in sorted(drawbacks, key=lambda name: (drawbacks[name], name not in view.voters, name)):
+        best_by_machine.setdefault(view.machine_of(name), name)
+    preferred = list(best_by_machine.values())
+    able = sum(drawbacks[name] != _LOST for name in preferred)
     seats = max(able, min(VOTERS_MIN, len(preferred)))
     chosen = tuple(sorted(preferred[: min(VOTERS_MAX, (seats - 1) | 1)]))
     alive = sum(name in view.nodes and view.nodes[name].alive for name in chosen)

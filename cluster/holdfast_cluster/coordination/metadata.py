@@ -17,6 +17,8 @@ from typing import Protocol
 
 import msgspec
 
+from holdfast_log.types import server_of
+
 REPLICATION_MAX = 7
 """Seven replicas tolerate the loss of three nodes. More would only slow each append."""
 
@@ -38,10 +40,19 @@ class Addresses(msgspec.Struct, frozen=True):
     admin: str = ""
 
 
+def format_location(zone: str, machine: str) -> str:
+    """Return the `NodeRow.location` of a node with these settings, either of which may be empty."""
+    return f"{zone}/{machine}" if machine else zone
+
+
 class NodeRow(msgspec.Struct, frozen=True):
     name: str
     addresses: Addresses
-    zone: str = ""
+    location: str = msgspec.field(default="", name="zone")
+    """The zone, followed by a slash and the machine if the node declares one.
+
+    Both share the released field because earlier releases would drop a new one, and the voters' views would diverge.
+    """
     state: NodeState = NodeState.ACTIVE
     alive: bool = True
     """Whether the controller is connected to the node."""
@@ -49,6 +60,10 @@ class NodeRow(msgspec.Struct, frozen=True):
     """When the node became alive or silent, by the controller's clock."""
     seen_by: str = ""
     """Another node that can reach this one while the controller can't. If there is one, this node is not lost."""
+
+    @property
+    def zone(self) -> str:
+        return self.location.partition("/")[0]
 
 
 class DesiredPlacement(msgspec.Struct, frozen=True):
@@ -84,6 +99,16 @@ class ClusterView(msgspec.Struct, frozen=True):
     @property
     def founded(self) -> bool:
         return self.partitions > 0
+
+    def machine_of(self, node: str) -> str:
+        """Return the machine that the node's server declares, or else the server's name.
+
+        Host names and addresses are deliberately not used: containers hide a shared machine, and a cluster for
+        development needs its replicas on one host.
+        """
+        server = server_of(node)
+        row = self.nodes.get(server)
+        return (row.location.partition("/")[2] if row else "") or server
 
 
 class NotCoordinated(Exception):
@@ -132,7 +157,7 @@ class Metadata(Protocol):
         """Admit a new node, which counts as silent until it connects. Raises NotCoordinated."""
 
     async def set_state(self, node: str, state: NodeState) -> None:
-        """Set a node's state. Raises KeyError if there is no such node, or NotCoordinated."""
+        """Set the state of all processes of a server. Raises KeyError if there is no such node, or NotCoordinated."""
 
 
 # ---------------------------------------------------------------- the format on the wire and on disk

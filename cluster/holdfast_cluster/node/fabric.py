@@ -11,7 +11,7 @@ from holdfast_cluster.config.config import Config
 from holdfast_cluster.config.rules import parse_members
 from holdfast_cluster.coordination.changes import Announce, Found
 from holdfast_cluster.coordination.coordination import Coordination
-from holdfast_cluster.coordination.metadata import Addresses, NodeState
+from holdfast_cluster.coordination.metadata import Addresses, NodeState, format_location
 from holdfast_cluster.node.start_failure import cannot_listen
 from holdfast_cluster.routing.catalog_cache import CatalogCache
 from holdfast_cluster.routing.links import Links
@@ -132,7 +132,7 @@ def coordinate(
     host = own.rpartition(":")[0] or config.listen.host
     addresses = Addresses(own, format_address(host, http), format_address(host, grpc), format_address(host, admin))
     coordination = Coordination(
-        Announce(name, addresses, config.cluster.zone, clock_ms()),
+        Announce(name, addresses, format_location(config.cluster.zone, config.cluster.machine), clock_ms()),
         list(founders) or ([] if config.cluster.join else [name]),
         Found(clock_ms(), config.node.partitions, config.cluster.replication, founders=founders),
         links=None if fabric is None else fabric.links,

@@ -8,7 +8,7 @@
 
 Each step is computed from the committed state, so it does not matter which node led before or where it stopped. A voter
 is removed only after another has replaced it, unless fewer are desired, and no change produces a group without a live
-majority.
+majority or gives a machine a second voter.
 """
 
 from __future__ import annotations
@@ -40,6 +40,8 @@ class GroupState(msgspec.Struct, frozen=True):
     """Whether the leader has led for a while without attempting a transfer. Transfers block proposals, and leadership
     must not return at once to a node that is stopping.
     """
+    machines: Mapping[str, str] = {}
+    """The machine of each member. A member that is not listed has a machine of its own."""
 
 
 class Step(msgspec.Struct, frozen=True):
@@ -88,8 +90,10 @@ def _admit(group: GroupState, missing: frozenset[str]) -> Step:
 def _reachable(group: GroupState, desired_voters: frozenset[str], missing: frozenset[str]) -> frozenset[str]:
     """Return the best voter set possible now: the desired nodes that have the log, topped up with current voters."""
     able = (desired_voters & group.voters) | {name for name in missing if group.progress[name].ready}
+    occupied = {group.machines.get(name, name) for name in able - group.voters}
     spare = sorted(
-        group.voters - desired_voters, key=lambda name: (not group.progress[name].alive, name != group.leader, name)
+        (name for name in group.voters - desired_voters if group.machines.get(name, name) not in occupied),
+        key=lambda name: (not group.progress[name].alive, name != group.leader, name),
     )
     target = able | frozenset(spare[: max(0, len(desired_voters) - len(able))])
     alive = [name for name in target if group.progress[name].alive]

@@ -1,5 +1,9 @@
 """Computes which nodes should host and lead each partition, starting from the current plan.
 
+Two rules hold in every plan. A machine hosts at most one voter of a partition, so a partition has fewer voters if there
+are too few machines. And only a server's first process hosts public logs, because their clients are redirected by
+address, and all processes of a server have the same one.
+
 The goals, in order of priority:
 
 1. every partition has its voters, none of them on a node that is draining, removed, or silent for too long;
@@ -18,6 +22,7 @@ from collections import Counter, deque
 from collections.abc import Mapping
 
 from holdfast_cluster.coordination.metadata import ClusterView, DesiredPlacement, NodeState
+from holdfast_log.types import PUBLIC_LOG_FIRST, server_of
 
 
 def plan(view: ClusterView, *, now_ms: int, replace_after_ms: int) -> dict[int, DesiredPlacement]:
@@ -30,6 +35,7 @@ def plan(view: ClusterView, *, now_ms: int, replace_after_ms: int) -> dict[int, 
         return {}
     voters = _Voters(view, now_ms, replace_after_ms)
     voters.evacuate()
+    voters.separate()
     voters.fill()
     voters.spread()
     if not voters.has_silent_node:
@@ -70,9 +76,10 @@ class _Voters:
             not view.nodes[name].alive and name not in self.lost for name in active
         )
         """Whether a silent node may still return."""
-        self._wanted = max(1, min(view.replication, len(active) + len(unannounced)))
-        # a node without a zone is its own zone
-        self._zones = {name: row.zone or f"/{name}" for name, row in view.nodes.items()}
+        self._machines = {name: view.machine_of(name) for name in (*view.nodes, *unannounced)}
+        self._wanted = max(1, min(view.replication, len({self._machines[name] for name in (*active, *unannounced)})))
+        # a machine without a zone is its own zone
+        self._zones = {name: row.zone or f"/{self._machines[name]}" for name, row in view.nodes.items()}
         self._load = Counter(name for names in self.of.values() for name in names)
 
     # ------------------------------------------------------------ requirements
@@ -84,12 +91,18 @@ class _Voters:
         """
         for partition, names in self.of.items():
             for name in sorted(names & self._leaving):
-                if len(names) > 1 or self._candidates(partition):
+                if len(names) > 1 or self._candidates(partition, name):
                     self._remove(partition, name)
             for name in sorted(names & self.lost):
-                if self._candidates(partition):
+                if self._candidates(partition, name):
                     self._remove(partition, name)
                     self._add(partition)
+
+    def separate(self) -> None:
+        """Remove all but the best voter of each machine. Nodes can declare their machine after they have replicas."""
+        for partition, names in self.of.items():
+            while sharing := [name for name in names if self._shares_machine(partition, name, name)]:
+                self._remove(partition, max(sharing, key=lambda name: self._cost(partition, name)))
 
     def fill(self) -> None:
         """Add or remove voters until each partition has the desired number."""
@@ -99,8 +112,19 @@ class _Voters:
             while len(names) > self._wanted:
                 self._remove(partition, max(names, key=lambda name: self._cost(partition, name)))
 
-    def _candidates(self, partition: int) -> list[str]:
-        return [name for name in self._available if name not in self.of[partition]]
+    def _candidates(self, partition: int, replaced: str = "") -> list[str]:
+        """Return the nodes that could become voters, in addition to the current ones or instead of ``replaced``."""
+        return [name for name in self._available if self._may_host(partition, name, replaced)]
+
+    def _may_host(self, partition: int, name: str, replaced: str) -> bool:
+        if name in self.of[partition] or (partition >= PUBLIC_LOG_FIRST and name != server_of(name)):
+            return False
+        return not self._shares_machine(partition, name, replaced)
+
+    def _shares_machine(self, partition: int, name: str, but: str) -> bool:
+        """Return whether a voter of the partition other than ``but`` is on the same machine as ``name``."""
+        machine = self._machines[name]
+        return any(other != but and self._machines[other] == machine for other in self.of[partition])
 
     def _add(self, partition: int) -> None:
         name = min(self._candidates(partition), key=lambda name: self._cost(partition, name))
@@ -140,7 +164,7 @@ class _Voters:
                             name,
                         )
                         for name in crowded
-                        for to in self._candidates(partition)
+                        for to in self._candidates(partition, name)
                     ],
                     default=(0, 0, "", ""),
                 )
@@ -150,7 +174,7 @@ class _Voters:
 
     def balance(self) -> None:
         """Move replicas from the most to the least loaded nodes, while their loads differ by two or more."""
-        stuck: set[tuple[str, str]] = set()  # pairs of nodes between which the zones forbid every move
+        stuck: set[tuple[str, str]] = set()  # pairs of nodes between which machines or zones forbid every move
         while True:
             move = self._best_move(stuck)
             if move is not None:
@@ -172,12 +196,14 @@ class _Voters:
                 if (name, to) in stuck:
                     continue
                 for partition, names in self.of.items():
-                    if name in names and to not in names and self._is_no_worse(partition, name, to):
+                    if name in names and self._may_move(partition, name, to):
                         return partition, name, to
                 stuck.add((name, to))
         return None
 
-    def _is_no_worse(self, partition: int, name: str, to: str) -> bool:
+    def _may_move(self, partition: int, name: str, to: str) -> bool:
+        if not self._may_host(partition, to, name):
+            return False
         return self._neighbours(partition, to, name) <= self._neighbours(partition, name)
 
 

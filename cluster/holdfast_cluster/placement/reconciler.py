@@ -197,6 +197,7 @@ class Reconciler:
             last_index=replica.last_index,
             progress=replica.member_progress(),
             steady=asyncio.get_running_loop().time() - since >= self.options.steady_seconds,
+            machines={name: self._metadata.view.machine_of(name) for name in members.members},
         )
 
     # ------------------------------------------------------------ as a node

@@ -49,10 +49,10 @@ def test_a_founder_counts_as_silent_until_it_announces_itself() -> None:
 
 
 def test_a_new_address_retains_the_state_and_a_repeated_announcement_changes_nothing() -> None:
-    view = after(Announce("n1", HERE), SetState("n1", NodeState.DRAINING), Announce("n1", THERE, zone="b"))
+    view = after(Announce("n1", HERE), SetState("n1", NodeState.DRAINING), Announce("n1", THERE, "b"))
     row = view.nodes["n1"]
     assert (row.addresses, row.zone, row.state) == (THERE, "b", NodeState.DRAINING)
-    assert apply(view, Announce("n1", THERE, zone="b"))[0] is view
+    assert apply(view, Announce("n1", THERE, "b"))[0] is view
 
 
 def test_a_removed_node_does_not_come_back_by_itself() -> None:

@@ -91,7 +91,7 @@ def test_a_founder_that_has_not_announced_itself_retains_its_partitions() -> Non
 
 def changed(view: ClusterView, change: str, name: str, zone: str) -> ClusterView:
     if change == "join":
-        return with_row(view, name, zone=zone, state=NodeState.ACTIVE, alive=True)
+        return with_row(view, name, location=zone, state=NodeState.ACTIVE, alive=True)
     if name not in view.nodes:
         return view
     kinds: dict[str, dict[str, object]] = {
@@ -169,7 +169,7 @@ def test_a_lost_node_without_a_replacement_stays_a_voter_but_leads_nothing() -> 
 def test_voters_are_moved_apart_when_zones_become_known() -> None:
     view = founded(6, 3, 6)
     for number in range(6):
-        view = with_row(view, f"n{number}", zone=f"z{number // 2}")
+        view = with_row(view, f"n{number}", location=f"z{number // 2}")
     for desired in planned(view).placements.values():
         assert {view.nodes[name].zone for name in desired.voters} == {"z0", "z1", "z2"}
 
@@ -192,7 +192,7 @@ def test_nothing_is_planned_until_every_partition_has_a_placement() -> None:
 
 def test_a_large_cluster_is_planned_quickly() -> None:
     """Planning runs on the controller's event loop."""
-    view = with_row(founded(1024, 3, 12, 3), "n99", zone="z1")
+    view = with_row(founded(1024, 3, 12, 3), "n99", location="z1")
     after = planned(view)
     assert difference(loads(after), [name for name, each in after.nodes.items() if each.zone == "z1"]) <= 1
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from holdfast_cluster.metrics.problem_messages import describe_trouble, remedy
+from holdfast_log.types import server_of
 from holdfast_proto import admin_pb2 as pb
 
 NOTE, WARNING, ERROR = pb.Finding.NOTE, pb.Finding.WARNING, pb.Finding.ERROR
@@ -35,6 +36,7 @@ def findings(
         *(pb.Finding(severity=WARNING, message=f"{node} is connected but has not joined yet") for node in joining),
         *_partitions(status),
         *_replication(status),
+        *_idle_processes(status),
     ]
     return sorted(found, key=lambda finding: -finding.severity)
 
@@ -70,13 +72,18 @@ def _node(status: pb.ClusterStatus, node: pb.ClusterNode, now_ms: int, replace_a
     elif not (node.alive or node.admin_address) and _is_reached(node, hosted):
         yield pb.Finding(severity=NOTE, message=f"{node.name} is starting")
     elif not node.alive:
-        yield _silent_node(node, hosted, now_ms, replace_after_ms, _other_active_nodes(status, node))
+        yield _silent_node(node, hosted, now_ms, replace_after_ms, _other_active_machines(status, node))
     elif node.state == pb.ClusterNode.DRAINING and hosted:
         left = f"{_count(len(hosted), 'partition')} of {len(status.partitions)}"
         yield pb.Finding(severity=NOTE, message=f"{node.name} is being drained: it still hosts {left}")
-    elif node.state == pb.ClusterNode.DRAINING:
+    elif node.state == pb.ClusterNode.DRAINING and _is_drained_server(status, node.name):
         what = f"{node.name} is drained and has no partitions left"
         yield pb.Finding(severity=NOTE, message=f"{what}: stop it, then `holdfast cluster remove {node.name}`")
+
+
+def _is_drained_server(status: pb.ClusterStatus, name: str) -> bool:
+    hosts = {server_of(replica.node) for partition in status.partitions for replica in partition.replicas}
+    return name == server_of(name) and name not in hosts
 
 
 def _is_reached(node: pb.ClusterNode, hosted: Sequence[pb.Partition]) -> bool:
@@ -107,10 +114,13 @@ def _silent_node(
     return pb.Finding(severity=WARNING, message=message)
 
 
-def _other_active_nodes(status: pb.ClusterStatus, node: pb.ClusterNode) -> int:
-    return sum(
-        other.alive and other.state == pb.ClusterNode.ACTIVE for other in status.nodes if other.name != node.name
-    )
+def count_active_machines(nodes: Iterable[pb.ClusterNode]) -> int:
+    """Return how many replicas of a partition these nodes can hold. Earlier releases report no machine."""
+    return len({node.machine or node.name for node in nodes if node.state == pb.ClusterNode.ACTIVE})
+
+
+def _other_active_machines(status: pb.ClusterStatus, node: pb.ClusterNode) -> int:
+    return count_active_machines(other for other in status.nodes if other.alive and other.name != node.name)
 
 
 def _partitions(status: pb.ClusterStatus) -> Iterator[pb.Finding]:
@@ -138,10 +148,13 @@ def _partitions(status: pb.ClusterStatus) -> Iterator[pb.Finding]:
 
 
 def _replication(status: pb.ClusterStatus) -> Iterator[pb.Finding]:
-    active = sum(node.state == pb.ClusterNode.ACTIVE for node in status.nodes)
-    if 1 < active < status.replication:
-        what = f"partitions are replicated on {active} nodes, not on {status.replication}: there are no more"
-        yield pb.Finding(severity=WARNING, message=f"{what}; start another node")
+    active = count_active_machines(status.nodes)
+    servers = {server_of(node.name) for node in status.nodes if node.state == pb.ClusterNode.ACTIVE}
+    if len(servers) > 1 and active < status.replication:
+        what = (
+            f"partitions are replicated on {_count(active, 'machine')}, not on {status.replication}: there are no more"
+        )
+        yield pb.Finding(severity=WARNING, message=f"{what}; start a node on another machine")
     wanted = min(status.replication, active)
     underreplicated = [
         str(partition.partition)
@@ -155,6 +168,14 @@ def _replication(status: pb.ClusterStatus) -> Iterator[pb.Finding]:
             else f"partitions {_names(underreplicated)} have"
         )
         yield pb.Finding(severity=WARNING, message=f"{which} fewer than {wanted} replicas, and none is being added yet")
+
+
+def _idle_processes(status: pb.ClusterStatus) -> Iterator[pb.Finding]:
+    active = [node.name for node in status.nodes if node.state == pb.ClusterNode.ACTIVE]
+    if len(active) > len(status.partitions) and any(name != server_of(name) for name in active):
+        what = f"the cluster has {len(active)} processes but only {_count(len(status.partitions), 'partition')}"
+        effect = "the others only follow and forward calls, so a lower node.processes may be as fast"
+        yield pb.Finding(severity=NOTE, message=f"{what}, each led by one process; {effect}")
 
 
 def _seconds(milliseconds: int) -> str:

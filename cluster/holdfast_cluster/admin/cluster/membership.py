@@ -6,7 +6,7 @@ import asyncio
 import re
 import time
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 
 from holdfast_cluster.admin.cluster.findings import findings
 from holdfast_cluster.admin.leader_requests import at_leader
@@ -15,6 +15,7 @@ from holdfast_cluster.config.rules import NODE_NAME
 from holdfast_cluster.coordination.metadata import (
     REPLICATION_MAX,
     Addresses,
+    ClusterView,
     DesiredPlacement,
     Metadata,
     NodeRow,
@@ -24,7 +25,7 @@ from holdfast_cluster.coordination.metadata import (
 )
 from holdfast_cluster.metrics.attention import Key, trouble_key
 from holdfast_cluster.routing.admin_error import AdminError, InvalidRequest, LeaderGone, NotFound, Refused, Unavailable
-from holdfast_log.types import NotLeader
+from holdfast_log.types import NotLeader, server_of
 from holdfast_partition_processor.model import tables as t
 from holdfast_proto import admin_pb2 as pb
 
@@ -68,7 +69,7 @@ class ClusterAdmin:
             cluster=self._node.cluster,
             controller=metadata.controller,
             replication=view.replication,
-            nodes=[_node_message(row, leads[row.name], keeps[row.name]) for row in view.nodes.values()],
+            nodes=[_node_message(view, row, leads[row.name], keeps[row.name]) for row in view.nodes.values()],
             partitions=partitions,
         )
         reconciler = self._node.reconciler
@@ -140,6 +141,11 @@ class ClusterAdmin:
             raise InvalidRequest(f"state must be ACTIVE, DRAINING or REMOVED, got {request.state}")
         metadata, state = await self._metadata(), _FROM_STATES[request.state]
         row = metadata.view.nodes.get(request.node)
+        if row is not None and row.name != (server := server_of(row.name)):
+            raise InvalidRequest(
+                f"{row.name} is a process of {server}: name {server} to change all its processes, or restart it with "
+                "a lower node.processes"
+            )
         if row is None and state is NodeState.ACTIVE:
             return await self._expect(metadata, request.node)
         if row is None:
@@ -152,7 +158,7 @@ class ClusterAdmin:
             await metadata.set_state(request.node, state)
         except NotCoordinated as error:
             raise Unavailable(str(error)) from error
-        return _node_message(row, 0, 0, state)
+        return _node_message(metadata.view, row, 0, 0, state)
 
     async def _expect(self, metadata: Metadata, name: str) -> pb.ClusterNode:
         if re.fullmatch(NODE_NAME, name) is None:
@@ -161,23 +167,25 @@ class ClusterAdmin:
             await metadata.expect(name)
         except NotCoordinated as error:
             raise Unavailable(str(error)) from error
-        return _node_message(NodeRow(name, Addresses(""), alive=False), 0, 0)
+        return _node_message(metadata.view, NodeRow(name, Addresses(""), alive=False), 0, 0)
 
     def _check_drainable(self, metadata: Metadata, name: str) -> None:
-        others = [row for row in metadata.view.nodes.values() if row.name != name]
+        others = [row for row in metadata.view.nodes.values() if server_of(row.name) != name]
         if not any(row.alive and row.state is NodeState.ACTIVE for row in others):
             raise Refused(f"{name} can't be drained: there is no other active node that could take its partitions")
 
     async def _check_removable(self, metadata: Metadata, name: str) -> None:
         status = await self.status()
-        hosted = [each.partition for each in status.partitions if any(item.node == name for item in each.replicas)]
+        hosted = [
+            each.partition for each in status.partitions if any(server_of(item.node) == name for item in each.replicas)
+        ]
         if hosted:
             raise Refused(
                 f"{name} still hosts {len(hosted)} of {len(status.partitions)} partitions: drain it first, or use "
                 "force if it is permanently lost"
             )
         deadline = time.monotonic() + STOPPED_SECONDS_MAX
-        while (row := metadata.view.nodes[name]).alive or row.seen_by:
+        while any(row.alive or row.seen_by for row in metadata.view.nodes.values() if server_of(row.name) == name):
             if time.monotonic() > deadline:
                 raise Refused(f"{name} is running: stop it first")
             await asyncio.sleep(0.1)
@@ -204,9 +212,7 @@ class ClusterAdmin:
             if placement is None:
                 raise Unavailable(f"the placement of partition {number} is not known yet")
             try:
-                await metadata.set_placements(
-                    {number: _changed_placement(placement, request, view.nodes)}, seen=view.version
-                )
+                await metadata.set_placements({number: _changed_placement(placement, request, view)}, seen=view.version)
             except StaleView:
                 await asyncio.sleep(0.1)  # Wait for the newer view.
             except NotCoordinated as error:
@@ -233,7 +239,7 @@ class ClusterAdmin:
 
 
 def _changed_placement(
-    placement: DesiredPlacement, request: pb.PlacePartitionRequest, nodes: Mapping[str, NodeRow]
+    placement: DesiredPlacement, request: pb.PlacePartitionRequest, view: ClusterView
 ) -> DesiredPlacement:
     voters, leader = set(placement.voters), request.leader or placement.leader
     listed = ", ".join(placement.voters)
@@ -243,9 +249,15 @@ def _changed_placement(
             raise InvalidRequest(f"source: {source[:80]!r} does not host partition {request.partition}; {listed} do")
         if request.target in voters:
             raise InvalidRequest(f"target: {request.target} hosts partition {request.partition} already")
-        row = nodes.get(request.target)
+        row = view.nodes.get(request.target)
         if row is None or row.state is not NodeState.ACTIVE or not row.alive:
             raise Refused(f"target: {request.target[:80]!r} is not an active, running node; see `holdfast nodes`")
+        machine = view.machine_of(request.target)
+        if sharing := [name for name in sorted(voters - {source}) if view.machine_of(name) == machine]:
+            raise Refused(
+                f"target: {request.target} is on machine {machine}, where {sharing[0]} hosts partition "
+                f"{request.partition} already"
+            )
         voters = voters - {source} | {request.target}
         leader = request.target if leader == source else leader
     if leader and leader not in voters:
@@ -254,13 +266,16 @@ def _changed_placement(
     return DesiredPlacement(tuple(sorted(voters)), leader, held)
 
 
-def _node_message(row: NodeRow, leads: int, keeps: int, state: NodeState | None = None) -> pb.ClusterNode:
+def _node_message(
+    view: ClusterView, row: NodeRow, leads: int, keeps: int, state: NodeState | None = None
+) -> pb.ClusterNode:
     return pb.ClusterNode(
         name=row.name,
         state=_STATES[state or row.state],
         alive=row.alive or bool(row.seen_by),
         since_ms=row.since_ms,
         zone=row.zone,
+        machine=view.machine_of(row.name),
         fabric_address=row.addresses.fabric,
         http_address=row.addresses.http,
         grpc_address=row.addresses.grpc,

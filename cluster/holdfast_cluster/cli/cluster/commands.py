@@ -124,8 +124,8 @@ def init(
 def drain(node: str, address: str, as_json: bool, timeout_s: float | None) -> None:
     """Move all replicas off a node, so that it can be stopped permanently.
 
-    Its partitions move to other nodes one step at a time, while calls continue. Afterwards stop and remove it, or
-    return it to service with `holdfast cluster add`.
+    The partitions of all its processes move to other nodes one step at a time, while calls continue. Afterwards stop
+    and remove it, or return it to service with `holdfast cluster add`.
 
     \b
     Examples:
@@ -136,10 +136,8 @@ def drain(node: str, address: str, as_json: bool, timeout_s: float | None) -> No
 
     with connect(address) as connection:
         if is_dry_run():
-            found = find_node(connection.cluster_status(), node)
-            print_dry_run(
-                f"move the {found.keeps} partitions on {node} to other nodes", as_json, partitions=found.keeps
-            )
+            held = _count_held(connection.cluster_status(), node)
+            print_dry_run(f"move the {held} partitions on {node} to other nodes", as_json, partitions=held)
             return
         _set_state(connection, node, pb.ClusterNode.DRAINING)
         done = f"{node} holds no more partitions; stop it, then run `holdfast cluster remove {node}`"
@@ -194,12 +192,10 @@ def remove(node: str, force: bool, yes: bool, address: str, as_json: bool) -> No
 
     if is_dry_run():
         with connect(address) as connection:
-            found = find_node(connection.cluster_status(), node)
-        if found.keeps and not force:
-            raise CommandFailed(f"would be refused: {node} holds {found.keeps} partitions; drain it first", FAILED)
-        print_dry_run(
-            f"remove {node}, which holds {found.keeps} partitions", as_json, node=node, partitions=found.keeps
-        )
+            held = _count_held(connection.cluster_status(), node)
+        if held and not force:
+            raise CommandFailed(f"would be refused: {node} holds {held} partitions; drain it first", FAILED)
+        print_dry_run(f"remove {node}, which holds {held} partitions", as_json, node=node, partitions=held)
         return
     if force and not yes and not click.confirm(f"Remove {node}, even if it holds partitions?", err=True):
         raise SystemExit(1)
@@ -316,7 +312,7 @@ def configure(replication: int | None, address: str, as_json: bool, timeout_s: f
         if replication is not None:
             connection.rpc(connection.admin.ConfigureCluster, pb.ConfigureClusterRequest(replication=replication))
             done = f"replication is {replication}, and all partitions have that many replicas"
-            if (active := _count_active_nodes(connection.cluster_status())) < replication:
+            if (active := _count_active_machines(connection.cluster_status())) < replication:
                 done = f"replication is {replication}, but only {active} can hold partitions; start more nodes"
             _wait_for_change(
                 connection, _replication_progress(replication), done=done, timeout_s=timeout_s, as_json=as_json
@@ -437,23 +433,32 @@ def _wait_for_change(
 
 def _drain_progress(name: str) -> Callable[[pb.ClusterStatus], str]:
     def remaining(status: pb.ClusterStatus) -> str:
-        held = next((node.keeps for node in status.nodes if node.name == name), 0)
+        held = _count_held(status, name)
         return f"{name} still holds {held} of {len(status.partitions)} partitions" if held else ""
 
     return remaining
 
 
-def _count_active_nodes(status: pb.ClusterStatus) -> int:
-    from holdfast_proto import admin_pb2 as pb
+def _count_held(status: pb.ClusterStatus, name: str) -> int:
+    """Return how many partitions have a replica in any process of the server ``name``, or raise `CommandFailed`."""
+    from holdfast_log.types import server_of
 
-    return sum(node.state == pb.ClusterNode.ACTIVE for node in status.nodes)
+    if (server := server_of(find_node(status, name).name)) != name:
+        raise CommandFailed(f"would be refused: {name} is a process of {server}; name {server}", FAILED)
+    return sum(any(server_of(replica.node) == name for replica in each.replicas) for each in status.partitions)
+
+
+def _count_active_machines(status: pb.ClusterStatus) -> int:
+    from holdfast_cluster.admin.cluster.findings import count_active_machines
+
+    return count_active_machines(status.nodes)
 
 
 def _replication_progress(nodes: int) -> Callable[[pb.ClusterStatus], str]:
-    """Return a check that each partition has ``nodes`` voters, or one on each active node if there are fewer."""
+    """Return a check that each partition has ``nodes`` voters, or one on each active machine if there are fewer."""
 
     def remaining(status: pb.ClusterStatus) -> str:
-        wanted = min(nodes, _count_active_nodes(status))
+        wanted = min(nodes, _count_active_machines(status))
         held = [
             sum(replica.voter for replica in each.replicas) == len(each.replicas) == wanted
             for each in status.partitions

@@ -40,7 +40,7 @@ class LocalNode:
 
     def start(self) -> None:
         # A separate session keeps Ctrl-C from reaching the nodes, so that they can be stopped in order.
-        child = [sys.executable, "-m", "holdfast_cluster.cli.common.exit_with_parent", str(os.getpid()), *self.command]
+        child = [sys.executable, "-m", "holdfast_cluster.node.exit_with_parent", str(os.getpid()), *self.command]
         with self.log.open("ab") as log:
             self.process = subprocess.Popen(
                 child, stdin=subprocess.DEVNULL, stdout=log, stderr=subprocess.STDOUT, start_new_session=True

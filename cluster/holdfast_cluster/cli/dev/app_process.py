@@ -145,7 +145,7 @@ class AppProcess:
         environment.pop(FORK_SUPPORT, None)
         # A separate session keeps Ctrl-C from reaching the app, so that it can be stopped before the node.
         process = await asyncio.create_subprocess_exec(
-            sys.executable, "-m", "holdfast_cluster.cli.common.exit_with_parent", str(os.getpid()), *target.command,
+            sys.executable, "-m", "holdfast_cluster.node.exit_with_parent", str(os.getpid()), *target.command,
             env=environment, stdin=asyncio.subprocess.DEVNULL, start_new_session=True,
             cwd=target.root if target.port else None,
         )  # fmt: skip

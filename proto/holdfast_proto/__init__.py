@@ -2,3 +2,12 @@
 
 The server packages and the SDK share this package, which imports nothing from either.
 """
+
+import os
+import warnings
+
+from holdfast_proto.installation import find_conflict
+
+# Every part of Holdfast imports this package first, so the warning precedes any error that the conflict causes.
+if _conflict := find_conflict(os.path.dirname(os.path.dirname(__file__))):
+    warnings.warn(_conflict, RuntimeWarning, stacklevel=1)

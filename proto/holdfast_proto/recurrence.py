@@ -14,9 +14,12 @@ import re
 from collections.abc import Iterator
 from datetime import datetime
 from functools import lru_cache
+from importlib import import_module
+from types import ModuleType
 
 import msgspec
 
+from holdfast_proto.installation import missing_extra
 from holdfast_proto.quantity import BadQuantity, format_duration, parse_duration
 from holdfast_proto.time_zones import UnknownTimeZone, canonical_time_zone, load_time_zone, misleading_time_zone
 
@@ -238,18 +241,25 @@ def _misleading_days(of_month: str, of_week: str) -> str | None:
     return None
 
 
+def _cronsim() -> ModuleType:
+    """Import cronsim, which is optional in the SDK. Raises ImportError, which names the extra."""
+    try:
+        return import_module("cronsim")
+    except ModuleNotFoundError:
+        raise missing_extra("a schedule with a cron line", "cron") from None
+
+
 @lru_cache(maxsize=16_384)
 def _cron_after(cron: str, time_zone: str, seconds: int) -> int | None:
     """Return the first due second after ``seconds``. It is cached, because many schedules share times,
     like midnight."""
-    from cronsim import CronSim
-
+    cronsim = _cronsim()
     try:
         zone = load_time_zone(time_zone)
     except UnknownTimeZone as error:
         raise BadRecurrence(str(error)) from None
     try:
-        for found in CronSim(cron, datetime.fromtimestamp(seconds, zone)):
+        for found in cronsim.CronSim(cron, datetime.fromtimestamp(seconds, zone)):
             # In a repeated hour cronsim follows the local time, which may lead into the past.
             if (due := int(found.timestamp())) > seconds:
                 return due
@@ -259,20 +269,19 @@ def _cron_after(cron: str, time_zone: str, seconds: int) -> int | None:
 
 
 def _check_cron(cron: str) -> None:
-    from cronsim import CronSim, CronSimError
-
+    cronsim = _cronsim()
     begin = datetime(2000, 1, 1)
     for number, given in enumerate(cron.split()):
         alone = ["*"] * len(_FIELDS)
         alone[number] = given
         try:
-            CronSim(" ".join(alone), begin)
-        except CronSimError:
+            cronsim.CronSim(" ".join(alone), begin)
+        except cronsim.CronSimError:
             name, allowed = _FIELDS[number]
             raise BadRecurrence(f"the {name} of the cron line {cron!r} must be {allowed}; got {given!r}") from None
     try:
-        CronSim(cron, begin)
-    except CronSimError:  # Each field is valid, but the date does not exist, such as 30 February.
+        cronsim.CronSim(cron, begin)
+    except cronsim.CronSimError:  # Each field is valid, but the date does not exist, such as 30 February.
         raise BadRecurrence(f"the cron line {cron!r} is never due: no such month has that day") from None
 
 

@@ -10,9 +10,11 @@ import re
 import zoneinfo
 from difflib import get_close_matches
 from functools import cache, lru_cache
-from importlib.resources import files
+from importlib.util import find_spec
 from pathlib import Path
 from zoneinfo import ZoneInfo
+
+from holdfast_proto.installation import install_hint
 
 SUGGESTION_CHARACTERS_MAX = 200
 """A longer name resembles no zone, and comparing it with all of them would take seconds."""
@@ -61,7 +63,8 @@ def canonical_time_zone(name: str) -> str:
         for known in zoneinfo.available_timezones():
             if known.lower() == name.lower():
                 return known
-        raise UnknownTimeZone(f"{error}{_advice(name)}") from None
+        hint = "" if _package_database() else f" (for a complete and current list of zones, {install_hint('cron')})"
+        raise UnknownTimeZone(f"{error}{hint}{_advice(name)}") from None
     return name
 
 
@@ -83,8 +86,13 @@ def misleading_time_zone(name: str) -> str | None:
 @cache
 def _databases() -> list[Path]:
     """Return the databases' directories, newest first. The package wins a tie, because all nodes have the same one."""
-    package = Path(str(files("tzdata") / "zoneinfo"))
-    return sorted([package, *map(Path, zoneinfo.TZPATH)], key=_version, reverse=True)
+    return sorted([*_package_database(), *map(Path, zoneinfo.TZPATH)], key=_version, reverse=True)
+
+
+def _package_database() -> list[Path]:
+    """Return the directory of the `tzdata` package's database, or nothing: the package is optional in the SDK."""
+    spec = find_spec("tzdata")
+    return [Path(spec.origin).with_name("zoneinfo")] if spec and spec.origin else []
 
 
 def _version(directory: Path) -> tuple[int, int, str]:

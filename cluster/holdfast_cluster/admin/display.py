@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from datetime import UTC, datetime
-from functools import cache
 
 from holdfast_partition_processor.model.command import Failure
 from holdfast_partition_processor.model.scope import split
@@ -12,14 +11,6 @@ from holdfast_proto import protocol_pb2 as pb
 
 DETAIL_CHARACTERS_MAX = 200
 LISTED_MAX = 5
-
-
-@cache
-def release() -> str:
-    """Return the version of this package. The result is cached, because reading the metadata takes milliseconds."""
-    from importlib.metadata import version
-
-    return version("holdfast")
 
 
 def shortened(text: str, characters_max: int = DETAIL_CHARACTERS_MAX) -> str:

@@ -17,10 +17,10 @@ import re
 from collections.abc import Callable
 from typing import Literal, Protocol, TypedDict
 
-from holdfast_cluster.admin.display import release
 from holdfast_cluster.http.message import JSON_TYPE, HttpLimits, Request, Responder
 from holdfast_cluster.metrics.catalog import Reading
 from holdfast_cluster.security.security import Security
+from holdfast_proto.version import VERSION
 
 logger = logging.getLogger(__name__)
 
@@ -135,7 +135,7 @@ class AdminHttp:
     def _version(self, responder: Responder) -> None:
         """Report the release, and the supported API versions, which clients of Restate's admin API check first."""
         body: Version = {
-            "version": release(),
+            "version": VERSION,
             "node": self._node.name,
             "cluster": self._node.cluster,
             "min_admin_api_version": 2,

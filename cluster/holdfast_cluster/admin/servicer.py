@@ -36,7 +36,6 @@ from holdfast_cluster.admin.deployments.view import (
     offered,
     service_message,
 )
-from holdfast_cluster.admin.display import release
 from holdfast_cluster.admin.invocations.explanation import explain
 from holdfast_cluster.admin.invocations.filter import InvalidFilter, check_not_empty
 from holdfast_cluster.admin.invocations.listing import first_partition, list_invocations
@@ -77,6 +76,7 @@ from holdfast_partition_processor.model.tables import Storage
 from holdfast_partition_processor.tables.view import read_in_thread
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.identifiers import MalformedIdentifier, decode_invocation_id
+from holdfast_proto.version import VERSION
 
 logger = logging.getLogger(__name__)
 
@@ -436,7 +436,7 @@ class AdminServicer:
         else:
             problems, findings = await self._troubles(), []
         return pb.StatusResponse(
-            version=release(),
+            version=VERSION,
             node=node.name,
             cluster=node.cluster,
             partitions=[_partition_status(number, found) for number, found in sorted(node.processors.items())],

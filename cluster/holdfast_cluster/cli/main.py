@@ -18,6 +18,7 @@ import click
 
 from holdfast_cluster.cli.common.failure import AS_JSON, USAGE, CommandFailed
 from holdfast_cluster.cli.common.options import refuse_empty_values
+from holdfast_proto.version import VERSION
 
 
 class Entry(NamedTuple):
@@ -129,7 +130,7 @@ class LazyCommands(click.Group):
 @click.group(
     cls=LazyCommands, epilog=EPILOG, context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100}
 )
-@click.version_option(package_name="holdfast", prog_name="holdfast", message="%(prog)s %(version)s")
+@click.version_option(VERSION, prog_name="holdfast", message="%(prog)s %(version)s")
 def cli() -> None:
     """Durable execution for ordinary Python functions.
 
@@ -139,7 +140,7 @@ def cli() -> None:
 
 
 def main(arguments: list[str] | None = None) -> Any:
-    """Entry point of the ``holdfast`` script. Never returns."""
+    """Run the ``holdfast`` command. Never returns."""
     # Otherwise gRPC logs each failed TLS handshake, without an address and even in the middle of JSON output.
     os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
     for stream in (sys.stdout, sys.stderr):

@@ -6,7 +6,6 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Protocol
 
-from holdfast_cluster.admin.display import release
 from holdfast_cluster.admin.listener import NodeStatus
 from holdfast_cluster.coordination.coordination import Coordination
 from holdfast_cluster.coordination.metadata import NodeState
@@ -30,6 +29,7 @@ from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.leader.stalled import StalledInvocations
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.counts import AttemptCounts
+from holdfast_proto.version import VERSION
 
 if TYPE_CHECKING:
     from holdfast_cluster.tracing.exporter import Exporter
@@ -102,7 +102,7 @@ def read_node(node: MeteredNode) -> list[Reading]:
 
 
 def _any_node(node: NodeStatus) -> Iterator[Reading]:
-    yield Reading(m.BUILD, 1, (release(), node.name, node.cluster))
+    yield Reading(m.BUILD, 1, (VERSION, node.name, node.cluster))
     yield Reading(m.READY, node.readiness()[0])
     for audience, tls in (("clients", node.security.clients), ("nodes", node.security.nodes)):
         if tls is not None:

@@ -24,7 +24,6 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from holdfast_cluster.admin.display import release
 from holdfast_cluster.admin.leader_requests import at_leader
 from holdfast_cluster.admin.node_requests import AdminNode
 from holdfast_cluster.routing.admin_error import AdminError, InvalidRequest, LeaderGone, NoRoom, Unavailable
@@ -55,6 +54,7 @@ from holdfast_partition_processor.tables.view import read_in_thread
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.framing import PROTOCOL_VERSION_MAX
 from holdfast_proto.identifiers import MalformedIdentifier, decode_invocation_id
+from holdfast_proto.version import VERSION
 
 logger = logging.getLogger(__name__)
 
@@ -206,7 +206,7 @@ class Queries:
         attempt = _no_attempt if invoker is None else invoker.attempt
         view = await processor.view()
         newest = None if after_ms is None else node.stalled[number].recent.after(after_ms)
-        return PartitionView(number, view, attempt, node.catalog, release(), newest, self._protocol_max)
+        return PartitionView(number, view, attempt, node.catalog, VERSION, newest, self._protocol_max)
 
     async def _confirmed(self, number: int) -> PartitionProcessor:
         """Return the partition's processor once its tables hold every acknowledged write. Raises LeaderGone."""

@@ -10,12 +10,12 @@ import logging
 import math
 import ssl
 from collections.abc import Mapping
-from importlib.metadata import version
 from urllib.parse import unquote, urlsplit
 
 import msgspec
 
 from holdfast_proto.text import strip_input
+from holdfast_proto.version import VERSION
 
 logger = logging.getLogger(__name__)
 
@@ -70,7 +70,7 @@ def from_environment(environment: Mapping[str, str], node: str, cluster: str) ->
     ratio, follows = _sampler(given)
     identity = {
         "service.name": SERVICE_NAME,
-        "service.version": version("holdfast"),
+        "service.version": VERSION,
         "service.instance.id": node,
         "holdfast.cluster": cluster,
     }

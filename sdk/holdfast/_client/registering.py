@@ -6,23 +6,20 @@ import asyncio
 import re
 import socket
 from itertools import cycle
+from typing import TYPE_CHECKING
 
-import grpc
-
-from holdfast._client.credentials import Credentials, authorized, open_channel
 from holdfast._sdk_logger import SdkLogger
-from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import text
-from holdfast_proto.admin_pb2_grpc import AdminStub
+
+if TYPE_CHECKING:
+    from holdfast._client.credentials import Credentials
 
 logger = SdkLogger()
 
 ANSWER_SECONDS_MAX = 15.0
 PAUSE_SECONDS_MIN = 0.2
 PAUSE_SECONDS_MAX = 5.0
-_RETRYABLE = frozenset(
-    (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.RESOURCE_EXHAUSTED)
-)
+_RETRYABLE = ("UNAVAILABLE", "DEADLINE_EXCEEDED", "RESOURCE_EXHAUSTED")
 _WILDCARD_HOSTS = ("0.0.0.0", "[::]", "::", "*", "")
 
 
@@ -42,6 +39,13 @@ async def register(nodes: list[str], bind: str, *, tls: bool, credentials: Crede
 
     A refusal is only logged, because the app can still serve its earlier registration.
     """
+    # An app that only serves handlers does not need grpcio and the admin stubs, which are slow to import.
+    import grpc
+
+    from holdfast._client.credentials import Credentials, authorized, open_channel
+    from holdfast_proto import admin_pb2 as pb
+    from holdfast_proto.admin_pb2_grpc import AdminStub
+
     names = cycle(nodes)
     pause = PAUSE_SECONDS_MIN
     credentials = credentials or Credentials.from_environment()
@@ -55,7 +59,7 @@ async def register(nodes: list[str], bind: str, *, tls: bool, credentials: Crede
                     pb.RegisterDeploymentRequest(address=address), timeout=ANSWER_SECONDS_MAX
                 )
         except grpc.aio.AioRpcError as error:
-            if error.code() not in _RETRYABLE:
+            if error.code().name not in _RETRYABLE:
                 logger.error("%s refused to register %s: %s", node, address, error.details())
                 return
             if pause == PAUSE_SECONDS_MIN:

@@ -24,6 +24,14 @@ The log, the state machine, the timers and the SDK are the production code. In a
 `holdfast.testing.pytest_plugin` has a fixture that creates engines.
 """
 
+from holdfast_proto.installation import has_server
+
+if not has_server():
+    raise ImportError(
+        "holdfast.testing runs a node inside the test's process, so it needs holdfast-server, which includes the SDK: "
+        "run pip install . in a clone of Holdfast"
+    )
+
 from holdfast.testing._driver import EngineFailed, HandlerFailed
 from holdfast.testing._engine import Engine, EngineOptions
 

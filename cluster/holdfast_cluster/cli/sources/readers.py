@@ -11,6 +11,7 @@ import click
 
 from holdfast_cluster.cli.common.failure import FAILED, USAGE, CommandFailed
 from holdfast_cluster.cli.common.options import CA, TOKEN_FILE, connection_options
+from holdfast_proto.installation import install_hint
 from holdfast_proto.text import Unreadable, file_path, host_port, read
 
 if TYPE_CHECKING:
@@ -63,9 +64,7 @@ def run_source(
 
 
 def _fail_for_missing_extra(extra: str) -> NoReturn:
-    raise CommandFailed(
-        f"this command needs additional packages: run pip install '.[{extra}]' in Holdfast's source folder", USAGE
-    )
+    raise CommandFailed(f"this command needs additional packages: {install_hint(extra)}", USAGE)
 
 
 @click.command()

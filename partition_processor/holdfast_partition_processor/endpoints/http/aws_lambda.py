@@ -32,6 +32,7 @@ from holdfast_partition_processor.endpoints.http.retry_after import retry_after_
 from holdfast_partition_processor.endpoints.http.uri import FunctionArn, Uri, parse_uri
 from holdfast_proto.http2 import ErrorCode, Head, Receiver, StreamLost
 from holdfast_proto.http2.headers import Fields
+from holdfast_proto.installation import install_hint
 
 logger = logging.getLogger(__name__)
 
@@ -42,7 +43,7 @@ ANSWER_BYTES_MAX = 16 * 1024 * 1024
 COMPRESSED_FROM_BYTES = 4 * 1024 * 1024
 UNPACKED_BYTES_MAX = 256 * 1024 * 1024
 ROLE_SESSION = "holdfast"
-MISSING = "functions at AWS Lambda need more packages: run pip install '.[aws]' in Holdfast's source folder"
+MISSING = f"functions at AWS Lambda need more packages: {install_hint('aws')}"
 NOT_READY = frozenset(
     {
         "EC2ThrottledException", "ENILimitReachedException", "ENINotReadyException", "ResourceConflictException",

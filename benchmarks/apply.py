@@ -1,10 +1,10 @@
-"""CPU of the state machine per invocation: apply of whole greets, counter calls, steps, calls, sends and sleeps.
+"""Measures the state machine's CPU time per invocation, for greets, counter calls, steps, calls, sends and sleeps.
 
     python benchmarks/apply.py [--json] [--invocations N] [--workloads NAME...] [--profile WORKLOAD]
 
-No log or network. Each workload is applied as it would come from the log: batches of as many records as 64 callers
-make. First with tables in memory, then with those of a node, which writes them behind to a temporary directory.
-Figures are process CPU time in microseconds, best of five rounds; ``target_us`` is what the design asks for in memory.
+There is no log or network. Each workload is applied in the batches that 64 concurrent callers would produce: first to
+tables in memory, then to a node's store, which writes back to a temporary directory. The figures are process CPU time
+in microseconds, the best of five rounds; ``target_us`` is the design target for tables in memory.
 """
 
 from __future__ import annotations
@@ -35,9 +35,9 @@ OBJECT_KEYS = 1_000
 BUSY_KEYS = 8
 ROUNDS = 5
 DAY_MS = 86_400_000
-BEGAN_MS = 1_700_000_000_000
-CHECKPOINTS = 10
-"""In one round, evenly spread."""
+START_MS = 1_700_000_000_000
+WRITE_BACKS = 10
+"""The number of write-backs in one round, evenly spaced."""
 
 Records = Iterator[tuple[c.Command, ...]]
 """The records of one invocation, in order."""
@@ -70,85 +70,87 @@ def fresh(number: int) -> bytes:
 
 
 def greet(number: int) -> Records:
-    who = fresh(number)
-    yield (c.Invoke(who, GREET, INPUT, journal_retention_ms=DAY_MS, request=number + 1),)
-    yield (c.Effects(who, 1, (OUTPUT, END), "dp_1"),)
+    invocation_id = fresh(number)
+    yield (c.Invoke(invocation_id, GREET, INPUT, journal_retention_ms=DAY_MS, request=number + 1),)
+    yield (c.Effects(invocation_id, 1, (OUTPUT, END), "dp_1"),)
 
 
 def counter(number: int) -> Records:
     key = f"key-{number % OBJECT_KEYS}"
-    who = partition_key_of("counter", key).to_bytes(8, "big") + fresh(number)[8:]
+    invocation_id = partition_key_of("counter", key).to_bytes(8, "big") + fresh(number)[8:]
     target = c.Target("counter", "add", key, c.HandlerType.EXCLUSIVE)
-    yield (c.Invoke(who, target, INPUT, journal_retention_ms=DAY_MS, request=number + 1),)
-    yield (c.Effects(who, 1, (GET, SET, OUTPUT, END), "dp_1"),)
+    yield (c.Invoke(invocation_id, target, INPUT, journal_retention_ms=DAY_MS, request=number + 1),)
+    yield (c.Effects(invocation_id, 1, (GET, SET, OUTPUT, END), "dp_1"),)
 
 
 def steps3(number: int) -> Records:
-    who = fresh(number)
-    yield (c.Invoke(who, GREET, INPUT, journal_retention_ms=DAY_MS, request=number + 1),)
+    invocation_id = fresh(number)
+    yield (c.Invoke(invocation_id, GREET, INPUT, journal_retention_ms=DAY_MS, request=number + 1),)
     for step in (1, 2, 3):
         run = pb.RunCommandMessage(result_completion_id=step, name="step").SerializeToString()
         proposal = pb.ProposeRunCompletionMessage(result_completion_id=step, value=b'"done"').SerializeToString()
         frames = c.StoredFrame(M.RUN, run), c.StoredFrame(M.PROPOSE_RUN_COMPLETION, proposal)
-        yield (c.Effects(who, 1, frames, "dp_1"),)
-    yield (c.Effects(who, 1, (OUTPUT, END), "dp_1"),)
+        yield (c.Effects(invocation_id, 1, frames, "dp_1"),)
+    yield (c.Effects(invocation_id, 1, (OUTPUT, END), "dp_1"),)
 
 
 def call(number: int) -> Records:
-    who = fresh(number)
-    yield (c.Invoke(who, GREET, INPUT, journal_retention_ms=DAY_MS, request=number + 1),)
-    yield (c.Effects(who, 1, (CALL,), "dp_1"),)
-    yield (c.Effects(bytes(8) + derived_fresh_id(who, 1, _index_of(number, 4))[8:], 1, (OUTPUT, END), "dp_1"),)
-    yield (c.Effects(who, 1, (OUTPUT, END), "dp_1"),)
+    invocation_id = fresh(number)
+    yield (c.Invoke(invocation_id, GREET, INPUT, journal_retention_ms=DAY_MS, request=number + 1),)
+    yield (c.Effects(invocation_id, 1, (CALL,), "dp_1"),)
+    yield (
+        c.Effects(bytes(8) + derived_fresh_id(invocation_id, 1, _index_of(number, 4))[8:], 1, (OUTPUT, END), "dp_1"),
+    )
+    yield (c.Effects(invocation_id, 1, (OUTPUT, END), "dp_1"),)
 
 
 def send(number: int) -> Records:
-    """To an object that others wait for."""
-    who, key = fresh(number), f"key-{number % BUSY_KEYS}"
+    """Send a one-way call to an object that has a queue."""
+    invocation_id, key = fresh(number), f"key-{number % BUSY_KEYS}"
     target = c.Target("counter", "add", key, c.HandlerType.EXCLUSIVE)
     command = pb.OneWayCallCommandMessage(
         service_name="counter", handler_name="add", key=key, parameter=b"1", invocation_id_notification_idx=1
     )
     sent = c.StoredFrame(M.ONE_WAY_CALL, command.SerializeToString(), c.ResolvedCall(target, 0, DAY_MS))
-    yield (c.Invoke(who, GREET, INPUT, journal_retention_ms=DAY_MS, request=number + 1),)
-    yield (c.Effects(who, 1, (sent, OUTPUT, END), "dp_1"),)
-    callee = invocation_id_of(target, None, derived_fresh_id(who, 1, _index_of(number, 3)))
+    yield (c.Invoke(invocation_id, GREET, INPUT, journal_retention_ms=DAY_MS, request=number + 1),)
+    yield (c.Effects(invocation_id, 1, (sent, OUTPUT, END), "dp_1"),)
+    callee = invocation_id_of(target, None, derived_fresh_id(invocation_id, 1, _index_of(number, 3)))
     yield (c.Effects(callee, 1, (OUTPUT, END), "dp_1"),)
 
 
 def sleep(number: int) -> Records:
-    who, due_ms = fresh(number), BEGAN_MS + DAY_MS
+    invocation_id, due_ms = fresh(number), START_MS + DAY_MS
     sleeping = pb.SleepCommandMessage(wake_up_time=due_ms, result_completion_id=1).SerializeToString()
     suspension = pb.SuspensionMessage(waiting_completions=[1]).SerializeToString()
-    yield (c.Invoke(who, GREET, INPUT, journal_retention_ms=DAY_MS, request=number + 1),)
+    yield (c.Invoke(invocation_id, GREET, INPUT, journal_retention_ms=DAY_MS, request=number + 1),)
     frames = c.StoredFrame(M.SLEEP, sleeping), c.StoredFrame(M.SUSPENSION, suspension)
-    yield (c.Effects(who, 1, frames, "dp_1"),)
-    yield (c.TimerFired(due_ms, timer(TimerKind.SLEEP, who, 1)),)
-    yield (c.Effects(who, 2, (OUTPUT, END), "dp_1"),)
+    yield (c.Effects(invocation_id, 1, frames, "dp_1"),)
+    yield (c.TimerFired(due_ms, timer(TimerKind.SLEEP, invocation_id, 1)),)
+    yield (c.Effects(invocation_id, 2, (OUTPUT, END), "dp_1"),)
 
 
 def checkout(number: int) -> Records:
     """A workflow with a random key: four steps of 1 kB, its status as state, and a call to one of 100 objects."""
     key = hashlib.md5(b"%d" % number, usedforsecurity=False).hexdigest()
     target = c.Target("checkout", "run", key, c.HandlerType.WORKFLOW_RUN)
-    who, order = invocation_id_of(target, None, b""), pb.Value(content=bytes(1_000))
+    invocation_id, order = invocation_id_of(target, None, b""), pb.Value(content=bytes(1_000))
     stock = c.Target("inventory", "reserve", f"sku-{number % 100}", c.HandlerType.EXCLUSIVE)
     body = pb.InputCommandMessage(value=order).SerializeToString()
-    yield (c.Invoke(who, target, body, completion_retention_ms=DAY_MS, journal_retention_ms=DAY_MS),)
+    yield (c.Invoke(invocation_id, target, body, completion_retention_ms=DAY_MS, journal_retention_ms=DAY_MS),)
     for step in (3, 4, 5, 6):
         run = pb.RunCommandMessage(result_completion_id=step, name="step").SerializeToString()
-        yield (c.Effects(who, 1, (SET, c.StoredFrame(M.RUN, run)), "dp_1"),)
+        yield (c.Effects(invocation_id, 1, (SET, c.StoredFrame(M.RUN, run)), "dp_1"),)
         proposal = pb.ProposeRunCompletionMessage(result_completion_id=step, value=order.content)
-        yield (c.Effects(who, 1, (c.StoredFrame(M.PROPOSE_RUN_COMPLETION, proposal.SerializeToString()),)),)
-    yield (c.Effects(who, 1, (c.StoredFrame(M.CALL, CALL.body, c.ResolvedCall(stock, 0, DAY_MS)),)),)
-    callee = invocation_id_of(stock, None, derived_fresh_id(who, 1, _index_of(number, 12)))
+        yield (c.Effects(invocation_id, 1, (c.StoredFrame(M.PROPOSE_RUN_COMPLETION, proposal.SerializeToString()),)),)
+    yield (c.Effects(invocation_id, 1, (c.StoredFrame(M.CALL, CALL.body, c.ResolvedCall(stock, 0, DAY_MS)),)),)
+    callee = invocation_id_of(stock, None, derived_fresh_id(invocation_id, 1, _index_of(number, 12)))
     yield (c.Effects(callee, 1, (GET, SET, OUTPUT, END), "dp_1"),)
     output = c.StoredFrame(M.OUTPUT, pb.OutputCommandMessage(value=order).SerializeToString())
-    yield (c.Effects(who, 1, (SET, output, END)),)
+    yield (c.Effects(invocation_id, 1, (SET, output, END)),)
 
 
 def _index_of(number: int, records: int) -> int:
-    """The log index at which `batches` begins invocation ``number`` of a workload with so many records."""
+    """Return the log index at which `batches` starts invocation ``number`` of a workload with ``records`` records."""
     return number // IN_FLIGHT * records + 1
 
 
@@ -164,13 +166,13 @@ WORKLOADS: dict[str, tuple[Callable[[int], Records], float | None]] = {
 
 
 def batches(workload: Callable[[int], Records], invocations: int, first: int = 0) -> list[c.Batch]:
-    """As the log hands them over: decoded, each with the next record of all callers."""
+    """Return decoded batches as the log delivers them, each with the next record of every caller."""
     found = []
     for start in range(first, invocations, IN_FLIGHT):
         callers = [workload(number) for number in range(start, min(start + IN_FLIGHT, invocations))]
         for records in zip(*callers, strict=True):
             commands = [command for record in records for command in record]
-            found.append(c.decode_batch(c.encode_batch(BEGAN_MS + start, commands)))
+            found.append(c.decode_batch(c.encode_batch(START_MS + start, commands)))
     return found
 
 
@@ -185,7 +187,7 @@ def apply_all(log: list[c.Batch]) -> MemoryStorage:
 async def apply_to_store(log: list[c.Batch], directory: Path) -> None:
     store = LmdbStore.open(directory, partition=0)
     machine = StateMachine(store, 0, 1)
-    every = -(-len(log) // CHECKPOINTS)
+    every = -(-len(log) // WRITE_BACKS)
     for index, batch in enumerate(log, 1):
         machine.apply(index, batch)
         if index % every == 0:

@@ -1,12 +1,12 @@
-"""What is much at once costs: many sends, many calls of one handler, a long journal, thousands that are forgotten.
+"""Measures bulk operations: many sends, a wide fan-out, a long journal, and the removal of many invocations.
 
-Starts a node and an app as processes of their own, with fdatasync on:
+Starts a node and an app as separate processes, with fdatasync on:
 
-sends     one-way calls from handlers to the keys of a virtual object, until the last one was handled
+sends     one-way calls from handlers to the keys of a virtual object, until the last one is handled
 fan-out   one handler calls others and gathers their results
 replay    a handler with a long journal is woken, replays it, and ends
-expiry    the retention of calls is over: until nothing of them is left
-purge     an operator purges calls; and how long others take meanwhile, 99 % at most
+expiry    from the end of the calls' retention until all of them are removed
+purge     an operator purges calls; also the p99 latency of other calls meanwhile
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ import grpc
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from benchmarks.apps.bulk import KEPT_SECONDS, call, fleeting
+from benchmarks.apps.bulk import RETENTION_SECONDS, call, expiring
 from benchmarks.harness.process_usage import cpu_seconds
 from benchmarks.harness.report import Row, show_rows
 from examples.demo.client import Client
@@ -38,14 +38,14 @@ SECONDS_MAX = 300.0
 KEYS = 1_000
 SENDS_PER_HANDLER = 2_000
 CONNECTIONS = 16
-CHECKPOINT_SECONDS = 2.0
-"""Until what was applied last is in the tables' file."""
+WRITE_BACK_SECONDS = 2.0
+"""The time within which applied changes are written back to the tables' file."""
 PROBE_SECONDS = 0.02
-"""Between two calls while others are purged."""
+"""The interval between the probe calls during a purge."""
 
 
 class Bench:
-    """Of a node alone."""
+    """Runs the cases against a single node."""
 
     def __init__(self, cluster: Cluster, app: Process) -> None:
         self._client = Client([f"127.0.0.1:{cluster.ports[0]}"], time.monotonic() + SECONDS_MAX, SECONDS_MAX)
@@ -56,7 +56,7 @@ class Bench:
         self._handled = 0
 
     def rows(self, options: argparse.Namespace) -> Iterator[Row]:
-        call(self._client, "echo", 1)  # the session is up
+        call(self._client, "echo", 1)  # Establishes the session.
         cases = {
             "sends": (options.sends, ">= 5,000/s", self._send),
             "fan-out": (options.calls, "1,000 in <= 0.5 s", self._fan_out),
@@ -66,9 +66,9 @@ class Bench:
         }
         for what in options.only:
             if what == "expiry":
-                call(self._client, "strew", options.forgotten)
-                call(self._client, "gone_by", options.forgotten)
-                time.sleep(CHECKPOINT_SECONDS)
+                call(self._client, "send_short_lived", options.forgotten)
+                call(self._client, "wait_short_lived", options.forgotten)
+                time.sleep(WRITE_BACK_SECONDS)
             elif what == "purge":
                 self._send(options.forgotten)
                 cases[what] = self._handled, "", self._purge
@@ -84,54 +84,54 @@ class Bench:
         return Row(what, count, round(value, 3), unit, target, round(node * per_item, 1), round(app * per_item, 1))
 
     def sends(self, count: int, handled: int) -> tuple[float, str]:
-        """``handled``: by the app, with these."""
-        began = time.perf_counter()
+        """Send ``count`` calls, and wait until the app has handled ``handled`` in total."""
+        started = time.perf_counter()
         with ThreadPoolExecutor(CONNECTIONS) as pool:
             bodies = [
                 {"first": first, "count": min(SENDS_PER_HANDLER, count - first), "keys": KEYS}
                 for first in range(0, count, SENDS_PER_HANDLER)
             ]
-            list(pool.map(lambda body: call(self._client, "spread", body), bodies))  # raises what they raise
+            list(pool.map(lambda body: call(self._client, "spread", body), bodies))  # Propagates exceptions.
         call(self._client, "drained", handled)
-        return count / (time.perf_counter() - began), "sends/s"
+        return count / (time.perf_counter() - started), "sends/s"
 
     def _send(self, count: int) -> tuple[float, str]:
         self._handled += count
         return self.sends(count, self._handled)
 
     def _fan_out(self, count: int) -> tuple[float, str]:
-        began = time.perf_counter()
+        started = time.perf_counter()
         call(self._client, "fan_out", count)
-        return time.perf_counter() - began, "s"
+        return time.perf_counter() - started, "s"
 
     def _replay(self, count: int) -> tuple[float, str]:
         sent = call(self._client, "remember/send", count // 2)
         assert isinstance(sent, dict)
         invocation = str(sent["invocationId"])
         awakeable = self._awakeable(invocation)
-        began = time.perf_counter()
+        started = time.perf_counter()
         self._client.request("POST", f"/restate/awakeables/{awakeable}/resolve", "done")
         self._client.request("GET", f"/restate/invocation/{invocation}/attach")
-        return (time.perf_counter() - began) * 1e3, "ms"
+        return (time.perf_counter() - started) * 1e3, "ms"
 
     def _expiry(self, count: int) -> tuple[float, str]:
-        began = time.perf_counter()
-        left = f"SELECT count(*) FROM sys_invocation WHERE target_service_name = '{fleeting.name}'"
-        time.sleep(KEPT_SECONDS - CHECKPOINT_SECONDS)
+        started = time.perf_counter()
+        left = f"SELECT count(*) FROM sys_invocation WHERE target_service_name = '{expiring.name}'"
+        time.sleep(RETENTION_SECONDS - WRITE_BACK_SECONDS)
         while json.loads(self._admin.Query(admin_pb2.QueryRequest(statement=left)).rows)[0][0]:
             time.sleep(0.25)
-        return time.perf_counter() - began + CHECKPOINT_SECONDS - KEPT_SECONDS, "s"
+        return time.perf_counter() - started + WRITE_BACK_SECONDS - RETENTION_SECONDS, "s"
 
     def _purge(self, count: int) -> tuple[float, str]:
         self._took: list[float] = []
         purged = threading.Event()
         calls = threading.Thread(target=self._call_until, args=[purged])
         calls.start()
-        began = time.perf_counter()
+        started = time.perf_counter()
         program, what = str(Path(sys.executable).with_name("holdfast")), ["invocations", "purge", "--service", "sink"]
         try:
             subprocess.run([program, *what, "--yes", "--address", self._address], check=True, capture_output=True)
-            return time.perf_counter() - began, "s"
+            return time.perf_counter() - started, "s"
         finally:
             purged.set()
             calls.join()
@@ -139,12 +139,12 @@ class Bench:
 
     def _call_until(self, over: threading.Event) -> None:
         while not over.wait(PROBE_SECONDS):
-            began = time.perf_counter()
+            started = time.perf_counter()
             call(self._client, "echo", 1)
-            self._took.append(1e3 * (time.perf_counter() - began))
+            self._took.append(1e3 * (time.perf_counter() - started))
 
     def _awakeable(self, invocation: str) -> str:
-        """Of an invocation that is suspended and waits for one, as soon as that is so."""
+        """Wait until the invocation is suspended on an awakeable, and return the awakeable's id."""
         while True:
             found = self._admin.GetInvocation(admin_pb2.GetInvocationRequest(id=invocation, page_size=1)).invocation
             if found.status == admin_pb2.SUSPENDED and found.waiting_for[0].startswith("awakeable"):

@@ -1,9 +1,9 @@
-"""What clients see when nodes of a cluster die, freeze or are cut off under them.
+"""Measures what clients experience when nodes of a cluster are killed, frozen or partitioned.
 
-Three nodes, an app and 16 clients that retry, all on this machine. First the node that leads most partitions is killed
-(kill -9) again and again: the wait is the longest of any client for one answer. Then one node at a time is killed,
-frozen for 5 to 10 s or cut off from the others, over and over: the longest moment in which nobody got an answer,
-and how much was done, compared with the time before.
+Three nodes, an app and 16 retrying clients run on this machine. First, the node that leads the most partitions is
+killed (kill -9) repeatedly, and the figure is the longest time that any client waits for one response. Then one node at
+a time is killed, frozen for 5 to 10 s or isolated, and the figures are the longest interval without any response and
+the throughput relative to the undisturbed cluster.
 
     python benchmarks/failover.py
     python benchmarks/failover.py --kills 50 --rounds 12 --json
@@ -32,7 +32,7 @@ from rich.console import Console
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from benchmarks.harness.load import LoadFailed
-from benchmarks.harness.retrying_clients import PatientClients
+from benchmarks.harness.retrying_clients import RetryingClients
 from benchmarks.systems.netlab import NetLab, NoNamespaces, net_lab
 from examples.demo import processes
 from examples.demo.cluster import Cluster, Machine, serving
@@ -71,8 +71,8 @@ def running(directory: Path) -> Iterator[Site]:
         yield Site(cluster, lab)
 
 
-async def kill_leaders(site: Site, clients: PatientClients, kills: int) -> list[float]:
-    """The longest wait after each, in seconds."""
+async def kill_leaders(site: Site, clients: RetryingClients, kills: int) -> list[float]:
+    """Kill the busiest leader ``kills`` times, and return the longest wait after each kill, in seconds."""
     waits = []
     for _ in range(kills):
         await ready(site.cluster)
@@ -81,7 +81,7 @@ async def kill_leaders(site: Site, clients: PatientClients, kills: int) -> list[
         killed_at = time.perf_counter()
         await asyncio.to_thread(node.kill)
         await asyncio.sleep(STEADY_SECONDS)
-        await clients.everybody_answered_since(killed_at)
+        await clients.wait_for_responses_since(killed_at)
         waits.append(clients.longest_wait(killed_at))
         node.start()
     await ready(site.cluster)
@@ -89,7 +89,7 @@ async def kill_leaders(site: Site, clients: PatientClients, kills: int) -> list[
 
 
 async def disturb(site: Site, rounds: int, seconds: tuple[float, float], source: random.Random) -> None:
-    """One node at a time, for so long, and the next as soon as it is back."""
+    """Disturb one node at a time for a duration within ``seconds``, and the next as soon as it has recovered."""
     faults = [killed, frozen] if site.lab is None else [killed, frozen, cut_off]
     for number in range(rounds):
         victim = source.randrange(len(site.cluster.nodes))
@@ -116,7 +116,7 @@ def frozen(site: Site, victim: int) -> Iterator[None]:
 
 @contextmanager
 def cut_off(site: Site, victim: int) -> Iterator[None]:
-    """From the other nodes; the clients still reach it."""
+    """Isolate a node from the other nodes. Clients still reach it."""
     assert site.lab is not None
     site.lab.isolate(victim)
     yield
@@ -129,16 +129,16 @@ async def ready(cluster: Cluster) -> None:
 
 async def run(site: Site, options: argparse.Namespace, console: Console) -> Row:
     addresses = [(host, int(port)) for host, _, port in (each.partition(":") for each in site.cluster.http)]
-    clients = PatientClients(addresses, CLIENTS)
+    clients = RetryingClients(addresses, CLIENTS)
     with console.status("undisturbed"):
         await asyncio.sleep(STEADY_SECONDS)
-        began = time.perf_counter()
+        started = time.perf_counter()
         await asyncio.sleep(UNDISTURBED_SECONDS)
-        undisturbed = clients.rate(began, time.perf_counter())
+        undisturbed = clients.rate(started, time.perf_counter())
     with console.status(f"the leader is killed, {options.kills} times"):
         waits = await kill_leaders(site, clients, options.kills)
     with console.status(f"one node at a time is killed, frozen or cut off, {options.rounds} times"):
-        began = time.perf_counter()
+        started = time.perf_counter()
         await disturb(site, options.rounds, options.seconds, random.Random(options.seed))
         ended = time.perf_counter()
     await clients.finish()
@@ -147,8 +147,8 @@ async def run(site: Site, options: argparse.Namespace, console: Console) -> Row:
         median_wait_ms=round(statistics.median(waits) * 1e3, 1),
         longest_wait_ms=round(max(waits) * 1e3, 1),
         rounds=options.rounds,
-        longest_silence_ms=round(clients.longest_silence(began, ended) * 1e3, 1),
-        share_of_undisturbed=round(clients.rate(began, ended) / undisturbed, 3),
+        longest_silence_ms=round(clients.longest_silence(started, ended) * 1e3, 1),
+        share_of_undisturbed=round(clients.rate(started, ended) / undisturbed, 3),
         undisturbed_per_s=round(undisturbed, 1),
     )
 
@@ -174,9 +174,9 @@ def main() -> int:
         nargs=2,
         default=(5.0, 10.0),
         metavar=("MIN", "MAX"),
-        help="for how long each time (5 10)",
+        help="duration of each disturbance (5 10)",
     )
-    parser.add_argument("--seed", type=int, default=1, help="of the choice of nodes and times (1)")
+    parser.add_argument("--seed", type=int, default=1, help="seed for choosing nodes and durations (1)")
     options = parser.parse_args()
     console = Console(stderr=options.json, highlight=False)
     directory = processes.ROOT / ".bench" / f"failover-{os.getpid()}"

@@ -1,11 +1,11 @@
-"""What a workflow costs a partition as more and more finished ones are retained: bytes written, memory and CPU.
+"""Measures a workflow's cost in written bytes, memory and CPU as a partition retains more and more finished ones.
 
     python -m benchmarks.growth [--retained 30000 300000] [--partitions 4]
 
-No network. One partition applies its share of the checkout workflows of `apply.py` and writes a checkpoint after every
-128, which is a node at about 1,000 workflows per second. Each row averages the last 20 checkpoints before so many are
-retained. "log" is the size of the log entries, "tables" what checkpoints wrote, and "memory" the peak resident size of
-the process, mapped pages included. Linux only.
+There is no network. One partition applies its share of the checkout workflows of `apply.py` and writes back after every
+128, which corresponds to a node at about 1,000 workflows per second. Each row averages the last 20 write-backs before
+the given number is retained. "log" is the size of the log entries, "tables" the bytes written back, and "memory" the
+peak resident size of the process, including mapped pages. Linux only.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model.command import encode_batch
 from holdfast_partition_processor.tables.store import LmdbStore
 
-RUNS_PER_CHECKPOINT = 2 * IN_FLIGHT
-MEASURED_CHECKPOINTS = 20
+RUNS_PER_WRITE_BACK = 2 * IN_FLIGHT
+MEASURED_WRITE_BACKS = 20
 
 
 def process_figure(file: str, name: str) -> int:
@@ -37,10 +37,10 @@ class Partition:
         self._machine = StateMachine(self.store, 0, 1)
         self._index = 0
 
-    async def run_until_checkpoint(self) -> tuple[int, int, float, int]:
+    async def run_until_write_back(self) -> tuple[int, int, float, int]:
         """Return the bytes of the log entries, the bytes written to the tables, CPU seconds, and resident KiB."""
-        log = batches(checkout, self.runs + RUNS_PER_CHECKPOINT, self.runs)
-        self.runs += RUNS_PER_CHECKPOINT
+        log = batches(checkout, self.runs + RUNS_PER_WRITE_BACK, self.runs)
+        self.runs += RUNS_PER_WRITE_BACK
         logged = sum(len(encode_batch(batch.now_ms, list(batch.commands))) for batch in log)
         written, started = process_figure("io", "wchar"), time.process_time()
         for batch in log:
@@ -54,12 +54,12 @@ class Partition:
 
 
 async def measure(directory: Path, retained: list[int], partitions: int) -> None:
-    partition, runs = Partition(directory), MEASURED_CHECKPOINTS * RUNS_PER_CHECKPOINT
+    partition, runs = Partition(directory), MEASURED_WRITE_BACKS * RUNS_PER_WRITE_BACK
     print(f"{'retained':>9} {'log B/run':>10} {'tables B/run':>13} {'µs/run':>7} {'memory MiB':>11} {'file MiB':>9}")
     for count in sorted(retained):
         while partition.runs + runs < count // partitions:
-            await partition.run_until_checkpoint()
-        figures = [await partition.run_until_checkpoint() for _ in range(MEASURED_CHECKPOINTS)]
+            await partition.run_until_write_back()
+        figures = [await partition.run_until_write_back() for _ in range(MEASURED_WRITE_BACKS)]
         logged, written, seconds, resident = zip(*figures, strict=True)
         per_run = f"{sum(logged) // runs:>10} {sum(written) // runs:>13} {sum(seconds) * 1e6 / runs:>7.0f}"
         print(f"{count:>9} {per_run} {max(resident) / 1024:>11.0f} {partition.store.file_bytes >> 20:>9}", flush=True)
@@ -69,7 +69,7 @@ async def measure(directory: Path, retained: list[int], partitions: int) -> None
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--retained", type=int, nargs="+", default=[30_000, 300_000], help="workflows on the node")
-    parser.add_argument("--partitions", type=int, default=4, help="of the node; one of them is measured")
+    parser.add_argument("--partitions", type=int, default=4, help="partitions of the node; one is measured")
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory() as directory:
         asyncio.run(measure(Path(directory), arguments.retained, arguments.partitions))

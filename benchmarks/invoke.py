@@ -1,9 +1,9 @@
-"""How fast whole invocations are: client, node, log, handler and back, with fdatasync on.
+"""Measures end-to-end invocations through client, node, log and handler, with fdatasync on.
 
-Starts an app and a node, or three that keep all partitions together, as processes of their own, and keeps 1, 16, 64
-and 256 calls in flight, over HTTP and gRPC: greet (no step), counter (a virtual object, 1,000 keys), steps3 (three
-durable steps), call (to another handler).
-The load generator shares the machine's cores with both; its own cost is part of every figure but the CPU columns.
+Starts an app and either one node or three that replicate all partitions, as separate processes. It holds 1, 16, 64 and
+256 calls in flight, over HTTP and gRPC: greet (no step), counter (a virtual object, 1,000 keys), steps3 (three durable
+steps) and call (to another handler). The load generator shares the machine's cores, so its own cost affects every
+figure except the CPU columns.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ STORE_SECONDS_MAX = 300.0
 FILL_ENTRIES = 1_000  # state entries per call while --stored-keys are written
 
 
-# What the project asks of itself on 2 cores, shared with the load generator: (nodes, workload, in flight).
+# The project's targets on 2 cores shared with the load generator, by (nodes, workload, in flight).
 TARGETS = {
     (1, "greet", 1): "p50 <= 1.2 ms",
     (1, "greet", 64): ">= 8,000/s",
@@ -99,10 +99,10 @@ def show(rows: list[Row], console: Console) -> None:
 def arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--json", action="store_true", help="one JSON object per row on standard output")
-    parser.add_argument("--nodes", type=int, choices=(1, 3), default=1, help="that keep each partition together (1)")
+    parser.add_argument("--nodes", type=int, choices=(1, 3), default=1, help="replicas of each partition (1)")
     parser.add_argument("--stored-keys", type=int, default=0, metavar="N", help="write N state entries first")
     parser.add_argument("--seconds", type=float, default=2.0, help="measured time per row (2)")
-    parser.add_argument("--warm-up", type=float, default=0.4, help="time before it, not measured (0.4)")
+    parser.add_argument("--warm-up", type=float, default=0.4, help="unmeasured time before each row (0.4)")
     parser.add_argument("--in-flight", type=int, nargs="+", default=list(IN_FLIGHT), metavar="N")
     parser.add_argument("--workloads", nargs="+", choices=list(WORKLOADS), default=list(WORKLOADS))
     parser.add_argument("--transports", nargs="+", choices=["http", "grpc"], default=["http", "grpc"])

@@ -1,16 +1,16 @@
-"""Limits: what they cost a call, and what very many calls that wait for room cost a node.
+"""Measures the overhead of limits per call, and the cost of very many calls that wait for a permit.
 
     python benchmarks/limits.py [--json] [--waiting N] [--keys N] [--served]
 
-The state machine over the tables of a node, which writes them behind to a temporary directory; no log or network.
+The state machine runs over a node's store, which writes back to a temporary directory. There is no log or network.
 
-free      CPU of a call's commands (encoded, decoded, applied) without a limit, and under one that has room; in pairs
-waiting   memory for each of many calls that wait under one limit, by many fairness keys, when they are on the disk
-turn      CPU that one entry of the log takes to apply while they are served by 64 places, as these become free
+overhead  CPU to encode, decode and apply a call's commands, without a limit and under one that is never reached
+waiting   memory for each of many calls that wait under one limit with many fairness keys, after a write-back
+entry     CPU to apply one log entry while the waiting calls are served by 64 permits
 
-With --served, whole calls too: CPU of a node for each without a limit, under one that has room, and under one for each
-of 1,000 tenants, in turn, 64 in flight; and the same of Restate, whose limits are for scopes, if that is installed (see
-`peers.py`).
+With --served it also measures a node's CPU for end-to-end calls, with 64 in flight: without a limit, under one that is
+never reached, and under one limit for each of 1,000 tenants. If Restate is installed (see `peers.py`), it measures
+Restate's limits for scopes too.
 """
 
 from __future__ import annotations
@@ -70,14 +70,14 @@ class Partition:
         self.machine = StateMachine(store, 0, 1)
         self.index = self.number = 0
         self.due: list[c.Command] = []
-        """Timers of limits that have more room than they gave out at once."""
+        """The due timers of limits that have more free permits than they granted in one entry."""
 
     def apply(self, commands: list[c.Command]) -> list[bytes]:
-        """Those that begin with it."""
+        """Apply the commands as one entry, and return the ids of the invocations that it starts."""
         self.index += 1
         now_ms = 1_700_000_000_000 + self.index
-        twins = tuple(c.encode_command(command)[1] for command in (*self.due, *commands))
-        actions = self.machine.apply(self.index, c.Batch(c.FORMAT_VERSION, now_ms, twins))
+        encoded = tuple(c.encode_command(command)[1] for command in (*self.due, *commands))
+        actions = self.machine.apply(self.index, c.Batch(c.FORMAT_VERSION, now_ms, encoded))
         timers = [action for action in actions if type(action) is SetTimer and action.due_ms <= now_ms]
         self.due = [c.TimerFired(timer.due_ms, timer.timer) for timer in timers]
         return [action.invocation.id for action in actions if type(action) is StartAttempt]
@@ -92,15 +92,15 @@ class Partition:
 
 
 def ends(ids: list[bytes]) -> list[c.Command]:
-    return [c.Effects(who, 1, ENDED) for who in ids]
+    return [c.Effects(invocation_id, 1, ENDED) for invocation_id in ids]
 
 
 def cpu_us(partition: Partition, flow: Flow | None) -> float:
-    """Of each of so many calls."""
-    begun = time.process_time()
+    """Return the CPU time per call, in microseconds."""
+    started = time.process_time()
     for _ in range(CALLS // IN_FLIGHT):
         partition.apply(ends(partition.apply(partition.calls(IN_FLIGHT, flow))))
-    return (time.process_time() - begun) / CALLS * 1e6
+    return (time.process_time() - started) / CALLS * 1e6
 
 
 async def cost(partition: Partition) -> list[Row]:
@@ -112,12 +112,12 @@ async def cost(partition: Partition) -> list[Row]:
     free, limited = (median(column) for column in zip(*pairs[1:], strict=True))
     return [
         Row("call without a limit", free, "us"),
-        Row("call under a limit with room", limited, "us"),
-        Row("more", limited - free, "us", "15 % of what a call costs a node"),
+        Row("call under an uncontended limit", limited, "us"),
+        Row("overhead", limited - free, "us", "15 % of what a call costs a node"),
     ]
 
 
-async def crowd(partition: Partition, waiting: int, keys: int) -> list[Row]:
+async def waiting_cost(partition: Partition, waiting: int, keys: int) -> list[Row]:
     gc.collect()
     before = private_mib(os.getpid())
     running: list[bytes] = []
@@ -131,24 +131,24 @@ async def crowd(partition: Partition, waiting: int, keys: int) -> list[Row]:
     gc.collect()
     taken = private_mib(os.getpid()) - before
     gc.freeze()
-    turns = []
+    entry_seconds = []
     for number in range(300):
         ending = ends(running)
-        begun = time.thread_time()
+        started = time.thread_time()
         running = partition.apply(ending)
-        turns.append(time.thread_time() - begun)
+        entry_seconds.append(time.thread_time() - started)
         if number % 100 == 99:
             await partition.save()
     return [
         Row(f"memory for each of {waiting:,} that wait", taken * 1024 * 1024 / waiting, "bytes", "in proportion"),
-        Row("a turn while they are served", median(turns) * 1_000, "ms"),
-        Row("the longest of 300", max(turns) * 1_000, "ms", "5"),
+        Row("applying an entry while they are served", median(entry_seconds) * 1_000, "ms"),
+        Row("the longest of 300", max(entry_seconds) * 1_000, "ms", "5"),
     ]
 
 
 @contextmanager
 def restate(installed: Path, directory: Path) -> Iterator[Running | None]:
-    """None: it is not there."""
+    """Run Restate; yields None if it is not installed."""
     system = Restate(installed, "javascript", 1, directory, VQUEUES)
     if not system.is_installed:
         yield None
@@ -180,13 +180,13 @@ def served(directory: Path, installed: Path) -> Iterator[Row]:
             free, *under = (median(column) for column in zip(*pairs[1:], strict=True))
             yield Row(f"{system}: a whole call without a limit", free, "us")
             for name, each in zip(limited, under, strict=True):
-                yield Row(f"{system}: under a limit with room ({name})", each, "us", "15 % more")
+                yield Row(f"{system}: under an uncontended limit ({name})", each, "us", "15 % more")
 
 
 async def tables(options: argparse.Namespace, directory: Path) -> list[Row]:
     store = LmdbStore.open(directory, partition=0)
     partition = Partition(store)
-    rows = [*await cost(partition), *await crowd(partition, options.waiting, options.keys)]
+    rows = [*await cost(partition), *await waiting_cost(partition, options.waiting, options.keys)]
     await store.close()
     return rows
 
@@ -196,7 +196,7 @@ def main() -> None:
     parser.add_argument("--json", action="store_true", help="one JSON document for each row")
     parser.add_argument("--waiting", type=int, default=100_000)
     parser.add_argument("--keys", type=int, default=1_000)
-    parser.add_argument("--served", action="store_true", help="whole calls too")
+    parser.add_argument("--served", action="store_true", help="also measure end-to-end calls")
     parser.add_argument("--peers", type=Path, default=DIRECTORY, help=f"where Restate is installed ({DIRECTORY})")
     options = parser.parse_args()
     gc.set_threshold(*GC_THRESHOLDS)  # as in a node's own process

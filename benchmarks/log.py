@@ -1,8 +1,8 @@
-"""How fast a replicated log is: three nodes as processes on this machine, a client, and what others do beside it.
+"""Measures the throughput and latency of a log that is replicated on three local node processes.
 
-Each append is one record from one coroutine that waits for its acknowledgement; so many are outstanding at a time. The
-same load is put on etcd and NATS JetStream, three processes each, when `etcd` and `nats-server` are on the PATH
-(Debian: etcd-server, nats-server). CPU columns are microseconds per append, of all three servers and of the client.
+Each of a fixed number of coroutines appends one record at a time and waits for its acknowledgement. The same load runs
+on etcd and NATS JetStream, with three processes each, if `etcd` and `nats-server` are on the PATH (Debian: etcd-server,
+nats-server). The CPU columns are microseconds per append, for all three servers and for the client.
 
     python benchmarks/log.py
     python benchmarks/log.py --systems holdfast --payload 128 --outstanding 64 --seconds 10
@@ -44,7 +44,7 @@ SYSTEMS: dict[str, Callable[[], System]] = {
 DEFAULT_SYSTEMS = ("holdfast", "etcd", "nats", "nats-nofsync")
 CASES = ((128, 1), (128, 64), (128, 1024), (1024, 64), (64 * 1024, 16), (64 * 1024, 64))
 
-# What the project asks of itself on 2 cores.
+# The project's targets on 2 cores.
 TARGETS = {
     (128, 1): ">= 800/s, p50 <= 1.5 ms",
     (128, 64): ">= 20,000/s, servers <= 30 us",
@@ -84,20 +84,20 @@ class Load:
     async def _run(self) -> None:
         clock, append, payload = time.perf_counter, self._append, self._payload
         while not self._stopping:
-            began = clock()
+            started = clock()
             await append(payload)
             if self.recording:
-                self.seconds.append(clock() - began)
+                self.seconds.append(clock() - started)
 
 
 async def measure(system: System, append: Append, payload_bytes: int, outstanding: int, seconds: float) -> Row:
     load = Load(append, os.urandom(payload_bytes), outstanding)
     await asyncio.sleep(min(1.0, seconds / 4))
-    before, own, began = sum(map(cpu_seconds, system.pids())), time.process_time(), time.perf_counter()
+    before, own, started = sum(map(cpu_seconds, system.pids())), time.process_time(), time.perf_counter()
     load.recording = True
     await asyncio.sleep(seconds)
     load.recording = False
-    took = time.perf_counter() - began
+    took = time.perf_counter() - started
     used, own = sum(map(cpu_seconds, system.pids())) - before, time.process_time() - own
     await load.finish()
     count = len(load.seconds)
@@ -130,7 +130,7 @@ async def run(system: System, cases: list[tuple[int, int]], options: argparse.Na
 
 
 def show(rows: list[Row], durable: dict[str, str], console: Console) -> None:
-    table = Table(title="Appends to a log of three nodes, one at a time by so many coroutines")
+    table = Table(title="Appends to a log on three nodes, by concurrent coroutines")
     for column in ("payload", "outstanding", "system", "appends/s", "MB/s", "p50 ms", "p99 ms"):
         table.add_column(column, justify="left" if column == "system" else "right")
     for column in ("servers us", "client us"):

@@ -1,7 +1,7 @@
-"""How long a replicated log pauses when the node that leads it is killed (kill -9) under load.
+"""Measures how long a replicated log pauses when its leader is killed (kill -9) under load.
 
-Three nodes as processes on this machine, 32 coroutines that append one record each. When all nodes are in step, the
-leader is killed; the gap is the longest time without an acknowledgement until they come again. Then it is restarted.
+Three local node processes serve 32 coroutines that each append one record at a time. When all nodes have caught up, the
+leader is killed and later restarted. The gap is the longest time without an acknowledgement.
 
     python benchmarks/log_failover.py
     python benchmarks/log_failover.py --kills 50 --json
@@ -46,7 +46,7 @@ class Row:
 
 
 class Load:
-    """``last``: when the latest acknowledgement came, ``longest``: the longest time between two since `reset`."""
+    """Appends continuously, and tracks the ``longest`` gap between acknowledgements since `reset`."""
 
     def __init__(self, log: LogClient) -> None:
         self.count = 0
@@ -73,8 +73,8 @@ class Load:
             self.count += 1
 
 
-async def in_step(cluster: LogCluster) -> None:
-    """All nodes answer, and have what the leader has, or nearly."""
+async def wait_for_all_nodes(cluster: LogCluster) -> None:
+    """Wait until every node responds and reports a log that is not empty."""
     deadline = time.perf_counter() + STEP_SECONDS_MAX
     for address in cluster.addresses:
         async with LogClient([address], timeout=STEP_SECONDS_MAX) as log:
@@ -86,11 +86,11 @@ async def in_step(cluster: LogCluster) -> None:
 async def run(cluster: LogCluster, kills: int, console: Console) -> Row:
     gaps: list[float] = []
     async with LogClient(cluster.addresses) as log:
-        load, began = Load(log), time.perf_counter()
+        load, started = Load(log), time.perf_counter()
         with console.status("") as status:
             for number in range(kills):
                 status.update(f"kill {number + 1} of {kills}")
-                await in_step(cluster)
+                await wait_for_all_nodes(cluster)
                 await asyncio.sleep(STEADY_SECONDS)
                 leader = cluster.nodes[await asyncio.to_thread(cluster.wait_for_leader)]
                 load.reset()
@@ -99,15 +99,15 @@ async def run(cluster: LogCluster, kills: int, console: Console) -> Row:
                 await resumed(load, before)
                 gaps.append(load.longest)
                 leader.start()
-        rate = load.count / (time.perf_counter() - began)
+        rate = load.count / (time.perf_counter() - started)
         await load.finish()
     return Row(kills, round(statistics.median(gaps) * 1e3, 1), round(max(gaps) * 1e3, 1), round(rate, 1))
 
 
 async def resumed(load: Load, before: int) -> None:
-    """The gap is over: there were acknowledgements again for a while."""
+    """Wait until acknowledgements arrive steadily again."""
     deadline = time.perf_counter() + GAP_SECONDS_MAX
-    await asyncio.sleep(0.2)  # what the leader had answered before it died has arrived
+    await asyncio.sleep(0.2)  # Lets the old leader's last responses arrive.
     seen = load.count
     while load.count < seen + 4 * OUTSTANDING:
         assert time.perf_counter() < deadline, f"no acknowledgement after {load.count - before} behind the kill"

@@ -1,7 +1,7 @@
-"""What logs in which nothing happens cost: many groups on three nodes, each node a process on this machine.
+"""Measures the cost of idle logs, with many groups on three local node processes.
 
-Right after the start everybody elects leaders and sends heartbeats; then the groups fall silent. Measured is the share
-of one core that each node uses before and after, and its memory.
+After the start, the groups elect leaders and send heartbeats; then they become quiescent. The figures are each node's
+share of one core in both phases, and its memory.
 
     python benchmarks/log_idle.py
     python benchmarks/log_idle.py --groups 100 --json
@@ -29,7 +29,7 @@ from benchmarks.systems.log_cluster import LogCluster
 from examples.demo.processes import ROOT
 
 TARGET_SHARE = 0.05
-QUIET_SHARE = 0.02  # below it a node is taken for silent
+QUIET_SHARE = 0.02  # Below this share of a core, a node counts as quiescent.
 SECONDS_MAX = 90.0
 
 
@@ -44,24 +44,24 @@ class Row:
 
 
 def shares(pids: list[int], seconds: float) -> list[float]:
-    """Of one core, for each process, while nobody asks it anything."""
-    before, began = [cpu_seconds(pid) for pid in pids], time.perf_counter()
+    """Return each process's share of one core over the next ``seconds``."""
+    before, started = [cpu_seconds(pid) for pid in pids], time.perf_counter()
     time.sleep(seconds)
-    passed = time.perf_counter() - began
+    passed = time.perf_counter() - started
     return [(cpu_seconds(pid) - used) / passed for pid, used in zip(pids, before, strict=True)]
 
 
 def measure(cluster: LogCluster, groups: int, seconds: float, console: Console) -> list[Row]:
     with console.status(f"{groups} groups elect their leaders"):
         cluster.start()
-        began = time.perf_counter()
+        started = time.perf_counter()
         pids = [node.pid for node in cluster.nodes]
         busy = shares(pids, 1.0)
     with console.status("waiting for silence"):
         while max(shares(pids, 1.0)) > QUIET_SHARE:
-            if time.perf_counter() > began + SECONDS_MAX:
-                break  # the figures say it
-        silent_after = time.perf_counter() - began - 1.0
+            if time.perf_counter() > started + SECONDS_MAX:
+                break  # The figures will show that the groups stayed busy.
+        silent_after = time.perf_counter() - started - 1.0
     with console.status("measuring"):
         idle = shares(pids, seconds)
     return [

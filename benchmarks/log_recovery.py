@@ -1,7 +1,7 @@
-"""How fast a killed node is back: the scan of its journal, and the whole start with the log's state read again.
+"""Measures the recovery of a killed node: the scan of its WAL, and the whole restart.
 
-Fills a log of one node, kills the node (kill -9), scans its journal in this process, then starts the node and waits
-until it takes appends. The start of an empty node is the part of it that is none of the log's.
+Fills the log of a single node, kills the node (kill -9), scans its WAL in this process, then restarts the node and
+waits until it accepts appends. The start of an empty node shows the part that does not depend on the log's size.
 
     python benchmarks/log_recovery.py
     python benchmarks/log_recovery.py --mib 4096 --json
@@ -63,18 +63,18 @@ async def fill(cluster: LogCluster, payload_bytes: int, size: int) -> None:
 
 
 def scan(cluster: LogCluster) -> float:
-    """Seconds."""
-    began = time.perf_counter()
+    """Return the seconds that opening the node's WAL takes."""
+    started = time.perf_counter()
     identity = NodeIdentity("holdfast", cluster.names[0])
     Wal.open(f"{cluster.data(0)}/journal", disk=FileDisk(), identity=identity).close()
-    return time.perf_counter() - began
+    return time.perf_counter() - started
 
 
 def start(cluster: LogCluster) -> float:
-    """Seconds until it takes appends."""
-    began = time.perf_counter()
+    """Start the node, and return the seconds until it accepts appends."""
+    started = time.perf_counter()
     cluster.start()
-    return time.perf_counter() - began
+    return time.perf_counter() - started
 
 
 def measure(runner: asyncio.Runner, directory: Path, payload_bytes: int, size: int) -> Row:

@@ -1,14 +1,14 @@
-"""What it costs to be looked at: the CPU of a greet with traces of 1 % and of all calls, and with the web UI open.
+"""Measures the cost of observability: the CPU of a greet with 1 % or all calls traced, and with the web UI open.
 
-Two processes that do the same differ by some per cent for as long as they live, which is more than what is looked for.
-So there is one node and one app for each row, under load all the time, and what is measured is switched on and off
-every half second, in an order that is drawn anew for each round. A round is one ratio, and the mean of some hundreds is
-exact to half a per cent, on a busy machine too: "nothing" switches nothing, and shows that. The thread that sends spans
-does so a second later, so its time is counted apart, and all of it. The collector takes what comes and does nothing
-with it. The web UI is in Chromium, if that is installed, which is frozen in between.
+Two identical processes differ by a few per cent throughout their lives, which is more than the effect to be measured.
+So each row uses one node and one app under constant load, and switches the feature on and off every half second, in a
+random order within each round. A round yields one ratio, and the mean of a few hundred is accurate to half a per cent
+even on a busy machine; the row "nothing" is the control. The exporter thread sends spans a second later, so its total
+time is counted separately. The collector discards what it receives. The web UI runs in Chromium, if that is installed,
+and is frozen while switched off.
 
-Of traces the node's bytecodes are counted as well, of as many calls at once, again and again. That takes no notice of
-what the machine does, so it is exact where CPU time is not; but it leaves out what runs in C, and the app.
+For traces, the node's bytecodes are also counted, over repeated bursts of calls. That count is independent of the
+machine's load, but excludes C code and the app.
 """
 
 from __future__ import annotations
@@ -41,26 +41,29 @@ from examples.demo.cluster import Machine, serving
 from examples.demo.processes import ROOT
 
 NOTHING, UI = "nothing", "web UI open"
-WAYS = {NOTHING: "", "traces of 1 %": "0.01", "traces of all": "1", UI: ""}
-"""And the ratio of calls that are sampled."""
+CONFIGURATIONS = {NOTHING: "", "traces of 1 %": "0.01", "traces of all": "1", UI: ""}
+"""The configurations to measure, each with its sampling ratio."""
 TARGET = "traces of 1 %: at most 2 % more"
-PATIENCE = 50
+WAITS_MAX = 50
 SETTLE_SECONDS = 0.05
-CUT = 0.1
-"""Of the rounds, at each end: the machine stood still, or something else ran."""
+TRIMMED_SHARE = 0.1
+"""The share of rounds trimmed at each end as outliers, caused by stalls or other processes."""
 ANSWER = b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n"
 PROGRAM = (sys.executable, "-m", "benchmarks.systems.switchable_tracing_node")
 
 
 def cpu_us(pid: int, only: str = "") -> float:
-    """Of all threads but the one that sends spans, or of that one, to the nanosecond: ticks are too coarse."""
+    """Return the CPU time of the exporter thread if ``only`` is set, or else of all other threads.
+
+    It comes from the scheduler's statistics, because ticks are too coarse.
+    """
     threads = Path(f"/proc/{pid}/task").iterdir()
     named = [each for each in threads if ((each / "comm").read_text().strip() == EXPORTER) is bool(only)]
     return sum(int((thread / "schedstat").read_text().split()[0]) for thread in named) / 1_000
 
 
-async def take(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """What a collector is asked on one connection."""
+async def discard_spans(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    """Serve one connection of a collector that discards all spans."""
     try:
         while True:
             head = (await reader.readuntil(b"\r\n\r\n")).lower()
@@ -71,8 +74,8 @@ async def take(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> No
 
 
 @contextmanager
-def looking_at(port: int, directory: Path, browser: str) -> Iterator[int]:
-    """Its process group."""
+def open_ui(port: int, directory: Path, browser: str) -> Iterator[int]:
+    """Open the web UI in a browser, and yield the browser's process group."""
     command = [browser, "--headless=new", "--no-sandbox", "--disable-gpu", f"--user-data-dir={directory}"]
     page = subprocess.Popen(
         [*command, "--remote-debugging-port=0", f"http://127.0.0.1:{port + 2}/ui/"],
@@ -87,28 +90,28 @@ def looking_at(port: int, directory: Path, browser: str) -> Iterator[int]:
 
 @dataclass
 class Costs:
-    """Microseconds of a call, by round."""
+    """The CPU time per call of each round, in microseconds."""
 
     without: list[float] = field(default_factory=list)
     ratios: list[float] = field(default_factory=list)
-    """Logarithms: so that those of two equal halves have a mean of 0."""
+    """The logarithm of each round's ratio, so that the mean is 0 if the feature costs nothing."""
     sending: float = 0.0
-    """By the thread that does so, of each call that could be traced."""
+    """The exporter thread's time per call made while tracing was on."""
     bytecodes: list[tuple[float, float]] = field(default_factory=list)
-    """The node's of a call, without and with it, by round."""
+    """The node's bytecodes per call in each round, without and with the feature."""
 
     def more(self) -> tuple[float, float]:
-        """How many per cent more a call takes, and how far that may be off in 19 of 20 cases."""
+        """Return the overhead in per cent, and the half-width of its 95 % confidence interval."""
         sending = 100 * self.sending / statistics.median(self.without)
-        cut = int(CUT * len(self.ratios))
+        cut = int(TRIMMED_SHARE * len(self.ratios))
         kept = sorted(self.ratios)[cut : len(self.ratios) - cut]
-        # What was cut off makes the rest look more alike than it is.
-        spread = statistics.stdev(kept) / (1 - 2 * CUT) / math.sqrt(len(self.ratios))
+        # Trimming reduces the spread, which the division corrects.
+        spread = statistics.stdev(kept) / (1 - 2 * TRIMMED_SHARE) / math.sqrt(len(self.ratios))
         return 100 * statistics.fmean(kept) + sending, 196 * spread
 
 
 async def measure(running: Running, switch: Callable[[bool], None], options: argparse.Namespace) -> Costs:
-    """Under one load that never stops."""
+    """Measure all rounds under one continuous load."""
     samples, costs, traced = Samples(), Costs(), 0
     load = HttpLoad(running.ports[0], http_requests(WORKLOADS["greet"]), options.in_flight, samples)
     pids = running.node_pids[0], running.app_pid
@@ -122,19 +125,19 @@ async def measure(running: Running, switch: Callable[[bool], None], options: arg
             switched = len(samples.seconds)
             switch(on)
             await asyncio.sleep(SETTLE_SECONDS)
-            before, began = sum(map(cpu_us, pids)), len(samples.seconds)
-            for _ in range(PATIENCE):  # the machine may stand still meanwhile
+            before, started = sum(map(cpu_us, pids)), len(samples.seconds)
+            for _ in range(WAITS_MAX):  # The machine may stall.
                 await asyncio.sleep(options.seconds)
-                if len(samples.seconds) - began >= options.in_flight or samples.failure:
+                if len(samples.seconds) - started >= options.in_flight or samples.failure:
                     break
-            if samples.failure or len(samples.seconds) == began:
+            if samples.failure or len(samples.seconds) == started:
                 raise LoadFailed(samples.failure or "no answer")
-            took[on] = (sum(map(cpu_us, pids)) - before) / (len(samples.seconds) - began)
+            took[on] = (sum(map(cpu_us, pids)) - before) / (len(samples.seconds) - started)
             traced += on * (len(samples.seconds) - switched)
         costs.without.append(took[False])
         costs.ratios.append(math.log(took[True] / took[False]))
     switch(False)
-    await asyncio.sleep(1.5)  # what waits is sent
+    await asyncio.sleep(1.5)  # Lets the exporter send its queue.
     costs.sending = (cpu_us(running.node_pids[0], EXPORTER) - sent_before) / traced
     samples.stopping = True
     await load.finish()
@@ -154,7 +157,7 @@ async def count(running: Running, counts: Path, in_flight: int) -> list[tuple[fl
     request = next(http_requests(WORKLOADS["greet"]))
 
     async def switch(on: bool) -> int:
-        """The bytecodes so far."""
+        """Switch tracing, and return the number of bytecodes so far."""
         before = len(lines(counts))
         os.kill(pid, signal.SIGUSR1 if on else signal.SIGUSR2)
         while len(found := lines(counts)) == before:  # noqa: ASYNC110
@@ -165,7 +168,7 @@ async def count(running: Running, counts: Path, in_flight: int) -> list[tuple[fl
         for _, writer in connections:
             writer.write(request)
         for reader, _ in connections:
-            await take_answer(reader)
+            await read_response(reader)
 
     os.kill(pid, signal.SIGHUP)
     await burst()
@@ -173,41 +176,42 @@ async def count(running: Running, counts: Path, in_flight: int) -> list[tuple[fl
     for _ in range(COUNTED_ROUNDS):
         took = {}
         for on in random.sample((True, False), 2):
-            began = await switch(on)
+            started = await switch(on)
             for _ in range(COUNTED_BURSTS):
                 await burst()
-            took[on] = (await switch(on) - began) / COUNTED_BURSTS / in_flight
+            took[on] = (await switch(on) - started) / COUNTED_BURSTS / in_flight
         rounds.append((took[False], took[True]))
     for _, writer in connections:
         writer.close()
     return rounds
 
 
-async def take_answer(reader: asyncio.StreamReader) -> None:
+async def read_response(reader: asyncio.StreamReader) -> None:
     head = (await reader.readuntil(b"\r\n\r\n")).lower()
     await reader.readexactly(int(head.partition(b"content-length:")[2].split(b"\r\n")[0]))
 
 
-async def run(way: str, options: argparse.Namespace, directory: Path, browser: str) -> Costs:
-    collector = await asyncio.start_server(take, "127.0.0.1", 0)
+async def run(configuration: str, options: argparse.Namespace, directory: Path, browser: str) -> Costs:
+    collector = await asyncio.start_server(discard_spans, "127.0.0.1", 0)
     tracing = {
         "OTEL_EXPORTER_OTLP_ENDPOINT": f"http://127.0.0.1:{collector.sockets[0].getsockname()[1]}",
         "OTEL_TRACES_SAMPLER": "parentbased_traceidratio",
-        "OTEL_TRACES_SAMPLER_ARG": WAYS[way],
+        "OTEL_TRACES_SAMPLER_ARG": CONFIGURATIONS[configuration],
     }
     machine = Machine(
-        prefix=["env", *(f"{name}={value}" for name, value in tracing.items() if WAYS[way])], program=PROGRAM
+        prefix=["env", *(f"{name}={value}" for name, value in tracing.items() if CONFIGURATIONS[configuration])],
+        program=PROGRAM,
     )
     with serving("benchmarks.apps.standard", directory, [machine]) as (cluster, app):
         running = Running(cluster.ports, [cluster.nodes[0].pid], app.pid)
-        if way == UI:
-            with looking_at(running.ports[0], directory / "browser", browser) as group:
+        if configuration == UI:
+            with open_ui(running.ports[0], directory / "browser", browser) as group:
                 return await measure(
                     running, lambda on: os.killpg(group, signal.SIGCONT if on else signal.SIGSTOP), options
                 )
-        signals = (signal.SIGUSR2, signal.SIGUSR1) if WAYS[way] else (0, 0)
+        signals = (signal.SIGUSR2, signal.SIGUSR1) if CONFIGURATIONS[configuration] else (0, 0)
         costs = await measure(running, lambda on: os.kill(running.node_pids[0], signals[on]), options)
-        if WAYS[way]:
+        if CONFIGURATIONS[configuration]:
             costs.bytecodes = await count(running, cluster.data(0) / COUNTS, options.in_flight)
         return costs
 
@@ -226,11 +230,13 @@ def show(measured: dict[str, Costs], options: argparse.Namespace, console: Conso
     )
     for column in ("switched on and off", "without", "with it", "of that to send spans", "bytecodes of the node"):
         table.add_column(column, justify="right" if table.columns else "left")
-    for way, costs in measured.items():
+    for configuration, costs in measured.items():
         more, off = costs.more()
         without = statistics.median(costs.without)
         sending = f"{100 * costs.sending / without:.1f} %" if costs.sending else ""
-        table.add_row(way, f"{without:.0f} us", f"{more:+.1f} % ± {off:.1f}", sending, counted(costs.bytecodes))
+        table.add_row(
+            configuration, f"{without:.0f} us", f"{more:+.1f} % ± {off:.1f}", sending, counted(costs.bytecodes)
+        )
     console.print(table)
     console.print(f"Target: {TARGET}.")
 
@@ -238,21 +244,21 @@ def show(measured: dict[str, Costs], options: argparse.Namespace, console: Conso
 def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=int, default=150, help="with and without, for each row (150)")
-    parser.add_argument("--seconds", type=float, default=0.3, help="of each half of a round (0.3)")
+    parser.add_argument("--seconds", type=float, default=0.3, help="length of each half of a round (0.3)")
     parser.add_argument("--warm-up", type=float, default=3.0, metavar="SECONDS")
     parser.add_argument("--in-flight", type=int, default=64)
-    parser.add_argument("--only", default="", metavar="WORDS", help="what has these in its name")
+    parser.add_argument("--only", default="", metavar="WORDS", help="run only the rows whose name contains this")
     options = parser.parse_args(arguments)
     browser = shutil.which("chromium") or shutil.which("google-chrome") or ""
     directory = ROOT / ".bench" / f"observing-{os.getpid()}"
     measured = {}
     try:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-            for number, way in enumerate(WAYS):
-                if options.only in way and (browser or way != UI):
+            for number, configuration in enumerate(CONFIGURATIONS):
+                if options.only in configuration and (browser or configuration != UI):
                     place = directory / str(number)
                     place.mkdir(parents=True)
-                    measured[way] = runner.run(run(way, options, place, browser))
+                    measured[configuration] = runner.run(run(configuration, options, place, browser))
     except (LoadFailed, RuntimeError, TimeoutError) as error:
         print(f"benchmark failed: {error!r}\nlogs: {directory}", file=sys.stderr)
         return 1

@@ -72,7 +72,7 @@ def restate(system: Restate) -> Iterator[Running]:
 
 
 def starter(system: str, options: argparse.Namespace, directory: Path) -> AbstractContextManager[Running] | None:
-    """None: what it needs is not installed."""
+    """Return a context manager that runs the system, or None if it is not installed."""
     peers = options.peers.expanduser()
     directory.mkdir(parents=True)
     if system == "holdfast":

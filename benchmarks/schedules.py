@@ -1,13 +1,13 @@
-"""Schedules: what very many of them cost a node, and how it gets on when many are due at the same moment.
+"""Measures the cost of very many schedules, and a node's behaviour when many are due at the same moment.
 
-A node in this process, with fdatasync on, and an app in another. The schedules are made, lie there, then a tenth is
-due at once, as at midnight:
+The node runs in this process, with fdatasync on, and the app in another. The schedules are created, and later a tenth
+of them is due at once, as at midnight:
 
-made      schedules per second, until the next due time of all is known
-memory    the node's own for each of them, when what they are is on the disk
-runs      ended per second when many are due at once
-share     what schedules take of a turn of the event loop, in CPU time: so long others wait for them; 1 in 100 longer
-turn      the whole turn, with the runs themselves and all else that a node does; 1 in 100 takes longer
+made       schedules created per second, until all have their next due time
+memory     the node's anonymous memory per schedule, after a write-back
+runs       runs completed per second when many are due at once
+share      p99 of the CPU time that schedules take in one loop iteration, which delays other work
+iteration  p99 of the CPU time of the whole loop iteration, including the runs themselves
 """
 
 from __future__ import annotations
@@ -45,9 +45,9 @@ R = TypeVar("R")
 ROOT = Path(__file__).resolve().parents[1]
 MADE_AT_ONCE = 200
 SHARE_DUE = 10
-"""One in so many is due soon."""
+"""One in this many schedules is due soon."""
 WARM_UP = 100
-CHECKPOINT_SECONDS = 3.0
+WRITE_BACK_SECONDS = 3.0
 SECONDS_MAX = 600.0
 DAY_MS = 86_400_000
 
@@ -66,8 +66,8 @@ asyncio.run(main())
 """
 
 
-class Turns:
-    """What each turn of the event loop takes of the CPU, and schedules of that: a callback in each adds it up."""
+class LoopProfiler:
+    """Measures the CPU time of each loop iteration, and the part of it that schedules take."""
 
     def __init__(self) -> None:
         self._taken: list[float] = []
@@ -78,29 +78,28 @@ class Turns:
         TimerService._take_due = self._timed(TimerService._take_due)  # type: ignore[method-assign]
         for command in (ScheduleFired, PutSchedule):
             _APPLY[command] = self._timed(_APPLY[command])
-        asyncio.get_running_loop().call_soon(self._turn)
+        asyncio.get_running_loop().call_soon(self._on_iteration)
 
     def _timed(self, work: Callable[P, R]) -> Callable[P, R]:
         def timed(*args: P.args, **kwargs: P.kwargs) -> R:
-            began = time.thread_time()
+            started = time.thread_time()
             try:
                 return work(*args, **kwargs)
             finally:
-                self._schedules[-1] += time.thread_time() - began
+                self._schedules[-1] += time.thread_time() - started
 
         return timed
 
-    def _turn(self) -> None:
+    def _on_iteration(self) -> None:
         now = time.thread_time()
         self._taken.append(now - self._last)
         self._schedules.append(0.0)
         self._last = now
         if self._running:
-            asyncio.get_running_loop().call_soon(self._turn)
+            asyncio.get_running_loop().call_soon(self._on_iteration)
 
     def stop(self) -> tuple[float, float]:
-        """Milliseconds: what one in a hundred of the turns exceeds, the whole and what schedules took of it; of those
-        turns that had to do with any."""
+        """Return the p99, in milliseconds, of the total and the schedules' time in iterations with schedule work."""
         self._running = False
         TimerService._take_due, _APPLY[ScheduleFired], _APPLY[PutSchedule] = self._restore  # type: ignore[method-assign]
         busy = [(whole, share) for whole, share in zip(self._taken, self._schedules, strict=False) if share]
@@ -123,8 +122,8 @@ async def running(directory: Path) -> AsyncIterator[Node]:
 
 
 async def make(node: Node, numbers: range, due_ms: int) -> None:
-    """All are due then; half of them by cron lines, if that is a whole minute."""
-    places = asyncio.Semaphore(MADE_AT_ONCE)
+    """Create schedules that are due at ``due_ms``. If that is a whole minute, half of them use cron expressions."""
+    slots = asyncio.Semaphore(MADE_AT_ONCE)
     partitions = len(node.processors)
     for number in numbers:
         given = ep.Schedule(name=f"customer-{number}", handler="run", input=b"%d" % number)
@@ -134,12 +133,12 @@ async def make(node: Node, numbers: range, due_ms: int) -> None:
         else:
             given.every_ms, given.start_ms = DAY_MS, due_ms
         spec = read_schedule(given, "nightly", HandlerType.SERVICE, in_code=False)
-        who = schedule_id(spec.name)
-        await places.acquire()
-        node.processors[partition_of_id(who, partitions)].submit(PutSchedule(who, spec), places.release)
+        key = schedule_id(spec.name)
+        await slots.acquire()
+        node.processors[partition_of_id(key, partitions)].submit(PutSchedule(key, spec), slots.release)
     for _ in range(MADE_AT_ONCE):
-        await places.acquire()
-    while unplanned(node):  # noqa: ASYNC110 - nobody tells
+        await slots.acquire()
+    while unplanned(node):  # noqa: ASYNC110 - there is no event to wait for
         await asyncio.sleep(0.2)
 
 
@@ -157,33 +156,33 @@ def succeeded(node: Node) -> int:
 async def measure(count: int, soon: bool, directory: Path, show: Callable[[Row], None]) -> None:
     async with running(directory) as node:
         later_ms = (int(time.time()) // 60 * 60 + DAY_MS // 2_000) * 1_000
-        await make(node, range(WARM_UP), later_ms)  # what is needed once is there
-        await asyncio.sleep(CHECKPOINT_SECONDS)
+        await make(node, range(WARM_UP), later_ms)  # Warm-up, so that one-time allocations are not counted.
+        await asyncio.sleep(WRITE_BACK_SECONDS)
         gc.collect()
         gc.freeze()
         due, first = count // SHARE_DUE, WARM_UP + count // SHARE_DUE
-        before, began = private_mib(os.getpid()), time.perf_counter()
-        turns = Turns()
+        before, started = private_mib(os.getpid()), time.perf_counter()
+        profiler = LoopProfiler()
         await make(node, range(first, WARM_UP + count), later_ms)
-        took = time.perf_counter() - began
-        seconds = int(time.time() + 10 + 2 * took / SHARE_DUE)  # when the last ones are made for sure
+        took = time.perf_counter() - started
+        seconds = int(time.time() + 10 + 2 * took / SHARE_DUE)  # By then all schedules are certainly created.
         due_ms = seconds * 1_000 if soon else (seconds // 60 + 1) * 60_000
         await make(node, range(WARM_UP, first), due_ms)
-        show(Row("made", count, count / (time.perf_counter() - began), "/s"))
-        show(Row("share while they are made", count, turns.stop()[1], "ms", "<= 5 ms"))
-        await asyncio.sleep(CHECKPOINT_SECONDS)
+        show(Row("made", count, count / (time.perf_counter() - started), "/s"))
+        show(Row("share while they are made", count, profiler.stop()[1], "ms", "<= 5 ms"))
+        await asyncio.sleep(WRITE_BACK_SECONDS)
         gc.collect()
         show(Row("memory", count, (private_mib(os.getpid()) - before) * 1024 / count, "KiB each"))
 
         await asyncio.sleep(max(0.0, due_ms / 1000 - time.time() - 0.2))
-        turns = Turns()
+        profiler = LoopProfiler()
         deadline = time.monotonic() + SECONDS_MAX
-        while succeeded(node) < due and time.monotonic() < deadline:  # noqa: ASYNC110 - nobody tells
+        while succeeded(node) < due and time.monotonic() < deadline:  # noqa: ASYNC110 - there is no event to wait for
             await asyncio.sleep(0.02)
         took = time.time() - due_ms / 1000
-        turn, share = turns.stop()
+        iteration, share = profiler.stop()
         show(Row("share when many are due", due, share, "ms", "<= 5 ms"))
-        show(Row("turn when many are due", due, turn, "ms"))
+        show(Row("iteration when many are due", due, iteration, "ms"))
         show(Row("runs", succeeded(node), due / took, "/s"))
 
 

@@ -1,13 +1,13 @@
-"""Invocations that only sleep: what they cost a node, how it starts again with them, how late they are woken.
+"""Measures sleeping invocations: their cost to a node, its restart time, and how late they wake.
 
-Starts a node and an app as processes of their own, with fdatasync on. Handlers sleep, suspended; then the node is
-killed, started again, and has to wake more of them, so many in each second:
+Starts a node and an app as separate processes, with fdatasync on. Handlers sleep while suspended. Then the node is
+killed and restarted, and has to wake further sleepers at a given rate:
 
-parked    sleepers begun in each second, until the last one was suspended
-memory    the node's own while they sleep; before the restart, and again after it
-mapped    beside it, files in the page cache that the node looks at: programs, and pages of its tables
+parked    sleepers started per second, until the last one is suspended
+memory    the node's anonymous memory while they sleep, before and after the restart
+mapped    the node's resident mapped files: programs, and pages of its tables
 restart   from the start of the killed node until it leads all partitions again
-wake      how late more of them go on, 99 % at most, while the others sleep on
+wake      p99 of the wake-up delay, while the other invocations continue to sleep
 """
 
 from __future__ import annotations
@@ -36,9 +36,9 @@ SLEEPERS_PER_HANDLER = 2_000
 NIGHT_SECONDS = 86_400.0
 PARKED_PER_SECOND = 500
 SECONDS_TO_PARK = 10.0
-"""Beside what the rate says: all that are to wake are to sleep before the first goes on, else they count as late."""
-CHECKPOINT_SECONDS = 2.0
-"""Until what was applied last is in the tables' file, and out of memory."""
+"""A safety margin: all sleepers must be suspended before the first wakes, or they would count as late."""
+WRITE_BACK_SECONDS = 2.0
+"""The time within which applied changes are written back and leave memory."""
 
 
 class Bench:
@@ -47,21 +47,21 @@ class Bench:
         self._node = cluster.nodes[0]
         self._client = Client(cluster.http, time.monotonic() + SECONDS_MAX, SECONDS_MAX)
         self._admin = admin_pb2_grpc.AdminStub(grpc.insecure_channel(cluster.grpc[0]))
-        self._begun = 0
+        self._started = 0
 
     def rows(self, options: argparse.Namespace) -> Iterator[Row]:
         count, wakes = options.sleepers, options.wakes
-        began, used = time.perf_counter(), cpu_seconds(self._node.pid)
+        started, used = time.perf_counter(), cpu_seconds(self._node.pid)
         self._sleep(count, time.time() + NIGHT_SECONDS, 0)
-        took = time.perf_counter() - began
+        took = time.perf_counter() - started
         yield self._row("parked", count, count / took, "/s", "", used)
         yield from self._memory("", count)
 
         self._node.kill()
-        began = time.perf_counter()
+        started = time.perf_counter()
         self._node.start()
         self._cluster.wait_until_ready([0])
-        yield self._row("restart", count, time.perf_counter() - began, "s", "", 0)
+        yield self._row("restart", count, time.perf_counter() - started, "s", "", 0)
 
         self._sleep(wakes, time.time() + SECONDS_TO_PARK + wakes / PARKED_PER_SECOND, 1 / options.rate)
         yield from self._memory(" again", count + wakes)
@@ -74,7 +74,7 @@ class Bench:
         return Row(what, count, round(value, 3), unit, target, round(1e6 * used / count, 1))
 
     def _memory(self, again: str, count: int) -> Iterator[Row]:
-        time.sleep(CHECKPOINT_SECONDS)
+        time.sleep(WRITE_BACK_SECONDS)
         pid = self._node.pid
         yield Row("memory" + again, count, round(private_mib(pid), 1), "MiB", "1,000,000 in < 1,536 MiB", 0)
         yield Row("mapped" + again, count, round(mapped_mib(pid), 1), "MiB", "", 0)
@@ -89,17 +89,19 @@ class Bench:
         return late[int(0.99 * (count - 1))]
 
     def _sleep(self, count: int, until: float, every: float) -> None:
-        """Returns when so many more handlers sleep, suspended: the first until ``until``, the others to wake one after
-        the other, ``every`` seconds apart."""
+        """Start ``count`` sleepers and wait until all are suspended.
+
+        The first wakes at ``until``, and the others follow ``every`` seconds apart.
+        """
         parts = -(-count // SLEEPERS_PER_HANDLER)
         with ThreadPoolExecutor(CONNECTIONS) as pool:
             bodies = [
-                {"begins_at": until + part * every, "count": len(range(part, count, parts)), "every": parts * every}
+                {"first_at": until + part * every, "count": len(range(part, count, parts)), "every": parts * every}
                 for part in range(parts)
             ]
-            list(pool.map(lambda body: call(self._client, "wake_many", body), bodies))  # raises what they raise
-        self._begun += count
-        call(self._client, "begun", self._begun)
+            list(pool.map(lambda body: call(self._client, "wake_many", body), bodies))  # Propagates exceptions.
+        self._started += count
+        call(self._client, "wait_asleep", self._started)
         while any(each.running_invocations for each in self._admin.GetStatus(admin_pb2.GetStatusRequest()).partitions):
             time.sleep(0.05)
 
@@ -107,9 +109,9 @@ class Bench:
 def arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--json", action="store_true", help="one JSON object per row on standard output")
-    parser.add_argument("--sleepers", type=int, default=20_000, metavar="N", help="that sleep all the time (20,000)")
-    parser.add_argument("--wakes", type=int, default=10_000, metavar="N", help="more, which are woken (10,000)")
-    parser.add_argument("--rate", type=float, default=2_000, help="due in each second (2,000)")
+    parser.add_argument("--sleepers", type=int, default=20_000, metavar="N", help="sleepers that never wake (20,000)")
+    parser.add_argument("--wakes", type=int, default=10_000, metavar="N", help="further sleepers that wake (10,000)")
+    parser.add_argument("--rate", type=float, default=2_000, help="wake-ups per second (2,000)")
     return parser.parse_args()
 
 

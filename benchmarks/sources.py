@@ -1,11 +1,11 @@
-"""How fast records of Kafka and rows of a database come into handlers, beside one-way calls between handlers.
+"""Measures how fast Kafka records and outbox rows reach handlers, compared with one-way calls between handlers.
 
-Starts a node, an app, `holdfast kafka` and `holdfast outbox` as processes of their own, with fdatasync on, and in this
-process the mock broker of confluent-kafka. All cases hand as much to the same keys of the same virtual object:
+Starts a node, an app, `holdfast kafka` and `holdfast outbox` as separate processes, with fdatasync on, and the mock
+broker of confluent-kafka in this process. All cases deliver the same number of calls to the same object keys:
 
-sends     from handlers, until the last one was handled: as in bulk.py
-kafka     records that are written at once, until the last one was handled; no less than 70 % of the rate of sends
-outbox    the same of rows that are written into SQLite in one transaction
+sends     one-way calls from handlers, until the last one is handled, as in bulk.py
+kafka     records that are written at once, until the last one is handled; the target is 70 % of the rate of sends
+outbox    the same for rows that are written to SQLite in one transaction
 """
 
 from __future__ import annotations
@@ -55,14 +55,14 @@ class Sources:
         self._handled = 0
 
     def kafka_rate(self, count: int) -> tuple[float, str]:
-        began = time.perf_counter()
+        started = time.perf_counter()
         self._records(count)
-        return count / (time.perf_counter() - began), "records/s"
+        return count / (time.perf_counter() - started), "records/s"
 
     def outbox_rate(self, count: int) -> tuple[float, str]:
-        began = time.perf_counter()
+        started = time.perf_counter()
         self._rows(count)
-        return count / (time.perf_counter() - began), "rows/s"
+        return count / (time.perf_counter() - started), "rows/s"
 
     def rows(self, options: argparse.Namespace) -> Iterator[Row]:
         measured, count = self.bench.measured, options.records

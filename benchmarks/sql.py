@@ -1,10 +1,9 @@
-"""How long queries take while the node works, and what they cost its callers.
+"""Measures the latency of SQL queries on a busy node, and their effect on the latency of calls.
 
-Fills a node with finished invocations, keeps some calls in flight, and asks: one invocation by its id, and how many
-there are in each status, or with each result, as the web UI does; then for the newest, and for a page in the middle of
-the list, by its place and by the row before it. The first time all rows are read, then only what is new; so that is
-asked once under load, too. The slowest hundredth of the calls is compared with that of the same seconds
-without queries.
+Fills a node with finished invocations, holds some calls in flight, and runs the web UI's queries: one invocation by id,
+counts by status and by result, the newest page, and a page in the middle of the list, both by offset and by the
+preceding row. The first run of a query reads all rows and later runs only new ones, so the first is reported
+separately. The p99 of the calls is compared with that of an equal period without queries.
 """
 
 from __future__ import annotations
@@ -40,19 +39,19 @@ async def fill(running: Running, count: int) -> None:
 
 
 def ask(port: int, statement: str) -> tuple[float, list[dict[str, object]]]:
-    """Milliseconds and rows."""
+    """Run a query, and return its duration in milliseconds and its rows."""
     headers = {"accept": "application/json", "content-type": "application/json"}
     request = urllib.request.Request(
         f"http://127.0.0.1:{port}/query", json.dumps({"query": statement}).encode(), headers
     )
-    began = time.perf_counter()
+    started = time.perf_counter()
     with urllib.request.urlopen(request, timeout=60) as answer:
         body = answer.read()
-    return (time.perf_counter() - began) * 1e3, json.loads(body)["rows"]
+    return (time.perf_counter() - started) * 1e3, json.loads(body)["rows"]
 
 
 async def beside(running: Running, statement: str | None, arguments: argparse.Namespace) -> tuple[float, list[float]]:
-    """The 99 % of the calls, and how long each query took that was asked meanwhile, one after the other."""
+    """Run a query repeatedly under load. Return the p99 of the calls, and the duration of each query."""
     calls = asyncio.create_task(
         measure(running, "greet", "http", arguments.in_flight, warm_up=0.5, seconds=arguments.seconds)
     )
@@ -73,8 +72,8 @@ async def main(arguments: argparse.Namespace) -> None:
         by_id = f"SELECT * FROM sys_invocation WHERE id = '{ask(port, NEWEST)[1][0]['id']}'"
         by_place = f"{NEWEST} OFFSET {arguments.invocations // 2}"
         before = ask(port, by_place)[1][0]
-        began, last = before["created_at"], before["id"]
-        behind = f"created_at <= '{began}' AND (created_at < '{began}' OR id > '{last}')"
+        started, last = before["created_at"], before["id"]
+        behind = f"created_at <= '{started}' AND (created_at < '{started}' OR id > '{last}')"
         for name, statement in (
             ("by id", by_id),
             ("by status", BY_STATUS),

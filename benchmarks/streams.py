@@ -1,10 +1,10 @@
-"""Items that handlers emit, on their way to those who read them while they run: how soon, and how many.
+"""Measures the latency and throughput of items that handlers emit to live readers.
 
-Starts a node and an app as processes of their own, with fdatasync on. The readers are one process, this one:
+Starts a node and an app as separate processes, with fdatasync on. All readers run in this process:
 
-first     from ``emit`` in a step to the item at a client that waits for it; half of them are quicker
-many      handlers that emit side by side, each with a reader: items that arrive in a second
-cpu       of the node and of the app, for each of these items
+first     latency from ``emit`` in a step to a waiting client, as p50 and p99
+many      items per second from concurrent handlers, each with one reader
+cpu       CPU time of the node and of the app for each of these items
 """
 
 from __future__ import annotations
@@ -26,20 +26,20 @@ from examples.demo.processes import Process
 from holdfast import Client
 
 WAIT_SECONDS = 0.02
-"""Until the reader is surely there."""
+"""The time that a handler gives its reader to connect."""
 BURST = 20
 
 
 async def measure(options: argparse.Namespace, cluster: Cluster, app: Process) -> AsyncIterator[Row]:
     async with Client(cluster.grpc[0]) as client:
         late = sorted([await _first(client) for _ in range(options.firsts)])
-        yield Row("first", len(late), late[len(late) // 2] / 1e6, "ms, half of them", "< 5 ms")
-        yield Row("first", len(late), late[int(0.99 * (len(late) - 1))] / 1e6, "ms, 99 %")
+        yield Row("first", len(late), late[len(late) // 2] / 1e6, "ms, p50", "< 5 ms")
+        yield Row("first", len(late), late[int(0.99 * (len(late) - 1))] / 1e6, "ms, p99")
         used = [cpu_seconds(process.pid) for process in (cluster.nodes[0], app)]
-        began = time.perf_counter()
+        started = time.perf_counter()
         each = options.items // options.handlers
         counts = await asyncio.gather(*(_many(client, each) for _ in range(options.handlers)))
-        took = time.perf_counter() - began
+        took = time.perf_counter() - started
         assert counts == [each] * options.handlers, "nothing is lost or doubled"
         yield Row("many", sum(counts), sum(counts) / took, "items/s", ">= 20,000 items/s")
         for name, before, process in zip(("node", "app"), used, (cluster.nodes[0], app), strict=True):
@@ -63,8 +63,8 @@ def arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--json", action="store_true", help="one JSON object per row on standard output")
     parser.add_argument("--firsts", type=int, default=300, metavar="N", help="first items (300)")
-    parser.add_argument("--items", type=int, default=400_000, metavar="N", help="of all handlers together (400,000)")
-    parser.add_argument("--handlers", type=int, default=20, metavar="N", help="that emit at once (20)")
+    parser.add_argument("--items", type=int, default=400_000, metavar="N", help="items in total (400,000)")
+    parser.add_argument("--handlers", type=int, default=20, metavar="N", help="concurrent handlers (20)")
     return parser.parse_args()
 
 

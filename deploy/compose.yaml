@@ -1,5 +1,5 @@
-# Three nodes to try things with: docker compose -f deploy/compose.yaml up --build
-# Clients on this machine reach any of them: 8080 (HTTP) and 8081 (gRPC) are those of node-1, then 8180, 8181 and 8280, 8281.
+# Three nodes for experiments: docker compose -f deploy/compose.yaml up --build
+# Clients on this machine can use any node: 8080 (HTTP) and 8081 (gRPC) for node-1, then 8180, 8181 and 8280, 8281.
 name: holdfast
 
 x-node: &node

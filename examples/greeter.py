@@ -10,14 +10,14 @@ counter = VirtualObject("counter")
 
 @counter.handler
 async def add(ctx: ObjectContext, n: int) -> int:
-    """One at a time per key, and the state lasts: no lock, no database."""
+    """Calls run one at a time per key and the state is durable, so this needs no lock or database."""
     value = await ctx.get("value", int, 0) + n
     ctx.set("value", value)
     return value
 
 
 def compose(name: str, times: int) -> str:
-    """Stands for whatever is slow, random or elsewhere: ``ctx.run`` keeps what it returned."""
+    """A stand-in for slow, random or remote work, whose result ``ctx.run`` records."""
     return f"Hello {name}, this is visit {times}"
 
 

@@ -1,5 +1,4 @@
-"""The endpoint that `bulk.py` and `sleepers.py` drive: handlers that begin much at once, remember much,
-or only wait."""
+"""The app for `bulk.py` and `sleepers.py`: handlers that make many calls, build long journals, or only sleep."""
 
 from __future__ import annotations
 
@@ -11,12 +10,12 @@ from holdfast import Context, ObjectContext, Service, VirtualObject, serve
 
 bulk = Service("bulk")
 sink = VirtualObject("sink")
-KEPT_SECONDS = 10
-fleeting = Service("fleeting", journal_retention=KEPT_SECONDS)
+RETENTION_SECONDS = 10
+expiring = Service("expiring", journal_retention=RETENTION_SECONDS)
 
 
 def call(client: Client, handler: str, body: object) -> object:
-    """One of the handlers below. Raises RuntimeError when it fails."""
+    """Call a handler of the service ``bulk``. Raises RuntimeError if it fails."""
     answer = client.request("POST", f"/bulk/{handler}", body)
     if answer.status >= 300:
         raise RuntimeError(f"{handler}: {answer.status} {answer.body.decode()}")
@@ -24,7 +23,7 @@ def call(client: Client, handler: str, body: object) -> object:
 
 
 class Handled:
-    """Sends that arrived in this process, and who waits for so many."""
+    """Counts the sends that this process has handled, and lets one task wait for a given count."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -46,7 +45,7 @@ class Handled:
 
 handled = Handled()
 asleep = Handled()
-"""Attempts of `wake`: the first of each falls asleep."""
+"""Counts the attempts of `wake`. The first attempt of each invocation goes to sleep."""
 passed = Handled()
 
 
@@ -66,19 +65,19 @@ async def spread(ctx: Context, first: int, count: int, keys: int) -> None:
         ctx.send(take[f"key-{number % keys}"], number)
 
 
-@fleeting.handler
-async def go_by(ctx: Context, n: int) -> None:
+@expiring.handler
+async def short_lived(ctx: Context, n: int) -> None:
     passed.add()
 
 
 @bulk.handler
-async def strew(ctx: Context, count: int) -> None:
+async def send_short_lived(ctx: Context, count: int) -> None:
     for number in range(count):
-        ctx.send(go_by, number)
+        ctx.send(short_lived, number)
 
 
 @bulk.handler
-async def gone_by(ctx: Context, count: int) -> int:
+async def wait_short_lived(ctx: Context, count: int) -> int:
     return await ctx.run(passed.until, count)
 
 
@@ -94,7 +93,7 @@ async def fan_out(ctx: Context, count: int) -> int:
 
 @bulk.handler(inactivity_timeout=0)
 async def remember(ctx: Context, steps: int) -> str:
-    """Two journal entries for each step, then it waits, suspended."""
+    """Write two journal entries for each step, then suspend on an awakeable."""
     await asyncio.gather(*(ctx.run(one) for _ in range(steps)))
     return await ctx.awakeable(str)
 
@@ -104,12 +103,12 @@ def one() -> int:
 
 
 @bulk.handler
-async def begun(ctx: Context, count: int) -> int:
+async def wait_asleep(ctx: Context, count: int) -> int:
     return await ctx.run(asleep.until, count)
 
 
 late: list[float] = []
-"""Seconds between the time at which a sleep was to end and the moment at which its handler went on."""
+"""For each sleep, the seconds between its due time and the moment at which its handler continued."""
 
 
 @bulk.handler(inactivity_timeout=0)
@@ -124,9 +123,9 @@ def note_lateness(at: float) -> None:
 
 
 @bulk.handler
-async def wake_many(ctx: Context, begins_at: float, count: int, every: float) -> None:
+async def wake_many(ctx: Context, first_at: float, count: int, every: float) -> None:
     for number in range(count):
-        ctx.send(wake, begins_at + number * every)
+        ctx.send(wake, first_at + number * every)
 
 
 @bulk.handler
@@ -135,4 +134,4 @@ async def lateness(ctx: Context) -> list[float]:
 
 
 if __name__ == "__main__":
-    serve([bulk, sink, fleeting])
+    serve([bulk, sink, expiring])

@@ -1,7 +1,7 @@
-// The handlers of `standard.py` in Restate's JavaScript SDK, which NODE_PATH leads to; see `systems/restate.py`.
+// The handlers of `standard.py` in Restate's JavaScript SDK, which is found through NODE_PATH; see `systems/restate.py`.
 "use strict";
 
-// The SDK uses what Node.js has since version 22.
+// The SDK needs Promise.withResolvers, which Node.js has only since version 22.
 Promise.withResolvers ??= function () {
   const made = {};
   made.promise = new this((resolve, reject) => Object.assign(made, { resolve, reject }));

@@ -44,5 +44,5 @@ async def step(name: str) -> str:
 if __name__ == "__main__":
     config = Config()
     config.bind = [f"127.0.0.1:{sys.argv[1]}"]
-    config.keep_alive_max_requests = 1_000_000_000  # it closes a connection after 1,000 otherwise
+    config.keep_alive_max_requests = 1_000_000_000  # the default closes a connection after 1,000 requests
     asyncio.run(serve(restate.app([bench, counter]), config))

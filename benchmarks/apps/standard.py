@@ -1,5 +1,7 @@
-"""The app that the benchmarks drive: short handlers, which measure the machinery alone, and programs as people write
-them. `restate_javascript.cjs` has the same in Restate's JavaScript SDK."""
+"""The benchmarks' main app: short handlers that measure the engine's overhead, and realistic programs.
+
+`restate_javascript.cjs` has the same handlers in Restate's JavaScript SDK.
+"""
 
 from __future__ import annotations
 
@@ -73,7 +75,7 @@ async def add(ctx: ObjectContext, n: int) -> int:
 
 @vault.handler
 async def fill(ctx: ObjectContext, count: int) -> int:
-    """``--stored-keys``: state that only lies there."""
+    """Store state that no workload reads, for ``--stored-keys``."""
     for number in range(count):
         ctx.set(f"entry-{number:06d}", f"value {number} of {ctx.key}")
     return count
@@ -83,7 +85,7 @@ async def step(name: str) -> str:
     return name
 
 
-# -------------------------------------------------------------------- programs as people write them
+# -------------------------------------------------------------------- realistic programs
 
 
 @checkout.main(name="run")

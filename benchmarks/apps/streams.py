@@ -1,4 +1,4 @@
-"""The endpoint that `streams.py` drives: handlers that emit. Each item begins with when it was emitted."""
+"""The app for `streams.py`: handlers that emit items, each of which starts with its own timestamp."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from holdfast import Context, Service, emit, serve
 streams = Service("streams")
 TOKEN = "x" * 8
 PAUSE_SECONDS = 0.001
-"""Between two bursts of a handler."""
+"""The pause between two bursts of a handler."""
 
 
 @streams.handler
 async def first(ctx: Context, wait: float) -> None:
-    """One item, when its reader is there."""
+    """Emit one item after ``wait`` seconds, by which time the reader has connected."""
     await ctx.run(think, wait)
 
 

@@ -1,7 +1,7 @@
-"""Load generators that cost little, since they share the cores with what they measure.
+"""Load generators that use little CPU, because they share the cores with the system under test.
 
-They keep a fixed number of calls in flight: each answer sends the next request at once. HTTP has one connection per
-call in flight; gRPC has one InvokeStream on which the answers of one message send the next message.
+They hold a fixed number of calls in flight: each response triggers the next request. HTTP uses one connection per call
+in flight; gRPC uses one InvokeStream, on which each batch of responses triggers the next batch of requests.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ DRAIN_SECONDS_MAX = 30.0
 
 
 class LoadFailed(RuntimeError):
-    """The node answered with an error, or not at all: the figures would mean nothing."""
+    """The node returned an error or did not respond, so the figures would be meaningless."""
 
 
 @dataclass
 class Samples:
-    """Latencies in seconds of the calls answered while ``recording``. ``stopping``: answer, but send no more."""
+    """The latencies, in seconds, of the calls that complete while ``recording``. ``stopping`` ends new requests."""
 
     seconds: array[float] = field(default_factory=lambda: array("d"))
     recording: bool = False
@@ -43,19 +43,19 @@ class Samples:
 
 
 class _HttpConnection(asyncio.Protocol):
-    """One request at a time, prepared as bytes; of the answer only status and length are looked at."""
+    """Sends one pre-encoded request at a time, and parses only the status and length of each response."""
 
     def __init__(self, requests: Iterator[bytes], samples: Samples) -> None:
         self._requests = requests
         self._samples = samples
         self._received = b""
-        self._missing = 0  # of the body, which is not kept
+        self._missing = 0  # Body bytes that are still to arrive; they are discarded.
         self._sent_at = 0.0
         self._transport: asyncio.Transport | None = None
         self.idle = asyncio.Event()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast("asyncio.Transport", transport)  # uvloop's is one without saying so
+        self._transport = cast("asyncio.Transport", transport)  # uvloop's transport does not subclass it.
         self._send()
 
     def data_received(self, data: bytes) -> None:
@@ -95,7 +95,7 @@ class _HttpConnection(asyncio.Protocol):
 
 
 def _response_size(data: bytes) -> int:
-    """Bytes of the response that ``data`` begins with, 0 while its head is incomplete."""
+    """Return the total size of the response at the start of ``data``, or 0 while its head is incomplete."""
     end = data.find(b"\r\n\r\n")
     if end < 0:
         return 0
@@ -123,7 +123,7 @@ class HttpLoad:
             self._connections.append(connection)
 
     async def finish(self) -> None:
-        """Wait for the answers still under way. Raises TimeoutError."""
+        """Wait for the outstanding responses. Raises TimeoutError."""
         async with asyncio.timeout(DRAIN_SECONDS_MAX):
             for connection in self._connections:
                 await connection.idle.wait()
@@ -131,7 +131,7 @@ class HttpLoad:
 
 
 class _OneCall(_HttpConnection):
-    """Its time counts from before the connection is made."""
+    """A connection for a single call, whose latency includes connecting."""
 
     def __init__(self, requests: Iterator[bytes], samples: Samples) -> None:
         super().__init__(requests, samples)
@@ -146,7 +146,7 @@ class _OneCall(_HttpConnection):
 
 
 class ConnectingLoad(HttpLoad):
-    """A new connection for each call, as scripts make, and proxies that keep none."""
+    """Opens a new connection for each call, like scripts and proxies without keep-alive."""
 
     async def start(self) -> None:
         self._clients = asyncio.gather(*[self._client() for _ in range(self._in_flight)])
@@ -177,8 +177,7 @@ class GrpcLoad:
         self._pump = asyncio.create_task(self._run())
 
     async def finish(self, seconds_max: float = DRAIN_SECONDS_MAX) -> None:
-        """Wait for the answers still under way, or for all when the requests come to an end by themselves.
-        Raises TimeoutError."""
+        """Wait for the outstanding responses, or for all of a finite sequence of requests. Raises TimeoutError."""
         assert self._pump is not None
         async with asyncio.timeout(seconds_max):
             await self._pump
@@ -216,7 +215,7 @@ class GrpcLoad:
         return slots
 
     def _batch(self, slots: Sequence[int]) -> tuple[int, bytes]:
-        """How many requests, fewer than slots when there are no more, and the encoded InvokeBatch."""
+        """Return the number of requests, which is less than ``slots`` if they run out, and the encoded InvokeBatch."""
         now = time.perf_counter()
         parts = []
         for slot, prepared in zip(slots, self._requests, strict=False):

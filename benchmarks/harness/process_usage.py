@@ -1,4 +1,4 @@
-"""What a process has used, from the operating system's own accounting (Linux)."""
+"""Reads the CPU and memory usage of a process from /proc (Linux only)."""
 
 from __future__ import annotations
 
@@ -9,23 +9,23 @@ _TICK_SECONDS = 1 / os.sysconf("SC_CLK_TCK")
 
 
 def cpu_seconds(pid: int) -> float:
-    """User and system time of all threads. The kernel counts in ticks, usually of 10 ms."""
+    """Return the user and system time of all threads. The kernel counts in ticks, usually of 10 ms."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) * _TICK_SECONDS
 
 
 def resident_mib(pid: int) -> float:
-    """Physical memory in MiB, mapped files that are in the page cache included."""
+    """Return the resident memory in MiB, including mapped files."""
     return _status_mib(pid, "VmRSS")
 
 
 def private_mib(pid: int) -> float:
-    """Physical memory in MiB that is the process's own: no mapped files."""
+    """Return the resident anonymous memory in MiB, which excludes mapped files."""
     return _status_mib(pid, "RssAnon")
 
 
 def mapped_mib(pid: int) -> float:
-    """Mapped files that are in physical memory, in MiB: the page cache's, which takes them back when it needs room."""
+    """Return the resident mapped files in MiB. They belong to the page cache, which the kernel can reclaim."""
     return _status_mib(pid, "RssFile")
 
 

@@ -1,4 +1,4 @@
-"""Figures of one node and one app: each a line for people, or a JSON object."""
+"""Prints the figures of a benchmark with one node and one app, as lines of text or as JSON objects."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from examples.demo.processes import ROOT, Process
 
 @dataclass(frozen=True)
 class Row:
-    """``value`` is in ``unit``; CPU of node and app is in microseconds for each of ``count``; 0: it says nothing."""
+    """One figure. The CPU times are in microseconds for each of the ``count`` items; 0 means not measured."""
 
     what: str
     count: int
@@ -38,8 +38,7 @@ class Row:
 
 
 def show_rows(name: str, app: str, rows: Callable[[Cluster, Process], Iterator[Row]], *, as_json: bool) -> int:
-    """Starts a node and ``app`` as processes of their own; what they log is left when something fails. Gives the exit
-    code."""
+    """Start a node and ``app``, print the rows, and return the exit code. The logs are retained after a failure."""
     directory = ROOT / ".bench" / f"{name}-{os.getpid()}"
     directory.mkdir(parents=True)
     try:

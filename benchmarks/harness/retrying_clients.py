@@ -1,8 +1,8 @@
-"""Clients that do not give up: each sends one request after the other, and a failed one again to another node.
+"""Clients that send requests sequentially and retry a failed one on another node.
 
-What a client waits for an answer, retries included, is what its user sees of a failure. They turn to the node with the
-fewest of them, as a load balancer would have them do. Otherwise all of them come to be at one node sooner or later, and
-when that one freezes nobody is answered before the clients' own timeout, however quick the other nodes are.
+The latency includes retries, because that is what a user sees of a failure. A retry goes to the node with the fewest
+clients, as a load balancer would route it. Otherwise all clients eventually gather on one node, and when that node
+freezes, none gets a response before its own timeout, however fast the other nodes are.
 """
 
 from __future__ import annotations
@@ -17,25 +17,25 @@ from benchmarks.harness.load import LoadFailed
 
 COUNTERS = 64
 ATTEMPT_SECONDS = 2.0
-"""After which the next node is asked: this one may be frozen."""
+"""The timeout after which a client tries the next node, because this one may be frozen."""
 PAUSE_SECONDS = 0.02
 GIVE_UP_SECONDS = 60.0
 
 
 @dataclass(frozen=True)
 class Wait:
-    """Of one client for one answer."""
+    """The interval in which one client waited for one response."""
 
-    began: float
+    started: float
     ended: float
 
     @property
     def seconds(self) -> float:
-        return self.ended - self.began
+        return self.ended - self.started
 
 
-class PatientClients:
-    """They add to counters, which lie in all partitions, with an idempotency key so that sending it again is safe."""
+class RetryingClients:
+    """Clients that increment counters in all partitions, with idempotency keys so that retries are safe."""
 
     def __init__(self, addresses: Sequence[tuple[str, int]], count: int) -> None:
         self.waits: list[Wait] = []
@@ -43,50 +43,50 @@ class PatientClients:
         self._stopping = False
         self._names = itertools.count()
         self._latest = [0.0] * count
-        """When the request began that each was answered last."""
+        """The start time of each client's last completed request."""
         self._tasks = [asyncio.create_task(self._run(number)) for number in range(count)]
 
     async def finish(self) -> None:
-        """Raises LoadFailed when one was refused, or found nobody to answer it."""
+        """Stop the clients. Raises LoadFailed if a request was refused or no node responded."""
         self._stopping = True
         await asyncio.gather(*self._tasks)
 
-    async def everybody_answered_since(self, moment: float) -> None:
-        """Each client has got an answer to something that it asked after the moment. Raises LoadFailed."""
+    async def wait_for_responses_since(self, moment: float) -> None:
+        """Wait until every client has completed a request that started after ``moment``. Raises LoadFailed."""
         while min(self._latest) < moment:
             for task in self._tasks:
                 if task.done():
                     task.result()
             await asyncio.sleep(0.02)
 
-    def longest_silence(self, began: float, ended: float) -> float:
-        """The longest time between the two moments in which nobody was answered."""
-        inside = sorted(wait.ended for wait in self.waits if began < wait.ended < ended)
-        return max(later - earlier for earlier, later in itertools.pairwise([began, *inside, ended]))
+    def longest_silence(self, started: float, ended: float) -> float:
+        """Return the longest interval between the two times in which no client got a response."""
+        inside = sorted(wait.ended for wait in self.waits if started < wait.ended < ended)
+        return max(later - earlier for earlier, later in itertools.pairwise([started, *inside, ended]))
 
     def longest_wait(self, since: float) -> float:
-        """Of those that were under way at that moment, or began later."""
+        """Return the highest latency among the requests that completed after ``since``."""
         return max((wait.seconds for wait in self.waits if wait.ended > since), default=0.0)
 
-    def rate(self, began: float, ended: float) -> float:
-        return sum(began < wait.ended < ended for wait in self.waits) / (ended - began)
+    def rate(self, started: float, ended: float) -> float:
+        return sum(started < wait.ended < ended for wait in self.waits) / (ended - started)
 
     async def _run(self, number: int) -> None:
         connection = self._connect()
         while not self._stopping:
-            name, began = next(self._names), time.perf_counter()
+            name, started = next(self._names), time.perf_counter()
             request = _request(name)
             while not await connection.answers(request):
-                if time.perf_counter() > began + GIVE_UP_SECONDS:
-                    raise LoadFailed(f"nobody answered within {GIVE_UP_SECONDS:.0f} s")
+                if time.perf_counter() > started + GIVE_UP_SECONDS:
+                    raise LoadFailed(f"no node responded within {GIVE_UP_SECONDS:.0f} s")
                 await asyncio.sleep(PAUSE_SECONDS)
                 connection = self._connect(connection.address)
-            self.waits.append(Wait(began, time.perf_counter()))
-            self._latest[number] = began
+            self.waits.append(Wait(started, time.perf_counter()))
+            self._latest[number] = started
         connection.close()
 
     def _connect(self, failed: tuple[str, int] | None = None) -> _Connection:
-        """Not with the node that has just failed."""
+        """Connect to the node with the fewest clients, other than ``failed``."""
         address = min((at for at in self._clients_at if at != failed), key=self._clients_at.__getitem__)
         self._clients_at[address] += 1
         if failed is not None:
@@ -100,14 +100,14 @@ def _request(name: int) -> bytes:
 
 
 class _Connection:
-    """To one node, as long as it answers."""
+    """A connection to one node, which is used until a request fails."""
 
     def __init__(self, address: tuple[str, int]) -> None:
         self.address = address
         self._streams: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
 
     async def answers(self, request: bytes) -> bool:
-        """Whether the node did it. Raises LoadFailed for what no other node would answer differently."""
+        """Send a request and return whether it succeeded. Raises LoadFailed for an error that no retry can fix."""
         try:
             async with asyncio.timeout(ATTEMPT_SECONDS):
                 if self._streams is None:

@@ -1,4 +1,4 @@
-"""What is measured of whole invocations, whatever system runs them: the workloads, one row of the table, and how."""
+"""The workloads of the end-to-end benchmarks, and their measurement on any system that can run them."""
 
 from __future__ import annotations
 
@@ -34,11 +34,11 @@ class Workload:
     body: bytes
     keys: int = 0
     bodies: int = 0
-    """So many different ones, by number."""
+    """The number of distinct bodies, which are made by formatting ``body`` with a number."""
     idempotent: bool = False
-    """Each has an idempotency key of its own; over HTTP."""
+    """Whether each call has its own idempotency key (HTTP only)."""
     connecting: bool = False
-    """Each has a connection of its own."""
+    """Whether each call opens a new connection."""
     key: str | None = None
     """The key of all calls, unless there are several ``keys``."""
     in_flight: int = 256
@@ -60,7 +60,7 @@ OVER_HTTP = {
     "idempotent": Workload("bench", "greet", b'"Ada"', idempotent=True),
     "connecting": Workload("bench", "greet", b'"Ada"', connecting=True),
 }
-"""Over HTTP. The answer to a send says only that it is durable, and the handler runs meanwhile."""
+"""Workloads for HTTP only. A send is acknowledged as soon as it is durable, and its handler runs afterwards."""
 _ITEMS = [{"name": os.urandom(30).hex(), "count": 1, "cents": 1_999} for _ in range(9)]
 _TASK = _json(text=os.urandom(500).hex())
 PROGRAMS = {
@@ -72,22 +72,22 @@ PROGRAMS = {
     "hot": Workload("inventory", "reserve", b"1", key="hot", in_flight=64),
     "large": Workload("bench", "large", _json(text=os.urandom(500_000).hex()), in_flight=8),
 }
-"""Programs as people write them, over HTTP. `peers.py` describes them."""
+"""Realistic programs, over HTTP. `peers.py` describes them."""
 Mix = tuple[Workload, ...]
 MIXED: dict[str, Mix] = {"varied": (*[WORKLOADS["greet"]] * 8, WORKLOADS["steps3"], WORKLOADS["counter"])}
-"""Each call is drawn from these, with any of its keys, or with a name of 1 to 200 letters."""
+"""Mixed workloads. Each call is drawn from the mix, with a random key or a name of 1 to 200 letters."""
 LIMITED = {
     "limited": Workload("bench", "limited", b'"Ada"'),
     "named": Workload("bench", "named", b'{"tenant": "%d"}', bodies=1_000),
     "scoped": Workload("restate/scope/acme/call/bench", "greet", b'"Ada"'),
 }
-"""Under a limit that has room; the last one over HTTP, as clients of Restate do it."""
+"""Workloads under a limit that is never reached. The last uses Restate's HTTP route for scopes."""
 ALL: dict[str, Workload | Mix] = {**PROGRAMS, **WORKLOADS, **OVER_HTTP, **MIXED, **LIMITED}
 
 
 @dataclass(frozen=True)
 class Row:
-    """CPU is that of all nodes together, in microseconds per call; memory that of the largest node."""
+    """One measurement. CPU is that of all nodes, in microseconds per call; memory is that of the largest node."""
 
     workload: str
     transport: str
@@ -104,7 +104,7 @@ class Row:
 
 @dataclass(frozen=True)
 class Running:
-    """A system under load: each node's port for HTTP, and for gRPC the next."""
+    """A running system under test. ``ports`` holds each node's HTTP port; its gRPC port is the next one."""
 
     ports: Sequence[int]
     node_pids: Sequence[int]
@@ -136,7 +136,7 @@ def holdfast(
 
 
 def calls_of(workload: Workload | Mix) -> list[tuple[Workload, str | None, bytes]]:
-    """Each with its key and body."""
+    """Return the distinct calls of a workload, each with its key and body."""
     if isinstance(workload, Workload):
         keys: list[str | None] = [f"key-{number}" for number in range(workload.keys)]
         bodies = [workload.body % number for number in range(workload.bodies)] or [workload.body]
@@ -179,7 +179,7 @@ def grpc_requests(workload: Workload | Mix) -> Iterator[bytes]:
 def generators(
     running: Running, transport: str, workload: Workload | Mix, in_flight: int, samples: Samples
 ) -> list[HttpLoad | GrpcLoad]:
-    """One for each node, the calls in flight shared out among them."""
+    """Return a load generator for each node, with the calls in flight divided among them."""
     shares = [len(range(number, in_flight, len(running.ports))) for number in range(len(running.ports))]
     if transport == "http":
         requests = http_requests(workload)
@@ -190,7 +190,7 @@ def generators(
 
 
 SECONDS_MAX = 30.0
-"""For the two answers that a figure needs, on a machine that has other things to do."""
+"""How long to wait, on a busy machine, for the two responses that a figure needs."""
 
 
 async def measure(
@@ -204,16 +204,16 @@ async def measure(
     loads = generators(running, transport, ALL[name], in_flight, samples)
     loop = asyncio.get_running_loop()
     node_before, app_before = sum(map(cpu_seconds, running.node_pids)), cpu_seconds(running.app_pid)
-    began = loop.time()
+    started = loop.time()
     for load in loads:
         await load.start()
     await asyncio.sleep(seconds)
-    while len(samples.seconds) < 2 and not samples.failure and loop.time() < began + SECONDS_MAX:  # noqa: ASYNC110
+    while len(samples.seconds) < 2 and not samples.failure and loop.time() < started + SECONDS_MAX:  # noqa: ASYNC110
         await asyncio.sleep(0.1)
     samples.stopping = True
     for load in loads:
         await load.finish()
-    took = loop.time() - began
+    took = loop.time() - started
     await asyncio.sleep(rest)
     node_used = sum(map(cpu_seconds, running.node_pids)) - node_before
     app_used = cpu_seconds(running.app_pid) - app_before

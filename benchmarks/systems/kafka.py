@@ -1,4 +1,4 @@
-"""A Kafka for a program or a test alone: the mock cluster inside confluent-kafka's wheel, on ports of 127.0.0.1."""
+"""A private Kafka for a benchmark or test: confluent-kafka's mock cluster, listening on 127.0.0.1."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from confluent_kafka import Producer
 
 
 class Broker:
-    """Lives as long as this object. A topic is made when it is first written to, with four partitions."""
+    """A mock broker that lives as long as this object. A topic is created on first use, with four partitions."""
 
     def __init__(self) -> None:
         self._producer = Producer({"test.mock.num.brokers": 1, "log_level": 2, "linger.ms": 1})
@@ -21,7 +21,7 @@ class Broker:
     def send(
         self, topic: str, records: Iterable[tuple[str | bytes | None, str | bytes | None]], **options: object
     ) -> None:
-        """Keys and values."""
+        """Produce (key, value) records, and wait until the broker has all of them."""
         for number, (key, value) in enumerate(records):
             self._producer.produce(topic, value, key, **options)
             if number % 10_000 == 9_999:

@@ -1,4 +1,4 @@
-"""Nodes that keep public logs together, each a process of its own on one machine, which can be killed and restarted."""
+"""A cluster of log-only nodes, each a local process that can be killed and restarted."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ ASK_SECONDS = 1.0
 
 
 class LogCluster(Cluster):
-    """``logs``: how many public logs."""
+    """A cluster that serves ``logs`` public logs."""
 
     def __init__(
         self, directory: Path, machines: Sequence[Machine] = (Machine(),) * 3, *, logs: int = 1,
@@ -27,7 +27,7 @@ class LogCluster(Cluster):
 
     @property
     def addresses(self) -> list[str]:
-        """For clients."""
+        """The addresses to which log clients connect."""
         return self.grpc
 
     def start(self, seconds: float = READY_SECONDS_MAX) -> None:
@@ -36,7 +36,7 @@ class LogCluster(Cluster):
         self.wait_for_leader(seconds=seconds)
 
     def wait_for_leader(self, log: int = 0, seconds: float = READY_SECONDS_MAX) -> int:
-        """The number of the node that leads, once it answers as one."""
+        """Wait until a node reports itself as the log's leader, and return its number."""
         deadline = time.monotonic() + seconds
         while time.monotonic() < deadline:
             for node in self.nodes:
@@ -53,7 +53,7 @@ class LogCluster(Cluster):
                 try:
                     found = LogStub(channel).FindTail(pb.FindTailRequest(log=log), timeout=ASK_SECONDS)
                 except grpc.RpcError:
-                    continue  # it is not there, or sees no leader
+                    continue  # The node is down, or knows no leader.
             if found.leader == self.names[number]:
                 return number
         return None

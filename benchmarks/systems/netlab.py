@@ -1,4 +1,4 @@
-"""Machines that are network namespaces joined by a bridge, whose links can be cut one way or both. Needs root."""
+"""Emulates machines as network namespaces on a bridge, with links that can be cut in either direction. Needs root."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class NetLab:
         net = f"10.{random.SystemRandom().randrange(64, 128)}.{random.SystemRandom().randrange(256)}"
         self.hosts = [f"{net}.{number + 1}" for number in range(machines)]
         self.gateway = f"{net}.254"
-        """Where this process, and what it starts, can be reached from all machines."""
+        """The address at which all machines reach this process and its children."""
         self._cuts: set[tuple[int, int]] = set()
 
     def machines(self) -> list[Machine]:
@@ -47,13 +47,13 @@ class NetLab:
         subprocess.run(["ip", "link", "del", self._bridge], check=False, capture_output=True)
 
     def cut(self, sender: int, receiver: int) -> None:
-        """Nothing that ``sender`` sends arrives at ``receiver``, and nobody is told."""
+        """Silently drop all packets from ``sender`` to ``receiver``."""
         if (sender, receiver) not in self._cuts:
             self._cuts.add((sender, receiver))
             run("ip", "-n", self._names[sender], "route", "add", "blackhole", f"{self.hosts[receiver]}/32")
 
     def isolate(self, machine: int) -> None:
-        """From the other machines, both ways; clients still reach it."""
+        """Cut a machine off from the others in both directions. Clients still reach it."""
         for other in range(len(self.hosts)):
             if other != machine:
                 self.cut(machine, other)
@@ -66,12 +66,12 @@ class NetLab:
 
 
 class NoNamespaces(RuntimeError):
-    """This system does not let us make machines."""
+    """This system does not allow creating network namespaces."""
 
 
 @contextmanager
 def net_lab(machines: int) -> Iterator[NetLab]:
-    """Raises NoNamespaces."""
+    """Create the machines, and remove them afterwards. Raises NoNamespaces."""
     lab = NetLab(machines)
     try:
         try:

@@ -1,7 +1,7 @@
-"""The logs that are compared: Holdfast's own, etcd and NATS JetStream, each as three processes on this machine.
+"""The replicated logs that are compared: Holdfast's, etcd and NATS JetStream, each as three local processes.
 
-A client is a coroutine function that appends one payload and returns when it is acknowledged. Those for etcd and NATS
-are as thin as they can be, so that what is measured is not them.
+A client is a coroutine function that appends one payload and returns when it is acknowledged. The clients for etcd and
+NATS are minimal, so that they do not dominate the measurement.
 """
 
 from __future__ import annotations
@@ -32,10 +32,10 @@ Append = Callable[[bytes], Awaitable[object]]
 class System(Protocol):
     name: str
     durable: str
-    """When an append is acknowledged."""
+    """Describes the durability that an acknowledgement guarantees."""
 
     def missing(self) -> str | None:
-        """Why it can't run here."""
+        """Return the reason why the system cannot run here, or None if it can."""
 
     def start(self, directory: Path) -> None: ...
     def stop(self) -> None: ...
@@ -72,7 +72,7 @@ class Holdfast:
 
 
 class _Servers:
-    """Three processes of a program that is not ours."""
+    """Three processes of a third-party server."""
 
     program = ""
 
@@ -100,7 +100,7 @@ class _Servers:
 
 
 class Etcd(_Servers):
-    """Puts into a few keys: the closest that it has to an append."""
+    """etcd has no append, so the closest operation is used: a put to one of a few keys."""
 
     name = "etcd"
     durable = "fdatasync on a quorum"
@@ -137,7 +137,7 @@ class Etcd(_Servers):
 
 
 def _bytes_field(number: int, value: bytes) -> bytes:
-    """As protobuf writes it."""
+    """Encode a length-delimited protobuf field."""
     length, size = b"", len(value)
     while size >= 0x80:
         length += bytes([size & 0x7F | 0x80])
@@ -149,7 +149,7 @@ def _bytes_field(number: int, value: bytes) -> bytes:
 
 
 class Nats(_Servers):
-    """A stream with three replicas on files. Without ``sync_always`` it acknowledges before anything is on a disk."""
+    """A file-backed stream with three replicas. Without ``sync_always`` it acknowledges before syncing."""
 
     program = "nats-server"
     subject = "bench"
@@ -167,7 +167,7 @@ class Nats(_Servers):
         shown = subprocess.run([self.program, "--version"], capture_output=True, text=True, check=True).stdout
         major, minor, *_ = shown.strip().rpartition("v")[2].split(".")
         if (int(major), int(minor)) < (2, 10):
-            return f"{shown.strip()} can't be told to sync each append (sync_interval, from 2.10 on)"
+            return f"{shown.strip()} cannot sync each append (sync_interval needs 2.10 or later)"
         return None
 
     def start(self, directory: Path) -> None:
@@ -193,7 +193,7 @@ class Nats(_Servers):
 
         async def create(_: bytes) -> object:
             answer = json.loads(await connection.request(b"$JS.API.STREAM.CREATE.BENCH", stream.encode()))
-            if "error" in answer and answer["error"].get("err_code") != 10058:  # it is there already
+            if "error" in answer and answer["error"].get("err_code") != 10058:  # The stream already exists.
                 raise ConnectionError(answer["error"])
             return answer
 
@@ -212,7 +212,7 @@ class Nats(_Servers):
 
 
 class _NatsConnection(asyncio.Protocol):
-    """Requests and their answers, in NATS' text protocol."""
+    """A minimal request-reply client for the NATS text protocol."""
 
     def __init__(self) -> None:
         self._answers: dict[bytes, asyncio.Future[bytes]] = {}
@@ -221,7 +221,7 @@ class _NatsConnection(asyncio.Protocol):
         self._transport: asyncio.Transport
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = transport  # type: ignore[assignment]  # uvloop's is one without saying so
+        self._transport = transport  # type: ignore[assignment]  # uvloop's transport does not subclass it
         self._transport.write(b'CONNECT {"verbose":false,"pedantic":false}\r\nSUB _INBOX.b.* 1\r\n')
 
     def request(self, subject: bytes, payload: bytes) -> asyncio.Future[bytes]:
@@ -265,7 +265,7 @@ async def _connected_nats(port: int) -> _NatsConnection:
 
 
 async def _until_it_works(append: Append) -> None:
-    """The servers have found each other and a leader."""
+    """Retry an append until the servers have formed a cluster and elected a leader."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + READY_SECONDS_MAX
     while True:

@@ -1,6 +1,6 @@
-"""Restate with an app in its Python or JavaScript SDK, as processes on this machine, when somebody installed them.
+"""Runs Restate, with an app in its Python or JavaScript SDK, as local processes.
 
-It is not part of Holdfast and nothing of it is in this repository; `INSTALL` says how to get it.
+Restate is not part of Holdfast or of this repository; `INSTALL` explains how to install it.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ VQUEUES = {"RESTATE_EXPERIMENTAL_ENABLE_VQUEUES": "true"}
 
 
 def sdk_app(installed: Path, sdk: str, port: int, directory: Path) -> Process | None:
-    """The app in the SDK "python" or "javascript"; None when that is not installed."""
+    """Return the app's process for the SDK "python" or "javascript", or None if that SDK is not installed."""
     modules = installed / "node_modules"
     if sdk == "python":
         program = [str(installed / "python" / "bin" / "python"), str(ROOT / "benchmarks/apps/restate_python.py")]
@@ -43,7 +43,7 @@ def sdk_app(installed: Path, sdk: str, port: int, directory: Path) -> Process | 
 
 
 class Restate:
-    """``sdk``: as in `sdk_app`. ``settings`` are environment variables for the nodes."""
+    """A Restate cluster with its app. ``sdk`` is as in `sdk_app`; ``settings`` are the nodes' environment."""
 
     def __init__(
         self, installed: Path, sdk: str, nodes: int, directory: Path, settings: Mapping[str, str] | None = None
@@ -59,7 +59,7 @@ class Restate:
 
     @property
     def version(self) -> str:
-        """Like "restate-server 1.7.12"."""
+        """The server's version, such as "restate-server 1.7.12"."""
         assert self._binary is not None
         return subprocess.run([self._binary, "--version"], capture_output=True, text=True, check=True).stdout.strip()
 
@@ -100,7 +100,7 @@ class Restate:
         return Process(name, command, directory / f"{name}.log", settings)
 
     def _register(self) -> None:
-        """Until the cluster has formed and the app answers."""
+        """Register the app, retrying until the cluster has formed and the app responds."""
         app = self._app.command[-1]
         self._post(self._port(0, 2), "/deployments", {"uri": f"http://127.0.0.1:{app}"})
 
@@ -108,7 +108,7 @@ class Restate:
         self._post(port, "/bench/greet", "Ada")
 
     def limit(self, at_once: int) -> None:
-        """Each scope. That is behind an experimental setting: `VQUEUES`."""
+        """Limit the concurrency of every scope. This needs the experimental setting `VQUEUES`."""
         self._post(self._port(0, 2), "/limits/rules", [{"pattern": "*", "limits": {"concurrency": at_once}}], "PUT")
 
     def _post(self, port: int, path: str, body: object, method: str = "POST") -> None:

@@ -1,5 +1,7 @@
-"""A node that traces, and does so or not while it works: SIGUSR1 switches its traces on, SIGUSR2 off. After SIGHUP it
-counts the bytecodes that its event loop's thread runs, and each switch adds a line with their number to a file."""
+"""A node whose tracing can be switched while it runs: SIGUSR1 switches it on and SIGUSR2 off.
+
+After SIGHUP the node counts the bytecodes of its event loop's thread, and each switch appends the count to a file.
+"""
 
 from __future__ import annotations
 
@@ -17,19 +19,19 @@ from holdfast_cluster.node import server
 from holdfast_cluster.node.node import Node
 
 EXPORTER = "traces"
-"""Name of the thread that sends spans, for whoever looks at the threads of the process."""
+"""The name of the thread that exports spans, by which the benchmark finds it in /proc."""
 
 
 COUNTS = "bytecodes"
-"""Name of the file, in the node's directory."""
+"""The name of the file with the bytecode counts, in the node's data directory."""
 
 
 class Bytecodes:
-    """Slow, but the same on any machine, whatever else that does."""
+    """Counts executed bytecodes. This is slow, but independent of the machine and its load."""
 
     number = 0
 
-    def begin(self) -> None:
+    def start(self) -> None:
         sys.settrace(self._enter)
 
     def _enter(self, frame: FrameType, _: str, __: object) -> Any:
@@ -62,7 +64,7 @@ class SwitchedNode(Node):
                 file.write(f"{bytecodes.number}\n")
 
         loop = asyncio.get_running_loop()
-        loop.add_signal_handler(signal.SIGHUP, bytecodes.begin)
+        loop.add_signal_handler(signal.SIGHUP, bytecodes.start)
         loop.add_signal_handler(signal.SIGUSR1, switch, traced)
         loop.add_signal_handler(signal.SIGUSR2, switch, None)
         return node

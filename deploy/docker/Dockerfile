@@ -8,7 +8,8 @@ FROM python:3.13-slim
 RUN useradd --uid 10001 --no-create-home --shell /usr/sbin/nologin holdfast && install -d -o holdfast /data
 COPY --from=build /opt/holdfast /opt/holdfast
 COPY --chmod=755 deploy/docker/healthcheck /usr/local/bin/healthcheck
-# Others reach a container, so the node wants certificates and tokens, or to be told that it needs none: docs/security.md.
+# A container listens on all addresses, so the node needs certificates and tokens, or security.insecure:
+# docs/security.md.
 ENV PATH=/opt/holdfast/bin:$PATH \
     HOLDFAST_NODE_DATA_DIR=/data \
     HOLDFAST_LISTEN_HOST=0.0.0.0

@@ -1,6 +1,7 @@
-# Version 1 of an app, `orders`, and its registration. Each version has an address of its own, so that the one before can finish
-# what it began. The next one: sed 's/orders-v1/orders-v2/; s/orders:1/orders:2/' app.yaml | kubectl apply -f -
-# When `holdfast deployments list` shows nothing left for the old one: holdfast deployments remove --drained, then
+# Version 1 of an app, `orders`, and its registration. Each version has its own address, so that the previous one can
+# finish its invocations.
+# To deploy the next: sed 's/orders-v1/orders-v2/; s/orders:1/orders:2/' app.yaml | kubectl apply -f -
+# When `holdfast deployments list` shows that the old one is drained: holdfast deployments remove --drained, then
 # kubectl delete deployment,service,job orders-v1
 apiVersion: v1
 kind: Service
@@ -8,7 +9,7 @@ metadata:
   name: orders-v1
   labels: {app.kubernetes.io/name: orders, app.kubernetes.io/version: orders-v1}
 spec:
-  clusterIP: None # nodes see every pod, and share the work out themselves
+  clusterIP: None # nodes see every pod, and balance the load themselves
   selector: {app.kubernetes.io/version: orders-v1}
   ports:
     - {name: grpc, port: 9080, targetPort: grpc}
@@ -20,7 +21,7 @@ metadata:
   labels: {app.kubernetes.io/name: orders, app.kubernetes.io/version: orders-v1}
 spec:
   replicas: 2
-  strategy: # the same version again, with another setting perhaps: never fewer pods than there are
+  strategy: # for changes within one version: never reduce the number of ready pods
     rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
   selector:
     matchLabels: {app.kubernetes.io/version: orders-v1}
@@ -60,9 +61,9 @@ spec:
             - {name: tls, mountPath: /tls, readOnly: true}
             - {name: nodes, mountPath: /nodes, readOnly: true}
       volumes:
-        - name: tls # for the name orders-v1, signed by what the nodes have as ca.crt in holdfast-tls
+        - name: tls # a certificate for the name orders-v1, signed by the CA in holdfast-tls
           secret: {secretName: orders-tls, defaultMode: 288} # 0440
-        - name: nodes # nothing but the authority: the key beside it would make the app a node
+        - name: nodes # only the CA certificate: with the key beside it, the app could act as a node
           secret: {secretName: holdfast-peer-tls, items: [{key: ca.crt, path: ca.crt}]}
 ---
 apiVersion: batch/v1
@@ -71,7 +72,7 @@ metadata:
   name: orders-v1
   labels: {app.kubernetes.io/name: orders, app.kubernetes.io/version: orders-v1-registration}
 spec:
-  backoffLimit: 20 # the pods above may take a while to come
+  backoffLimit: 20 # the pods above may take a while to start
   template:
     metadata:
       labels: {app.kubernetes.io/name: orders, app.kubernetes.io/version: orders-v1-registration}

@@ -1,4 +1,4 @@
-# Three nodes, each with a disk of its own, on different machines. README.md beside this says which secrets they need.
+# Three nodes on different machines, each with its own disk. deploy/README.md lists the secrets that they need.
 apiVersion: v1
 kind: Service
 metadata:
@@ -15,9 +15,9 @@ kind: Service
 metadata:
   name: holdfast-nodes
   labels: {app.kubernetes.io/name: holdfast}
-spec: # gives each node a name for the others
+spec: # gives each node a DNS name for its peers
   clusterIP: None
-  publishNotReadyAddresses: true # they have to meet before they can be ready
+  publishNotReadyAddresses: true # nodes must reach each other before they can be ready
   selector: {app.kubernetes.io/name: holdfast}
   ports:
     - {name: fabric, port: 5122, targetPort: fabric}
@@ -39,7 +39,7 @@ metadata:
 spec:
   serviceName: holdfast-nodes
   replicas: 3
-  podManagementPolicy: Parallel # the first start waits until all are there
+  podManagementPolicy: Parallel # the first start waits until all nodes are up
   selector:
     matchLabels: {app.kubernetes.io/name: holdfast}
   template:
@@ -47,7 +47,7 @@ spec:
       labels: {app.kubernetes.io/name: holdfast}
     spec:
       automountServiceAccountToken: false
-      enableServiceLinks: false # they would put HOLDFAST_... variables of the Services among the settings
+      enableServiceLinks: false # the Services' HOLDFAST_... variables would be read as settings
       terminationGracePeriodSeconds: 60
       securityContext:
         runAsNonRoot: true
@@ -64,7 +64,7 @@ spec:
       containers:
         - name: holdfast
           image: holdfast:0.1.0
-          command: # the first three found the cluster; what `kubectl scale` adds joins it after `holdfast cluster add`
+          command: # the first three pods form the cluster; further pods join after `holdfast cluster add`
             - sh
             - -c
             - |
@@ -92,9 +92,9 @@ spec:
             - {name: grpc, containerPort: 8081}
             - {name: admin, containerPort: 9070}
             - {name: fabric, containerPort: 5122}
-          lifecycle: # until all who send clients here have heard that it goes
+          lifecycle: # gives load balancers time to stop routing to this pod
             preStop: {exec: {command: [sleep, "5"]}}
-          startupProbe: # reading a long journal takes a while
+          startupProbe: # recovering a long write-ahead log takes a while
             httpGet: {path: /health, port: admin, scheme: HTTPS}
             periodSeconds: 2
             failureThreshold: 300

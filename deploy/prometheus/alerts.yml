@@ -1,4 +1,4 @@
-# Each alert names the part of docs/runbook.md that says what to do.
+# Each alert links to its section of docs/runbook.md.
 groups:
   - name: holdfast
     rules:
@@ -22,7 +22,7 @@ groups:
         expr: holdfast_partition_stopped == 1
         labels: {severity: critical}
         annotations:
-          summary: "Partition {{ $labels.partition }} has failed on {{ $labels.instance }}, whose log says why"
+          summary: "Partition {{ $labels.partition }} has failed on {{ $labels.instance }}; see its log"
           runbook: docs/runbook.md#a-node-is-lost
 
       - alert: HoldfastNodeNotReady
@@ -30,7 +30,7 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} can't serve every partition; its /ready says which"
+          summary: "{{ $labels.instance }} can't serve every partition; see its /ready"
           runbook: docs/runbook.md#a-node-is-lost
 
       - alert: HoldfastDiskFull
@@ -46,7 +46,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "One write in a hundred takes {{ $value | humanizeDuration }} on {{ $labels.instance }}"
+          summary: "The p99 flush latency is {{ $value | humanizeDuration }} on {{ $labels.instance }}"
           runbook: docs/runbook.md#a-disk-is-full-or-slow
 
       - alert: HoldfastCheckpointsBehind
@@ -54,7 +54,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "The tables of partition {{ $labels.partition }} on {{ $labels.instance }} are not being checkpointed"
+          summary: "The tables of partition {{ $labels.partition }} on {{ $labels.instance }} are not being written back to disk"
           runbook: docs/runbook.md#a-disk-is-full-or-slow
 
       - alert: HoldfastReplicaBehind
@@ -118,7 +118,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.source }} makes no progress; `holdfast status` says why"
+          summary: "{{ $labels.source }} makes no progress; see `holdfast status`"
           runbook: docs/runbook.md#a-source-makes-no-progress
 
       - alert: HoldfastScheduleFails

@@ -2,7 +2,7 @@
 rule_files: [alerts.yml]
 evaluation_interval: 15s
 tests:
-  - name: a partition that some node leads is fine, one that nobody leads is not
+  - name: only a partition without a leader raises an alert
     interval: 15s
     input_series:
       - {series: 'holdfast_partition_leading{instance="a",partition="0"}', values: "1x20"}
@@ -17,7 +17,7 @@ tests:
             exp_annotations:
               summary: No node serves partition 1
               runbook: docs/runbook.md#a-quorum-is-lost
-  - name: a slow disk is told by its slowest writes
+  - name: a high p99 flush latency raises an alert
     interval: 1m
     input_series:
       - {series: 'holdfast_journal_flush_duration_seconds_bucket{instance="a",le="0.1"}', values: "0+50x30"}
@@ -31,7 +31,7 @@ tests:
         exp_alerts:
           - exp_labels: {instance: a, severity: warning}
             exp_annotations:
-              summary: One write in a hundred takes 198ms on a
+              summary: The p99 flush latency is 198ms on a
               runbook: docs/runbook.md#a-disk-is-full-or-slow
   - name: only a source that stays stalled raises an alert
     interval: 15s
@@ -44,7 +44,7 @@ tests:
         exp_alerts:
           - exp_labels: {source: "sqlite:///shop.db", severity: warning}
             exp_annotations:
-              summary: sqlite:///shop.db makes no progress; `holdfast status` says why
+              summary: sqlite:///shop.db makes no progress; see `holdfast status`
               runbook: docs/runbook.md#a-source-makes-no-progress
   - name: a failed run of a schedule raises an alert for an hour, a skipped one does not
     interval: 1m

@@ -1,4 +1,4 @@
-"""``python -m examples.agent``: a question, and what was done for its answer."""
+"""``python -m examples.agent``: asks a question, and prints the answer and the tool calls behind it."""
 
 from __future__ import annotations
 

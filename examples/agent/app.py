@@ -1,8 +1,7 @@
 """An agent: a model that decides which tools to call, until it knows the answer.
 
-Each decision and each tool's result is a durable step. An agent that has worked for an hour and is killed goes on with
-the next decision; it does not begin again, and pays for no answer of the model twice. Tools that the model asks for
-together run at the same time.
+Each decision and each tool's result is a durable step. An agent that is killed after an hour resumes with its next
+decision, so no model call is paid for twice. Tools that the model requests together run concurrently.
 
 ``holdfast dev examples.agent.app:services`` serves it; ``python -m examples.agent`` shows what it does.
 """
@@ -13,12 +12,12 @@ import asyncio
 from collections.abc import Callable
 from typing import Any
 
-from examples.agent.model import Answer, Calls, Message, Model, planner
+from examples.agent.model import Answer, Message, Model, ToolCalls, planner
 from examples.agent.tools import temperature, to_fahrenheit
 from holdfast import Context, RetryPolicy, Service, TerminalError, needs
 
 DECISIONS_MAX = 10
-"""A model that goes round in circles is stopped."""
+"""Stops a model that never reaches an answer."""
 TOOLS: dict[str, Callable[..., Any]] = {tool.__name__: tool for tool in (temperature, to_fahrenheit)}
 
 agent = Service("agent")
@@ -37,7 +36,7 @@ async def ask(ctx: Context, question: str) -> str:
 
 
 async def use(ctx: Context, name: str, arguments: list[str]) -> str:
-    """What a tool says, or what went wrong: the model may know better."""
+    """Run a tool, and return its result or its error as text, so that the model can react to either."""
     if name not in TOOLS:
         return f"there is no tool {name}; there are {', '.join(TOOLS)}"
     try:
@@ -47,7 +46,7 @@ async def use(ctx: Context, name: str, arguments: list[str]) -> str:
     return f"{name}({', '.join(arguments)}) = {result}"
 
 
-async def decide(messages: list[Message], model: Model = needs(planner)) -> Answer | Calls:
+async def decide(messages: list[Message], model: Model = needs(planner)) -> Answer | ToolCalls:
     return await model.decide(messages)
 
 

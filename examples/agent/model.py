@@ -1,4 +1,4 @@
-"""What a model may decide, and one that needs no key and no network: it knows one kind of question."""
+"""The model's interface, and a stand-in that needs no API key or network and handles one kind of question."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ class Message(msgspec.Struct, frozen=True):
     text: str
 
 
-class Call(msgspec.Struct, frozen=True):
+class ToolCall(msgspec.Struct, frozen=True):
     tool: str
     arguments: list[str]
 
 
-class Calls(msgspec.Struct, frozen=True, tag="calls"):
-    """Use these tools, all at once."""
+class ToolCalls(msgspec.Struct, frozen=True, tag="calls"):
+    """A decision to run these tools concurrently."""
 
-    calls: list[Call]
+    calls: list[ToolCall]
 
 
 class Answer(msgspec.Struct, frozen=True, tag="answer"):
@@ -29,21 +29,21 @@ class Answer(msgspec.Struct, frozen=True, tag="answer"):
 
 
 class Model(Protocol):
-    async def decide(self, messages: list[Message]) -> Answer | Calls: ...
+    async def decide(self, messages: list[Message]) -> Answer | ToolCalls: ...
 
 
 class Planner:
-    """Answers where it is the warmest."""
+    """A scripted model that finds the warmest of several cities."""
 
-    async def decide(self, messages: list[Message]) -> Answer | Calls:
+    async def decide(self, messages: list[Message]) -> Answer | ToolCalls:
         cities = re.findall(r"[A-Z]\w+", messages[0].text.partition(":")[2])
         known = dict(re.findall(r"temperature\((\w+)\) = (\S+)", "\n".join(message.text for message in messages)))
         if not known:
-            return Calls([Call("temperature", [city]) for city in cities])
+            return ToolCalls([ToolCall("temperature", [city]) for city in cities])
         warmest = max(known, key=lambda city: float(known[city]))
         converted = re.search(r"to_fahrenheit\(\S+\) = (\S+)", messages[-1].text)
         if converted is None:
-            return Calls([Call("to_fahrenheit", [known[warmest]])])
+            return ToolCalls([ToolCall("to_fahrenheit", [known[warmest]])])
         return Answer(f"{warmest}, with {converted[1]} °F")
 
 

@@ -1,4 +1,4 @@
-"""What the agent can do. A tool is an ordinary function; this one's service is often busy."""
+"""The agent's tools, which are ordinary functions. The weather service is often busy."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``python -m examples.approval``: five days in a moment."""
+"""``python -m examples.approval``: runs five days of an approval on virtual time."""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
-"""An approval that nobody forgets: a reminder each day, the boss after three, and no after a week.
+"""An approval with a daily reminder, escalation to the boss after three days, and rejection after a week.
 
-The workflow waits for a week in a line of code. Meanwhile it is in no process's memory, and the app may be deployed
-anew each hour.
+While the workflow waits, it uses no process's memory, and the app can be redeployed at any time.
 
 ``holdfast dev examples.approval.app:services`` serves it; ``python -m examples.approval`` shows what it does.
 """
@@ -44,13 +43,13 @@ async def ask(ctx: WorkflowContext, request: Request) -> Decision:
             async with asyncio.timeout(DAY):
                 return await ctx.promise("decision", Decision)
         except TimeoutError:
-            ctx.log.info("nobody decided on day %d", day + 1)
+            ctx.log.info("no decision on day %d", day + 1)
     return Decision(granted=False, by="the calendar")
 
 
 @approval.handler
 async def decide(ctx: WorkflowSharedContext, decision: Decision) -> None:
-    """What the link in the mail leads to. The second one who decides is told that it is too late (409)."""
+    """Record the decision; the link in the mail leads here. A second decision fails with 409."""
     await ctx.promise("decision", Decision).resolve(decision)
 
 

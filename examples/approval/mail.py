@@ -1,4 +1,4 @@
-"""The mail server: this one prints."""
+"""A stand-in for the mail server, which prints each mail."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""A chat bot that remembers each of its users: a virtual object, whose key is the user and whose state is the memory.
+"""A chat bot that remembers each of its users: a virtual object whose key is the user and whose state is the memory.
 
-Two messages of one user never run at the same time, those of different users always may. There is no database, no lock
-and no session.
+Messages of one user are handled one at a time, and those of different users concurrently. It needs no database, lock or
+session.
 
 ``holdfast dev examples.chat.app:services`` serves it; ``python -m examples.chat`` shows what it does.
 """
@@ -15,7 +15,7 @@ from examples.chat.model import Model, parrot
 from holdfast import ObjectContext, SharedContext, VirtualObject, needs
 
 TURNS_MAX = 20
-"""Of the memory: what is older is forgotten."""
+"""The number of turns that the bot remembers."""
 
 chat = VirtualObject("chat")
 
@@ -28,7 +28,7 @@ class Turn:
 
 @chat.handler
 async def say(ctx: ObjectContext, text: str) -> str:
-    """Answer a message. The model is asked once; its answer is kept, also if this process dies right after."""
+    """Answer a message. The model's answer is recorded, so it survives a crash of this process."""
     turns = [*await ctx.get("turns", list[Turn], []), Turn("user", text)]
     answer = await ctx.run(ask_model, turns)
     ctx.set("turns", [*turns, Turn("bot", answer)][-TURNS_MAX:])

@@ -1,6 +1,6 @@
-"""The language model. This one needs no key and no network, and is not very bright.
+"""A stand-in for the language model, which needs no API key or network.
 
-For a real one write another function like `parrot`, say with your provider's asynchronous client, and name it in
+To use a real model, write another function like `parrot` around your provider's asynchronous client, and name it in
 ``app.py``.
 """
 
@@ -12,7 +12,7 @@ from typing import Protocol
 
 class Model(Protocol):
     async def answer(self, turns: list[tuple[str, str]]) -> str:
-        """What to say next. ``turns`` are who said what, the last one is the user's."""
+        """Return the next reply. ``turns`` are (speaker, text) pairs, and the last one is the user's."""
         ...
 
 

@@ -1,8 +1,7 @@
-"""``make demo``: a few hundred durable workflows on three nodes, while app and nodes are killed and frozen under them.
+"""``make demo``: runs a few hundred durable workflows on three nodes, while the app and nodes are killed and frozen.
 
-At the end come the accounts: what clients were told, compared with what happened.
-
-Exits with 1 when anything was lost or doubled.
+At the end, an audit compares the results that clients received with the effects that happened. The exit code is 1 if
+anything was lost or duplicated.
 """
 
 from __future__ import annotations
@@ -29,14 +28,14 @@ from examples.demo.processes import ROOT, Process
 from examples.podcast.outside import Ledger
 
 EPISODES = 300
-EPISODES_PER_SECOND = 25  # slow enough that each fault meets some that are under way
+EPISODES_PER_SECOND = 25  # slow enough that each fault hits running workflows
 SHOWS = 8
 CLIENTS = 32
 REJECTED_EVERY = 10
 NODES = 3
 DOWN_SECONDS = 0.5
-ATTEMPT_SECONDS = 2.0  # then the next node is asked: this one may be frozen
-SECONDS_MAX = 150.0  # it takes 15 to 25 s, where nothing else runs
+ATTEMPT_SECONDS = 2.0  # after this, a client tries the next node, because this one may be frozen
+SECONDS_MAX = 150.0  # the demo takes 15 to 25 s on an idle machine
 WORK = ROOT / ".demo"
 
 console = Console(highlight=False)
@@ -44,22 +43,23 @@ console = Console(highlight=False)
 
 @dataclass
 class Progress:
-    """What the clients have seen so far; written by their threads."""
+    """The results that the clients have received so far, written by their threads."""
 
-    began: float = field(default_factory=time.monotonic)
+    started_at: float = field(default_factory=time.monotonic)
     accepted: dict[str, str] = field(default_factory=dict)
     outcomes: dict[str, Outcome] = field(default_factory=dict)
     problems: list[str] = field(default_factory=list)
     longest_gap_seconds: float = 0.0
-    rest: threading.Event = field(default_factory=threading.Event)
-    """Set when the last quarter may begin: while a node is frozen, however long the one before took to come back."""
+    last_quarter: threading.Event = field(default_factory=threading.Event)
+    """Set when a node is frozen. The last quarter of the episodes waits for it, so that the freeze hits running work.
+    """
 
-    def say(self, text: str) -> None:
-        console.print(f"[dim]{time.monotonic() - self.began:5.1f} s[/]  {text}")
+    def log(self, text: str) -> None:
+        console.print(f"[dim]{time.monotonic() - self.started_at:5.1f} s[/]  {text}")
 
 
 def produce(client: Client, progress: Progress, number: int) -> None:
-    """One episode from the client's side: start it, let the editor decide, fetch the outcome."""
+    """Produce one episode as a client: start it, submit the editor's decision, and fetch the outcome."""
     key, show = f"episode-{number}", f"show-{number % SHOWS}"
     approved = number % REJECTED_EVERY != 0
     job = {"show": show, "title": f"Episode {number}", "cents": 500}
@@ -87,7 +87,7 @@ def read_outcome(show: str, answer: Answer) -> Outcome | None:
 
 
 def watch(client: Client, progress: Progress, stopping: threading.Event) -> None:
-    """One more client, which asks one show after the other for its episodes: how long does it ever wait?"""
+    """Query the shows continuously, and record the longest wait for a response."""
     for number in itertools.cycle(range(SHOWS)):
         if stopping.is_set():
             return
@@ -98,24 +98,24 @@ def watch(client: Client, progress: Progress, stopping: threading.Event) -> None
 
 
 def wait_for(progress: Progress, clients: threading.Thread, completed: int) -> None:
-    """Until so many episodes are completed (or all clients have ended), with a line now and then."""
+    """Wait until ``completed`` episodes have completed or all clients have ended, and print progress."""
     shown = time.monotonic()
     while len(progress.outcomes) < completed and clients.is_alive():
         time.sleep(0.02)
         if time.monotonic() - shown > 1:
             shown = time.monotonic()
-            progress.say(f"accepted {len(progress.accepted)}, completed {len(progress.outcomes)} of {EPISODES}")
+            progress.log(f"accepted {len(progress.accepted)}, completed {len(progress.outcomes)} of {EPISODES}")
 
 
 def drive(progress: Progress, client: Client) -> threading.Thread:
     def work() -> None:
         with ThreadPoolExecutor(CLIENTS) as pool:
-            began, episodes = time.monotonic(), []
+            started_at, episodes = time.monotonic(), []
             for number in range(EPISODES):
                 if number == EPISODES * 3 // 4:
-                    progress.rest.wait(SECONDS_MAX)
-                    began = time.monotonic() - number / EPISODES_PER_SECOND
-                time.sleep(max(0.0, began + number / EPISODES_PER_SECOND - time.monotonic()))
+                    progress.last_quarter.wait(SECONDS_MAX)
+                    started_at = time.monotonic() - number / EPISODES_PER_SECOND
+                time.sleep(max(0.0, started_at + number / EPISODES_PER_SECOND - time.monotonic()))
                 episodes.append(pool.submit(produce, client, progress, number))
             for future in episodes:
                 try:
@@ -129,43 +129,43 @@ def drive(progress: Progress, client: Client) -> threading.Thread:
 
 
 def break_things(progress: Progress, clients: threading.Thread, cluster: Cluster, app: Process) -> None:
-    """The app is killed when a quarter is done, a node when half is, and another one is frozen after three quarters."""
+    """Kill the app after a quarter of the episodes and a node after half, and freeze a node after three quarters."""
     wait_for(progress, clients, EPISODES // 4)
-    progress.say(f"[bold red]kill -9 {app.pid}[/]: the app is gone, in the middle of its handlers")
+    progress.log(f"[bold red]kill -9 {app.pid}[/]: the app is killed in the middle of its handlers")
     app.kill()
     time.sleep(DOWN_SECONDS)
     app.start()
-    progress.say("app started again")
+    progress.log("app started again")
 
     wait_for(progress, clients, EPISODES // 2)
     leading = cluster.leader_of_most()
     node = cluster.nodes[leading]
-    progress.say(f"[bold red]kill -9 {node.pid}[/]: {node.name}, which led most partitions, is gone; the others go on")
+    progress.log(f"[bold red]kill -9 {node.pid}[/]: {node.name}, which led most partitions, is killed")
     node.kill()
     wait_for(progress, clients, EPISODES * 5 // 8)
     node.start()
     cluster.wait_until_ready([leading])
-    progress.say(f"{node.name} started again on its data")
+    progress.log(f"{node.name} started again on its data")
 
     wait_for(progress, clients, EPISODES * 3 // 4)
     other = cluster.nodes[cluster.leader_of_most()]
-    progress.say(f"[bold red]kill -STOP {other.pid}[/]: {other.name} is frozen, and will not know that time went by")
+    progress.log(f"[bold red]kill -STOP {other.pid}[/]: {other.name} is frozen")
     os.kill(other.pid, signal.SIGSTOP)
-    progress.rest.set()
+    progress.last_quarter.set()
     try:
         wait_for(progress, clients, EPISODES * 7 // 8)
     finally:
         os.kill(other.pid, signal.SIGCONT)
-    progress.say(f"{other.name} goes on, and finds that others lead")
+    progress.log(f"{other.name} resumes, and finds that other nodes have taken over")
 
 
 def run_demo(directory: Path, progress: Progress) -> tuple[Audit, float]:
-    progress.say(f"starting {NODES} nodes and the podcast app, each in a process of its own")
+    progress.log(f"starting {NODES} nodes and the podcast app, each in a process of its own")
     machines = [Machine()] * NODES
     with serving("examples.podcast.app", directory, machines, PODCAST_DIRECTORY=str(directory)) as (cluster, app):
-        progress.say(f"registered; {CLIENTS} clients now produce {EPISODES} episodes")
-        began = time.monotonic()
-        client = Client(cluster.http, progress.began + SECONDS_MAX, ATTEMPT_SECONDS)
+        progress.log(f"registered; {CLIENTS} clients now produce {EPISODES} episodes")
+        started_at = time.monotonic()
+        client = Client(cluster.http, progress.started_at + SECONDS_MAX, ATTEMPT_SECONDS)
         clients, stopping = drive(progress, client), threading.Event()
         watcher = threading.Thread(target=watch, args=[client, progress, stopping])
         watcher.start()
@@ -176,12 +176,12 @@ def run_demo(directory: Path, progress: Progress) -> tuple[Audit, float]:
             client.give_up()
             raise
         finally:
-            progress.rest.set()
+            progress.last_quarter.set()
             clients.join()
             stopping.set()
             watcher.join()
-        seconds = time.monotonic() - began
-        progress.say(f"all have their answers, after {client.retries} retries; now the accounts")
+        seconds = time.monotonic() - started_at
+        progress.log(f"all clients have their results, after {client.retries} retries; auditing")
         counts = {f"show-{n}": count_episodes(client, f"show-{n}") for n in range(SHOWS)}
     effects, payments = Ledger(directory / "effects.jsonl"), Ledger(directory / "payments.jsonl")
     return audit(progress.accepted, progress.outcomes, effects.rows(), payments.rows(), counts), seconds

@@ -1,9 +1,9 @@
-"""The accounts after the crashes: what clients were told, against what really happened in the world.
+"""The audit after the crashes, which compares the results that clients received with the effects that happened.
 
-A step's function may run again when a crash comes between its end and its result's way to the disk: that is counted as
-repeated, and is why the payment provider is given a reference. What must never be: an accepted episode without an
-outcome, an outcome built on a step that never ran, money moved twice or not at all, an episode number given twice or
-left out.
+A step's function may run again if a crash happens after it ends but before its result is durable. That counts as
+repeated, and is why the payment provider gets a reference. The audit fails on an accepted episode without an outcome,
+an outcome based on a step that never ran, a payment that is duplicated or missing, and an episode number that is
+duplicated or skipped.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ Row = Mapping[str, str | int]
 
 @dataclass(frozen=True)
 class Outcome:
-    """What the client was told about one episode. ``number`` and ``takes`` only when it was published."""
+    """The outcome that a client received for one episode. Only a published one has ``number`` and ``takes``."""
 
     show: str
     published: bool
@@ -46,8 +46,10 @@ def audit(
     payments: Iterable[Row],
     episodes_per_show: Mapping[str, int],
 ) -> Audit:
-    """``accepted``: keys of the episodes that the node answered 202 for; ``episodes_per_show``: the virtual objects'
-    own counts at the end."""
+    """Audit a run. ``accepted`` holds the keys of the episodes that got a 202.
+
+    ``episodes_per_show`` holds the virtual objects' own counts at the end.
+    """
     keys = sorted(accepted)
     rows, moves = list(effects), list(payments)
     result = Audit(accepted=len(keys), completed=len(outcomes))
@@ -73,8 +75,8 @@ def _check_takes(outcomes: Mapping[str, Outcome], effects: list[Row], result: Au
             if (key, step, take) not in happened:
                 result.lost.append(f"{key}: the outcome names take {take} of {step}, which never happened")
     for row in effects:
-        told = outcomes.get(str(row["key"]))
-        if row["step"] == "publish" and told is not None and not told.published:
+        received = outcomes.get(str(row["key"]))
+        if row["step"] == "publish" and received is not None and not received.published:
             result.doubled.append(f"{row['key']}: was rejected and published all the same")
 
 

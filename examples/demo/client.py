@@ -1,4 +1,4 @@
-"""A client that does not give up: each request carries what makes it safe to send again."""
+"""An HTTP client that retries across nodes. Every request must be safe to repeat."""
 
 from __future__ import annotations
 
@@ -24,8 +24,10 @@ class Answer:
 
 
 class Client:
-    """Sends one request after the other; a thread each has its own connection, to one of the nodes at ``addresses`` as
-    long as it answers. ``retries`` counts over all threads."""
+    """A client in which each thread has its own connection to one node, and moves to the next node on failure.
+
+    ``retries`` counts the retries of all threads.
+    """
 
     def __init__(self, addresses: Sequence[str], deadline: float, attempt_seconds: float = ATTEMPT_SECONDS) -> None:
         self._addresses = addresses
@@ -37,19 +39,21 @@ class Client:
         self.retries = 0
 
     def give_up(self) -> None:
-        """Requests under way raise TimeoutError instead of being sent again."""
+        """Make pending requests raise TimeoutError instead of retrying."""
         self._deadline = 0.0
 
     def turn_away(self) -> None:
-        """This thread asks the next node from now on."""
+        """Close this thread's connection, so that its next request goes to the next node."""
         connection = getattr(self._local, "connection", None)
         if connection is not None:
             connection.close()
         self._local.connection = None
 
     def request(self, method: str, path: str, body: object = None, *, idempotency_key: str = "") -> Answer:
-        """The first answer that is not a refusal to be retried (429, 5xx of the ingress). A lost connection tells
-        nothing about whether the request was accepted, so the request must be one that is safe to repeat."""
+        """Send a request, and retry it after a lost connection or a 429 or 5xx of the ingress.
+
+        A lost connection leaves open whether the request was accepted, so the request must be safe to repeat.
+        """
         headers = {"content-type": "application/json"} if body is not None else {}
         if idempotency_key:
             headers["idempotency-key"] = idempotency_key
@@ -63,7 +67,7 @@ class Client:
             self.turn_away()
             with self._lock:
                 self.retries += 1
-            if attempt % len(self._addresses) == 0:  # nobody could help: it takes a moment
+            if attempt % len(self._addresses) == 0:  # every node has failed, so wait a moment
                 time.sleep(PAUSE_SECONDS)
         raise TimeoutError(f"{method} {path} got no answer in time")
 

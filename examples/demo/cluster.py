@@ -1,4 +1,4 @@
-"""Nodes that form a cluster, each a process of its own on one machine, which can be killed and started again."""
+"""A cluster of nodes, each a local process that can be killed and restarted."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ ASK_SECONDS = 2.0
 
 @dataclass(frozen=True)
 class Machine:
-    """Where a node runs. ``prefix``: what its command begins with, to bring it there."""
+    """Where a node runs. ``prefix`` is put before its command, for example to enter a network namespace."""
 
     host: str = "127.0.0.1"
     prefix: Sequence[str] = ()
@@ -36,8 +36,10 @@ def serving(
     settings: Sequence[str] = (),
     **environment: str,
 ) -> Iterator[tuple[Cluster, Process]]:
-    """A cluster, and an app that it knows: ``python -m what``, to be reached on ``host`` from all nodes. When something
-    goes wrong the ends of their logs are printed."""
+    """Run a cluster and a registered app, ``python -m what``, which all nodes reach on ``host``.
+
+    After an exception, the ends of the nodes' logs are printed.
+    """
     cluster = Cluster(directory, machines, settings=settings)
     port = free_ports(1)
     app = app_process(what, directory, port, host=host, **environment)
@@ -55,7 +57,7 @@ def serving(
 
 
 class Cluster:
-    """``names``, ``machines``, ``ports`` and ``nodes`` in the same order."""
+    """The nodes of a cluster. ``names``, ``machines``, ``ports`` and ``nodes`` are indexed by node number."""
 
     def __init__(
         self, directory: Path, machines: Sequence[Machine] = (Machine(),) * 3, *, settings: Sequence[str] = ()
@@ -71,7 +73,7 @@ class Cluster:
 
     @property
     def http(self) -> list[str]:
-        """Where the nodes serve clients over HTTP."""
+        """The nodes' HTTP addresses for clients."""
         return self._addresses(0)
 
     @property
@@ -101,7 +103,7 @@ class Cluster:
         return number
 
     def wait_until_ready(self, numbers: Iterable[int], seconds: float = READY_SECONDS_MAX) -> None:
-        """Until each of these nodes can serve all partitions."""
+        """Wait until each of these nodes can serve all partitions."""
         deadline = time.monotonic() + seconds
         for number in numbers:
             while not self.is_ready(number):
@@ -124,7 +126,7 @@ class Cluster:
         return "\n".join(texts)
 
     def _partitions(self, number: int) -> tuple[bool, list[str]]:
-        """Whether the node can serve all partitions, and what it is to each."""
+        """Return whether the node can serve all partitions, and its role in each."""
         url = f"http://{self._addresses(2)[number]}/ready"
         try:
             with urllib.request.urlopen(url, timeout=ASK_SECONDS) as answer:

@@ -1,4 +1,4 @@
-"""The node and the app as processes of their own, which can be killed and started again on the same ports and data."""
+"""Runs a node and an app as separate processes, which can be killed and restarted on the same ports and data."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ PORTS_PER_NODE = 4
 PORTS_PER_BLOCK = 20
 BLOCKS = range(10_000, 32_000, PORTS_PER_BLOCK)
 CLAIMS_MAX = 64
-READY_SECONDS_MAX = 60.0  # a second or two, where nothing else runs
+READY_SECONDS_MAX = 60.0  # a start takes a second or two on an idle machine
 ROOT = Path(__file__).resolve().parents[2]
 _claims: list[BinaryIO] = []
 
@@ -51,7 +51,7 @@ class Process:
     def start(self) -> None:
         with self.log.open("ab") as output:
             environment = {**os.environ, **self.environment}
-            environment.pop("PYTHONDONTWRITEBYTECODE", None)  # to compile all modules anew takes a node a second
+            environment.pop("PYTHONDONTWRITEBYTECODE", None)  # recompiling all modules takes a node a second
             self._running = subprocess.Popen(
                 self.command, cwd=self.cwd, stdout=output, stderr=subprocess.STDOUT, env=environment
             )
@@ -85,12 +85,12 @@ class Process:
 
 
 def free_ports(count: int) -> int:
-    """The first of ``count`` ports in a row that nobody listens on. Below 32,768, where the kernel takes those of its
-    own choice.
+    """Return the first of ``count`` consecutive free ports, below the kernel's ephemeral range (32,768 and up).
 
-    To look is not enough: between the look and the node's start another program that looks, too (a second test worker,
-    a benchmark), may find the same ones. So blocks of ports are claimed by locked files, which all programs of this
-    user see, and which the kernel frees when this process ends."""
+    Probing is not enough: before the node starts, another test worker or benchmark may find the same ports free. So
+    blocks of ports are claimed with file locks, which all programs of this user share, and which the kernel releases
+    when this process ends.
+    """
     assert count <= PORTS_PER_BLOCK, f"{count} ports in a row are more than a block"
     for first in random.SystemRandom().sample(BLOCKS, len(BLOCKS)):
         if _claim(first):
@@ -101,8 +101,7 @@ def free_ports(count: int) -> int:
 
 
 def _claim(first: int) -> bool:
-    """Whether the block is ours now. Only the newest claims are held: those that came before are in use by now, or are
-    not needed any more."""
+    """Try to claim a block. Only the newest claims are held, since older blocks are bound or unused by now."""
     directory = Path(tempfile.gettempdir()) / f"holdfast-ports-{os.getuid()}"
     directory.mkdir(exist_ok=True)
     file = (directory / str(first)).open("ab")
@@ -142,7 +141,7 @@ def app_process(what: str, directory: Path, port: int, *, host: str = "127.0.0.1
 
 
 def wait_until_healthy(node: Process, port: int, *, services: int = 0) -> None:
-    """Until the node answers, and knows at least so many services."""
+    """Wait until the node responds and has at least ``services`` services."""
     deadline = time.monotonic() + READY_SECONDS_MAX
     while True:
         try:
@@ -157,7 +156,7 @@ def wait_until_healthy(node: Process, port: int, *, services: int = 0) -> None:
 
 
 def register(node_address: str, app_address: str) -> admin_pb2.RegisterDeploymentResponse:
-    """Tell the node about the app, as ``holdfast deployments register`` does; waits until the app answers."""
+    """Register the app, as ``holdfast deployments register`` does, retrying until it responds."""
     request = admin_pb2.RegisterDeploymentRequest(address=app_address)
     deadline = time.monotonic() + READY_SECONDS_MAX
     with grpc.insecure_channel(node_address) as channel:

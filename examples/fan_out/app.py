@@ -1,7 +1,7 @@
-"""A thousand pictures at once, some of which are broken: what can be done is done, the rest is reported.
+"""Resizes a thousand pictures concurrently, finishes those that it can, and reports the rest.
 
-``gather`` over durable steps: each picture's result is kept when it is there. A process that dies with 700 done goes on
-with 300.
+It uses ``gather`` over durable steps, so each picture's result is recorded as it arrives. A process that dies with 700
+done resumes with the remaining 300.
 
 ``holdfast dev examples.fan_out.app:services`` serves it; ``python -m examples.fan_out`` shows what it does.
 """
@@ -17,7 +17,7 @@ from holdfast import Context, RetryPolicy, Service, TerminalError
 
 albums = Service("albums")
 
-PATIENCE = RetryPolicy(initial_interval=0.1, max_attempts=3)
+RETRY = RetryPolicy(initial_interval=0.1, max_attempts=3)
 
 
 @dataclass(frozen=True)
@@ -25,13 +25,13 @@ class Report:
     done: int
     bytes: int
     failed: dict[str, int]
-    """How many for which reason."""
+    """The number of failed pictures, by reason."""
 
 
 @albums.handler
 async def shrink_all(ctx: Context, pictures: list[str]) -> Report:
     outcomes = await asyncio.gather(
-        *(ctx.step(name=picture, retry=PATIENCE)(shrink, picture) for picture in pictures), return_exceptions=True
+        *(ctx.step(name=picture, retry=RETRY)(shrink, picture) for picture in pictures), return_exceptions=True
     )
     sizes = [outcome for outcome in outcomes if isinstance(outcome, int)]
     failed = Counter(reason(outcome) for outcome in outcomes if isinstance(outcome, BaseException))
@@ -39,7 +39,7 @@ async def shrink_all(ctx: Context, pictures: list[str]) -> Report:
 
 
 def reason(error: BaseException) -> str:
-    """Only what is final counts as a failure of one picture; anything else concerns all of them."""
+    """Return why a picture failed. A cancellation or any other kind of error concerns all pictures, and is raised."""
     if not isinstance(error, TerminalError) or error.code == 409:
         raise error
     return error.metadata.get("reason", "gave up")

@@ -10,7 +10,7 @@ tries: Counter[str] = Counter()
 
 
 async def shrink(picture: str) -> int:
-    """The size of the small one in bytes."""
+    """Return the size of the resized picture in bytes."""
     tries[picture] += 1
     number = int(picture.partition("-")[2])
     if number % 50 == 0:

@@ -1,4 +1,4 @@
-"""``python -m examples.live_chat``: somebody reads along, and the app is killed in the middle of a sentence."""
+"""``python -m examples.live_chat``: a client reads the stream, and the app is killed in the middle of a sentence."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from holdfast import Rewind
 from holdfast.testing import Engine
 
 KILLED_AFTER = len(SENTENCES[0].split()) + 3
-"""Words."""
+"""The number of words after which the app is killed."""
 
 
 async def story() -> None:
@@ -20,7 +20,7 @@ async def story() -> None:
         killed = False
         async for item in handle.stream(str):
             if isinstance(item, Rewind):
-                print("---  the sentence is begun again")
+                print("---  the sentence is restarted")
                 del words[item.keep :]
                 continue
             words.append(item)

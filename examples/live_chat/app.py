@@ -1,7 +1,7 @@
-"""An agent that talks while it thinks, to a page that shows each word at once.
+"""An agent that streams its answer to a page, which shows each word as it arrives.
 
-Each sentence is a durable step, and emits its words as the model says them. So when something dies, what was said
-stays said, and only the sentence that was under way is begun again.
+Each sentence is a durable step that emits its words as the model generates them. After a crash, finished sentences
+remain, and only the interrupted one is restarted.
 
 ``holdfast dev examples.live_chat.app:services`` serves it, and ``page.html`` beside this file is the page.
 """

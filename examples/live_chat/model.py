@@ -1,6 +1,6 @@
-"""The language model. This one needs no key and no network, and knows about lighthouses only.
+"""A stand-in for the language model, which needs no API key or network and talks only about lighthouses.
 
-For a real one write another function like `keeper`, say with your provider's asynchronous client, and name it in
+To use a real model, write another function like `keeper` around your provider's asynchronous client, and name it in
 ``app.py``.
 """
 
@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator
 from typing import Protocol
 
 PAUSE_SECONDS = float(os.environ.get("PAUSE", "0.03"))
-"""Between two words."""
+"""The pause between two words."""
 
 SENTENCES = (
     "A lighthouse needs a lamp, a lens and somebody who climbs the stairs.",
@@ -25,7 +25,7 @@ SENTENCES = (
 
 class Model(Protocol):
     def speak(self, question: str, said: list[str]) -> AsyncIterator[str]:
-        """The words of the next sentence, one by one, after what was ``said``. None: that was all."""
+        """Yield the words of the sentence that follows ``said``, or nothing if the answer is complete."""
         ...
 
 

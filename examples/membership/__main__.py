@@ -1,4 +1,4 @@
-"""``python -m examples.membership``: five years in a moment, with a crash in the third."""
+"""``python -m examples.membership``: runs five years on virtual time, with a crash in the third."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""A membership that lasts for years: one handler for each member, which charges every month until somebody leaves.
+"""A membership that lasts for years: one invocation per member, which charges every month until the member leaves.
 
-Each year begins with a checkpoint, so its journal never holds more than twelve payments, and a new version of this code
-is in force within a year.
+Each year starts with a checkpoint, so the journal never holds more than twelve payments, and a new version of this code
+takes effect within a year.
 
 ``holdfast dev examples.membership.app:services`` serves it; ``python -m examples.membership`` shows what it does.
 """
@@ -15,7 +15,7 @@ from holdfast import Context, Service
 
 MONTH = timedelta(days=30)
 payments: list[str] = []
-"""What the bank would know."""
+"""A stand-in for the bank's records."""
 
 membership = Service("membership")
 
@@ -32,7 +32,7 @@ async def run(ctx: Context, who: str, paid: int = 0) -> str:
             continue
         return f"{who} paid {paid} times, and leaves: {reason}"
     await ctx.checkpoint(who, paid)
-    raise AssertionError("a checkpoint goes on in the first line")
+    raise AssertionError("unreachable: a checkpoint restarts the handler")
 
 
 def charge(who: str) -> None:

@@ -1,5 +1,7 @@
-"""An order is shipped when it is placed and paid. The one is said by the shop's database, the other by Kafka, and each
-may come first."""
+"""An order is shipped when it is placed and paid.
+
+The first event comes from the shop's database and the second from Kafka, in either order.
+"""
 
 from __future__ import annotations
 

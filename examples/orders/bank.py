@@ -1,6 +1,7 @@
-"""The bank, and a Kafka to try things with.
+"""The bank, with a mock Kafka broker.
 
-``python -m examples.orders.bank`` writes kafka.toml, and then a payment for each number of an order that it reads."""
+``python -m examples.orders.bank`` writes kafka.toml, then produces a payment for each order number that you type.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +23,7 @@ options = {{ "auto.offset.reset" = "earliest" }}
 
 
 def main() -> None:
-    kafka = Producer({"test.mock.num.brokers": 1, "log_level": 2})  # a broker in this process, which forgets all
+    kafka = Producer({"test.mock.num.brokers": 1, "log_level": 2})  # an in-process broker that stores nothing on disk
     brokers = kafka.list_topics("payments", timeout=10).brokers.values()
     Path("kafka.toml").write_text(CONFIG.format(servers=",".join(f"{each.host}:{each.port}" for each in brokers)))
     print("kafka.toml is written; type the number of an order that is paid", flush=True)

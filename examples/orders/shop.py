@@ -12,9 +12,9 @@ from holdfast import outbox
 def main(items: list[str]) -> None:
     db = sqlite3.connect("shop.db")
     db.execute("CREATE TABLE IF NOT EXISTS orders (id INTEGER PRIMARY KEY, item TEXT)")
-    db.executescript(outbox.schema("sqlite"))  # `holdfast outbox` does it, too: whoever comes first
+    db.executescript(outbox.schema("sqlite"))  # `holdfast outbox` also creates the table if it is missing
     for item in items:
-        with db:  # one transaction: there is no order that nobody takes care of
+        with db:  # one transaction, so every order gets its invocation
             number = db.execute("INSERT INTO orders (item) VALUES (?)", (item,)).lastrowid
             outbox.send(db, placed[str(number)], item)
         print(f"order {number}: {item}")

@@ -1,4 +1,4 @@
-"""``python -m examples.payment``: three orders, while the app dies after every single step."""
+"""``python -m examples.payment``: places four orders, while the app dies after every single step."""
 
 from __future__ import annotations
 

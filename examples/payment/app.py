@@ -1,4 +1,4 @@
-"""An order in three steps, each with somebody else: stock, card, courier. If one says no, the others are undone.
+"""An order in three steps with external services: stock, card and courier. If one fails, the others are undone.
 
 ``holdfast dev examples.payment.app:services`` serves it; ``python -m examples.payment`` shows what it does.
 """
@@ -23,7 +23,7 @@ class Order:
 
 @checkout.handler
 async def place(ctx: Context, order: Order) -> str:
-    """Gives the number of the parcel. The id of this invocation is the reference by which the others know the order."""
+    """Return the parcel's number. The invocation's id is the order's reference at the external services."""
     async with saga(ctx) as steps:
         steps.undo(put_back, ctx.id, order.item)
         await ctx.run(take, ctx.id, order.item)

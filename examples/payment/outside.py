@@ -1,5 +1,4 @@
-"""The others: a warehouse, a bank and a courier. As real ones do, they take a reference, and a request that they have
-seen is answered and not done again."""
+"""Stand-ins for a warehouse, a bank and a courier. Like real services, they deduplicate requests by reference."""
 
 from __future__ import annotations
 

@@ -1,10 +1,10 @@
 """A podcast studio: each episode is transcribed, summarised, paid for, approved by an editor and published.
 
-The workflow reads like a script that never fails. Kill this process, or the node that drives it, wherever you like:
-each step that had finished is not run again, and the others go on where they were. `make demo` does exactly that.
+The workflow reads like a script that never fails. Kill this process or the node at any point: finished steps do not run
+again, and the workflow continues where it was. `make demo` does exactly that.
 
-Play with it: ``holdfast dev examples.podcast.app:services``. By itself (``python -m examples.podcast.app``) it listens
-on HOLDFAST_BIND, 127.0.0.1:9080 unless set.
+Try it with ``holdfast dev examples.podcast.app:services``. On its own (``python -m examples.podcast.app``) it listens
+on HOLDFAST_BIND, by default 127.0.0.1:9080.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class Episode:
 
 @dataclass(frozen=True)
 class Published:
-    """What the studio hands back. ``takes`` are the marks that each step left in the world, see `Effects`."""
+    """The result of a workflow. ``takes`` identifies the run of each step that counted; see `Effects`."""
 
     number: int
     summary: str
@@ -78,7 +78,7 @@ async def run(ctx: WorkflowContext, job: Episode) -> Published:
             raise TerminalError("the editor rejected the episode", code=422)
         feed = await ctx.run(publish, ctx.key, job.title)
         number = await ctx.call(add[job.show], job.title)
-    except TerminalError:  # a cancelled workflow comes by here too
+    except TerminalError:  # a cancellation is a TerminalError too
         await ctx.run(payments.refund, ctx.key)
         raise
 
@@ -88,7 +88,7 @@ async def run(ctx: WorkflowContext, job: Episode) -> Published:
 
 @episode.handler
 async def review(ctx: WorkflowSharedContext, approved: bool) -> None:
-    """The editor's word, given at any time: the workflow above waits for it, for weeks if need be."""
+    """Record the editor's decision, at any time. The workflow above waits for it, for weeks if necessary."""
     await ctx.promise("approved", bool).resolve(approved)
 
 
@@ -111,7 +111,7 @@ def publish(key: str, title: str) -> Work:
 
 
 def _work(key: str, step: str, text: str) -> Work:
-    """Stands for a slow call to somebody else; what it did is written down before it answers."""
+    """A stand-in for a slow external call, which records its effect before it returns."""
     time.sleep(0.02)
     take = uuid4().hex
     effects.record(key, step, take)

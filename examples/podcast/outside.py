@@ -1,6 +1,6 @@
-"""The world outside the workflows, as files that outlive every process: what was done, and the payment provider.
+"""Stand-ins for the external services, backed by files that outlive every process: effects and payments.
 
-Both write a line and fsync it before they answer, so an audit after the crashes sees all that ever happened.
+Both append a line and fsync it before they return, so an audit after the crashes sees everything that happened.
 """
 
 from __future__ import annotations
@@ -47,9 +47,9 @@ class Effects:
 
 
 class Payments:
-    """A payment provider as real ones are: a request with a reference that it has seen is answered, not repeated.
+    """A payment provider that, like real ones, deduplicates requests by their reference.
 
-    ``asked`` lines count the requests, ``charge`` and ``refund`` lines move money.
+    ``asked`` lines count the requests; ``charge`` and ``refund`` lines move money.
     """
 
     def __init__(self, path: Path) -> None:

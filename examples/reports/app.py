@@ -1,4 +1,4 @@
-"""A sales report each working day at seven, wherever the clocks are, and whoever is down at seven.
+"""A sales report each working day at seven, Berlin time, across daylight saving changes and outages.
 
 ``holdfast dev examples.reports.app:services`` serves it; ``python -m examples.reports`` shows a week of it.
 """
@@ -13,12 +13,12 @@ from holdfast import Context, Service
 BERLIN = ZoneInfo("Europe/Berlin")
 reports = Service("reports")
 sent: list[str] = []
-"""Stands for the mail that goes out."""
+"""A stand-in for the outgoing mail."""
 
 
 @reports.handler
 async def daily(ctx: Context, region: str) -> str:
-    # The day that the run is for: it may begin later, and a backfill begins it much later.
+    # Use the due time, because the run may start later, and a backfill starts much later.
     due = datetime.fromisoformat(ctx.headers["holdfast-due"]).astimezone(BERLIN)
     total = await ctx.run(sales_before, due, region)
     return await ctx.run(mail, f"{due:%a %d %b %H:%M} {region}: {total} sold")

@@ -1,6 +1,6 @@
-"""Translations by a model that takes so much a minute, for customers of whom one sends a whole book.
+"""Translations by a rate-limited model, shared fairly between customers even if one sends a whole book.
 
-``holdfast dev examples.translations.app:services`` serves it; ``python -m examples.translations`` shows who comes when.
+``holdfast dev examples.translations.app:services`` serves it; ``python -m examples.translations`` shows the order.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from holdfast import Context, Limit, Service
 model = Limit(20, "model", rate="4/m")
 translations = Service("translations")
 done: list[str] = []
-"""In which order the model was asked."""
+"""The requests to the model, in order."""
 
 
 @translations.handler(limit=model, fair="{input.customer}")

@@ -1,5 +1,4 @@
-"""``python -m examples.webhook``: an honest sender, one that repeats itself, a forger, and somebody who recorded a
-request."""
+"""``python -m examples.webhook``: sends a valid event, a duplicate, a forgery, and a replayed request."""
 
 from __future__ import annotations
 

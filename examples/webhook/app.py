@@ -1,4 +1,4 @@
-"""Webhooks: what others report, checked, and booked exactly once, however often they report it.
+"""A webhook whose events are verified, and booked exactly once however often they are delivered.
 
 The sender signs the bytes of the body, as most do: ``x-signature: t=<seconds>,v1=<HMAC-SHA256 of "t.body">``. A handler
 finds those bytes in ``ctx.body``, and the header in ``ctx.headers``.
@@ -17,7 +17,7 @@ from holdfast import Context, ObjectContext, Service, SharedContext, TerminalErr
 
 SECRET = os.environ.get("WEBHOOK_SECRET", "not a secret").encode()
 AGE_SECONDS_MAX = 300
-"""Who records a request can't send it again later."""
+"""The maximum age of a signature, which prevents replaying a recorded request later."""
 
 webhooks = Service("webhooks")
 account = VirtualObject("account", private=True)
@@ -32,14 +32,14 @@ class Payment:
 
 @webhooks.handler
 async def received(ctx: Context, payment: Payment) -> None:
-    """Answers as soon as the booking is sure to happen, for senders do not wait for long."""
+    """Respond as soon as the booking is certain to happen, because senders have short timeouts."""
     check(ctx.headers.get("x-signature", ""), ctx.body, ctx.now().timestamp())
     # The payment's id is the key: a payment that is reported again is the same booking.
     ctx.options(idempotency_key=payment.id).send(book[payment.account], payment)
 
 
 def check(header: str, body: bytes, now: float) -> None:
-    """Raises TerminalError (401). It has no effect and depends on nothing else, so it needs no step."""
+    """Verify the signature, or raise TerminalError (401). This is a pure function, so it needs no step."""
     parts = dict(part.partition("=")[::2] for part in header.split(","))
     sent_at, signature = parts.get("t", ""), parts.get("v1", "")
     if not sent_at.isdecimal() or not hmac.compare_digest(sign(sent_at, body), signature):

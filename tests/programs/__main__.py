@@ -1,6 +1,6 @@
-"""``python -m tests.programs``: run programs drawn at random until one does not do what the model says.
+"""``python -m tests.programs``: run random programs until one disagrees with the model.
 
-Prints how many ran clean, and the seed of the first that did not; ``--seed`` begins there again.
+Prints how many passed, and the seed of the first that failed, from which ``--seed`` can start again.
 """
 
 from __future__ import annotations
@@ -20,26 +20,26 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.programs", description=__doc__)
     parser.add_argument("--seed", type=int, default=1, help="the first seed (default: 1)")
     parser.add_argument("--programs", type=int, default=1_000, help=f"how many; a seed has {PROGRAMS} (default: 1000)")
-    parser.add_argument("--seconds", type=float, default=float("inf"), help="begin no other seed after this time")
+    parser.add_argument("--seconds", type=float, default=float("inf"), help="start no further seed after this time")
     parser.add_argument("--json", action="store_true", help="print the result as one line of JSON")
     options = parser.parse_args()
     logging.getLogger("holdfast").setLevel(logging.ERROR)  # attempts fail all the time here
-    began, seed, failed = time.monotonic(), options.seed, None
-    while (seed - options.seed) * PROGRAMS < options.programs and time.monotonic() - began < options.seconds:
+    started, seed, failed = time.monotonic(), options.seed, None
+    while (seed - options.seed) * PROGRAMS < options.programs and time.monotonic() - started < options.seconds:
         try:
             asyncio.run(run_seed(seed))
         except KeyboardInterrupt:
             break
-        except Exception:  # noqa: BLE001 - whatever it is, its seed is what matters
+        except Exception:  # noqa: BLE001 - any exception fails the seed
             traceback.print_exc()
             failed = seed
             break
         seed += 1
     clean = (seed - options.seed) * PROGRAMS
     if options.json:
-        print(json.dumps({"clean": clean, "failed_seed": failed, "seconds": round(time.monotonic() - began, 1)}))
+        print(json.dumps({"clean": clean, "failed_seed": failed, "seconds": round(time.monotonic() - started, 1)}))
     else:
-        print(f"{clean:,} programs ran clean" + (f"; not so those of --seed {failed}" if failed is not None else ""))
+        print(f"{clean:,} programs ran clean" + (f"; --seed {failed} failed" if failed is not None else ""))
     return failed is not None
 
 

@@ -1,4 +1,4 @@
-"""Runs programs on an engine in this process, disturbs it as chance wants, and compares with the model."""
+"""Runs random programs on an in-process engine, injects random faults, and compares the results with the model."""
 
 from __future__ import annotations
 
@@ -24,33 +24,33 @@ from holdfast_partition_processor.model.command import (
 from holdfast_partition_processor.model.ids import PARTITION_KEY_BYTES
 from holdfast_proto.identifiers import decode_invocation_id, encode_invocation_id
 from tests.programs.interpreter import LIVES, SERVICES, double, later_services, layers, live
-from tests.programs.model import Artist, World, lives
+from tests.programs.model import ProgramGenerator, World, lives
 from tests.programs.operators import operator, read_all
 
 PROGRAMS = 100
-"""With one seed: they run side by side, over the same keys."""
+"""The number of programs per seed. They run concurrently, over the same keys."""
 KEYS = (3, 30, 1_000)
-"""In each layer: from a crowd before every object to none."""
+"""The choices for the number of keys per layer, from heavy contention to none."""
 DISTURBANCES_MAX = 60
-TURNS_MAX = 300
-"""Of the event loop, from one disturbance to the next."""
+ITERATIONS_MAX = 300
+"""The maximum number of loop iterations between two faults."""
 VERSIONS_MAX = 4
-"""Of the programs' code, with one seed."""
+"""The maximum number of redeployments per seed."""
 DOOMED = 20
-"""Programs with objects of their own, which are cancelled and killed wherever they are: they must leave nothing."""
-TURNS_OF_AN_ANSWER = 10
-"""Of the event loop, from the engine to who asked it."""
+"""The number of programs on separate objects that are cancelled and killed at random, and must leave no rows behind."""
+RESPONSE_ITERATIONS = 10
+"""The loop iterations that a response needs to get from the engine to its client."""
 READERS = 8
-"""Of streams, while those who emit are disturbed like all others."""
+"""The number of stream readers, whose emitting handlers suffer the same faults as all others."""
 LONG_AFTER = "4000d"
-"""All that sleeps has woken by then, and no result is kept any longer."""
+"""A time after which all sleeps have ended and all retentions have expired."""
 DOOM = "doomed"
-KEPT = (t.DEDUP, t.DEPLOYMENTS, t.META, t.SCHEDULES, t.LIMIT_RULE_BOOK, t.STEP_DECLARATIONS)
+PERMANENT_TABLES = (t.DEDUP, t.DEPLOYMENTS, t.META, t.SCHEDULES, t.LIMIT_RULE_BOOK, t.STEP_DECLARATIONS)
 TICKS_MAX = 40
 
 ticker = Service("ticker")
 ticked: set[int] = set()
-"""Due times of a schedule that runs beside the programs, in seconds."""
+"""The due times, in seconds, for which a schedule has run alongside the programs."""
 
 
 @ticker.handler
@@ -65,13 +65,13 @@ def note(second: int) -> None:
 
 
 async def run_seed(seed: int) -> None:
-    """Raises AssertionError when anything is not as the model says."""
+    """Run the programs of one seed. Raises AssertionError if anything differs from the model."""
     rng = Random(seed)
-    artist, world = Artist(rng, rng.choice(KEYS)), World()
-    programs = [(rng.random() < 0.3, artist.key(), artist.program()) for _ in range(PROGRAMS)]
+    generator, world = ProgramGenerator(rng, rng.choice(KEYS)), World()
+    programs = [(rng.random() < 0.3, generator.key(), generator.program()) for _ in range(PROGRAMS)]
     expected = [world.outcome(0, key, program) for _, key, program in programs]
-    doomer = Artist(rng, 5, DOOM)
-    doomed = [(doomer.key(), doomer.program()) for _ in range(seed % 2 * DOOMED)]
+    doomed_generator = ProgramGenerator(rng, 5, DOOM)
+    doomed = [(doomed_generator.key(), doomed_generator.program()) for _ in range(seed % 2 * DOOMED)]
     operators = EngineOperator()
     async with Engine(
         [*SERVICES, ticker],
@@ -83,7 +83,7 @@ async def run_seed(seed: int) -> None:
         timeout=None,
     ) as engine:
         operators.engine = engine
-        due = await begin_ticking(engine, rng)
+        due = await start_schedule(engine, rng)
         handles = [await engine.send(layers[0].program(lazily, key), program) for lazily, key, program in programs]
         for key, text in doomed:
             await engine.send(layers[0].interpret[key], text)
@@ -91,8 +91,8 @@ async def run_seed(seed: int) -> None:
         ending = [asyncio.create_task(attempt(handle)) for handle in handles]
         try:
             await disturb(engine, operators, rng)
-            await engine.advance(LONG_AFTER)  # nobody wakes what has missed its call now
-            for _ in range(TURNS_OF_AN_ANSWER):
+            await engine.advance(LONG_AFTER)  # An invocation that missed its wake-up stays stuck.
+            for _ in range(RESPONSE_ITERATIONS):
                 await asyncio.sleep(0)
             stuck = [programs[number] for number, each in enumerate(ending) if not each.done()]
             assert not stuck, f"{stuck} never end"
@@ -103,7 +103,7 @@ async def run_seed(seed: int) -> None:
         for program, result, wanted in zip(programs, results, expected, strict=True):
             assert result == wanted, f"{program} gave {result} instead of {wanted}"
         for number, reader in enumerate(readers):
-            assert reader.result() == lives(number)[1], "who reads while it runs misses nothing, and sees nothing twice"
+            assert reader.result() == lives(number)[1], "a live reader receives every item exactly once"
         if doomed:
             operators.kill_all()
             await engine.advance(LONG_AFTER)
@@ -121,8 +121,8 @@ async def follow(engine: Engine, n: int) -> list[Any]:
     return await read_all(handle.stream())
 
 
-async def begin_ticking(engine: Engine, rng: Random) -> range:
-    """When the schedule is due."""
+async def start_schedule(engine: Engine, rng: Random) -> range:
+    """Create the schedule, and return its due times."""
     ticked.clear()
     every, count = rng.choice((1, 5, 60)), rng.randrange(1, TICKS_MAX)
     first = (int(engine.now.timestamp()) // every + 1) * every
@@ -134,7 +134,7 @@ async def begin_ticking(engine: Engine, rng: Random) -> range:
 
 
 class Around(Interceptor):
-    """Has nothing to say, and something durable to do."""
+    """An interceptor that runs durable steps around each handler without changing its result."""
 
     async def handler(self, ctx: Context, call: HandlerCall, proceed: Proceed) -> Any:
         before = await ctx.run(double, 1)
@@ -156,7 +156,7 @@ async def attempt(handle: Any) -> Any:
 
 async def disturb(engine: Engine, operators: EngineOperator, rng: Random) -> None:
     for _ in range(rng.randrange(DISTURBANCES_MAX)):
-        for _ in range(rng.randrange(TURNS_MAX)):
+        for _ in range(rng.randrange(ITERATIONS_MAX)):
             await asyncio.sleep(0)
         match rng.randrange(8):
             case 0:
@@ -171,13 +171,13 @@ async def disturb(engine: Engine, operators: EngineOperator, rng: Random) -> Non
                 await engine.deploy([*later_services(operators.version), ticker], take_over=rng.random() < 0.5)
             case _:
                 operators.pause(rng)
-                for _ in range(rng.randrange(TURNS_MAX // 10)):
+                for _ in range(rng.randrange(ITERATIONS_MAX // 10)):
                     await asyncio.sleep(0)
                 operators.resume_all(rng)
 
 
 def left_over(engine: Engine) -> tuple[list[str], Counter[tuple[int, str]]]:
-    """Rows that should have gone, and what the objects hold."""
+    """Return the rows that should have been removed, and the count that each object holds."""
     left: list[str] = []
     counts: Counter[tuple[int, str]] = Counter()
     storage = engine._driver.node.storage
@@ -190,19 +190,21 @@ def left_over(engine: Engine) -> tuple[list[str], Counter[tuple[int, str]]]:
                 [(_, count)] = storage.scan(t.STATE, group)
                 assert isinstance(count, bytes)
                 counts[objects[group]] = int(count)
-            elif table not in KEPT and not (table is t.STATE and (DOOM.encode() in group or b"machine" in group)):
+            elif table not in PERMANENT_TABLES and not (
+                table is t.STATE and (DOOM.encode() in group or b"machine" in group)
+            ):
                 left.append(f"{table.name}: {group!r}")
     return left, counts
 
 
 class EngineOperator:
-    """Kills, pauses and resumes. ``engine`` is set when there is one."""
+    """Kills, pauses and resumes invocations. ``engine`` is set once the engine has started."""
 
     engine: Engine
 
     def __init__(self) -> None:
         self.version = 0
-        """Of the code that was deployed last."""
+        """The version of the code that was deployed last."""
         self._ordered: set[asyncio.Future[None]] = set()
         self._paused: list[bytes] = []
 
@@ -212,7 +214,7 @@ class EngineOperator:
     async def restart(self, id: str, share: float) -> str:
         raw_id = decode_invocation_id(id)
         row = self.engine._driver.node.storage.get(t.INVOCATIONS, b"", t.sortable_id(raw_id))
-        assert row is not None, "its result is there, so it is kept"
+        assert row is not None, "the invocation has a result, so it is still retained"
         new_id = raw_id[:PARTITION_KEY_BYTES] + os.urandom(len(raw_id) - PARTITION_KEY_BYTES)
         await self._carry_out(RestartInvocation(raw_id, new_id, int(share * row.output_index), row.deployment))
         return encode_invocation_id(new_id)
@@ -243,7 +245,7 @@ class EngineOperator:
                 done.set_exception(ConnectionError("the node crashed"))
 
     def _invocations(self, prefix: str = "") -> list[bytes]:
-        """Those whose object's key begins with ``prefix``."""
+        """Return the ids of the invocations whose object key starts with ``prefix``."""
         rows = self.engine._driver.node.storage.scan(t.INVOCATIONS, b"")
         return [t.from_sortable_id(sub) for sub, row in rows if (row.target.key or "").startswith(prefix)]
 
@@ -262,7 +264,7 @@ class EngineOperator:
             self._order(PauseInvocation(id))
 
     def resume_all(self, rng: Random) -> None:
-        """Where they are, or on the latest deployment. To that only those go that rest already."""
+        """Resume the paused invocations, some on the latest deployment. Only those that have already stopped move."""
         for id in self._paused:
             if rng.random() < 0.5:
                 self._order(ResumeInvocation(id, f"dp_{self.version + 1}"))

@@ -1,7 +1,7 @@
-"""Three layers of objects that interpret programs: lists of commands, each a thing that handlers can do.
+"""Three layers of objects that interpret programs, which are lists of commands that exercise the handler API.
 
-An object calls only those of the layer below it, and whoever waits for ever is ended by who made it wait: so no program
-can keep another from coming to its end. What a program gives and leaves behind, `model` says without running it.
+An object calls only the layer below it, and an invocation that waits forever is ended by its caller, so no program can
+block another indefinitely. `model` predicts a program's result and final state without running it.
 """
 
 from __future__ import annotations
@@ -37,11 +37,11 @@ from tests.sdk.programs import double, triple
 
 LAYERS = 3
 VERSION: ContextVar[int] = ContextVar("version")
-"""Of the code that runs; see `change`."""
+"""The version of the running code; see `change`."""
 COUNT = "count"
 LIVES = 3
-AGES = 1e9
-"""Seconds: what must not end before something else does."""
+NEVER_SECONDS = 1e9
+"""A timeout, in seconds, that never expires."""
 YEAR = 365 * 86_400.0
 
 Command = list[Any]
@@ -53,8 +53,7 @@ loans = VirtualObject("loans", retry=RETRY, inactivity_timeout=INACTIVITY)
 
 
 class Layer(VirtualObject):
-    """``interpret`` has its state sent with each start, ``interpret_lazily`` asks for it, or for what was not chosen to
-    be sent."""
+    """One layer of objects. ``interpret`` gets its state eagerly; ``interpret_lazily`` fetches all or part of it."""
 
     def __init__(self, number: int, version: int = 0) -> None:
         super().__init__(f"layer{number}", retry=RETRY, inactivity_timeout=INACTIVITY)
@@ -69,7 +68,7 @@ class Layer(VirtualObject):
             return await run(ctx, number, program)
 
         async def hold(ctx: ObjectContext, held: str, n: int) -> None:
-            """Holds this object and one in each layer below until somebody ends it."""
+            """Hold this object and one in each layer below until the invocation is cancelled or killed."""
             await add(ctx, number, n)
             try:
                 if number + 1 < LAYERS:
@@ -80,14 +79,14 @@ class Layer(VirtualObject):
                 await add(ctx, number, 10 * n)
                 raise
 
-        async def look(ctx: SharedContext) -> int:
+        async def peek(ctx: SharedContext) -> int:
             return await ctx.get(COUNT, int, 0)
 
         self.interpret: Keyed[[Any], Any] = self.handler(interpret)
         chosen: HandlerOptions = {"lazy_state": True} if (number + version) % 2 else {"eager_state": [COUNT]}
         self.interpret_lazily: Keyed[[Any], Any] = self.handler(**chosen)(interpret_lazily)
         self.hold: Keyed[[str, int], None] = self.handler(hold)
-        self.look: Keyed[[], int] = self.shared(look)
+        self.peek: Keyed[[], int] = self.shared(peek)
 
     def program(self, lazily: bool, key: str) -> Any:
         return (self.interpret_lazily if lazily else self.interpret)[key]
@@ -95,13 +94,13 @@ class Layer(VirtualObject):
 
 async def run(ctx: ObjectContext, layer: int, program: Program) -> list[Any]:
     results: list[Any] = []
-    begun: list[Awaitable[Any]] = []
+    pending: list[Awaitable[Any]] = []
     for name, *arguments in program:
         if name == "begin":
-            begun.append(ctx.call(below(layer, *arguments[:2]), arguments[2]))
+            pending.append(ctx.call(below(layer, *arguments[:2]), arguments[2]))
         else:
             results.append(await COMMANDS[name](ctx, layer, *arguments))
-    return [*results, *[await attempt(each) for each in begun]]
+    return [*results, *[await attempt(each) for each in pending]]
 
 
 def below(layer: int, lazily: bool, key: str) -> Any:
@@ -140,12 +139,12 @@ async def step_in_thread(ctx: ObjectContext, layer: int, n: int) -> int:
     return await ctx.run(triple, n)
 
 
-async def stumble(ctx: ObjectContext, layer: int, n: int) -> int:
-    """A step that fails at first, as far as this process knows."""
-    return await ctx.run(stumbles, str(ctx.uuid()), n)
+async def flaky_step(ctx: ObjectContext, layer: int, n: int) -> int:
+    """Run a step whose first tries in this process fail."""
+    return await ctx.run(flaky_double, str(ctx.uuid()), n)
 
 
-async def stumbles(name: str, n: int) -> int:
+async def flaky_double(name: str, n: int) -> int:
     tries[name] += 1
     if tries[name] <= n % 3:
         raise ConnectionError(f"try {tries[name]}")
@@ -156,8 +155,7 @@ tries: Counter[str] = Counter()
 
 
 async def change(ctx: ObjectContext, layer: int, n: int) -> int:
-    """Each version of the code has a way of its own to the same end, and leaves those that began with another one to
-    it."""
+    """Reach the same result by a different path in each code version, while old invocations stay on their path."""
     way = next((way for way in range(VERSION.get(), 0, -1) if ctx.patched(f"way {way}")), 0)
     for _ in range(way % 3):
         await ctx.sleep(0)
@@ -189,8 +187,8 @@ async def call(ctx: ObjectContext, layer: int, lazily: bool, key: str, program: 
     return await attempt(ctx.call(below(layer, lazily, key), program))
 
 
-async def rely(ctx: ObjectContext, layer: int, lazily: bool, key: str, program: Program) -> Any:
-    """A call whose failure is the caller's."""
+async def call_unguarded(ctx: ObjectContext, layer: int, lazily: bool, key: str, program: Program) -> Any:
+    """Make a call whose failure propagates to the caller."""
     return await ctx.call(below(layer, lazily, key), program)
 
 
@@ -200,7 +198,7 @@ async def send(ctx: ObjectContext, layer: int, lazily: bool, key: str, program: 
 
 
 async def call_twice(ctx: ObjectContext, layer: int, lazily: bool, key: str, program: Program) -> list[Any]:
-    """One idempotency key, one invocation: whoever asks how is told the same."""
+    """Call twice with one idempotency key, then attach and fetch the output. All four must agree."""
     handler, name = below(layer, lazily, key), str(ctx.uuid())
     options = ctx.options(idempotency_key=name)
     calls = [options.call(handler, program), options.call(handler, program)]
@@ -218,7 +216,7 @@ async def attach(ctx: ObjectContext, layer: int, lazily: bool, key: str, program
 
 
 async def restart(ctx: ObjectContext, layer: int, lazily: bool, key: str, program: Program, share: float) -> Any:
-    """Run it again once it has ended, from after ``share`` of its journal."""
+    """Run a program, then restart it from ``share`` of its journal."""
     id = await ctx.send(below(layer, lazily, key), program).invocation_id
     first = await attempt(ctx.attach(id, Any))
     again = await ctx.run(order_restart, id, share)
@@ -252,7 +250,7 @@ async def order_kill(id: str, operator: Operator = needs(operator)) -> None:
     await operator.kill(id)
 
 
-# -------------------------------------------------------------------- what others tell
+# -------------------------------------------------------------------- signals, awakeables and promises
 
 
 @friends.handler(limit=1)
@@ -264,15 +262,15 @@ def answer(ctx: Context, id: str, n: int) -> None:
     ctx.resolve_awakeable(id, "too late")
 
 
-@friends.handler(limit=Limit(1, "tell"), fair="{input}")
-async def tell(ctx: Context, id: str, name: str, values: list[int]) -> None:
+@friends.handler(limit=Limit(1, "signals"), fair="{input}")
+async def send_signals(ctx: Context, id: str, name: str, values: list[int]) -> None:
     for value in values:
         ctx.send_signal(id, name, value)
 
 
 @friends.handler
 async def live(ctx: Context, n: int, lives: int, total: int = 0) -> int:
-    """In each of its lives it takes one signal, and emits by itself and in a step that fails at first."""
+    """In each of ``lives`` incarnations, receive a signal and emit items, directly and from a step that retries."""
     await ctx.emit([lives, "begins"])
     total += await ctx.run(emits, str(ctx.uuid()), n, lives) + await ctx.signal("more", int)
     await ctx.emit([lives, total])
@@ -291,7 +289,7 @@ async def emits(name: str, n: int, lives: int) -> int:
 
 
 async def live_thrice(ctx: ObjectContext, layer: int, n: int) -> list[Any]:
-    """What came of it, and all that it emitted."""
+    """Run `live`, and return its result and all its items."""
     id = await ctx.send(live, n, LIVES).invocation_id
     for value in range(LIVES):
         ctx.send_signal(id, "more", value)
@@ -309,12 +307,12 @@ async def awakeable(ctx: ObjectContext, layer: int, n: int) -> Any:
 
 
 async def signals(ctx: ObjectContext, layer: int, name: str, values: list[int]) -> list[int]:
-    ctx.send(tell, ctx.id, name, values)
+    ctx.send(send_signals, ctx.id, name, values)
     return [await ctx.signal(name, int) for _ in values]
 
 
-async def told(ctx: ObjectContext, layer: int, name: str, values: list[int]) -> list[int]:
-    """Signals from a client."""
+async def client_signals(ctx: ObjectContext, layer: int, name: str, values: list[int]) -> list[int]:
+    """Receive signals from a client."""
     await ctx.run(order_signals, ctx.id, name, values)
     return [await ctx.signal(name, int) for _ in values]
 
@@ -331,7 +329,7 @@ async def decide(ctx: WorkflowContext, n: int) -> int:
 
 
 @decision.handler
-async def look(ctx: WorkflowSharedContext) -> int | None:
+async def peek(ctx: WorkflowSharedContext) -> int | None:
     return await ctx.promise("verdict", int).peek()
 
 
@@ -346,15 +344,15 @@ async def settle(ctx: WorkflowSharedContext, n: int) -> None:
 async def workflow(ctx: ObjectContext, layer: int, n: int) -> list[Any]:
     key = str(ctx.uuid())
     await ctx.send(decide[key], n).invocation_id
-    seen = [await ctx.call(look[key]), await ctx.output(decide[key])]
+    seen = [await ctx.call(peek[key]), await ctx.output(decide[key])]
     seen += [await attempt(ctx.call(settle[key], n)), await attempt(ctx.call(settle[key], n))]
     seen += [await attempt(ctx.attach(decide[key])), await attempt(ctx.output(decide[key]))]
-    return [*seen, await attempt(ctx.call(look[key])), await attempt(ctx.call(decide[key], n))]
+    return [*seen, await attempt(ctx.call(peek[key])), await attempt(ctx.call(decide[key], n))]
 
 
 @loans.handler
 async def take(ctx: ObjectContext, n: int) -> None:
-    """Each is stored anew for another time."""
+    """Set each value twice, with different TTLs."""
     for name, ttls in (("long", (n * SECOND, YEAR)), ("short", (YEAR, n * SECOND))):
         for ttl in ttls:
             ctx.set(name, n, ttl=ttl)
@@ -365,15 +363,15 @@ async def left(ctx: SharedContext) -> dict[str, int | None]:
     return {name: await ctx.get(name, int) for name in await ctx.keys()}
 
 
-async def lend(ctx: ObjectContext, layer: int, n: int) -> dict[str, int | None]:
-    """What is left when the time of some of it is over."""
+async def state_ttl(ctx: ObjectContext, layer: int, n: int) -> dict[str, int | None]:
+    """Return the state that remains after the short TTL has expired."""
     key = str(ctx.uuid())
     await ctx.call(take[key], n)
     await ctx.sleep((n + 1) * SECOND)
     return await ctx.call(left[key])
 
 
-# -------------------------------------------------------------------- several at once
+# -------------------------------------------------------------------- concurrency
 
 
 def parts_of(ctx: ObjectContext, layer: int, parts: list[Command]) -> list[asyncio.Task[Any]]:
@@ -389,7 +387,7 @@ async def in_any_order(ctx: ObjectContext, layer: int, *parts: Command) -> list[
 
 
 async def first(ctx: ObjectContext, layer: int, part: Command) -> Any:
-    """Beside something that never comes."""
+    """Race a command against an awakeable that is never resolved."""
     never = asyncio.create_task(_never(ctx))
     [this] = parts_of(ctx, layer, [part])
     done, _ = await asyncio.wait([never, this], return_when=asyncio.FIRST_COMPLETED)
@@ -399,7 +397,7 @@ async def first(ctx: ObjectContext, layer: int, part: Command) -> Any:
 
 
 async def in_time(ctx: ObjectContext, layer: int, part: Command) -> Any:
-    async with asyncio.timeout(AGES):
+    async with asyncio.timeout(NEVER_SECONDS):
         return await attempt(COMMANDS[part[0]](ctx, layer, *part[1:]))
 
 
@@ -420,11 +418,11 @@ async def tree(ctx: ObjectContext, layer: int, drawn: trees.Program) -> bool:
 
 
 OF_STATE = (add, rewrite)
-"""They read and write in several steps, so they are never begun beside others."""
-REPEATABLE = (step, stumble, step_in_thread, change, fail_in_step, sleep, too_late)
-"""They tell nobody else that they were here, so they may begin anew from any place."""
-LEAVES = (*REPEATABLE, awakeable, signals, told, live_thrice, lend, workflow, tree)
-CALLS = (call, rely, send, call_twice, attach, restart, cancel, kill)
+"""Commands that read and write state in several operations, and so never run concurrently with others."""
+REPEATABLE = (step, flaky_step, step_in_thread, change, fail_in_step, sleep, too_late)
+"""Commands that affect no other invocation, and so can be restarted from any journal position."""
+LEAVES = (*REPEATABLE, awakeable, signals, client_signals, live_thrice, state_ttl, workflow, tree)
+CALLS = (call, call_unguarded, send, call_twice, attach, restart, cancel, kill)
 COMBINATORS = (together, in_any_order, first, in_time)
 COMMANDS: dict[str, Callable[..., Awaitable[Any]]] = {
     each.__name__: each for each in (*OF_STATE, *LEAVES, fail, *CALLS, *COMBINATORS)

@@ -1,4 +1,4 @@
-"""Draws programs, and says what each will give and leave behind. It knows nothing of journals, attempts or time."""
+"""Generates random programs, and predicts their results and final state without journals, attempts or time."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.programs.trees import draw
 LENGTH_MAX = 5
 NUMBER_MAX = 50
 TREE_DEPTH = 1
-"""Where a tree begins; small ones suffice, as there are many."""
+"""The depth at which a tree starts. Small trees suffice, because there are many."""
 
 
 class Failed(Exception):
@@ -20,13 +20,13 @@ class Failed(Exception):
 
 
 class World:
-    """``counts`` is what the objects hold in the end, by layer and key."""
+    """The reference model. ``counts`` holds the final value of each object, by layer and key."""
 
     def __init__(self) -> None:
         self.counts: Counter[tuple[int, str]] = Counter()
 
     def outcome(self, layer: int, key: str, program: Program) -> Any:
-        """What somebody is told who calls the program and takes an error for an answer."""
+        """Return the program's result, or the message of its terminal error."""
         try:
             return self.run(layer, key, program)
         except Failed as error:
@@ -34,13 +34,13 @@ class World:
 
     def run(self, layer: int, key: str, program: Program) -> list[Any]:
         results: list[Any] = []
-        begun: list[Any] = []
+        pending: list[Any] = []
         for command in program:
             if command[0] == "begin":
-                begun.append(self.outcome(layer + 1, *command[2:]))
+                pending.append(self.outcome(layer + 1, *command[2:]))
             else:
                 results.append(self.command(layer, key, command))
-        return results + begun
+        return results + pending
 
     def command(self, layer: int, key: str, command: Command) -> Any:
         match command:
@@ -49,7 +49,7 @@ class World:
                 return n
             case ["rewrite", _]:
                 return [None, [], ["count"]]
-            case ["step" | "stumble", n]:
+            case ["step" | "flaky_step", n]:
                 return 2 * n
             case ["step_in_thread" | "change", n]:
                 return 3 * n
@@ -63,17 +63,17 @@ class World:
                 return "too late"
             case ["awakeable", n]:
                 return answer(n)
-            case ["signals" | "told", _, values]:
+            case ["signals" | "client_signals", _, values]:
                 return values
             case ["live_thrice", n]:
                 return lives(n)
-            case ["lend", n]:
+            case ["state_ttl", n]:
                 return {"long": n}
             case ["workflow", n]:
                 return workflow(n)
             case ["call", _, other, program]:
                 return self.outcome(layer + 1, other, program)
-            case ["rely", _, other, program]:
+            case ["call_unguarded", _, other, program]:
                 return self.run(layer + 1, other, program)
             case ["send", _, other, program, _]:
                 self.outcome(layer + 1, other, program)
@@ -126,8 +126,8 @@ def workflow(n: int) -> list[Any]:
     return [None, None, None, again, decided, decided, answer(n), "409 the workflow method was already invoked"]
 
 
-class Artist:
-    """Draws programs that use up to ``keys`` objects in each layer, whose names begin with ``prefix``."""
+class ProgramGenerator:
+    """Generates programs that use up to ``keys`` objects in each layer, whose keys start with ``prefix``."""
 
     def __init__(self, rng: Random, keys: int, prefix: str = "k") -> None:
         self._rng = rng
@@ -162,7 +162,7 @@ class Artist:
         return [name, *(self._part(layer) for _ in range(parts))]
 
     def _part(self, layer: int) -> Command:
-        """What may go on beside others."""
+        """Return a command that may run concurrently with others."""
         if layer + 1 == LAYERS or self._rng.random() < 0.5:
             return self._leaf(self._rng.choice(LEAVES).__name__)
         match self._rng.choice(CALLS).__name__:
@@ -180,7 +180,7 @@ class Artist:
     def _leaf(self, name: str) -> Command:
         if name == "tree":
             return [name, draw(self._rng, TREE_DEPTH)]
-        if name not in ("signals", "told"):
+        if name not in ("signals", "client_signals"):
             return [name, self._number()]
         self._signals += 1
         return [name, f"s{self._signals}", [self._number() for _ in range(self._rng.randint(1, 3))]]

@@ -1,4 +1,4 @@
-"""Who does in the middle of a program what handlers can't do by themselves: operators and clients."""
+"""The actions of operators and clients that a program needs but a handler cannot perform itself."""
 
 from __future__ import annotations
 
@@ -13,20 +13,20 @@ from holdfast_proto.framing import MessageType
 
 ASK_SECONDS = 10.0
 KILLED_BEFORE = (grpc.StatusCode.NOT_FOUND, grpc.StatusCode.FAILED_PRECONDITION)
-"""What a try is told when the answer to the one before was lost."""
+"""The statuses that a retried kill gets when the response to its first try was lost."""
 
 
 class Operator(Protocol):
     async def kill(self, id: str) -> None: ...
 
     async def restart(self, id: str, share: float) -> str:
-        """From after this share of its journal. Gives the id of the new invocation."""
+        """Restart an invocation from ``share`` of its journal, and return the new invocation's id."""
         ...
 
     async def signal(self, id: str, name: str, value: int, idempotency_key: str) -> None: ...
 
     async def read(self, id: str) -> list[Any]:
-        """All that it emits, as far as it holds."""
+        """Return all of the invocation's items that were not rewound."""
         ...
 
 
@@ -35,7 +35,7 @@ async def read_all(stream: ItemStream[Any], items: list[Any] | None = None) -> l
     items = [] if items is None else items
     async for item in stream:
         if isinstance(item, Rewind):
-            assert item.keep < len(items), "there is something to take back"
+            assert item.keep < len(items), "a rewind removes at least one item"
             del items[item.keep :]
         else:
             items.append(item)

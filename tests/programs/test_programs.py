@@ -1,4 +1,4 @@
-"""A short run; `python -m tests.programs` takes a longer one, and begins again at the seed that failed."""
+"""Runs a few seeds. `python -m tests.programs` runs more, and can start at a seed that failed."""
 
 from __future__ import annotations
 
@@ -13,5 +13,5 @@ SEEDS = 3
 
 
 @pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + SEEDS))
-async def test_programs_give_and_leave_behind_what_the_model_says(seed: int) -> None:
+async def test_results_and_final_state_match_the_model(seed: int) -> None:
     await run_seed(seed)

@@ -1,7 +1,8 @@
-"""Trees of all that asyncio and a context offer, drawn at random, and the handler that interprets them.
+"""Random trees of asyncio and context operations, and the handler that interprets them.
 
-What comes of one nobody knows beforehand: errors and times race in it. But it comes to an end, and each attempt goes on
-as the journal says."""
+A tree's result is unpredictable, because errors and timers race in it. But it must terminate, and each attempt must
+replay its journal without a mismatch.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +17,7 @@ from tests.sdk.programs import broke, double, triple
 DEPTH_MAX = 4
 WIDTH_MAX = 4
 SECOND = float(os.environ.get("SECOND", "1"))
-"""Real seconds to a second of a program: a real node has no clock that runs ahead."""
+"""The real duration of a program's second. Tests shorten it for real nodes, whose clocks cannot be advanced."""
 INACTIVITY = 0.0 if "REPLAY" in os.environ else 60.0
 RETRY = RetryPolicy(initial_interval=0.02, max_interval=0.5, max_attempts=10_000)
 
@@ -64,7 +65,7 @@ async def sleep(ctx: ObjectContext, n: int) -> str:
 
 
 async def values(ctx: ObjectContext, n: int) -> list[Any]:
-    assert ctx.now() <= ctx.now()  # when it is asked for again after a crash it is later, of course
+    assert ctx.now() <= ctx.now()  # The time may advance across a crash.
     return [ctx.random.random(), str(ctx.uuid()), ctx.patched(f"change {n % 3}")]
 
 
@@ -102,7 +103,7 @@ async def gather(ctx: ObjectContext, *parts: Program) -> list[Any]:
 
 
 async def gather_first_error(ctx: ObjectContext, *parts: Program) -> Any:
-    """The others go on in the background after the first error."""
+    """Gather until the first error; the other parts continue in the background."""
     try:
         return await asyncio.gather(*(run(ctx, part) for part in parts))
     except TerminalError as error:
@@ -122,12 +123,13 @@ async def group(ctx: ObjectContext, *parts: Program) -> list[Any]:
     except* TerminalError as errors:
         seen += [plain(error) for error in leaves(errors)]
     while task.cancelling() > cancelled_before:
-        task.uncancel()  # as the group does from Python 3.13 on: else a time limit around it ends in a CancelledError
+        # TaskGroup does this from Python 3.13 on. Otherwise an enclosing timeout raises CancelledError.
+        task.uncancel()
     return seen
 
 
 async def race(ctx: ObjectContext, *parts: Program) -> list[Any]:
-    """The first counts, the others are cancelled and waited for."""
+    """Wait for the first part, then cancel and await the others."""
     tasks = [asyncio.create_task(run(ctx, part)) for part in parts]
     done, pending = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
     for task in tasks:
@@ -169,8 +171,8 @@ async def attempt(ctx: ObjectContext, part: Program) -> Any:
         return plain(error)
 
 
-async def goes_on(ctx: ObjectContext, part: Program, afterwards: Program) -> Any:
-    """Somebody who does not let a cancellation keep them from what they have to do."""
+async def survive_cancellation(ctx: ObjectContext, part: Program, afterwards: Program) -> Any:
+    """Catch a cancellation and continue with another program."""
     try:
         return await run(ctx, part)
     except Cancelled:
@@ -185,10 +187,10 @@ async def clean_up(ctx: ObjectContext, part: Program, afterwards: Program) -> An
 
 
 async def limited(ctx: ObjectContext, *parts: Program) -> list[Any]:
-    room = asyncio.Semaphore(2)
+    slots = asyncio.Semaphore(2)
 
     async def one(part: Program) -> Any:
-        async with room:
+        async with slots:
             return await attempt(ctx, part)
 
     return [*await asyncio.gather(*map(one, parts))]
@@ -208,7 +210,7 @@ def leaves(errors: BaseExceptionGroup[Any]) -> list[BaseException]:
 LEAVES = (step, step, failing_step, fails, sleep, sleep, values, state, awakeable)
 FORKS = (sequence, sequence, gather, gather_first_error, group, race, as_completed, limited)
 OPERATIONS: dict[str, Any] = {
-    each.__name__: each for each in (*LEAVES, *FORKS, call, timeout, wait_for, attempt, clean_up, goes_on)
+    each.__name__: each for each in (*LEAVES, *FORKS, call, timeout, wait_for, attempt, clean_up, survive_cancellation)
 }
 
 
@@ -221,7 +223,7 @@ def draw(rng: Random, depth: int = 0) -> Program:
         case 1:
             return ["attempt", draw(rng, depth + 1)]
         case 2:
-            return [rng.choice(("clean_up", "goes_on")), draw(rng, depth + 1), draw(rng, depth + 2)]
+            return [rng.choice(("clean_up", "survive_cancellation")), draw(rng, depth + 1), draw(rng, depth + 2)]
         case 3 if depth < 2:
             return ["call", rng.randrange(1_000_000), draw(rng, depth + 2)]
         case _:

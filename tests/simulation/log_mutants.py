@@ -1,4 +1,4 @@
-"""Planted mistakes in consensus, membership and journal. The first thirteen are those of the literature about Raft."""
+"""Injected bugs in consensus, membership and the WAL. The first thirteen are known from the literature on Raft."""
 
 from __future__ import annotations
 
@@ -43,28 +43,28 @@ LOG_MUTANTS = (
     ),
     mutant(
         "vote-for-anybody",
-        "a voter does not ask whether the candidate's log is as recent as its own",
+        "a voter does not check that the candidate's log is as up to date as its own",
         f"{LOG}.raft.raft",
         "return self.log.is_as_recent(message.last_index, message.last_term)",
         "return True",
     ),
     mutant(
         "no-previous-term",
-        "a follower does not compare the term of the entry before",
+        "a follower does not check the term of the previous entry",
         f"{LOG}.raft.following",
         "if not log.has(previous, message.prev_term):",
         "if previous > log.last_index:",
     ),
     mutant(
         "truncate-always",
-        "a late, shorter Append cuts off what follows it",
+        "a late, shorter Append truncates the entries that follow it",
         f"{LOG}.raft.raft_log",
         "if known == entry.term or (known is None and entry.index < self.first_index):",
         "if known is None and entry.index < self.first_index:",
     ),
     Mutant(
         "commit-not-bounded",
-        "a follower commits beyond what agrees with the leader's log",
+        "a follower commits beyond the entries that match the leader's log",
         f"{LOG}.raft.following",
         (
             (
@@ -86,7 +86,7 @@ LOG_MUTANTS = (
     ),
     mutant(
         "vote-forgotten",
-        "a restart forgets for whom this node has voted",
+        "a node forgets its vote when it restarts",
         f"{LOG}.node.hosting",
         "HardState(index.term, index.vote, index.commit)",
         'HardState(index.term, "", index.commit)',
@@ -94,7 +94,7 @@ LOG_MUTANTS = (
     ),
     mutant(
         "old-replies-count",
-        "answers of an earlier term are believed",
+        "replies from an earlier term are accepted",
         f"{LOG}.raft.raft",
         "        elif message.term < self.term:\n"
         "            self._answer_old(message)\n"
@@ -112,7 +112,7 @@ LOG_MUTANTS = (
     ),
     mutant(
         "state-synced-late",
-        "term and vote are not written with the flush that goes with them",
+        "term and vote are not written in the same flush as their entries",
         f"{LOG}.node.replica",
         "        if state is not None:\n            records.append(",
         "        if state is not None and not ready.entries:\n            records.append(",
@@ -120,22 +120,22 @@ LOG_MUTANTS = (
     ),
     mutant(
         "stale-read",
-        "a read is confirmed without asking whether this node still leads",
+        "a read is confirmed without checking that this node still leads",
         f"{LOG}.raft.reads",
         "done = voters.committed(lambda voter: answered.get(voter, 0), distrusted)",
         "done = self.round",
         Transcripts(),
     ),
     mutant(
-        "reads-numbered-anew",
-        "each process numbers its reads from the beginning, and takes an answer to the one before it for its own",
+        "read-ids-reused",
+        "each process numbers its reads from 1, and so accepts a reply that was meant for its predecessor",
         f"{LOG}.raft.reads",
         'itertools.count(int.from_bytes(start[:8], "big") >> 1)',
         "itertools.count(1)",
     ),
     mutant(
-        "silent-for-ever",
-        "a silent follower refuses for ever, though its leader has begun anew",
+        "quiescent-forever",
+        "a quiescent follower refuses votes forever, although its leader has restarted",
         f"{LOG}.raft.raft",
         "            self._quiescent = False\n        granted",
         "            pass\n        granted",
@@ -144,14 +144,14 @@ LOG_MUTANTS = (
     # ------------------------------------------------------------ membership
     mutant(
         "joint-counts-one-half",
-        "while the membership changes only the new majority decides what is committed",
+        "in a joint configuration, only the new majority decides what is committed",
         f"{LOG}.raft.quorum",
         "return min(index, _majority_index(self.outgoing, acknowledged, forgetful & self.incoming))",
         "return index",
     ),
     mutant(
         "joint-vote-of-one-half",
-        "while the membership changes only the new majority elects",
+        "in a joint configuration, only the new majority elects",
         f"{LOG}.raft.quorum",
         "        if not self.outgoing:\n            return result\n        other",
         "        if True:\n            return result\n        other",
@@ -174,8 +174,8 @@ LOG_MUTANTS = (
         Transcripts(),
     ),
     mutant(
-        "membership-not-taken-back",
-        "a membership whose entry is cut off stays in force",
+        "membership-not-reverted",
+        "a membership stays in force after its entry is truncated",
         f"{LOG}.raft.raft_log",
         "        self.configurations.truncate(start)\n",
         "",
@@ -184,7 +184,7 @@ LOG_MUTANTS = (
     # ------------------------------------------------------------ lost disks
     mutant(
         "lost-disk-votes",
-        "a node votes though its disk has forgotten for whom it did",
+        "a node votes although its disk has lost its earlier vote",
         f"{LOG}.rejoin.trust",
         "        return not self.flagged and not self._awaited\n",
         "        return True\n",
@@ -192,7 +192,7 @@ LOG_MUTANTS = (
     ),
     mutant(
         "two-before-it-is-committed",
-        "a node that lost its disk counts as one of two voters when that is only proposed",
+        "a node that lost its disk counts as one of two voters while that configuration is only proposed",
         f"{LOG}.raft.membership",
         "for half in (self.voters.incoming, self.voters.outgoing)",
         "for half in (self.voters.incoming,)",
@@ -200,7 +200,7 @@ LOG_MUTANTS = (
     ),
     mutant(
         "two-though-there-are-three",
-        "a node that lost its disk counts as one of two voters when a third one may decide already",
+        "a node that lost its disk counts as one of two voters although a third can already vote",
         f"{LOG}.raft.membership",
         "for half in (self.voters.incoming, self.voters.outgoing)",
         "for half in (self.voters.outgoing or self.voters.incoming,)",
@@ -208,7 +208,7 @@ LOG_MUTANTS = (
     ),
     mutant(
         "one-of-two-counts-among-three",
-        "the vote of one of two voters that has lost its disk counts among three as well, while a third one comes",
+        "the vote of one of two voters that lost its disk still counts while a third voter is added",
         f"{LOG}.raft.quorum",
         "return voters if len(voters) == 2 and remember else remember",
         "return voters",
@@ -216,15 +216,15 @@ LOG_MUTANTS = (
     ),
     mutant(
         "lost-disk-counts",
-        "a leader counts what a node acknowledges that has forgotten its promises",
+        "a leader counts the acknowledgements of a node whose disk has lost its promises",
         f"{LOG}.rejoin.readmission",
         "        raft.distrusted = trust.distrusted",
         "        raft.distrusted = set()",
         LOST_DISKS,
     ),
     mutant(
-        "acquitted-by-its-own-log",
-        "a node that has forgotten its promises believes a membership from before the loss",
+        "readmitted-by-its-own-log",
+        "a node whose disk has lost its promises trusts a membership from before the loss",
         f"{LOG}.rejoin.readmission",
         "            self._confirm_read(known)\n",
         "            known(None)\n",
@@ -232,21 +232,21 @@ LOG_MUTANTS = (
     ),
     mutant(
         "older-copy-unnoticed",
-        "nobody remembers which processes ran on a disk",
+        "peers do not record which processes ran on a disk",
         f"{LOG}.rejoin.trust",
         "(bool(known.boot) and known.boot not in earlier) or ",
         "",
         LOST_DISKS,
     ),
     mutant(
-        "old-progress-believed",
-        "a leader believes that a restarted member has what its last process acknowledged",
+        "old-progress-trusted",
+        "a leader assumes that a restarted member still has what its previous process acknowledged",
         f"{LOG}.node.peers",
         "                replica.raft.peer_restarted(peer.node)\n",
         "                pass\n",
         LOST_DISKS,
     ),
-    # ------------------------------------------------------------ journal
+    # ------------------------------------------------------------ write-ahead log
     mutant(
         "no-sync",
         "a flush is not synced",
@@ -257,15 +257,15 @@ LOG_MUTANTS = (
     ),
     mutant(
         "failed-sync-ignored",
-        "a failed sync is taken for a good one",
+        "a failed sync is treated as successful",
         f"{LOG}.wal.wal",
         "        except OSError as error:\n            self._write_error = error\n            raise\n",
         "        except OSError:\n            pass\n",
         World(nodes=(1,), faults=("error",), seed=7001),
     ),
     mutant(
-        "page-cache-believed",
-        "what a killed process left in the page cache counts as durable",
+        "page-cache-trusted",
+        "data that a killed process left in the page cache counts as durable",
         f"{LOG}.wal.wal",
         "        self._make_durable(segments, recovery)\n",
         "",
@@ -281,7 +281,7 @@ LOG_MUTANTS = (
     ),
     mutant(
         "live-segment-removed",
-        "a segment is removed though the head of the next one, which repeats its state, is not durable",
+        "a segment is removed before the head of the next one, which repeats its state, is durable",
         f"{LOG}.wal.wal",
         "if len(self._segments) > 1 and self._head_is_durable and",
         "if len(self._segments) > 1 and",
@@ -289,7 +289,7 @@ LOG_MUTANTS = (
     ),
     mutant(
         "head-repeats-nothing",
-        "a new segment does not repeat the state that stands only in older ones",
+        "a new segment does not repeat the state that only older segments hold",
         f"{LOG}.wal.wal",
         "            records += index.state_records(partition)\n",
         "            pass\n",
@@ -297,7 +297,7 @@ LOG_MUTANTS = (
     ),
     mutant(
         "head-is-no-new-start",
-        "what an old segment says of peers and flags counts, though the head of a later one does not repeat it",
+        "peers and flags from an old segment count although the head of a later one does not repeat them",
         f"{LOG}.wal.partition_index",
         "        self.peers, self.flagged = {}, False\n",
         "",
@@ -305,7 +305,7 @@ LOG_MUTANTS = (
     ),
     mutant(
         "damage-taken-for-torn",
-        "what was durable and is damaged is cut like a torn tail",
+        "damaged durable data is truncated like a torn tail",
         f"{LOG}.wal.recovery",
         "        if not self._is_torn(data, position, end, follows):\n"
         "            raise WalCorrupted(path, error.offset, str(error))\n",
@@ -314,7 +314,7 @@ LOG_MUTANTS = (
     ),
     mutant(
         "torn-taken-for-damage",
-        "a torn tail is taken for damage",
+        "a torn tail is treated as damage",
         f"{LOG}.wal.recovery",
         "        if not self._is_torn(data, position, end, follows):\n",
         "        if True:\n",

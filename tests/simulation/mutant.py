@@ -44,11 +44,11 @@ Finder = World | Core | Transcripts | Tests
 @dataclass(frozen=True)
 class Mutant:
     name: str
-    mistake: str
+    bug: str
     module: str
     changes: tuple[tuple[str, str], ...]
     finder: Finder = field(default=Core())
 
 
-def mutant(name: str, mistake: str, module: str, old: str, new: str, finder: Finder | None = None) -> Mutant:
-    return Mutant(name, mistake, module, ((old, new),), finder or Core())
+def mutant(name: str, bug: str, module: str, old: str, new: str, finder: Finder | None = None) -> Mutant:
+    return Mutant(name, bug, module, ((old, new),), finder or Core())

@@ -56,9 +56,9 @@ class MutatingFinder(MetaPathFinder):
         return spec
 
 
-def plant(mutant: Mutant) -> MutatingFinder:
+def inject(mutant: Mutant) -> MutatingFinder:
     loaded = [name for name in sys.modules if name.startswith(("holdfast_log", "holdfast_partition_processor"))]
-    assert not loaded, f"imported before the mistake was planted: {loaded}"
+    assert not loaded, f"imported before the bug was injected: {loaded}"
     finder = MutatingFinder(mutant)
     sys.meta_path.insert(0, finder)
     return finder
@@ -96,7 +96,7 @@ def find_by_core(finder: Core) -> str | None:
         try:
             run(seed, finder.steps)
         except Exception as error:  # noqa: BLE001 - any exception reveals the bug
-            return f"core, life {seed}: {type(error).__name__}: {str(error)[:200]}"
+            return f"core, seed {seed}: {type(error).__name__}: {str(error)[:200]}"
     return None
 
 
@@ -117,8 +117,8 @@ def find_by_transcripts() -> str | None:
 
 def table() -> str:
     """Return the Markdown table of mutants and the methods that detect them."""
-    rows = [f"| {each.mistake} | `{each.module}` | {describe_finder(each.finder)} |" for each in MUTANTS]
-    return "\n".join(["| mistake | planted in | found by |", "|---|---|---|", *rows])
+    rows = [f"| {each.bug} | `{each.module}` | {describe_finder(each.finder)} |" for each in MUTANTS]
+    return "\n".join(["| bug | injected into | detected by |", "|---|---|---|", *rows])
 
 
 def describe_finder(finder: Finder) -> str:
@@ -126,7 +126,7 @@ def describe_finder(finder: Finder) -> str:
         case World(nodes=nodes):
             return f"`holdfast simulate`, {'one node' if nodes == (1,) else 'several nodes'}"
         case Core():
-            return "random lives of the consensus core"
+            return "random runs of the Raft core"
         case Transcripts():
             return "tests/transcripts/raft"
         case Tests():
@@ -153,9 +153,9 @@ def find_by_tests(finder: Tests) -> str | None:
 
 def main(name: str) -> int:
     mutant = next(mutant for mutant in MUTANTS if mutant.name == name)
-    planted = plant(mutant)
+    injected = inject(mutant)
     found = find(mutant.finder)
-    assert planted.applied, f"{mutant.module} was never imported"
+    assert injected.applied, f"{mutant.module} was never imported"
     print(f"{name}: {f'found by {found}' if found else 'survived'}")
     return 0 if found else SURVIVED
 

@@ -1,4 +1,4 @@
-"""Planted mistakes in what stands above the log: tables, processor, snapshots and the public log."""
+"""Injected bugs in the layers above the log: tables, processor, snapshots and the public log."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ PROCESSOR_MUTANTS = (
     # ------------------------------------------------------------ tables and processor
     mutant(
         "trimmed-too-far",
-        "the log is trimmed up to what is applied, not up to what is in a durable checkpoint",
+        "the log is trimmed up to the applied index instead of the last write-back",
         f"{PROCESSOR}.tables.write_back",
         "            self._log.trim(max(0, index - self._options.log_tail_entries))\n",
         "            self._log.trim(self._applied_index)\n",
@@ -70,7 +70,7 @@ PROCESSOR_MUTANTS = (
     ),
     mutant(
         "index-apart-from-rows",
-        "a checkpoint says that it holds one entry more than it does",
+        "a write-back records an applied index that is one too high",
         f"{PROCESSOR}.tables.store",
         "        self._frozen_index = applied_index\n",
         "        self._frozen_index = applied_index + 1\n",
@@ -78,7 +78,7 @@ PROCESSOR_MUTANTS = (
     ),
     mutant(
         "deleted-row-comes-back",
-        "a deleted row shows again what the layer below has",
+        "a row that is deleted in the overlay is read from the file again",
         f"{PROCESSOR}.tables.store",
         "                if row is not MISSING:\n                    return None if row is TOMBSTONE else row\n",
         "                if row is not MISSING and row is not TOMBSTONE:\n                    return row\n",
@@ -86,7 +86,7 @@ PROCESSOR_MUTANTS = (
     ),
     mutant(
         "message-applied-twice",
-        "a message from another partition is applied each time that it comes",
+        "a duplicate of a message from another partition is applied again",
         f"{PROCESSOR}.machine.delivery",
         '    if command.sequence <= (context.storage.get(t.DEDUP, b"", source) or 0):\n        return\n',
         "",
@@ -94,7 +94,7 @@ PROCESSOR_MUTANTS = (
     ),
     mutant(
         "zombie-attempt",
-        "what an attempt that is over still sends counts",
+        "the commands of a superseded attempt are applied",
         f"{PROCESSOR}.machine.journal.effects",
         "    if row.status is not _INVOKED or row.attempt != command.attempt:\n",
         "    if row.status is not _INVOKED:\n",
@@ -102,14 +102,14 @@ PROCESSOR_MUTANTS = (
     ),
     Mutant(
         "one-too-many",
-        "a limit gives out one place more than it has",
+        "a limit grants one permit more than it has",
         f"{PROCESSOR}.machine.limits.permits",
         (("or state.used < limit.at_once\n", "or state.used <= limit.at_once\n"),),
         STATE_MACHINE,
     ),
     mutant(
-        "steps-keep-their-places",
-        "what the steps of an attempt had under limits is lost when that is over",
+        "steps-keep-their-permits",
+        "the permits of an attempt's steps are not released when it ends",
         f"{PROCESSOR}.machine.invocation.update",
         "            permits.leave_step(context, self.id, permit)\n",
         "            pass\n",
@@ -117,15 +117,15 @@ PROCESSOR_MUTANTS = (
     ),
     mutant(
         "leads-too-early",
-        "a leader begins its work before it knows what earlier leaders acknowledged",
+        "a leader starts its work before it has applied what earlier leaders acknowledged",
         f"{PROCESSOR}.leader.processor",
         "        self._elected_term = term\n",
         "        self._elected_term = term\n        self._start_leading()\n",
         LEADERSHIP,
     ),
     mutant(
-        "deposed-leader-goes-on",
-        "a deposed leader's attempts, timers and messages go on",
+        "deposed-leader-continues",
+        "a deposed leader's attempts, timers and messages continue",
         f"{PROCESSOR}.leader.processor",
         "        if duties is not None:\n            duties.close()\n",
         "        if duties is not None:\n",
@@ -133,7 +133,7 @@ PROCESSOR_MUTANTS = (
     ),
     mutant(
         "running-forgotten",
-        "a new leader does not go on with what was running",
+        "a new leader does not restart the running invocations",
         f"{PROCESSOR}.leader.leadership",
         '        self._to_start = {sub: None for sub, _ in self._processor.storage.scan(t.RUNNING, b"")}\n',
         "        self._to_start = {}\n",
@@ -141,7 +141,7 @@ PROCESSOR_MUTANTS = (
     ),
     mutant(
         "outbox-forgotten",
-        "a new leader does not ship what its predecessor had not shipped",
+        "a new leader does not send the messages left in the outbox",
         f"{PROCESSOR}.leader.leadership",
         "        self._outbox.start()\n",
         "",
@@ -149,7 +149,7 @@ PROCESSOR_MUTANTS = (
     ),
     mutant(
         "timers-forgotten",
-        "a new leader does not know the timers of its predecessor",
+        "a new leader does not load the stored timers",
         f"{PROCESSOR}.leader.timers",
         "        self._refill()\n        self._sleep()\n",
         "        self._horizon = None\n",
@@ -165,7 +165,7 @@ PROCESSOR_MUTANTS = (
     ),
     mutant(
         "due-again",
-        "a schedule does not remember for which due times it ran",
+        "a schedule does not record the due times for which it ran",
         f"{PROCESSOR}.machine.schedules",
         "done_ms=max(row.done_ms, command.done_ms), ",
         "",
@@ -173,7 +173,7 @@ PROCESSOR_MUTANTS = (
     ),
     mutant(
         "missed-for-good",
-        "a new leader begins with the due times that are still to come",
+        "a new leader skips the due times that have already passed",
         f"{PROCESSOR}.leader.schedule_planner",
         "recurrence.between(oldest_ms, now_ms)",
         "recurrence.between(max(oldest_ms, now_ms - 100), now_ms)",
@@ -181,7 +181,7 @@ PROCESSOR_MUTANTS = (
     ),
     mutant(
         "object-not-passed-on",
-        "nobody is told when a virtual object is free",
+        "a virtual object's lock is not passed to the next call",
         f"{PROCESSOR}.machine.invocation.lifecycle",
         "        release_object(context, update.object, update.id)\n",
         "        pass\n",
@@ -189,7 +189,7 @@ PROCESSOR_MUTANTS = (
     ),
     mutant(
         "two-at-a-time",
-        "a virtual object takes whoever comes",
+        "a virtual object's lock is granted while it is held",
         f"{PROCESSOR}.machine.objects.locks",
         "    if lock is None:\n        context.storage.put",
         "    if True:\n        context.storage.put",
@@ -197,7 +197,7 @@ PROCESSOR_MUTANTS = (
     ),
     mutant(
         "step-completed-twice",
-        "the second outcome of a step is stored too",
+        "the second result of a step is stored too",
         f"{PROCESSOR}.machine.invocation.update",
         "        if not self.is_completed(context, completion_id):\n            self.notify",
         "        if True:\n            self.notify",
@@ -205,15 +205,15 @@ PROCESSOR_MUTANTS = (
     ),
     mutant(
         "last-completion-taken-for-new",
-        "a step that ran twice has two outcomes if it was the latest one",
+        "a step that ran twice has two results if it was the latest step",
         f"{PROCESSOR}.machine.invocation.update",
         "if completion_id > self.completed_max:",
         "if completion_id >= self.completed_max:",
         STATE_MACHINE,
     ),
     Mutant(
-        "asked-again-runs-again",
-        "a call that is sent again when it is over begins anew",
+        "retried-call-runs-again",
+        "a call that is retried after it has completed runs again",
         f"{PROCESSOR}.machine.invocation.calls",
         (
             (
@@ -236,16 +236,16 @@ PROCESSOR_MUTANTS = (
     ),
     # ------------------------------------------------------------ streams and checkpoints
     mutant(
-        "step-said-twice",
-        "what a step emitted before it was run again still holds",
+        "step-items-duplicated",
+        "the items that a step emitted before it ran again are not retracted",
         f"{PROCESSOR}.machine.journal.streams",
         "    if message.again:\n        stream = _retract(context, update, stream, step)\n",
         "",
         World(nodes=(1,), faults=("crash",)),
     ),
     mutant(
-        "reader-not-told",
-        "who has read what does not hold any more is not told",
+        "reader-not-rewound",
+        "a reader is not notified that items it has read were retracted",
         f"{PROCESSOR}.machine.invocation.queries",
         "            if row.void < offset:\n",
         "            if row.void < 0:\n",
@@ -253,7 +253,7 @@ PROCESSOR_MUTANTS = (
     ),
     mutant(
         "checkpoint-forgets-signals",
-        "signals that a handler has not taken are gone after its checkpoint",
+        "signals that a handler has not received are lost at its checkpoint",
         f"{PROCESSOR}.machine.invocation.checkpoint",
         "            if seen[name] >= message.signals.get(name, 0) or (name, seen[name]) in unread:\n",
         "            if False:\n",
@@ -269,8 +269,8 @@ PROCESSOR_MUTANTS = (
         PUBLIC_LOG,
     ),
     mutant(
-        "stale-places",
-        "behind a trim of everything, readers look for records where older ones were",
+        "stale-offsets",
+        "after the whole log is trimmed, readers search for records at the positions of older ones",
         f"{LOG}.public.state",
         "            self.offsets.clear()\n",
         "            self.offsets.trim(self.next_offset)\n",
@@ -278,7 +278,7 @@ PROCESSOR_MUTANTS = (
     ),
     mutant(
         "snapshot-of-another-entry",
-        "a copy of the tables says that it holds what is applied, not what is in it",
+        "a snapshot records the current applied index instead of the one that it contains",
         f"{PROCESSOR}.tables.store",
         "            done(None if error else future.result(), error)\n",
         "            done(None if error else applied_index, error)\n",
@@ -294,7 +294,7 @@ PROCESSOR_MUTANTS = (
     ),
     mutant(
         "snapshot-unchecked",
-        "whether a snapshot is still wanted is not asked before it is installed",
+        "a snapshot is installed without checking that it is still needed",
         f"{LOG}.raft.raft",
         "if not wanted or self._installing is not None or self._holds(meta):",
         "if not wanted or self._installing is not None:",

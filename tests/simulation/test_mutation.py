@@ -48,4 +48,4 @@ def test_the_table_of_mutants_in_the_docs_is_current() -> None:
     if os.environ.get("HOLDFAST_WRITE_DOCS"):
         PAGE.write_text(before + BEGIN + table() + END + after)
         return
-    assert listed == table(), "run this test with HOLDFAST_WRITE_DOCS=1 and look at the difference"
+    assert listed == table(), "run this test with HOLDFAST_WRITE_DOCS=1 and review the difference"

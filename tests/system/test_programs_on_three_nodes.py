@@ -22,7 +22,7 @@ from examples.demo.processes import Process, app_process, free_ports, register
 from holdfast import Client, TerminalError
 from tests.durations import short_and_long
 from tests.programs.interpreter import layers
-from tests.programs.model import Artist, World
+from tests.programs.model import ProgramGenerator, World
 
 pytestmark = pytest.mark.slow(15)
 
@@ -37,8 +37,8 @@ async def test_programs_match_the_model_while_processes_are_killed(tmp_path: Pat
     seed = int(os.environ.get("HOLDFAST_SEED", "0")) or Random().randrange(1, 1_000_000)
     print(f"HOLDFAST_SEED={seed}")
     rng = Random(seed)
-    artist, world = Artist(rng, KEYS), World()
-    programs = [(rng.random() < 0.3, artist.key(), artist.program()) for _ in range(kills * PROGRAMS_PER_KILL)]
+    generator, world = ProgramGenerator(rng, KEYS), World()
+    programs = [(rng.random() < 0.3, generator.key(), generator.program()) for _ in range(kills * PROGRAMS_PER_KILL)]
     expected = [world.outcome(0, key, program) for _, key, program in programs]
     with running(tmp_path, **({"REPLAY": "1"} if replay else {})) as (cluster, app):
         async with Client(cluster.grpc[0], timeout=SECONDS_MAX) as client:
@@ -85,5 +85,5 @@ def running(directory: Path, **environment: str) -> Iterator[tuple[Cluster, Proc
 
 async def stored_counts(client: Client) -> Counter[tuple[int, str]]:
     objects = [(layer, f"k{key}") for layer in range(len(layers)) for key in range(KEYS)]
-    counts = await asyncio.gather(*(client.call(layers[layer].look[key]) for layer, key in objects))
+    counts = await asyncio.gather(*(client.call(layers[layer].peek[key]) for layer, key in objects))
     return Counter({which: count for which, count in zip(objects, counts, strict=True) if count})

@@ -30,7 +30,7 @@ def test_the_page_resumes_the_stream_after_the_server_is_killed(tmp_path: Path, 
         page.get_by_text(SENTENCES[0]).wait_for()
         site.node.kill()
         before = shown(page)
-        page.get_by_text("The server is away").wait_for()
+        page.get_by_text("The server is unreachable").wait_for()
         page.get_by_role("button", name="Ask").click()
         page.get_by_text("Ask again").wait_for()
         assert shown(page) == before, "what was there stays"

@@ -166,10 +166,10 @@ class Queries:
 
     async def older_for_another(self, request: bytes) -> bytes:
         """Handle OLDER_INVOCATIONS for a partition that this node leads. Raises LeaderGone."""
-        number, request = msgspec.msgpack.decode(request, type=tuple[int, TimeOrderRequest])
+        number, decoded = msgspec.msgpack.decode(request, type=tuple[int, TimeOrderRequest])
         part = await self.open(number)
         return await read_in_thread(
-            part.view, lambda: msgspec.msgpack.encode(read_time_order_page(part, request)), self._peer_threads
+            part.view, lambda: msgspec.msgpack.encode(read_time_order_page(part, decoded)), self._peer_threads
         )
 
     async def fetch_remote_older(self, number: int, request: TimeOrderRequest) -> TimeOrderPage:

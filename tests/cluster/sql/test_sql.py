@@ -297,7 +297,7 @@ def test_the_newest_are_the_same_as_after_sorting_all(real, key):
         row for row in every if row["status"] == "scheduled"
     ]
     for column in ("status", "completion_result", "target_service_name", "invoked_by", "attempt"):
-        said = Counter((row[column], row["status"]) for row in every)
+        counts = Counter((row[column], row["status"]) for row in every)
         for value in {row[column] for row in every if row[column] is not None}:
             quoted = value if isinstance(value, int) else f"'{value}'"
             alike = rows(real, f"select id from sys_invocation where {column} = {quoted} and attempt < 99 order by id")
@@ -306,7 +306,7 @@ def test_the_newest_are_the_same_as_after_sorting_all(real, key):
                 real, f"select status, count(*) as n from sys_invocation where {column} = {quoted} group by 1"
             )
             assert {row["status"]: row["n"] for row in counted} == {
-                status: n for (its, status), n in said.items() if its == value
+                status: n for (group, status), n in counts.items() if group == value
             }
     after = every[4]["created_at"]
     assert rows(real, f"select count(*) as n from sys_invocation where created_at > '{after}'") == [

@@ -1,4 +1,4 @@
-"""Which features met. A pair counts when both features were observed to take effect on one call or its callees."""
+"""Measures which pairs of features met. A pair counts when both took effect on one call or its callees."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def _ran_beside_its_namesake(history: History, call: s.Call, invocation: Invocat
     return call.object is not None and any(
         other.object is not None
         and (other.key, other.scope != call.scope) == (call.key, True)
-        and max(each.began, invocation.began) < min(each.ended, invocation.ended)
+        and max(each.started, invocation.started) < min(each.ended, invocation.ended)
         for _, other, each in history.calls()
     )
 

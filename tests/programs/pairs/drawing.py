@@ -20,7 +20,7 @@ INGREDIENTS = (
 SECONDS = 60
 """The timeline's length."""
 CALLS = 16
-TURNS_MAX = 12
+ITERATIONS_MAX = 12
 KEYS, SCOPES, TENANTS, STATES = ("ada", "bob"), ("", "acme", "zenith"), ("t0", "t1", "t2"), ("a", "b")
 
 
@@ -68,7 +68,7 @@ class _Drawing:
         return self._rng.randrange(1, SECONDS)
 
     def _plan(self, second: int, action: s.Action) -> None:
-        self._timeline.append(s.Planned(second, self._rng.randrange(TURNS_MAX), action))
+        self._timeline.append(s.Planned(second, self._rng.randrange(ITERATIONS_MAX), action))
 
     # ------------------------------------------------------------ clients
 

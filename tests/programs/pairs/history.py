@@ -1,4 +1,4 @@
-"""What was observed during a scenario: by handlers and steps, by clients, and by an operator at the end.
+"""The observations of a scenario, made by handlers and steps, by clients, and by an operator at the end.
 
 Times are seconds since the scenario's start. The model reads nothing else.
 """
@@ -93,13 +93,13 @@ class Invocation:
     failure: tuple[int, str] | None = None
 
     @property
-    def began(self) -> float:
+    def started(self) -> float:
         return self.attempts[0].start if self.attempts else math.inf
 
     @property
     def reached_app(self) -> float:
         """A call that is pipelined behind another one of its object starts without an entry in ``sent``."""
-        return min([*self.sent, self.began])
+        return min([*self.sent, self.started])
 
 
 @dataclass

@@ -1,4 +1,4 @@
-"""What the manual promises about single calls: results, signals, streams, retries, cancellation, expiry, versions."""
+"""Checks the guarantees for single calls: results, signals, streams, retries, cancellation, expiry and versions."""
 
 from __future__ import annotations
 
@@ -32,8 +32,8 @@ Findings = Iterator[tuple[str, str]]
 def _outcome(history: History, name: str, call: s.Call, invocation: Invocation) -> Findings:
     """Every call is one invocation, which ends, and fails only for a reason that a user gave."""
     root = history.invocations[root_of(name)]
-    if invocation.began < invocation.accepted + call.delay - INSTANT < math.inf:
-        yield "call.keeps_its_delay", f"accepted at {invocation.accepted:g}, started at {invocation.began:g}"
+    if invocation.started < invocation.accepted + call.delay - INSTANT < math.inf:
+        yield "call.keeps_its_delay", f"accepted at {invocation.accepted:g}, started at {invocation.started:g}"
     if len(invocation.ids) != 1 or invocation.accepted == math.inf:
         yield "call.is_one_invocation", f"it has the ids {sorted(invocation.ids)}, and may be another call's"
     elif invocation.ended == math.inf:
@@ -59,7 +59,7 @@ def _cancellations(history: History, name: str) -> int:
 def _pause(history: History, name: str, call: s.Call, invocation: Invocation) -> Findings:
     """A paused call starts no attempt, unless it is cancelled, or its running attempt is restarted after a crash."""
     for pause in history.pauses():
-        if invocation.began < pause.start - INSTANT and not _cancellations(history, name):
+        if invocation.started < pause.start - INSTANT and not _cancellations(history, name):
             for attempt in invocation.attempts:
                 is_restarted = any(outage.touches(attempt.start, attempt.start) for outage in history.node_outages)
                 if pause.start + INSTANT < attempt.start < pause.end - INSTANT and not is_restarted:
@@ -72,12 +72,12 @@ def _expiry(history: History, name: str, call: s.Call, invocation: Invocation) -
         return
     deadline = invocation.accepted + call.delay + call.expires_seconds
     if invocation.attempts and invocation.reached_app > deadline + INSTANT:
-        yield "expires.never_starts_late", f"it expired at {deadline:g} and started at {invocation.began:g}"
+        yield "expires.never_starts_late", f"it expired at {deadline:g} and started at {invocation.started:g}"
     if invocation.failure is not None and invocation.failure[0] == EXPIRED:
         if invocation.ended < deadline - INSTANT:
             yield "expires.not_early", f"it was to expire at {deadline:g} and did at {invocation.ended:g}"
-        if invocation.attempts and not history.is_disturbed(invocation.began, invocation.began):
-            yield "expires.spares_started_calls", f"it started at {invocation.began:g} and ended with 408"
+        if invocation.attempts and not history.is_disturbed(invocation.started, invocation.started):
+            yield "expires.spares_started_calls", f"it started at {invocation.started:g} and ended with 408"
 
 
 def _cancellation(history: History, name: str, call: s.Call, invocation: Invocation) -> Findings:
@@ -92,7 +92,7 @@ def _cancellation(history: History, name: str, call: s.Call, invocation: Invocat
         for each in invocation.attempts
     )
     if invocation.failure == CANCELLED and has_run and not invocation.undone and _cancellations(history, name) == 1:
-        yield "cancel.compensates", f"it ran from {invocation.began:g} and was cancelled without its compensation"
+        yield "cancel.compensates", f"it ran from {invocation.started:g} and was cancelled without its compensation"
     if invocation.undone and invocation.failure not in (CANCELLED, KILLED) and invocation.ended < math.inf:
         yield "cancel.is_the_outcome", f"it compensated, and then ended with {invocation.results or invocation.failure}"
     if invocation.cancelled is None:

@@ -1,7 +1,7 @@
-"""What the manual promises about limits: never more than the current rule allows, no waiting while it has room, and
-the order of the queue.
+"""Checks the guarantees for limits: the current rule is never exceeded, no call waits while a permit is free, and the
+queue is served in order.
 
-The model sees no permits, only their consequences: who ran when, and who was ready and did not run.
+The model sees no permits, only their consequences: which calls ran when, and which were ready but did not run.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ from tests.programs.pairs.history import (
 )
 
 IDLE_SECONDS_MAX = 5
-"""How long a call may wait although its limit has room. A call that backs off needs about 2 s to notice."""
+"""How long a call may wait although a permit is free. A call that backs off needs about 2 s to notice."""
 KEPT_SECONDS = 60
-"""For so long a call keeps its permits after its app was lost, since its steps might still be running."""
+"""How long a call retains its permits after its app was lost, since its steps might still be running."""
 PRIORITIES = {"high": 2, "normal": 3, "low": 4}
 LOWER_PRIORITY_EVERY = 10
 """One permit in ten goes to lower priorities."""
-TURNS_PER_KEY = 2
+GRANTS_PER_KEY = 2
 """A call with a new fairness key waits for one or two calls of each other key."""
 
 
@@ -59,7 +59,7 @@ class Waiter(Span):
 
 
 class Usage:
-    """Who used one limit when, and how large the limit was."""
+    """The holders, waiters and size of one limit over time."""
 
     def __init__(self, history: History, name: str) -> None:
         self.name = name
@@ -124,7 +124,7 @@ def _never_exceeded(history: History, usage: Usage) -> Findings:
 
 
 def _never_idle(history: History, usage: Usage) -> Findings:
-    """Nothing waits for long while the current rule has room. A holder whose callee waits here takes up no room."""
+    """Nothing waits for long while a permit is free. A holder whose callee waits for this limit does not count."""
     if usage.name == s.API:
         return  # its rate makes calls wait
     idle: Counter[int] = Counter()
@@ -149,7 +149,7 @@ def _never_idle(history: History, usage: Usage) -> Findings:
 
 
 def _in_order(history: History, usage: Usage) -> Findings:
-    """Calls and steps are served by priority, and in turns by fairness key."""
+    """Calls and steps are served by priority, and round-robin by fairness key."""
     for waiter in usage.waiters:
         # After a crash or a pause the order is promised once all calls have finished backing off.
         recovered = [
@@ -167,9 +167,9 @@ def _in_order(history: History, usage: Usage) -> Findings:
             yield f"limit.{kind}_priority", f"{waiter.name} waited at {waiter} for less urgent {lower}"
         key = _fairness_key(waiter)
         is_first = not any(_fairness_key(each) == key and each.touches(waiter.start, waiter.end) for each in peers)
-        turns = Counter(_fairness_key(each) for each in ahead if each.call.priority == waiter.call.priority)
-        if is_first and max(turns.values(), default=0) > TURNS_PER_KEY + exceptions:
-            yield f"limit.{kind}_fairness", f"{waiter.name} of {key} waited at {waiter} for {dict(turns)}"
+        grants = Counter(_fairness_key(each) for each in ahead if each.call.priority == waiter.call.priority)
+        if is_first and max(grants.values(), default=0) > GRANTS_PER_KEY + exceptions:
+            yield f"limit.{kind}_fairness", f"{waiter.name} of {key} waited at {waiter} for {dict(grants)}"
 
 
 def _fairness_key(waiter: Waiter) -> str:
@@ -236,7 +236,7 @@ def usages(history: History) -> list[Usage]:
             usage_of(limit).holders += [*_abandoned_threads(name, invocation, attempts), *attempts]
             if len(call.limits) > 1:
                 usage_of(limit).possible_holders.append((name, Span(invocation.accepted, invocation.ended)))
-        if len(call.limits) == 1 and ready[name] < (until := min(invocation.began, invocation.ended)):
+        if len(call.limits) == 1 and ready[name] < (until := min(invocation.started, invocation.ended)):
             waiter = Waiter(
                 ready[name], until, name=name, call=call, is_step=False, is_served=bool(invocation.attempts)
             )
@@ -264,7 +264,7 @@ def _ready_times(history: History) -> dict[str, float]:
                 for _, other, other_arrival in calls
                 if other is not invocation
                 and other_arrival < arrival + INSTANT
-                and not (invocation.attempts and other.began >= invocation.ended)
+                and not (invocation.attempts and other.started >= invocation.ended)
             ]
             ready[name] = max([arrival, *ahead])
     return ready
@@ -351,6 +351,6 @@ def _blocked_callers(history: History, usage: Usage) -> Iterator[tuple[str, Span
         for waiter in usage.waiters:
             if not waiter.is_step and (waiter.name == name or (callee.object and waiter.call.object == callee.object)):
                 start = max(waiter.start, invocation.accepted)
-                end = min(waiter.end, invocation.began, invocation.ended)
+                end = min(waiter.end, invocation.started, invocation.ended)
                 if start < end:
                     yield caller, Span(start, end)

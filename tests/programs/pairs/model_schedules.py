@@ -1,4 +1,4 @@
-"""What the manual promises about schedules: which due times get a run, and which runs may overlap."""
+"""Checks the guarantees for schedules: which due times get a run, and which runs may overlap."""
 
 from __future__ import annotations
 
@@ -34,8 +34,8 @@ def _check(history: History, schedule: s.Schedule) -> Iterator[tuple[str, str]]:
             yield "schedule.not_early", f"the run for {due} was accepted at {run.accepted:g}"
     if schedule.overlap != "parallel":
         for earlier, later in pairwise(sorted(runs.values(), key=lambda run: (run.accepted, run.ended))):
-            if later.began < earlier.ended - INSTANT:
-                yield "schedule.no_overlap", f"a run started at {later.began:g}, before the last one ended"
+            if later.started < earlier.ended - INSTANT:
+                yield "schedule.no_overlap", f"a run started at {later.started:g}, before the last one ended"
     for due in sorted(backfilled - runs.keys()):
         yield "schedule.backfills", f"no run for {due}"
     regular = {due: run for due, run in runs.items() if due not in backfilled or due > 0}

@@ -1,4 +1,4 @@
-"""What the manual promises about virtual objects: one call at a time, state by scope and key, and expiry."""
+"""Checks the guarantees for virtual objects: one call at a time, state by scope and key, and expiry."""
 
 from __future__ import annotations
 
@@ -31,8 +31,8 @@ class Read(NamedTuple):
 def check(history: History) -> Iterator[Violation]:
     for calls in _by_object(history).values():
         for (first, one, earlier), (second, other, later) in pairwise(calls):
-            if later.began < earlier.ended - INSTANT:
-                yield Violation("object.one_at_a_time", f"{second} started at {later.began:g}, before {first} ended")
+            if later.started < earlier.ended - INSTANT:
+                yield Violation("object.one_at_a_time", f"{second} started at {later.started:g}, before {first} ended")
             if later.accepted + other.delay < earlier.accepted + one.delay - INSTANT:
                 yield Violation("object.in_order", f"{first} overtook {second}")
     for read in reads(history):

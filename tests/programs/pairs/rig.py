@@ -80,7 +80,7 @@ def reproducible(seed: int, loop: VirtualLoop) -> Iterator[None]:
 
 
 class Rig:
-    """Has what `EngineConnection` needs of a driver."""
+    """Controls one node and one app. Implements the driver interface that `EngineConnection` needs."""
 
     def __init__(self, loop: VirtualLoop, scenario: Scenario, codec: Codec | None) -> None:
         self._loop = loop
@@ -262,7 +262,7 @@ class _Clock:
 
 
 class _App(EngineApp):
-    """Can be away. Also stands in for the node's `EndpointWatch`."""
+    """An app that can be made unreachable. It also stands in for the node's `EndpointWatch`."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)

@@ -18,11 +18,11 @@ from tests.programs.pairs.history import History, Span
 from tests.programs.pairs.rig import Listed, Rig, reproducible
 from tests.programs.pairs.virtual_loop import VirtualLoop
 
-PATIENCE_SECONDS = 2_000
-"""After the timeline, for all calls to end. The work of a scenario takes a few hundred seconds under a limit of 1."""
+DRAIN_SECONDS_MAX = 2_000
+"""How long all calls may take to end after the timeline. A scenario's work takes minutes under a limit of 1."""
 QUIET_SECONDS = 20
-"""Longer than any thread runs, and than the period of any rate."""
-TURNS_PER_SYNC = 4
+"""A wait that is longer than any thread runs, and than the period of any rate."""
+ITERATIONS_PER_SYNC = 4
 ALREADY_ENDED = 409
 _SECRET = re.compile(rb"secret-([a-z]+):")
 _FLIPPED = bytes(byte ^ 0x5A for byte in range(256))
@@ -77,11 +77,13 @@ class _Director:
     async def play(self) -> None:
         await self._set_up()
         delay = 0
-        for second, turns, action in ((each.second, each.turns, each.action) for each in self._scenario.timeline):
+        for second, iterations, action in (
+            (each.second, each.iterations, each.action) for each in self._scenario.timeline
+        ):
             if second + delay > self._now():
                 await asyncio.sleep(second + delay - self._loop.time())
-            for _ in range(turns):
-                await asyncio.sleep(self._scenario.sync_seconds / TURNS_PER_SYNC)
+            for _ in range(iterations):
+                await asyncio.sleep(self._scenario.sync_seconds / ITERATIONS_PER_SYNC)
             await self._do(action)
             delay += action.seconds if isinstance(action, s.NodeDown) else 0
         await self._wind_down()
@@ -103,7 +105,7 @@ class _Director:
         for name in [name for name, invocation in self.history.invocations.items() if invocation.signals]:
             await self._signal(name, s.GIVE_UP)
         last_due = max((schedule.due[-1] for schedule in self._scenario.schedules), default=0)
-        deadline = self._now() + PATIENCE_SECONDS
+        deadline = self._now() + DRAIN_SECONDS_MAX
         while self._now() < deadline:
             is_over = self._now() > last_due and not self._unfinished()
             await asyncio.sleep(QUIET_SECONDS)

@@ -19,7 +19,7 @@ FIXED_AT_ONCE = {DB: 1, API: 2, TENANT: 1}
 """Sizes that are the same in every version of the code."""
 API_STARTS, API_PERIOD_SECONDS = 3, 10
 EXPIRES_SECONDS = 6
-"""What the handler ``expiring`` declares."""
+"""The expiry that the handler ``expiring`` declares."""
 END = "end"
 """The last signal that a call receives."""
 GIVE_UP = "give up"
@@ -45,7 +45,7 @@ class Work(Operation):
     failures: int = 0
     times_out: bool = False
     attempts_max: int | None = None  # with it, every execution fails
-    items: int = 0  # that each execution emits
+    items: int = 0  # the number that each execution emits
     in_thread: bool = False
     beside_next: bool = False  # it runs concurrently with the next operation, which is a step or a sleep
 
@@ -111,7 +111,7 @@ class Call(Struct, frozen=True, omit_defaults=True, repr_omit_defaults=True):
     extra_limit: str = ""
     delay: int = 0
     secret: str = ""
-    results: tuple[Any, ...] = ()  # of the operations before the last checkpoint
+    results: tuple[Any, ...] = ()  # the results of the operations before the last checkpoint
 
     @property
     def limits(self) -> tuple[str, ...]:
@@ -218,13 +218,13 @@ class Deploy(Struct, frozen=True):
 
 
 class AppAway(Struct, frozen=True):
-    """The app is killed, and can't be reached for so long."""
+    """The app is killed, and is unreachable for ``seconds``."""
 
     seconds: int
 
 
 class NodeDown(Struct, frozen=True):
-    """The node is killed, and starts again after so long. The rest of the timeline waits for that."""
+    """The node is killed, and restarts after ``seconds``. The rest of the timeline is delayed by that."""
 
     seconds: int
 
@@ -244,14 +244,14 @@ Action = (
 
 class Planned(Struct, frozen=True):
     second: int
-    turns: int  # of the event loop within that second, so that the action lands in the middle of other work
+    iterations: int  # loop iterations into that second, so that the action interrupts other work
     action: Action
 
 
 class Scenario(Struct, frozen=True):
     seed: int
     partitions: int
-    sync_seconds: float  # for a write to reach the disk; until then a crash loses it
+    sync_seconds: float  # the time that a write takes to reach the disk; until then a crash loses it
     has_codec: bool
     inactivity_seconds: int  # 0: every await is a replay
     scope_at_once: int

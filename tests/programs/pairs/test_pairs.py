@@ -81,7 +81,7 @@ def test_the_model_notices_a_run_that_was_dropped() -> None:
 
 @pytest.mark.parametrize(("ttl", "expected"), [(1, {("checkpoints", "state expiry")}), (8, set())])
 def test_a_pair_counts_only_if_both_features_took_effect(ttl, expected) -> None:
-    """The call is under a limit that has room, and with a long ``ttl`` nothing expires."""
+    """The call's limit is never reached, and with a long ``ttl`` nothing expires."""
     operations = s.Set("a", ttl), s.Checkpoint(), s.Sleep(2), s.Get("a")
     call = s.Call("call", s.ACCOUNTS, "declares", operations, key="ada", tenant="t0")
     assert set(coverage.pairs_in(run(scenario_of((1, s.Send(call)))))) == expected

@@ -1,4 +1,4 @@
-"""An event loop on virtual time, and worker threads that take turns with it.
+"""An event loop on virtual time, and worker threads that alternate with it.
 
 `holdfast.testing` stops its clock while a step runs. Here steps take virtual time as well, so they hold permits while
 other things happen, and their timeouts are exact.

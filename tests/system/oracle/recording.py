@@ -16,7 +16,7 @@ from typing import Any
 from holdfast import Client
 from tests.programs.engine_run import attempt
 from tests.programs.interpreter import Command, layers
-from tests.programs.model import Artist
+from tests.programs.model import ProgramGenerator
 from tests.system.site import Site, create
 
 TABLES = (
@@ -36,7 +36,7 @@ class Recording:
     tables: dict[str, list[Row]]
 
 
-class RepeatableArtist(Artist):
+class RepeatableGenerator(ProgramGenerator):
     """Draws programs whose stored values don't depend on timing: no two callers race for an object."""
 
     def __init__(self, rng: Random, prefix: str) -> None:
@@ -76,10 +76,10 @@ async def _run(site: Site, seeds: range, programs: int) -> list[Any]:
     async with Client(f"127.0.0.1:{site.port + 1}", timeout=SECONDS_MAX) as client:
         for seed in seeds:
             rng, handles = Random(seed), []
-            artist = RepeatableArtist(rng, f"s{seed}")
+            generator = RepeatableGenerator(rng, f"s{seed}")
             for _ in range(programs):  # one after the other, which fixes their order in each object's queue
                 handler = layers[0].program(rng.random() < 0.3, f"s{seed}-shared{rng.randrange(SHARED_KEYS)}")
-                handles.append(await client.send(handler, artist.program()))
+                handles.append(await client.send(handler, generator.program()))
             results += await asyncio.gather(*map(attempt, handles))
     unfinished = "SELECT id FROM sys_invocation WHERE status <> 'completed'"
     async with asyncio.timeout(SECONDS_MAX):

@@ -1,16 +1,16 @@
-"""An endpoint over HTTP/2 whose handlers do what their input says: a JSON list of operations.
+"""An HTTP/2 endpoint whose handlers execute their input, which is a JSON list of operations.
 
 ::
 
-    ["Sleep", {"wake_up_time": 5, "result_completion_id": 1}]   a command, sent unless the journal has it
-    ["await", [1], ["go"]]                                      completions and signals, or suspend
-    ["propose", 1, "value"]                                     the outcome of a step
-    ["told"]                                                    ends with all that it was told
-    ["out", "x"]                                                ends with this
-    ["fail", 418, "why"]                                        ends with a failure
+    ["Sleep", {"wake_up_time": 5, "result_completion_id": 1}]   send a command, unless the journal has it
+    ["await", [1], ["go"]]                                      wait for completions and signals, or suspend
+    ["propose", 1, "value"]                                     propose the result of a step
+    ["received"]                                                return all notifications received
+    ["out", "x"]                                                return this value
+    ["fail", 418, "why"]                                        end with a failure
 
-It speaks raw frames, so it can say what no SDK says. One port serves all versions and modes: ``/7b`` is version 7 both
-ways, ``/6r`` version 6 with request and response.
+It writes raw frames, so it can send messages that no SDK sends. One port serves all versions and modes: ``/7b`` is
+version 7 with a bidirectional stream, and ``/6r`` is version 6 with request and response.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ def manifest(place: str) -> dict[str, Any]:
 class Attempt(Receiver):
     def __init__(self, stream: Http2Stream, head: Head, ended: bool) -> None:
         self.stream, self.head, self.ended = stream, head, ended
-        self.body, self.begun, self.lost = b"", False, False
+        self.body, self.has_responded, self.lost = b"", False, False
         self.news = asyncio.Event()
         self.task = asyncio.get_running_loop().create_task(self.run())
 
@@ -65,10 +65,10 @@ class Attempt(Receiver):
         self.lost = True
         self.news.set()
 
-    # ------------------------------------------------------------ what it hears
+    # ------------------------------------------------------------ receiving
 
     def frames(self) -> list[tuple[int, int, bytes]]:
-        """Those that are whole."""
+        """Return the frames that have arrived completely."""
         position = 0
         while len(self.body) >= position + 8:
             following = position + 8 + int.from_bytes(self.body[position + 4 : position + 8], "big")
@@ -77,8 +77,8 @@ class Attempt(Receiver):
             position = following
         return split_frames(self.body[:position])
 
-    def told(self) -> dict[int | str, pb.Notification]:
-        """By completion id, or by the number or name of a signal (``"17"``, ``"go"``)."""
+    def notifications(self) -> dict[int | str, pb.Notification]:
+        """Return the notifications by completion id, or by the number or name of a signal (``"17"``, ``"go"``)."""
         found: dict[int | str, pb.Notification] = {}
         for code, _, body in self.frames():
             if is_notification(code):
@@ -98,11 +98,11 @@ class Attempt(Receiver):
         if self.lost:
             raise ConnectionError
 
-    # ------------------------------------------------------------ what it says
+    # ------------------------------------------------------------ sending
 
-    def say(self, code: int, message: bytes = b"", flags: int = 0, end: bool = False) -> None:
-        if not self.begun:
-            self.begun = True
+    def send(self, code: int, message: bytes = b"", flags: int = 0, end: bool = False) -> None:
+        if not self.has_responded:
+            self.has_responded = True
             kind = self.head.headers[b"content-type"]
             self.stream.send_head(response_block(200, [(b"content-type", kind), (b"x-restate-server", b"scripted/1")]))
         self.stream.send(encode_frame(code, message, flags), end)
@@ -119,7 +119,7 @@ class Attempt(Receiver):
                 await self.more()
             self.start = pb.StartMessage.FromString(frames[0][2])
             commands = [body for code, _, body in frames if is_command(code)]
-            self.known, self.said = len(commands), 1
+            self.known, self.position_in_journal = len(commands), 1
             for name, *arguments in json.loads(pb.InputCommandMessage.FromString(commands[0]).value.content):
                 if await self.do(name, *arguments):
                     return
@@ -130,38 +130,38 @@ class Attempt(Receiver):
         text = json.dumps(fields).replace("$id", self.start.debug_id)
         message = json_format.Parse(text, getattr(pb, f"{name}CommandMessage")())
         code = next(code for code in M if code.name.replace("_", "").lower() == name.lower())
-        if self.said >= self.known:
-            self.say(code, message.SerializeToString())
-        self.said += 1
+        if self.position_in_journal >= self.known:
+            self.send(code, message.SerializeToString())
+        self.position_in_journal += 1
 
     async def do(self, name: str, *arguments: Any) -> bool:
-        """Whether that was its last word."""
+        """Execute one operation, and return whether it ended the attempt."""
         match name, arguments:
             case "out", (text,):
                 self.command("Output", {"value": {"content": _base64(text)}})
             case "fail", (code, text):
                 self.command("Output", {"failure": {"code": code, "message": text}})
-            case "told", ():
-                shown = {key: json_format.MessageToDict(value) for key, value in self.told().items()}
+            case "received", ():
+                shown = {key: json_format.MessageToDict(value) for key, value in self.notifications().items()}
                 self.command("Output", {"value": {"content": _base64(json.dumps(shown))}})
             case "propose", (number, text):
-                if number not in self.told():
+                if number not in self.notifications():
                     message = pb.ProposeRunCompletionMessage(result_completion_id=number, value=text.encode())
-                    self.say(M.PROPOSE_RUN_COMPLETION, message.SerializeToString(), REQUESTED_ACK)
+                    self.send(M.PROPOSE_RUN_COMPLETION, message.SerializeToString(), REQUESTED_ACK)
                 return False
             case "await", wanted:
                 return await self.wait([each for some in wanted for each in some])
             case "frame", (code, body):
-                self.say(code, bytes.fromhex(body))
+                self.send(code, bytes.fromhex(body))
                 return False
             case _:
                 self.command(name, *arguments)
                 return False
-        self.say(M.END, end=True)
+        self.send(M.END, end=True)
         return True
 
     async def wait(self, wanted: list[int | str]) -> bool:
-        while missing := [each for each in wanted if each not in self.told()]:
+        while missing := [each for each in wanted if each not in self.notifications()]:
             if self.ended:
                 self.suspend(missing)
                 return True
@@ -178,7 +178,7 @@ class Attempt(Receiver):
             message = pb.SuspensionMessage(awaiting_on=future)
         else:
             message = pb.SuspensionMessage(**waiting)  # type: ignore[arg-type]
-        self.say(M.SUSPENSION, message.SerializeToString(), end=True)
+        self.send(M.SUSPENSION, message.SerializeToString(), end=True)
 
 
 def _base64(text: str) -> str:
@@ -192,10 +192,10 @@ class ScriptedEndpoint:
         self._loop, ready = asyncio.new_event_loop(), threading.Event()
 
         async def listen() -> None:
-            def begin(stream: Http2Stream, head: Head, ended: bool) -> None:
+            def on_stream(stream: Http2Stream, head: Head, ended: bool) -> None:
                 stream.receiver = Attempt(stream, head, ended)
 
-            server = await self._loop.create_server(lambda: Http2Protocol(begin), "127.0.0.1", 0)
+            server = await self._loop.create_server(lambda: Http2Protocol(on_stream), "127.0.0.1", 0)
             self.port = server.sockets[0].getsockname()[1]
             ready.set()
 

@@ -30,7 +30,7 @@ MODES = {
 
 
 def endpoint(mode: str, directory: Path, port: int, **environment: str) -> Process:
-    """A process that serves the handlers of services.mjs or services.py. Skips the test when the SDK can't be had."""
+    """Return a process that serves services.mjs or services.py. Skips the test if the SDK cannot be installed."""
     language, how = MODES[mode]
     environment |= {"PORT": str(port), "MODE": how}
     log = directory / f"endpoint-{port}.log"
@@ -64,14 +64,14 @@ def python_sdk() -> Path:
 
 @cache
 def command_line() -> Path:
-    """Restate's own, for the admin port, with its client for TypeScript beside it."""
+    """Install Restate's CLI, which uses the admin port, together with its TypeScript client."""
     packages = ["@restatedev/restate@1.7.12", "@restatedev/restate-sdk-clients@1.17.2"]
     command = ["npm", "install", "--no-audit", "--no-fund", *packages]
     return _installed("command-line", repr(command), command)
 
 
 def _installed(name: str, version: str, command: list[str], sources: list[Path] | None = None) -> Path:
-    """Once for all tests and runs, unless ``version`` changes."""
+    """Install a package once for all tests and runs, and again when ``version`` changes."""
     home = INSTALLED / f"{name}-{hashlib.sha256(version.encode()).hexdigest()[:12]}"
     home.mkdir(parents=True, exist_ok=True)
     with (home / ".lock").open("w") as lock:

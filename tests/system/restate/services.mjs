@@ -1,5 +1,5 @@
-// Everything that a context of the TypeScript SDK can do, as handlers with one right answer each. The Python twin is
-// services.py: both are asked the same questions.
+// Deterministic handlers that exercise the context of the TypeScript SDK. services.py has the same handlers in Python,
+// and both get the same requests.
 import * as restate from "@restatedev/restate-sdk";
 import * as forLambda from "@restatedev/restate-sdk/lambda";
 import http from "node:http";
@@ -147,7 +147,7 @@ const calls = restate.service({
         RestatePromise.all([late(ctx, 30, "a"), late(ctx, 60, "b")]),
         RestatePromise.all([late(ctx, 10, "c"), late(ctx, 90000, "d")]),
       ]),
-    // what must be the same in each attempt
+    // values that must be the same in each attempt
     same: async (ctx) => {
       const before = [ctx.rand.uuidv4(), ctx.rand.random(), await ctx.date.now()];
       await ctx.sleep(20);
@@ -229,7 +229,7 @@ const signup = restate.workflow({
   },
 });
 
-// The rest of what a context has.
+// The remaining operations of a context.
 const more = restate.service({
   name: "More",
   handlers: {
@@ -274,9 +274,9 @@ const more = restate.service({
       ctx.invocation(await taken.invocationId).signal("go").reject(new TerminalError("not today", { errorCode: 423 }));
       const slept = ctx.serviceSendClient(calls).late({ ms: 60000, value: "never" });
       const other = ctx.invocation(await slept.invocationId);
-      const told = await taken.catch((error) => `${error.code} ${error.message}`);
+      const result = await taken.catch((error) => `${error.code} ${error.message}`);
       other.cancel();
-      return [told, await other.attach().catch((error) => `${error.code} ${error.message}`)];
+      return [result, await other.attach().catch((error) => `${error.code} ${error.message}`)];
     },
     attachesNothing: async (ctx) =>
       ctx.attach("inv_1aaaaaaaaaaa0aaaaaaaaaaaaaaaaaaaaa").catch((error) => `${error.code} ${error.message}`),
@@ -329,7 +329,7 @@ const store = restate.object({
   },
 });
 
-// Programs are lists of commands, each a thing that handlers can do; test_official_sdks.py knows what they must give.
+// A program is a list of commands that exercise the context; test_official_sdks.py predicts its result.
 const attempt = (promise) => promise.catch((error) => `${error.code} ${error.message}`);
 const programs = restate.object({
   name: "Programs",
@@ -355,9 +355,9 @@ const commands = {
   call: (ctx, called) => attempt(run(ctx, called)),
   all: async (ctx, ...called) => attempt(RestatePromise.all(called.map((each) => run(ctx, each)))),
   each: async (ctx, ...called) => {
-    const begun = called.map((each) => run(ctx, each));
+    const pending = called.map((each) => run(ctx, each));
     const results = [];
-    for (const each of begun) results.push(await attempt(each));
+    for (const each of pending) results.push(await attempt(each));
     return results;
   },
   promise: async (ctx, value) => {
@@ -373,8 +373,8 @@ const identityKeys = process.env.IDENTITY_KEY ? [process.env.IDENTITY_KEY] : und
 const logger = process.env.VERBOSE ? undefined : () => {};
 const options = { services, identityKeys, ...(logger && { logger }) };
 
-// A stand-in for what AWS does: Lambda's Invoke with the SDK's own adapter behind it, and the AssumeRole of STS. A
-// request must be signed, with the key that its role was given.
+// A mock of AWS: Lambda's Invoke, with the SDK's own adapter behind it, and AssumeRole of STS. A request must be signed
+// with the key that was issued for its role.
 async function aws(request, response) {
   const parts = [];
   for await (const part of request) parts.push(part);

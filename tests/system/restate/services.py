@@ -1,4 +1,4 @@
-"""What a context of Restate's Python SDK can do, as handlers with one right answer each: the twin of services.mjs."""
+"""Deterministic handlers that exercise the context of Restate's Python SDK. services.mjs has the same handlers."""
 
 from __future__ import annotations
 
@@ -359,9 +359,9 @@ async def reference(ctx: Context) -> list[str]:
     ctx.reject_signal(await taken.invocation_id(), "go", "not today", 423)
     slept = ctx.service_send(late_answer, {"ms": 60_000, "value": "never"})
     other = await slept.invocation_id()
-    told = await attempt(taken)
+    result = await attempt(taken)
     await slept.cancel_invocation()
-    return [told, await attempt(ctx.attach_invocation(other, type_hint=str))]
+    return [result, await attempt(ctx.attach_invocation(other, type_hint=str))]
 
 
 @more.handler("attachesNothing")
@@ -378,9 +378,9 @@ async def refused_promise(ctx: Context) -> str:
 
 @more.handler()
 async def many(ctx: Context, count: int) -> int:
-    begun = [ctx.service_call(echo, number) for number in range(count)]
-    await restate.gather(*begun)
-    return sum([await each for each in begun])
+    pending = [ctx.service_call(echo, number) for number in range(count)]
+    await restate.gather(*pending)
+    return sum([await each for each in pending])
 
 
 @store.handler()
@@ -413,7 +413,7 @@ async def run_program(ctx: ObjectContext, program: list[Any]) -> list[Any]:
 
 
 async def do(ctx: ObjectContext, name: str, *given: Any) -> Any:
-    """One command, see services.mjs."""
+    """Execute one command of a program; see services.mjs."""
     match name:
         case "step":
             return await ctx.run_typed("double", lambda: 2 * given[0])
@@ -429,13 +429,13 @@ async def do(ctx: ObjectContext, name: str, *given: Any) -> Any:
             awakeable_id, promise = ctx.awakeable()
             ctx.resolve_awakeable(awakeable_id, given[0])
             return await promise
-    begun = [ctx.object_call(run_program, key, program) for key, program in given]
+    pending = [ctx.object_call(run_program, key, program) for key, program in given]
     if name == "call":
-        return await attempt(begun[0])
+        return await attempt(pending[0])
     if name == "all":
-        results = [await attempt(each) for each in begun]
+        results = [await attempt(each) for each in pending]
         return next((each for each in results if isinstance(each, str)), results)
-    return [await attempt(each) for each in begun]
+    return [await attempt(each) for each in pending]
 
 
 async def attempt(future: Any) -> Any:

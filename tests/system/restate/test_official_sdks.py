@@ -1,6 +1,8 @@
-"""Handlers made with Restate's official SDKs run on a node as they are: every call of their contexts gives the right
-answer, in each way of speaking HTTP, in each version of the protocol, suspended at every wait or not, and when the node
-is killed or the leader changes meanwhile."""
+"""Handlers written with Restate's official SDKs run unchanged on a node.
+
+Every operation of their contexts gives the right result in each HTTP mode and protocol version, with or without
+suspension at every wait, and when the node is killed or the leader changes.
+"""
 
 from __future__ import annotations
 
@@ -86,10 +88,12 @@ QUESTIONS: list[tuple[str, Any, Any, str]] = [
     ("Store/K/failsAfterSet", None, 500, ""),
     ("Store/K/see", None, ["K", 3, None, ["a"]], ""),
 ]
-"""Path, input and right answer, which is restate-server's. In each, K stands for something that no other test uses. One
-object's are in order."""
+"""Each case's path, input and expected response, which is restate-server's.
+
+K stands for a key that no other test uses. The cases of one object run in order.
+"""
 SINCE_6 = ("More/stepIsTerminal", "More/seesMetadata")
-"""The SDKs refuse metadata of failures before that version of the protocol."""
+"""The cases that need version 6 of the protocol. Before it, the SDKs refuse metadata on failures."""
 
 runs = itertools.count(1)
 
@@ -99,7 +103,7 @@ class Ingress:
         self.port = port
 
     def ask(self, path: str, body: Any = None, method: str = "POST", **headers: str) -> Any:
-        """The answer, or the status when it is a failure."""
+        """Send a request, and return the decoded response, or the status if it is an error."""
         data = None if body is None else json.dumps(body).encode()
         given = {name.replace("_", "-"): value for name, value in headers.items()}
         if data is not None:
@@ -113,7 +117,7 @@ class Ingress:
             return error.code
 
     def raw(self, path: str, text: str) -> bytes | int:
-        """The answer as it came, or the status when it is a failure."""
+        """Send a request, and return the raw response, or the status if it is an error."""
         url = f"http://127.0.0.1:{self.port}/{path}"
         request = urllib.request.Request(url, text.encode(), {"content-type": "application/json"}, method="POST")
         try:
@@ -124,7 +128,7 @@ class Ingress:
             return error.code
 
     def check(self, mode: str, without: Sequence[str] = ()) -> None:
-        """All questions at once, but for those that one object is to answer in order."""
+        """Run all cases concurrently, except that those of one object run in order."""
         mine = f"run{next(runs)}-"
         language = mode.partition(",")[0]
         asked = [each for each in QUESTIONS if each[3] in ("", language) and each[0] not in without]
@@ -136,8 +140,8 @@ class Ingress:
             found = [(path.replace("/K", f"/{mine}K"), own(body), own(right)) for path, body, right, _ in asked]
             return [each for each in found if each[0].startswith(name)]
 
-        def in_order(questions: list[tuple[str, Any, Any]]) -> list[str]:
-            answers = [(path, self.ask(path, body), right) for path, body, right in questions]
+        def in_order(cases: list[tuple[str, Any, Any]]) -> list[str]:
+            answers = [(path, self.ask(path, body), right) for path, body, right in cases]
             return [f"{path}: {given} instead of {right}" for path, given, right in answers if given != right]
 
         groups = [[each] for each in of("Calls") + of("More")] + [of("Counter"), of("Lazy"), of("Store")]
@@ -199,18 +203,18 @@ AWS = {
     "AWS_ACCESS_KEY_ID": "AKIAnode", "AWS_SECRET_ACCESS_KEY": "secret", "AWS_EC2_METADATA_DISABLED": "true",
     "AWS_CONFIG_FILE": "/dev/null", "AWS_SHARED_CREDENTIALS_FILE": "/dev/null",
 }  # fmt: skip
-"""Only what is on this machine is asked: the tests set AWS_ENDPOINT_URL as well."""
+"""The tests also set AWS_ENDPOINT_URL, so no request leaves this machine."""
 
 
 @pytest.fixture(scope="module")
 def ingress(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Ingress]:
-    """Of a node for all tests that do nothing to it: whoever registers last has the new invocations."""
+    """The ingress of a node that is shared by tests that don't disturb it. The latest deployment gets new calls."""
     with node(tmp_path_factory.mktemp("node")) as (_, made):
         yield made
 
 
 @pytest.mark.parametrize("mode", [mode for mode in MODES if not mode.endswith("Lambda")])
-def test_every_call_of_a_context_gives_the_right_answer(mode: str, ingress: Ingress, tmp_path: Path) -> None:
+def test_every_context_operation_gives_the_expected_result(mode: str, ingress: Ingress, tmp_path: Path) -> None:
     with serving(mode, tmp_path) as (_, port):
         register(ingress.port, mode, port)
         ingress.check(mode)
@@ -234,7 +238,7 @@ def test_a_handler_may_be_suspended_at_every_wait(mode: str, ingress: Ingress, t
 
 
 @pytest.mark.parametrize("version", [5, 6])
-def test_older_versions_of_the_protocol_do_too(version: int, tmp_path: Path) -> None:
+def test_older_protocol_versions_give_the_same_results(version: int, tmp_path: Path) -> None:
     mode = "TypeScript, both ways"
     with node(tmp_path, f"invoker.protocol_max={version}") as (_, made), serving(mode, tmp_path) as (_, port):
         register(made.port, mode, port)
@@ -246,7 +250,7 @@ def test_older_versions_of_the_protocol_do_too(version: int, tmp_path: Path) -> 
         assert spoken["rows"] == [{"v": version}]
 
 
-def test_an_endpoint_that_is_asked_again_is_reached_as_before(ingress: Ingress, tmp_path: Path) -> None:
+def test_an_endpoint_that_is_rediscovered_is_reached_as_before(ingress: Ingress, tmp_path: Path) -> None:
     mode = "TypeScript, HTTP/1.1"
     with serving(mode, tmp_path) as (_, port), asking(ingress.port) as admin:
         register(ingress.port, mode, port)
@@ -255,7 +259,7 @@ def test_an_endpoint_that_is_asked_again_is_reached_as_before(ingress: Ingress, 
         assert ingress.ask("Calls/echo", 1) == 1
 
 
-def test_a_workflow_is_called_signalled_and_asked(ingress: Ingress, tmp_path: Path) -> None:
+def test_a_workflow_is_called_signalled_and_queried(ingress: Ingress, tmp_path: Path) -> None:
     for mode in ("TypeScript, both ways", "Python, both ways"):
         with serving(mode, tmp_path) as (_, port):
             register(ingress.port, mode, port)
@@ -281,7 +285,7 @@ def test_awakeables_are_completed_from_outside(ingress: Ingress, tmp_path: Path)
         assert waiting.result() == {"from": "outside"}
 
 
-def test_a_call_of_the_own_key_waits_until_it_is_cancelled(ingress: Ingress, tmp_path: Path) -> None:
+def test_a_call_to_the_callers_own_key_waits_until_it_is_cancelled(ingress: Ingress, tmp_path: Path) -> None:
     mode = "TypeScript, both ways"
     with serving(mode, tmp_path) as (_, port):
         register(ingress.port, mode, port)
@@ -298,8 +302,8 @@ def test_a_call_of_the_own_key_waits_until_it_is_cancelled(ingress: Ingress, tmp
         assert ingress.ask(f"Counter/{key}/add", 1) == 1
 
 
-def test_functions_at_lambda_are_endpoints_too(tmp_path: Path) -> None:
-    """Behind the SDK's adapter and a stand-in for AWS, which checks who asks and how much at once."""
+def test_lambda_functions_work_as_endpoints(tmp_path: Path) -> None:
+    """The SDK's adapter runs behind a mock of AWS, which checks the caller's identity and the size of requests."""
     mode = "TypeScript, Lambda"
     with serving(mode, tmp_path) as (_, port):
         aws = AWS | {"AWS_ENDPOINT_URL": f"http://127.0.0.1:{port}"}
@@ -319,7 +323,7 @@ def test_functions_at_lambda_are_endpoints_too(tmp_path: Path) -> None:
             assert made.ask("Calls/large", 9_000_000) == 9_000_000, "compressed, it fits into what Lambda takes"
 
 
-def test_signed_requests_are_taken_and_others_refused(tmp_path: Path) -> None:
+def test_signed_requests_are_accepted_and_others_refused(tmp_path: Path) -> None:
     key = tmp_path / "identity.pem"
     key.write_bytes(make_key())
     public = public_key(key.read_bytes(), str(key))
@@ -338,10 +342,10 @@ def test_signed_requests_are_taken_and_others_refused(tmp_path: Path) -> None:
 
 
 class Program:
-    """A drawn one, and what it gives. Each object in it is called once, so nobody waits for who waits for him."""
+    """A random program and its expected result. Each object in it is called once, so calls cannot deadlock."""
 
-    def __init__(self, dice: Random, name: str) -> None:
-        self._dice = dice
+    def __init__(self, rng: Random, name: str) -> None:
+        self._dice = rng
         self._name = name
         self._objects = itertools.count()
 
@@ -370,19 +374,19 @@ class Program:
 
 
 @pytest.mark.parametrize("mode", ["TypeScript, both ways", "TypeScript, request-response", "Python, both ways"])
-def test_drawn_programs_give_what_they_must_while_their_endpoint_is_killed(
+def test_random_programs_give_the_expected_results_while_their_endpoint_is_killed(
     mode: str, ingress: Ingress, tmp_path: Path
 ) -> None:
     seed = int(os.environ.get("HOLDFAST_SEED", "0")) or Random().randrange(1, 1_000_000)
     print(f"HOLDFAST_SEED={seed}")
-    dice = Random(seed)
-    drawn = [Program(dice, f"p{next(runs)}").draw() for _ in range(40)]
+    rng = Random(seed)
+    drawn = [Program(rng, f"p{next(runs)}").draw() for _ in range(40)]
     with serving(mode, tmp_path) as (app, port), ThreadPoolExecutor(40) as threads:
         register(ingress.port, mode, port)
         paths = [f"Programs/top{next(runs)}/run" for _ in drawn]
         answers = [threads.submit(ingress.ask, path, program) for path, (program, _) in zip(paths, drawn, strict=True)]
         for _ in range(2):
-            time.sleep(dice.uniform(0.05, 0.5))
+            time.sleep(rng.uniform(0.05, 0.5))
             app.kill()
             app.start()
         for answer, (program, right) in zip(answers, drawn, strict=True):
@@ -390,7 +394,7 @@ def test_drawn_programs_give_what_they_must_while_their_endpoint_is_killed(
             assert answer.result() == wanted, f"{program}"
 
 
-def test_what_waits_goes_on_when_node_and_endpoint_are_killed(tmp_path: Path) -> None:
+def test_waiting_invocations_continue_after_node_and_endpoint_are_killed(tmp_path: Path) -> None:
     mode = "TypeScript, both ways"
     with node(tmp_path) as (process, made), serving(mode, tmp_path) as (app, port):
         register(made.port, mode, port)
@@ -407,7 +411,7 @@ def test_what_waits_goes_on_when_node_and_endpoint_are_killed(tmp_path: Path) ->
             assert made.ask(f"restate/invocation/{answer['invocationId']}/attach", method="GET") == right
 
 
-def test_handlers_go_on_under_another_leader(tmp_path: Path) -> None:
+def test_handlers_continue_under_another_leader(tmp_path: Path) -> None:
     mode = "TypeScript, both ways"
     cluster = Cluster(tmp_path)
     with serving(mode, tmp_path) as (_, port):
@@ -462,7 +466,7 @@ asyncio.run(collect())
 """
 
 
-def test_the_client_for_python_calls_as_it_does_there(ingress: Ingress, tmp_path: Path) -> None:
+def test_restates_python_client_can_call_handlers(ingress: Ingress, tmp_path: Path) -> None:
     mode = "Python, both ways"
     with serving(mode, tmp_path) as (_, port):
         register(ingress.port, mode, port)
@@ -476,7 +480,7 @@ def test_the_client_for_python_calls_as_it_does_there(ingress: Ingress, tmp_path
 APP = re.search(r"```ts\n(.*?)```", (ROOT / "docs" / "nodejs.md").read_text(), re.DOTALL)[1]  # type: ignore[index]
 
 
-def test_dev_runs_a_node_app_and_runs_it_again_when_it_changes(tmp_path: Path) -> None:
+def test_dev_runs_a_nodejs_app_and_restarts_it_when_it_changes(tmp_path: Path) -> None:
     home, port = tmp_path / "app", free_ports(5)
     (home / "src").mkdir(parents=True)
     (home / "package.json").write_text('{"type": "module"}')

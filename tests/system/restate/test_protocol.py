@@ -1,4 +1,4 @@
-"""Each message of the service protocol, in each version and both modes, gives what restate-server 1.8.1 gave."""
+"""Each message of the service protocol, in each version and both modes, behaves as on restate-server 1.8.1."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ UNKNOWN = "inv_1gNwJDNMcpaF7q6HvpGJo3GEBIvWZ6oQ5V"
 
 
 def call(service: str, program: list[Any], **more: Any) -> list[Any]:
-    """And wait for id and result."""
+    """Return the operations that call a service and wait for the callee's id and result."""
 
     parameter = base64.b64encode(json.dumps(program).encode()).decode()
     fields = {"service_name": service, "handler_name": "run", "parameter": parameter, **more}
@@ -34,7 +34,7 @@ PROGRAMS: dict[str, tuple[str, list[Any], Any]] = {
     "a failure": ("S/run", [["fail", 418, "tea"]], 418),
     "the last of two results": ("S/run", [["Output", {"value": {"content": "MQ=="}}], ["out", "2"]], b"2"),
     "a sleep": (
-        "S/run", [["Sleep", {"wake_up_time": 5, "result_completion_id": 1}], ["await", [1]], ["told"]],
+        "S/run", [["Sleep", {"wake_up_time": 5, "result_completion_id": 1}], ["await", [1]], ["received"]],
         {"1": {"completionId": 1, "void": {}}},
     ),
     "a step": (
@@ -47,28 +47,28 @@ PROGRAMS: dict[str, tuple[str, list[Any], Any]] = {
         "S/run", [call("W", [["out", "hi"]], key="called", idempotency_key="i"), ["await", [2]], ["out", "x"]], b"x"
     ),
     "a call of nothing": ("S/run", [call("Nope", []), ["await", [2]], ["out", "x"]], 404),
-    "the output of nobody": (
+    "the output of an unknown invocation": (
         "S/run",
-        [["GetInvocationOutput", {"invocation_id": UNKNOWN, "result_completion_id": 1}], ["await", [1]], ["told"]],
+        [["GetInvocationOutput", {"invocation_id": UNKNOWN, "result_completion_id": 1}], ["await", [1]], ["received"]],
         {"1": {"completionId": 1, "failure": {"code": 404, "message": "invocation not found"}}},
     ),
-    "attached to nobody": (
+    "attached to an unknown invocation": (
         "S/run",
-        [["AttachInvocation", {"invocation_id": UNKNOWN, "result_completion_id": 1}], ["await", [1]], ["told"]],
+        [["AttachInvocation", {"invocation_id": UNKNOWN, "result_completion_id": 1}], ["await", [1]], ["received"]],
         {"1": {"completionId": 1, "failure": {"code": 404, "message": "invocation not found"}}},
     ),
     "signals to itself": (
         "S/run",
         [["SendSignal", {"target_invocation_id": "$id", "name": "go", "void": {}}],
          ["SendSignal", {"target_invocation_id": "$id", "idx": 20, "value": {"content": "MQ=="}}],
-         ["await", ["go", "20"]], ["told"]],
+         ["await", ["go", "20"]], ["received"]],
         {"go": {"signalName": "go", "void": {}}, "20": {"signalId": 20, "value": {"content": "MQ=="}}},
     ),
     "state": (
         "O/K/run",
         [["SetState", state("YQ==", "MQ==")], ["SetState", state("Yg==", "Mg==")], ["ClearState", state("YQ==")],
          ["GetLazyState", state("YQ==") | {"result_completion_id": 1}],
-         ["GetLazyStateKeys", {"result_completion_id": 2}], ["await", [1, 2]], ["told"]],
+         ["GetLazyStateKeys", {"result_completion_id": 2}], ["await", [1, 2]], ["received"]],
         {"1": {"completionId": 1, "void": {}}, "2": {"completionId": 2, "stateKeys": {"keys": ["Yg=="]}}},
     ),
     "state written by who may only read": ("O/K/see", [["ClearAllState", {}], ["out", "x"]], 571),
@@ -77,7 +77,7 @@ PROGRAMS: dict[str, tuple[str, list[Any], Any]] = {
         "W/K/run",
         [["CompletePromise", {"key": "p", "completion_value": {"content": "MQ=="}, "result_completion_id": 1}],
          ["CompletePromise", {"key": "p", "completion_value": {"content": "Mg=="}, "result_completion_id": 2}],
-         ["GetPromise", {"key": "p", "result_completion_id": 3}], ["await", [1, 2, 3]], ["told"]],
+         ["GetPromise", {"key": "p", "result_completion_id": 3}], ["await", [1, 2, 3]], ["received"]],
         {"1": {"completionId": 1, "void": {}},
          "2": {"completionId": 2, "failure": {"code": 409, "message": "the promise was already completed"}},
          "3": {"completionId": 3, "value": {"content": "MQ=="}}},
@@ -88,7 +88,7 @@ PROGRAMS: dict[str, tuple[str, list[Any], Any]] = {
     "a frame of our own sessions": ("S/run", [["frame", 0xFC03, ""], ["out", "x"]], 571),
     "a completion from the wrong side": ("S/run", [["frame", 0x800C, "08012200"], ["out", "x"]], 571),
 }  # fmt: skip
-"""Path, program, and the right answer: a body, what the handler was told, or a status."""
+"""Each case's path, program and expected response: a body, the notifications received, or a status."""
 
 
 @pytest.fixture(scope="module")
@@ -99,7 +99,7 @@ def ingress(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Ingress]:
         yield made
 
 
-def test_how_a_deployment_is_reached_is_changed_part_by_part(ingress: Ingress) -> None:
+def test_a_deployments_connection_settings_are_updated_individually(ingress: Ingress) -> None:
     def ask(method: str, path: str, body: Any = None) -> Any:
         return Ingress(ingress.port + 2).ask(path, body, method)
 
@@ -114,7 +114,7 @@ def test_how_a_deployment_is_reached_is_changed_part_by_part(ingress: Ingress) -
 
 
 @pytest.mark.parametrize("place", PLACES)
-def test_every_program_gives_the_right_answer(place: str, ingress: Ingress) -> None:
+def test_every_program_gives_the_expected_response(place: str, ingress: Ingress) -> None:
     def ask(name: str) -> str:
         path, program, right = PROGRAMS[name]
         at = {"S": f"S{place}", "O": f"O{place}", "W": f"W{place}"}

@@ -1,4 +1,4 @@
-"""Handlers of Restate's official SDKs stand in the same trace as all others."""
+"""Handlers of Restate's official SDKs take part in traces like all others."""
 
 from __future__ import annotations
 
@@ -19,17 +19,17 @@ CLIENT = "b7ad6b7169203331"
 
 
 @pytest.mark.parametrize("mode", ["TypeScript, both ways", "Python, both ways"])
-def test_an_attempt_is_told_its_span_and_those_that_it_calls_hang_below(mode: str, tmp_path: Path) -> None:
+def test_an_attempt_receives_its_span_and_its_callees_are_children(mode: str, tmp_path: Path) -> None:
     with collecting() as collector:
         environment = {"OTEL_EXPORTER_OTLP_ENDPOINT": collector.url, "OTEL_BSP_SCHEDULE_DELAY": "20"}
         with node(tmp_path, environment=environment) as (_, ingress), serving(mode, tmp_path) as (_, port):
             register(ingress.port, mode, port)
-            told = ingress.ask("Calls/traceparent", traceparent=f"00-{'a' * 32}-{CLIENT}-01")
+            received = ingress.ask("Calls/traceparent", traceparent=f"00-{'a' * 32}-{CLIENT}-01")
             unsampled = ingress.ask("Calls/traceparent", traceparent=f"00-{'b' * 32}-{CLIENT}-00")
             assert ingress.ask("Calls/call", "x", traceparent=f"00-{'c' * 32}-{CLIENT}-01") == "x"
             eventually(lambda: len(collector.tree("a" * 32)) == 4 and len(collector.tree("c" * 32)) == 7, "all spans")
         (attempt,) = [span for span in collector.spans if span.name == "invocation-attempt Calls/traceparent"]
-        assert told == f"00-{'a' * 32}-{attempt.id}-01"
+        assert received == f"00-{'a' * 32}-{attempt.id}-01"
         assert unsampled.startswith(f"00-{'b' * 32}-")
         assert unsampled.endswith("-00")
         caller = "ingress Calls/call > invocation-start Calls/call > invocation-attempt Calls/call"

@@ -1,4 +1,4 @@
-"""Handlers of a program that traces, as OpenTelemetry's own packages set it up."""
+"""An app that is instrumented with OpenTelemetry's own packages."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ def find_on_shelf() -> None:
 
 @shop.handler
 async def checkout(ctx: Context, cents: int) -> None:
-    """For the picture: its first attempt fails."""
+    """The workflow shown in the docs' picture. Its first attempt fails."""
     await ctx.call(reserve["kettle"], 1)
     await ctx.run(take_payment, cents)
     if ctx.attempt == 1:

@@ -1,4 +1,4 @@
-"""A collector of traces: OTLP over HTTP, read by OpenTelemetry's own messages."""
+"""A trace collector for OTLP over HTTP, which decodes spans with OpenTelemetry's own protobuf classes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import (
 
 
 @dataclass(frozen=True)
-class Seen:
+class ReceivedSpan:
     service: str
     trace_id: str
     id: str
@@ -29,14 +29,14 @@ class Seen:
     events: tuple[str, ...]
     state: str
     is_error: bool
-    words: str  # of its status
+    words: str  # the message of the span's status
 
 
 class Collector:
     def __init__(self) -> None:
-        self.spans: list[Seen] = []
+        self.spans: list[ReceivedSpan] = []
         self.requests: list[dict[str, str]] = []
-        """Their headers."""
+        """The headers of each request received."""
         self.status = 200
         collector = self
 
@@ -71,7 +71,7 @@ class Collector:
             for scope in resource.scope_spans:
                 for span in scope.spans:
                     self.spans.append(
-                        Seen(
+                        ReceivedSpan(
                             service, span.trace_id.hex(), span.span_id.hex(), span.parent_span_id.hex(), span.name,
                             span.kind, span.start_time_unix_nano, span.end_time_unix_nano, _plain(span.attributes),
                             tuple(event.name for event in span.events), span.trace_state, span.status.code == 2,
@@ -80,12 +80,12 @@ class Collector:
                     )  # fmt: skip
 
     def tree(self, trace_id: str) -> list[str]:
-        """The spans of one trace, each as the path to it, in the order in which they began."""
+        """Return the spans of one trace in the order of their start, each as its path from the root."""
         mine = sorted((span for span in self.spans if span.trace_id == trace_id), key=lambda span: span.start_ns)
         found = {span.id: span for span in mine}
         assert len(found) == len(mine), f"a span came twice: {[span.name for span in mine]}"
 
-        def path(span: Seen) -> str:
+        def path(span: ReceivedSpan) -> str:
             parent = found.get(span.parent)
             return span.name if parent is None else f"{path(parent)} > {span.name}"
 

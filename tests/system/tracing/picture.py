@@ -8,7 +8,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from tests.system.site import create
-from tests.system.tracing.collector import Collector, Seen, collecting
+from tests.system.tracing.collector import Collector, ReceivedSpan, collecting
 from tests.system.tracing.test_traces import QUICK, ask
 from tests.waiting import eventually
 
@@ -18,7 +18,7 @@ COLOURS = {"holdfast": "#3b6fd4", "shop": "#1f9d76"}
 FAILED = "#c8402f"
 
 
-def record(collector: Collector) -> list[Seen]:
+def record(collector: Collector) -> list[ReceivedSpan]:
     with TemporaryDirectory(prefix="holdfast-trace-", ignore_cleanup_errors=True) as name:
         site = create(Path(name), "--set", "services.retry_initial_interval=30ms")
         where = {"OTEL_EXPORTER_OTLP_ENDPOINT": collector.url, **QUICK}
@@ -26,7 +26,7 @@ def record(collector: Collector) -> list[Seen]:
         try:
             site.start_node()
             site.start_endpoint("tests.system.tracing.app", PLACE=name, OTEL_SERVICE_NAME="shop", **where)
-            for _ in range(3):  # the last is drawn: nothing has to be loaded for it
+            for _ in range(3):  # The last run is drawn, because it includes no imports.
                 collector.spans.clear()
                 status, _ = ask(site, "shop/checkout", 1_900)
                 assert status == 200
@@ -36,19 +36,19 @@ def record(collector: Collector) -> list[Seen]:
     return collector.spans
 
 
-def in_order(spans: list[Seen]) -> list[tuple[int, Seen]]:
-    """Each below its parent, with its depth."""
-    below: dict[str, list[Seen]] = {}
+def in_order(spans: list[ReceivedSpan]) -> list[tuple[int, ReceivedSpan]]:
+    """Return the spans in depth-first order, each with its depth."""
+    below: dict[str, list[ReceivedSpan]] = {}
     for span in sorted(spans, key=lambda span: span.start_ns):
         below.setdefault(span.parent, []).append(span)
 
-    def walk(parent: str, depth: int) -> list[tuple[int, Seen]]:
+    def walk(parent: str, depth: int) -> list[tuple[int, ReceivedSpan]]:
         return [found for span in below.get(parent, ()) for found in ((depth, span), *walk(span.id, depth + 1))]
 
     return walk("", 0)
 
 
-def draw(spans: list[Seen]) -> str:
+def draw(spans: list[ReceivedSpan]) -> str:
     rows = in_order(spans)
     begin, end = min(span.start_ns for span in spans), max(span.end_ns for span in spans)
     scale = (WIDTH - NAMES - 2 * MARGIN - 60) / (end - begin)
@@ -70,7 +70,7 @@ def draw(spans: list[Seen]) -> str:
         parts.append(f'<text x="{x + wide + 6:.1f}" y="{y + 17}" font-size="11" fill="#5b6675">{escape(took)}</text>')
     x, y = MARGIN, height - MARGIN
     for words, colour in (
-        ("told by the node", COLOURS["holdfast"]),
+        ("exported by the node", COLOURS["holdfast"]),
         ("by the app", COLOURS["shop"]),
         ("failed", FAILED),
     ):

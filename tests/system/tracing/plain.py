@@ -1,4 +1,4 @@
-"""Handlers of a program that knows nothing of traces, for short calls, also with the first release of the SDK."""
+"""An uninstrumented app with short calls, which also runs on the first release of the SDK."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Traces of a cluster that loses a leader: who leads next tells the rest, under the same ids."""
+"""After a fail-over, the new leader exports the rest of each trace under the same ids."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ from tests.system.tracing.test_traces import CLIENT, QUICK, complete, post
 pytestmark = pytest.mark.slow
 
 CALLS = 8
-"""So many that the lost leader had some of them."""
+"""Enough calls that the killed node leads some of them."""
 
 
-def test_a_new_leader_goes_on_with_the_traces_of_the_old_one(tmp_path: Path) -> None:
+def test_a_new_leader_continues_the_traces_of_the_old_one(tmp_path: Path) -> None:
     with collecting() as collector:
         where = {"OTEL_EXPORTER_OTLP_ENDPOINT": collector.url, **QUICK}
         cluster, port = Cluster(tmp_path, [Machine()] * 3), free_ports(1)
@@ -42,8 +42,8 @@ def test_a_new_leader_goes_on_with_the_traces_of_the_old_one(tmp_path: Path) -> 
                 assert post(entrance, "shop/patient/send", trace_id, traceparent=traceparent)[0] == 202
             for trace_id in traces:
                 complete(collector, trace_id, 3)  # the request, and the step that has run
-                # A step's span ends before its result is sent: killed in between, it rightly runs again. So each call
-                # has a gate of its own, which tells that this very call has got further.
+                # A step's span ends before its result is sent, so a kill in between correctly runs it again. Each call
+                # therefore has its own gate, which shows that this call is past that point.
                 eventually((tmp_path / f"{trace_id}.awaited").exists, "the next step begins, so that one is durable")
             cluster.nodes[lost].kill()
             for trace_id in traces:

@@ -18,11 +18,14 @@ pytestmark = pytest.mark.slow
 
 CALLS = 30
 SPANS = {"plain": 7, "app": 9}
-"""Of an order, by program: the second one traces too."""
+"""The number of spans per order, by app. The second app adds spans of its own."""
 
 
 def traces(path: Path, node: dict[str, str], app: dict[str, str], program: str) -> list[list[str]]:
-    """Of calls at the same time, of which every third is not sampled. ``node`` and ``app``: environments."""
+    """Return the traces of concurrent calls, every third of which is not sampled.
+
+    ``node`` and ``app`` are the environments of the two processes.
+    """
     path.mkdir(parents=True)
     with collecting() as collector, create(path) as site:
         where = {"OTEL_EXPORTER_OTLP_ENDPOINT": collector.url, **QUICK}
@@ -37,10 +40,12 @@ def traces(path: Path, node: dict[str, str], app: dict[str, str], program: str) 
         with ThreadPoolExecutor(CALLS) as threads:
             list(threads.map(order, range(1, CALLS + 1)))
         if FIRST in f"{node}{app}":
-            return []  # it traces in another way, or not at all
+            return []  # That release traces differently, or not at all.
         sampled = [number for number in range(1, CALLS + 1) if number % 3]
         found = [sorted(complete(collector, f"{number:032x}", SPANS[program])) for number in sampled]
-        assert len(collector.spans) == SPANS[program] * len(sampled), "others are not sampled, and none is told twice"
+        assert len(collector.spans) == SPANS[program] * len(sampled), (
+            "others are not sampled, and no span is exported twice"
+        )
         assert {span.state for span in collector.spans} == {"vendor=x"}
         return found
 

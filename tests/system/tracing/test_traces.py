@@ -1,4 +1,4 @@
-"""One trace from the client to the answer, at a collector of OpenTelemetry: nothing missing, nothing twice."""
+"""A call yields one trace from the client to the response, with no span missing or duplicated."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ pytest.importorskip("opentelemetry.exporter.otlp.proto.http", reason="make insta
 
 from holdfast_proto import admin_pb2, ingress_pb2, ingress_pb2_grpc
 from tests.system.site import Site, create
-from tests.system.tracing.collector import Collector, Seen, collecting
+from tests.system.tracing.collector import Collector, ReceivedSpan, collecting
 
 pytestmark = pytest.mark.slow
 
 TRACE, CLIENT = "0af7651916cd43dd8448eb211c80319c", "b7ad6b7169203331"
 QUICK = {"OTEL_BSP_SCHEDULE_DELAY": "20"}
 MS_NS = 1_000_000
-"""The log's clock counts milliseconds, so what it tells of may seem to begin up to one earlier."""
+"""The log's clock counts milliseconds, so a span timed by it may appear to start up to 1 ms early."""
 
 
 @pytest.fixture(scope="module")
@@ -53,7 +53,7 @@ def ask(site: Site, path: str, body: Any = None, **headers: str) -> tuple[int, A
 
 
 def post(port: int, path: str, body: Any = None, **headers: str) -> tuple[int, Any]:
-    """Status and answer."""
+    """Send a request, and return the status and the decoded response."""
     data = None if body is None else json.dumps(body).encode()
     if data is not None:
         headers["content-type"] = "application/json"
@@ -66,7 +66,7 @@ def post(port: int, path: str, body: Any = None, **headers: str) -> tuple[int, A
 
 
 def trace_of(collector: Collector, name: str) -> str:
-    """The only one that has a span with this name."""
+    """Return the id of the only trace that has a span with this name."""
     eventually(lambda: any(span.name == name for span in collector.spans), f"a span {name}")
     (found,) = {span.trace_id for span in collector.spans if span.name == name}
     return found
@@ -77,7 +77,7 @@ def complete(collector: Collector, trace_id: str, count: int) -> list[str]:
     return collector.tree(trace_id)
 
 
-def only(collector: Collector, trace_id: str, name: str) -> Seen:
+def only(collector: Collector, trace_id: str, name: str) -> ReceivedSpan:
     (found,) = [span for span in collector.spans if span.trace_id == trace_id and span.name == name]
     return found
 
@@ -113,7 +113,7 @@ def test_a_call_is_one_trace_from_the_client_to_the_handlers_that_are_called(sit
     }
 
 
-def test_who_sends_no_trace_gets_a_new_one_and_a_failure_is_marked(site: Site, collector: Collector) -> None:
+def test_a_call_without_a_trace_gets_a_new_one_and_a_failure_is_marked(site: Site, collector: Collector) -> None:
     assert ask(site, "shop/refuse")[0] == 418
     trace_id = trace_of(collector, "ingress shop/refuse")
     assert len(complete(collector, trace_id, 4)) == 4
@@ -126,7 +126,7 @@ def test_who_sends_no_trace_gets_a_new_one_and_a_failure_is_marked(site: Site, c
     assert only(collector, trace_id, "ingress shop/refuse").parent == ""
 
 
-def test_each_attempt_is_told_once(site: Site, collector: Collector) -> None:
+def test_each_attempt_is_exported_once(site: Site, collector: Collector) -> None:
     assert ask(site, "shop/flaky", "first")[0] == 200
     trace_id = trace_of(collector, "ingress shop/flaky")
     spans = complete(collector, trace_id, 5)
@@ -138,7 +138,7 @@ def test_each_attempt_is_told_once(site: Site, collector: Collector) -> None:
     ]
 
 
-def test_one_that_begins_anew_at_a_checkpoint_stays_in_its_trace(site: Site, collector: Collector) -> None:
+def test_an_invocation_stays_in_its_trace_after_a_checkpoint(site: Site, collector: Collector) -> None:
     assert ask(site, "shop/count_down", 2) == (200, 0)
     trace_id = trace_of(collector, "ingress shop/count_down")
     start = "ingress shop/count_down > invocation-start shop/count_down"
@@ -152,7 +152,7 @@ def test_one_that_begins_anew_at_a_checkpoint_stays_in_its_trace(site: Site, col
     )  # fmt: skip
 
 
-def test_what_the_client_does_not_sample_stays_out(site: Site, collector: Collector) -> None:
+def test_an_unsampled_call_exports_no_spans(site: Site, collector: Collector) -> None:
     trace_id = "1" * 32
     assert ask(site, "shop/order", 5, traceparent=f"00-{trace_id}-{CLIENT}-00")[0] == 200
     assert ask(site, "shop/order", 5, traceparent=f"00-{'2' * 32}-{CLIENT}-01")[0] == 200
@@ -160,8 +160,8 @@ def test_what_the_client_does_not_sample_stays_out(site: Site, collector: Collec
     assert not collector.tree(trace_id)
 
 
-def test_a_node_that_is_killed_goes_on_with_the_same_trace(site: Site, collector: Collector) -> None:
-    """The attempt that died with it is told once, by the node that has run it to its end."""
+def test_a_restarted_node_continues_the_same_trace(site: Site, collector: Collector) -> None:
+    """The interrupted attempt is exported once, by the node process that completes it."""
     trace_id = "3" * 32
     assert ask(site, "shop/patient/send", "gate", traceparent=f"00-{trace_id}-{CLIENT}-01")[0] == 202
     complete(collector, trace_id, 3)  # the ingress, and the step that has run
@@ -183,7 +183,7 @@ def test_a_node_that_is_killed_goes_on_with_the_same_trace(site: Site, collector
     assert sorted(spans) == sorted(expected)
 
 
-def test_a_program_that_calls_over_grpc_says_its_trace_in_the_metadata(site: Site, collector: Collector) -> None:
+def test_a_grpc_client_propagates_its_trace_in_the_metadata(site: Site, collector: Collector) -> None:
     trace_id = "4" * 32
     request = ingress_pb2.InvokeRequest(target=ingress_pb2.Target(service="shop", handler="order"), body=b"5")
     with grpc.insecure_channel(f"127.0.0.1:{site.port + 1}") as channel:
@@ -195,7 +195,7 @@ def test_a_program_that_calls_over_grpc_says_its_trace_in_the_metadata(site: Sit
 
 
 @pytest.mark.parametrize("started", [True, False])
-def test_what_an_operator_kills_ends_its_trace(started: bool, site: Site, collector: Collector) -> None:
+def test_killing_an_invocation_ends_its_trace(started: bool, site: Site, collector: Collector) -> None:
     trace_id = ("5" if started else "6") * 32
     path = "shop/patient/send" if started else "shop/patient/send?delay=1h"
     invocation = ask(site, path, "never", traceparent=f"00-{trace_id}-{CLIENT}-01")[1]["invocationId"]
@@ -210,8 +210,8 @@ def test_what_an_operator_kills_ends_its_trace(started: bool, site: Site, collec
     assert only(collector, trace_id, "invocation-end shop/patient").words == "killed"
 
 
-def test_a_collector_that_is_away_holds_up_nobody(tmp_path: Path) -> None:
-    """What fits waits for it, what does not is dropped and counted."""
+def test_an_unreachable_collector_delays_no_call(tmp_path: Path) -> None:
+    """Spans are queued while they fit; the rest are dropped and counted."""
     with collecting() as collector, create(tmp_path) as site:
         collector.status = 503
         site.node.environment = {

@@ -286,7 +286,7 @@ document.body.append(
 	h("a.skip", { href: "#main" }, "Skip to content"),
 	frame(),
 	h("main", { id: "main", tabindex: "-1" }),
-	h("div", { id: "say", role: "status", "aria-live": "polite" })
+	h("div", { id: "toast", role: "status", "aria-live": "polite" })
 );
 const who = await api.session().catch(() => null);
 if (who)

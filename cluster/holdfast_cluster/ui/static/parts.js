@@ -135,7 +135,7 @@ export function grid(names, rows) {
 export const tags = row => row.attributes.map(tag => link(`invocations?target=${url(tag)}`, { class: "tag" }, tag));
 
 export function toast(text) {
-	const box = document.getElementById("say");
+	const box = document.getElementById("toast");
 	box.textContent = text;
 	clearTimeout(box.timer);
 	box.timer = setTimeout(() => (box.textContent = ""), 3500);

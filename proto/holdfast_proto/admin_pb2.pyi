@@ -2414,6 +2414,8 @@ class Trouble(_message.Message):
         """A run was skipped because the previous one was still active."""
         SCHEDULE_MISSED: Trouble._Kind.ValueType  # 10
         """Due times passed during an outage and were not caught up."""
+        CLUSTER_PAUSED: Trouble._Kind.ValueType  # 20
+        """Partitions run no handler and fire no timer until ResumeCluster."""
 
     class Kind(_Kind, metaclass=_KindEnumTypeWrapper): ...
     KIND_UNSPECIFIED: Trouble.Kind.ValueType  # 0
@@ -2437,6 +2439,8 @@ class Trouble(_message.Message):
     """A run was skipped because the previous one was still active."""
     SCHEDULE_MISSED: Trouble.Kind.ValueType  # 10
     """Due times passed during an outage and were not caught up."""
+    CLUSTER_PAUSED: Trouble.Kind.ValueType  # 20
+    """Partitions run no handler and fire no timer until ResumeCluster."""
 
     KIND_FIELD_NUMBER: _builtins.int
     SERVICE_FIELD_NUMBER: _builtins.int
@@ -2451,6 +2455,7 @@ class Trouble(_message.Message):
     SOURCE_FIELD_NUMBER: _builtins.int
     SCHEDULE_FIELD_NUMBER: _builtins.int
     SCHEDULES_FIELD_NUMBER: _builtins.int
+    PARTITIONS_FIELD_NUMBER: _builtins.int
     kind: Global___Trouble.Kind.ValueType
     service: _builtins.str
     """Service and handler are empty for a problem of an endpoint."""
@@ -2475,6 +2480,10 @@ class Trouble(_message.Message):
     def nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The nodes that observe the problem."""
 
+    @_builtins.property
+    def partitions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The partitions that are paused."""
+
     def __init__(
         self,
         *,
@@ -2491,10 +2500,11 @@ class Trouble(_message.Message):
         source: _builtins.str = ...,
         schedule: _builtins.str = ...,
         schedules: _builtins.int = ...,
+        partitions: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "deployment_id", b"deployment_id", "handler", b"handler", "invocation_id", b"invocation_id", "invocations", b"invocations", "kind", b"kind", "nodes", b"nodes", "reason", b"reason", "schedule", b"schedule", "schedules", b"schedules", "service", b"service", "since_ms", b"since_ms", "source", b"source"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "deployment_id", b"deployment_id", "handler", b"handler", "invocation_id", b"invocation_id", "invocations", b"invocations", "kind", b"kind", "nodes", b"nodes", "partitions", b"partitions", "reason", b"reason", "schedule", b"schedule", "schedules", b"schedules", "service", b"service", "since_ms", b"since_ms", "source", b"source"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2785,6 +2795,43 @@ class SetNodeStateRequest(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___SetNodeStateRequest: _TypeAlias = SetNodeStateRequest  # noqa: Y015
+
+@_typing.final
+class ClusterPauseRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ClusterPauseRequest: _TypeAlias = ClusterPauseRequest  # noqa: Y015
+
+@_typing.final
+class ClusterPauseResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CHANGED_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def changed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The partitions that were not in the requested state yet."""
+
+    def __init__(
+        self,
+        *,
+        changed: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ClusterPauseResponse: _TypeAlias = ClusterPauseResponse  # noqa: Y015
 
 @_typing.final
 class ConfigureClusterRequest(_message.Message):

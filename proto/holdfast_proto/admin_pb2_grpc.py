@@ -249,6 +249,16 @@ class AdminStub(object):
                 request_serializer=holdfast__proto_dot_admin__pb2.ConfigureClusterRequest.SerializeToString,
                 response_deserializer=holdfast__proto_dot_admin__pb2.ClusterSettings.FromString,
                 _registered_method=True)
+        self.PauseCluster = channel.unary_unary(
+                '/holdfast.admin.v1.Admin/PauseCluster',
+                request_serializer=holdfast__proto_dot_admin__pb2.ClusterPauseRequest.SerializeToString,
+                response_deserializer=holdfast__proto_dot_admin__pb2.ClusterPauseResponse.FromString,
+                _registered_method=True)
+        self.ResumeCluster = channel.unary_unary(
+                '/holdfast.admin.v1.Admin/ResumeCluster',
+                request_serializer=holdfast__proto_dot_admin__pb2.ClusterPauseRequest.SerializeToString,
+                response_deserializer=holdfast__proto_dot_admin__pb2.ClusterPauseResponse.FromString,
+                _registered_method=True)
         self.PlacePartition = channel.unary_unary(
                 '/holdfast.admin.v1.Admin/PlacePartition',
                 request_serializer=holdfast__proto_dot_admin__pb2.PlacePartitionRequest.SerializeToString,
@@ -560,6 +570,21 @@ class AdminServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def PauseCluster(self, request, context):
+        """Stops starting handlers and firing timers in all partitions, until ResumeCluster. Calls are still accepted. If
+        some partitions can't be reached, the others are changed and the error names those; repeat the request.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ResumeCluster(self, request, context):
+        """Ends the pause of all partitions, also that of a restored or recovered cluster. It fails like PauseCluster.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def PlacePartition(self, request, context):
         """Sets which nodes should hold and lead a partition; its leader applies that step by step.
         """
@@ -805,6 +830,16 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.ConfigureCluster,
                     request_deserializer=holdfast__proto_dot_admin__pb2.ConfigureClusterRequest.FromString,
                     response_serializer=holdfast__proto_dot_admin__pb2.ClusterSettings.SerializeToString,
+            ),
+            'PauseCluster': grpc.unary_unary_rpc_method_handler(
+                    servicer.PauseCluster,
+                    request_deserializer=holdfast__proto_dot_admin__pb2.ClusterPauseRequest.FromString,
+                    response_serializer=holdfast__proto_dot_admin__pb2.ClusterPauseResponse.SerializeToString,
+            ),
+            'ResumeCluster': grpc.unary_unary_rpc_method_handler(
+                    servicer.ResumeCluster,
+                    request_deserializer=holdfast__proto_dot_admin__pb2.ClusterPauseRequest.FromString,
+                    response_serializer=holdfast__proto_dot_admin__pb2.ClusterPauseResponse.SerializeToString,
             ),
             'PlacePartition': grpc.unary_unary_rpc_method_handler(
                     servicer.PlacePartition,
@@ -1988,6 +2023,60 @@ class Admin(object):
             '/holdfast.admin.v1.Admin/ConfigureCluster',
             holdfast__proto_dot_admin__pb2.ConfigureClusterRequest.SerializeToString,
             holdfast__proto_dot_admin__pb2.ClusterSettings.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PauseCluster(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/holdfast.admin.v1.Admin/PauseCluster',
+            holdfast__proto_dot_admin__pb2.ClusterPauseRequest.SerializeToString,
+            holdfast__proto_dot_admin__pb2.ClusterPauseResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ResumeCluster(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/holdfast.admin.v1.Admin/ResumeCluster',
+            holdfast__proto_dot_admin__pb2.ClusterPauseRequest.SerializeToString,
+            holdfast__proto_dot_admin__pb2.ClusterPauseResponse.FromString,
             options,
             channel_credentials,
             insecure,

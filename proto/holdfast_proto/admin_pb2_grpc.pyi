@@ -108,6 +108,12 @@ class AdminStub:
     """
     ConfigureCluster: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ConfigureClusterRequest, _admin_pb2.ClusterSettings]
     """Changes cluster-wide settings; omitted ones are unchanged. Partitions follow step by step."""
+    PauseCluster: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ClusterPauseRequest, _admin_pb2.ClusterPauseResponse]
+    """Stops starting handlers and firing timers in all partitions, until ResumeCluster. Calls are still accepted. If
+    some partitions can't be reached, the others are changed and the error names those; repeat the request.
+    """
+    ResumeCluster: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ClusterPauseRequest, _admin_pb2.ClusterPauseResponse]
+    """Ends the pause of all partitions, also that of a restored or recovered cluster. It fails like PauseCluster."""
     PlacePartition: _grpc.UnaryUnaryMultiCallable[_admin_pb2.PlacePartitionRequest, _admin_pb2.Partition]
     """Sets which nodes should hold and lead a partition; its leader applies that step by step."""
     SnapshotPartition: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SnapshotPartitionRequest, _admin_pb2.SnapshotPartitionResponse]
@@ -193,6 +199,12 @@ class AdminAsyncStub(AdminStub):
     """
     ConfigureCluster: _aio.UnaryUnaryMultiCallable[_admin_pb2.ConfigureClusterRequest, _admin_pb2.ClusterSettings]  # type: ignore[assignment]
     """Changes cluster-wide settings; omitted ones are unchanged. Partitions follow step by step."""
+    PauseCluster: _aio.UnaryUnaryMultiCallable[_admin_pb2.ClusterPauseRequest, _admin_pb2.ClusterPauseResponse]  # type: ignore[assignment]
+    """Stops starting handlers and firing timers in all partitions, until ResumeCluster. Calls are still accepted. If
+    some partitions can't be reached, the others are changed and the error names those; repeat the request.
+    """
+    ResumeCluster: _aio.UnaryUnaryMultiCallable[_admin_pb2.ClusterPauseRequest, _admin_pb2.ClusterPauseResponse]  # type: ignore[assignment]
+    """Ends the pause of all partitions, also that of a restored or recovered cluster. It fails like PauseCluster."""
     PlacePartition: _aio.UnaryUnaryMultiCallable[_admin_pb2.PlacePartitionRequest, _admin_pb2.Partition]  # type: ignore[assignment]
     """Sets which nodes should hold and lead a partition; its leader applies that step by step."""
     SnapshotPartition: _aio.UnaryUnaryMultiCallable[_admin_pb2.SnapshotPartitionRequest, _admin_pb2.SnapshotPartitionResponse]  # type: ignore[assignment]
@@ -533,6 +545,24 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.ClusterSettings, _abc.Awaitable[_admin_pb2.ClusterSettings]]:
         """Changes cluster-wide settings; omitted ones are unchanged. Partitions follow step by step."""
+
+    @_abc_1.abstractmethod
+    def PauseCluster(
+        self,
+        request: _admin_pb2.ClusterPauseRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.ClusterPauseResponse, _abc.Awaitable[_admin_pb2.ClusterPauseResponse]]:
+        """Stops starting handlers and firing timers in all partitions, until ResumeCluster. Calls are still accepted. If
+        some partitions can't be reached, the others are changed and the error names those; repeat the request.
+        """
+
+    @_abc_1.abstractmethod
+    def ResumeCluster(
+        self,
+        request: _admin_pb2.ClusterPauseRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.ClusterPauseResponse, _abc.Awaitable[_admin_pb2.ClusterPauseResponse]]:
+        """Ends the pause of all partitions, also that of a restored or recovered cluster. It fails like PauseCluster."""
 
     @_abc_1.abstractmethod
     def PlacePartition(

@@ -29,6 +29,12 @@ from holdfast_cluster.admin.cluster.membership import (
     cluster_troubles,
     local_troubles,
 )
+from holdfast_cluster.admin.cluster.pause import (
+    PAUSE_PARTITION,
+    RESUME_PARTITION,
+    set_cluster_paused,
+    set_partition_paused,
+)
 from holdfast_cluster.admin.deployments.registry import COUNT_INVOCATIONS, DeploymentAdmin, answer_count
 from holdfast_cluster.admin.deployments.view import (
     add_endpoint_states,
@@ -160,6 +166,8 @@ class AdminServicer:
             TROUBLES_OF_NODE: self._serve_troubles,
             HISTORY_OF_NODE: self._serve_history,
             STEER_BATCH: self._serve_steer_batch,
+            PAUSE_PARTITION: partial(set_partition_paused, node, paused=True),
+            RESUME_PARTITION: partial(set_partition_paused, node, paused=False),
         }
         """Handlers of the internal methods that nodes call on each other, in addition to the rpcs."""
         self.query: Callable[[pb.QueryRequest], Awaitable[pb.QueryResponse]] = _no_queries
@@ -473,6 +481,16 @@ class AdminServicer:
     @operation(ADMINISTER)
     async def ConfigureCluster(self, request: pb.ConfigureClusterRequest) -> pb.ClusterSettings:
         return await self.cluster.configure(request)
+
+    @operation(ADMINISTER, rest="POST /cluster/pause")
+    async def PauseCluster(self, request: pb.ClusterPauseRequest) -> pb.ClusterPauseResponse:
+        """Stop starting handlers and firing timers in the whole cluster."""
+        return await set_cluster_paused(self._node, paused=True)
+
+    @operation(ADMINISTER, rest="POST /cluster/resume")
+    async def ResumeCluster(self, request: pb.ClusterPauseRequest) -> pb.ClusterPauseResponse:
+        """Start the invocations, timers and schedules of a paused cluster."""
+        return await set_cluster_paused(self._node, paused=False)
 
     @operation(ADMINISTER)
     async def PlacePartition(self, request: pb.PlacePartitionRequest) -> pb.Partition:

@@ -82,6 +82,7 @@ class Attention:
     def troubles(self) -> list[pb.Trouble]:
         """Return the troubles of the partitions that this node leads and of the endpoints that it calls."""
         found = [*self._unreachable(), *self._of_handlers(), *self._of_sources(), *self._of_schedules()]
+        found += self._paused_partitions()
         for trouble in found:
             trouble.nodes.append(self._node.name)
             trouble.reason = trouble.reason[:REASON_CHARACTERS_MAX]
@@ -112,6 +113,12 @@ class Attention:
                     since_ms=health.since_ms,
                     reason=health.failure,
                 )
+
+    def _paused_partitions(self) -> Iterator[pb.Trouble]:
+        led = ((number, each.paused_since_ms) for number, each in self._node.processors.items() if each.is_leading)
+        paused = {number: since_ms for number, since_ms in led if since_ms is not None}
+        if paused:
+            yield pb.Trouble(kind=pb.Trouble.CLUSTER_PAUSED, partitions=sorted(paused), since_ms=min(paused.values()))
 
     def _of_sources(self) -> Iterator[pb.Trouble]:
         for source in self.sources():

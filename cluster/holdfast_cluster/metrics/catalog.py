@@ -121,6 +121,9 @@ SPANS_DROPPED = _add(
 # Partitions and their tables.
 PARTITION_LEADING = _add("partition_leading", G, "1 if this node leads the partition and serves it.", "partition")
 PARTITION_STOPPED = _add("partition_stopped", G, "1 if the partition failed on this node; see its log.", "partition")
+PARTITION_PAUSED = _add(
+    "partition_paused", G, "1 while the partition waits for `holdfast cluster resume`.", "partition"
+)
 UNSAVED_SECONDS = _add(
     "partition_unsaved_seconds", G, "Age of the oldest change not yet written to the tables on disk; 0 if none.",
     "partition",

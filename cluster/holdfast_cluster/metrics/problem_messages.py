@@ -29,6 +29,9 @@ def describe_trouble(trouble: pb.Trouble) -> str:
         case pb.Trouble.PAUSED:
             what = f"{trouble.invocation_id} of {name} is" if count == 1 else f"{count:,} invocations of {name} are"
             return f"{what} paused{_since(trouble)}: {_reason(trouble)}"
+        case pb.Trouble.CLUSTER_PAUSED:
+            where = f"partition{'s' * (len(trouble.partitions) > 1)} {', '.join(map(str, trouble.partitions))}"
+            return f"the cluster is paused{_since(trouble)}: no handler starts and no timer fires in {where}"
         case pb.Trouble.FAILING:
             return f"every attempt of {name} fails{_since(trouble)}: {_reason(trouble)}"
         case pb.Trouble.SOURCE_BLOCKED:
@@ -56,6 +59,8 @@ def remedy(trouble: pb.Trouble) -> str:
         case pb.Trouble.PAUSED:
             resume = f"holdfast invocations resume {which} --on latest"
             return f"fix the cause, then `{resume}`; leave out --on latest to stay on the present deployment"
+        case pb.Trouble.CLUSTER_PAUSED:
+            return "`holdfast cluster resume` starts invocations, timers and schedules"
         case pb.Trouble.SOURCE_BLOCKED:
             return "fix the cause, and the source continues by itself; the log of its process has the details"
         case pb.Trouble.SOURCE_SILENT:
@@ -83,6 +88,8 @@ def resolved_message(trouble: pb.Trouble) -> str:
             return f"endpoint {trouble.address} answers again{_after(trouble)}"
         case pb.Trouble.PAUSED:
             return f"no invocation of {trouble.service}/{trouble.handler} is paused any more"
+        case pb.Trouble.CLUSTER_PAUSED:
+            return "no partition that this node leads is paused any more"
         case pb.Trouble.SOURCE_BLOCKED | pb.Trouble.SOURCE_SILENT:
             return f"source {one_line(trouble.source)} needs no more attention{_after(trouble)}"
         case kind if kind in _SCHEDULE_WORDS:

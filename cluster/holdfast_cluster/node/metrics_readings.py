@@ -224,6 +224,7 @@ def _partition(processor: PartitionProcessor) -> Iterator[Reading]:
     values: tuple[tuple[Metric, float], ...] = (
         (m.PARTITION_LEADING, processor.is_leading),
         (m.PARTITION_STOPPED, processor.failure is not None),
+        (m.PARTITION_PAUSED, processor.paused_since_ms is not None),
         (m.UNSAVED_SECONDS, processor.unsaved_seconds),
         (m.COMMANDS_ACCEPTED, counts.accepted),
         (m.COMMANDS_APPENDED, counts.appended),

@@ -137,6 +137,8 @@ def test_every_admin_rpc_answers_an_empty_request_with_a_status_and_a_message(ch
         "GetPartition": (S.OK, ""),
         "SetNodeState": (S.INVALID_ARGUMENT, "is not a valid node name"),
         "ConfigureCluster": (S.OK, ""),
+        "PauseCluster": (S.OK, ""),
+        "ResumeCluster": (S.OK, ""),
         "PlacePartition": (S.INVALID_ARGUMENT, "leader and target are empty"),
         "SnapshotPartition": (S.OK, ""),
         "TrimPartition": (S.OK, ""),

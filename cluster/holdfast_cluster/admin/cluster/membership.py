@@ -322,6 +322,7 @@ def merged(troubles: Iterable[pb.Trouble]) -> list[pb.Trouble]:
         known.invocations += trouble.invocations
         known.schedules += trouble.schedules
         known.nodes.extend(trouble.nodes)
+        known.partitions[:] = sorted({*known.partitions, *trouble.partitions})
         if trouble.since_ms and (not known.since_ms or trouble.since_ms < known.since_ms):
             known.since_ms, known.reason, known.invocation_id = trouble.since_ms, trouble.reason, trouble.invocation_id
     return sorted(

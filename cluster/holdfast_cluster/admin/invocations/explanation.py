@@ -95,6 +95,10 @@ def _causes(
     if not partition.is_leading and partition.leader is None:
         remedy = "it continues when a majority of the partition's nodes reach each other"
         yield Cause(f"this node knows no leader of its partition {number}", 0, remedy)
+    if (since_ms := partition.paused_since_ms) is not None and row.status is not Status.COMPLETED:
+        yield Cause("the cluster is paused", since_ms, "`holdfast cluster resume` ends the pause")
+        if row.status is Status.INVOKED and attempt is None:
+            return
     yield from causes_of(row, partition.storage, attempt, limit, is_leading=partition.is_leading)
 
 

@@ -33,6 +33,10 @@ def status(address: str, as_json: bool) -> None:
     if as_json:
         print_json(document_of(response))
         return
+    troubles = [each for each in response.troubles if each.kind != admin_pb2.Trouble.CLUSTER_PAUSED]
+    for trouble in response.troubles:
+        if trouble.kind == admin_pb2.Trouble.CLUSTER_PAUSED:
+            click.echo(f"PAUSED: {describe_trouble(trouble)}\n    → {advice(remedy(trouble))}\n")
     print_fields(
         [
             ("node", f"{response.node} of cluster {response.cluster}"),
@@ -45,13 +49,13 @@ def status(address: str, as_json: bool) -> None:
         [_row(partition) for partition in response.partitions],
         empty="this node has no partitions",
     )
-    if response.findings or response.troubles:
+    if response.findings or troubles:
         click.echo("\nneeds attention:")
     for finding in response.findings:
         click.echo(printable(f"  {advice(finding.message)}"))
     if response.findings:
         click.echo(f"    → {advice('`holdfast cluster status` shows all nodes')}")
-    for trouble in response.troubles:
+    for trouble in troubles:
         click.echo(printable(f"  {describe_trouble(trouble)}"))
         click.echo(printable(f"    → {advice(remedy(trouble))}"))
 

@@ -63,7 +63,7 @@ export default function home({ draw, load }) {
 	function attention({ troubles, held, cluster }) {
 		const item = (key, shape, tone, title, detail, ...side) =>
 			h("li", { class: tone, key }, icon(shape), h("div", h("p", ...title), detail && h("p.why", ...detail)), h("div.side", ...side));
-		const reported = new Set(troubles.map(one => one.service || one.address || one.source));
+		const reported = new Set(troubles.map(one => one.service || one.address || one.source || "the cluster is paused"));
 		const found = cluster.findings
 			.filter(finding => finding.severity !== "note" && ![...reported].some(name => finding.message.includes(name)))
 			.map(finding => item(finding.message, "warning", "failed", [finding.message], null, link("cluster", { class: "button" }, "Cluster")));
@@ -73,6 +73,11 @@ export default function home({ draw, load }) {
 				[shape, tone] = SHAPES[one.kind] ?? SHAPES.unreachable;
 			const lasts = one.since_ms > 0 && quiet(" for ", ago(one.since_ms)),
 				why = one.reason && h("code", { title: one.reason }, one.reason);
+			if (one.kind === "cluster_paused") {
+				const detail = ["No handler starts and no timer fires until ", h("code", "holdfast cluster resume")];
+				found.unshift(item(one.kind, ...SHAPES.paused, [h("b", "The cluster is paused"), lasts], detail));
+				continue;
+			}
 			if (one.source) {
 				found.push(item(one.source, shape, tone, [h("b", one.source), " makes no progress", lasts], [why]));
 				continue;

@@ -2305,6 +2305,7 @@ class StatusResponse(_message.Message):
     STARTED_AT_MS_FIELD_NUMBER: _builtins.int
     TROUBLES_FIELD_NUMBER: _builtins.int
     FINDINGS_FIELD_NUMBER: _builtins.int
+    BACKUP_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     node: _builtins.str
     cluster: _builtins.str
@@ -2319,6 +2320,10 @@ class StatusResponse(_message.Message):
     def findings(self) -> _containers.RepeatedCompositeFieldContainer[Global___Finding]:
         """Warnings and errors about nodes and partitions, if requested."""
 
+    @_builtins.property
+    def backup(self) -> Global___BackupStatus:
+        """Set if the findings were requested."""
+
     def __init__(
         self,
         *,
@@ -2329,10 +2334,11 @@ class StatusResponse(_message.Message):
         started_at_ms: _builtins.int = ...,
         troubles: _abc.Iterable[Global___Trouble] | None = ...,
         findings: _abc.Iterable[Global___Finding] | None = ...,
+        backup: Global___BackupStatus | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "findings", b"findings", "node", b"node", "partitions", b"partitions", "started_at_ms", b"started_at_ms", "troubles", b"troubles", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "cluster", b"cluster", "findings", b"findings", "node", b"node", "partitions", b"partitions", "started_at_ms", b"started_at_ms", "troubles", b"troubles", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2981,6 +2987,156 @@ class ReplicaSnapshot(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ReplicaSnapshot: _TypeAlias = ReplicaSnapshot  # noqa: Y015
+
+@_typing.final
+class GetBackupStatusRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetBackupStatusRequest: _TypeAlias = GetBackupStatusRequest  # noqa: Y015
+
+@_typing.final
+class BackupStatus(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ENABLED_FIELD_NUMBER: _builtins.int
+    URL_FIELD_NUMBER: _builtins.int
+    RESTORABLE_FROM_MS_FIELD_NUMBER: _builtins.int
+    RESTORABLE_UNTIL_MS_FIELD_NUMBER: _builtins.int
+    OLDEST_SNAPSHOT_MS_FIELD_NUMBER: _builtins.int
+    LAG_MS_FIELD_NUMBER: _builtins.int
+    PROBLEM_FIELD_NUMBER: _builtins.int
+    GROUPS_FIELD_NUMBER: _builtins.int
+    enabled: _builtins.bool
+    """Whether any node has a backup.url. If not, the other fields are empty."""
+    url: _builtins.str
+    """The URL of the cluster's archive."""
+    restorable_from_ms: _builtins.int
+    """The start of the latest range without gaps; 0 while a snapshot is missing."""
+    restorable_until_ms: _builtins.int
+    oldest_snapshot_ms: _builtins.int
+    """The earliest restorable time. It is before restorable_from_ms if there are gaps."""
+    lag_ms: _builtins.int
+    """The age of the oldest acknowledged change that a restore would lack."""
+    problem: _builtins.str
+    """Why the backup is failing; empty if it works."""
+    @_builtins.property
+    def groups(self) -> _containers.RepeatedCompositeFieldContainer[Global___BackupGroup]: ...
+    def __init__(
+        self,
+        *,
+        enabled: _builtins.bool = ...,
+        url: _builtins.str = ...,
+        restorable_from_ms: _builtins.int = ...,
+        restorable_until_ms: _builtins.int = ...,
+        oldest_snapshot_ms: _builtins.int = ...,
+        lag_ms: _builtins.int = ...,
+        problem: _builtins.str = ...,
+        groups: _abc.Iterable[Global___BackupGroup] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["enabled", b"enabled", "groups", b"groups", "lag_ms", b"lag_ms", "oldest_snapshot_ms", b"oldest_snapshot_ms", "problem", b"problem", "restorable_from_ms", b"restorable_from_ms", "restorable_until_ms", b"restorable_until_ms", "url", b"url"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BackupStatus: _TypeAlias = BackupStatus  # noqa: Y015
+
+@_typing.final
+class BackupGroup(_message.Message):
+    """The backup of one partition or public log. The times and the problem are as in BackupStatus."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
+    NODE_FIELD_NUMBER: _builtins.int
+    ARCHIVED_INDEX_FIELD_NUMBER: _builtins.int
+    LAG_MS_FIELD_NUMBER: _builtins.int
+    RESTORABLE_FROM_MS_FIELD_NUMBER: _builtins.int
+    OLDEST_SNAPSHOT_MS_FIELD_NUMBER: _builtins.int
+    NEWEST_SNAPSHOT_MS_FIELD_NUMBER: _builtins.int
+    PROBLEM_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """"partition 0" or "log 0"."""
+    number: _builtins.int
+    """The number of the log group."""
+    node: _builtins.str
+    """The leader, which uploads."""
+    archived_index: _builtins.int
+    """The last entry in the store."""
+    lag_ms: _builtins.int
+    restorable_from_ms: _builtins.int
+    oldest_snapshot_ms: _builtins.int
+    newest_snapshot_ms: _builtins.int
+    problem: _builtins.str
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        number: _builtins.int = ...,
+        node: _builtins.str = ...,
+        archived_index: _builtins.int = ...,
+        lag_ms: _builtins.int = ...,
+        restorable_from_ms: _builtins.int = ...,
+        oldest_snapshot_ms: _builtins.int = ...,
+        newest_snapshot_ms: _builtins.int = ...,
+        problem: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archived_index", b"archived_index", "lag_ms", b"lag_ms", "name", b"name", "newest_snapshot_ms", b"newest_snapshot_ms", "node", b"node", "number", b"number", "oldest_snapshot_ms", b"oldest_snapshot_ms", "problem", b"problem", "restorable_from_ms", b"restorable_from_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BackupGroup: _TypeAlias = BackupGroup  # noqa: Y015
+
+@_typing.final
+class FlushBackupRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FlushBackupRequest: _TypeAlias = FlushBackupRequest  # noqa: Y015
+
+@_typing.final
+class FlushBackupResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    COMPLETE_FIELD_NUMBER: _builtins.int
+    STATUS_FIELD_NUMBER: _builtins.int
+    complete: _builtins.bool
+    """False if the uploads did not finish in time. They continue; repeat the request."""
+    @_builtins.property
+    def status(self) -> Global___BackupStatus: ...
+    def __init__(
+        self,
+        *,
+        complete: _builtins.bool = ...,
+        status: Global___BackupStatus | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["status", b"status"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["complete", b"complete", "status", b"status"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FlushBackupResponse: _TypeAlias = FlushBackupResponse  # noqa: Y015
 
 @_typing.final
 class VerifyPartitionRequest(_message.Message):

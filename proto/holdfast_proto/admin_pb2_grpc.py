@@ -279,6 +279,16 @@ class AdminStub(object):
                 request_serializer=holdfast__proto_dot_admin__pb2.VerifyPartitionRequest.SerializeToString,
                 response_deserializer=holdfast__proto_dot_admin__pb2.VerifyPartitionResponse.FromString,
                 _registered_method=True)
+        self.GetBackupStatus = channel.unary_unary(
+                '/holdfast.admin.v1.Admin/GetBackupStatus',
+                request_serializer=holdfast__proto_dot_admin__pb2.GetBackupStatusRequest.SerializeToString,
+                response_deserializer=holdfast__proto_dot_admin__pb2.BackupStatus.FromString,
+                _registered_method=True)
+        self.FlushBackup = channel.unary_unary(
+                '/holdfast.admin.v1.Admin/FlushBackup',
+                request_serializer=holdfast__proto_dot_admin__pb2.FlushBackupRequest.SerializeToString,
+                response_deserializer=holdfast__proto_dot_admin__pb2.FlushBackupResponse.FromString,
+                _registered_method=True)
 
 
 class AdminServicer(object):
@@ -613,6 +623,20 @@ class AdminServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetBackupStatus(self, request, context):
+        """Reports which times the continuous backup can restore, and how far it lags.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def FlushBackup(self, request, context):
+        """Waits some seconds for everything that was acknowledged so far to be in the backup's store.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_AdminServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -860,6 +884,16 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.VerifyPartition,
                     request_deserializer=holdfast__proto_dot_admin__pb2.VerifyPartitionRequest.FromString,
                     response_serializer=holdfast__proto_dot_admin__pb2.VerifyPartitionResponse.SerializeToString,
+            ),
+            'GetBackupStatus': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetBackupStatus,
+                    request_deserializer=holdfast__proto_dot_admin__pb2.GetBackupStatusRequest.FromString,
+                    response_serializer=holdfast__proto_dot_admin__pb2.BackupStatus.SerializeToString,
+            ),
+            'FlushBackup': grpc.unary_unary_rpc_method_handler(
+                    servicer.FlushBackup,
+                    request_deserializer=holdfast__proto_dot_admin__pb2.FlushBackupRequest.FromString,
+                    response_serializer=holdfast__proto_dot_admin__pb2.FlushBackupResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -2185,6 +2219,60 @@ class Admin(object):
             '/holdfast.admin.v1.Admin/VerifyPartition',
             holdfast__proto_dot_admin__pb2.VerifyPartitionRequest.SerializeToString,
             holdfast__proto_dot_admin__pb2.VerifyPartitionResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetBackupStatus(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/holdfast.admin.v1.Admin/GetBackupStatus',
+            holdfast__proto_dot_admin__pb2.GetBackupStatusRequest.SerializeToString,
+            holdfast__proto_dot_admin__pb2.BackupStatus.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def FlushBackup(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/holdfast.admin.v1.Admin/FlushBackup',
+            holdfast__proto_dot_admin__pb2.FlushBackupRequest.SerializeToString,
+            holdfast__proto_dot_admin__pb2.FlushBackupResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -122,6 +122,10 @@ class AdminStub:
     """Makes a partition's replicas remove the log entries that their newest durable snapshot covers, and never more."""
     VerifyPartition: _grpc.UnaryUnaryMultiCallable[_admin_pb2.VerifyPartitionRequest, _admin_pb2.VerifyPartitionResponse]
     """Compares the tables of all replicas of a partition, at the same log entry, while it is serving."""
+    GetBackupStatus: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetBackupStatusRequest, _admin_pb2.BackupStatus]
+    """Reports which times the continuous backup can restore, and how far it lags."""
+    FlushBackup: _grpc.UnaryUnaryMultiCallable[_admin_pb2.FlushBackupRequest, _admin_pb2.FlushBackupResponse]
+    """Waits some seconds for everything that was acknowledged so far to be in the backup's store."""
 
 @_typing.type_check_only
 class AdminAsyncStub(AdminStub):
@@ -213,6 +217,10 @@ class AdminAsyncStub(AdminStub):
     """Makes a partition's replicas remove the log entries that their newest durable snapshot covers, and never more."""
     VerifyPartition: _aio.UnaryUnaryMultiCallable[_admin_pb2.VerifyPartitionRequest, _admin_pb2.VerifyPartitionResponse]  # type: ignore[assignment]
     """Compares the tables of all replicas of a partition, at the same log entry, while it is serving."""
+    GetBackupStatus: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetBackupStatusRequest, _admin_pb2.BackupStatus]  # type: ignore[assignment]
+    """Reports which times the continuous backup can restore, and how far it lags."""
+    FlushBackup: _aio.UnaryUnaryMultiCallable[_admin_pb2.FlushBackupRequest, _admin_pb2.FlushBackupResponse]  # type: ignore[assignment]
+    """Waits some seconds for everything that was acknowledged so far to be in the backup's store."""
 
 class AdminServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -595,5 +603,21 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.VerifyPartitionResponse, _abc.Awaitable[_admin_pb2.VerifyPartitionResponse]]:
         """Compares the tables of all replicas of a partition, at the same log entry, while it is serving."""
+
+    @_abc_1.abstractmethod
+    def GetBackupStatus(
+        self,
+        request: _admin_pb2.GetBackupStatusRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.BackupStatus, _abc.Awaitable[_admin_pb2.BackupStatus]]:
+        """Reports which times the continuous backup can restore, and how far it lags."""
+
+    @_abc_1.abstractmethod
+    def FlushBackup(
+        self,
+        request: _admin_pb2.FlushBackupRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.FlushBackupResponse, _abc.Awaitable[_admin_pb2.FlushBackupResponse]]:
+        """Waits some seconds for everything that was acknowledged so far to be in the backup's store."""
 
 def add_AdminServicer_to_server(servicer: AdminServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

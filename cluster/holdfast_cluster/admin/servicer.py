@@ -20,6 +20,7 @@ from google.protobuf.message import Message
 from msgspec.structs import replace
 
 from holdfast_cluster.admin import audit
+from holdfast_cluster.admin.cluster.backup import BackupAdmin
 from holdfast_cluster.admin.cluster.findings import trouble_findings
 from holdfast_cluster.admin.cluster.maintenance import ReplicaMaintenance
 from holdfast_cluster.admin.cluster.membership import (
@@ -145,6 +146,8 @@ class ServedNode(AdminNode, Protocol):
     def deployment_admin(self) -> DeploymentAdmin: ...
     @property
     def maintenance(self) -> ReplicaMaintenance: ...
+    @property
+    def backup_admin(self) -> BackupAdmin: ...
 
 
 class AdminServicer:
@@ -164,6 +167,7 @@ class AdminServicer:
         self.internal_methods: dict[str, Callable[[bytes], Awaitable[bytes]]] = {
             COUNT_INVOCATIONS: partial(answer_count, node.processors, node.invokers),
             TROUBLES_OF_NODE: self._serve_troubles,
+            **node.backup_admin.between_nodes,
             HISTORY_OF_NODE: self._serve_history,
             STEER_BATCH: self._serve_steer_batch,
             PAUSE_PARTITION: partial(set_partition_paused, node, paused=True),
@@ -440,9 +444,11 @@ class AdminServicer:
     async def GetStatus(self, request: pb.GetStatusRequest) -> pb.StatusResponse:
         node = self._node
         if request.with_findings:
-            problems, findings = await asyncio.gather(self._troubles(), self.cluster.problems())
+            problems, findings, backup = await asyncio.gather(
+                self._troubles(), self.cluster.problems(), node.backup_admin.status()
+            )
         else:
-            problems, findings = await self._troubles(), []
+            problems, findings, backup = await self._troubles(), [], None
         return pb.StatusResponse(
             version=VERSION,
             node=node.name,
@@ -451,6 +457,7 @@ class AdminServicer:
             started_at_ms=node.started_at_ms,
             troubles=problems.troubles,
             findings=findings,
+            backup=backup,
         )
 
     @operation(READ, rest="GET /troubles")
@@ -507,6 +514,16 @@ class AdminServicer:
     @operation(OPERATE, leader_of=_of_partition)
     async def VerifyPartition(self, request: pb.VerifyPartitionRequest) -> pb.VerifyPartitionResponse:
         return await self._node.maintenance.verify(request)
+
+    @operation(READ, rest="GET /backup")
+    async def GetBackupStatus(self, request: pb.GetBackupStatusRequest) -> pb.BackupStatus:
+        """Report which times the continuous backup can restore, and how far it lags."""
+        return await self._node.backup_admin.status()
+
+    @operation(OPERATE, rest="POST /backup/flush")
+    async def FlushBackup(self, request: pb.FlushBackupRequest) -> pb.FlushBackupResponse:
+        """Wait some seconds for everything that was acknowledged so far to be in the backup's store."""
+        return await self._node.backup_admin.flush()
 
     # ------------------------------------------------------------ running operations
 

@@ -47,6 +47,8 @@ COMMANDS = {
     "log": Entry("data.log", "Append to and read public logs."),
     "status": Entry("cluster.status", "Show the node and its partitions."),
     "cluster": Entry("cluster.commands", "Inspect and change the cluster; run one on this machine."),
+    "backup": Entry("cluster.backup", "Show, flush and verify the continuous backup."),
+    "restore": Entry("node.restore", "Restore a backup into a new data directory."),
     "nodes": Entry("cluster.nodes", "List the nodes of the cluster."),
     "partitions": Entry("cluster.nodes", "List the partitions, their leaders and replicas."),
     "top": Entry("cluster.top", "Watch nodes and partitions, the busiest first."),

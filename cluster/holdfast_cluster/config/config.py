@@ -33,6 +33,7 @@ PATH = {"form": "path"}
 HOST = {"form": "host"}
 ADDRESS = {"form": "address"}
 MEMBERS = {"form": "members"}
+BACKUP_URL = {"form": "backup url"}
 """Marks for strings with a structure, which `loading` validates and normalizes."""
 
 
@@ -407,6 +408,33 @@ class SecurityConfig(Section, frozen=True):
     )
 
 
+class BackupConfig(Section, frozen=True):
+    url: Annotated[
+        str,
+        Meta(extra=BACKUP_URL, description="Where to back up continuously, the same on all nodes; empty: no backup."),
+    ] = ""
+    retention_ms: Annotated[
+        int, Meta(ge=SECOND, le=DECADE, description="How far back a restore can go. Older objects are deleted.")
+    ] = 7 * DAY
+    interval_ms: Annotated[
+        int,
+        Meta(ge=50, le=HOUR, description="Time between two uploads of a partition's or a public log's new entries."),
+    ] = 2 * SECOND
+    snapshot_interval_ms: Annotated[
+        int,
+        Meta(ge=SECOND, le=YEAR, description="Longest time between two snapshots of a partition that has changed."),
+    ] = 6 * HOUR
+    backlog_max_bytes: Annotated[
+        int,
+        Meta(
+            ge=0,
+            le=2**36,
+            description="Entries per partition that stay on disk until the store has them; beyond this, the backup "
+            "gets a gap.",
+        ),
+    ] = 128 * MIB
+
+
 class LoggingConfig(Section, frozen=True):
     level: Annotated[
         Literal["debug", "info", "warning", "error"], Meta(description="Minimum level of messages that are written.")
@@ -426,4 +454,5 @@ class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     invoker: InvokerConfig = InvokerConfig()
     services: ServicesConfig = ServicesConfig()
     security: SecurityConfig = SecurityConfig()
+    backup: BackupConfig = BackupConfig()
     logging: LoggingConfig = LoggingConfig()

@@ -15,6 +15,7 @@ from typing import Any, get_args, get_type_hints
 
 import msgspec
 
+from holdfast_cluster.config.backup_url import tidy_backup_url
 from holdfast_cluster.config.config import Config, Section
 from holdfast_cluster.config.rules import refused, tidy_members
 from holdfast_proto import text
@@ -27,13 +28,15 @@ MISSPELT_RATIO = 0.9
 
 _TOKEN = re.compile(r"hf_[a-z0-9-]+_[\w-]+")
 """Matches a token given where the path of the tokens file belongs, so that it can be masked in the error."""
+_URL_SECRET = re.compile(r"(?<=://)[^:/@]*:.*(?=@)|(?<=\?)\w+=[^'\"]*")
+"""Matches the password or the query of a URL, which may hold credentials."""
 
 
 class ConfigError(Exception):
     """An invalid setting. The message names the key, the value, its source and the allowed values."""
 
     def __init__(self, key: str, value: object, where: str, allowed: str) -> None:
-        shown = key if value is None else f"{key} = {_TOKEN.sub('hf_…', repr(value))}"
+        shown = key if value is None else f"{key} = {_URL_SECRET.sub('…', _TOKEN.sub('hf_…', repr(value)))}"
         super().__init__(f"{where}: {shown}: {allowed}")
         self.key = key
         self.value = value
@@ -204,7 +207,13 @@ def _plain(key: Key, value: object) -> object:
             return _OTHER_WORDS.get(value.lower(), value.lower())
 
 
-_FORMS = {"path": text.file_path, "host": text.host_name, "address": text.host_port, "members": tidy_members}
+_FORMS = {
+    "path": text.file_path,
+    "host": text.host_name,
+    "address": text.host_port,
+    "members": tidy_members,
+    "backup url": tidy_backup_url,
+}
 
 
 # ---------------------------------------------------------------- the keys
@@ -254,6 +263,7 @@ def _kind(field: str, base: Any) -> tuple[str, str, Any]:
 
 _ALLOWED = {
     "path": "a path",
+    "backup url": "an s3://, gs://, az:// or file:// URL",
     "host": "a host name or IP address",
     "address": "host:port",
     "members": "name=host:port, …",

@@ -24,7 +24,13 @@ class Refusal(NamedTuple):
 
 def refused(config: Config) -> Refusal | None:
     """Return the first rule that the configuration violates, or None if it is valid."""
-    return _refused_ports(config) or _refused_nodes(config) or _refused_security(config)
+    return _refused_ports(config) or _refused_nodes(config) or _refused_security(config) or _refused_backup(config)
+
+
+def _refused_backup(config: Config) -> Refusal | None:
+    if config.backup.url and config.node.role == "log":
+        return Refusal("backup.url", config.backup.url, "a backup needs node.role = all, which also serves public logs")
+    return None
 
 
 # ---------------------------------------------------------------- ports

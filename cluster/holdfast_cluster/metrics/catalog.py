@@ -106,6 +106,15 @@ ENDPOINT_UP = _add("endpoint_up", G, "1 if this node can reach an endpoint that 
 ENDPOINT_SESSIONS = _add("invoker_endpoint_sessions", G, "Sessions with endpoint processes that are up.")
 DEPLOYMENTS = _add("deployments", G, "Registered deployments.")
 
+# The continuous backup, on nodes that have a backup.url.
+BACKUP_LAG = _add(
+    "backup_lag_seconds", G, "Age of the oldest change in the partitions and logs led here that a restore would lack."
+)
+BACKUP_FAILING = _add("backup_failing", G, "Partitions and logs led here whose last request to the store failed.")
+BACKUP_FAILURES = _add("backup_failures_total", C, "Failed attempts to upload entries or snapshots, or to delete them.")
+BACKUP_UPLOADED = _add("backup_uploaded_bytes_total", C, "Compressed bytes that were uploaded.")
+BACKUP_GAPS = _add("backup_gaps_total", C, "Times that entries were trimmed before they could be uploaded.")
+
 # Sources, as the leader of partition 0 sees them.
 SOURCE_STALLED = _add(
     "source_stalled", G, "1 if the Kafka subscription or outbox table makes no progress, because it is blocked or its "

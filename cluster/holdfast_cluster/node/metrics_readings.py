@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Protocol
 
 from holdfast_cluster.admin.listener import NodeStatus
+from holdfast_cluster.backup.node_backup import NodeBackup
 from holdfast_cluster.coordination.coordination import Coordination
 from holdfast_cluster.coordination.metadata import NodeState
 from holdfast_cluster.http.server import HttpServer
@@ -54,6 +55,7 @@ class MeteredNode(MeteredLogServer, Protocol):
 
     attempts: AttemptCounts
     attention: Attention
+    backup: NodeBackup | None
     endpoints: EndpointWatch
     http: HttpServer
     ingress: Ingress
@@ -89,6 +91,8 @@ def read_node(node: MeteredNode) -> list[Reading]:
         *_http(node.admin),
     ]
     readings += (Reading(m.SOURCE_STALLED, bool(each.problem), (each.name,)) for each in node.attention.sources())
+    if node.backup is not None:
+        readings += _backup(node.backup)
     if node.traces is not None:
         readings += (Reading(m.SPANS_EXPORTED, node.traces.exported), Reading(m.SPANS_DROPPED, node.traces.dropped))
     for processor in node.processors.values():
@@ -99,6 +103,15 @@ def read_node(node: MeteredNode) -> list[Reading]:
         for processor in node.processors.values():
             readings += _raft(node.log.group(processor.partition), processor.applied_index, str(processor.partition))
     return readings
+
+
+def _backup(backup: NodeBackup) -> Iterator[Reading]:
+    archivers = backup.archivers.values()
+    yield Reading(m.BACKUP_LAG, max((archiver.lag_ms for archiver in archivers), default=0) / 1_000)
+    yield Reading(m.BACKUP_FAILING, sum(bool(archiver.problem) for archiver in archivers))
+    yield Reading(m.BACKUP_FAILURES, backup.shared.failures)
+    yield Reading(m.BACKUP_UPLOADED, backup.shared.uploaded_bytes)
+    yield Reading(m.BACKUP_GAPS, backup.shared.gaps)
 
 
 def _any_node(node: NodeStatus) -> Iterator[Reading]:

@@ -26,12 +26,14 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from holdfast_cluster.admin.cluster.backup import BackupAdmin, ask_archive_name
 from holdfast_cluster.admin.cluster.maintenance import ReplicaMaintenance
 from holdfast_cluster.admin.deployments.registry import DeploymentAdmin
 from holdfast_cluster.admin.listener import LIMITS as ADMIN_LIMITS
 from holdfast_cluster.admin.listener import PROBES, AdminHttp, role
 from holdfast_cluster.admin.node_requests import NodeRequests
 from holdfast_cluster.admin.servicer import AdminServicer
+from holdfast_cluster.backup.node_backup import NodeBackup
 from holdfast_cluster.config.config import GRPC_PORT, Config
 from holdfast_cluster.coordination.coordination import Coordination
 from holdfast_cluster.coordination.metadata import NodeState
@@ -151,6 +153,13 @@ class Node:
         self.grpc_ingress = GrpcIngress(self.ingress)
         self.public_logs = PublicLogs(public_log_options(config))
         self.maintenance = ReplicaMaintenance(self)
+        self.backup: NodeBackup | None = None
+        if config.backup.url:
+            self.backup = NodeBackup(
+                config, self.processors, clock_ms=clock_ms, archive_name=partial(ask_archive_name, self.router),
+                deployments=lambda: self.catalog.deployments,
+            )  # fmt: skip
+        self.backup_admin = BackupAdmin(self, self.backup, config.log.public_logs, lambda: self.maintenance.others)
         log_servicer = LogServicer(self.public_logs, self._grpc_address)
         self.attention = Attention(self)
         administration = AdminServicer(self)
@@ -344,6 +353,8 @@ class Node:
         )  # fmt: skip
         if self._fabric is not None:
             self._fabric.start(self.log)
+        if self.backup is not None:
+            self.backup.start(self.log)
         await self.log.start()
         if self._fabric is not None:
             self.reconciler = self._reconcile(self.log, self.metadata)
@@ -463,6 +474,8 @@ class Node:
         )
         timer.cancel()
         self.ingress.close()
+        if self.backup is not None:
+            await self.backup.close()
         await asyncio.gather(*(processor.close() for processor in self.processors.values()))
         if self.traces is not None:
             await asyncio.to_thread(self.traces.close)

@@ -15,7 +15,7 @@ from holdfast_log.node.options import LogOptions
 from holdfast_log.raft.membership import decode_configuration
 from holdfast_log.runtime.files import Disk, read_file, with_filename, write_all, write_file
 from holdfast_log.types import WalCorrupted, WrongDirectory
-from holdfast_log.wal.identity import NodeIdentity, claim_directory, lock_directory, mark_grown
+from holdfast_log.wal.identity import UNFINISHED_RESTORE, NodeIdentity, claim_directory, lock_directory, mark_grown
 from holdfast_log.wal.wal import Wal
 
 logger = logging.getLogger(__name__)
@@ -55,6 +55,8 @@ def open_log_directory(
     """
     lock = lock_directory(disk, path)
     try:
+        if UNFINISHED_RESTORE in disk.list_directory(path):
+            raise WrongDirectory(f"{path} holds an unfinished restore; run `holdfast restore` again, or empty it")
         claim = claim_directory(disk, path, identity, partitions)
         try:
             wal = _open_wal(path, identity, options, disk)

@@ -16,6 +16,7 @@ from __future__ import annotations
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.history import BACKUP_FORMAT, shipped_key
 
 PARTITIONS_MAX = 1 << 16
 PRODUCER_BYTES = 16
@@ -47,3 +48,5 @@ def apply_outbox_shipped(context: ApplyContext, command: c.OutboxShipped) -> Non
         shipped.append(sub)
     for sub in shipped:
         context.storage.delete(t.OUTBOX, group, sub)
+    if shipped and context.format >= BACKUP_FORMAT:
+        context.storage.put(t.META, b"", shipped_key(command.target), int.from_bytes(shipped[-1], "big"))

@@ -14,6 +14,7 @@ from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import DeploymentsChanged, Outcome
 from holdfast_partition_processor.model.flow import LimitRule
+from holdfast_partition_processor.model.history import BACKUP_FORMAT, removed_key
 from holdfast_partition_processor.model.ids import schedule_id
 from holdfast_partition_processor.model.tables import Storage
 
@@ -109,6 +110,8 @@ def apply_remove(context: ApplyContext, command: c.RemoveDeployment) -> None:
         context.reply(command.request, Outcome.NOT_FOUND)
         return
     context.storage.delete(t.DEPLOYMENTS, b"", command.id.encode())
+    if context.format >= BACKUP_FORMAT:
+        context.storage.put(t.META, b"", removed_key(command.id), 1)
     _sync_schedules(context, registered)
     context.actions.append(DeploymentsChanged())
     context.reply(command.request, Outcome.DONE, command.id)

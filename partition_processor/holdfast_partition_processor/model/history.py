@@ -7,13 +7,16 @@ from __future__ import annotations
 
 from holdfast_partition_processor.model import tables as t
 
+BACKUP_FORMAT = 3
+"""The log format from which `apply` writes the rows below. A snapshot for a backup needs them."""
+
 ARCHIVE_DOCUMENT = "backup/archive"
 """The document of partition 0 that holds the name of this history's backup archive."""
 
 
 def shipped_key(target: int) -> bytes:
     """Return the key in META of the highest sequence number that was deleted from the outbox for ``target``."""
-    return b"shipped" + target.to_bytes(2, "big")
+    return b"shipped to %d" % target
 
 
 def removed_key(deployment: str) -> bytes:

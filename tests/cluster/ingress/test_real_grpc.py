@@ -143,6 +143,8 @@ def test_every_admin_rpc_answers_an_empty_request_with_a_status_and_a_message(ch
         "SnapshotPartition": (S.OK, ""),
         "TrimPartition": (S.OK, ""),
         "VerifyPartition": (S.OK, ""),
+        "GetBackupStatus": (S.OK, ""),
+        "FlushBackup": (S.FAILED_PRECONDITION, "backup.url"),
     }
     service = admin_pb2.DESCRIPTOR.services_by_name["Admin"]
     assert {method.name for method in service.methods} == set(wanted)

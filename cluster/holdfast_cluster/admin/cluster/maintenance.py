@@ -172,7 +172,7 @@ class ReplicaMaintenance:
 
     async def _trim_local(self, partition: int, up_to_index: int) -> pb.ReplicaTrim:
         snapshot_index, replica = self._processor(partition).durable_index, self._replica(partition)
-        from_index, up_to = replica.first_index, min(up_to_index, snapshot_index)
+        from_index, up_to = replica.first_index, replica.trim_limit(min(up_to_index, snapshot_index))
         freed_bytes = replica.trim_now(up_to)
         deadline = time.monotonic() + TRIM_SECONDS_MAX
         while freed_bytes and replica.first_index <= up_to:  # The trim takes effect when it is durable in the WAL.

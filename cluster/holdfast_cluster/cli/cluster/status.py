@@ -5,6 +5,7 @@ from __future__ import annotations
 import click
 
 from holdfast_cluster.admin.documents import document_of
+from holdfast_cluster.cli.cluster.backup import summary as backup_summary
 from holdfast_cluster.cli.common.connection import connect
 from holdfast_cluster.cli.common.durations import format_span, now_ms
 from holdfast_cluster.cli.common.options import client_options
@@ -42,6 +43,7 @@ def status(address: str, as_json: bool) -> None:
             ("node", f"{response.node} of cluster {response.cluster}"),
             ("version", response.version),
             ("up", format_span(now_ms() - response.started_at_ms) if response.started_at_ms else ""),
+            ("backup", backup_summary(response.backup) if response.HasField("backup") else ""),
         ]
     )
     print_table(

@@ -1,0 +1,313 @@
+"""Restores an archive into a new data directory, offline.
+
+::
+
+    for each partition: download a snapshot ─▶ replay all logs to the cut ─▶ is a snapshot ahead of the cut?
+                              ▲                                                    │ yes: take an older one
+                              └────────────────────────────────────────────────────┘
+    then: mark the tables as paused ─▶ write a WAL that continues after them, with the public logs' entries
+
+The restored node is the only member of every group, and the cluster copies the data to the other nodes. Restoring on
+each node instead would make replicas that differ whenever the nodes see different objects.
+
+Memory is bounded by a few chunks for each partition, and by the changes that are not yet written back.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack, closing, contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from holdfast_cluster.backup.archive import Archive, GroupArchive, Snapshot, SnapshotId
+from holdfast_cluster.backup.log_reader import DOWNLOADS_MAX, ArchivedLog, format_time
+from holdfast_cluster.backup.object_store import BackupError, BadObject, sync_path
+from holdfast_cluster.config.config import Config
+from holdfast_log.node.founding import NewWal
+from holdfast_log.runtime.disk import FileDisk
+from holdfast_log.types import PUBLIC_LOG_FIRST, group_name, public_log_group
+from holdfast_log.wal.identity import UNFINISHED_RESTORE, NodeIdentity, lock_directory
+from holdfast_partition_processor.machine.cut import Replay, ahead_of_cut, replay_to_cut
+from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
+from holdfast_partition_processor.machine.limits.rules import read_rules
+from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.history import start_new_history
+from holdfast_partition_processor.model.pause import mark_paused
+from holdfast_partition_processor.tables.errors import StoreError
+from holdfast_partition_processor.tables.store import LmdbStore
+from holdfast_proto import admin_pb2 as pb
+
+PENDING_BYTES_MAX = 32 * 1024 * 1024
+"""Replayed changes that all partitions together hold in memory before they are written back."""
+TERM_MARGIN = 1_000_000
+"""The restored groups start this many terms after the archived ones, so that no old node can become their leader."""
+
+KAFKA_BOOKMARKS = b"kafka/bookmarks/"
+
+_WRITTEN = ("partitions", "journal", "identity.json")
+_HARMLESS = {"lock", "lost+found"}
+
+
+class NotRestorable(BackupError):
+    """The requested time can't be restored. ``latest_ms`` is the latest earlier time that can, if any."""
+
+    def __init__(self, problems: list[str], latest_ms: int | None) -> None:
+        advice = "no earlier time can be restored"
+        if latest_ms is not None:
+            advice = f"the latest time that can still be restored is --until {format_time(latest_ms)}"
+        super().__init__("; ".join([*problems, advice]))
+        self.latest_ms = latest_ms
+
+
+@dataclass
+class RestoredGroup:
+    number: int
+    index: int
+    """The last entry of the archived log that was restored."""
+    time_ms: int
+    """The time of that entry, or of the snapshot if no entry followed it."""
+    snapshot_ms: int
+    waits_for: int | None = None
+    """The partition whose restored log lacks something on which this partition's next entry depends."""
+
+
+@dataclass
+class Restored:
+    groups: list[RestoredGroup] = field(default_factory=list)
+    damaged: list[str] = field(default_factory=list)
+    """The damaged snapshots that were replaced by older ones."""
+    running: int = 0
+    """The invocations that were running at the cut."""
+    bookmarks: list[pb.KafkaBookmarks] = field(default_factory=list)
+
+
+async def restore(archive: Archive, config: Config, until_ms: int | None, progress: Callable[[str], None]) -> Restored:
+    """Restore the latest consistent state up to ``until_ms`` into the node's data directory.
+
+    It blocks the event loop. Raises BackupError, LogError, StoreError or OSError, after deleting what it wrote.
+    """
+    directory = Path(config.node.data_dir)
+    with _unfinished(directory), ThreadPoolExecutor(DOWNLOADS_MAX, thread_name_prefix="restore") as downloads:
+        return await _Restore(archive, config, until_ms, progress, downloads).run()
+
+
+def check_target(directory: Path) -> None:
+    """Raise BackupError unless the directory is missing, is empty, or holds an interrupted restore."""
+    names = set(os.listdir(directory)) - _HARMLESS if directory.exists() else set()
+    if UNFINISHED_RESTORE in names:
+        names = {name for name in names if name != UNFINISHED_RESTORE and not name.startswith(_WRITTEN)}
+    if names:
+        raise BackupError(f"{directory} is not empty (it contains {min(names)}); a restore never overwrites data")
+
+
+@contextmanager
+def _unfinished(directory: Path) -> Iterator[None]:
+    """Lock the directory and mark it, so that no node starts on it and a later restore may empty it."""
+    check_target(directory)
+    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+    disk, marker = FileDisk(), directory / UNFINISHED_RESTORE
+    lock = lock_directory(disk, str(directory))
+    try:
+        check_target(directory)
+        marker.touch(mode=0o600)
+        sync_path(directory)
+        _delete_written(directory)
+        try:
+            yield
+        except BaseException:
+            _delete_written(directory)  # The marker stays: a node started here would found an empty cluster.
+            raise
+        marker.unlink()
+        sync_path(directory)
+    finally:
+        disk.close(lock)
+
+
+def _delete_written(directory: Path) -> None:
+    for path in directory.iterdir():
+        if path.name.startswith(_WRITTEN):
+            shutil.rmtree(path) if path.is_dir() else path.unlink()
+
+
+class _Restore:
+    def __init__(
+        self,
+        archive: Archive,
+        config: Config,
+        until_ms: int | None,
+        progress: Callable[[str], None],
+        downloads: ThreadPoolExecutor,
+    ) -> None:
+        self._archive = archive
+        self._config = config
+        self._partitions = config.node.partitions
+        self._directory = Path(config.node.data_dir)
+        self._until_ms = until_ms
+        self._progress = progress
+        self._downloads = downloads
+        self._result = Restored()
+        self._candidates: dict[int, list[SnapshotId]] = {}  # By group, the snapshots still to be tried; newest last.
+        self._earliest_ms = 0  # The time of the oldest snapshot that every group has.
+
+    async def run(self) -> Restored:
+        self._list_snapshots()
+        while True:
+            async with AsyncExitStack() as stack:
+                opened = [await self._open_partition(number, stack) for number in range(self._partitions)]
+                stores, logs, replays = zip(*opened, strict=True)
+                await self._replay(stores, replays)
+                for log, replay in zip(logs, replays, strict=True):
+                    log.time_ms = max(log.time_ms, replay.time_ms)
+                broken = [
+                    log for log, replay in zip(logs, replays, strict=True) if replay.next is None and log.is_short
+                ]
+                if ahead := set() if broken else ahead_of_cut(replays):
+                    self._take_older_snapshots(ahead)
+                    continue
+                await self._finish(stores, logs, replays, broken)
+                return self._result
+
+    def _list_snapshots(self) -> None:
+        for group in self._archive.groups():
+            snapshots = group.snapshots()
+            if not snapshots:
+                raise BackupError(f"{self._archive.url} has no complete snapshot of {group_name(group.number)}")
+            if group.number >= PUBLIC_LOG_FIRST and snapshots[0].applied_index == 0:
+                snapshots.insert(0, SnapshotId(0, 0, ""))  # The log's start, which needs no object.
+            self._earliest_ms = max(self._earliest_ms, min(id.time_ms for id in snapshots))
+            self._candidates[group.number] = [
+                id for id in snapshots if self._until_ms is None or id.time_ms <= self._until_ms
+            ]
+        if not all(self._candidates.values()):
+            raise BackupError(f"the earliest time that can be restored is {format_time(self._earliest_ms)}")
+
+    def _take_older_snapshots(self, partitions: set[int]) -> None:
+        for number in partitions:
+            id = self._candidates[number].pop()
+            if not self._candidates[number]:
+                raise BackupError(
+                    f"the oldest snapshot of partition {number}, of {format_time(id.time_ms)}, is ahead of the other "
+                    "partitions at that time; choose a later time, or wait for `holdfast backup now`"
+                )
+
+    def _load_snapshot(self, group: GroupArchive, load: Callable[[SnapshotId, Snapshot], None]) -> ArchivedLog:
+        """Pass the newest intact snapshot to ``load``, and return the log after it."""
+        candidates = self._candidates[group.number]
+        while candidates:
+            id = candidates[-1]
+            try:
+                snapshot = group.snapshot(id) if id.token else Snapshot(chunk_first=1, required_index=0)
+                load(id, snapshot)
+            except BadObject as error:
+                self._result.damaged.append(str(error))
+                candidates.pop()
+            else:
+                read_ahead = max(1, 2 * DOWNLOADS_MAX // self._partitions)
+                return ArchivedLog(group, id, snapshot, self._until_ms, self._downloads, read_ahead)
+        raise NotRestorable(self._result.damaged, None)
+
+    # ------------------------------------------------------------ partitions
+
+    async def _open_partition(self, number: int, stack: AsyncExitStack) -> tuple[LmdbStore, ArchivedLog, Replay]:
+        group, tables = self._archive.group(number), self._directory / "partitions" / str(number)
+        if tables.exists():
+            shutil.rmtree(tables)
+        tables.mkdir(parents=True)
+
+        def download(id: SnapshotId, snapshot: Snapshot) -> None:
+            with open(os.open(tables / "data.mdb", os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
+                for part in range(snapshot.parts):
+                    self._progress(f"partition {number}: downloading part {part + 1} of {snapshot.parts}")
+                    file.write(group.part(id, part))
+                file.flush()
+                os.fsync(file.fileno())
+
+        log = self._load_snapshot(group, download)
+        key = group.snapshot_key(log.snapshot_id)
+        try:
+            store = LmdbStore.open(tables, partition=number)
+        except StoreError as error:
+            raise self._archive.bad(key, f"can't be opened: {error}") from error
+        stack.push_async_callback(store.close)
+        if store.durable_index != log.snapshot_id.applied_index:
+            raise self._archive.bad(key, f"is damaged: its tables are those after entry {store.durable_index}")
+        return store, log, Replay(number, self._partitions, store, log.batches(), log.snapshot.deployments)
+
+    async def _replay(self, stores: tuple[LmdbStore, ...], replays: tuple[Replay, ...]) -> None:
+        for count, replay in enumerate(replay_to_cut(replays, self._until_ms)):
+            store = stores[replay.partition]
+            if store.pending_bytes > PENDING_BYTES_MAX // self._partitions:
+                await store.flush(replay.index)
+            if count % 256 == 0:
+                self._progress(f"replayed {count:,} entries, up to {format_time(replay.time_ms)}")
+                await asyncio.sleep(0)  # Lets Ctrl-C cancel the task.
+
+    # ------------------------------------------------------------ the new directory
+
+    async def _finish(
+        self,
+        stores: tuple[LmdbStore, ...],
+        logs: tuple[ArchivedLog, ...],
+        replays: tuple[Replay, ...],
+        broken: list[ArchivedLog],
+    ) -> None:
+        """Write the WAL, and prepare the tables for the new cluster. Raises NotRestorable if any log is too short."""
+        node = self._config.node
+        indexes = [max(replay.index, log.snapshot_id.applied_index) for log, replay in zip(logs, replays, strict=True)]
+        # Tables hold indexes as versions, also those of partition 0. New versions must be higher than all of them.
+        rule_books = [read_rules(store, None) for store in stores]
+        start_index = 1 + max(*indexes, 0, *(book.version for book in rule_books if book is not None))
+        wal = NewWal(
+            FileDisk(),
+            str(self._directory),
+            NodeIdentity(node.cluster, node.name),
+            partitions=self._partitions,
+            voters=[node.name],
+            term=max(log.term for log in logs) + TERM_MARGIN,
+            segment_bytes=self._config.log.segment_size_bytes,
+        )
+        with closing(wal):
+            public_logs = [self._copy_public_log(number, wal) for number in range(self._config.log.public_logs)]
+            self._require_complete([*broken, *(log for log in public_logs if log is not None and log.is_short)])
+            for store, log, replay, index in zip(stores, logs, replays, indexes, strict=True):
+                group = RestoredGroup(replay.partition, index, log.time_ms, log.snapshot_id.time_ms, replay.waits_for)
+                self._result.groups.append(group)
+                self._result.running += sum(1 for _ in store.scan(t.RUNNING, b""))
+                start_new_history(store, self._partitions)
+                mark_paused(store, time.time_ns() // 1_000_000)
+                store.time_ms = max(store.time_ms, replay.time_ms)
+                await store.flush(start_index)
+                wal.start_group(replay.partition, start_index)
+            wal.finish()
+        self._result.groups.sort(key=lambda group: group.number)
+        for name, content in stores[CATALOG_PARTITION].scan(t.DOCUMENTS, b""):
+            if name.startswith(KAFKA_BOOKMARKS):
+                self._result.bookmarks.append(pb.KafkaBookmarks.FromString(content))
+
+    def _copy_public_log(self, number: int, wal: NewWal) -> ArchivedLog | None:
+        """Write a public log's entries into the WAL. A log that the archive lacks is new, and starts empty."""
+        group = public_log_group(number)
+        if group not in self._candidates:
+            wal.start_group(group, 0)
+            return None
+        log = self._load_snapshot(self._archive.group(group), lambda id, snapshot: None)
+        index = log.snapshot_id.applied_index
+        wal.start_group(group, index)
+        for entries in log.entries_until_cut():
+            wal.append(group, entries)
+            index = entries[-1].index
+            self._progress(f"log {number}: restored up to entry {index:,}")
+        self._result.groups.append(RestoredGroup(group, index, log.time_ms, log.snapshot_id.time_ms))
+        return log
+
+    def _require_complete(self, broken: list[ArchivedLog]) -> None:
+        if broken:
+            latest_ms = min(log.restorable_until_ms for log in broken)
+            problems = [*self._result.damaged, *(log.problem for log in broken)]
+            raise NotRestorable(problems, latest_ms if latest_ms >= self._earliest_ms else None)

@@ -1,0 +1,220 @@
+"""``holdfast restore``, and the parts of it that ``holdfast backup verify`` shares."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import asdict
+from datetime import datetime
+from pathlib import Path
+from typing import Any
+
+import click
+
+from holdfast_cluster.admin.documents import document_of
+from holdfast_cluster.backup.archive import Archive, open_store
+from holdfast_cluster.backup.log_reader import format_time
+from holdfast_cluster.backup.object_store import BackupError
+from holdfast_cluster.backup.restore import Restored, check_target
+from holdfast_cluster.backup.restore import restore as restore_archive
+from holdfast_cluster.cli.common.durations import WhenType, now_ms
+from holdfast_cluster.cli.common.failure import NOT_FOUND, USAGE, CommandFailed
+from holdfast_cluster.cli.common.options import dry_run_option, is_dry_run
+from holdfast_cluster.cli.common.output import Progress, print_json, print_table, printable
+from holdfast_cluster.cli.node.config import load_config
+from holdfast_cluster.config.backup_url import tidy_backup_url
+from holdfast_cluster.config.config import Config, LogConfig, NodeConfig
+from holdfast_log.types import LogError, group_name
+from holdfast_partition_processor.tables.errors import StoreError
+from holdfast_proto.text import Unreadable
+
+CLOCK_SKEW_MS_MAX = 60_000
+"""How far ``--until`` may be ahead of this machine's clock."""
+PROGRESS_LINE_SECONDS = 5.0
+"""Interval between progress lines when stderr is not a terminal."""
+
+
+@click.command()
+@click.argument("url")
+@click.option("--data-dir", metavar="DIRECTORY", help="The new node's data directory (node.data_dir); must be empty.")
+@click.option(
+    "--until",
+    type=WhenType(),
+    metavar="TIME",
+    help="Restore the state at a time like 2026-03-01T12:00:00Z, or a duration ago like 5m. Default: the latest.",
+)
+@click.option("--config", "-c", "config_file", metavar="FILE", help="The new node's TOML file, for its names.")
+@click.option("--set", "settings", multiple=True, metavar="SECTION.NAME=VALUE", help="Override a setting; repeatable.")
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON document.")
+@dry_run_option
+def restore(
+    url: str,
+    data_dir: str | None,
+    until: datetime | float | None,
+    config_file: str | None,
+    settings: tuple[str, ...],
+    as_json: bool,
+) -> None:
+    """Restore the backup at URL into the data directory of the first node of a new cluster.
+
+    Run it for one node only, with that node's settings. The other nodes start on empty directories and receive the data
+    from it. The cluster starts paused, until `holdfast cluster resume`. An interrupted restore can be run again.
+    --dry-run restores into a temporary directory (TMPDIR) and deletes it.
+
+    \b
+    Examples:
+      holdfast restore s3://backups/holdfast --config /etc/holdfast/node-1.toml
+      holdfast restore file:///mnt/backups --data-dir /var/lib/holdfast --until 2026-03-01T12:00:00Z
+    """
+    until_ms = _until_ms(until)
+    with reporting_errors(), Progress() as progress:
+        archive = find_archive(url)
+        archived = _archived_settings(archive)
+        config = load_config(config_file, None, None, settings, {"node.data_dir": data_dir}, archived)
+        _check_settings(config, archived)
+        check_target(Path(config.node.data_dir))
+        show = progress.show if sys.stderr.isatty() or as_json else _progress_lines()
+        if is_dry_run():
+            restored = try_out(archive, until_ms, show)
+        else:
+            restored = asyncio.run(restore_archive(archive, config, until_ms, show))
+    if as_json:
+        print_json(result_document(archive, restored) | {"data_dir": config.node.data_dir, "dry_run": is_dry_run()})
+        return
+    for problem in restored.damaged:
+        click.echo(printable(f"warning: {problem}; an older snapshot was used"), err=True)
+    print_groups(restored)
+    verb = "would restore" if is_dry_run() else "restored"
+    click.echo(f"{verb} {archive.url} into {config.node.data_dir}")
+    _print_next_steps(config, restored)
+
+
+def try_out(archive: Archive, until_ms: int | None, progress: Callable[[str], None]) -> Restored:
+    """Restore into a temporary directory, and delete it. Raises CommandFailed."""
+    with reporting_errors(), tempfile.TemporaryDirectory(prefix="holdfast-restore-") as directory:
+        archived = _archived_settings(archive)
+        config = Config(
+            node=NodeConfig(data_dir=directory, partitions=archived["node.partitions"]),
+            log=LogConfig(public_logs=archived["log.public_logs"], segment_size_bytes=1024 * 1024),
+        )
+        return asyncio.run(restore_archive(archive, config, until_ms, progress))
+
+
+@contextmanager
+def reporting_errors() -> Iterator[None]:
+    try:
+        yield
+    except (BackupError, LogError, StoreError, OSError) as error:
+        raise CommandFailed(str(error)) from error
+
+
+def find_archive(text: str) -> Archive:
+    """Return the archive at a URL, or the only one directly below it. Raises CommandFailed or BackupError."""
+    try:
+        url = tidy_backup_url(text)
+    except Unreadable as error:
+        raise CommandFailed(f"URL: {error}", USAGE) from None
+    store = open_store(url)
+    folders = store.folders()
+    if "partition-0" in folders:
+        return Archive(store)
+    below = (Archive(open_store(f"{url}/{name}")) for name in folders if Archive.NAME.fullmatch(name))
+    archives = [archive for archive in below if "partition-0" in archive.store.folders()]
+    if not archives:
+        raise CommandFailed(f"there is no backup at {url}", NOT_FOUND)
+    if len(archives) > 1:
+        urls = "".join(f"\n  {archive.url}" for archive in archives)
+        problem = f"{url} holds an archive for each cluster that was founded or restored with it, named by that time"
+        raise CommandFailed(f"{problem}; pass one of these URLs:{urls}", USAGE)
+    return archives[0]
+
+
+def result_document(archive: Archive, restored: Restored) -> dict[str, Any]:
+    return {
+        "archive": archive.url,
+        "groups": [{"name": group_name(group.number), **asdict(group)} for group in restored.groups],
+        "damaged": restored.damaged,
+        "running_invocations": restored.running,
+        "kafka": [document_of(bookmarks) for bookmarks in restored.bookmarks],
+    }
+
+
+def print_groups(restored: Restored) -> None:
+    rows = [
+        [
+            group_name(group.number),
+            f"{group.index:,}",
+            format_time(group.time_ms) if group.time_ms else "",
+            "" if group.waits_for is None else f"its next entry depends on a later one of partition {group.waits_for}",
+        ]
+        for group in restored.groups
+    ]
+    print_table(["group", "last entry>", "as of", "note"], rows, empty="no groups")
+
+
+def _print_next_steps(config: Config, restored: Restored) -> None:
+    node = config.node
+    click.echo(
+        f"""
+next:
+  1. Make sure that no node of the old cluster runs.
+  2. Start this node with node.name={node.name}, node.cluster={node.cluster}, node.partitions={node.partitions} and \
+log.public_logs={config.log.public_logs}.
+     Start any other nodes on empty data directories; they receive the data from this one.
+  3. The cluster is paused. Inspect it, then run `holdfast cluster resume` to start invocations, timers and schedules.
+
+after that:
+  - Calls that were accepted after the restored time are lost; clients must send them again.
+  - Steps that ran after that time run again ({restored.running:,} invocations were running).
+  - Outbox sources continue with the rows that are in their tables now. Rows that were delivered after that time have
+    been deleted there, and are not delivered again.
+  - Kafka subscriptions continue at their consumer group's offsets. To read the records since that time again, reset
+    the group to an earlier offset before you start the reader; see docs/backup.md."""
+    )
+    for bookmarks in restored.bookmarks:
+        for each in bookmarks.bookmarks:
+            line = f"{bookmarks.subscription}: {each.topic}, partition {each.partition}: offset {each.offset}"
+            click.echo(f"      {printable(line)}")
+
+
+def _until_ms(until: datetime | float | None) -> int | None:
+    if until is None:
+        return None
+    until_ms = round(until.timestamp() * 1_000) if isinstance(until, datetime) else now_ms() - round(until * 1_000)
+    if until_ms > now_ms() + CLOCK_SKEW_MS_MAX:
+        raise CommandFailed(f"--until {until} is in the future; omit it to restore the latest state", USAGE)
+    return until_ms
+
+
+def _archived_settings(archive: Archive) -> dict[str, int]:
+    """Return the settings that the archive determines."""
+    return {
+        "node.partitions": archive.manifest().partitions,
+        "log.public_logs": max(archive.public_logs(), default=-1) + 1,
+    }
+
+
+def _check_settings(config: Config, archived: dict[str, int]) -> None:
+    partitions, logs = archived["node.partitions"], archived["log.public_logs"]
+    if config.node.partitions != partitions:
+        raise CommandFailed(f"node.partitions is {config.node.partitions}, but the backup has {partitions}", USAGE)
+    if config.log.public_logs < logs:
+        raise CommandFailed(f"log.public_logs is {config.log.public_logs}, but the backup has {logs}", USAGE)
+    if config.cluster.join:
+        raise CommandFailed("cluster.join is set, but the restored node founds a cluster: set cluster.nodes", USAGE)
+
+
+def _progress_lines() -> Callable[[str], None]:
+    printed_at = time.monotonic()
+
+    def show(text: str) -> None:
+        nonlocal printed_at
+        if time.monotonic() - printed_at >= PROGRESS_LINE_SECONDS:
+            printed_at = time.monotonic()
+            click.echo(text, err=True)
+
+    return show

@@ -1,0 +1,140 @@
+"""Finds the latest consistent cut of all partitions' logs, by replaying them from snapshots.
+
+Partitions share no instant, and the clocks of their leaders differ, so a cut by timestamp alone can include an effect
+without its cause. The target would then have a message that its source has not sent: the source sends it again under
+another number, and reuses the number for a message that the target drops. Or the source has deleted a message that the
+target lacks. So an entry is applied only after the entries that it depends on:
+
+=====================  ===================================================================
+the entry holds        it waits until
+=====================  ===================================================================
+`Ingest`               the source's outbox counter has reached the message's number
+`OutboxShipped`        the target has applied the message with that number
+a deployment's id      partition 0 has registered the deployment, if the entry pins to it
+a time after the cut   forever
+=====================  ===================================================================
+
+Each dependency was committed before the entry that waits for it, so there is no cycle. When every partition waits, no
+consistent cut is later in any partition. A snapshot can't wait: `ahead_of_cut` finds those that hold too much.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Sequence
+
+from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
+from holdfast_partition_processor.machine.state_machine import StateMachine
+from holdfast_partition_processor.model import command as c
+from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.history import removed_key, shipped_key
+
+_PINNING = (c.Effects, c.AttemptFailed, c.ResumeInvocation, c.RestartInvocation)
+
+
+class Replay:
+    """One partition on its way from a snapshot to the cut."""
+
+    def __init__(
+        self,
+        partition: int,
+        partitions: int,
+        storage: t.Storage,
+        batches: Iterator[tuple[int, c.Batch]],
+        deployments: Collection[str] = (),
+    ) -> None:
+        """``storage`` holds the snapshot, which may refer to ``deployments``. ``batches`` yields the later entries."""
+        self.partition = partition
+        self.storage = storage
+        self.deployments = deployments
+        self.index = self.time_ms = 0
+        """The index of the last replayed entry, and the latest time in any; 0 if there was none."""
+        self.waits_for: int | None = None
+        """The partition on which `next` depends; None if it is after the cut's time, or if the log has ended."""
+        self._machine = StateMachine(storage, partition, partitions)
+        self._batches = batches
+        self.next = next(batches, None)
+        """The first entry that is not applied; None at the end of the log."""
+
+    def apply_next(self) -> None:
+        assert self.next is not None
+        self.index, batch = self.next
+        self._machine.apply(self.index, batch)
+        self.time_ms = max(self.time_ms, batch.now_ms)
+        self.next = next(self._batches, None)
+
+
+def replay_to_cut(replays: Sequence[Replay], until_ms: int | None) -> Iterator[Replay]:
+    """Apply entries up to the latest consistent cut that has no entry after ``until_ms``.
+
+    ``replays`` has all partitions in order. A replay is yielded after each of its entries, so that the caller can write
+    its changes back.
+    """
+    progressed = True
+    while progressed:
+        progressed = False
+        for replay in replays:
+            replay.waits_for = None
+            while replay.next is not None and (until_ms is None or replay.next[1].now_ms <= until_ms):
+                replay.waits_for = _unmet_dependency(replays, replay, replay.next[1])
+                if replay.waits_for is not None:
+                    break
+                replay.apply_next()
+                progressed = True
+                yield replay
+
+
+def ahead_of_cut(replays: Sequence[Replay]) -> set[int]:
+    """Return the partitions that hold an effect whose cause is missing. After `replay_to_cut`, their snapshots are too
+    new; the cut is consistent if there are none."""
+    ahead = set()
+    for replay in replays:
+        for other in replays:
+            if _received(replay, other.partition) > _sent(other):
+                ahead.add(replay.partition)
+            if (replay.storage.get(t.META, b"", shipped_key(other.partition)) or 0) > _received(
+                other, replay.partition
+            ):
+                ahead.add(replay.partition)
+        if not all(_was_registered(replays, deployment) for deployment in replay.deployments):
+            ahead.add(replay.partition)
+    return ahead
+
+
+def _unmet_dependency(replays: Sequence[Replay], replay: Replay, batch: c.Batch) -> int | None:
+    """Return a partition that has not yet applied something on which ``batch`` depends, or None."""
+    registered = {""}
+    for command in batch.commands:
+        if isinstance(command, _PINNING):
+            if command.deployment in registered or replay.partition == CATALOG_PARTITION:
+                continue
+            if _was_registered(replays, command.deployment):
+                registered.add(command.deployment)
+            elif (row := replay.storage.get(t.INVOCATIONS, b"", t.sortable_id(command.id))) is not None and (
+                row.deployment != command.deployment
+            ):
+                return CATALOG_PARTITION
+        elif type(command) is c.Ingest:
+            source = command.source
+            if type(source) is int and 0 <= source < len(replays) and command.sequence > _sent(replays[source]):
+                return source
+        elif type(command) is c.OutboxShipped:
+            target = command.target
+            if 0 <= target < len(replays) and command.sequence > _received(replays[target], replay.partition):
+                return target
+    return None
+
+
+def _sent(source: Replay) -> int:
+    return source.storage.get(t.META, b"", b"outbox") or 0
+
+
+def _received(target: Replay, source: int) -> int:
+    return target.storage.get(t.DEDUP, b"", source.to_bytes(2, "big")) or 0
+
+
+def _was_registered(replays: Sequence[Replay], deployment: str) -> bool:
+    catalog = replays[CATALOG_PARTITION].storage
+    return (
+        catalog.get(t.DEPLOYMENTS, b"", deployment.encode()) is not None
+        or catalog.get(t.META, b"", removed_key(deployment)) is not None
+    )

@@ -48,6 +48,7 @@ markdown_extensions:
 nav:
   - Overview: index.md
   - Tutorials:
+      - Installation: installation.md
       - Quickstart: quickstart.md
       - A checkout: tutorial.md
       - Node.js: nodejs.md

@@ -2,7 +2,11 @@
 FROM python:3.13-slim AS build
 WORKDIR /source
 COPY . .
-RUN python -m venv /opt/holdfast && /opt/holdfast/bin/pip install --no-cache-dir .
+# constraints.txt pins the build backend and every dependency to the versions that the tests ran with.
+RUN pip install --no-cache-dir --constraint constraints.txt hatchling \
+    && hatchling build --target wheel \
+    && python -m venv /opt/holdfast \
+    && /opt/holdfast/bin/pip install --no-cache-dir --constraint constraints.txt dist/*.whl
 
 FROM python:3.13-slim
 RUN useradd --uid 10001 --no-create-home --shell /usr/sbin/nologin holdfast && install -d -o holdfast /data

@@ -11,9 +11,12 @@ creates around its operations would be duplicated on each replay; wrap the proce
 
 from __future__ import annotations
 
-from opentelemetry.context import Context
-from opentelemetry.sdk.trace import ReadableSpan, Span, SpanProcessor
-from opentelemetry.trace import SpanContext
+try:
+    from opentelemetry.context import Context
+    from opentelemetry.sdk.trace import ReadableSpan, Span, SpanProcessor
+    from opentelemetry.trace import SpanContext
+except ModuleNotFoundError as error:
+    raise ImportError("holdfast.telemetry needs OpenTelemetry's SDK: run pip install opentelemetry-sdk") from error
 
 from holdfast._handler.invocation import current
 

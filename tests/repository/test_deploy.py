@@ -77,6 +77,10 @@ def test_the_docker_build_context_is_complete(tmp_path: Path) -> None:
     assert all((context / name).exists() for name in copied)
 
 
+def test_the_ci_workflow_matches_its_schema() -> None:
+    assert_accepted("check-jsonschema", "--builtin-schema", "vendor.github-workflows", ".github/workflows/ci.yml")
+
+
 def test_compose_accepts_the_three_nodes() -> None:
     assert_accepted("check-jsonschema", "--builtin-schema", "vendor.compose-spec", DEPLOY / "compose.yaml")
 

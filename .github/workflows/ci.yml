@@ -1,0 +1,34 @@
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+jobs:
+  test:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          fetch-depth: 0  # The upgrade tests run earlier releases from the history.
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          # The last version becomes python3. `make test-newest` uses the first.
+          python-version: |
+            3.14
+            3.11
+          cache: pip
+          cache-dependency-path: constraints.txt
+      - name: Install the programs that tests start
+        run: sudo env "PATH=$PATH" tests/install-tools.sh
+      - run: .ci/run

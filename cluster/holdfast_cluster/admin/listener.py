@@ -15,7 +15,7 @@ import json
 import logging
 import re
 from collections.abc import Callable
-from typing import Literal, Protocol, TypedDict
+from typing import Literal, NotRequired, Protocol, TypedDict
 
 from holdfast_cluster.http.message import JSON_TYPE, HttpLimits, Request, Responder
 from holdfast_cluster.metrics.catalog import Reading
@@ -48,6 +48,15 @@ class NodeStatus(Protocol):
     def readings(self) -> list[Reading]: ...
 
 
+class ServerStatus(Protocol):
+    """The combined status of a server that runs several processes."""
+
+    async def readiness(self) -> tuple[bool, dict[str, str], dict[str, str]]:
+        """Return whether all processes are ready, the server's role in each partition, and each process's state."""
+
+    async def metrics_page(self) -> bytes: ...
+
+
 class Health(TypedDict):
     status: Literal["ok", "failed"]
     node: str
@@ -58,6 +67,7 @@ class Readiness(TypedDict):
     status: Literal["ready", "not ready"]
     node: str
     partitions: dict[str, str]
+    processes: NotRequired[dict[str, str]]
 
 
 class Version(TypedDict):
@@ -77,10 +87,15 @@ Fallback = Callable[[Request, Responder], bool]
 class AdminHttp:
     """Handles the requests of the admin port."""
 
-    def __init__(self, node: NodeStatus, rest: Fallback = lambda request, responder: False) -> None:
+    def __init__(
+        self, node: NodeStatus, rest: Fallback = lambda request, responder: False, server: ServerStatus | None = None
+    ) -> None:
         self._node = node
+        self._server = server
+        self._tasks: set[asyncio.Task[None]] = set()
         self._rest = rest
         self._readers: list[Responder] = []  # The requests that wait for the metrics page.
+        self._rendering: asyncio.Task[tuple[bytes, bytes]] | None = None
         self._handlers = {
             b"/health": self._health,
             b"/ready": self._ready,
@@ -106,22 +121,45 @@ class AdminHttp:
         responder.respond(200 if failure is None else 503, JSON_TYPE, json.dumps(body).encode())
 
     def _ready(self, responder: Responder) -> None:
-        ready, partitions = self._node.readiness()
+        if self._server is None:
+            self._respond_readiness(responder, *self._node.readiness())
+        else:
+            task = asyncio.create_task(self._server_ready(self._server, responder))
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
+
+    async def _server_ready(self, server: ServerStatus, responder: Responder) -> None:
+        self._respond_readiness(responder, *await server.readiness())
+
+    def _respond_readiness(
+        self, responder: Responder, ready: bool, partitions: dict[str, str], processes: dict[str, str] | None = None
+    ) -> None:
         body: Readiness = {
             "status": "ready" if ready else "not ready",
             "node": self._node.name,
             "partitions": partitions,
         }
+        if processes is not None:
+            body["processes"] = processes
         responder.respond(200 if ready else 503, JSON_TYPE, json.dumps(body).encode())
 
     def _metrics(self, responder: Responder) -> None:
         """Render the metrics in a worker thread. Requests that arrive meanwhile share the result."""
         self._readers.append(responder)
         if len(self._readers) == 1:
-            rendering = asyncio.get_running_loop().run_in_executor(None, _metrics_page, self._node.readings())
-            rendering.add_done_callback(self._on_metrics_rendered)
+            self._rendering = asyncio.create_task(self._render_metrics())
+            self._rendering.add_done_callback(self._on_metrics_rendered)
+
+    async def _render_metrics(self) -> tuple[bytes, bytes]:
+        """Return the content type header and the page."""
+        if self._server is None:
+            return await asyncio.to_thread(_metrics_page, self._node.readings())
+        page = await self._server.metrics_page()
+        return _metrics_header(), page
 
     def _on_metrics_rendered(self, rendering: asyncio.Future[tuple[bytes, bytes]]) -> None:
+        if rendering.cancelled():
+            return  # The event loop is closing.
         readers, self._readers = self._readers, []
         error = rendering.exception()
         if error is not None:
@@ -148,18 +186,25 @@ class AdminHttp:
 
 def _metrics_page(readings: list[Reading]) -> tuple[bytes, bytes]:
     """Return the content type header and the page. The library is imported on first use, to speed up a node's start."""
-    from holdfast_cluster.metrics.metrics import CONTENT_TYPE, page
+    from holdfast_cluster.metrics.metrics import page
 
-    return f"content-type: {CONTENT_TYPE}\r\n".encode(), page(readings)
+    return _metrics_header(), page(readings)
 
 
+def _metrics_header() -> bytes:
+    from holdfast_cluster.metrics.metrics import CONTENT_TYPE
+
+    return f"content-type: {CONTENT_TYPE}\r\n".encode()
+
+
+LEADING = "leading"
 NO_LEADER = "without leader"
 
 
 def role(leads: bool, leader: str | None, *, recovered: bool = True) -> str:
     """Describe a node's role in a Raft group."""
     if leads:
-        return "leading"
+        return LEADING
     if leader and not recovered:
         return f"following {leader}, not yet counted for a majority"
     return f"following {leader}" if leader else NO_LEADER

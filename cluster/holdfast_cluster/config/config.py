@@ -65,6 +65,15 @@ class NodeConfig(Section, frozen=True):
         int,
         Meta(ge=1, le=1_024, description="Number of partitions. Fixed when the data directory is first used."),
     ] = 4
+    processes: Annotated[
+        int,
+        Meta(
+            ge=1,
+            le=64,
+            description="Processes that the server runs, each using one core; at most node.partitions. Linux only. In "
+            "a cluster they use consecutive ports from listen.fabric_port on.",
+        ),
+    ] = 1
     role: Annotated[
         Literal["all", "log"],
         Meta(description="all: run invocations and public logs; log: serve only public logs and the admin port."),
@@ -227,6 +236,11 @@ class ClusterConfig(Section, frozen=True):
     @property
     def alone(self) -> bool:
         return not self.nodes and not self.join
+
+    @property
+    def on_unix_sockets(self) -> bool:
+        """Whether this is the derived configuration of a process whose only peers are its server's other processes."""
+        return self.address.startswith("/")
 
 
 class LogConfig(Section, frozen=True):

@@ -34,8 +34,10 @@ class JsonFormatter(logging.Formatter):
 
 
 class TextFormatter(logging.Formatter):
-    def __init__(self) -> None:
-        super().__init__("%(asctime)s.%(msecs)03d %(levelname)-7s %(message)s  [%(name)s]", "%Y-%m-%d %H:%M:%S")
+    def __init__(self, node: str = "") -> None:
+        prefix = f"{node}: " if node else ""
+        line = f"%(asctime)s.%(msecs)03d %(levelname)-7s {prefix}%(message)s  [%(name)s]"
+        super().__init__(line, "%Y-%m-%d %H:%M:%S")
 
     def formatMessage(self, record: logging.LogRecord) -> str:
         record.message = one_line(record.message)
@@ -45,10 +47,13 @@ class TextFormatter(logging.Formatter):
         return marked_lines(super().format(record))  # A traceback ends with a message that may hold a client's text.
 
 
-def set_up_logging(config: LoggingConfig, node: str) -> None:
-    """Configure logging for the whole process. A second call replaces the first."""
+def set_up_logging(config: LoggingConfig, node: str, *, shared: bool = False) -> None:
+    """Configure logging for the whole process. A second call replaces the first.
+
+    With ``shared``, several processes write to the same stream, so text lines name the node too.
+    """
     handler = logging.StreamHandler(sys.stderr)
-    handler.setFormatter(JsonFormatter(node) if config.format == "json" else TextFormatter())
+    handler.setFormatter(JsonFormatter(node) if config.format == "json" else TextFormatter(node if shared else ""))
     logging.basicConfig(handlers=[handler], level=config.level.upper(), force=True)
     logging.getLogger("asyncio").setLevel(logging.WARNING)
     logging.getLogger("grpc").setLevel(logging.WARNING)

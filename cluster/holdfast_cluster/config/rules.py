@@ -6,6 +6,7 @@ Each rule examines a whole `Config` and names the setting to change; `refused` r
 from __future__ import annotations
 
 import re
+import sys
 from collections import Counter
 from ipaddress import ip_address
 from typing import NamedTuple
@@ -24,7 +25,13 @@ class Refusal(NamedTuple):
 
 def refused(config: Config) -> Refusal | None:
     """Return the first rule that the configuration violates, or None if it is valid."""
-    return _refused_ports(config) or _refused_nodes(config) or _refused_security(config) or _refused_backup(config)
+    return (
+        _refused_ports(config)
+        or _refused_nodes(config)
+        or _refused_processes(config)
+        or _refused_security(config)
+        or _refused_backup(config)
+    )
 
 
 def _refused_backup(config: Config) -> Refusal | None:
@@ -99,6 +106,45 @@ def _refused_nodes(config: Config) -> Refusal | None:
     return None
 
 
+# ---------------------------------------------------------------- processes
+
+SERVER_NAME_LENGTH_MAX = 60
+"""Longest name of a server with several processes, which leaves space for a process's suffix in a node's name."""
+
+
+def _refused_processes(config: Config) -> Refusal | None:
+    node = config.node
+    if node.processes == 1:
+        return None
+    if sys.platform != "linux":
+        why = "several processes need Linux, whose kernel distributes the connections of a port among them"
+    elif node.role == "log":
+        why = "a node with the role log runs as one process"
+    elif node.processes > node.partitions:
+        why = (
+            f"there are only {node.partitions} partitions, and each is served by one process. Use at most "
+            f"{node.partitions} processes, or set node.partitions to a multiple of {node.processes} before the data "
+            "directory is first used"
+        )
+    elif len(node.name) > SERVER_NAME_LENGTH_MAX:
+        why = f"several processes need a node.name of at most {SERVER_NAME_LENGTH_MAX} characters"
+    else:
+        why = "" if config.cluster.alone else _fabric_ports_problem(config)
+    return Refusal("node.processes", node.processes, why) if why else None
+
+
+def _fabric_ports_problem(config: Config) -> str:
+    listen = config.listen
+    ports = range(listen.fabric, listen.fabric + config.node.processes)
+    if listen.fabric == 0:
+        return "in a cluster, several processes need a listen.fabric_port other than 0"
+    needed = f"the processes need the ports {ports[0]} to {ports[-1]} (from listen.fabric_port on)"
+    for name, port in (("http", listen.http), ("grpc", listen.grpc), ("admin", listen.admin)):
+        if port in ports:
+            return f"{needed}, but listen.{name}_port is {port}"
+    return f"{needed}, but the last port is {PORT_MAX}" if ports[-1] > PORT_MAX else ""
+
+
 # ---------------------------------------------------------------- security
 
 
@@ -128,7 +174,7 @@ def unprotected(config: Config) -> list[str]:
         missing += ["security.certificate", "security.key"]
     if not security.tokens:
         missing.append("security.tokens")
-    if not config.cluster.alone and not security.node_certificate:
+    if not (config.cluster.alone or config.cluster.on_unix_sockets or security.node_certificate):
         missing += ["security.node_certificate", "security.node_key", "security.node_ca"]
     return missing
 

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 
 import msgspec
 from msgspec.structs import replace
@@ -97,11 +97,12 @@ class Coordination:
         clock_ms: Callable[[], int],
         guarded: bool = False,
         retiring: bool = False,
+        siblings: Collection[str] = (),
     ) -> None:
         """``founding`` is the change that the first controller proposes. ``links`` is None for a single node.
 
         With ``guarded``, only founders and nodes that an operator has added may take part. With ``retiring``, this
-        node drains itself.
+        node drains itself. ``siblings`` are the other processes of its server.
         """
         self.name = own.name
         self.controller = ""
@@ -111,6 +112,7 @@ class Coordination:
         self._clock_ms = clock_ms
         self._guarded = guarded
         self._retiring = retiring
+        self._siblings = siblings
         self._group = CoordinationGroup(own.name, sorted(voters)[:VOTERS_MAX], disk, directory, self._reported)
         self._subscribers: list[Callable[[], None]] = []
         self._contacts = {own.name: Contact(True, clock_ms())}
@@ -284,7 +286,14 @@ class Coordination:
         if not self._voters_started:
             first = Adopt(to_rows(self.view)) if self.view.founded else self._founding
         change = next_change(
-            self.view, self._own, first, self._contacts, controls=controls, now_ms=now_ms, retiring=self._retiring
+            self.view,
+            self._own,
+            first,
+            self._contacts,
+            controls=controls,
+            now_ms=now_ms,
+            retiring=self._retiring,
+            siblings=self._siblings,
         )
         contacts = [(row, self._contacts[name]) for name, row in self.view.nodes.items()]
         silent = any(

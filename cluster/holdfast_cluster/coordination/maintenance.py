@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
 import msgspec
 
-from holdfast_cluster.coordination.changes import Adopt, Announce, Change, Found, SetAlive, SetState, SetVoters
+from holdfast_cluster.coordination.changes import Adopt, Announce, Change, Forget, Found, SetAlive, SetState, SetVoters
 from holdfast_cluster.coordination.metadata import ClusterView, NodeRow, NodeState
 from holdfast_log.types import server_of
 
@@ -42,11 +42,12 @@ def next_change(
     controls: bool,
     now_ms: int,
     retiring: bool = False,
+    siblings: Collection[str] = (),
 ) -> Change | None:
     """Return the change that this node should propose, if any.
 
     ``first`` is the change that the controller must propose while the voters have committed nothing. ``retiring``
-    means that this node is a process that its server no longer needs.
+    means that this node is a process that its server no longer needs. ``siblings`` are the server's other processes.
     """
     if controls and first is not None:
         return first
@@ -61,6 +62,8 @@ def next_change(
         state = NodeState.DRAINING if retiring else view.nodes.get(server_of(own.name), row).state
         if row.state is not state:
             return SetState(own.name, state)
+        if (cleanup := _drop_vanished_process(view, own.name, siblings)) is not None:
+            return cleanup
     if controls:
         voters = better_voters(view, now_ms)
         if voters != view.voters:
@@ -69,6 +72,17 @@ def next_change(
             contact = contacts.get(row.name)
             if contact is not None and _needs_update(row, contact, now_ms):
                 return SetAlive(row.name, contact.connected, contact.since_ms, contact.seen_by)
+    return None
+
+
+def _drop_vanished_process(view: ClusterView, server: str, siblings: Collection[str]) -> Change | None:
+    """Drain and then forget a process that ``server`` no longer has, for example after its disk was replaced."""
+    for name, row in view.nodes.items():
+        if name != server and server_of(name) == server and name not in siblings:
+            if row.state is NodeState.ACTIVE:
+                return SetState(name, NodeState.DRAINING)
+            if not any(name in desired.voters for desired in view.placements.values()):
+                return Forget(name)
     return None
 
 

@@ -39,9 +39,9 @@ class HttpServer(ServerState):
         self._server: Listener | None = None
         self._sweeper: asyncio.TimerHandle | None = None
 
-    async def start(self, host: str, port: int, tls: Tls | None = None) -> None:
-        """Raises OSError when the address can't be bound."""
-        self._server = Listener(self.name, lambda: Http1Connection(self), host, port, tls, BACKLOG)
+    async def start(self, host: str, port: int, tls: Tls | None = None, *, shared: bool = False) -> None:
+        """Raises OSError when the address can't be bound. With ``shared``, other processes listen on it too."""
+        self._server = Listener(self.name, lambda: Http1Connection(self), host, port, tls, BACKLOG, shared=shared)
         self.port = self._server.port
         self._sweep()
 

@@ -17,18 +17,44 @@ from prometheus_client.exposition import CONTENT_TYPE_LATEST as CONTENT_TYPE
 from holdfast_cluster.metrics.catalog import Kind, Metric, Reading
 from holdfast_log.runtime.latency import BUCKETS_SECONDS, LatencyCounts
 
-__all__ = ["CONTENT_TYPE", "page", "serve"]
+__all__ = ["CONTENT_TYPE", "merge_pages", "page", "serve"]
 
 _BOUNDS = [*(str(bound) for bound in BUCKETS_SECONDS), "+Inf"]
 
 
-def page(readings: Sequence[Reading]) -> bytes:
-    """Render the readings together with the process's own metrics. This may be called from any thread."""
+def page(readings: Sequence[Reading], process: str | None = None) -> bytes:
+    """Render the readings together with the process's own metrics. This may be called from any thread.
+
+    ``process`` becomes a label of every sample that has no such label yet.
+    """
     registry = CollectorRegistry()
     ProcessCollector(registry=registry)
     GCCollector(registry=registry)
     registry.register(_ReadingsCollector(readings))
-    return generate_latest(registry)
+    return generate_latest(registry if process is None else _LabelledCollector(registry, process))
+
+
+def merge_pages(pages: Iterable[bytes]) -> bytes:
+    """Combine the pages of several processes. The format requires that each family appears once, in one piece."""
+    families: dict[bytes, list[bytes]] = {}
+    for text in pages:
+        for family in (b"\n" + text.rstrip(b"\n")).split(b"\n# HELP ")[1:]:
+            meaning, kind, *samples = family.split(b"\n")
+            families.setdefault(kind, [b"# HELP " + meaning, kind]).extend(samples)
+    return b"".join(line + b"\n" for lines in families.values() for line in lines)
+
+
+class _LabelledCollector:
+    """A prometheus_client Collector that adds the label ``process`` to the samples of a registry."""
+
+    def __init__(self, registry: CollectorRegistry, process: str) -> None:
+        self._registry = registry
+        self._labels = {"process": process}
+
+    def collect(self) -> Iterable[Family]:
+        for family in self._registry.collect():
+            family.samples = [sample._replace(labels=self._labels | sample.labels) for sample in family.samples]
+            yield family
 
 
 def serve(host: str, port: int, readings: Callable[[], Iterable[Reading]]) -> int:

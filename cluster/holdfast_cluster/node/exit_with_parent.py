@@ -21,11 +21,11 @@ def main() -> None:
     parent, command = int(sys.argv[1]), sys.argv[2:]
     if command[0] == "--group":
         _supervise_group(parent, command[1:])
-    _signal_on_parent_death(parent, signal.SIGKILL)
+    signal_on_parent_death(parent, signal.SIGKILL)
     os.execv(command[0], command)
 
 
-def _signal_on_parent_death(parent: int, death_signal: signal.Signals) -> None:
+def signal_on_parent_death(parent: int, death_signal: signal.Signals) -> None:
     if sys.platform == "linux":
         import ctypes
 
@@ -38,7 +38,7 @@ def _supervise_group(parent: int, command: list[str]) -> None:
     """Run the command and exit as it does. The parent must have made this process the leader of a process group."""
     signal.signal(signal.SIGTERM, signal.SIG_IGN)  # SIGTERM to the group is meant for the app.
     signal.signal(signal.SIGUSR1, lambda *_: os.killpg(0, signal.SIGKILL))
-    _signal_on_parent_death(parent, signal.SIGUSR1)
+    signal_on_parent_death(parent, signal.SIGUSR1)
     app = subprocess.Popen(command, restore_signals=True, preexec_fn=_restore_sigterm)
     code = app.wait()
     if code < 0:  # Die from the same signal as the app.

@@ -12,6 +12,7 @@ from holdfast_cluster.config.rules import parse_members
 from holdfast_cluster.coordination.changes import Announce, Found
 from holdfast_cluster.coordination.coordination import Coordination
 from holdfast_cluster.coordination.metadata import Addresses, NodeState, format_location
+from holdfast_cluster.node.processes.layout import ProcessLayout
 from holdfast_cluster.node.start_failure import cannot_listen
 from holdfast_cluster.routing.catalog_cache import CatalogCache
 from holdfast_cluster.routing.links import Links
@@ -20,12 +21,13 @@ from holdfast_cluster.routing.router import Router
 from holdfast_log.network.transport_grpc import GrpcTransport
 from holdfast_log.network.transport_network import NetworkTransport
 from holdfast_log.network.transport_tcp import TcpTransport
+from holdfast_log.network.transport_unix import UnixTransport
 from holdfast_log.node.log_node import LogNode
 from holdfast_log.node.options import LogOptions
 from holdfast_log.raft.membership import Configuration
 from holdfast_log.runtime.disk import FileDisk
 from holdfast_log.runtime.tls import Tls
-from holdfast_log.types import LogError
+from holdfast_log.types import LogError, server_of
 from holdfast_log.wal.identity import NodeIdentity
 from holdfast_partition_processor.model.command import FORMAT_VERSION
 from holdfast_proto.text import format_address
@@ -63,16 +65,10 @@ class Fabric(msgspec.Struct, frozen=True):
 
 async def open_fabric(config: Config, tls: Tls | None) -> Fabric | None:
     """Listen for other nodes, which are dialled once the log starts. Return None for a single node. Raises OSError."""
-    founders, listen, name = parse_members(config.cluster.nodes), config.listen, config.node.name
+    founders, name = parse_members(config.cluster.nodes), config.node.name
     if config.cluster.alone:
         return None
-    kind: type[NetworkTransport] = TcpTransport if listen.fabric_transport == "tcp" else GrpcTransport
-    transport = kind(config.node.cluster, name, tls=tls)
-    try:
-        await transport.listen(listen.host, listen.fabric)
-    except OSError as error:
-        raise cannot_listen("listener for other nodes", "listen.fabric_port", listen.host, listen.fabric,
-                            error) from error  # fmt: skip
+    transport = await _listen(config, tls)
     transport.address = config.cluster.address or founders.get(name, transport.address)
     transport.newcomer = not founders
     transport.format = FORMAT_VERSION
@@ -85,7 +81,24 @@ async def open_fabric(config: Config, tls: Tls | None) -> Fabric | None:
     return fabric
 
 
-async def open_log(config: Config, partitions: int, fabric: Fabric | None) -> LogNode:
+async def _listen(config: Config, tls: Tls | None) -> NetworkTransport:
+    listen, node = config.listen, config.node
+    transport: NetworkTransport
+    if config.cluster.on_unix_sockets:
+        transport = UnixTransport(node.cluster, node.name)
+        await transport.listen(config.cluster.address)
+        return transport
+    kind: type[NetworkTransport] = TcpTransport if listen.fabric_transport == "tcp" else GrpcTransport
+    transport = kind(node.cluster, node.name, tls=tls)
+    try:
+        await transport.listen(listen.host, listen.fabric)
+    except OSError as error:
+        raise cannot_listen("listener for other nodes", "listen.fabric_port", listen.host, listen.fabric,
+                            error) from error  # fmt: skip
+    return transport
+
+
+async def open_log(config: Config, partitions: int, fabric: Fabric | None, *, has_siblings: bool = False) -> LogNode:
     """Open the log, with a group for each partition and each public log. Raises LogError or OSError.
 
     The groups start on all of `cluster.nodes`; a node that joins gets its share later. ``fabric`` is closed on failure.
@@ -96,7 +109,9 @@ async def open_log(config: Config, partitions: int, fabric: Fabric | None) -> Lo
     try:
         return await LogNode.open(
             Path(config.node.data_dir),
-            identity=NodeIdentity(config.node.cluster, config.node.name, others),
+            identity=NodeIdentity(
+                config.node.cluster, config.node.name, others, has_siblings, config.cluster.on_unix_sockets
+            ),
             partitions=partitions,
             public_logs=config.log.public_logs,
             options=LogOptions(segment_bytes=config.log.segment_size_bytes),
@@ -125,10 +140,11 @@ def coordinate(
     admin: int,
     clock_ms: Callable[[], int],
     fail: Callable[[BaseException], None],
+    layout: ProcessLayout | None,
 ) -> Coordination:
     """Start the coordination and connect to every announced node. ``fail`` receives errors that stop the node."""
     name, founders = config.node.name, parse_members(config.cluster.nodes)
-    own = "" if fabric is None else fabric.transport.address
+    own = "" if fabric is None or config.cluster.on_unix_sockets else fabric.transport.address
     host = own.rpartition(":")[0] or config.listen.host
     addresses = Addresses(own, format_address(host, http), format_address(host, grpc), format_address(host, admin))
     coordination = Coordination(
@@ -140,17 +156,28 @@ def coordinate(
         directory=f"{config.node.data_dir}/coordination",
         clock_ms=clock_ms,
         guarded=config.security.node_certificate != "",
+        retiring=layout is not None and layout.is_retiring,
+        siblings=() if layout is None else layout.siblings,
     )
     if fabric is not None:
         fabric.transport.refusal = coordination.refusal
-        coordination.subscribe(lambda: _connect(fabric, coordination))
+        known: set[str] = set()
+        coordination.subscribe(lambda: _connect(fabric, coordination, known))
     coordination.subscribe(lambda: _check(config, coordination, fail))
     coordination.start()
     return coordination
 
 
-def _connect(fabric: Fabric, coordination: Coordination) -> None:
-    """Connect to the members and forget removed nodes. Repeating this has no effect."""
+def _connect(fabric: Fabric, coordination: Coordination, known: set[str]) -> None:
+    """Connect to the members and forget removed nodes. Repeating this has no effect.
+
+    ``known`` holds the additional processes that earlier views contained. The row of one that retires is deleted.
+    """
+    processes = {name for name in coordination.view.nodes if name != server_of(name)}
+    for name in known - processes:
+        fabric.forget(name)
+    known.clear()
+    known.update(processes)
     for row in coordination.view.nodes.values():
         if row.name == coordination.name or not row.addresses.fabric:
             continue  # An expected node has no address yet and connects by itself.
@@ -169,4 +196,4 @@ def _check(config: Config, coordination: Coordination, fail: Callable[[BaseExcep
     row = view.nodes.get(coordination.name)
     if row is not None and row.state is NodeState.REMOVED:
         what = f"it was removed from cluster {config.node.cluster}"
-        fail(WrongCluster(f"{what}; `holdfast cluster add {row.name}` on another node takes it back"))
+        fail(WrongCluster(f"{what}; `holdfast cluster add {server_of(row.name)}` on another node takes it back"))

@@ -19,6 +19,7 @@ import asyncio
 import logging
 import os
 import time
+from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
@@ -50,6 +51,9 @@ from holdfast_cluster.node.fabric import Fabric, coordinate, open_fabric, open_l
 from holdfast_cluster.node.format_upgrade import FormatUpgrade
 from holdfast_cluster.node.grpc_server import GrpcServer, admin_service, ingress_service, log_service
 from holdfast_cluster.node.metrics_readings import read_node
+from holdfast_cluster.node.processes.log_proxy import LogProxy
+from holdfast_cluster.node.processes.sibling_status import SiblingStatus
+from holdfast_cluster.node.processes.supervised import SupervisedProcess
 from holdfast_cluster.node.start_failure import cannot_listen
 from holdfast_cluster.placement.reconciler import PartitionHost, Reconciler, ReconcilerOptions, leader_of_log
 from holdfast_cluster.public_log.grpc_api import LogServicer
@@ -64,6 +68,8 @@ from holdfast_cluster.security.security import open_security
 from holdfast_cluster.sql.query import NEWEST_INVOCATIONS, OLDER_INVOCATIONS, READ_ROWS, Queries
 from holdfast_cluster.ui.pages import Pages
 from holdfast_log.node.log_node import LogNode
+from holdfast_log.runtime.tls import Tls
+from holdfast_log.types import server_of
 from holdfast_partition_processor.catalog.catalog import Catalog, Settings
 from holdfast_partition_processor.endpoints.discovery import discover
 from holdfast_partition_processor.endpoints.grpc.session import SessionOptions
@@ -116,8 +122,10 @@ class Node:
     disk's state can't be trusted.
     """
 
-    def __init__(self, config: Config) -> None:
+    def __init__(self, config: Config, process: SupervisedProcess | None = None) -> None:
         self.config = config
+        self._process = process
+        self._layout = layout = None if process is None else process.layout
         self.security = open_security(config)
         self.name = config.node.name
         self.cluster = config.node.cluster
@@ -169,10 +177,15 @@ class Node:
         administration.internal_methods[NEWEST_INVOCATIONS] = self.queries.newest_for_another
         administration.internal_methods[OLDER_INVOCATIONS] = self.queries.older_for_another
         self._internal_methods = administration.internal_methods
-        services = ingress_service(self.grpc_ingress), admin_service(administration), log_service(log_servicer)
-        self.grpc = GrpcServer(*services, tokens=tokens)
+        self._siblings = None if process is None else SiblingStatus(self, process)
+        if self._siblings is not None:
+            self._internal_methods.update(self._siblings.internal_methods)
+        self._log_proxy = None if layout is None or layout.is_first else LogProxy(layout.public_logs_address)
+        logs = log_service(log_servicer) if self._log_proxy is None else self._log_proxy.service
+        services = ingress_service(self.grpc_ingress), admin_service(administration), logs
+        self.grpc = GrpcServer(*services, tokens=tokens, shared=layout is not None)
         rest = Rest(administration, self.queries, named=tokens is not None)
-        serve_admin = guard_http(AdminHttp(self, rest), tokens, rest.permission, *PROBES)
+        serve_admin = guard_http(AdminHttp(self, rest, self._siblings), tokens, rest.permission, *PROBES)
         secure = self.security.clients is not None
         pages = Pages(serve_admin, serve_calls, tokens, secure=secure, grpc_port=lambda: self.grpc.port)
         self.admin = HttpServer("admin", pages, ADMIN_LIMITS)
@@ -196,13 +209,13 @@ class Node:
         self._watch: asyncio.Task[None] | None = None
 
     @classmethod
-    async def start(cls, config: Config) -> Node:
-        """Start a node and return once it serves requests.
+    async def start(cls, config: Config, process: SupervisedProcess | None = None) -> Node:
+        """Start a node and return once it serves requests. ``process`` is given if its server has several processes.
 
         Raises LogError (DirectoryInUse, WrongDirectory, ...), StoreError or OSError, after releasing everything that it
         opened.
         """
-        node = cls(config)
+        node = cls(config, process)
         try:
             await node._open()
             await node._listen()
@@ -254,7 +267,8 @@ class Node:
         host, partitions = self.config.listen.host, len(self.processors)
         logger.info("node %s of cluster %s is ready: %d partitions in %s", self.name, self.cluster, partitions,
                     self.config.node.data_dir)  # fmt: skip
-        logger.info(
+        if self._layout is None or self._layout.is_first:
+            logger.info(
             "HTTP ingress %s://%s, gRPC %s, admin %s://%s", self.security.scheme, format_address(host, self.http.port),
             format_address(host, self.grpc.port), self.security.scheme, format_address(host, self.admin.port),
         )  # fmt: skip
@@ -267,7 +281,7 @@ class Node:
     async def _open(self) -> None:
         config = self.config
         self._fabric = fabric = await open_fabric(config, self.security.nodes)
-        self.log = log = await open_log(config, config.node.partitions, fabric)
+        self.log = log = await open_log(config, config.node.partitions, fabric, has_siblings=self._layout is not None)
         log.on_fatal = self._fail
         self.public_logs.open(log, config.log.public_logs)
         for partition in log.hosted:
@@ -315,8 +329,9 @@ class Node:
         known = (self.metadata.view if self.metadata.view.founded else self.metadata.expected).nodes
         if not known:
             return ["another node"]
-        members = [row.name for row in known.values() if row.state is not NodeState.REMOVED]
-        return [name for name in members if name != self.name and log.format_of(name) < entry_format]
+        # All processes of a server run the same release.
+        servers = {server_of(row.name) for row in known.values() if row.state is not NodeState.REMOVED}
+        return [name for name in sorted(servers - {server_of(self.name)}) if log.format_of(name) < entry_format]
 
     def _tables(self, partition: int) -> Path:
         return Path(self.config.node.data_dir) / "partitions" / str(partition)
@@ -327,14 +342,21 @@ class Node:
         await self.processors.pop(partition).close()
 
     async def _listen(self) -> None:
-        listen = self.config.listen
-        for what, server, port, setting in (
-            ("HTTP ingress", self.http, listen.http, "listen.http_port"),
-            ("gRPC listener", self.grpc, listen.grpc, "listen.grpc_port"),
-            ("admin listener", self.admin, listen.admin, "listen.admin_port"),
-        ):
+        """Open the client ports. Several processes share HTTP and gRPC, and the first one serves the admin port."""
+        listen, layout = self.config.listen, self._layout
+        listeners: list[tuple[str, Callable[[str, int, Tls | None], Awaitable[None]], int, str]] = [
+            ("HTTP ingress", partial(self.http.start, shared=layout is not None), listen.http, "listen.http_port"),
+            ("gRPC listener", self.grpc.start, listen.grpc, "listen.grpc_port"),
+            ("admin listener", self.admin.start, listen.admin, "listen.admin_port"),
+        ]
+        if layout is not None and layout.is_first:
+            self.grpc.add_local_address(layout.public_logs_address)
+        elif layout is not None:
+            self.http.port, self.grpc.port, self.admin.port = listen.http, listen.grpc, listen.admin
+            listeners = [] if layout.is_retiring else listeners[:2]
+        for what, start, port, setting in listeners:
             try:
-                await server.start(listen.host, port, self.security.clients)
+                await start(listen.host, port, self.security.clients)
             except OSError as error:
                 raise cannot_listen(what, setting, listen.host, port, error) from error
 
@@ -345,16 +367,20 @@ class Node:
         if self._fabric is not None:
             self._remote = self._fabric.requests(self.router, self.grpc.port, self.deployments)
             self.maintenance.others = NodeRequests(self._fabric.links, self._answer_node)
+            if self._siblings is not None:
+                self._siblings.others = self.maintenance.others
         if not self.router.alone:
             self.deployments.start()
         self.metadata = coordinate(
             config=self.config, fabric=self._fabric, http=self.http.port, grpc=self.grpc.port, admin=self.admin.port,
-            clock_ms=clock_ms, fail=self._fail,
+            clock_ms=clock_ms, fail=self._fail, layout=self._layout,
         )  # fmt: skip
         if self._fabric is not None:
             self._fabric.start(self.log)
         if self.backup is not None:
             self.backup.start(self.log)
+        if self._process is not None:
+            self._process.start(self.log, self.metadata, partial(self._behind, self.log))
         await self.log.start()
         if self._fabric is not None:
             self.reconciler = self._reconcile(self.log, self.metadata)
@@ -476,6 +502,10 @@ class Node:
         self.ingress.close()
         if self.backup is not None:
             await self.backup.close()
+        if self._log_proxy is not None:
+            await self._log_proxy.close()
+        if self._process is not None:
+            await self._process.wait_for_siblings(grace + LAST_RESPONSES_SECONDS + FAREWELL_SECONDS)
         await asyncio.gather(*(processor.close() for processor in self.processors.values()))
         if self.traces is not None:
             await asyncio.to_thread(self.traces.close)

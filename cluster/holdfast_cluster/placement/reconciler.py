@@ -106,9 +106,11 @@ class Reconciler:
 
     async def _repeat(self, work: Callable[[ClusterView], Awaitable[None]]) -> None:
         """Run one control loop. Each has its own task, because opening tables can be slow."""
+        is_current = False  # The view that a node starts with may be old, and following it would move replicas back.
         while not self._closing.is_set():
             view = self._metadata.view
-            if view.founded:
+            is_current = is_current or bool(self._metadata.controller)
+            if view.founded and is_current:
                 try:
                     await work(view)
                 except (StaleView, NotCoordinated) as error:

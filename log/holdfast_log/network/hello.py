@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from holdfast_log.types import LogError
+from holdfast_log.types import LogError, server_of
 
 FABRIC_PROTOCOL = 1
 
@@ -71,8 +71,8 @@ def wrong_direction(dialled: str, dialler: str) -> str:
 
 
 def check_certificate(theirs: Hello, names: frozenset[str]) -> None:
-    """Raise HelloRefused unless the peer is among ``names``, the nodes that its certificate was issued for."""
-    if theirs.node not in names:
+    """Raise HelloRefused unless the peer's server is among ``names``, for which its certificate was issued."""
+    if server_of(theirs.node) not in names:
         subjects = ", ".join(sorted(names)) or "no node"
         raise HelloRefused(f"node {theirs.node!r} presented a certificate for {subjects}")
 

@@ -15,6 +15,7 @@ from holdfast_log.network.transport import MIB, TransportOptions
 from holdfast_log.network.transport_network import NetworkTransport
 from holdfast_log.runtime.tls import Tls
 from holdfast_log.runtime.tls_grpc import channel_credentials, peer_names, server_credentials
+from holdfast_log.types import server_of
 from holdfast_proto import fabric_pb2, fabric_pb2_grpc
 from holdfast_proto.text import format_address
 
@@ -102,7 +103,10 @@ class GrpcTransport(NetworkTransport):
         options = channel_options(self._options)
         if self._tls is None:
             return grpc.aio.insecure_channel(address, options=options)
-        named = [*options, ("grpc.ssl_target_name_override", peer)]  # the name that the certificate must carry
+        named = [
+            *options,
+            ("grpc.ssl_target_name_override", server_of(peer)),
+        ]  # the name that the certificate must carry
         return grpc.aio.secure_channel(address, channel_credentials(self._tls), options=named)
 
     async def _serve(self, context: Any) -> None:

@@ -14,7 +14,7 @@ from holdfast_log.network.hello import START_BYTES
 from holdfast_log.node.options import LogOptions
 from holdfast_log.raft.membership import decode_configuration
 from holdfast_log.runtime.files import Disk, read_file, with_filename, write_all, write_file
-from holdfast_log.types import WalCorrupted, WrongDirectory
+from holdfast_log.types import WalCorrupted, WrongDirectory, server_of
 from holdfast_log.wal.identity import UNFINISHED_RESTORE, NodeIdentity, claim_directory, lock_directory, mark_grown
 from holdfast_log.wal.wal import Wal
 
@@ -71,7 +71,7 @@ def open_log_directory(
             if claim.founded_alone and identity.others:
                 _require_growth(path, identity, partitions, wal)
                 mark_grown(disk, path, identity, partitions)
-            if not has_peers:
+            if not has_peers or identity.standalone:
                 _require_no_others(path, identity, partitions, wal)
             starts = record_start(disk, path) if has_peers else b""
         except BaseException:
@@ -86,13 +86,16 @@ def open_log_directory(
 
 
 def _is_shared(identity: NodeIdentity, partitions: int, wal: Wal) -> bool:
-    """Return whether the WAL shows that another node holds, or has taken over, one of the partitions."""
+    """Return whether the WAL shows that another node holds, or has taken over, one of the partitions.
+
+    The other processes of this node's server don't count while it runs them.
+    """
     indexes = [wal.index(partition) for partition in range(partitions)]
-    return any(index.dropped for index in indexes) or any(
-        decode_configuration(index.memberships[-1][1]).members - {identity.node}
-        for index in indexes
-        if index.memberships
-    )
+    latest = [decode_configuration(index.memberships[-1][1]) for index in indexes if index.memberships]
+    members = {member for configuration in latest for member in configuration.members}
+    if identity.has_siblings:
+        return any(server_of(member) != server_of(identity.node) for member in members)
+    return any(index.dropped for index in indexes) or bool(members - {identity.node})
 
 
 def _require_growth(path: str, identity: NodeIdentity, partitions: int, wal: Wal) -> None:

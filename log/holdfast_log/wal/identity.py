@@ -23,6 +23,10 @@ class NodeIdentity(msgspec.Struct, frozen=True):
     node: str
     others: tuple[str, ...] = ()
     """The nodes that this one founds the cluster with or joins; empty if it founds a cluster alone."""
+    has_siblings: bool = False
+    """Whether the node's server runs other processes, which may have taken over some of its partitions."""
+    standalone: bool = False
+    """Whether the node can connect only to those processes, because its server is in no cluster."""
 
     def __post_init__(self) -> None:
         for kind, name in (("cluster", self.cluster), ("node", self.node)):

@@ -6,6 +6,7 @@ import os
 
 import click
 
+from holdfast_cluster.cli.common.failure import USAGE, CommandFailed
 from holdfast_cluster.cli.common.options import node_settings
 
 DATA_DIR = ".holdfast"
@@ -71,8 +72,14 @@ def _run(
     os.environ.setdefault(FORK_SUPPORT, "0")  # gRPC reads this variable when the next line imports it.
     from holdfast_cluster.cli.dev import session
     from holdfast_cluster.cli.node.config import load_config
+    from holdfast_cluster.node.processes.layout import needs_supervisor
 
     assert isinstance(target, AppTarget)
     defaults = {"node.data_dir": DATA_DIR, "node.stop_grace": STOP_GRACE, "logging.level": "warning"}
     config = load_config(config_file, port_base, log_level, settings, {"node.data_dir": data_dir}, defaults)
+    if needs_supervisor(config):
+        raise CommandFailed(
+            "`holdfast dev` runs one process, but node.processes or the data directory has several; use "
+            "`holdfast server`, which can also reduce the directory to one process", USAGE,
+        )  # fmt: skip
     session.main(config, target, lambda text: click.echo(f"▸ {text}", err=True))

@@ -13,12 +13,14 @@ from holdfast_cluster.cli.common.options import node_settings
 @click.command()
 @node_settings
 @click.option("--data-dir", metavar="DIRECTORY", help="Where the node stores its data (node.data_dir).")
+@click.option("--processes", metavar="N", help="Run N processes, to use N cores (node.processes).")
 def server(
     config_file: str | None,
     port_base: int | None,
     log_level: str | None,
     settings: tuple[str, ...],
     data_dir: str | None,
+    processes: str | None,
 ) -> None:
     """Run a node until it is stopped (SIGTERM, Ctrl-C).
 
@@ -29,11 +31,20 @@ def server(
     Examples:
       holdfast server --data-dir /var/lib/holdfast
       holdfast server --config /etc/holdfast.toml --port-base 8100
+      holdfast server --processes 4 --set node.partitions=16
       holdfast server --set node.partitions=8 --set services.journal_retention=7d
     """
     gc.disable()  # Imports are faster without collections; the node enables them again.
     from holdfast_cluster.cli.node.config import load_config
+    from holdfast_cluster.node.processes.layout import needs_supervisor
+
+    flags = {"node.data_dir": data_dir, "node.processes": processes}
+    config = load_config(config_file, port_base, log_level, settings, flags)
+    if needs_supervisor(config):
+        from holdfast_cluster.node.processes import supervisor
+
+        gc.enable()
+        sys.exit(supervisor.main(config))
     from holdfast_cluster.node.server import main
 
-    config = load_config(config_file, port_base, log_level, settings, {"node.data_dir": data_dir})
     sys.exit(main(config))

@@ -1,0 +1,1 @@
+"""Runs one server as several processes, so that it can use several cores."""

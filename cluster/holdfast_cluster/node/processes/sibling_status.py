@@ -1,0 +1,87 @@
+"""Collects the readiness and the metrics of all processes for the admin port, which only process 0 serves."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Protocol
+
+import msgspec
+
+from holdfast_cluster.admin.listener import LEADING, NodeStatus
+from holdfast_cluster.admin.node_requests import NodeRequests
+from holdfast_cluster.coordination.coordination import Coordination
+from holdfast_cluster.metrics.catalog import PROCESS_UP, Reading
+from holdfast_cluster.node.processes.supervised import SupervisedProcess
+from holdfast_cluster.routing.admin_error import AdminError
+
+READINESS, METRICS = "ReadinessOfProcess", "MetricsOfProcess"
+READINESS_SECONDS_MAX = 1.0
+METRICS_SECONDS_MAX = 4.0
+"""Both deadlines are shorter than the usual timeouts of probes and scrapes, so a hung process doesn't hide the rest."""
+
+
+class ProcessNode(NodeStatus, Protocol):
+    metadata: Coordination | None
+
+
+class SiblingStatus:
+    """Implements `ServerStatus` in process 0, and answers its requests in the other processes."""
+
+    def __init__(self, node: ProcessNode, process: SupervisedProcess) -> None:
+        self.others: NodeRequests | None = None
+        """None until the node is connected to other nodes."""
+        self.internal_methods: dict[str, Callable[[bytes], Awaitable[bytes]]] = {
+            READINESS: self._own_readiness,
+            METRICS: lambda _: self._own_page([]),
+        }
+        self._node = node
+        self._process = process
+
+    async def readiness(self) -> tuple[bool, dict[str, str], dict[str, str]]:
+        responses = await self._ask_siblings(READINESS, READINESS_SECONDS_MAX)
+        ready, roles = self._node.readiness()
+        states = {self._node.name: "ready" if ready else "not ready"}
+        for name, response in responses.items():
+            if response is None:
+                states[name] = "not responding"
+                continue
+            ready, own_roles = msgspec.json.decode(response, type=tuple[bool, dict[str, str]])
+            states[name] = "ready" if ready else "not ready"
+            roles |= {partition: role for partition, role in own_roles.items() if roles.get(partition) != LEADING}
+        by_number = dict(sorted(roles.items(), key=lambda item: int(item[0])))
+        return set(states.values()) == {"ready"}, by_number, states
+
+    async def metrics_page(self) -> bytes:
+        from holdfast_cluster.metrics.metrics import merge_pages  # Imported on first use, to speed up the start.
+
+        responses = await self._ask_siblings(METRICS, METRICS_SECONDS_MAX)
+        numbers = self._process.layout.siblings
+        up = [Reading(PROCESS_UP, page is not None, (str(numbers[name]),)) for name, page in responses.items()]
+        own = await self._own_page([Reading(PROCESS_UP, True, ("0",)), *up])
+        return await asyncio.to_thread(merge_pages, [own, *filter(None, responses.values())])
+
+    async def _own_readiness(self, _: bytes) -> bytes:
+        return msgspec.json.encode(self._node.readiness())
+
+    async def _own_page(self, more: list[Reading]) -> bytes:
+        from holdfast_cluster.metrics.metrics import page
+
+        return await asyncio.to_thread(page, [*self._node.readings(), *more], str(self._process.layout.number))
+
+    async def _ask_siblings(self, method: str, seconds_max: float) -> dict[str, bytes | None]:
+        """Return the response of each other process that should be running, or None if it does not respond."""
+        layout, metadata, others = self._process.layout, self._node.metadata, self.others
+        if others is None or metadata is None or not self._process.may_expand():
+            return {}
+        wanted, members = layout.server.node.processes, metadata.view.nodes
+        names = [name for name, number in layout.siblings.items() if number < wanted or name in members]
+
+        async def ask(name: str) -> bytes | None:
+            try:
+                async with asyncio.timeout(seconds_max):
+                    return await others.ask(name, 0, method, b"")
+            except (AdminError, TimeoutError):
+                return None
+
+        return dict(zip(names, await asyncio.gather(*map(ask, names)), strict=True))

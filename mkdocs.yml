@@ -81,6 +81,7 @@ nav:
       - Operating:
           - operations.md
           - invocations.md
+          - overload.md
           - web-ui.md
           - security.md
           - platforms.md

@@ -64,7 +64,7 @@ class _HttpConnection(asyncio.Protocol):
             data = self._received
         else:
             data = self._received = self._received + data
-            size = _response_size(data)
+            size = response_size(data)
             if size == 0:
                 return
             self._missing = size - len(data)
@@ -94,7 +94,7 @@ class _HttpConnection(asyncio.Protocol):
             self._transport.close()
 
 
-def _response_size(data: bytes) -> int:
+def response_size(data: bytes) -> int:
     """Return the total size of the response at the start of ``data``, or 0 while its head is incomplete."""
     end = data.find(b"\r\n\r\n")
     if end < 0:

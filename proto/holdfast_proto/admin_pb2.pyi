@@ -2420,6 +2420,8 @@ class Trouble(_message.Message):
         """A run was skipped because the previous one was still active."""
         SCHEDULE_MISSED: Trouble._Kind.ValueType  # 10
         """Due times passed during an outage and were not caught up."""
+        OVERLOADED: Trouble._Kind.ValueType  # 11
+        """New invocations of the service are refused with 429."""
         CLUSTER_PAUSED: Trouble._Kind.ValueType  # 20
         """Partitions run no handler and fire no timer until ResumeCluster."""
 
@@ -2445,6 +2447,8 @@ class Trouble(_message.Message):
     """A run was skipped because the previous one was still active."""
     SCHEDULE_MISSED: Trouble.Kind.ValueType  # 10
     """Due times passed during an outage and were not caught up."""
+    OVERLOADED: Trouble.Kind.ValueType  # 11
+    """New invocations of the service are refused with 429."""
     CLUSTER_PAUSED: Trouble.Kind.ValueType  # 20
     """Partitions run no handler and fire no timer until ResumeCluster."""
 

@@ -145,6 +145,14 @@ class IngressConfig(Section, frozen=True):
     requests_outstanding_max: Annotated[
         int, Meta(ge=1, le=10_000_000, description="Limit on this node's outstanding requests; more get a 429.")
     ] = 100_000
+    backlog_max: Annotated[
+        int,
+        Meta(
+            ge=1,
+            le=1_000_000_000,
+            description="New invocations of one service that may wait for a slot in one partition; more get a 429.",
+        ),
+    ] = 100_000
     body_max_bytes: Annotated[
         int,
         Meta(ge=1, le=32 * MIB, description="Largest body of a request (413). The protocol carries 32MiB at most."),
@@ -279,7 +287,13 @@ class TablesConfig(Section, frozen=True):
 
 class InvokerConfig(Section, frozen=True):
     concurrent_attempts_max: Annotated[
-        int, Meta(ge=1, le=1_000_000, description="Handlers that run at once per partition; more are queued.")
+        int,
+        Meta(
+            ge=1,
+            le=1_000_000,
+            description="Handlers that run at once per partition; more are queued. Each service may run 1% of this "
+            "even while others take it all.",
+        ),
     ] = 1_000
     eager_state_max_bytes: Annotated[
         int,

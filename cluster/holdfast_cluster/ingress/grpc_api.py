@@ -41,6 +41,8 @@ ANNOUNCE_METADATA = "x-holdfast-announce"
 """Request metadata that asks for the invocation's id as soon as it is known."""
 CODE_METADATA = "x-holdfast-code"
 """Trailing metadata with the HTTP status of a refusal, because gRPC has fewer codes."""
+RETRY_AFTER_METADATA = "retry-after"
+"""Trailing metadata with the seconds after which a refused request may be repeated."""
 
 STATUS = {
     400: grpc.StatusCode.INVALID_ARGUMENT,
@@ -286,7 +288,7 @@ class StreamCall(CallRequest):
         self.stream.answer(self, _response(self.id, value, failure, self.correlation_id))
 
     def on_refused(self, error: IngressError) -> None:
-        refusal = pb.IngressError(code=error.code, message=error.message)
+        refusal = pb.IngressError(code=error.code, message=error.message, retry_after_seconds=error.retry_after_seconds)
         known = "" if error.invocation_id is None else encode_invocation_id(error.invocation_id)
         response = pb.InvokeResponse(invocation_id=known, correlation_id=self.correlation_id, error=refusal)
         self.stream.answer(self, response)
@@ -400,6 +402,8 @@ async def _abort(context: Context, error: IngressError) -> NoReturn:
     metadata: tuple[tuple[str, str], ...] = ((CODE_METADATA, str(error.code)),)
     if known is not None:
         metadata += ((INVOCATION_ID_METADATA, encode_invocation_id(known)),)
+    if error.retry_after_seconds is not None:
+        metadata += ((RETRY_AFTER_METADATA, str(error.retry_after_seconds)),)
     status = grpc.StatusCode.DEADLINE_EXCEEDED if isinstance(error, TimedOut) else STATUS[error.code]
     await context.abort(status, error.message, metadata)
     raise AssertionError("abort raises")

@@ -8,6 +8,9 @@
 
 A partition stores the highest offset of each producer, as it does for the outboxes of other partitions, and drops
 repeated records. So no record may overtake one that is not known to be durable, which `OrderedSender` ensures.
+
+A leader refuses a record whose service has a full backlog. The sender repeats it after a pause, and the stream stops
+reading when its window is full, so the producer is slowed down without seeing an error.
 """
 
 from __future__ import annotations
@@ -34,6 +37,8 @@ WINDOW_BYTES = 16 * 1024 * 1024
 """Limit on a stream's record bytes that are not durable yet. Reading pauses beyond it, or beyond
 `ingress.stream_requests_max` records.
 """
+RECORDS_AT_ONCE = 128
+"""Most records that a stream takes in one loop iteration, so that a fast producer does not delay other calls."""
 
 Context = grpc.aio.ServicerContext[Any, Any]
 
@@ -93,7 +98,9 @@ class IngestStream:
                     return
                 assert isinstance(batch, pb.IngestBatch)
                 self._set_producer(batch.producer)
-                for record in batch.records:
+                for number, record in enumerate(batch.records, 1):
+                    if number % RECORDS_AT_ONCE == 0:
+                        await asyncio.sleep(0)
                     while self._is_full():
                         self._has_capacity.clear()
                         await self._has_capacity.wait()

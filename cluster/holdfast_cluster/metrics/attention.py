@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Protocol
 
 from holdfast_cluster.metrics.problem_messages import BY_OPERATOR, describe_trouble, remedy, resolved_message
+from holdfast_cluster.routing.admission import Admission
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.endpoints.watch import EndpointWatch
 from holdfast_partition_processor.leader.processor import PartitionProcessor
@@ -48,6 +49,7 @@ class AttendedNode(Protocol):
     """The part of `Node` that `Attention` reads."""
 
     name: str
+    admission: Admission
     attempts: AttemptCounts
 
     @property
@@ -83,6 +85,7 @@ class Attention:
         """Return the troubles of the partitions that this node leads and of the endpoints that it calls."""
         found = [*self._unreachable(), *self._of_handlers(), *self._of_sources(), *self._of_schedules()]
         found += self._paused_partitions()
+        found += self._overloaded()
         for trouble in found:
             trouble.nodes.append(self._node.name)
             trouble.reason = trouble.reason[:REASON_CHARACTERS_MAX]
@@ -119,6 +122,10 @@ class Attention:
         paused = {number: since_ms for number, since_ms in led if since_ms is not None}
         if paused:
             yield pb.Trouble(kind=pb.Trouble.CLUSTER_PAUSED, partitions=sorted(paused), since_ms=min(paused.values()))
+
+    def _overloaded(self) -> Iterator[pb.Trouble]:
+        for service, each in self._node.admission.overloaded():
+            yield pb.Trouble(kind=pb.Trouble.OVERLOADED, service=service, since_ms=each.since_ms, reason=each.reason)
 
     def _of_sources(self) -> Iterator[pb.Trouble]:
         for source in self.sources():

@@ -52,6 +52,11 @@ REQUEST_DURATION = _add(
 REQUESTS_OUTSTANDING = _add(
     "ingress_requests_outstanding", G, "Requests that wait for a result or for their acceptance."
 )
+REQUESTS_HELD = _add("ingress_requests_held", G, "New invocations that wait until the node has time to accept them.")
+OVERLOAD_REFUSALS = _add(
+    "ingress_overload_refusals_total", C, "New invocations that were refused because their service is overloaded.",
+    "service",
+)  # fmt: skip
 REQUESTS_LEADERLESS = _add(
     "router_requests_leaderless", G, "Requests and operators' commands that wait until a partition has a leader again."
 )
@@ -77,6 +82,11 @@ INVOCATIONS_COMPLETED = _add(
 # The invoker.
 ATTEMPTS_IN_FLIGHT = _add("invoker_attempts_in_flight", G, "Attempts running at an endpoint, or being sent to it.")
 ATTEMPTS_WAITING = _add("invoker_attempts_waiting", G, "Attempts queued by invoker.concurrent_attempts_max.")
+BACKLOG = _add(
+    "invoker_backlog", G,
+    "New invocations from clients that wait for a slot, in the partition where most do; see ingress.backlog_max.",
+    "service",
+)  # fmt: skip
 ATTEMPTS_FAILED = _add(
     "invoker_attempts_failed_total", C,
     "Failed attempts, which are retried by policy. Reasons: handler, connection, endpoint, protocol, silence, "

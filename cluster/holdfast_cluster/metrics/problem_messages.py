@@ -34,6 +34,8 @@ def describe_trouble(trouble: pb.Trouble) -> str:
             return f"the cluster is paused{_since(trouble)}: no handler starts and no timer fires in {where}"
         case pb.Trouble.FAILING:
             return f"every attempt of {name} fails{_since(trouble)}: {_reason(trouble)}"
+        case pb.Trouble.OVERLOADED:
+            return f"service {trouble.service} has been refusing new calls{_since(trouble)}: {_reason(trouble)}"
         case pb.Trouble.SOURCE_BLOCKED:
             return f"source {one_line(trouble.source)} has been blocked{_since(trouble)}: {_reason(trouble)}"
         case pb.Trouble.SOURCE_SILENT:
@@ -61,6 +63,8 @@ def remedy(trouble: pb.Trouble) -> str:
             return f"fix the cause, then `{resume}`; leave out --on latest to stay on the present deployment"
         case pb.Trouble.CLUSTER_PAUSED:
             return "`holdfast cluster resume` starts invocations, timers and schedules"
+        case pb.Trouble.OVERLOADED:
+            return "clients get 429 and retry; send less, add app processes or nodes, or raise ingress.backlog_max"
         case pb.Trouble.SOURCE_BLOCKED:
             return "fix the cause, and the source continues by itself; the log of its process has the details"
         case pb.Trouble.SOURCE_SILENT:
@@ -90,6 +94,8 @@ def resolved_message(trouble: pb.Trouble) -> str:
             return f"no invocation of {trouble.service}/{trouble.handler} is paused any more"
         case pb.Trouble.CLUSTER_PAUSED:
             return "no partition that this node leads is paused any more"
+        case pb.Trouble.OVERLOADED:
+            return f"service {trouble.service} accepts new calls again{_after(trouble)}"
         case pb.Trouble.SOURCE_BLOCKED | pb.Trouble.SOURCE_SILENT:
             return f"source {one_line(trouble.source)} needs no more attention{_after(trouble)}"
         case kind if kind in _SCHEDULE_WORDS:

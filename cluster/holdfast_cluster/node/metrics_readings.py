@@ -16,6 +16,7 @@ from holdfast_cluster.metrics import catalog as m
 from holdfast_cluster.metrics.attention import Attention
 from holdfast_cluster.metrics.catalog import Metric, Reading
 from holdfast_cluster.public_log.public_logs import PublicLogs
+from holdfast_cluster.routing.admission import Admission
 from holdfast_cluster.routing.router import Router
 from holdfast_cluster.security.tokens import Refusal
 from holdfast_log.node.log_node import LogNode
@@ -59,6 +60,7 @@ class MeteredNode(MeteredLogServer, Protocol):
     endpoints: EndpointWatch
     http: HttpServer
     ingress: Ingress
+    admission: Admission
     invokers: dict[int, Invoker]
     metadata: Coordination | None
     processors: dict[int, PartitionProcessor]
@@ -87,6 +89,7 @@ def read_node(node: MeteredNode) -> list[Reading]:
         *_cluster(node),
         *_ingress(node),
         *_invoker(node),
+        *_overload(node),
         *_http(node.http),
         *_http(node.admin),
     ]
@@ -151,6 +154,20 @@ def _ingress(node: MeteredNode) -> Iterator[Reading]:
     yield Reading(m.REQUESTS_LEADERLESS, node.router.waiting)
     for labels, latency in node.ingress.latency.handlers.items():
         yield Reading(m.REQUEST_DURATION, _sum([latency]), labels)
+
+
+def _overload(node: MeteredNode) -> Iterator[Reading]:
+    services = dict.fromkeys(list(node.catalog.services)[:HANDLERS_MAX], 0)
+    backlogs, refused = Counter[str](services), Counter[str](services)
+    for invoker in node.invokers.values():
+        for service, count in invoker.backlogs().items():
+            label = service if service in services else "other"
+            backlogs[label] = max(backlogs[label], count)
+    for service, refusals in node.admission.refusals.items():
+        refused[service if service in services else "other"] += refusals.count
+    yield Reading(m.REQUESTS_HELD, node.admission.held)
+    yield from (Reading(m.BACKLOG, count, (service,)) for service, count in backlogs.items())
+    yield from (Reading(m.OVERLOAD_REFUSALS, count, (service,)) for service, count in refused.items())
 
 
 def _http(server: HttpServer) -> Iterator[Reading]:

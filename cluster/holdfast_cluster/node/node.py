@@ -59,6 +59,7 @@ from holdfast_cluster.placement.reconciler import PartitionHost, Reconciler, Rec
 from holdfast_cluster.public_log.grpc_api import LogServicer
 from holdfast_cluster.public_log.public_logs import PublicLogs, public_log_options
 from holdfast_cluster.rest.dispatch import Rest
+from holdfast_cluster.routing.admission import Admission, AdmissionOptions
 from holdfast_cluster.routing.catalog_cache import CatalogCache
 from holdfast_cluster.routing.remote_node import RemotePartitions
 from holdfast_cluster.routing.router import Router
@@ -84,6 +85,7 @@ from holdfast_partition_processor.leader.processor import PartitionProcessor, Pr
 from holdfast_partition_processor.leader.retry_on_reconnect import RetryOnReconnect
 from holdfast_partition_processor.leader.stalled import StalledInvocations
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION, CatalogRows
+from holdfast_partition_processor.model.command import Invoke
 from holdfast_partition_processor.model.counts import AttemptCounts
 from holdfast_partition_processor.tables.store import LmdbStore, StoreOptions
 from holdfast_partition_processor.tables.write_back import WriteBackOptions
@@ -133,7 +135,8 @@ class Node:
         self.processors: dict[int, PartitionProcessor] = {}
         self.invokers: dict[int, Invoker] = {}
         """The invoker of each partition that this node leads, or the last one if it no longer does."""
-        self.router = Router(config.node.partitions, alone=config.cluster.alone)
+        self.admission = Admission(self._backlog_ahead, _admission_options(config))
+        self.router = Router(config.node.partitions, alone=config.cluster.alone, admission=self.admission)
         self.deployments = CatalogCache(self.router, _defaults(config))
         self.deployments.on_change.append(self._notify_processors)
         tls = self.security.endpoint_context
@@ -463,6 +466,10 @@ class Node:
         self.invokers[partition] = invoker
         return invoker
 
+    def _backlog_ahead(self, partition: int, command: Invoke) -> int:
+        invoker = self.invokers.get(partition)
+        return 0 if invoker is None else invoker.backlog_ahead(command)
+
     def _set_deployments(self, rows: CatalogRows) -> None:
         self.deployments.update(self.processors[CATALOG_PARTITION].deployments_index, rows)
 
@@ -535,6 +542,12 @@ def _ingress_options(config: Config) -> IngressOptions:
         body_bytes_max=ingress.body_max_bytes,
         stream_requests_max=ingress.stream_requests_max,
     )
+
+
+def _admission_options(config: Config) -> AdmissionOptions:
+    """Let one service's held requests take at most a quarter of the outstanding ones, so that others find a place."""
+    ingress = config.ingress
+    return AdmissionOptions(backlog_max=ingress.backlog_max, held_max=max(1, ingress.requests_outstanding_max // 4))
 
 
 def _http_limits(config: Config) -> HttpLimits:

@@ -9,7 +9,7 @@ code   meaning
 409    the workflow was already invoked, or a signal was sent to an invocation that has ended
 413    the body is over the limit
 422    the idempotency key was used before, with another body
-429    this node has reached its limit of outstanding requests; nothing was started
+429    the service or this node is overloaded; nothing was started
 470    the invocation has no result yet
 503    retry later: no leader, the node is stopping, the disk is full, or the request timed out
 =====  ==========================================================================================

@@ -9,11 +9,13 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
+from functools import partial
 
 from msgspec.structs import replace
 
 from holdfast_cluster.routing import ingress_error
 from holdfast_cluster.routing.admin_error import AdminError, LeaderGone
+from holdfast_cluster.routing.admission import Admission
 from holdfast_cluster.routing.ingress_error import IngressError
 from holdfast_cluster.routing.messages import (
     Accepted,
@@ -71,14 +73,20 @@ class LocalLeader(RequestHolder):
     """The adapter between requests and the processor of one local partition.
 
     `Request.state` is None if the request started its invocation, True if an earlier request did, and a `HandlerRef` if
-    the request only named the invocation. During a leadership check it is a unique token, which reveals whether the
-    request was dropped meanwhile; during an admin operation it is the task.
+    the request only named the invocation. During a leadership check, and while it waits for admission, it is a unique
+    token, which reveals whether the request was dropped meanwhile; during an admin operation it is the task.
     """
 
     def __init__(
-        self, processor: PartitionProcessor, administration: Administration, is_private: Callable[[str, str], bool]
+        self,
+        processor: PartitionProcessor,
+        administration: Administration,
+        is_private: Callable[[str, str], bool],
+        admission: Admission | None = None,
     ) -> None:
+        """Without ``admission``, every new invocation is submitted immediately."""
         self.processor = processor
+        self._admission = admission
         self._is_private = is_private
         self._administration = administration
 
@@ -96,7 +104,8 @@ class LocalLeader(RequestHolder):
                     StartCall(command=command) | StartSend(command=command)
                 ):  # The id may already exist, so the request needs the reply.
                     request.id = command.id
-                    self._submit(request, command)
+                    if self._is_admitted(request, command, self._submit):
+                        self._submit(request, command)
                 case Submit(command=NotifySignal() as signal, public_only=True):
                     request.id = signal.id
                     self._confirm(request, lambda: self._signal_if_public(request, signal))
@@ -122,12 +131,42 @@ class LocalLeader(RequestHolder):
         """Start an invocation with a new id. On this fast path the request waits for the result without a reply."""
         request.holder, request.number, request.state = self, 0, None
         try:
-            self.processor.wait_for(command.id, request)
-            self.processor.submit(command)
+            if self._is_admitted(request, command, self._submit_call):
+                self._submit_call(request, command)
         except LogError as error:
             self._not_taken(request, error)
-        else:
-            request.handed_over()
+
+    def _submit_call(self, request: Request, command: Invoke) -> None:
+        """Submit a command and register the request for its result. Raises LogError."""
+        self.processor.wait_for(command.id, request)
+        self.processor.submit(command)
+        request.handed_over()
+
+    def _is_admitted(self, request: Request, command: Invoke, submit: Callable[[Request, Invoke], None]) -> bool:
+        """Return True if the caller may submit the command now. Otherwise ``submit`` is called later. Raises
+        Overloaded.
+        """
+        if self._admission is None or self._admission.try_admit(self.processor, command):
+            return True
+        token = request.state = object()
+        self._admission.hold(self.processor, command, partial(self._submit_held, request, command, submit, token))
+        return False
+
+    def _submit_held(
+        self, request: Request, command: Invoke, submit: Callable[[Request, Invoke], None], token: object
+    ) -> None:
+        is_waiting = request.holder is self and request.state is token
+        try:
+            if is_waiting:
+                request.state = None
+                submit(request, command)
+            else:  # An invocation does not depend on its client's connection, nor on the request's timeout.
+                self.processor.submit(command)
+        except LogError as error:
+            if is_waiting:
+                self._not_taken(request, error)
+            else:
+                logger.debug("a call of %s whose client has left was not started: %s", command.target.service, error)
 
     def _not_taken(self, request: Request, error: LogError) -> None:
         if isinstance(error, NotLeader | LogFull):
@@ -137,7 +176,9 @@ class LocalLeader(RequestHolder):
             self._refuse(request, ingress_error.from_log(error))
 
     def deliver(self, target: int, ingest: Ingest, durable: Callable[[], None], failed: Callable[[], None]) -> None:
-        """Submit an outbox message. Raises LogError if the log does not accept it."""
+        """Submit an outbox message or a producer's record. Raises LogError if it is not accepted."""
+        if type(ingest.source) is bytes and type(ingest.message) is Invoke and self._admission is not None:
+            self._admission.check_backlog(self.processor, ingest.message)
         self.processor.submit(ingest, durable, failed)
 
     def drop(self, request: Request) -> None:

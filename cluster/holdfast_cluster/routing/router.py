@@ -17,6 +17,7 @@ from collections.abc import Callable
 from typing import Protocol, TypeAlias, cast
 
 from holdfast_cluster.routing.admin_error import Unavailable
+from holdfast_cluster.routing.admission import Admission
 from holdfast_cluster.routing.ingress_error import RETRY_SECONDS, IngressError
 from holdfast_cluster.routing.local_leader import Administration, LocalLeader, refusal
 from holdfast_cluster.routing.request import Request, RequestHolder
@@ -57,7 +58,8 @@ Leader: TypeAlias = LocalLeader | Peer
 class Router(RequestHolder):
     """Sends each request to its partition's leader, and holds requests while there is none."""
 
-    def __init__(self, partitions: int, *, alone: bool = True) -> None:
+    def __init__(self, partitions: int, *, alone: bool = True, admission: Admission | None = None) -> None:
+        self._admission = admission
         self.peers: dict[str, Peer] = {}
         self.on_leading: Callable[[], None] = lambda: None
         """Called when the set of partitions that this node leads or reaches has changed."""
@@ -120,7 +122,7 @@ class Router(RequestHolder):
     def host(self, processor: PartitionProcessor) -> None:
         """Register this node's replica of a partition."""
         self._local[processor.partition] = LocalLeader(
-            processor, lambda *rpc: self.administration(*rpc), lambda *name: self.is_private(*name)
+            processor, lambda *rpc: self.administration(*rpc), lambda *name: self.is_private(*name), self._admission
         )
 
     def hosts(self, partition: int) -> bool:

@@ -1,17 +1,25 @@
-"""The attempts that wait for a slot. One that expires or comes under other limits before it is sent is withdrawn."""
+"""The attempts that wait for a slot. One that expires or comes under other limits before it is sent is withdrawn.
+
+A free slot goes to the waiting service that holds the fewest, so slow handlers can't crowd out fast ones. Within a
+service, invocations that have already run go first. The others follow by priority and fairness key, because attempts
+whose steps wait for permits hold their slots, and the order of the limit's queue would otherwise be lost here. Within
+one priority and key, the calls of handlers and schedules go before new work from clients.
+"""
 
 from __future__ import annotations
 
 import asyncio
-from collections import OrderedDict, deque
+from collections import defaultdict
 from collections.abc import Callable, Mapping
 from itertools import islice
 
 from holdfast_partition_processor.invoker.attempt import QUEUED, WAITING, Attempt
+from holdfast_partition_processor.invoker.fair_queue import Backlog, FairQueue
 from holdfast_partition_processor.invoker.host import InvokerHost
 from holdfast_partition_processor.machine.invocation.lifecycle import EXPIRED
-from holdfast_partition_processor.model.command import AttemptFailed, FromInvoker, GiveUp, WithdrawAttempt
-from holdfast_partition_processor.model.flow import LOW_PRIORITY_INTERVAL, PRIORITY_DEFAULT
+from holdfast_partition_processor.model.command import AttemptFailed, FromInvoker, GiveUp, InvokedBy, WithdrawAttempt
+from holdfast_partition_processor.model.flow import PRIORITY_DEFAULT, PRIORITY_RESUMED
+from holdfast_partition_processor.model.invocation import Invocation
 
 WITHDRAWN_AT_ONCE = 1_024
 """Most attempts withdrawn in one loop iteration because they have expired or come under a new limit."""
@@ -20,25 +28,48 @@ WITHDRAWN_AT_ONCE = 1_024
 class AttemptQueue:
     """Starts queued attempts when slots become free.
 
-    ``attempts`` has all unfinished attempts. ``withdraw`` abandons an attempt for a reason, and submits a command.
+    ``attempts`` has all unfinished attempts, and ``slots_held`` the number of slots of each service. ``has_slot``
+    returns whether a service may start an attempt. ``withdraw`` abandons an attempt and submits a command.
     """
 
     def __init__(
         self,
         host: InvokerHost,
         attempts: Mapping[bytes, Attempt],
-        has_slot: Callable[[], bool],
+        slots_held: Mapping[str, int],
+        has_slot: Callable[[str], bool],
         start: Callable[[Attempt], None],
         withdraw: Callable[[Attempt, str, FromInvoker], None],
     ) -> None:
-        self.waiting = FairQueue()
-        """The attempts in phase QUEUED. Those that were abandoned meanwhile are skipped when they are next."""
+        self.waiting = dict[str, FairQueue[Attempt]]()
+        """The attempts in phase QUEUED, by service in round-robin order. No queue is empty. Attempts that were
+        abandoned meanwhile are skipped when they are next."""
+        self.backlogs = defaultdict[str, Backlog](Backlog)
+        """By service, the queued attempts that are new work from clients."""
+        self.may_expire = False
+        """Whether any attempt of this term has had an expiry. Until then `expire_unsent` need not scan them."""
+        self._slots_held = slots_held
         self._host = host
         self._attempts = attempts
         self._has_slot = has_slot
         self._start = start
         self._withdraw = withdraw
         self._is_advancing = False
+
+    def add(self, attempt: Attempt) -> None:
+        row = attempt.invocation
+        service, position, is_new = row.target.service, _position(row), _is_new_work(row)
+        if service not in self.waiting:
+            self.waiting[service] = FairQueue()
+        self.waiting[service].add(attempt, *position, preferred=not is_new)
+        if is_new:
+            self.backlogs[service].add(*position)
+
+    def remove_from_backlog(self, attempt: Attempt) -> None:
+        """Stop counting a queued attempt, because it starts or is abandoned."""
+        row = attempt.invocation
+        if _is_new_work(row):
+            self.backlogs[row.target.service].remove(*_position(row))
 
     def advance(self) -> None:
         """Start as many attempts as there are slots. One that fails immediately calls this again, which does not
@@ -49,11 +80,15 @@ class AttemptQueue:
         self._is_advancing = True
         withdrawn = 0
         try:
-            while self.waiting and self._has_slot():
-                attempt = self.waiting.take()
+            while self.waiting and self._has_slot(service := min(self.waiting, key=self._slots_held.__getitem__)):
+                queue = self.waiting.pop(service)
+                attempt = queue.take()
+                if queue:
+                    self.waiting[service] = queue
                 if self._attempts.get(attempt.invocation.id) is not attempt:
                     continue
                 if not (self.expire(attempt) or self._requeue(attempt)):
+                    self.remove_from_backlog(attempt)
                     self._start(attempt)
                 elif (withdrawn := withdrawn + 1) == WITHDRAWN_AT_ONCE:
                     asyncio.get_running_loop().call_soon(self.advance)
@@ -73,6 +108,8 @@ class AttemptQueue:
         return True
 
     def expire_unsent(self) -> None:
+        if not self.may_expire:
+            return
         unsent = (each for each in list(self._attempts.values()) if each.phase in (QUEUED, WAITING))
         if list(islice(filter(self.expire, unsent), WITHDRAWN_AT_ONCE)):
             self.advance()
@@ -86,64 +123,12 @@ class AttemptQueue:
         return True
 
 
-class FairQueue:
-    """Attempts that wait for a slot. Services are served round robin, so the backlog of one delays no other.
-
-    Within a service, the order is that of a limit's queue. Attempts whose steps wait for permits hold their slots, so
-    priority and fairness would otherwise be lost in this queue.
-    """
-
-    __slots__ = ("_services",)
-
-    def __init__(self) -> None:
-        self._services: dict[str, _ServiceQueue] = {}  # By service, in round-robin order. None is empty.
-
-    def __bool__(self) -> bool:
-        return bool(self._services)
-
-    def add(self, attempt: Attempt) -> None:
-        service = attempt.invocation.target.service
-        if service not in self._services:
-            self._services[service] = _ServiceQueue()
-        self._services[service].add(attempt)
-
-    def take(self) -> Attempt:
-        """Remove and return the next attempt. The queue must not be empty."""
-        service = next(iter(self._services))
-        waiting = self._services.pop(service)
-        attempt = waiting.take()
-        if waiting.queues:
-            self._services[service] = waiting
-        return attempt
-
-    def clear(self) -> None:
-        self._services.clear()
+def _position(row: Invocation) -> tuple[int, str]:
+    """Return the priority and the fairness key by which an invocation is queued."""
+    priority, key = (PRIORITY_DEFAULT, "") if row.flow is None else (row.flow.priority, row.flow.key)
+    return PRIORITY_RESUMED if row.has_reached_app else priority, key
 
 
-class _ServiceQueue:
-    """Orders attempts by priority, and round robin between fairness keys. Lower priorities get a share."""
-
-    __slots__ = ("_taken", "queues")
-
-    def __init__(self) -> None:
-        self.queues: dict[int, OrderedDict[str, deque[Attempt]]] = {}  # By priority and key. None is empty.
-        self._taken = 0
-
-    def add(self, attempt: Attempt) -> None:
-        flow = attempt.invocation.flow
-        priority, key = (PRIORITY_DEFAULT, "") if flow is None else (flow.priority, flow.key)
-        self.queues.setdefault(priority, OrderedDict()).setdefault(key, deque()).append(attempt)
-
-    def take(self) -> Attempt:
-        self._taken += 1
-        priority, *lower = sorted(self.queues)
-        if lower and self._taken % LOW_PRIORITY_INTERVAL == 0:
-            priority = lower[self._taken // LOW_PRIORITY_INTERVAL % len(lower)]
-        by_key = self.queues[priority]
-        key, queue = by_key.popitem(last=False)
-        attempt = queue.popleft()
-        if queue:
-            by_key[key] = queue
-        elif not by_key:
-            del self.queues[priority]
-        return attempt
+def _is_new_work(row: Invocation) -> bool:
+    """Return whether this is the first attempt of an invocation that neither a handler nor a schedule has started."""
+    return row.attempt <= 1 and row.commands <= 1 and row.by not in (InvokedBy.SERVICE, InvokedBy.SCHEDULE)

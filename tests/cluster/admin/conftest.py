@@ -11,6 +11,7 @@ import pytest
 from holdfast_cluster.admin.cluster.maintenance import ReplicaMaintenance
 from holdfast_cluster.admin.deployments.registry import DeploymentAdmin
 from holdfast_cluster.metrics.attention import Attention
+from holdfast_cluster.routing.admission import Admission, AdmissionOptions
 from holdfast_cluster.routing.router import Router
 from holdfast_log.types import LogError
 from holdfast_partition_processor.catalog.catalog import Catalog
@@ -178,6 +179,7 @@ class MemoryNode:
         self.maintenance = ReplicaMaintenance(self)
         self.stalled: dict[int, StalledInvocations] = {}
         self.attempts = AttemptCounts()
+        self.admission = Admission(lambda partition, command: 0, AdmissionOptions())
         self.attention = Attention(self)
         self._ids = 0
         self.deployment_admin = DeploymentAdmin(

@@ -6,9 +6,8 @@ from types import SimpleNamespace
 from typing import Any
 
 from holdfast_partition_processor.invoker.attempt import Phase
-from holdfast_partition_processor.invoker.attempt_queue import FairQueue
+from holdfast_partition_processor.invoker.fair_queue import FairQueue
 from holdfast_partition_processor.invoker.idle_preemption import IdlePreemption
-from holdfast_partition_processor.model.flow import Flow
 
 SLOTS = 3
 QUEUED = 1_000
@@ -46,8 +45,7 @@ def test_idle_attempts_are_asked_to_suspend_at_the_second_poll() -> None:
 def test_the_queue_of_a_service_is_ordered_like_the_queue_of_a_limit() -> None:
     line = FairQueue()
     for key, priority in [("low", 4), *[("big", 3)] * 12, ("small", 3), ("urgent", 2)]:
-        invocation = SimpleNamespace(target=SimpleNamespace(service="worker"), flow=Flow((), priority, key))
-        line.add(SimpleNamespace(invocation=invocation))
-    order = [line.take().invocation.flow.key for _ in range(15)]
+        line.add(key, priority, key)
+    order = [line.take() for _ in range(15)]
     assert order == ["urgent", "big", "small", *["big"] * 6, "low", *["big"] * 5]
     assert not line

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Iterator, Sequence
+import random
+import time
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
@@ -31,6 +33,8 @@ if TYPE_CHECKING:
 
 
 RPC_SECONDS_MAX = 30.0
+RETRY_SECONDS_MIN = 0.5
+"""Least time that must be left for a retry. One that times out leaves it unknown whether anything was started."""
 """Deadline of every RPC except calls of handlers, which may take any time."""
 MESSAGE_BYTES_MAX = 80 * 1024 * 1024
 """More than twice the largest value, so that every response of a node can be received."""
@@ -58,7 +62,7 @@ class Connection:
         import grpc
 
         try:
-            return method(request, timeout=RPC_SECONDS_MAX, metadata=metadata)
+            return retry_overloaded(lambda left: method(request, timeout=left, metadata=metadata), RPC_SECONDS_MAX)
         except grpc.RpcError as error:
             raise failure_of(error, self.address) from error
 
@@ -122,6 +126,32 @@ def _credentials() -> tuple[bytes | None, str | None]:
         raise CommandFailed(f"{error.filename} can't be read: {error.strerror}", USAGE) from error
     except Unreadable as error:
         raise CommandFailed(f"{token_file or 'HOLDFAST_TOKEN'} {error}", USAGE) from None
+
+
+def retry_overloaded(rpc: Callable[[float | None], Any], timeout_s: float | None) -> Any:
+    """Call ``rpc`` with the remaining time, and repeat it whenever an overloaded node asks for a retry.
+
+    Raise `grpc.RpcError` for any other failure, and for a refusal whose retry would come too late.
+    """
+    import grpc
+
+    started, remaining, is_first = time.monotonic(), timeout_s, True
+    while True:
+        try:
+            return rpc(remaining)
+        except grpc.RpcError as error:
+            after = dict(error.trailing_metadata() or ()).get("retry-after", "")
+            if error.code() is not grpc.StatusCode.RESOURCE_EXHAUSTED or not after.isdecimal():
+                raise
+            pause = int(after) * random.uniform(1.0, 2.0)
+            if timeout_s is not None:
+                remaining = timeout_s - (time.monotonic() - started) - pause
+                if remaining < RETRY_SECONDS_MIN:
+                    raise
+            if is_first:
+                click.echo(f"{error.details()}; retrying", err=True)
+        is_first = False
+        time.sleep(pause)
 
 
 def failure_of(error: Any, address: str) -> CommandFailed:

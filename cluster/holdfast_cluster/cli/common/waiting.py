@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from holdfast_cluster.admin.documents import document_of, value_of
-from holdfast_cluster.cli.common.connection import Connection, Metadata, failure_of, has_invocation_id
+from holdfast_cluster.cli.common.connection import Connection, Metadata, failure_of, has_invocation_id, retry_overloaded
 from holdfast_cluster.cli.common.durations import format_span, now_ms
 from holdfast_cluster.cli.common.failure import FAILED, INVOCATION_ID_METADATA, UNAVAILABLE, CommandFailed
 from holdfast_cluster.cli.common.output import advice, one_line, print_json, print_value, printable
@@ -34,7 +34,7 @@ def wait_for_result(
     import grpc
 
     try:
-        return _call_and_watch(node, method, request, timeout_s, metadata)
+        return retry_overloaded(lambda left: _call_and_watch(node, method, request, left, metadata), timeout_s)
     except grpc.RpcError as error:
         if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED and not has_invocation_id(error):
             raise CommandFailed(

@@ -188,6 +188,8 @@ def _state(item: admin_pb2.Service, is_down: bool) -> str:
     for trouble in item.troubles:
         if trouble.kind == admin_pb2.Trouble.PAUSED:
             parts.append(f"{trouble.handler}: {trouble.invocations:,} paused")
+        elif trouble.kind == admin_pb2.Trouble.OVERLOADED:
+            parts.append("overloaded")
         elif trouble.kind == admin_pb2.Trouble.FAILING:
             parts.append(f"{trouble.handler}: fails on every attempt")
         else:

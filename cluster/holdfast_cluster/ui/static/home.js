@@ -87,6 +87,10 @@ export default function home({ draw, load }) {
 				found.push(item(`${one.kind} ${name}`, shape, tone, title, [why], link("schedules", { class: "button" }, "Schedules")));
 				continue;
 			}
+			if (one.kind === "overloaded") {
+				found.push(item(`overloaded ${one.service}`, shape, tone, [h("b", one.service), " is overloaded and refuses new calls", lasts], [why]));
+				continue;
+			}
 			if (one.kind === "unreachable") {
 				found.push(
 					item(

@@ -1,0 +1,184 @@
+"""Admission control: decides when a client's new invocation enters the log of a partition that this node leads.
+
+::
+
+    request ─┬─ the service's backlog is full ─▶ refused with 429
+             ├─ this loop iteration's budget is not spent ─▶ admitted
+             └─ held, in the service's queue ─▶ admitted in a later iteration, round robin between services
+
+A call needs several loop iterations, and an iteration handles everything that has arrived. Without a budget, a flood
+makes each iteration last for as long as thousands of requests take, and every other call waits several times that.
+Only new invocations are charged to the budget, and it shrinks while iterations are long, so work that has started goes
+first. A held request delays its response, which slows a client that waits for responses without failing its requests.
+
+Admission runs at the leader because only the leader knows the backlog, and whether an invocation exists already.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Iterator
+from typing import NamedTuple
+
+import msgspec
+
+from holdfast_log.types import Overloaded
+from holdfast_partition_processor.invoker.fair_queue import Backlog, FairQueue
+from holdfast_partition_processor.leader.processor import PartitionProcessor
+from holdfast_partition_processor.model.command import HandlerType, Invoke
+from holdfast_partition_processor.model.flow import PRIORITY_DEFAULT
+
+ITERATION_SECONDS = 0.02
+"""The budget shrinks after a loop iteration that used more CPU time than this, and grows after a shorter one. Elapsed
+time would also shrink it when other processes take the CPU, and small batches would then make matters worse.
+"""
+BUDGET_MIN, BUDGET_MAX = 32, 256
+"""The range of the budget, in new invocations per loop iteration."""
+BUDGET_STEP = 8
+HELD_BYTES_MAX = 64 * 1024 * 1024
+"""Most input bytes of one service's held requests."""
+OVERLOAD_SECONDS = 10.0
+"""A service is reported as overloaded for this long after a refusal."""
+
+
+class AdmissionOptions(msgspec.Struct, frozen=True):
+    backlog_max: int = 100_000
+    """Most new invocations of one service that wait for a slot in one partition."""
+    held_max: int = 25_000
+    """Most held requests of one service on this node."""
+
+
+class Refusals(msgspec.Struct):
+    """The refusals of one service's new invocations. Times are Unix milliseconds."""
+
+    count: int = 0  # Since the node started.
+    since_ms: int = 0  # The first refusal of the latest overload.
+    last_ms: int = 0
+    reason: str = ""
+
+    def is_recent(self, now_ms: int) -> bool:
+        return now_ms - self.last_ms < OVERLOAD_SECONDS * 1_000
+
+
+class _Held(NamedTuple):
+    admit: Callable[[], None]
+    priority: int
+    key: str
+    size: int
+
+
+class _HeldRequests:
+    """The held requests of one service."""
+
+    def __init__(self) -> None:
+        self.queue = FairQueue[_Held]()
+        self.backlog = Backlog()
+        self.bytes = 0
+
+    def add(self, held: _Held) -> None:
+        self.queue.add(held, held.priority, held.key)
+        self.backlog.add(held.priority, held.key)
+        self.bytes += held.size
+
+    def take(self) -> _Held:
+        held = self.queue.take()
+        self.backlog.remove(held.priority, held.key)
+        self.bytes -= held.size
+        return held
+
+
+class Admission:
+    """The admission control of one node, shared by the partitions that it leads.
+
+    ``backlog_ahead`` takes a partition and a command, and returns how many new invocations would get a slot before it.
+    """
+
+    def __init__(self, backlog_ahead: Callable[[int, Invoke], int], options: AdmissionOptions) -> None:
+        self.refusals: dict[str, Refusals] = {}
+        """By service."""
+        self._backlog_ahead = backlog_ahead
+        self._options = options
+        self._held: dict[str, _HeldRequests] = {}  # By service, in round-robin order. No queue is empty.
+        self._budget = BUDGET_MAX
+        self._remaining = BUDGET_MAX  # It is 0 while requests are held.
+
+    @property
+    def held(self) -> int:
+        """The number of requests that wait to be admitted."""
+        return sum(len(requests.backlog) for requests in self._held.values())
+
+    def overloaded(self) -> Iterator[tuple[str, Refusals]]:
+        """Yield the services whose new invocations were refused recently."""
+        now_ms = _now_ms()
+        return ((service, each) for service, each in self.refusals.items() if each.is_recent(now_ms))
+
+    def check_backlog(self, processor: PartitionProcessor, command: Invoke) -> None:
+        """Raise Overloaded if the command would add to a full backlog."""
+        limit = self._options.backlog_max
+        if self._backlog_ahead(processor.partition, command) >= limit:
+            reason = f"{limit} of its invocations wait to start in a partition (ingress.backlog_max)"
+            self._refuse_if_new(processor, command, reason)
+
+    def try_admit(self, processor: PartitionProcessor, command: Invoke) -> bool:
+        """Return whether the command may be submitted now; if not, the caller must `hold` it. Raises Overloaded."""
+        self.check_backlog(processor, command)
+        if self._remaining:
+            self._remaining -= 1
+            return True
+        return False
+
+    def hold(self, processor: PartitionProcessor, command: Invoke, admit: Callable[[], None]) -> None:
+        """Call ``admit`` in a later loop iteration. Raises Overloaded if too many requests of the service are held."""
+        flow, service = command.flow, command.target.service
+        # The calls of an object must reach its inbox in the order of their arrival.
+        is_fifo = command.target.type is HandlerType.EXCLUSIVE
+        priority, key = (PRIORITY_DEFAULT, "") if flow is None or is_fifo else (flow.priority, flow.key)
+        requests = self._held.get(service)
+        if requests is None:
+            if not self._held:
+                asyncio.get_running_loop().call_soon(self._release, time.thread_time())
+            requests = self._held[service] = _HeldRequests()
+        elif requests.backlog.ahead_of(priority, key) >= self._options.held_max or requests.bytes >= HELD_BYTES_MAX:
+            self._refuse_if_new(processor, command, "its requests arrive faster than a node can accept them")
+        requests.add(_Held(admit, priority, key, len(command.input)))
+
+    def _refuse_if_new(self, processor: PartitionProcessor, command: Invoke, reason: str) -> None:
+        """Raise Overloaded, unless the command is delayed, or repeats an invocation that exists."""
+        if command.execute_at_ms or processor.invocation(command.id) is not None:
+            return
+        service, now_ms = command.target.service, _now_ms()
+        refusals = self.refusals.get(service) or self.refusals.setdefault(service, Refusals())
+        if not refusals.is_recent(now_ms):
+            refusals.since_ms = now_ms
+        refusals.count += 1
+        refusals.last_ms, refusals.reason = now_ms, reason
+        raise Overloaded(f"service {service} is overloaded: {reason}")
+
+    def _release(self, scheduled_at: float) -> None:
+        """Set the budget of this loop iteration, and spend it on held requests. ``scheduled_at`` is CPU time."""
+        now = time.thread_time()
+        if now - scheduled_at > ITERATION_SECONDS:
+            self._budget = max(BUDGET_MIN, self._budget * 3 // 4)
+        else:
+            self._budget = min(BUDGET_MAX, self._budget + BUDGET_STEP)
+        admitted: list[_Held] = []
+        while self._held and len(admitted) < self._budget:
+            service = next(iter(self._held))
+            requests = self._held.pop(service)
+            admitted.append(requests.take())
+            if requests.queue:
+                self._held[service] = requests
+        self._remaining = self._budget - len(admitted)
+        if self._held:
+            asyncio.get_running_loop().call_soon(self._release, now)
+        for held in admitted:
+            try:
+                held.admit()
+            except Exception as error:  # noqa: BLE001 - reported; the other requests must not be lost with this one
+                context = {"message": "admitting a request failed", "exception": error}
+                asyncio.get_running_loop().call_exception_handler(context)
+
+
+def _now_ms() -> int:
+    return time.time_ns() // 1_000_000

@@ -15,7 +15,7 @@ import json
 import os
 import shutil
 import sys
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 
 import uvloop
@@ -60,7 +60,7 @@ async def store_keys(running: Running, count: int) -> None:
         raise LoadFailed(f"--stored-keys: {samples.failure}")
 
 
-async def run(running: Running, options: argparse.Namespace, console: Console) -> list[Row]:
+async def run(running: Running, processes: int, options: argparse.Namespace, console: Console) -> list[Row]:
     if options.stored_keys:
         console.print(f"storing {options.stored_keys:,} keys first")
         await store_keys(running, options.stored_keys)
@@ -69,9 +69,8 @@ async def run(running: Running, options: argparse.Namespace, console: Console) -
     with console.status("") as status:
         for number, (name, transport, in_flight) in enumerate(cases, 1):
             status.update(f"{number} of {len(cases)}: {name} over {transport}, {in_flight} in flight")
-            rows.append(
-                await measure(running, name, transport, in_flight, warm_up=options.warm_up, seconds=options.seconds)
-            )
+            row = await measure(running, name, transport, in_flight, warm_up=options.warm_up, seconds=options.seconds)
+            rows.append(replace(row, processes=processes))
             if options.json:
                 print(json.dumps(asdict(rows[-1])), flush=True)
     return rows
@@ -79,20 +78,20 @@ async def run(running: Running, options: argparse.Namespace, console: Console) -
 
 def show(rows: list[Row], console: Console) -> None:
     table = Table(title=f"Invocations through {'one node' if rows[0].nodes == 1 else f'{rows[0].nodes} nodes'}")
-    for column in ("workload", "transport", "in flight", "calls/s", "p50 ms", "p95 ms", "p99 ms"):
+    for column in ("workload", "transport", "processes", "in flight", "calls/s", "p50 ms", "p95 ms", "p99 ms"):
         table.add_column(column, justify="left" if column in ("workload", "transport") else "right")
     for column in ("node us", "app us", "node MiB"):
         table.add_column(column, justify="right")
     table.add_column("target")
     for row in rows:
         table.add_row(
-            row.workload, row.transport, str(row.in_flight), f"{row.calls_per_s:,.0f}",
+            row.workload, row.transport, str(row.processes), str(row.in_flight), f"{row.calls_per_s:,.0f}",
             f"{row.p50_ms:.2f}", f"{row.p95_ms:.2f}", f"{row.p99_ms:.2f}",
             f"{row.node_cpu_us:.0f}", f"{row.app_cpu_us:.0f}", f"{row.node_rss_mib:.0f}",
-            TARGETS.get((row.nodes, row.workload, row.in_flight), ""),
+            TARGETS.get((row.nodes, row.workload, row.in_flight), "") if row.processes == 1 else "",
         )  # fmt: skip
     console.print(table)
-    console.print("CPU columns are microseconds per call, of all nodes together; memory is that of the largest node.")
+    console.print("CPU columns are microseconds per call, of all nodes together; memory is the largest process's.")
     console.print(f"Memory target: {MEMORY_TARGET}.")
 
 
@@ -100,13 +99,17 @@ def arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--json", action="store_true", help="one JSON object per row on standard output")
     parser.add_argument("--nodes", type=int, choices=(1, 3), default=1, help="replicas of each partition (1)")
+    parser.add_argument("--processes", type=int, nargs="+", default=[1], metavar="N", help="of a single node (1)")
     parser.add_argument("--stored-keys", type=int, default=0, metavar="N", help="write N state entries first")
     parser.add_argument("--seconds", type=float, default=2.0, help="measured time per row (2)")
     parser.add_argument("--warm-up", type=float, default=0.4, help="unmeasured time before each row (0.4)")
     parser.add_argument("--in-flight", type=int, nargs="+", default=list(IN_FLIGHT), metavar="N")
     parser.add_argument("--workloads", nargs="+", choices=list(WORKLOADS), default=list(WORKLOADS))
     parser.add_argument("--transports", nargs="+", choices=["http", "grpc"], default=["http", "grpc"])
-    return parser.parse_args()
+    options = parser.parse_args()
+    if min(options.processes) < 1 or (options.nodes > 1 and options.processes != [1]):
+        parser.error("--processes takes numbers from 1 on, and measures a single node")
+    return options
 
 
 def main() -> int:
@@ -115,11 +118,15 @@ def main() -> int:
     directory = ROOT / ".bench" / f"invoke-{os.getpid()}"
     directory.mkdir(parents=True)
     try:
-        with (
-            holdfast(directory, options.nodes) as running,
-            asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner,
-        ):
-            rows = runner.run(run(running, options, console))
+        rows = []
+        for processes in dict.fromkeys(options.processes):
+            own_directory = directory / f"processes-{processes}"
+            own_directory.mkdir()
+            with (
+                holdfast(own_directory, options.nodes, processes=processes) as running,
+                asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner,
+            ):
+                rows += runner.run(run(running, processes, options, console))
         if not options.json:
             show(rows, console)
     except (LoadFailed, RuntimeError, TimeoutError) as error:

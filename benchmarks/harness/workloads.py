@@ -9,16 +9,19 @@ import os
 import random
 import statistics
 import sys
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+import grpc
+
 from benchmarks.harness.load import ConnectingLoad, GrpcLoad, HttpLoad, LoadFailed, Samples
-from benchmarks.harness.process_usage import cpu_seconds, resident_mib
+from benchmarks.harness.process_usage import children, cpu_seconds, resident_mib
 from examples.demo.cluster import Cluster, Machine
 from examples.demo.processes import Process, free_ports, register
-from holdfast_proto import ingress_pb2
+from holdfast_proto import admin_pb2, admin_pb2_grpc, ingress_pb2
 
 COUNTER_KEYS = 1_000
 RUN_ID = "#" * 16
@@ -100,6 +103,7 @@ class Row:
     node_cpu_us: float
     app_cpu_us: float
     node_rss_mib: float
+    processes: int = 1
 
 
 @dataclass(frozen=True)
@@ -113,11 +117,16 @@ class Running:
 
 @contextmanager
 def holdfast(
-    directory: Path, nodes: int, python: Path = Path(sys.executable), restate_app: Process | None = None
+    directory: Path,
+    nodes: int,
+    python: Path = Path(sys.executable),
+    restate_app: Process | None = None,
+    processes: int = 1,
 ) -> Iterator[Running]:
     """Start the Holdfast that is installed for ``python``, with logs in ``directory``. The app is ours, or one in
     an SDK of Restate, whose last argument is its port."""
-    cluster = Cluster(directory, [Machine(program=(str(python.with_name("holdfast")),))] * nodes)
+    settings = [f"node.processes={processes}", f"node.partitions={max(4, processes)}"] if processes > 1 else []
+    cluster = Cluster(directory, [Machine(program=(str(python.with_name("holdfast")),))] * nodes, settings=settings)
     if restate_app is None:
         address = f"127.0.0.1:{free_ports(1)}"
         app = Process(
@@ -129,10 +138,27 @@ def holdfast(
         app.start()
         cluster.start()
         register(cluster.grpc[0], address)
-        yield Running(cluster.ports, [node.pid for node in cluster.nodes], app.pid)
+        pids = [node.pid for node in cluster.nodes]
+        if processes > 1:
+            _wait_until_spread(cluster.grpc[0])
+            pids += children(pids[0])
+        yield Running(cluster.ports, pids, app.pid)
     finally:
         app.kill()
         cluster.close()
+
+
+def _wait_until_spread(address: str) -> None:
+    """Wait until every process leads a partition and none is still moving. Raises TimeoutError."""
+    deadline = time.monotonic() + SECONDS_MAX
+    with grpc.insecure_channel(address) as channel:
+        admin = admin_pb2_grpc.AdminStub(channel)
+        while time.monotonic() < deadline:
+            status = admin.GetClusterStatus(admin_pb2.GetClusterStatusRequest(), timeout=SECONDS_MAX)
+            if not status.findings and all(0 < node.leads == node.keeps for node in status.nodes):
+                return
+            time.sleep(0.2)
+    raise TimeoutError(f"the partitions were not spread over the processes within {SECONDS_MAX:g} s")
 
 
 def calls_of(workload: Workload | Mix) -> list[tuple[Workload, str | None, bytes]]:

@@ -86,6 +86,7 @@ spec:
             - {name: HOLDFAST_SECURITY_NODE_KEY, value: /peer-tls/tls.key}
             - {name: HOLDFAST_SECURITY_NODE_CA, value: /peer-tls/ca.crt}
             - {name: HOLDFAST_SECURITY_TOKENS, value: /tokens/tokens.toml}
+            - {name: HOLDFAST_NODE_PROCESSES, value: "1"} # each more needs the next port after 5122, and the resources below
             - {name: HOLDFAST_LOGGING_FORMAT, value: json}
           ports:
             - {name: http, containerPort: 8080}
@@ -107,7 +108,7 @@ spec:
             httpGet: {path: /ready, port: admin, scheme: HTTPS}
             periodSeconds: 2
             timeoutSeconds: 2
-          resources: # a node uses one core, and a little of others for its disk threads
+          resources: # per process: one core, and a little of others for its disk threads
             requests: {cpu: "1", memory: 1Gi}
             limits: {memory: 2Gi}
           securityContext:

@@ -33,6 +33,14 @@ groups:
           summary: "{{ $labels.instance }} can't serve every partition; see its /ready"
           runbook: docs/runbook.md#a-node-is-lost
 
+      - alert: HoldfastProcessDown
+        expr: holdfast_process_up == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Process {{ $labels.process }} of {{ $labels.instance }} does not respond"
+          runbook: docs/runbook.md#a-node-is-lost
+
       - alert: HoldfastDiskFull
         expr: holdfast_journal_full == 1
         labels: {severity: critical}

@@ -288,7 +288,9 @@ class StreamCall(CallRequest):
         self.stream.answer(self, _response(self.id, value, failure, self.correlation_id))
 
     def on_refused(self, error: IngressError) -> None:
-        refusal = pb.IngressError(code=error.code, message=error.message, retry_after_seconds=error.retry_after_seconds)
+        refusal = pb.IngressError(
+            code=error.code, message=error.message, retry_after_seconds=error.retry_after_seconds or 0
+        )
         known = "" if error.invocation_id is None else encode_invocation_id(error.invocation_id)
         response = pb.InvokeResponse(invocation_id=known, correlation_id=self.correlation_id, error=refusal)
         self.stream.answer(self, response)

@@ -140,7 +140,8 @@ def retry_overloaded(rpc: Callable[[float | None], Any], timeout_s: float | None
         try:
             return rpc(remaining)
         except grpc.RpcError as error:
-            after = dict(error.trailing_metadata() or ()).get("retry-after", "")
+            metadata: Any = error.trailing_metadata()
+            after = dict(metadata or ()).get("retry-after", "")
             if error.code() is not grpc.StatusCode.RESOURCE_EXHAUSTED or not after.isdecimal():
                 raise
             pause = int(after) * random.uniform(1.0, 2.0)

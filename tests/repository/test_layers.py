@@ -21,8 +21,8 @@ FOLDERS = {
     "holdfast_log": "runtime raft network wal rejoin node public simulation",
     "holdfast_partition_processor": "model catalog legacy machine tables endpoints invoker leader simulation",
     "holdfast_cluster": (
-        "http routing coordination config security ui metrics public_log placement backup sources tracing ingress "
-        "admin sql rest node cli"
+        "http routing coordination config security ui metrics public_log placement backup recovery sources tracing "
+        "ingress admin sql rest node cli"
     ),
     "holdfast": "_values _handler _client _log testing",
 }

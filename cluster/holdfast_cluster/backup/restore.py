@@ -19,20 +19,20 @@ import asyncio
 import os
 import shutil
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AsyncExitStack, closing, contextmanager
+from contextlib import AsyncExitStack, closing
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from holdfast_cluster.backup.archive import Archive, GroupArchive, Snapshot, SnapshotId
 from holdfast_cluster.backup.log_reader import DOWNLOADS_MAX, ArchivedLog, format_time
-from holdfast_cluster.backup.object_store import BackupError, BadObject, sync_path
+from holdfast_cluster.backup.object_store import BackupError, BadObject
 from holdfast_cluster.config.config import Config
-from holdfast_log.node.founding import NewWal
+from holdfast_log.node.founding import TERM_MARGIN, NewWal, new_directory
 from holdfast_log.runtime.disk import FileDisk
 from holdfast_log.types import PUBLIC_LOG_FIRST, group_name, public_log_group
-from holdfast_log.wal.identity import UNFINISHED_RESTORE, NodeIdentity, lock_directory
+from holdfast_log.wal.identity import NodeIdentity
 from holdfast_partition_processor.machine.cut import Replay, ahead_of_cut, replay_to_cut
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
 from holdfast_partition_processor.machine.limits.rules import read_rules
@@ -45,13 +45,8 @@ from holdfast_proto import admin_pb2 as pb
 
 PENDING_BYTES_MAX = 32 * 1024 * 1024
 """Replayed changes that all partitions together hold in memory before they are written back."""
-TERM_MARGIN = 1_000_000
-"""The restored groups start this many terms after the archived ones, so that no old node can become their leader."""
 
 KAFKA_BOOKMARKS = b"kafka/bookmarks/"
-
-_WRITTEN = ("partitions", "journal", "identity.json")
-_HARMLESS = {"lock", "lost+found"}
 
 
 class NotRestorable(BackupError):
@@ -93,46 +88,8 @@ async def restore(archive: Archive, config: Config, until_ms: int | None, progre
     It blocks the event loop. Raises BackupError, LogError, StoreError or OSError, after deleting what it wrote.
     """
     directory = Path(config.node.data_dir)
-    with _unfinished(directory), ThreadPoolExecutor(DOWNLOADS_MAX, thread_name_prefix="restore") as downloads:
+    with new_directory(directory), ThreadPoolExecutor(DOWNLOADS_MAX, thread_name_prefix="restore") as downloads:
         return await _Restore(archive, config, until_ms, progress, downloads).run()
-
-
-def check_target(directory: Path) -> None:
-    """Raise BackupError unless the directory is missing, is empty, or holds an interrupted restore."""
-    names = set(os.listdir(directory)) - _HARMLESS if directory.exists() else set()
-    if UNFINISHED_RESTORE in names:
-        names = {name for name in names if name != UNFINISHED_RESTORE and not name.startswith(_WRITTEN)}
-    if names:
-        raise BackupError(f"{directory} is not empty (it contains {min(names)}); a restore never overwrites data")
-
-
-@contextmanager
-def _unfinished(directory: Path) -> Iterator[None]:
-    """Lock the directory and mark it, so that no node starts on it and a later restore may empty it."""
-    check_target(directory)
-    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-    disk, marker = FileDisk(), directory / UNFINISHED_RESTORE
-    lock = lock_directory(disk, str(directory))
-    try:
-        check_target(directory)
-        marker.touch(mode=0o600)
-        sync_path(directory)
-        _delete_written(directory)
-        try:
-            yield
-        except BaseException:
-            _delete_written(directory)  # The marker stays: a node started here would found an empty cluster.
-            raise
-        marker.unlink()
-        sync_path(directory)
-    finally:
-        disk.close(lock)
-
-
-def _delete_written(directory: Path) -> None:
-    for path in directory.iterdir():
-        if path.name.startswith(_WRITTEN):
-            shutil.rmtree(path) if path.is_dir() else path.unlink()
 
 
 class _Restore:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -24,6 +25,7 @@ from holdfast_log.network.transport_tcp import TcpTransport
 from holdfast_log.network.transport_unix import UnixTransport
 from holdfast_log.node.log_node import LogNode
 from holdfast_log.node.options import LogOptions
+from holdfast_log.node.succession import ClusterReplaced, read_predecessors, write_successor
 from holdfast_log.raft.membership import Configuration
 from holdfast_log.runtime.disk import FileDisk
 from holdfast_log.runtime.tls import Tls
@@ -72,6 +74,7 @@ async def open_fabric(config: Config, tls: Tls | None) -> Fabric | None:
     transport.address = config.cluster.address or founders.get(name, transport.address)
     transport.newcomer = not founders
     transport.format = FORMAT_VERSION
+    transport.replaces = read_predecessors(FileDisk(), config.node.data_dir)
     links = transport.for_links()
     links.newcomer = True  # So a node that was removed and forgotten still connects, and learns of its removal.
     fabric = Fabric(transport, Links(links, name))
@@ -107,7 +110,7 @@ async def open_log(config: Config, partitions: int, fabric: Fabric | None, *, ha
     configuration = Configuration.of(founders or [config.node.name])
     others = tuple(sorted(founders.keys() - {config.node.name}))
     try:
-        return await LogNode.open(
+        log = await LogNode.open(
             Path(config.node.data_dir),
             identity=NodeIdentity(
                 config.node.cluster, config.node.name, others, has_siblings, config.cluster.on_unix_sockets
@@ -122,6 +125,16 @@ async def open_log(config: Config, partitions: int, fabric: Fabric | None, *, ha
         if fabric is not None:
             await fabric.close()
         raise
+    if fabric is not None:
+        fabric.transport.on_replaced = partial(_stop_replaced_node, log, config.node.data_dir)
+    return log
+
+
+def _stop_replaced_node(log: LogNode, directory: str, successor: str) -> None:
+    try:
+        write_successor(FileDisk(), directory, successor)
+    finally:
+        log.fail(ClusterReplaced(directory, successor))
 
 
 # ---------------------------------------------------------------- coordination

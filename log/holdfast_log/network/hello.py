@@ -33,6 +33,8 @@ class Hello(msgspec.Struct, frozen=True):
     """
     format: int = 0
     """The newest format of entries that the sender's consumers read, see `NetworkTransport.format`."""
+    replaces: tuple[str, ...] = ()
+    """The clusters that the sender's cluster was recovered from. Their members must stop."""
 
 
 class HelloRefused(LogError):
@@ -48,6 +50,8 @@ def check_hello(own: Hello, theirs: Hello, *, expected: str | None = None) -> No
         raise HelloRefused(
             f"node {theirs.node!r} uses protocol {theirs.protocol}, this node ({own.node}) uses {own.protocol}"
         )
+    if theirs.cluster in own.replaces:
+        raise HelloRefused(f"node {theirs.node!r} belongs to {theirs.cluster!r}, which {own.cluster!r} has replaced")
     if theirs.cluster != own.cluster:
         raise HelloRefused(
             f"node {theirs.node!r} belongs to cluster {theirs.cluster!r}, this node ({own.node}) to {own.cluster!r}"

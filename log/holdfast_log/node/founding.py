@@ -1,4 +1,4 @@
-"""Creates the write-ahead log of a new data directory offline, for groups that continue from existing state.
+"""Creates a new data directory and its write-ahead log offline, for groups that continue from existing state.
 
 A restore and a recovery both have tables but no usable log. They write a WAL in which each group starts after the last
 entry that its tables have applied, with a membership of their choice.
@@ -6,14 +6,65 @@ entry that its tables have applied, with a membership of their choice.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+import os
+import shutil
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
 
+from holdfast_log.node.succession import PREDECESSORS
 from holdfast_log.raft.membership import Configuration, encode_configuration
 from holdfast_log.record import NO_PARTITION, Record, RecordKind
+from holdfast_log.runtime.disk import FileDisk
 from holdfast_log.runtime.files import Disk
 from holdfast_log.types import Entry, EntryKind, WrongDirectory
-from holdfast_log.wal.identity import NodeIdentity, claim_directory, mark_grown
+from holdfast_log.wal.identity import UNFINISHED_RESTORE, NodeIdentity, claim_directory, lock_directory, mark_grown
 from holdfast_log.wal.wal import SEGMENT_BYTES, Wal
+
+TERM_MARGIN = 1_000_000
+"""The new groups start this many terms after the old ones, so that no old node can become their leader."""
+
+_WRITTEN = ("partitions", "journal", "identity.json", PREDECESSORS)
+_HARMLESS = {"lock", "lost+found"}
+
+
+def check_empty(directory: Path) -> None:
+    """Raise WrongDirectory unless the directory is missing, is empty, or holds an interrupted restore or recovery."""
+    names = set(os.listdir(directory)) - _HARMLESS if directory.exists() else set()
+    if UNFINISHED_RESTORE in names:
+        names = {name for name in names if name != UNFINISHED_RESTORE and not name.startswith(_WRITTEN)}
+    if names:
+        raise WrongDirectory(f"{directory} is not empty (it contains {min(names)}); Holdfast never overwrites data")
+
+
+@contextmanager
+def new_directory(directory: Path) -> Iterator[Path]:
+    """Lock the directory and mark it while it is filled, so that no node starts on it and a later try may empty it."""
+    check_empty(directory)
+    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+    disk, marker = FileDisk(), directory / UNFINISHED_RESTORE
+    lock = lock_directory(disk, str(directory))
+    try:
+        check_empty(directory)
+        marker.touch(mode=0o600)
+        disk.sync_directory(str(directory))
+        _delete_written(directory)
+        try:
+            yield directory
+        except BaseException:
+            _delete_written(directory)  # The marker stays: a node started here would found an empty cluster.
+            raise
+        marker.unlink()
+        disk.sync_directory(str(directory))
+        disk.sync_directory(str(directory.absolute().parent))
+    finally:
+        disk.close(lock)
+
+
+def _delete_written(directory: Path) -> None:
+    for path in directory.iterdir():
+        if path.name.startswith(_WRITTEN):
+            shutil.rmtree(path) if path.is_dir() else path.unlink()
 
 
 class NewWal:

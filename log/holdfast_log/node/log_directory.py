@@ -12,6 +12,7 @@ import msgspec
 
 from holdfast_log.network.hello import START_BYTES
 from holdfast_log.node.options import LogOptions
+from holdfast_log.node.succession import ClusterReplaced, read_successor
 from holdfast_log.raft.membership import decode_configuration
 from holdfast_log.runtime.files import Disk, read_file, with_filename, write_all, write_file
 from holdfast_log.types import WalCorrupted, WrongDirectory, server_of
@@ -56,7 +57,9 @@ def open_log_directory(
     lock = lock_directory(disk, path)
     try:
         if UNFINISHED_RESTORE in disk.list_directory(path):
-            raise WrongDirectory(f"{path} holds an unfinished restore; run `holdfast restore` again, or empty it")
+            raise WrongDirectory(f"{path} holds an unfinished restore or recovery; run it again, or empty it")
+        if successor := read_successor(disk, path):
+            raise ClusterReplaced(path, successor)
         claim = claim_directory(disk, path, identity, partitions)
         try:
             wal = _open_wal(path, identity, options, disk)

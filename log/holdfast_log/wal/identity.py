@@ -11,7 +11,7 @@ from holdfast_log.types import DirectoryInUse, FormatTooNew, WrongDirectory
 
 DIRECTORY_FORMAT = 1
 UNFINISHED_RESTORE = "restore.unfinished"
-"""A file that marks a data directory as incomplete while a backup is restored into it."""
+"""A file that marks a data directory as incomplete while a restore or a recovery fills it."""
 NAME_BYTES_MAX = 200
 """Longest cluster or node name in UTF-8 bytes. Both names must fit into the first sector of a segment."""
 
@@ -82,6 +82,15 @@ def claim_directory(disk: Disk, directory: str, identity: NodeIdentity, partitio
             "the number can't be changed"
         )
     return Claim(fresh=False, founded_alone=stored.alone)
+
+
+def read_identity(disk: Disk, directory: str) -> tuple[NodeIdentity, int]:
+    """Return the directory's owner and its number of partitions. Raises WrongDirectory, FormatTooNew, OSError."""
+    if "identity.json" not in disk.list_directory(directory):
+        raise WrongDirectory(f"{directory} is not the data directory of a node: it has no identity.json")
+    path = f"{directory}/identity.json"
+    stored = _decode(path, directory, read_file(disk, path))
+    return NodeIdentity(stored.cluster, stored.node), stored.partitions
 
 
 def mark_grown(disk: Disk, directory: str, identity: NodeIdentity, partitions: int) -> None:

@@ -11,6 +11,7 @@ import click
 from holdfast_cluster.admin.documents import document_of
 from holdfast_cluster.cli.cluster.maintenance import snapshot, trim, verify
 from holdfast_cluster.cli.cluster.pause import pause, resume
+from holdfast_cluster.cli.cluster.recover import recover
 from holdfast_cluster.cli.cluster.tables import NODE_COLUMNS, finding_lines, format_node_state, node_row, summary
 from holdfast_cluster.cli.common.connection import Connection, connect
 from holdfast_cluster.cli.common.dry_run import find_node, find_partition, print_dry_run
@@ -45,6 +46,7 @@ def cluster() -> None:
 
 cluster.add_command(pause)
 cluster.add_command(resume)
+cluster.add_command(recover)
 cluster.add_command(snapshot)
 cluster.add_command(trim)
 cluster.add_command(verify)

@@ -19,7 +19,7 @@ from holdfast_cluster.admin.documents import document_of
 from holdfast_cluster.backup.archive import Archive, open_store
 from holdfast_cluster.backup.log_reader import format_time
 from holdfast_cluster.backup.object_store import BackupError
-from holdfast_cluster.backup.restore import Restored, check_target
+from holdfast_cluster.backup.restore import Restored
 from holdfast_cluster.backup.restore import restore as restore_archive
 from holdfast_cluster.cli.common.durations import WhenType, now_ms
 from holdfast_cluster.cli.common.failure import NOT_FOUND, USAGE, CommandFailed
@@ -28,6 +28,7 @@ from holdfast_cluster.cli.common.output import Progress, print_json, print_table
 from holdfast_cluster.cli.node.config import load_config
 from holdfast_cluster.config.backup_url import tidy_backup_url
 from holdfast_cluster.config.config import Config, LogConfig, NodeConfig
+from holdfast_log.node.founding import check_empty
 from holdfast_log.types import LogError, group_name
 from holdfast_partition_processor.tables.errors import StoreError
 from holdfast_proto.text import Unreadable
@@ -76,7 +77,7 @@ def restore(
         archived = _archived_settings(archive)
         config = load_config(config_file, None, None, settings, {"node.data_dir": data_dir}, archived)
         _check_settings(config, archived)
-        check_target(Path(config.node.data_dir))
+        check_empty(Path(config.node.data_dir))
         show = progress.show if sys.stderr.isatty() or as_json else _progress_lines()
         if is_dry_run():
             restored = try_out(archive, until_ms, show)

@@ -1,0 +1,166 @@
+"""``holdfast cluster recover``"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+import msgspec
+
+from holdfast_cluster.cli.common.durations import now_ms
+from holdfast_cluster.cli.common.failure import FAILED, CommandFailed
+from holdfast_cluster.cli.common.options import dry_run_option, is_dry_run, yes_option
+from holdfast_cluster.cli.common.output import Progress, print_json, print_table, printable
+
+if TYPE_CHECKING:
+    from holdfast_cluster.config.config import Config
+    from holdfast_cluster.recovery.rebuild import Recovered
+    from holdfast_partition_processor.machine.repair import Repairs
+
+MAY_BE_LOST = """
+what may be lost:
+  - Everything that only the lost nodes had, even if it was acknowledged: calls, results, state, records of public logs,
+    and, in partition 0, deployments, limits and service settings. Steps whose results are lost run again.
+  - Kafka and outbox sources don't deliver again what they have delivered once.
+  - The replication factor, drained nodes and chosen leaders; cluster.replication applies again."""
+
+
+@click.command(short_help="Rebuild the cluster after losing a majority.")
+@click.argument("directories", metavar="SURVIVING_DIRECTORY...", nargs=-1, required=True)
+@click.option("--data-dir", metavar="DIRECTORY", help="The new node's data directory (node.data_dir); must be empty.")
+@click.option(
+    "--config", "-c", "config_file", metavar="FILE", help="The new node's TOML file, with a new node.cluster."
+)
+@click.option("--set", "settings", multiple=True, metavar="SECTION.NAME=VALUE", help="Override a setting; repeatable.")
+@click.option("--accept-lost-partitions", "accept_lost", is_flag=True,
+              help="Start partitions and public logs that have no surviving replica empty.")  # fmt: skip
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON document.")
+@yes_option
+@dry_run_option
+def recover(
+    directories: tuple[str, ...], data_dir: str | None, config_file: str | None, settings: tuple[str, ...],
+    accept_lost: bool, as_json: bool, yes: bool,
+) -> None:  # fmt: skip
+    """Rebuild a cluster that has lost a majority of its disks, from the data directories that survived.
+
+    Stop all nodes, bring the surviving directories to one machine, and run this there with the settings of the first
+    node of the new cluster, which needs a new name. The command takes the most recent replica of each partition, shows
+    what may be lost, and asks before it finishes. The surviving data is not changed, and an interrupted recovery can be
+    run again. The cluster starts paused. --dry-run recovers into a temporary directory (TMPDIR) and deletes it.
+
+    \b
+    Examples:
+      holdfast cluster recover /var/lib/holdfast.old --config /etc/holdfast/node-1.toml --dry-run
+      holdfast cluster recover node-1 node-4 --data-dir new --set node.cluster=shop-2
+    """
+    import asyncio
+    from tempfile import TemporaryDirectory
+
+    from holdfast_cluster.cli.node.config import load_config
+    from holdfast_cluster.recovery.rebuild import check_settings, rebuild, retire
+    from holdfast_cluster.recovery.survivors import open_survivors
+    from holdfast_log.node.founding import check_empty, new_directory
+
+    if as_json and not (yes or is_dry_run()):
+        raise click.UsageError("--json can't ask for confirmation: add --yes or --dry-run")
+    with _reporting_errors(), open_survivors([Path(each) for each in directories]) as survivors:
+        defaults = {
+            "node.name": survivors.directories[0].identity.node.partition("+")[0],
+            "node.cluster": survivors.cluster,
+            "node.partitions": survivors.partitions or 1,
+            "log.public_logs": survivors.public_logs or 1,
+        }
+        config = load_config(config_file, None, None, settings, {"node.data_dir": data_dir}, defaults)
+        check_settings(survivors, config)
+        target = Path(config.node.data_dir)
+        check_empty(target)
+        with TemporaryDirectory(prefix="holdfast-recover-") if is_dry_run() else new_directory(target) as directory:
+            with Progress() as progress:
+                recovered = asyncio.run(
+                    rebuild(survivors, config, Path(directory), accept_lost=accept_lost, now_ms=now_ms(),
+                            progress=progress.show)
+                )  # fmt: skip
+            if not as_json:
+                _print_findings(recovered)
+            if not is_dry_run():
+                question = f"Replace cluster {survivors.cluster!r} with {config.node.cluster!r}?"
+                if not yes and not click.confirm(question, err=True):
+                    raise CommandFailed("the recovery was not confirmed; the surviving data is unchanged", FAILED)
+                # The directory is durable, but counts as unfinished until the survivors are marked.
+                for warning in retire(survivors, config.node.cluster):
+                    click.echo(printable(f"warning: {warning}"), err=True)
+    if as_json:
+        print_json(msgspec.to_builtins(recovered) | {"data_dir": config.node.data_dir, "dry_run": is_dry_run()})
+    elif is_dry_run():
+        click.echo(printable(f"would recover cluster {survivors.cluster} as {config.node.cluster} in {target}"))
+    else:
+        _print_next_steps(config)
+
+
+@contextmanager
+def _reporting_errors() -> Iterator[None]:
+    from holdfast_cluster.recovery.survivors import RecoveryRefused
+    from holdfast_log.types import LogError
+    from holdfast_partition_processor.model.command import UnknownCommand
+    from holdfast_partition_processor.tables.errors import StoreError
+
+    try:
+        yield
+    except (RecoveryRefused, LogError, StoreError, UnknownCommand, OSError) as error:
+        raise CommandFailed(str(error), FAILED, "correct the cause, and run the command again") from error
+
+
+def _print_findings(recovered: Recovered) -> None:
+    from holdfast_cluster.admin.display import format_time
+
+    for warning in recovered.warnings:
+        click.echo(printable(f"warning: {warning}"), err=True)
+    rows = [
+        [
+            group.name,
+            group.node or "LOST: starts empty",
+            f"{group.last_index:,}" if group.node else "",
+            format_time(group.time_ms) if group.time_ms else "",
+        ]
+        for group in recovered.groups
+    ]
+    print_table(["group", "replica of", "last entry>", "last change"], rows, empty="no groups")
+    click.echo(MAY_BE_LOST)
+    if recovered.repairs is not None:
+        click.echo("\nbetween the partitions:")
+        for line in list(_describe(recovered.repairs)) or ["No message is missing on either side."]:
+            click.echo(printable(f"  - {line}"))
+    click.echo()
+
+
+def _describe(repairs: Repairs) -> Iterator[str]:
+    for lost in repairs.lost:
+        count = "1 message" if lost.at_most == 1 else f"1 to {lost.at_most:,} messages"
+        yield f"Partition {lost.target} has lost {count} from partition {lost.source}; callers may wait forever."
+    for each in repairs.forgotten:
+        count = f"{each.at_least:,} or more messages"
+        yield f"Partition {each.source} has forgotten {count} that it sent, and may send them again."
+    for deployment, count_paused in sorted(repairs.unknown_deployments.items()):
+        yield (
+            f"Deployment {deployment} is lost; invocations paused because of it: {count_paused:,}. Register its app "
+            f"again, then run `holdfast invocations resume --deployment {deployment} --on latest`."
+        )
+    for service, unfinished in sorted(repairs.unknown_services.items()):
+        yield f"Service {service} is not registered, but has unfinished invocations ({unfinished:,}); register its app."
+    for name in repairs.schedules:
+        yield f"Schedule {name} was lost, and is created again from its code."
+
+
+def _print_next_steps(config: Config) -> None:
+    node = config.node
+    settings = f"node.name={node.name}, node.cluster={node.cluster}, node.partitions={node.partitions}"
+    click.echo(printable(f"recovered into {node.data_dir}; next:"))
+    click.echo(
+        f"""  1. Start this node with {settings} and log.public_logs={config.log.public_logs}.
+  2. The cluster is paused. Inspect it, then run `holdfast cluster resume` to start invocations, timers and schedules.
+  3. Start further nodes on empty data directories, with node.cluster={node.cluster}. Until they have caught up, keep
+     the surviving directories: the new one is the only replica."""
+    )

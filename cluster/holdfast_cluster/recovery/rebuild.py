@@ -1,0 +1,217 @@
+"""Builds the data directory of a new cluster's first node from the best surviving replica of each group.
+
+::
+
+    for each partition:  copy a survivor's tables ─▶ check every row ─▶ replay its log to the end
+    then:                repair and pause all partitions ─▶ write a WAL that continues after them, with the public logs
+
+A log is replayed beyond its commit index, because the lost nodes may have committed and acknowledged those entries. The
+survivors are only read. The coordination group is not recovered: the new node founds one, as it holds nothing that
+can't be rebuilt.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+from collections.abc import Callable
+from contextlib import AsyncExitStack, closing
+from pathlib import Path
+
+import msgspec
+
+from holdfast_cluster.config.config import Config
+from holdfast_cluster.recovery.survivors import RecoveryRefused, Survivor, Survivors
+from holdfast_log.node.founding import TERM_MARGIN, NewWal
+from holdfast_log.node.succession import write_predecessors, write_successor
+from holdfast_log.runtime.disk import FileDisk
+from holdfast_log.types import EntryKind, group_name, public_log_group
+from holdfast_log.wal.identity import NodeIdentity
+from holdfast_partition_processor.machine.repair import Repairs, repair, without_outbox_deletions
+from holdfast_partition_processor.machine.state_machine import StateMachine
+from holdfast_partition_processor.model.command import decode_batch
+from holdfast_partition_processor.tables.errors import StoreCorrupted, WrongStore
+from holdfast_partition_processor.tables.store import LmdbStore
+
+PENDING_BYTES_MAX = 32 * 1024 * 1024
+"""Replayed changes that are held in memory before they are written back."""
+INDEX_MARGIN = 1_000_000_000
+"""The new logs start this far after the longest surviving one.
+
+Rows hold log indexes as versions and incarnations, also indexes of other partitions' lost entries. New indexes must be
+higher than all of them, or the limit rules of the lost catalog would outrank every later change.
+"""
+
+
+class RecoveredGroup(msgspec.Struct, frozen=True):
+    name: str
+    node: str = ""
+    """The survivor whose replica was used; empty if the group starts empty."""
+    last_index: int = 0
+    time_ms: int = 0
+    """The time of a partition's last entry; 0 if it is unknown."""
+
+
+class Recovered(msgspec.Struct, frozen=True):
+    groups: list[RecoveredGroup]
+    repairs: Repairs | None
+    """None for a cluster that has only public logs."""
+    warnings: list[str]
+
+
+def check_settings(survivors: Survivors, config: Config) -> None:
+    """Raise RecoveryRefused unless a node with these settings can run the recovered cluster."""
+    node, partitions = config.node, 0 if config.node.role == "log" else config.node.partitions
+    if node.cluster in survivors.replaced_clusters:
+        raise RecoveryRefused(
+            f"node.cluster is {node.cluster!r}, the name of the old cluster. Give the recovered cluster a new name in "
+            "the settings of all its nodes; that is what shuts out the old members"
+        )
+    if partitions != survivors.partitions:
+        raise RecoveryRefused(
+            f"node.partitions and node.role give {partitions} partitions, but the cluster has {survivors.partitions}"
+        )
+    if config.log.public_logs < survivors.public_logs:
+        raise RecoveryRefused(
+            f"log.public_logs is {config.log.public_logs}, but the cluster has {survivors.public_logs}"
+        )
+    if config.cluster.join:
+        raise RecoveryRefused("cluster.join is set, but the recovered node founds a cluster: set cluster.nodes instead")
+    target = Path(node.data_dir).resolve()
+    for survivor in survivors.directories:
+        if target.is_relative_to(survivor.path.resolve()):
+            raise RecoveryRefused(
+                f"the new data directory {node.data_dir} must be outside {survivor.path}, because the surviving data "
+                "is never overwritten. Rename the surviving directory first, or pass another --data-dir"
+            )
+
+
+async def rebuild(
+    survivors: Survivors, config: Config, directory: Path, *, accept_lost: bool, now_ms: int,
+    progress: Callable[[str], None],
+) -> Recovered:  # fmt: skip
+    """Write the new node's data into the empty ``directory``, durably. It blocks the event loop.
+
+    Raises RecoveryRefused if a group has no usable replica, unless ``accept_lost`` is set. Raises LogError, StoreError,
+    UnknownCommand or OSError too.
+    """
+    warnings = [warning for each in survivors.directories for warning in each.warnings]
+    logs = [public_log_group(number) for number in range(config.log.public_logs)]
+    groups: list[RecoveredGroup] = []
+    stores: list[LmdbStore] = []
+    async with AsyncExitStack() as stack:
+        for partition in range(survivors.partitions):
+            progress(f"recovering partition {partition} of {survivors.partitions}")
+            store, group = await _recover_partition(survivors, partition, directory, warnings)
+            stack.push_async_callback(store.close)
+            stores.append(store)
+            groups.append(group)
+        start_index = max((group.last_index for group in groups), default=0) + INDEX_MARGIN
+        wal = NewWal(
+            FileDisk(),
+            str(directory),
+            NodeIdentity(config.node.cluster, config.node.name),
+            partitions=survivors.partitions,
+            voters=[config.node.name],
+            term=survivors.term + TERM_MARGIN,
+            segment_bytes=config.log.segment_size_bytes,
+        )
+        with closing(wal):
+            for log in logs:
+                progress(f"recovering {group_name(log)}")
+                groups.append(_copy_public_log(survivors, log, wal))
+            if not accept_lost:
+                _require_all(groups, warnings)
+            progress("repairing the partitions")
+            repairs = repair(stores, start_index, now_ms) if stores else None
+            for partition, store in enumerate(stores):
+                await store.flush(start_index)
+                wal.start_group(partition, start_index)
+            wal.finish()
+    write_predecessors(FileDisk(), str(directory), survivors.replaced_clusters)
+    return Recovered(groups, repairs, warnings)
+
+
+def retire(survivors: Survivors, successor: str) -> list[str]:
+    """Mark the surviving directories, so that no node starts on them. Return a warning for each one that can't be."""
+    warnings = []
+    for survivor in survivors.directories:
+        try:
+            write_successor(FileDisk(), str(survivor.path), successor)
+        except OSError as error:
+            warnings.append(f"{survivor.path} can't be marked as replaced, so never start a node on it: {error}")
+    return warnings
+
+
+def _require_all(groups: list[RecoveredGroup], warnings: list[str]) -> None:
+    if lost := [group.name for group in groups if not group.node]:
+        problems = "".join(f"\n  {warning}" for warning in warnings)
+        raise RecoveryRefused(
+            f"there is no usable replica of {', '.join(lost)}. Pass more surviving directories, or restore a backup "
+            f"with `holdfast restore`. With --accept-lost-partitions they start empty, and their data is gone{problems}"
+        )
+
+
+async def _recover_partition(
+    survivors: Survivors, partition: int, directory: Path, warnings: list[str]
+) -> tuple[LmdbStore, RecoveredGroup]:
+    """Return the tables after the last entry of the best usable replica, or empty tables if there is none."""
+    tables, name = directory / "partitions" / str(partition), group_name(partition)
+    for survivor in survivors.ranked(partition):
+        async with AsyncExitStack() as on_failure:
+            tables.mkdir(parents=True)
+            on_failure.callback(shutil.rmtree, tables)
+            try:
+                _copy_tables(survivor.tables(partition), tables / "data.mdb")
+                store = LmdbStore.open(tables, partition=partition)
+                on_failure.push_async_callback(store.close)
+                await store.digest()  # Reads every row: this copy becomes the only one.
+                await _replay(survivor, partition, store)
+            except (StoreCorrupted, WrongStore) as error:
+                warnings.append(f"{name} in {survivor.path} is unusable: {error}")
+                continue
+            if store.durable_index:  # Otherwise the node had only just opened the partition.
+                on_failure.pop_all()
+                return store, RecoveredGroup(name, survivor.identity.node, store.durable_index, store.time_ms)
+    return LmdbStore.open(tables, partition=partition), RecoveredGroup(name)
+
+
+def _copy_tables(source: Path, target: Path) -> None:
+    if source.exists():  # Otherwise the log may still have every entry.
+        with source.open("rb") as old, open(os.open(target, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as new:
+            shutil.copyfileobj(old, new)
+            new.flush()
+            os.fsync(new.fileno())
+
+
+async def _replay(survivor: Survivor, partition: int, store: LmdbStore) -> None:
+    """Apply the survivor's entries that the tables lack, and write the tables back. Raises WrongStore at a gap."""
+    log = survivor.log(partition)
+    if log is None or survivor.wal is None:
+        return
+    if log.first > store.durable_index + 1:
+        raise WrongStore(f"its tables end at entry {store.durable_index}, but its log starts at entry {log.first}")
+    machine = StateMachine(store, partition, survivor.partitions)
+    for entries in survivor.wal.entries(partition, store.durable_index + 1):
+        for entry in entries:
+            if entry.kind is EntryKind.NORMAL:
+                batch = without_outbox_deletions(decode_batch(entry.payload))
+                machine.apply(entry.index, batch)
+                store.time_ms = batch.now_ms
+            if store.pending_bytes > PENDING_BYTES_MAX or entry.index == log.last:
+                await store.flush(entry.index)
+        await asyncio.sleep(0)  # Lets Ctrl-C cancel the task.
+
+
+def _copy_public_log(survivors: Survivors, group: int, wal: NewWal) -> RecoveredGroup:
+    for survivor in survivors.ranked(group):
+        log = survivor.log(group)
+        # A replica that has installed a snapshot, and received no entry since, does not know the log's offsets.
+        if survivor.wal is not None and log is not None and log.last >= log.first:
+            wal.start_group(group, log.first - 1)
+            for entries in survivor.wal.entries(group, log.first):
+                wal.append(group, entries)
+            return RecoveredGroup(group_name(group), survivor.identity.node, log.last)
+    wal.start_group(group, 0)
+    return RecoveredGroup(group_name(group))

@@ -1,0 +1,126 @@
+"""Makes the tables of all partitions fit together after they were recovered from different points in time.
+
+A restore goes back to a consistent cut. A recovery does not, because that would discard acknowledged work in every
+partition that survived better than the worst one. So the two ends of a message may disagree::
+
+    the source is behind    source: counter 5            target: has applied 8
+                            The source would use 6 to 8 again, and the target would drop those messages as duplicates.
+                            The counter is raised to 8. Work that the source repeats may send the same messages again.
+
+    the target is behind    source: has deleted up to 8  target: has applied 5
+                            The messages in between are gone, and can only be counted. A source numbers its messages to
+                            all targets with one counter, so the count is an upper bound.
+
+The catalog in partition 0 may be behind too. Invocations that are pinned to a deployment which it lacks are paused, so
+that the operator can move them to another one before the cluster is resumed.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+
+import msgspec
+from msgspec.structs import replace
+
+from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION, read_catalog_rows, schedules_of
+from holdfast_partition_processor.machine.state_machine import StateMachine
+from holdfast_partition_processor.model import command as c
+from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.history import shipped_key, start_new_history
+from holdfast_partition_processor.model.ids import partition_of_id, schedule_id
+from holdfast_partition_processor.model.invocation import Invocation, Status
+from holdfast_partition_processor.model.pause import mark_paused
+
+_OUTBOX_COUNTER = b"outbox"
+
+
+class LostMessages(msgspec.Struct, frozen=True):
+    """Messages that ``source`` has delivered and deleted, but that ``target`` lacks. There is at least one."""
+
+    source: int
+    target: int
+    at_most: int
+
+
+class ForgottenMessages(msgspec.Struct, frozen=True):
+    """Messages that ``source`` has sent, as other partitions prove, but has no record of."""
+
+    source: int
+    at_least: int
+
+
+class Repairs(msgspec.Struct, frozen=True):
+    lost: list[LostMessages]
+    forgotten: list[ForgottenMessages]
+    unknown_deployments: dict[str, int]
+    """For each deployment that the catalog lacks, the number of invocations that were paused because of it."""
+    unknown_services: dict[str, int]
+    """For each service that the catalog lacks, the number of its unfinished invocations."""
+    schedules: list[str]
+    """The schedules that registered code declares, and that had to be created again."""
+
+
+def without_outbox_deletions(batch: c.Batch) -> c.Batch:
+    """Return an entry to replay in a recovery: messages stay in the outbox, in case their target has lost them."""
+    return replace(batch, commands=tuple(each for each in batch.commands if type(each) is not c.OutboxShipped))
+
+
+def repair(partitions: Sequence[t.Storage], index: int, now_ms: int) -> Repairs:
+    """Repair the tables of all partitions, and pause them. The changes count as those of log entry ``index``."""
+    lost, forgotten = list(_lost_messages(partitions)), list(_raise_outbox_counters(partitions))
+    catalog = read_catalog_rows(partitions[CATALOG_PARTITION]).deployments
+    deployments = {each.id for each in catalog}
+    services = {service.name for each in catalog for service in each.services}
+    declared = [
+        c.PutSchedule(schedule_id(name), spec, by) for name, (by, spec) in sorted(schedules_of(catalog).items())
+    ]
+    unknown_deployments, unknown_services, schedules = Counter[str](), Counter[str](), list[str]()
+    for number, storage in enumerate(partitions):
+        commands: list[c.Command] = []
+        for _, row in storage.scan(t.INVOCATIONS, b""):
+            if row.status is Status.COMPLETED:
+                continue
+            if row.target.service not in services:
+                unknown_services[row.target.service] += 1
+            # An invocation whose journal has only the input starts on the latest deployment by itself.
+            if row.deployment and row.deployment not in deployments and row.commands > 1:
+                unknown_deployments[row.deployment] += 1
+                commands.append(_pause(row))
+        for put in declared:
+            if partition_of_id(put.id, len(partitions)) == number and storage.get(t.SCHEDULES, b"", put.id) is None:
+                schedules.append(put.spec.name)
+                commands.append(put)
+        StateMachine(storage, number, len(partitions)).apply(index, c.Batch(c.FORMAT_VERSION, now_ms, tuple(commands)))
+        start_new_history(storage, len(partitions))
+        mark_paused(storage, now_ms)
+    return Repairs(lost, forgotten, dict(unknown_deployments), dict(unknown_services), sorted(schedules))
+
+
+def _received(target: t.TableReader, source: int) -> int:
+    return target.get(t.DEDUP, b"", source.to_bytes(2, "big")) or 0
+
+
+def _lost_messages(partitions: Sequence[t.Storage]) -> Iterator[LostMessages]:
+    for source, sender in enumerate(partitions):
+        for target, receiver in enumerate(partitions):
+            missing = (sender.get(t.META, b"", shipped_key(target)) or 0) - _received(receiver, source)
+            if missing > 0:
+                yield LostMessages(source, target, missing)
+
+
+def _raise_outbox_counters(partitions: Sequence[t.Storage]) -> Iterator[ForgottenMessages]:
+    for source, sender in enumerate(partitions):
+        sent = sender.get(t.META, b"", _OUTBOX_COUNTER) or 0
+        received = max(_received(receiver, source) for receiver in partitions)
+        if received > sent:
+            sender.put(t.META, b"", _OUTBOX_COUNTER, received)
+            yield ForgottenMessages(source, received - sent)
+
+
+def _pause(row: Invocation) -> c.Command:
+    """Return the command that pauses an invocation at once. `PauseInvocation` would wait for a running attempt."""
+    if row.status is not Status.INVOKED:
+        return c.PauseInvocation(row.id)
+    failure = c.Failure(404, f"deployment {row.deployment} was lost when the cluster was recovered")
+    return c.AttemptFailed(row.id, row.attempt, failure, c.Pause(), incarnation=row.incarnation, reached=False)

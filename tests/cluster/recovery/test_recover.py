@@ -1,0 +1,182 @@
+"""`holdfast cluster recover` in this process, on data directories with chosen logs."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shutil
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from holdfast_cluster.cli.main import cli
+from holdfast_cluster.recovery import rebuild
+from holdfast_log.node.founding import NewWal
+from holdfast_log.node.log_node import LogNode
+from holdfast_log.record import Record, RecordKind
+from holdfast_log.runtime.disk import FileDisk
+from holdfast_log.types import Entry, EntryKind, WrongDirectory, public_log_group
+from holdfast_log.wal.identity import NodeIdentity, lock_directory
+from holdfast_log.wal.reader import WalReader
+from holdfast_log.wal.wal import Wal
+from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.command import encode_batch
+from holdfast_partition_processor.model.pause import paused_since_ms
+from holdfast_partition_processor.tables.store import LmdbStore
+from tests.partition_processor.leader.fakes import invoke
+
+LOG = public_log_group(0)
+MIB = 1024 * 1024
+WHOLE = {0: [1], 1: [2], LOG: [3]}
+
+
+def survivor(path: Path, logs: dict[int, list[int]], *, term: int = 1, cluster: str = "old") -> Path:
+    """Write a directory of two partitions, with one uncommitted entry for each number: a call, or a payload."""
+    path.mkdir(parents=True)
+    identity = NodeIdentity(cluster, path.name)
+    with closing(
+        NewWal(FileDisk(), str(path), identity, partitions=2, voters="abc", term=term, segment_bytes=MIB)
+    ) as new:
+        for group in logs:
+            new.start_group(group, 0)
+    with closing(Wal.open(f"{path}/journal", disk=FileDisk(), identity=identity, segment_bytes=MIB)) as wal:
+        for group, numbers in logs.items():
+            for index, number in enumerate(numbers, 1):
+                payload = b"%d" % number if group == LOG else encode_batch(number, [invoke(number, key=group << 63)])
+                wal.write([Record(group, RecordKind.NORMAL, term, index, payload)])
+        wal.write([Record(0, RecordKind.HARD_STATE, term, 0)])
+    return path
+
+
+def recover(target: Path, *arguments, cluster: str = "new", input: str | None = None):
+    settings = ["--set", f"node.cluster={cluster}", "--set", "node.name=first", "--set", "log.segment_size=1MiB"]
+    command = ["cluster", "recover", "--data-dir", str(target), *settings, *map(str, arguments)]
+    return CliRunner().invoke(cli, command, prog_name="holdfast", input=input, catch_exceptions=False)
+
+
+def calls(directory: Path, partition: int) -> list[int]:
+    store = LmdbStore.open(directory / "partitions" / str(partition), partition=partition)
+    try:
+        assert paused_since_ms(store) is not None
+        return [int.from_bytes(row.id[8:], "big") for _, row in store.scan(t.INVOCATIONS, b"")]
+    finally:
+        asyncio.run(store.close())
+
+
+def files(directory: Path) -> dict[Path, bytes]:
+    return {each: each.read_bytes() for each in directory.rglob("*") if each.is_file() and each.name != "lock"}
+
+
+def start_log(directory: Path, cluster: str, node: str) -> None:
+    asyncio.run(LogNode.open(directory, identity=NodeIdentity(cluster, node, ("other",)), partitions=2))
+
+
+def test_each_group_comes_from_its_most_recent_replica(tmp_path):
+    a = survivor(tmp_path / "a", {0: [1, 2, 3], 1: [4], LOG: [7]})
+    b = survivor(tmp_path / "b", {0: [1, 9]}, term=2)
+    survivor(b / "processes" / "1", {1: [4, 5], LOG: [7, 8]})
+    before, new = files(a), tmp_path / "new"
+
+    result = recover(new, a, b, a, "--yes", "--json")
+
+    assert [group["node"] for group in json.loads(result.stdout)["groups"]] == ["b", "1", "1"]
+    assert (calls(new, 0), calls(new, 1)) == ([1, 9], [4, 5])
+    with closing(WalReader(str(new / "journal"), NodeIdentity("new", "first"))) as wal:
+        term = wal.indexes[LOG].term
+        assert list(wal.entries(LOG, 1)) == [
+            [Entry(term, 1, EntryKind.NORMAL, b"7"), Entry(term, 2, EntryKind.NORMAL, b"8")]
+        ]
+    assert files(a) == before | {a / "replaced-by": b"new\n"}
+    with pytest.raises(WrongDirectory, match="replaced with cluster 'new'"):
+        start_log(a, "old", "a")
+
+
+@pytest.mark.parametrize("lost", [1, LOG])
+def test_a_group_without_a_replica_must_be_accepted(tmp_path, lost):
+    a, new = survivor(tmp_path / "a", WHOLE | {lost: []}), tmp_path / "new"
+    refused = recover(new, a, "--yes")
+    assert refused.exit_code == 1
+    assert "partition 1." in refused.stderr if lost == 1 else "log 0." in refused.stderr
+    assert "holdfast restore" in refused.stderr
+    accepted = recover(new, a, "--yes", "--accept-lost-partitions")
+    assert accepted.stdout.count("LOST") == 1
+    assert (calls(new, 0), calls(new, 1)) == ([1], [] if lost == 1 else [2])
+
+
+def test_a_dry_run_and_a_declined_recovery_leave_the_old_cluster_intact(tmp_path):
+    a, new = survivor(tmp_path / "a", WHOLE), tmp_path / "new"
+    before = files(a)
+    assert "what may be lost" in recover(new, a, "--dry-run").stdout
+    assert not new.exists()
+    assert [recover(new, a, input=answer).exit_code for answer in ("n\n", "")] == [1, 1]
+    assert files(a) == before
+    with pytest.raises(WrongDirectory, match="unfinished"):
+        start_log(new, "new", "first")
+    assert recover(new, a, input="y\n").exit_code == 0
+
+
+def test_a_recovery_that_was_killed_can_be_repeated_but_a_finished_one_is_kept(tmp_path, monkeypatch):
+    a, new, killed = survivor(tmp_path / "a", WHOLE), tmp_path / "new", tmp_path / "killed"
+    retire = rebuild.retire
+    with monkeypatch.context() as patch:
+        patch.setattr(rebuild, "retire", lambda *arguments: (shutil.copytree(new, killed), retire(*arguments))[1])
+        assert recover(new, a, "--yes").exit_code == 0
+    repeated = recover(killed, a, "--yes")
+    assert (repeated.exit_code, calls(killed, 1)) == (0, [2])
+    assert "already recovered" in repeated.stderr
+    before = files(new)
+    assert "is not empty" in recover(new, a, "--yes").stderr
+    assert files(new) == before
+
+
+def test_damaged_tables_give_way_to_an_older_replica(tmp_path):
+    a, b = survivor(tmp_path / "a", WHOLE | {1: [2, 5]}), survivor(tmp_path / "b", WHOLE)
+    (a / "partitions" / "1").mkdir(parents=True)
+    (a / "partitions" / "1" / "data.mdb").write_bytes(b"damaged" * 4_096)
+    result = recover(tmp_path / "new", a, b, "--yes")
+    assert f"partition 1 in {a} is unusable" in result.stderr
+    assert calls(tmp_path / "new", 1) == [2]
+
+
+def test_tables_without_their_log_are_recovered_and_earlier_names_stay_taken(tmp_path):
+    first, second = tmp_path / "first", tmp_path / "second"
+    recover(first, survivor(tmp_path / "a", WHOLE), "--yes")
+    shutil.rmtree(first / "journal")
+    assert "the name of the old cluster" in recover(second, first, "--yes", cluster="old").stderr
+    result = recover(second, first, "--yes", "--accept-lost-partitions", cluster="newer")
+    assert "only its tables count" in result.stderr
+    assert (calls(second, 0), (second / "replaces").read_text()) == ([1], "new\nold\n")
+
+
+@pytest.mark.parametrize(
+    ("arguments", "cause"),
+    [
+        ("--set node.cluster=old", "the name of the old cluster"),
+        ("--set node.partitions=4", "the cluster has 2"),
+        ("--set log.public_logs=0", "the cluster has 1"),
+        ("--set cluster.join=b=127.0.0.1:1", "cluster.join is set"),
+        ("--data-dir a", "must be outside"),
+        ("--data-dir a/new", "must be outside"),
+        ("foreign", "'other' with 2"),
+        ("missing", "missing is not a directory"),
+        (".", "no identity.json"),
+    ],
+)
+def test_unsuitable_input_is_refused_before_anything_is_written(tmp_path, monkeypatch, arguments, cause):
+    monkeypatch.chdir(tmp_path)
+    survivor(tmp_path / "a", WHOLE)
+    survivor(tmp_path / "foreign", WHOLE, cluster="other")
+    before = files(tmp_path)
+    result = recover(Path("new"), "a", "--yes", *arguments.split())
+    assert (result.exit_code, cause in result.stderr, files(tmp_path)) == (1, True, before), result.stderr
+
+
+def test_the_directory_of_a_running_node_is_refused(tmp_path):
+    a, disk = survivor(tmp_path / "a", WHOLE), FileDisk()
+    lock = lock_directory(disk, str(a))
+    try:
+        assert "stop it first" in recover(tmp_path / "new", a, "--yes").stderr
+    finally:
+        disk.close(lock)

@@ -3,13 +3,16 @@
 ::
 
     request ─┬─ the service's backlog is full ─▶ refused with 429
-             ├─ this loop iteration's budget is not spent ─▶ admitted
-             └─ held, in the service's queue ─▶ admitted in a later iteration, round robin between services
+             ├─ the budget is not spent ─▶ admitted
+             └─ held, in the service's queue ─▶ admitted with a later batch, round robin between services
 
 A call needs several loop iterations, and an iteration handles everything that has arrived. Without a budget, a flood
 makes each iteration last for as long as thousands of requests take, and every other call waits several times that.
-Only new invocations are charged to the budget, and it shrinks while iterations are long, so work that has started goes
-first. A held request delays its response, which slows a client that waits for responses without failing its requests.
+
+Only new invocations are charged to the budget, and it shrinks while the node is busy, so work that has started goes
+first. It is renewed when the log has applied an entry: most of an invocation's cost comes after its commit, so renewing
+it in every iteration would let thousands pile up behind one slow flush. A held request delays its response, which
+slows a client that waits for responses without failing its requests.
 
 Admission runs at the leader because only the leader knows the backlog, and whether an invocation exists already.
 """
@@ -29,12 +32,15 @@ from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model.command import HandlerType, Invoke
 from holdfast_partition_processor.model.flow import PRIORITY_DEFAULT
 
-ITERATION_SECONDS = 0.02
-"""The budget shrinks after a loop iteration that used more CPU time than this, and grows after a shorter one. Elapsed
-time would also shrink it when other processes take the CPU, and small batches would then make matters worse.
+CYCLE_SECONDS = 0.03
+"""The budget shrinks if requests were held for more CPU time than this before a batch, and grows otherwise. Elapsed
+time would also shrink it for a slow disk or a busy machine, where small batches make matters worse.
 """
+POLL_INTERVAL_SECONDS = 0.001
+LOG_WAIT_SECONDS_MAX = 0.2
+"""Longest wait for the log between two batches, so that a partition without a quorum does not stop the others."""
 BUDGET_MIN, BUDGET_MAX = 32, 256
-"""The range of the budget, in new invocations per loop iteration."""
+"""The range of the budget, in new invocations per batch."""
 BUDGET_STEP = 8
 HELD_BYTES_MAX = 64 * 1024 * 1024
 """Most input bytes of one service's held requests."""
@@ -63,6 +69,7 @@ class Refusals(msgspec.Struct):
 
 class _Held(NamedTuple):
     admit: Callable[[], None]
+    processor: PartitionProcessor
     priority: int
     key: str
     size: int
@@ -102,6 +109,10 @@ class Admission:
         self._held: dict[str, _HeldRequests] = {}  # By service, in round-robin order. No queue is empty.
         self._budget = BUDGET_MAX
         self._remaining = BUDGET_MAX  # It is 0 while requests are held.
+        self._cpu_seconds = 0.0  # The thread's CPU time at the latest batch, or when requests started to be held.
+        self._released_at = 0.0  # The loop's time at the latest batch.
+        self._applied_at_release: set[tuple[PartitionProcessor, int]] = set()
+        """The partitions of the latest batch, each with its applied index at that time."""
 
     @property
     def held(self) -> int:
@@ -129,7 +140,7 @@ class Admission:
         return False
 
     def hold(self, processor: PartitionProcessor, command: Invoke, admit: Callable[[], None]) -> None:
-        """Call ``admit`` in a later loop iteration. Raises Overloaded if too many requests of the service are held."""
+        """Call ``admit`` with a later batch. Raises Overloaded if too many requests of the service are held."""
         flow, service = command.flow, command.target.service
         # The calls of an object must reach its inbox in the order of their arrival.
         is_fifo = command.target.type is HandlerType.EXCLUSIVE
@@ -137,11 +148,12 @@ class Admission:
         requests = self._held.get(service)
         if requests is None:
             if not self._held:
-                asyncio.get_running_loop().call_soon(self._release, time.thread_time())
+                self._cpu_seconds = time.thread_time()
+                asyncio.get_running_loop().call_soon(self._release_when_ready)
             requests = self._held[service] = _HeldRequests()
         elif requests.backlog.ahead_of(priority, key) >= self._options.held_max or requests.bytes >= HELD_BYTES_MAX:
             self._refuse_if_new(processor, command, "its requests arrive faster than a node can accept them")
-        requests.add(_Held(admit, priority, key, len(command.input)))
+        requests.add(_Held(admit, processor, priority, key, len(command.input)))
 
     def _refuse_if_new(self, processor: PartitionProcessor, command: Invoke, reason: str) -> None:
         """Raise Overloaded, unless the command is delayed, or repeats an invocation that exists."""
@@ -155,13 +167,25 @@ class Admission:
         refusals.last_ms, refusals.reason = now_ms, reason
         raise Overloaded(f"service {service} is overloaded: {reason}")
 
-    def _release(self, scheduled_at: float) -> None:
-        """Set the budget of this loop iteration, and spend it on held requests. ``scheduled_at`` is CPU time."""
-        now = time.thread_time()
-        if now - scheduled_at > ITERATION_SECONDS:
+    def _release_when_ready(self) -> None:
+        """Release the next batch once the log has moved on since the previous one, and poll until then."""
+        loop = asyncio.get_running_loop()
+        is_log_behind = bool(self._applied_at_release) and all(
+            processor.is_leading and processor.applied_index == index for processor, index in self._applied_at_release
+        )
+        if is_log_behind and loop.time() < self._released_at + LOG_WAIT_SECONDS_MAX:
+            loop.call_later(POLL_INTERVAL_SECONDS, self._release_when_ready)
+            return
+        cpu_seconds = time.thread_time()
+        if cpu_seconds - self._cpu_seconds > CYCLE_SECONDS:
             self._budget = max(BUDGET_MIN, self._budget * 3 // 4)
         else:
             self._budget = min(BUDGET_MAX, self._budget + BUDGET_STEP)
+        self._cpu_seconds, self._released_at = cpu_seconds, loop.time()
+        self._release()
+
+    def _release(self) -> None:
+        """Spend a new budget on held requests, round robin between services."""
         admitted: list[_Held] = []
         while self._held and len(admitted) < self._budget:
             service = next(iter(self._held))
@@ -170,8 +194,9 @@ class Admission:
             if requests.queue:
                 self._held[service] = requests
         self._remaining = self._budget - len(admitted)
+        self._applied_at_release = {(held.processor, held.processor.applied_index) for held in admitted}
         if self._held:
-            asyncio.get_running_loop().call_soon(self._release, now)
+            asyncio.get_running_loop().call_soon(self._release_when_ready)
         for held in admitted:
             try:
                 held.admit()

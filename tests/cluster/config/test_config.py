@@ -12,6 +12,7 @@ from holdfast_cluster.config.config import Config
 from holdfast_cluster.config.loading import ConfigError, describe, load
 from holdfast_cluster.ingress.ingress import IngressOptions
 from holdfast_cluster.placement.reconciler import ReconcilerOptions
+from holdfast_cluster.routing.admission import AdmissionOptions
 from holdfast_log.node.options import LogOptions
 from holdfast_log.public.options import PublicLogOptions
 from holdfast_partition_processor.invoker.options import InvokerOptions
@@ -51,6 +52,7 @@ def test_component_defaults_equal_the_defaults_of_the_settings() -> None:
     assert ingress.requests_outstanding_max == config.ingress.requests_outstanding_max
     assert ingress.body_bytes_max == config.ingress.body_max_bytes
     assert ingress.stream_requests_max == config.ingress.stream_requests_max
+    assert AdmissionOptions().backlog_max == config.ingress.backlog_max
     assert invoker.concurrent_attempts_max == config.invoker.concurrent_attempts_max
     assert invoker.eager_state_bytes_max == config.invoker.eager_state_max_bytes
     assert invoker.journal_bytes_max == config.invoker.journal_max_bytes

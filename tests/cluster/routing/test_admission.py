@@ -1,4 +1,4 @@
-"""The budget of new invocations per loop iteration, and the order and the limit of held requests."""
+"""The budget of new invocations per commit, and the order and the limit of held requests."""
 
 from __future__ import annotations
 
@@ -15,10 +15,17 @@ from holdfast_partition_processor.model.flow import Flow
 from tests.waiting import until
 
 
+class FakeProcessor:
+    partition, is_leading, applied_index = 0, True, 0
+
+    def invocation(self, invocation_id: bytes) -> object:
+        return object() if invocation_id == b"known" else None
+
+
 class Bench:
     def __init__(self, held_max: int = 10_000) -> None:
         self.admission = Admission(lambda partition, command: 0, AdmissionOptions(held_max=held_max))
-        self.processor = SimpleNamespace(partition=0, invocation={b"known": object()}.get)
+        self.processor = FakeProcessor()
         self.admitted: list[str] = []
 
     def offer(self, name: str, service="flood", flow=None, kind=HandlerType.SERVICE, count=1) -> None:
@@ -28,6 +35,14 @@ class Bench:
                 self.admitted.append(name)
             else:
                 self.admission.hold(self.processor, command, lambda: self.admitted.append(name))
+
+    async def commit(self) -> None:
+        self.processor.applied_index += 1
+        await asyncio.sleep(0)
+
+    async def drain(self) -> None:
+        while self.admission.held:
+            await self.commit()
 
 
 async def test_other_services_priorities_and_fairness_keys_do_not_wait_behind_a_flood() -> None:
@@ -40,7 +55,7 @@ async def test_other_services_priorities_and_fairness_keys_do_not_wait_behind_a_
     await asyncio.sleep(0)
     assert {"other", "urgent", "tenant"} <= set(bench.admitted)
     assert len(bench.admitted) <= 2 * BUDGET_MAX
-    await until(lambda: not bench.admission.held)
+    await bench.drain()
     assert len(bench.admitted) == 4 * BUDGET_MAX + 3
 
 
@@ -64,7 +79,7 @@ async def test_too_many_held_requests_refuse_only_new_work_of_that_service() -> 
     assert [(service, each.count) for service, each in bench.admission.overloaded()] == [("flood", 1)]
 
 
-async def test_the_budget_shrinks_while_iterations_are_long_and_recovers(monkeypatch) -> None:
+async def test_the_budget_shrinks_while_the_node_is_busy_and_recovers(monkeypatch) -> None:
     clock = SimpleNamespace(now=0.0, thread_time=lambda: clock.now)
     monkeypatch.setattr(module, "time", clock)
     bench = Bench(held_max=100_000)
@@ -73,6 +88,20 @@ async def test_the_budget_shrinks_while_iterations_are_long_and_recovers(monkeyp
         for _ in range(40):
             bench.admitted.clear()
             clock.now += seconds
-            await asyncio.sleep(0)
+            await bench.commit()
         assert len(bench.admitted) == budget
+    await bench.drain()
+
+
+async def test_the_next_batch_waits_for_the_log_but_not_for_ever(monkeypatch) -> None:
+    monkeypatch.setattr(module, "LOG_WAIT_SECONDS_MAX", 3_600)
+    bench = Bench()
+    bench.offer("flood", count=5 * BUDGET_MAX)
+    await asyncio.sleep(0.02)
+    first = len(bench.admitted)
+    assert BUDGET_MAX < first <= 2 * BUDGET_MAX
+    await bench.commit()
+    await until(lambda: len(bench.admitted) > first)
+    assert bench.admission.held
+    monkeypatch.setattr(module, "LOG_WAIT_SECONDS_MAX", 0.001)
     await until(lambda: not bench.admission.held)

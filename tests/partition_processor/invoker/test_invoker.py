@@ -44,6 +44,24 @@ async def test_attempts_beyond_the_limit_wait_in_order_and_read_nothing(bench: B
     assert bench.host.journals_read[-2:] == [rows[2].id, rows[3].id]
 
 
+async def test_winding_down_suspends_open_attempts_and_hands_back_queued_ones(bench: Bench) -> None:
+    bench.make_invoker(InvokerOptions(concurrent_attempts_max=2))
+    bench.endpoint.scripts["quiet"] = hangs
+    running, pausing, queued = bench.row("quiet"), bench.row("quiet"), bench.row("greet")
+    for row in (running, pausing, queued):
+        bench.start(row, INPUT)
+    await bench.until(lambda: len(bench.endpoint.opened) == 2)
+    assert bench.invoker.wind_down() == [queued.id]
+    await bench.until(lambda: all(M.HALF_CLOSE in seen.codes() for seen in bench.endpoint.opened))
+
+    bench.invoker.end_wind_down(lambda invocation_id: invocation_id == pausing.id)
+    assert [bench.invoker.attempt(row.id).must_suspend for row in (running, pausing)] == [False, True]
+    bench.invoker.abort(running.id)
+    assert (bench.invoker.in_flight, bench.invoker.queued) == (1, 0)
+    bench.start(queued)
+    await bench.commands(queued.id)
+
+
 async def test_the_backlog_of_one_service_delays_no_other(bench: Bench) -> None:
     bench.make_invoker(InvokerOptions(concurrent_attempts_max=1))
     bench.endpoint.scripts["quiet"] = hangs

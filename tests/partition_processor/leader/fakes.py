@@ -174,6 +174,8 @@ class FakeInvoker:
     def stored(self, action: EffectsStored) -> None:
         self.credited.append(action)
 
+    def end_wind_down(self, is_pause_requested: object) -> None: ...
+
     def wind_down(self) -> list[bytes]:
         return []
 

@@ -84,6 +84,7 @@ nav:
           - overload.md
           - web-ui.md
           - security.md
+          - deploying.md
           - platforms.md
           - tracing.md
           - runbook.md

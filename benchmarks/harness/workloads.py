@@ -20,7 +20,7 @@ import grpc
 from benchmarks.harness.load import ConnectingLoad, GrpcLoad, HttpLoad, LoadFailed, Samples
 from benchmarks.harness.process_usage import children, cpu_seconds, resident_mib
 from examples.demo.cluster import Cluster, Machine
-from examples.demo.processes import Process, free_ports, register
+from examples.demo.processes import READY_SECONDS_MAX, Process, free_ports, register
 from holdfast_proto import admin_pb2, admin_pb2_grpc, ingress_pb2
 
 COUNTER_KEYS = 1_000
@@ -143,6 +143,27 @@ def holdfast(
             _wait_until_spread(cluster.grpc[0])
             pids += children(pids[0])
         yield Running(cluster.ports, pids, app.pid)
+    finally:
+        app.kill()
+        cluster.close()
+
+
+@contextmanager
+def holdfast_with_worker(directory: Path, nodes: int) -> Iterator[Running]:
+    """Start the same system as `holdfast` does, with the app as a worker that connects to the nodes."""
+    cluster = Cluster(directory, [Machine()] * nodes)
+    command = [sys.executable, "-m", "benchmarks.apps.standard"]
+    app = Process("worker", command, directory / "worker.log", {"HOLDFAST_CONNECT": cluster.grpc[0]})
+    try:
+        cluster.start()
+        app.start()
+        deadline = time.monotonic() + READY_SECONDS_MAX
+        while not all("session with worker" in node.log.read_text() for node in cluster.nodes):
+            app.check_alive()
+            if time.monotonic() > deadline:
+                raise RuntimeError(f"the worker did not connect, see {app.log}")
+            time.sleep(0.05)
+        yield Running(cluster.ports, [node.pid for node in cluster.nodes], app.pid)
     finally:
         app.kill()
         cluster.close()

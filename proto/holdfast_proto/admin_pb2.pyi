@@ -368,6 +368,183 @@ class Deployment(_message.Message):
 Global___Deployment: _TypeAlias = Deployment  # noqa: Y015
 
 @_typing.final
+class ListWorkersRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListWorkersRequest: _TypeAlias = ListWorkersRequest  # noqa: Y015
+
+@_typing.final
+class ListWorkersResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VERSIONS_FIELD_NUMBER: _builtins.int
+    SILENT_NODES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def versions(self) -> _containers.RepeatedCompositeFieldContainer[Global___WorkerVersion]:
+        """Oldest first."""
+
+    @_builtins.property
+    def silent_nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The nodes that did not report their workers."""
+
+    def __init__(
+        self,
+        *,
+        versions: _abc.Iterable[Global___WorkerVersion] | None = ...,
+        silent_nodes: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["silent_nodes", b"silent_nodes", "versions", b"versions"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListWorkersResponse: _TypeAlias = ListWorkersResponse  # noqa: Y015
+
+@_typing.final
+class WorkerVersion(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VERSION_FIELD_NUMBER: _builtins.int
+    DEPLOYMENT_FIELD_NUMBER: _builtins.int
+    WORKERS_FIELD_NUMBER: _builtins.int
+    version: _builtins.str
+    @_builtins.property
+    def deployment(self) -> Global___Deployment: ...
+    @_builtins.property
+    def workers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Worker]: ...
+    def __init__(
+        self,
+        *,
+        version: _builtins.str = ...,
+        deployment: Global___Deployment | None = ...,
+        workers: _abc.Iterable[Global___Worker] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["deployment", b"deployment"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deployment", b"deployment", "version", b"version", "workers", b"workers"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___WorkerVersion: _TypeAlias = WorkerVersion  # noqa: Y015
+
+@_typing.final
+class Worker(_message.Message):
+    """A process that runs handlers and has connected to the cluster."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    SDK_FIELD_NUMBER: _builtins.int
+    CONNECTED_AT_MS_FIELD_NUMBER: _builtins.int
+    ATTEMPTS_FIELD_NUMBER: _builtins.int
+    DRAINING_FIELD_NUMBER: _builtins.int
+    STALLED_FIELD_NUMBER: _builtins.int
+    NODES_FIELD_NUMBER: _builtins.int
+    RELAYED_NODES_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """Its host name, process id and a random suffix."""
+    sdk: _builtins.str
+    connected_at_ms: _builtins.int
+    """The start of its oldest session."""
+    attempts: _builtins.int
+    """The attempts that it runs."""
+    draining: _builtins.bool
+    """True if it is stopping, and gets no new attempts."""
+    stalled: _builtins.bool
+    """True if its heartbeats are overdue, so that other workers are preferred."""
+    @_builtins.property
+    def nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The nodes with which it has a session."""
+
+    @_builtins.property
+    def relayed_nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Those of the nodes that it reaches through another node."""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        sdk: _builtins.str = ...,
+        connected_at_ms: _builtins.int = ...,
+        attempts: _builtins.int = ...,
+        draining: _builtins.bool = ...,
+        stalled: _builtins.bool = ...,
+        nodes: _abc.Iterable[_builtins.str] | None = ...,
+        relayed_nodes: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "connected_at_ms", b"connected_at_ms", "draining", b"draining", "name", b"name", "nodes", b"nodes", "relayed_nodes", b"relayed_nodes", "sdk", b"sdk", "stalled", b"stalled"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Worker: _TypeAlias = Worker  # noqa: Y015
+
+@_typing.final
+class RollBackWorkersRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VERSION_FIELD_NUMBER: _builtins.int
+    DRY_RUN_FIELD_NUMBER: _builtins.int
+    version: _builtins.str
+    dry_run: _builtins.bool
+    def __init__(
+        self,
+        *,
+        version: _builtins.str = ...,
+        dry_run: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dry_run", b"dry_run", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RollBackWorkersRequest: _TypeAlias = RollBackWorkersRequest  # noqa: Y015
+
+@_typing.final
+class RollBackWorkersResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DEPLOYMENT_FIELD_NUMBER: _builtins.int
+    CHANGED_FIELD_NUMBER: _builtins.int
+    NOTES_FIELD_NUMBER: _builtins.int
+    changed: _builtins.bool
+    """False if the version is already the latest."""
+    @_builtins.property
+    def deployment(self) -> Global___Deployment:
+        """Absent if the version was removed; its next worker then registers it again."""
+
+    @_builtins.property
+    def notes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Human-readable notes for the operator."""
+
+    def __init__(
+        self,
+        *,
+        deployment: Global___Deployment | None = ...,
+        changed: _builtins.bool = ...,
+        notes: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["deployment", b"deployment"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed", "deployment", b"deployment", "notes", b"notes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RollBackWorkersResponse: _TypeAlias = RollBackWorkersResponse  # noqa: Y015
+
+@_typing.final
 class EndpointState(_message.Message):
     """Whether an endpoint responds."""
 
@@ -2465,6 +2642,7 @@ class Trouble(_message.Message):
     SOURCE_FIELD_NUMBER: _builtins.int
     SCHEDULE_FIELD_NUMBER: _builtins.int
     SCHEDULES_FIELD_NUMBER: _builtins.int
+    IS_LATEST_FIELD_NUMBER: _builtins.int
     PARTITIONS_FIELD_NUMBER: _builtins.int
     kind: Global___Trouble.Kind.ValueType
     service: _builtins.str
@@ -2486,6 +2664,8 @@ class Trouble(_message.Message):
     """One affected schedule of the handler, which reason describes."""
     schedules: _builtins.int
     """The number of the handler's schedules that are affected."""
+    is_latest: _builtins.bool
+    """True if new invocations go to the deployment that does not respond."""
     @_builtins.property
     def nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The nodes that observe the problem."""
@@ -2510,11 +2690,12 @@ class Trouble(_message.Message):
         source: _builtins.str = ...,
         schedule: _builtins.str = ...,
         schedules: _builtins.int = ...,
+        is_latest: _builtins.bool = ...,
         partitions: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "deployment_id", b"deployment_id", "handler", b"handler", "invocation_id", b"invocation_id", "invocations", b"invocations", "kind", b"kind", "nodes", b"nodes", "partitions", b"partitions", "reason", b"reason", "schedule", b"schedule", "schedules", b"schedules", "service", b"service", "since_ms", b"since_ms", "source", b"source"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "deployment_id", b"deployment_id", "handler", b"handler", "invocation_id", b"invocation_id", "invocations", b"invocations", "is_latest", b"is_latest", "kind", b"kind", "nodes", b"nodes", "partitions", b"partitions", "reason", b"reason", "schedule", b"schedule", "schedules", b"schedules", "service", b"service", "since_ms", b"since_ms", "source", b"source"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

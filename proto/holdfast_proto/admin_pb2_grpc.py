@@ -59,6 +59,16 @@ class AdminStub(object):
                 request_serializer=holdfast__proto_dot_admin__pb2.MoveDeploymentRequest.SerializeToString,
                 response_deserializer=holdfast__proto_dot_admin__pb2.RegisterDeploymentResponse.FromString,
                 _registered_method=True)
+        self.ListWorkers = channel.unary_unary(
+                '/holdfast.admin.v1.Admin/ListWorkers',
+                request_serializer=holdfast__proto_dot_admin__pb2.ListWorkersRequest.SerializeToString,
+                response_deserializer=holdfast__proto_dot_admin__pb2.ListWorkersResponse.FromString,
+                _registered_method=True)
+        self.RollBackWorkers = channel.unary_unary(
+                '/holdfast.admin.v1.Admin/RollBackWorkers',
+                request_serializer=holdfast__proto_dot_admin__pb2.RollBackWorkersRequest.SerializeToString,
+                response_deserializer=holdfast__proto_dot_admin__pb2.RollBackWorkersResponse.FromString,
+                _registered_method=True)
         self.ListServices = channel.unary_unary(
                 '/holdfast.admin.v1.Admin/ListServices',
                 request_serializer=holdfast__proto_dot_admin__pb2.ListServicesRequest.SerializeToString,
@@ -322,6 +332,20 @@ class AdminServicer(object):
 
     def MoveDeployment(self, request, context):
         """Changes a deployment's address, so that the invocations that are pinned to it follow an endpoint that has moved.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListWorkers(self, request, context):
+        """Lists the versions of workers, and the workers that are connected to any node.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RollBackWorkers(self, request, context):
+        """Makes a version of workers the latest again, or admits a removed one again.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -664,6 +688,16 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.MoveDeployment,
                     request_deserializer=holdfast__proto_dot_admin__pb2.MoveDeploymentRequest.FromString,
                     response_serializer=holdfast__proto_dot_admin__pb2.RegisterDeploymentResponse.SerializeToString,
+            ),
+            'ListWorkers': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListWorkers,
+                    request_deserializer=holdfast__proto_dot_admin__pb2.ListWorkersRequest.FromString,
+                    response_serializer=holdfast__proto_dot_admin__pb2.ListWorkersResponse.SerializeToString,
+            ),
+            'RollBackWorkers': grpc.unary_unary_rpc_method_handler(
+                    servicer.RollBackWorkers,
+                    request_deserializer=holdfast__proto_dot_admin__pb2.RollBackWorkersRequest.FromString,
+                    response_serializer=holdfast__proto_dot_admin__pb2.RollBackWorkersResponse.SerializeToString,
             ),
             'ListServices': grpc.unary_unary_rpc_method_handler(
                     servicer.ListServices,
@@ -1031,6 +1065,60 @@ class Admin(object):
             '/holdfast.admin.v1.Admin/MoveDeployment',
             holdfast__proto_dot_admin__pb2.MoveDeploymentRequest.SerializeToString,
             holdfast__proto_dot_admin__pb2.RegisterDeploymentResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListWorkers(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/holdfast.admin.v1.Admin/ListWorkers',
+            holdfast__proto_dot_admin__pb2.ListWorkersRequest.SerializeToString,
+            holdfast__proto_dot_admin__pb2.ListWorkersResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RollBackWorkers(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/holdfast.admin.v1.Admin/RollBackWorkers',
+            holdfast__proto_dot_admin__pb2.RollBackWorkersRequest.SerializeToString,
+            holdfast__proto_dot_admin__pb2.RollBackWorkersResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -44,6 +44,10 @@ class AdminStub:
     """
     MoveDeployment: _grpc.UnaryUnaryMultiCallable[_admin_pb2.MoveDeploymentRequest, _admin_pb2.RegisterDeploymentResponse]
     """Changes a deployment's address, so that the invocations that are pinned to it follow an endpoint that has moved."""
+    ListWorkers: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListWorkersRequest, _admin_pb2.ListWorkersResponse]
+    """Lists the versions of workers, and the workers that are connected to any node."""
+    RollBackWorkers: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RollBackWorkersRequest, _admin_pb2.RollBackWorkersResponse]
+    """Makes a version of workers the latest again, or admits a removed one again."""
     ListServices: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListServicesRequest, _admin_pb2.ListServicesResponse]
     GetService: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetServiceRequest, _admin_pb2.Service]
     ConfigureService: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ConfigureServiceRequest, _admin_pb2.Service]
@@ -139,6 +143,10 @@ class AdminAsyncStub(AdminStub):
     """
     MoveDeployment: _aio.UnaryUnaryMultiCallable[_admin_pb2.MoveDeploymentRequest, _admin_pb2.RegisterDeploymentResponse]  # type: ignore[assignment]
     """Changes a deployment's address, so that the invocations that are pinned to it follow an endpoint that has moved."""
+    ListWorkers: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListWorkersRequest, _admin_pb2.ListWorkersResponse]  # type: ignore[assignment]
+    """Lists the versions of workers, and the workers that are connected to any node."""
+    RollBackWorkers: _aio.UnaryUnaryMultiCallable[_admin_pb2.RollBackWorkersRequest, _admin_pb2.RollBackWorkersResponse]  # type: ignore[assignment]
+    """Makes a version of workers the latest again, or admits a removed one again."""
     ListServices: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListServicesRequest, _admin_pb2.ListServicesResponse]  # type: ignore[assignment]
     GetService: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetServiceRequest, _admin_pb2.Service]  # type: ignore[assignment]
     ConfigureService: _aio.UnaryUnaryMultiCallable[_admin_pb2.ConfigureServiceRequest, _admin_pb2.Service]  # type: ignore[assignment]
@@ -261,6 +269,22 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.RegisterDeploymentResponse, _abc.Awaitable[_admin_pb2.RegisterDeploymentResponse]]:
         """Changes a deployment's address, so that the invocations that are pinned to it follow an endpoint that has moved."""
+
+    @_abc_1.abstractmethod
+    def ListWorkers(
+        self,
+        request: _admin_pb2.ListWorkersRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.ListWorkersResponse, _abc.Awaitable[_admin_pb2.ListWorkersResponse]]:
+        """Lists the versions of workers, and the workers that are connected to any node."""
+
+    @_abc_1.abstractmethod
+    def RollBackWorkers(
+        self,
+        request: _admin_pb2.RollBackWorkersRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.RollBackWorkersResponse, _abc.Awaitable[_admin_pb2.RollBackWorkersResponse]]:
+        """Makes a version of workers the latest again, or admits a removed one again."""
 
     @_abc_1.abstractmethod
     def ListServices(

@@ -189,6 +189,8 @@ class SessionStream(Flow):
         session = self._session
         if not session.peer.pipelines or self._backlog or session.last_id != self.id or session.exhausted:
             return False
+        if session.peer_is_draining:
+            return False
         return not session.peer.streams_max or 2 * len(session.streams) < session.peer.streams_max
 
     def open_successor(self, user: StreamUser) -> None:
@@ -320,6 +322,10 @@ class Session(Flow):
         """The name from the peer's Hello, for log messages."""
         self.ready = False
         """Whether the peer's Hello has arrived."""
+        self.peer_is_draining = False
+        """Whether the peer has announced a drain, or acknowledged ours; see `send_drain`."""
+        self.on_drain: Callable[[], None] | None = None
+        """Called when `peer_is_draining` becomes true. Without it, a drain is an unexpected frame."""
         self.piece_bytes_max = PIECE_BYTES_MAX
         self.streams: dict[int, SessionStream] = {}
         self.last_id = 0
@@ -394,6 +400,10 @@ class Session(Flow):
         self.credit -= size
         if len(ids) == PIECES_MAX:  # Only once, because flushing again is useless while the connection is blocked.
             self.flush_now()
+
+    def send_drain(self) -> None:
+        """As a worker, ask the node to open no more attempts. As a node, confirm that none follows."""
+        self.put(0, encode_frame(MessageType.HALF_CLOSE, b""))
 
     def pump(self, stream: SessionStream | None = None) -> None:
         """Send backlogs round-robin, one piece per stream, while the session has credit."""
@@ -512,6 +522,9 @@ class Session(Flow):
             for code, _, body in split_frames(piece):
                 if code == MessageType.CREDIT:
                     self.credit = min(self.credit + ep.Credit.FromString(body).bytes, CREDIT_BYTES_MAX)
+                elif code == MessageType.HALF_CLOSE and self.on_drain is not None and not self.peer_is_draining:
+                    self.peer_is_draining = True
+                    self.on_drain()
                 else:
                     self.on_unexpected_frames(f"a frame of type 0x{code:04x} on stream 0, which carries only Credit")
         except (MalformedFrame, DecodeError) as error:

@@ -22,9 +22,9 @@ FOLDERS = {
     "holdfast_partition_processor": "model catalog legacy machine tables endpoints invoker leader simulation",
     "holdfast_cluster": (
         "http routing coordination config security ui metrics public_log placement backup recovery sources tracing "
-        "ingress admin sql rest node cli"
+        "ingress admin sql rest workers node cli"
     ),
-    "holdfast": "_values _handler _client _log testing",
+    "holdfast": "_values _handler _client _worker _log testing",
 }
 
 # Folders that use no clock, socket, file, thread or random source.

@@ -58,7 +58,7 @@ def start(document: Path, site: Site, work: Path) -> list[processes.Process]:
             (work / block.argument).write_text(block.text)
     started = []
     for block in blocks(document):
-        if block.mark == "background":
+        if block.mark == "background" and not is_worker(block):
             command = [*block.text.split(), "--port-base", str(site.port)]
             command[0] = str(Path(sys.executable).with_name(command[0]))
             process = processes.Process("background", command, work / "background.log", cwd=work)
@@ -70,7 +70,19 @@ def start(document: Path, site: Site, work: Path) -> list[processes.Process]:
         if handlers(document):
             (work / "handlers.py").write_text(handlers(document) + SERVE)
             site.start_endpoint(str(work / "handlers.py"))
+    for block in filter(is_worker, blocks(document)):
+        variable, _, *arguments = block.text.replace(":8081", f":{site.port + 1}").split()
+        environment = dict([variable.split("=")])
+        process = processes.Process("worker", [sys.executable, *arguments], work / "worker.log", environment, work)
+        process.start()
+        started.append(process)
+        processes.wait_until_healthy(process, site.port, services=1)
     return started
+
+
+def is_worker(block: Block) -> bool:
+    """Return whether the block is ``HOLDFAST_CONNECT=ADDRESS python ARGUMENTS``."""
+    return block.mark == "background" and block.text.startswith("HOLDFAST_CONNECT=")
 
 
 def edit(block: Block, work: Path) -> None:

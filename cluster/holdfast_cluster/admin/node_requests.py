@@ -26,6 +26,7 @@ from holdfast_cluster.routing.messages import Administer, Administered, Answer, 
 from holdfast_cluster.routing.router import Router
 from holdfast_log.node.log_node import LogNode
 from holdfast_partition_processor.catalog.catalog import Catalog
+from holdfast_partition_processor.endpoints.grpc.sessions import EndpointSessions
 from holdfast_partition_processor.endpoints.watch import EndpointWatch
 from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.leader.processor import PartitionProcessor
@@ -71,6 +72,8 @@ class AdminNode(Protocol):
     def stalled(self) -> Mapping[int, StalledInvocations]: ...
     @property
     def endpoints(self) -> EndpointWatch: ...
+    @property
+    def sessions(self) -> EndpointSessions: ...
 
 
 class NodeRequests:

@@ -43,6 +43,12 @@ from holdfast_cluster.admin.deployments.view import (
     offered,
     service_message,
 )
+from holdfast_cluster.admin.deployments.workers import (
+    WORKERS_OF_NODE,
+    list_workers,
+    local_workers,
+    with_stranded_invocations,
+)
 from holdfast_cluster.admin.invocations.explanation import explain
 from holdfast_cluster.admin.invocations.filter import InvalidFilter, check_not_empty
 from holdfast_cluster.admin.invocations.listing import first_partition, list_invocations
@@ -169,6 +175,7 @@ class AdminServicer:
             TROUBLES_OF_NODE: self._serve_troubles,
             **node.backup_admin.between_nodes,
             HISTORY_OF_NODE: self._serve_history,
+            WORKERS_OF_NODE: self._serve_workers,
             STEER_BATCH: self._serve_steer_batch,
             PAUSE_PARTITION: partial(set_partition_paused, node, paused=True),
             RESUME_PARTITION: partial(set_partition_paused, node, paused=False),
@@ -235,6 +242,30 @@ class AdminServicer:
     async def RemoveDeployment(self, request: pb.RemoveDeploymentRequest) -> pb.RemoveDeploymentResponse:
         await self._node.deployment_admin.remove(request.id, force=request.force)
         return pb.RemoveDeploymentResponse()
+
+    @operation(READ, rest="GET /workers")
+    async def ListWorkers(self, request: pb.ListWorkersRequest) -> pb.ListWorkersResponse:
+        """List the versions of workers, and the workers that are connected."""
+        return await list_workers(self._node, self._node.maintenance.others)
+
+    async def _serve_workers(self, _: bytes) -> bytes:
+        return local_workers(self._node).SerializeToString()
+
+    @operation(OPERATE, leader_of=_catalog, rest="POST /workers/rollback")
+    async def RollBackWorkers(self, request: pb.RollBackWorkersRequest) -> pb.RollBackWorkersResponse:
+        """Make a version of workers the latest again."""
+        version = request.version.strip()
+        planned = await self._node.deployment_admin.roll_back(version, dry_run=request.dry_run)
+        if planned is None:
+            return pb.RollBackWorkersResponse(changed=True, notes=["it becomes the latest when its next worker starts"])
+        response = pb.RollBackWorkersResponse(
+            deployment=deployment_message(self._node.catalog, planned.deployment),
+            changed=planned.outcome is not RegistrationOutcome.UNCHANGED,
+            notes=planned.notes,
+        )
+        if not self._node.sessions.processes_at(planned.deployment.address):
+            response.notes.append("no worker of this version is connected; new invocations wait until one is")
+        return response
 
     @operation(READ, leader_of=_catalog)
     async def ListServices(self, request: pb.ListServicesRequest) -> pb.ListServicesResponse:
@@ -444,18 +475,18 @@ class AdminServicer:
     async def GetStatus(self, request: pb.GetStatusRequest) -> pb.StatusResponse:
         node = self._node
         if request.with_findings:
-            problems, findings, backup = await asyncio.gather(
-                self._troubles(), self.cluster.problems(), node.backup_admin.status()
+            troubles, findings, backup = await asyncio.gather(
+                self._troubles_with_stranded(), self.cluster.problems(), node.backup_admin.status()
             )
         else:
-            problems, findings, backup = await self._troubles(), [], None
+            troubles, findings, backup = list((await self._troubles()).troubles), [], None
         return pb.StatusResponse(
             version=VERSION,
             node=node.name,
             cluster=node.cluster,
             partitions=[_partition_status(number, found) for number, found in sorted(node.processors.items())],
             started_at_ms=node.started_at_ms,
-            troubles=problems.troubles,
+            troubles=troubles,
             findings=findings,
             backup=backup,
         )
@@ -464,6 +495,10 @@ class AdminServicer:
     async def ListTroubles(self, request: pb.ListTroublesRequest) -> pb.ListTroublesResponse:
         """List what needs an operator's attention in the whole cluster."""
         return await self._troubles()
+
+    async def _troubles_with_stranded(self) -> list[pb.Trouble]:
+        node, troubles = self._node, (await self._troubles()).troubles
+        return await with_stranded_invocations(node, node.maintenance.others, node.deployment_admin, troubles)
 
     async def _troubles(self) -> pb.ListTroublesResponse:
         return await cluster_troubles(self._node, self._node.maintenance.others)

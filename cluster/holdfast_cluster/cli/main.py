@@ -38,6 +38,7 @@ COMMANDS = {
     "limits": Entry("services.limits", "Manage concurrency and rate limits."),
     "services": Entry("services.commands", "List, describe and configure services."),
     "deployments": Entry("services.deployments", "Register, list, describe, move and remove deployments."),
+    "workers": Entry("services.workers", "List workers and their versions, and roll back to a version."),
     "state": Entry("data.state", "Read and edit the state of virtual objects and workflows."),
     "sql": Entry("data.sql", "Query the cluster with SQL."),
     "awakeables": Entry("invocations.awakeables", "Complete awakeables that handlers wait for."),

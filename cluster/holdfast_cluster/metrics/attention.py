@@ -115,6 +115,7 @@ class Attention:
                     invocations=self._waiting(deployment.address),
                     since_ms=health.since_ms,
                     reason=health.failure,
+                    is_latest=any(each.deployment.id == deployment.id for each in self._node.catalog.services.values()),
                 )
 
     def _paused_partitions(self) -> Iterator[pb.Trouble]:

@@ -8,6 +8,7 @@ import time
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.quantity import format_duration
 from holdfast_proto.text import one_line
+from holdfast_proto.workers import version_at
 
 REASON_CHARACTERS_MAX = 200
 BY_OPERATOR = "an operator paused it"
@@ -25,6 +26,9 @@ def describe_trouble(trouble: pb.Trouble) -> str:
     match trouble.kind:
         case pb.Trouble.UNREACHABLE:
             waiting = f"; {_counted(count)} for it" if count else ""
+            if (version := version_at(trouble.address)) is not None:
+                where = f" at {', '.join(sorted(trouble.nodes))}" if trouble.nodes else ""
+                return f"version {version} has no worker{where}{_since(trouble)}{waiting}"
             return f"endpoint {trouble.address} does not answer{_since(trouble)}{waiting}: {_reason(trouble)}"
         case pb.Trouble.PAUSED:
             what = f"{trouble.invocation_id} of {name} is" if count == 1 else f"{count:,} invocations of {name} are"
@@ -53,6 +57,12 @@ def remedy(trouble: pb.Trouble) -> str:
     of_handler = f"--service {trouble.service} --handler {trouble.handler}"
     which = trouble.invocation_id if trouble.invocations == 1 else of_handler
     match trouble.kind:
+        case pb.Trouble.UNREACHABLE if version_at(trouble.address) is not None and trouble.is_latest:
+            return "start a worker of this or a new version, or return to another: `holdfast workers rollback VERSION`"
+        case pb.Trouble.UNREACHABLE if version_at(trouble.address) is not None:
+            waiting = f"--deployment {trouble.deployment_id} --status backing_off --status suspended"
+            move = f"holdfast invocations resume {waiting} --on latest"
+            return f"start a worker of this version, or move its invocations to the latest with `{move}`"
         case pb.Trouble.UNREACHABLE:
             move = f"holdfast deployments move {trouble.deployment_id} NEW_ADDRESS"
             return f"start the app again there, or run `{move}`; waiting invocations then continue"
@@ -88,6 +98,8 @@ def remedy(trouble: pb.Trouble) -> str:
 def resolved_message(trouble: pb.Trouble) -> str:
     """Return the message that a trouble has ended."""
     match trouble.kind:
+        case pb.Trouble.UNREACHABLE if version_at(trouble.address) is not None:
+            return f"no invocation waits for a worker of version {version_at(trouble.address)} any more"
         case pb.Trouble.UNREACHABLE:
             return f"endpoint {trouble.address} answers again{_after(trouble)}"
         case pb.Trouble.PAUSED:

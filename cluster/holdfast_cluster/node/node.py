@@ -49,7 +49,7 @@ from holdfast_cluster.metrics.catalog import Reading
 from holdfast_cluster.metrics.history import History
 from holdfast_cluster.node.fabric import Fabric, coordinate, open_fabric, open_log
 from holdfast_cluster.node.format_upgrade import FormatUpgrade
-from holdfast_cluster.node.grpc_server import GrpcServer, admin_service, ingress_service, log_service
+from holdfast_cluster.node.grpc_server import GrpcServer, admin_service, ingress_service, log_service, workers_service
 from holdfast_cluster.node.metrics_readings import read_node
 from holdfast_cluster.node.processes.log_proxy import LogProxy
 from holdfast_cluster.node.processes.sibling_status import SiblingStatus
@@ -68,6 +68,8 @@ from holdfast_cluster.security.permissions import Permission
 from holdfast_cluster.security.security import open_security
 from holdfast_cluster.sql.query import NEWEST_INVOCATIONS, OLDER_INVOCATIONS, READ_ROWS, Queries
 from holdfast_cluster.ui.pages import Pages
+from holdfast_cluster.workers.grpc_api import REGISTER_WORKER, WorkersServicer
+from holdfast_cluster.workers.relay import Relay
 from holdfast_log.node.log_node import LogNode
 from holdfast_log.runtime.tls import Tls
 from holdfast_log.types import server_of
@@ -101,6 +103,7 @@ FAREWELL_SECONDS = 1.0
 """Time for which a stopping node of a cluster leaves idle connections open; see `HttpServer.close`."""
 LAST_RESPONSES_SECONDS = 1.0
 """Extra time after the stop grace period, to send the responses that report that the node is stopping."""
+STOP_POLL_SECONDS = 0.02
 
 _LOCAL_HOSTS = ("", "0.0.0.0", "::", "127.0.0.1", "::1")
 """Listen addresses at which the node is reachable through localhost."""
@@ -179,6 +182,8 @@ class Node:
         administration.internal_methods[READ_ROWS] = self.queries.rows_for_another
         administration.internal_methods[NEWEST_INVOCATIONS] = self.queries.newest_for_another
         administration.internal_methods[OLDER_INVOCATIONS] = self.queries.older_for_another
+        self._workers = WorkersServicer(self, tokens)
+        administration.internal_methods[REGISTER_WORKER] = self._workers.register_at_leader
         self._internal_methods = administration.internal_methods
         self._siblings = None if process is None else SiblingStatus(self, process)
         if self._siblings is not None:
@@ -186,7 +191,7 @@ class Node:
         self._log_proxy = None if layout is None or layout.is_first else LogProxy(layout.public_logs_address)
         logs = log_service(log_servicer) if self._log_proxy is None else self._log_proxy.service
         services = ingress_service(self.grpc_ingress), admin_service(administration), logs
-        self.grpc = GrpcServer(*services, tokens=tokens, shared=layout is not None)
+        self.grpc = GrpcServer(*services, workers_service(self._workers), tokens=tokens, shared=layout is not None)
         rest = Rest(administration, self.queries, named=tokens is not None)
         serve_admin = guard_http(AdminHttp(self, rest, self._siblings), tokens, rest.permission, *PROBES)
         secure = self.security.clients is not None
@@ -370,6 +375,7 @@ class Node:
         if self._fabric is not None:
             self._remote = self._fabric.requests(self.router, self.grpc.port, self.deployments)
             self.maintenance.others = NodeRequests(self._fabric.links, self._answer_node)
+            self._workers.relay = Relay(self._fabric.links, self.sessions)
             if self._siblings is not None:
                 self._siblings.others = self.maintenance.others
         if not self.router.alone:
@@ -476,6 +482,10 @@ class Node:
     def _notify_processors(self) -> None:
         for processor in self.processors.values():
             processor.catalog_changed()
+        asyncio.get_running_loop().call_soon(self._notify_sessions)  # Later, since it proposes commands.
+
+    def _notify_sessions(self) -> None:
+        self.sessions.catalog_changed({deployment.address for deployment in self.catalog.deployments.values()})
 
     async def spread_catalog(self) -> None:
         if self._remote is not None:
@@ -504,6 +514,7 @@ class Node:
         await asyncio.gather(
             self.http.close(grace + LAST_RESPONSES_SECONDS, 0.0 if self.router.alone else FAREWELL_SECONDS),
             self.grpc.close(grace + LAST_RESPONSES_SECONDS),
+            self._disconnect_workers(),
         )
         timer.cancel()
         self.ingress.close()
@@ -528,6 +539,12 @@ class Node:
         await self.admin.close(0)
         self.queries.close()
         self._store_thread.shutdown(wait=False)
+
+    async def _disconnect_workers(self) -> None:
+        """End the workers' calls, which the gRPC server waits for, once no request needs them."""
+        while self.ingress.outstanding:  # noqa: ASYNC110 - the grace period ends this wait
+            await asyncio.sleep(STOP_POLL_SECONDS)
+        self._workers.close()
 
 
 def _defaults(config: Config) -> Settings:

@@ -1,4 +1,4 @@
-"""Connections between nodes for everything except Raft: forwarded requests, coordination and administration.
+"""Connections between nodes for everything except Raft: requests, coordination, administration and workers.
 
 ::
 
@@ -27,6 +27,7 @@ class Channel(IntEnum):
     REQUESTS = 1
     COORDINATION = 2
     ADMINISTRATION = 3
+    WORKERS = 4
 
 
 class LinkReceiver(Protocol):

@@ -22,16 +22,23 @@ class Permission(Enum):
     """Control invocations, register, move and remove deployments, take snapshots, trim logs."""
     DESCRIBE = auto()
     """List the gRPC methods (reflection)."""
+    SERVE = auto()
+    """Connect as a worker: register a version, and run its invocations."""
     ADMINISTER = auto()
     """Edit state, override settings of services, change the cluster."""
 
 
 ROLES: dict[str, frozenset[Permission]] = {
     "admin": frozenset(Permission),
-    "operator": frozenset({Permission.CALL, Permission.READ, Permission.OPERATE, Permission.DESCRIBE}),
+    "operator": frozenset(
+        {Permission.CALL, Permission.READ, Permission.OPERATE, Permission.SERVE, Permission.DESCRIBE}
+    ),
     "ingress": frozenset({Permission.CALL, Permission.DESCRIBE}),
     "read-only": frozenset({Permission.READ, Permission.DESCRIBE}),
+    "worker": frozenset({Permission.SERVE}),
 }
+SERVICE_LIMITED_ROLES = frozenset({"worker"})
+"""The roles whose tokens name their services. A role may be added once all its operations check that list."""
 
 INGRESS_PERMISSIONS: Mapping[str, Permission] = {
     "Invoke": Permission.CALL,
@@ -54,6 +61,7 @@ LOG_PERMISSIONS: Mapping[str, Permission] = {
     "FindTail": Permission.CALL,
     "Trim": Permission.OPERATE,
 }
+WORKERS_PERMISSIONS: Mapping[str, Permission] = dict.fromkeys(("Register", "ListNodes", "Session"), Permission.SERVE)
 
 
 def roles_with(permission: Permission) -> list[str]:

@@ -19,7 +19,7 @@ import shutil
 import stat
 import time
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 from enum import Enum
 from hmac import compare_digest
@@ -29,11 +29,12 @@ from secrets import token_urlsafe
 import msgspec
 
 from holdfast_cluster.config.loading import parse_toml
-from holdfast_cluster.security.permissions import ROLES, Permission
+from holdfast_cluster.security.permissions import ROLES, SERVICE_LIMITED_ROLES, Permission
 from holdfast_proto.text import Unreadable, read
 
 TOKEN = re.compile(r"hf_([a-z0-9][a-z0-9-]{0,40})_([A-Za-z0-9_-]{20,200})")
 NAME = re.compile(r"[a-z0-9][a-z0-9-]{0,40}")
+SERVICE_PATTERN = re.compile(r"\*|[A-Za-z_][A-Za-z0-9._-]*\*?")
 SHA256 = re.compile(r"[0-9a-f]{64}")
 
 
@@ -46,6 +47,25 @@ class Entry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     sha256: str
     expires: datetime | None = None
     """Always has a time zone."""
+    services: tuple[str, ...] | None = None
+    """The services to which the role is limited: names, or prefixes that end in ``*``. None means no limit."""
+
+    def covers(self, service: str) -> bool:
+        return self.services is None or any(
+            service.startswith(pattern[:-1]) if pattern.endswith("*") else service == pattern
+            for pattern in self.services
+        )
+
+
+def check_services(role: str, services: Sequence[str] | None) -> None:
+    """Raise BadEntry unless a token of this role can have this list of services."""
+    if role not in SERVICE_LIMITED_ROLES and services is not None:
+        raise BadEntry(f"the role {role} can't be limited to services")
+    if role in SERVICE_LIMITED_ROLES and not services:
+        raise BadEntry(f"the role {role} needs at least one service, or * for all")
+    for pattern in services or ():
+        if not SERVICE_PATTERN.fullmatch(pattern):
+            raise BadEntry(f"{pattern[:80]!r} is neither the name of one service nor a prefix followed by *")
 
 
 def check_entries(entries: Mapping[str, Entry]) -> None:
@@ -57,6 +77,10 @@ def check_entries(entries: Mapping[str, Entry]) -> None:
             raise BadEntry(f"[{name}] role = {entry.role!r}: expected one of {', '.join(ROLES)}")
         if not SHA256.fullmatch(entry.sha256):
             raise BadEntry(f"[{name}] sha256: must have 64 hexadecimal digits, in lower case")
+        try:
+            check_services(entry.role, entry.services)
+        except BadEntry as error:
+            raise BadEntry(f"[{name}] services: {error}") from None
 
 
 def digest(token: str) -> str:
@@ -114,6 +138,11 @@ class Tokens:
         """Return the role of a token, or None if it is unknown."""
         entry = find(self._current(), authorization)
         return None if entry is None else entry.role
+
+    def excluded_services(self, authorization: str, services: Iterable[str]) -> list[str]:
+        """Return those of ``services`` that a token does not cover; all of them if it is unknown."""
+        entry = find(self._current(), authorization)
+        return [service for service in services if entry is None or not entry.covers(service)]
 
     def refusal(self, authorization: str | None, needed: Permission) -> Refusal | None:
         """Return why a request is refused, or None if it is allowed. A refusal is counted and logged."""

@@ -10,7 +10,8 @@ from typing import Any
 import grpc
 import grpc.aio
 
-from holdfast._client.credentials import Credentials, authorized, open_channel
+from holdfast._client.channels import authorized, open_channel
+from holdfast._client.credentials import Credentials
 from holdfast._client.ingress import CHANNEL_OPTIONS, IngressConnection
 from holdfast_cluster.sources.feed import Blocker
 from holdfast_cluster.sources.kafka.subscription import Plan, Subscription, subscription_of

@@ -118,7 +118,7 @@ def plan_registration(
     )
     outcome = RegistrationOutcome.CREATED if known is None else RegistrationOutcome.OVERWRITTEN
     numbered = number_revisions(planned, catalog.deployments.values())
-    return Registration(outcome, numbered, tuple(_notes(catalog, known, numbered)))
+    return Registration(outcome, numbered, tuple(describe_changes(catalog, known, numbered)))
 
 
 def plan_move(
@@ -219,7 +219,8 @@ def _check_types(catalog: Catalog, manifest: Manifest) -> None:
             )
 
 
-def _notes(catalog: Catalog, known: Deployment | None, planned: Deployment) -> Iterable[str]:
+def describe_changes(catalog: Catalog, known: Deployment | None, planned: Deployment) -> Iterable[str]:
+    """Yield notes for the operator on what ``planned`` changes. ``known`` is the deployment that it replaces."""
     for service in planned.services:
         registered = catalog.services.get(service.name)
         yield from _schedule_notes(() if registered is None else registered.service.schedules, service.schedules)

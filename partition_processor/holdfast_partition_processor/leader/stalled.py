@@ -97,7 +97,7 @@ class StalledInvocations:
         if self.reconnects is not None:
             if row.status is Status.BACKING_OFF and row.unreached:
                 self.reconnects.add(row)
-            elif row.status is not Status.INVOKED:
+            elif row.status is not Status.INVOKED or not row.unreached:
                 self.reconnects.drop(row.id)
 
     def first(self, start: bytes, count: int) -> list[bytes] | None:

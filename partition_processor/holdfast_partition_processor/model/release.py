@@ -20,6 +20,7 @@ from holdfast_partition_processor.model import command as c
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType as M
+from holdfast_proto.workers import version_at
 
 _COMMANDS_BY_FORMAT: dict[int, tuple[type, ...]] = {
     1: (
@@ -75,6 +76,8 @@ def required_format(command: c.Command) -> int:
             return required_format(message)
         case c.RestartInvocation(calls=calls):
             return 2 if any(call.flow is not None for _, call in calls) else 1
+        case c.RegisterDeployment(deployment=deployment) if version_at(deployment.address) is not None:
+            return 3
         case c.RegisterDeployment(deployment=deployment):
             return 2 if deployment.http is not None or any(service.schedules for service in deployment.services) else 1
     return COMMAND_FORMATS[type(command)]

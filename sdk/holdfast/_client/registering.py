@@ -42,7 +42,8 @@ async def register(nodes: list[str], bind: str, *, tls: bool, credentials: Crede
     # An app that only serves handlers does not need grpcio and the admin stubs, which are slow to import.
     import grpc
 
-    from holdfast._client.credentials import Credentials, authorized, open_channel
+    from holdfast._client.channels import authorized, open_channel
+    from holdfast._client.credentials import Credentials
     from holdfast_proto import admin_pb2 as pb
     from holdfast_proto.admin_pb2_grpc import AdminStub
 

@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, TypeVar
 import grpc
 import grpc.aio
 
-from holdfast._client.credentials import Credentials, authorized, open_channel
+from holdfast._client.channels import authorized, open_channel
+from holdfast._client.credentials import Credentials
 from holdfast._client.forks import Origin
 from holdfast.log_errors import (
     BeyondTail,

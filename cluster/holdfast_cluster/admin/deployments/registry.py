@@ -25,7 +25,7 @@ from holdfast_cluster.admin.commands import ask
 from holdfast_cluster.admin.invocations.listing import count_pinned
 from holdfast_cluster.admin.leader_requests import at_leader
 from holdfast_cluster.admin.node_requests import AdminNode
-from holdfast_cluster.routing.admin_error import InvalidRequest, NotFound, Refused
+from holdfast_cluster.routing.admin_error import InvalidRequest, NotFound, Refused, Unavailable
 from holdfast_cluster.routing.router import Router
 from holdfast_partition_processor.catalog.catalog import RegisteredService, Settings
 from holdfast_partition_processor.catalog.handler_options import (
@@ -42,6 +42,7 @@ from holdfast_partition_processor.catalog.registration import (
     plan_move,
     plan_registration,
 )
+from holdfast_partition_processor.catalog.worker_versions import plan_rollback, plan_version
 from holdfast_partition_processor.endpoints.address import MalformedAddress, check_length, normal_address
 from holdfast_partition_processor.endpoints.discovery import RESERVED, UNFIT, UNREACHABLE, DiscoveryError, discover
 from holdfast_partition_processor.endpoints.http.discovery import discover_http
@@ -50,6 +51,7 @@ from holdfast_partition_processor.endpoints.http.uri import is_http, normal_http
 from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
+from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome, Reply
 from holdfast_partition_processor.model.command import (
     Command,
@@ -57,17 +59,22 @@ from holdfast_partition_processor.model.command import (
     Deployment,
     HandlerOptions,
     HttpEndpoint,
+    PutDocument,
     RegisterDeployment,
     RemoveDeployment,
     Service,
 )
+from holdfast_partition_processor.model.release import UpgradeIncomplete
 from holdfast_proto.endpoint_pb2 import Options
 from holdfast_proto.identifiers import new_deployment_id
 from holdfast_proto.quantity import format_duration
+from holdfast_proto.workers import address_of_version, check_version, version_at
 
 DISCOVERY_SECONDS_MAX = 10.0
 METADATA_MAX = 64
 METADATA_CHARACTERS_MAX = 1_024
+REMOVED_VERSION = "removed-worker-version/"
+"""The prefix of the documents that mark removed versions, so that their workers can't register them as new ones."""
 
 Metadata = tuple[tuple[str, str], ...]
 
@@ -137,6 +144,57 @@ class DeploymentAdmin:
         applied = self._host.catalog.deployments.get(planned.deployment.id, planned.deployment)
         return Registration(planned.outcome, applied, planned.notes)
 
+    async def register_version(self, version: str, manifest: Manifest) -> Registration:
+        """Register a version of workers, unless it is known. Raises Refused, NoRoom, Unavailable."""
+        async with self._lock:
+            catalog = self._host.catalog
+            if catalog.by_address(address_of_version(version)) is None and self._was_removed(version):
+                raise Refused(
+                    f"version {version!r} was removed, so it does not become the latest again; start a newer version, "
+                    f"or run `holdfast workers rollback {version}` first"
+                )
+            try:
+                planned = plan_version(catalog, manifest, version, self._new_id(), self._clock_ms())
+            except IncompatibleDeployment as error:
+                raise Refused(error.message) from error
+            if planned.outcome is RegistrationOutcome.UNCHANGED:
+                return planned
+            try:
+                reply = await self._change(lambda request: RegisterDeployment(planned.deployment, request))
+            except Refused as error:
+                if isinstance(error.__cause__, UpgradeIncomplete):
+                    raise Unavailable(error.message) from error  # The worker waits for the upgrade.
+                raise
+            if reply.outcome is Outcome.CONFLICT:
+                raise Unavailable(f"version {version!r} was registered as {reply.detail} meanwhile")
+            return self._note_option_warnings(planned)
+
+    async def roll_back(self, version: str, *, dry_run: bool = False) -> Registration | None:
+        """Make a version of workers the latest again. If it was removed, admit it again and return None.
+
+        Raises InvalidRequest, NotFound, NoRoom, Unavailable.
+        """
+        try:
+            check_version(version)
+        except ValueError as error:
+            raise InvalidRequest(str(error)) from None
+        async with self._lock:
+            deployment = self._host.catalog.by_address(address_of_version(version))
+            if deployment is None:
+                if not self._was_removed(version):
+                    raise NotFound(f"version {version!r} is not registered; `holdfast workers list` shows the versions")
+                if not dry_run:
+                    await self._change(lambda request: PutDocument(REMOVED_VERSION + version, None, request))
+                return None
+            planned = plan_rollback(self._host.catalog, deployment)
+            if not dry_run and planned.outcome is not RegistrationOutcome.UNCHANGED:
+                await self._change(lambda request: RegisterDeployment(planned.deployment, request))
+            return planned
+
+    def _was_removed(self, version: str) -> bool:
+        storage = self._host.processors[CATALOG_PARTITION].storage
+        return storage.get(t.DOCUMENTS, b"", (REMOVED_VERSION + version).encode()) is not None
+
     async def move(
         self,
         deployment_id: str,
@@ -151,6 +209,11 @@ class DeploymentAdmin:
         Raises NotFound, InvalidRequest, Refused (the endpoint is unreachable or incompatible), NoRoom, Unavailable.
         """
         target = _normal_address(address)
+        if version_at(self.deployment(deployment_id).address) is not None:
+            raise Refused(
+                f"{deployment_id} is a version of workers, which has no address to change; "
+                f"`holdfast invocations resume --deployment {deployment_id} --on latest` moves its invocations"
+            )
         manifest = await self._manifest(target, change_http(self.deployment(deployment_id).http))
         async with self._lock:
             deployment = self.deployment(deployment_id)
@@ -197,6 +260,9 @@ class DeploymentAdmin:
             deployment = self.deployment(deployment_id)
             if not force:
                 await self._check_unused(deployment)
+            if (version := version_at(deployment.address)) is not None:
+                # The mark comes first, and has no effect while the deployment exists, so a crash in between is safe.
+                await self._change(lambda request: PutDocument(REMOVED_VERSION + version, b"removed", request))
             reply = await self._change(lambda request: RemoveDeployment(deployment_id, request))
         if reply.outcome is Outcome.NOT_FOUND:
             raise _unknown(deployment_id)

@@ -138,6 +138,7 @@ class AppProcess:
         environment = {
             **os.environ, "HOLDFAST_BIND": f"unix:{path}", "HOLDFAST_ADDRESS": node, "PYTHONUNBUFFERED": "1",
             "HOLDFAST_REGISTER": "",
+            "HOLDFAST_CONNECT": "",
         }  # fmt: skip
         if target.port:
             environment["PORT"] = str(target.port)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from datetime import UTC, datetime, timedelta
 
 import click
@@ -17,10 +18,17 @@ from holdfast_cluster.security.permissions import ROLES
 @click.option(
     "--role", type=click.Choice(tuple(ROLES), case_sensitive=False), required=True, help="The token's permissions."
 )
+@click.option(
+    "--service",
+    "services",
+    multiple=True,
+    metavar="NAME",
+    help="A service that a worker may serve, or a prefix followed by *; repeatable.",
+)
 @click.option("--file", "path", metavar="FILE", help="Add its entry to this file (security.tokens of the nodes).")
 @click.option("--expires", "expires_s", type=DurationType(), help="How long it is valid, like 90d.  [default: forever]")
 @dry_run_option
-def token(name: str, role: str, path: str | None, expires_s: float | None) -> None:
+def token(name: str, role: str, services: tuple[str, ...], path: str | None, expires_s: float | None) -> None:
     """Create a token for NAME, and print it. It can't be shown again.
 
     Nodes keep only a hash, in the TOML file that `security.tokens` names, and reload that file when it changes. Without
@@ -30,19 +38,33 @@ def token(name: str, role: str, path: str | None, expires_s: float | None) -> No
     Roles:
       read-only  read everything, including metrics
       ingress    call services, use public logs
-      operator   both, and manage invocations and deployments
+      worker     serve the services that --service names, and nothing else
+      operator   all of these, and manage invocations and deployments
       admin      everything
 
     \b
     Examples:
       holdfast token prometheus --role read-only --file /etc/holdfast/tokens.toml
       holdfast token shop --role ingress --expires 90d
+      holdfast token billing --role worker --service invoices --service 'billing.*'
     """
     from holdfast_cluster.cli.common.failure import FAILED, USAGE, CommandFailed
-    from holdfast_cluster.security.tokens import NAME, TokensError, add_entry, digest, make_token
+    from holdfast_cluster.security.tokens import (
+        NAME,
+        BadEntry,
+        TokensError,
+        add_entry,
+        check_services,
+        digest,
+        make_token,
+    )
 
     if not NAME.fullmatch(name):
         raise CommandFailed(f"name {name!r} must be 1 to 41 characters of a-z, 0-9 and -, and not start with -", USAGE)
+    try:
+        check_services(role, services or None)
+    except BadEntry as error:
+        raise CommandFailed(f"--service: {error}", USAGE) from None
     if is_dry_run():
         print_dry_run(
             f"create a token with the role {role}" + (f" and add [{name}] to {path}" if path else ""), as_json=False
@@ -50,6 +72,8 @@ def token(name: str, role: str, path: str | None, expires_s: float | None) -> No
         return
     secret = make_token(name)
     entry = f'[{name}]\nrole = "{role}"\nsha256 = "{digest(secret)}"\n'
+    if services:
+        entry += f"services = {json.dumps(services)}\n"
     if expires_s is not None:
         entry += f"expires = {datetime.now(UTC) + timedelta(seconds=expires_s):%Y-%m-%dT%H:%M:%SZ}\n"
     if path is not None:

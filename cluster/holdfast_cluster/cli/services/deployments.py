@@ -136,7 +136,7 @@ def list_deployments(count: bool, drained: bool, address: str, as_json: bool) ->
                 local_time(item.created_at_ms),
                 item.sdk,
                 *([f"{item.pinned_invocations:,}"] if counted else []),
-                ", ".join(map(_revision, item.services)),
+                ", ".join(map(format_revision, item.services)),
             ]
             for item in found
         ],
@@ -316,7 +316,7 @@ def _http_fields(found: admin_pb2.Deployment) -> Iterator[tuple[str, str]]:
         yield "role", found.http.assume_role
 
 
-def _revision(item: admin_pb2.ServiceRevision) -> str:
+def format_revision(item: admin_pb2.ServiceRevision) -> str:
     text = f"{item.name} {item.revision}"
     return text if item.latest else f"({text})"
 

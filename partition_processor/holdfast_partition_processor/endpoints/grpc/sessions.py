@@ -20,7 +20,7 @@ import asyncio
 import logging
 import random
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Container
 
 from holdfast_partition_processor.endpoints.address import (
     MalformedAddress,
@@ -33,8 +33,10 @@ from holdfast_partition_processor.endpoints.address import (
 )
 from holdfast_partition_processor.endpoints.grpc.process import EndpointProcess
 from holdfast_partition_processor.endpoints.grpc.session import SessionOptions
+from holdfast_partition_processor.endpoints.grpc.workers import WorkerPool
 from holdfast_partition_processor.endpoints.health import EndpointHealth
 from holdfast_proto.session import Session, StreamUser
+from holdfast_proto.workers import address_of_version, version_at
 
 logger = logging.getLogger(__name__)
 
@@ -320,13 +322,16 @@ class EndpointSessions:
         self._rng = rng or random.Random()
         self._resolver = resolver
         self._endpoints: dict[str, Endpoint] = {}
+        self.worker_pools: dict[str, WorkerPool] = {}
+        """The workers of each version, by the address of its deployment."""
         self._closed = False
 
     @property
     def sessions(self) -> int:
         """The number of sessions that are up."""
         processes = [each for endpoint in self._endpoints.values() for each in endpoint.processes.values()]
-        return sum(process.session is not None for process in processes)
+        workers = sum(len(pool.sessions) for pool in self.worker_pools.values())
+        return workers + sum(process.session is not None for process in processes)
 
     def open(self, address: str, user: StreamUser) -> None:
         """Request a stream. ``user.opened`` or ``user.lost`` is called, possibly before this returns."""
@@ -341,7 +346,7 @@ class EndpointSessions:
 
     def processes_at(self, address: str) -> int:
         """Return the number of processes at ``address`` that have a session."""
-        endpoint = self._endpoints.get(address)
+        endpoint = self._endpoints.get(address) or self.worker_pools.get(address)
         return 0 if endpoint is None else endpoint.processes_up
 
     def when_up(self, address: str, call: Callable[[], None]) -> None:
@@ -355,21 +360,41 @@ class EndpointSessions:
             self._endpoint(address).probe()
 
     def health(self, address: str) -> EndpointHealth:
-        endpoint = self._endpoints.get(address)
+        endpoint = self._endpoints.get(address) or self.worker_pools.get(address)
         return EndpointHealth() if endpoint is None else endpoint.health
 
-    def _endpoint(self, address: str) -> Endpoint:
-        endpoint = self._endpoints.get(address)
+    def workers_of(self, version: str) -> WorkerPool:
+        address = address_of_version(version)
+        if address not in self.worker_pools:
+            self.worker_pools[address] = WorkerPool(version, self._node, self._options.limits)
+        return self.worker_pools[address]
+
+    def catalog_changed(self, addresses: Container[str]) -> None:
+        """Disconnect the workers of versions that are not among the registered ``addresses``, and wake the invocations
+        that wait for a worker, since those that have not started may go to another version now.
+        """
+        for address, pool in list(self.worker_pools.items()):
+            pool.wake_invocations()
+            if address not in addresses:
+                pool.close("its deployment was removed")
+                del self.worker_pools[address]
+
+    def _endpoint(self, address: str) -> Endpoint | WorkerPool:
+        endpoint = self._endpoints.get(address) or self.worker_pools.get(address)
         if endpoint is None:
+            if (version := version_at(address)) is not None:
+                return self.workers_of(version)
             endpoint = Endpoint(address, self._node, self._options, self._rng, self._resolver)
             self._endpoints[address] = endpoint
         return endpoint
 
     def withdraw(self, address: str, user: StreamUser) -> None:
         """Cancel the queued request of ``user``."""
-        self._endpoints[address].withdraw(user)
+        self._endpoint(address).withdraw(user)
 
     async def close(self) -> None:
         """End all sessions. Attempts that are still on them fail, so close the invokers first."""
         self._closed = True
+        for pool in self.worker_pools.values():
+            pool.close(STOPPING)
         await asyncio.gather(*(endpoint.close() for endpoint in self._endpoints.values()))

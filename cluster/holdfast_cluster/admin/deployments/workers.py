@@ -1,0 +1,108 @@
+"""Lists the workers of the whole cluster, and finds the invocations whose version has no worker left.
+
+Workers are not stored anywhere: each node reports its own sessions, and the reports are merged by the worker's name.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+
+from holdfast_cluster.admin.deployments.registry import DeploymentAdmin
+from holdfast_cluster.admin.deployments.view import deployment_message
+from holdfast_cluster.admin.node_requests import AdminNode, NodeRequests, ask_other_nodes
+from holdfast_cluster.routing.admin_error import AdminError
+from holdfast_proto import admin_pb2 as pb
+from holdfast_proto.text import one_line
+from holdfast_proto.workers import version_at
+
+WORKERS_OF_NODE = "WorkersOfNode"
+"""The internal method that returns a node's `local_workers`."""
+COUNT_SECONDS_MAX = 3.0
+SDK_CHARACTERS_MAX = 200
+
+
+def local_workers(node: AdminNode) -> pb.ListWorkersResponse:
+    """Return the workers that have a session with this node. Of each version, only the name and workers are set."""
+    response = pb.ListWorkersResponse()
+    for pool in node.sessions.worker_pools.values():
+        response.versions.add(version=pool.version).workers.extend(
+            pb.Worker(
+                name=session.name,
+                sdk=one_line(session.mux.peer_name, SDK_CHARACTERS_MAX),
+                connected_at_ms=session.connected_at_ms,
+                attempts=len(session.mux.streams),
+                draining=session.mux.peer_is_draining,
+                stalled=session.is_stalled,
+                nodes=[node.name],
+                relayed_nodes=[node.name] if session.relay else [],
+            )
+            for session in pool.sessions
+            if session.mux.ready
+        )
+    return response
+
+
+async def list_workers(node: AdminNode, others: NodeRequests | None) -> pb.ListWorkersResponse:
+    """Return all registered versions, oldest first, each with its connected workers."""
+    answers = await ask_other_nodes(node, others, WORKERS_OF_NODE)
+    reports = [pb.ListWorkersResponse.FromString(answer) for answer in answers.values() if answer is not None]
+    reported = [version for report in (local_workers(node), *reports) for version in report.versions]
+    response = pb.ListWorkersResponse(silent_nodes=sorted(name for name, answer in answers.items() if answer is None))
+    for deployment in sorted(node.catalog.deployments.values(), key=lambda each: (each.created_at_ms, each.id)):
+        if (version := version_at(deployment.address)) is not None:
+            workers = _merged(worker for each in reported if each.version == version for worker in each.workers)
+            shown = deployment_message(node.catalog, deployment)
+            response.versions.add(version=version, deployment=shown, workers=workers)
+    return response
+
+
+def _merged(sessions: Iterable[pb.Worker]) -> list[pb.Worker]:
+    workers: dict[str, pb.Worker] = {}
+    for session in sorted(sessions, key=lambda each: (each.name, each.nodes[0])):
+        worker = workers.setdefault(session.name, session)
+        if worker is not session:
+            worker.connected_at_ms = min(worker.connected_at_ms, session.connected_at_ms)
+            worker.attempts += session.attempts
+            worker.draining |= session.draining
+            worker.stalled |= session.stalled
+            worker.nodes.extend(session.nodes)
+            worker.relayed_nodes.extend(session.relayed_nodes)
+    return list(workers.values())
+
+
+async def with_stranded_invocations(
+    node: AdminNode, others: NodeRequests | None, deployments: DeploymentAdmin, troubles: Iterable[pb.Trouble]
+) -> list[pb.Trouble]:
+    """Return ``troubles``, completed with all unfinished invocations of the versions that have no worker.
+
+    Nodes notice by themselves only the invocations that are trying to run. Finding the suspended ones takes a scan.
+    """
+    found = list(troubles)
+    if not any(version_at(each.address) for each in node.catalog.deployments.values()):
+        return found
+    versions = (await list_workers(node, others)).versions
+    vacant = [each.deployment for each in versions if not each.workers]
+    if not vacant:
+        return found
+    try:
+        async with asyncio.timeout(COUNT_SECONDS_MAX):
+            counts = await deployments.count([deployments.deployment(each.id) for each in vacant])
+    except (AdminError, TimeoutError):
+        return found  # A status must be available without leaders, whose absence it reports as a finding.
+    for deployment, count in zip(vacant, counts, strict=True):
+        known = next((each for each in found if each.deployment_id == deployment.id), None)
+        if known is not None:
+            known.invocations = max(known.invocations, count)
+        elif count:
+            found.append(
+                pb.Trouble(
+                    kind=pb.Trouble.UNREACHABLE,
+                    address=deployment.address,
+                    deployment_id=deployment.id,
+                    invocations=count,
+                    reason="no worker of this version is connected",
+                    is_latest=any(service.latest for service in deployment.services),
+                )
+            )
+    return found

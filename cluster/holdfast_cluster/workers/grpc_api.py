@@ -1,0 +1,318 @@
+"""The Workers service of worker.proto: registration, the list of nodes, and sessions.
+
+Every leader needs its own session with a worker, so a worker names the node that it wants. A call that arrives at
+another node, as it does behind a load balancer, is refused so that the worker can try again, or relayed if the worker
+asks for that.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Any, NoReturn, Protocol
+
+import grpc
+import grpc.aio
+
+from holdfast_cluster.admin import audit
+from holdfast_cluster.admin.deployments.registry import DeploymentAdmin
+from holdfast_cluster.admin.leader_requests import at_leader
+from holdfast_cluster.admin.node_requests import AdminNode
+from holdfast_cluster.coordination.metadata import NodeState
+from holdfast_cluster.routing.admin_error import AdminError, InvalidRequest, Refused
+from holdfast_cluster.routing.catalog_cache import CatalogCache
+from holdfast_cluster.security.permissions import Permission
+from holdfast_cluster.security.tokens import Tokens
+from holdfast_cluster.workers.relay import Relay, Tunnel
+from holdfast_partition_processor.catalog.registration import RegistrationOutcome
+from holdfast_partition_processor.catalog.schedule_options import schedule_message
+from holdfast_partition_processor.catalog.worker_versions import superseded_services
+from holdfast_partition_processor.endpoints.discovery import MANIFEST_BYTES_MAX, DiscoveryError, validate
+from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
+from holdfast_partition_processor.model.command import Deployment
+from holdfast_proto import worker_pb2 as pb
+from holdfast_proto import workers
+from holdfast_proto.text import one_line
+
+logger = logging.getLogger(__name__)
+
+REGISTER_WORKER = "RegisterWorker"
+"""The internal method that runs a registration on the leader of the catalog's partition."""
+CATCH_UP_SECONDS_MAX = 5.0
+TOKEN_CHECK_SECONDS = 2.0
+"""How often the token of an open session is checked again, so that revoking it disconnects the worker."""
+LAST_WRITE_SECONDS_MAX = 1.0
+"""How long a worker may take to read the last messages of a session that has ended."""
+NAME_CHARACTERS_MAX = 120
+STOPPING = "the node is stopping"
+
+Context = grpc.aio.ServicerContext[Any, Any]
+
+
+class WorkersNode(AdminNode, Protocol):
+    """The part of `Node` that the Workers service uses."""
+
+    @property
+    def deployment_admin(self) -> DeploymentAdmin: ...
+    @property
+    def deployments(self) -> CatalogCache: ...
+
+
+class _SessionEnd(Protocol):
+    """The destination of a worker's call: a `WorkerSession` on this node, or a `_RelayedSession`."""
+
+    @property
+    def ended(self) -> str | None: ...
+    def receive(self, message: bytes) -> None: ...
+    def take(self) -> bytes | None: ...
+    def end(self, reason: str) -> None: ...
+    def disconnect(self, reason: str) -> None: ...
+
+
+class _RelayedSession:
+    """A session with another node, through a tunnel."""
+
+    def __init__(self, tunnel: Tunnel, wake: Callable[[], None]) -> None:
+        self.ended: str | None = None
+        self._tunnel = tunnel
+        self._wake = wake
+        self._messages: deque[bytes] = deque()
+        self._writable = asyncio.Event()
+        tunnel.on_data, tunnel.on_writable, tunnel.on_closed = self._on_data, self._writable.set, self._on_closed
+
+    def receive(self, message: bytes) -> None:
+        self._tunnel.send(message)
+
+    async def wait_until_writable(self) -> None:
+        while self.ended is None and not self._tunnel.is_writable:
+            self._writable.clear()
+            await self._writable.wait()
+
+    def take(self) -> bytes | None:
+        if not self._messages:
+            return None
+        message = self._messages.popleft()
+        self._tunnel.consumed(len(message))
+        return message
+
+    def end(self, reason: str) -> None:
+        self._tunnel.close(reason)
+
+    disconnect = end
+
+    def _on_data(self, message: bytes) -> None:
+        self._messages.append(message)
+        self._wake()
+
+    def _on_closed(self, reason: str) -> None:
+        self.ended = reason
+        self._writable.set()
+        self._wake()
+
+
+class WorkersServicer:
+    def __init__(self, node: WorkersNode, tokens: Tokens | None) -> None:
+        self.relay: Relay | None = None
+        """Set once this node is linked with others."""
+        self._node = node
+        self._tokens = tokens
+        self._sessions: set[_SessionEnd] = set()
+        self._closed = False
+
+    def grpc_handlers(self) -> dict[str, grpc.RpcMethodHandler[Any, Any]]:
+        """Return the gRPC handler of each method, by name. A session's messages are passed on as bytes."""
+        unary = grpc.unary_unary_rpc_method_handler
+        return {
+            "Register": unary(self._register, pb.RegisterRequest.FromString, pb.RegisterResponse.SerializeToString),
+            "ListNodes": unary(
+                self._list_nodes, pb.ListNodesRequest.FromString, pb.ListNodesResponse.SerializeToString
+            ),
+            "Session": grpc.stream_stream_rpc_method_handler(self._session, bytes),
+        }
+
+    def close(self) -> None:
+        """End all calls of workers. The attempts on this node's sessions are left for their invokers to close."""
+        self._closed = True
+        for session in list(self._sessions):
+            session.disconnect(STOPPING)
+
+    # ------------------------------------------------------------ registration
+
+    async def _register(self, request: pb.RegisterRequest, context: Context) -> pb.RegisterResponse:
+        authorization = _metadata(context).get("authorization")
+        await self._authorize(context, [service.name for service in request.manifest.services])
+        caller, audited = audit.caller_name(authorization), pb.RegisterRequest(version=request.version)
+        try:
+            if (size := request.manifest.ByteSize()) > MANIFEST_BYTES_MAX:
+                raise InvalidRequest(f"the manifest has {size} bytes, the limit is {MANIFEST_BYTES_MAX}")
+            router, serialized = self._node.router, request.SerializeToString()
+            if router.alone:
+                answer = await self.register_at_leader(serialized)
+            else:
+                answer = await at_leader(router, CATALOG_PARTITION, REGISTER_WORKER, serialized)
+        except AdminError as error:
+            audit.record(caller, REGISTER_WORKER, audited, error.message)
+            await _abort(context, error.status, error.message)
+        response = pb.RegisterResponse.FromString(answer)
+        if response.created:
+            audit.record(caller, REGISTER_WORKER, audited)
+        return response
+
+    async def register_at_leader(self, serialized: bytes) -> bytes:
+        """Serve a RegisterRequest as the leader of the catalog's partition. Raises AdminError."""
+        request = pb.RegisterRequest.FromString(serialized)
+        try:
+            workers.check_version(request.version)
+            manifest = validate(request.manifest)
+        except ValueError as error:
+            raise InvalidRequest(str(error)) from None
+        except DiscoveryError as error:
+            raise Refused(f"the worker's services are refused: {error}") from None
+        registration = await self._node.deployment_admin.register_version(request.version, manifest)
+        deployment = registration.deployment
+        schedules = [spec for service in deployment.services for spec in service.schedules]
+        return pb.RegisterResponse(
+            deployment_id=deployment.id,
+            created=registration.outcome is RegistrationOutcome.CREATED,
+            notes=registration.notes,
+            superseded=superseded_services(self._node.catalog, deployment),
+            schedule_inputs={spec.name: schedule_message(spec).input for spec in schedules},
+        ).SerializeToString()
+
+    async def _list_nodes(self, request: pb.ListNodesRequest, context: Context) -> pb.ListNodesResponse:
+        await self._deployment(request.deployment_id, context)
+        nodes = {self._node.name: ""}
+        if not self._node.router.alone and self._node.metadata is not None:
+            rows = self._node.metadata.view.nodes.values()
+            nodes |= {row.name: row.addresses.grpc for row in rows if row.state is not NodeState.REMOVED}
+        return pb.ListNodesResponse(nodes=nodes)
+
+    async def _deployment(self, deployment_id: str, context: Context) -> Deployment:
+        """Return a version's deployment, or abort the call if it is unknown or the token may not serve it."""
+        node = self._node
+        if deployment_id not in node.catalog.deployments and not node.router.alone:
+            caught_up = asyncio.Event()
+            node.deployments.catch_up(caught_up.set)
+            try:
+                await asyncio.wait_for(caught_up.wait(), CATCH_UP_SECONDS_MAX)
+            except TimeoutError:
+                await _abort(context, grpc.StatusCode.UNAVAILABLE, f"{node.name} can't reach the catalog's leader")
+        deployment = node.catalog.deployments.get(deployment_id)
+        if deployment is None or workers.version_at(deployment.address) is None:
+            message = f"deployment {deployment_id[:80]!r} is not a registered version of workers"
+            await _abort(context, grpc.StatusCode.NOT_FOUND, message)
+        await self._authorize(context, [service.name for service in deployment.services])
+        return deployment
+
+    async def _authorize(self, context: Context, services: Iterable[str]) -> None:
+        if (problem := self._token_problem(_metadata(context).get("authorization"), services)) is not None:
+            await _abort(context, grpc.StatusCode.PERMISSION_DENIED, problem)
+
+    def _token_problem(self, authorization: str | None, services: Iterable[str]) -> str | None:
+        """Return why the token may not serve ``services``, or None if it may."""
+        if self._tokens is None:
+            return None
+        if (refusal := self._tokens.peek_refusal(authorization, Permission.SERVE)) is not None:
+            return str(refusal.value[1])
+        if excluded := self._tokens.excluded_services(authorization or "", services):
+            name = audit.caller_name(authorization)
+            return f"the token {name!r} may not serve {one_line(', '.join(excluded), 200)}"
+        return None
+
+    # ------------------------------------------------------------ sessions
+
+    async def _session(self, _: object, context: Context) -> None:
+        metadata = _metadata(context)
+        deployment = await self._deployment(metadata.get(workers.DEPLOYMENT_METADATA, ""), context)
+        changed = asyncio.Event()
+        session = await self._open_session(deployment, metadata, changed.set, context)
+        self._sessions.add(session)
+        services = [service.name for service in deployment.services]
+        loop = asyncio.get_running_loop()
+        writing = loop.create_task(_write(session, changed, context))
+        reading = loop.create_task(_read(session, context))
+        try:
+            while session.ended is None:
+                await asyncio.wait((writing, reading), timeout=TOKEN_CHECK_SECONDS, return_when=asyncio.FIRST_COMPLETED)
+                if (problem := self._token_problem(metadata.get("authorization"), services)) is not None:
+                    session.end(problem)
+            await asyncio.wait((writing,), timeout=LAST_WRITE_SECONDS_MAX)
+            context.set_code(grpc.StatusCode.UNAVAILABLE)
+            context.set_details(session.ended)
+        finally:
+            self._sessions.discard(session)
+            session.end("its connection was lost")
+            writing.cancel()
+            reading.cancel()
+
+    async def _open_session(
+        self, deployment: Deployment, metadata: dict[str, str], wake: Callable[[], None], context: Context
+    ) -> _SessionEnd:
+        """Return the session that a call asks for, or abort the call."""
+        own, wanted = self._node.name, metadata.get(workers.NODE_METADATA, "")
+        worker = one_line(metadata.get(workers.WORKER_METADATA, ""), NAME_CHARACTERS_MAX)
+        version = workers.version_at(deployment.address)
+        assert version is not None
+        if not wanted or not worker:
+            message = f"a session needs the metadata {workers.NODE_METADATA} and {workers.WORKER_METADATA}"
+            await _abort(context, grpc.StatusCode.INVALID_ARGUMENT, message)
+        if self._closed:
+            await _abort(context, grpc.StatusCode.UNAVAILABLE, STOPPING)
+        if wanted == own:
+            return self._node.sessions.workers_of(version).accept(worker, "", wake)
+        relay = self.relay
+        if relay is not None and relay.reaches(wanted) and metadata.get(workers.RELAY_METADATA) != "1":
+            await _abort(context, grpc.StatusCode.ABORTED, f"this is {own}")
+        tunnel = None if relay is None else relay.open(wanted, version, worker)
+        if tunnel is None:
+            await _abort(context, grpc.StatusCode.FAILED_PRECONDITION, f"{own} can't reach {one_line(wanted, 80)}")
+        return _RelayedSession(tunnel, wake)
+
+
+async def _read(session: _SessionEnd, context: Context) -> None:
+    async def read_all() -> None:
+        while isinstance(message := await context.read(), bytes):
+            session.receive(message)
+            if isinstance(session, _RelayedSession):
+                await session.wait_until_writable()
+
+    await _end_after(session, read_all)
+
+
+async def _write(session: _SessionEnd, changed: asyncio.Event, context: Context) -> None:
+    async def write_all() -> None:
+        while True:
+            changed.clear()
+            while (message := session.take()) is not None:
+                await context.write(message)
+            if session.ended is not None:
+                return
+            await changed.wait()
+
+    await _end_after(session, write_all)
+
+
+async def _end_after(session: _SessionEnd, transfer: Callable[[], Awaitable[None]]) -> None:
+    """Run one direction of a session's call, and end the session when that stops."""
+    try:
+        await transfer()
+    except grpc.aio.BaseError:
+        session.end("its connection was lost")
+    except Exception:
+        logger.exception("a session with a worker failed")
+        session.end("internal error; the node's log has the details")
+    else:
+        session.end("it closed the session")
+
+
+def _metadata(context: Context) -> dict[str, str]:
+    """Return the call's metadata. Of a repeated key the first value counts, as it does for the token's guard."""
+    pairs = reversed(tuple(context.invocation_metadata() or ()))
+    return {name: value for name, value in pairs if isinstance(value, str)}
+
+
+async def _abort(context: Context, status: grpc.StatusCode, message: str) -> NoReturn:
+    await context.abort(status, message)
+    raise AssertionError("abort raises")

@@ -1,0 +1,283 @@
+"""Sessions with workers, which dial the node. The workers of one version share that deployment's attempts.
+
+::
+
+    transport ── receive ──▶ WorkerSession ──▶ WorkerPool ◀── open ── invokers of all partitions
+              ◀─── take ────  (one per process)  (one per version)
+
+A pool has the interface of a dialled `Endpoint`, but it can't connect: it only waits. While it has no worker, attempts
+fail as unreachable, which uses up none of their retries and frees their slots, and `when_up` wakes them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections import deque
+from collections.abc import Callable
+
+from holdfast_partition_processor.endpoints.health import EndpointHealth
+from holdfast_proto.session import Limits, Session, SessionViolation, StreamUser
+from holdfast_proto.text import one_line
+from holdfast_proto.workers import HEARTBEAT_SECONDS
+
+logger = logging.getLogger(__name__)
+
+UNAVAILABLE = 503
+ARRIVAL_SECONDS = 0.75
+"""How long attempts wait for a first worker before they fail. A worker opens its sessions just after it registers."""
+STALLED_TICKS = 3
+"""A worker that is silent for this many heartbeat intervals gets attempts only if no other worker can take them.
+Silence is counted in ticks of a timer, so that a stall of this node is not blamed on its workers.
+"""
+LOST_TICKS = 20
+"""A worker that is silent for this many heartbeat intervals loses its session."""
+HEARTBEAT_TICKS = 5
+"""The node sends a message this often, because proxies end silent requests."""
+BROADCASTS_MAX = 1_000
+"""Most broadcasts that wait for new sessions; further ones reach only the sessions that are up."""
+
+
+class WorkerSession:
+    """The node's end of a session with one worker process. A transport calls `receive`, `take` and `end`."""
+
+    def __init__(self, pool: WorkerPool, name: str, relay: str, wake: Callable[[], None]) -> None:
+        """``wake`` is called when there is something to `take`, and when the session ends. ``relay`` is the node that
+        relays the session, or empty.
+        """
+        self.name = name
+        self.relay = relay
+        self.mux = Session(pool.limits, pool.node, wake, self._on_room)
+        self.mux.on_drain = self._on_drain
+        self.connected_at_ms = time.time_ns() // 1_000_000
+        self.ended: str | None = None
+        """Why the session has ended; None while it is up."""
+        self._pool = pool
+        self._wake = wake
+        self._loop = asyncio.get_running_loop()
+        self._ticks = 0
+        self._silent_ticks = 0
+        self._heartbeat_due = False
+        self._timer = self._loop.call_later(HEARTBEAT_SECONDS, self._tick)
+
+    @property
+    def is_stalled(self) -> bool:
+        return self._silent_ticks >= STALLED_TICKS
+
+    def receive(self, message: bytes) -> None:
+        if self.ended is not None:
+            return
+        self._silent_ticks = 0
+        was_ready = self.mux.ready
+        try:
+            self.mux.receive(message)
+        except SessionViolation as error:
+            self.end(f"it broke the session protocol: {error}", logging.WARNING)
+            return
+        if not was_ready and self.ended is None:
+            self._pool.on_up(self)
+
+    def take(self) -> bytes | None:
+        """Return the next message to send, or None if nothing is pending."""
+        message = self.mux.take()
+        if message is None and self._heartbeat_due:
+            message = b""
+        self._heartbeat_due = False
+        return message
+
+    def end(self, reason: str, level: int = logging.INFO) -> None:
+        """End the session, and fail the attempts that are on it."""
+        if self.ended is not None:
+            return
+        self.disconnect(reason)
+        message = f"the session with worker {self.name} of version {self._pool.version} has ended: {reason}"
+        logger.log(level, "%s", message)
+        self.mux.ready = False  # No stream may be opened any more.
+        self._pool.on_down(self)
+        self.mux.fail(UNAVAILABLE, message)
+
+    def disconnect(self, reason: str) -> None:
+        """Release the transport without failing attempts. A stopping node does this before it closes its invokers, so
+        that its restart uses up no retries.
+        """
+        self.ended = reason
+        self._timer.cancel()
+        self._wake()
+
+    def _tick(self) -> None:
+        self._ticks += 1
+        self._silent_ticks += 1
+        if self._silent_ticks >= LOST_TICKS:
+            self.end(f"it was silent for {LOST_TICKS * HEARTBEAT_SECONDS:g} s", logging.WARNING)
+            return
+        if self._ticks % HEARTBEAT_TICKS == 0:
+            self._heartbeat_due = True
+            self._wake()
+        self._timer = self._loop.call_later(HEARTBEAT_SECONDS, self._tick)
+
+    def _on_drain(self) -> None:
+        self.mux.send_drain()
+        self._pool.on_draining()
+        self._on_room()
+
+    def _on_room(self) -> None:
+        if self.mux.peer_is_draining:
+            self._loop.call_soon(self._end_if_drained)  # Later, because a stream may be replaced by a thread watch.
+        elif self._pool.waiting:
+            self._pool.admit()
+
+    def _end_if_drained(self) -> None:
+        if not self.mux.streams:
+            self.end("it has drained")
+
+
+class WorkerPool:
+    """The workers of one version that are connected to this node, and the attempts that wait for one of them."""
+
+    def __init__(self, version: str, node: str, limits: Limits) -> None:
+        self.version = version
+        self.node = node
+        self.limits = limits
+        self.health = EndpointHealth()
+        self.waiting: deque[StreamUser] = deque()
+        self.sessions: list[WorkerSession] = []
+        """All sessions, including those that are draining or have not sent their hello yet."""
+        self._accepting: list[WorkerSession] = []  # The sessions that get new attempts.
+        self._loop = asyncio.get_running_loop()
+        self._up_callbacks: list[Callable[[], None]] = []
+        self._broadcasts: deque[Callable[[WorkerSession], None]] = deque()
+        self._round_robin = 0
+        self._admitting = False
+        self._arrival: asyncio.TimerHandle | None = None
+
+    @property
+    def processes_up(self) -> int:
+        return len(self._accepting)
+
+    def accept(self, name: str, relay: str, wake: Callable[[], None]) -> WorkerSession:
+        """Start a session with a worker that has connected; see `WorkerSession`."""
+        session = WorkerSession(self, name, relay, wake)
+        self.sessions.append(session)
+        return session
+
+    # ------------------------------------------------------------ the interface of an endpoint
+
+    def open(self, user: StreamUser) -> None:
+        if not self.waiting and (session := self._choose()) is not None:
+            session.mux.open(user)
+        else:
+            self.waiting.append(user)
+            self.probe()
+
+    def withdraw(self, user: StreamUser) -> None:
+        if user in self.waiting:  # Otherwise it is among those that are being failed at this moment.
+            self.waiting.remove(user)
+
+    def probe(self) -> None:
+        """Mark the pool as unreachable and fail its waiting attempts, unless a worker arrives soon."""
+        if not self._accepting and self._arrival is None:
+            self._arrival = self._loop.call_later(0 if self.health.up is False else ARRIVAL_SECONDS, self._fail_waiting)
+
+    def when_up(self, call: Callable[[], None]) -> None:
+        if self._accepting:
+            self._loop.call_soon(call)
+        else:
+            self._up_callbacks.append(call)
+            self.probe()
+
+    def broadcast(self, call: Callable[[Session], None], seconds: float, skip: Session | None) -> None:
+        """Call ``call`` with each session that is up or comes up within ``seconds``, except those of the worker at the
+        other end of ``skip``.
+        """
+        skipped = {session.name for session in self.sessions if session.mux is skip}
+
+        def reach(session: WorkerSession) -> None:
+            if session.mux.ready and session.name not in skipped:
+                call(session.mux)
+
+        for session in list(self.sessions):
+            reach(session)
+        if len(self._broadcasts) < BROADCASTS_MAX:
+            self._broadcasts.append(reach)
+            self._loop.call_later(seconds, self._broadcasts.remove, reach)
+
+    def wake_invocations(self) -> None:
+        """Run the callbacks of `when_up`."""
+        up_callbacks, self._up_callbacks = self._up_callbacks, []
+        for call in up_callbacks:
+            call()
+
+    def close(self, reason: str) -> None:
+        """End all sessions, and fail the waiting attempts."""
+        for session in list(self.sessions):
+            session.end(reason)
+        self._fail_waiting()
+
+    # ------------------------------------------------------------ events of sessions
+
+    def on_up(self, session: WorkerSession) -> None:
+        route = f", relayed by {session.relay}" if session.relay else ""
+        sdk = one_line(session.mux.peer_name, 80)
+        logger.info("session with worker %s (%s) of version %s is up%s", session.name, sdk, self.version, route)
+        if session.mux.peer_is_draining:
+            return
+        self._accepting.append(session)
+        self._cancel_arrival()
+        self.health.reached()
+        for broadcast in self._broadcasts:
+            broadcast(session)
+        self.admit()
+        self.wake_invocations()
+
+    def on_down(self, session: WorkerSession) -> None:
+        self.sessions.remove(session)
+        self.on_draining()
+
+    def on_draining(self) -> None:
+        """Stop choosing the sessions that are draining or have ended."""
+        self._accepting = [each for each in self._accepting if each.mux.ready and not each.mux.peer_is_draining]
+        if not self._accepting and self.health.up:
+            self.health.lost()
+            self.probe()
+
+    def admit(self) -> None:
+        """Open streams for the waiting attempts, in order, while a worker can take them."""
+        if self._admitting:
+            return  # A user that releases its stream immediately must not recurse into the loop below.
+        self._admitting = True
+        try:
+            while self.waiting and (session := self._choose()) is not None:
+                session.mux.open(self.waiting.popleft())
+        finally:
+            self._admitting = False
+
+    def _choose(self) -> WorkerSession | None:
+        """Return the responsive worker with the fewest attempts, or None if no worker can take another."""
+        sessions = self._accepting
+        if len(sessions) == 1 and sessions[0].mux.has_room:
+            return sessions[0]
+        best, lowest = None, (False, 0)
+        self._round_robin += 1
+        for number in range(len(sessions)):
+            session = sessions[(self._round_robin + number) % len(sessions)]
+            if session.mux.has_room:
+                load = (session.is_stalled, len(session.mux.streams))
+                if best is None or load < lowest:
+                    best, lowest = session, load
+            elif session.mux.exhausted and not session.mux.streams:
+                self._loop.call_soon(session.end, "its stream ids are used up")
+        return best
+
+    def _cancel_arrival(self) -> None:
+        if self._arrival is not None:
+            self._arrival.cancel()
+            self._arrival = None
+
+    def _fail_waiting(self) -> None:
+        self._cancel_arrival()
+        message = f"no worker of version {self.version} is connected to {self.node}"
+        self.health.unreachable(message)
+        waiting, self.waiting = self.waiting, deque()
+        for user in waiting:
+            user.lost(UNAVAILABLE, message)

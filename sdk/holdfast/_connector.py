@@ -1,0 +1,200 @@
+"""The transport of a worker: it dials the cluster, and holds a session with every node, since each may lead partitions.
+
+A session's call names the node that it is for, and the routes to that node are tried in this order:
+
+1. The node's own address, briefly.
+2. The addresses that the worker was given, a few times, because a load balancer may choose the right node.
+3. Any address that works, with the request to relay the session to the node.
+4. The node's own address again, with the full timeout.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import secrets
+import socket
+from collections.abc import AsyncGenerator, Iterator
+from itertools import cycle, islice
+from typing import NamedTuple
+from urllib.parse import quote
+
+from holdfast._handler.environment import AttemptEnvironment
+from holdfast._sdk_logger import SdkLogger
+from holdfast._session import Handlers, Session
+from holdfast._session_host import SessionHost
+from holdfast._worker.dialer import CONNECT_SECONDS_MAX, BackOff, Dialer
+from holdfast._worker.membership import SERVICE, Membership
+from holdfast.errors import WorkerRefused
+from holdfast_proto import endpoint_pb2 as ep
+from holdfast_proto import workers
+from holdfast_proto.grpc_wire import CallFailed, Code, GrpcCall, start_call
+from holdfast_proto.http2 import Http2Protocol
+from holdfast_proto.text import one_line
+
+logger = SdkLogger()
+
+FIRST_CONNECT_SECONDS_MAX = 0.3
+"""A firewall may drop packets to a node's own address silently, while that node's partitions wait for this worker."""
+BALANCER_TRIES_PER_NODE = 2
+BALANCER_TRIES_MAX = 24
+PAUSE_SECONDS_MAX = 2.0
+PROVEN_SECONDS = 5.0
+"""A session that lasts this long resets the back-off."""
+HELLO_TICKS = 4
+LOST_TICKS = 20
+"""How many heartbeat intervals a node may be silent before its hello, and after it. Pings can't detect that, because a
+gRPC proxy answers them itself.
+"""
+ACKNOWLEDGE_SECONDS_MAX = 2.0
+"""How long a draining worker still accepts attempts from a node that has not acknowledged the drain."""
+ACKNOWLEDGE_POLL_SECONDS = 0.005
+
+
+class _Route(NamedTuple):
+    target: str
+    may_relay: bool = False
+    connect_seconds_max: float = CONNECT_SECONDS_MAX
+
+
+class Connector(SessionHost):
+    def __init__(
+        self,
+        handlers: Handlers,
+        manifest: ep.DiscoverResponse,
+        environment: AttemptEnvironment,
+        dialer: Dialer,
+        version: str,
+    ) -> None:
+        """Start connecting, in the running event loop."""
+        super().__init__(handlers, manifest, environment)
+        self._name = f"{quote(socket.gethostname())}:{os.getpid()}:{secrets.token_hex(2)}"
+        self._dialer = dialer
+        self._membership = Membership(dialer, version, self._manifest, environment.codec, self._connect)
+        self._membership.on_nodes = self._follow_nodes
+        self._holders: dict[str, asyncio.Task[None]] = {}  # The task that holds each node's session.
+        self._stopping = False
+        self.following = asyncio.get_running_loop().create_task(self._follow_cluster())
+        """Returns the reason if the cluster refuses this worker permanently, and is cancelled by `drain`."""
+
+    async def drain(self, seconds: float) -> None:
+        """Ask the nodes to send no more attempts, and then drain. An attempt that is in flight is not refused."""
+        self._stopping = True
+        self.following.cancel()
+        for session in self._sessions:
+            session.send_drain()
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + ACKNOWLEDGE_SECONDS_MAX
+        while loop.time() < deadline and not all(each.peer_is_draining for each in self._sessions):  # noqa: ASYNC110
+            await asyncio.sleep(ACKNOWLEDGE_POLL_SECONDS)
+        await super().drain(seconds)
+        for holder in self._holders.values():
+            holder.cancel()
+        await asyncio.gather(self.following, *self._holders.values(), return_exceptions=True)
+
+    def _end_call(self, call: GrpcCall, code: Code, details: str) -> None:
+        if code is not Code.OK:  # After a drain the node ends the call, when it has received the last frames.
+            call.protocol.close(details)
+
+    @contextlib.asynccontextmanager
+    async def _connect(self, target: str, seconds_max: float = CONNECT_SECONDS_MAX) -> AsyncGenerator[Http2Protocol]:
+        connection = await self._dialer.connect(target, seconds_max)
+        self._connections.add(connection)
+        try:
+            yield connection
+        finally:
+            self._connections.discard(connection)
+            connection.abort("the worker closed the connection")
+
+    async def _follow_cluster(self) -> WorkerRefused:
+        try:
+            await self._membership.run()
+        except WorkerRefused as refusal:
+            logger.error("%s", refusal)
+            self._membership.nodes = {}  # Sessions that end are not opened again.
+            return refusal
+
+    def _follow_nodes(self) -> None:
+        self._holders = {node: holder for node, holder in self._holders.items() if not holder.done()}
+        for node in self._membership.nodes.keys() - self._holders.keys():
+            self._holders[node] = asyncio.get_running_loop().create_task(self._hold_session(node))
+
+    async def _hold_session(self, node: str) -> None:
+        """Open a session with ``node`` whenever there is none, for as long as the node is a member."""
+        loop, back_off, has_warned = asyncio.get_running_loop(), BackOff(PAUSE_SECONDS_MAX), False
+        while node in self._membership.nodes and not self._stopping:
+            started_at = loop.time()
+            reason = await self._try_routes(node)
+            if reason is not None and not self._stopping:
+                self._membership.poll_soon()
+                if loop.time() - started_at >= PROVEN_SECONDS:
+                    back_off.reset()
+                    has_warned = False
+                if not has_warned:
+                    logger.warning("the session with %s has ended: %s; reconnecting", one_line(node), one_line(reason))
+                    has_warned = True
+            await back_off.pause()
+
+    async def _try_routes(self, node: str) -> str | None:
+        """Run a session on the first route that works, and return why it has ended; return None if no route works."""
+        useless: set[str] = set()
+        for route in self._routes(node):
+            if route.target in useless or self._stopping:
+                continue
+            try:
+                async with self._connect(route.target, route.connect_seconds_max) as connection:
+                    return await self._run_call(connection, route, node)
+            except (OSError, CallFailed) as error:
+                logger.debug("no session with %s at %s: %r", node, route.target, error)
+                is_other_node = isinstance(error, CallFailed) and error.code is Code.ABORTED
+                was_brief = isinstance(error, TimeoutError) and route.connect_seconds_max < CONNECT_SECONDS_MAX
+                if not (is_other_node or was_brief):
+                    useless.add(route.target)
+        return None
+
+    def _routes(self, node: str) -> Iterator[_Route]:
+        nodes, seeds = self._membership.nodes, self._dialer.seeds
+        own = nodes.get(node)
+        if own:
+            yield _Route(own, connect_seconds_max=FIRST_CONNECT_SECONDS_MAX)
+        if own and list(nodes.values()).count(own) > 1:
+            seeds = [own, *seeds]  # The processes of one server share a port, and the kernel balances between them.
+        balancers = [seed for seed in seeds if seed == own or seed not in nodes.values()]
+        yield from map(_Route, islice(cycle(balancers), min(BALANCER_TRIES_PER_NODE * len(nodes), BALANCER_TRIES_MAX)))
+        yield from (_Route(seed, may_relay=True) for seed in seeds)
+        if own:
+            yield _Route(own)
+
+    async def _run_call(self, connection: Http2Protocol, route: _Route, node: str) -> str:
+        """Run a session until it ends, and return the reason. Raises CallFailed if the node never sent its hello."""
+        named = {
+            workers.DEPLOYMENT_METADATA: self._membership.deployment_id,
+            workers.WORKER_METADATA: self._name,
+            workers.NODE_METADATA: node,
+            workers.RELAY_METADATA: str(int(route.may_relay)),
+        }
+        metadata = [*self._dialer.metadata(), *((name.encode(), value.encode()) for name, value in named.items())]
+        call = start_call(connection, SERVICE + "Session", route.target, self._dialer.has_tls, metadata)
+        ended: asyncio.Future[CallFailed] = asyncio.get_running_loop().create_future()
+        session = self._run_session(call, lambda code, details: ended.set_result(CallFailed(code, details)))
+        session.on_drain = lambda: None  # `drain` polls for the acknowledgement.
+        if self._stopping:
+            session.send_drain()
+        await _exchange_heartbeats(session, call, ended)
+        if not session.ready:
+            raise ended.result()
+        return ended.result().details or "the node closed it"
+
+
+async def _exchange_heartbeats(session: Session, call: GrpcCall, ended: asyncio.Future[CallFailed]) -> None:
+    """Until the call has ended, send a message whenever the worker was silent, and abort the call if the node is."""
+    silent_ticks = 0
+    while not ended.done():
+        sent_bytes, received_bytes = call.sent_bytes, call.received_bytes
+        await asyncio.wait((ended,), timeout=workers.HEARTBEAT_SECONDS)
+        silent_ticks = silent_ticks + 1 if call.received_bytes == received_bytes else 0
+        if silent_ticks >= (LOST_TICKS if session.ready else HELLO_TICKS):
+            call.protocol.abort(f"the node was silent for {silent_ticks * workers.HEARTBEAT_SECONDS:g} s")
+        elif call.sent_bytes == sent_bytes and call.writable and not ended.done():
+            call.send(b"")

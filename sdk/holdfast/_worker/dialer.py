@@ -1,0 +1,143 @@
+"""Opens a worker's connections to nodes, with TLS and a token, and explains why a connection or call has failed."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+import re
+import ssl
+from typing import NamedTuple
+
+from holdfast._client.credentials import SYSTEM, Credentials
+from holdfast.errors import DefinitionError
+from holdfast_proto import http2, text
+from holdfast_proto.grpc_wire import SETTINGS, CallFailed, Code
+from holdfast_proto.http2 import Http2Protocol
+
+CONNECT_SECONDS_MAX = 5.0
+KEEPALIVE_SECONDS = 20.0
+KEEPALIVE_TIMEOUT_SECONDS = 10.0
+PAUSE_SECONDS_MIN = 0.1
+
+
+class Address(NamedTuple):
+    target: str
+    """host:port"""
+    wants_tls: bool
+
+
+def parse_addresses(given: str) -> list[Address]:
+    """Parse a comma-separated list of the gRPC addresses of nodes or load balancers. Raises DefinitionError."""
+    addresses: list[Address] = []
+    for name in filter(None, re.split(r"[,;\s]+", text.strip_input(given))):
+        try:
+            addresses.append(Address(text.host_port(name), name.lower().startswith(("grpcs://", "https://"))))
+        except text.Unreadable as error:
+            raise DefinitionError(f"can't connect to {name!r} (connect=..., HOLDFAST_CONNECT): it {error}") from None
+    return addresses
+
+
+class Dialer:
+    def __init__(self, seeds: list[Address], credentials: Credentials | None) -> None:
+        """Without ``credentials``, those of the environment are used. Raises DefinitionError for unreadable ones."""
+        self.seeds = [seed.target for seed in seeds]
+        """The addresses that the worker was given."""
+        self._given = credentials
+        try:
+            self._credentials = credentials or Credentials.from_environment()
+        except (OSError, text.Unreadable) as error:
+            raise DefinitionError(f"can't read the token (HOLDFAST_TOKEN, HOLDFAST_TOKEN_FILE): {error}") from None
+        # If one address asks for TLS, all use it, so that the token never travels in plaintext by accident.
+        self._ca = self._credentials.ca or (SYSTEM if any(seed.wants_tls for seed in seeds) else None)
+        self._tls: tuple[int, ssl.SSLContext] | None = None
+        try:
+            self._tls_context()
+        except OSError as error:
+            raise DefinitionError(f"can't read the CA file {self._ca} (HOLDFAST_CA): {error}") from None
+
+    @property
+    def has_tls(self) -> bool:
+        return self._ca is not None
+
+    async def connect(self, target: str, seconds_max: float = CONNECT_SECONDS_MAX) -> Http2Protocol:
+        """Raises OSError, which includes TimeoutError."""
+        host, _, port = target.rpartition(":")
+        try:
+            async with asyncio.timeout(seconds_max):
+                return await http2.connect(
+                    host.strip("[]"),
+                    int(port),
+                    tls=self._tls_context(),
+                    settings=SETTINGS,
+                    keepalive_s=KEEPALIVE_SECONDS,
+                    keepalive_timeout_s=KEEPALIVE_TIMEOUT_SECONDS,
+                )
+        except UnicodeError:
+            raise OSError(f"{host} is not a valid host name") from None
+
+    def metadata(self) -> list[tuple[bytes, bytes]]:
+        """Return the metadata that authenticates a call. A token file is read again, so that it can be replaced."""
+        if self._given is None:
+            try:
+                self._credentials = Credentials.from_environment()
+            except (OSError, text.Unreadable):
+                pass  # The file is being replaced; the next call reads it again.
+        token = self._credentials.token
+        return [] if token is None else [(b"authorization", f"Bearer {token}".encode())]
+
+    def explain(self, target: str, error: OSError | CallFailed) -> str:
+        """Describe a failure to reach or use ``target``, with the next step."""
+        if isinstance(error, ssl.SSLCertVerificationError):
+            return (
+                f"the certificate of {target} is not trusted: {error.verify_message.rstrip('.')}; set HOLDFAST_CA to "
+                "the CA that signed it, and connect to a name that it lists"
+            )
+        if isinstance(error, CallFailed):
+            details = text.one_line(error.details)
+            if error.code in (Code.UNAUTHENTICATED, Code.PERMISSION_DENIED):
+                return (
+                    f"{target} refused the worker's token: {details}; set HOLDFAST_TOKEN to one from "
+                    "`holdfast token NAME --role worker --service SERVICE`"
+                )
+            if error.code is Code.UNIMPLEMENTED:
+                return (
+                    f"{target} does not accept workers: it runs an earlier release of Holdfast, or is not a node's "
+                    "gRPC port (8081 by default); upgrade every node, or correct HOLDFAST_CONNECT"
+                )
+            if error.code in (Code.INVALID_ARGUMENT, Code.FAILED_PRECONDITION):
+                return f"{target} refused the worker: {details}"
+            reason = details
+        elif isinstance(error, TimeoutError):
+            reason = "it does not respond"
+        elif isinstance(error, ssl.SSLError) or not error.errno or error.errno < 0:
+            reason = str(error) or "it closed the connection"
+        else:
+            reason = os.strerror(error.errno)
+        tls = "that it has TLS" if self.has_tls else "whether it needs TLS (HOLDFAST_CA)"
+        return f"can't connect to {target}: {reason}; check that it is a running node's gRPC port, and {tls}"
+
+    def _tls_context(self) -> ssl.SSLContext | None:
+        """Return the context for a new connection, which follows changes of the CA file. Raises OSError."""
+        if self._ca is None:
+            return None
+        file = None if self._ca == SYSTEM else text.file_path(self._ca)
+        modified = 0 if file is None else os.stat(file).st_mtime_ns
+        if self._tls is None or self._tls[0] != modified:
+            self._tls = modified, ssl.create_default_context(cafile=file)
+        return self._tls[1]
+
+
+class BackOff:
+    """Growing pauses with jitter, so that workers neither spin nor reconnect in step."""
+
+    def __init__(self, seconds_max: float) -> None:
+        self._seconds_max = seconds_max
+        self._seconds = PAUSE_SECONDS_MIN
+
+    def reset(self) -> None:
+        self._seconds = PAUSE_SECONDS_MIN
+
+    async def pause(self) -> None:
+        await asyncio.sleep(self._seconds * random.uniform(0.5, 1.5))
+        self._seconds = min(2 * self._seconds, self._seconds_max)

@@ -1,0 +1,179 @@
+"""Registers a worker's version, and then polls the cluster for the nodes with which the worker needs a session."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ssl
+from collections.abc import Callable, Mapping
+from typing import NoReturn, TypeVar
+
+from google.protobuf.message import DecodeError, Message
+
+from holdfast._schedule_inputs import with_stored_inputs
+from holdfast._sdk_logger import SdkLogger
+from holdfast._worker.dialer import BackOff, Dialer
+from holdfast.codec import Codec
+from holdfast.errors import WorkerRefused
+from holdfast_proto import endpoint_pb2 as ep
+from holdfast_proto import worker_pb2 as pb
+from holdfast_proto.grpc_wire import CallFailed, Code, unary_call
+from holdfast_proto.http2 import Http2Protocol
+from holdfast_proto.text import one_line
+
+logger = SdkLogger()
+
+SERVICE = "/holdfast.worker.v1.Workers/"
+POLL_SECONDS = 5.0
+POLL_SECONDS_MIN = 0.5
+"""The shortest interval between two polls, when sessions that end ask for them."""
+REGISTER_SECONDS_MAX = 15.0
+LIST_SECONDS_MAX = 8.0
+PAUSE_SECONDS_MAX = 5.0
+_VERSION_REFUSED = (Code.INVALID_ARGUMENT, Code.FAILED_PRECONDITION)
+_TOKEN_REFUSED = (Code.UNAUTHENTICATED, Code.PERMISSION_DENIED)
+
+ResponseT = TypeVar("ResponseT", bound=Message)
+
+
+class Membership:
+    def __init__(
+        self,
+        dialer: Dialer,
+        version: str,
+        manifest: ep.DiscoverResponse,
+        codec: Codec | None,
+        connect: Callable[[str], contextlib.AbstractAsyncContextManager[Http2Protocol]],
+    ) -> None:
+        """The inputs of the schedules in ``manifest`` are already encoded with ``codec``."""
+        self.deployment_id = ""
+        """The id of the version's deployment; empty until it is registered."""
+        self.nodes: Mapping[str, str] = {}
+        """The gRPC address of each node, by name; empty if the cluster does not know it."""
+        self.on_nodes: Callable[[], None] = lambda: None
+        self._dialer = dialer
+        self._version = version
+        self._manifest = manifest
+        self._codec = codec
+        self._connect = connect
+        self._must_register = True
+        self._poll_now = asyncio.Event()
+        self._back_off = BackOff(PAUSE_SECONDS_MAX)
+        self._logged: set[object] = set()  # The kinds of problems that were logged during the current outage.
+
+    def poll_soon(self) -> None:
+        self._poll_now.set()
+
+    async def run(self) -> NoReturn:
+        """Follow the cluster until cancelled. Raises WorkerRefused."""
+        while True:
+            # Only the given addresses are trusted with a registration: from here, a node's own address may lead to
+            # another cluster.
+            others = () if self._must_register else filter(None, self.nodes.values())
+            failures: list[tuple[str, OSError | CallFailed]] = []
+            for target in dict.fromkeys((*self._dialer.seeds, *others)):
+                try:
+                    async with self._connect(target) as connection:
+                        await self._follow(connection, target, failures.clear)
+                except (OSError, CallFailed) as error:
+                    failures.append((target, error))
+            self._report(failures)
+            await self._back_off.pause()
+
+    async def _follow(self, connection: Http2Protocol, target: str, on_success: Callable[[], None]) -> None:
+        """Register if necessary, and poll until the connection fails. Raises OSError, CallFailed or WorkerRefused."""
+        if self._must_register and target in self._dialer.seeds:
+            await self._register(connection, target)
+        request, has_succeeded = pb.ListNodesRequest(deployment_id=self.deployment_id), False
+        while True:
+            self._poll_now.clear()
+            try:
+                listed = await self._call(connection, target, "ListNodes", request, pb.ListNodesResponse)
+            except CallFailed as error:
+                if error.code is Code.NOT_FOUND and target in self._dialer.seeds:
+                    self._must_register = True
+                elif not has_succeeded:
+                    raise
+                return  # The next try on a new connection shows whether there is a problem to report.
+            if self._logged:
+                logger.info("connected to the cluster at %s", target)
+                self._logged.clear()
+            has_succeeded = True
+            on_success()
+            self._back_off.reset()
+            self.nodes = dict(listed.nodes)
+            self.on_nodes()
+            await asyncio.sleep(POLL_SECONDS_MIN)
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._poll_now.wait(), POLL_SECONDS)
+
+    async def _register(self, connection: Http2Protocol, target: str) -> None:
+        request = pb.RegisterRequest(version=self._version, manifest=self._manifest)
+        try:
+            response = await self._call(connection, target, "Register", request, pb.RegisterResponse)
+        except CallFailed as error:
+            if error.code in _VERSION_REFUSED:
+                raise WorkerRefused(self._dialer.explain(target, error)) from None
+            raise
+        self._check_schedule_inputs(response.schedule_inputs)
+        self.deployment_id, self._must_register = response.deployment_id, False
+        verb = "registered" if response.created else "joined"
+        logger.info("%s version %s (%s) at %s", verb, self._version, one_line(response.deployment_id), target)
+        for note in response.notes:
+            logger.info("%s", one_line(note))
+        if response.superseded:
+            logger.warning(
+                "version %s is not the latest of %s, so this worker only finishes its earlier invocations; "
+                "`holdfast workers rollback %s` makes it the latest again",
+                self._version, one_line(", ".join(response.superseded)), self._version,
+            )  # fmt: skip
+
+    def _check_schedule_inputs(self, stored: Mapping[str, bytes]) -> None:
+        """Raise WorkerRefused if the version was registered with another input for one of its schedules."""
+        own = self._manifest if self._codec is None else with_stored_inputs(self._manifest, self._codec, stored)
+        for service in own.services:
+            for schedule in service.schedules:
+                name = f"{service.name}/{schedule.name}"
+                if stored.get(name) != schedule.input:
+                    raise WorkerRefused(
+                        f"version {self._version!r} is registered with another input for the schedule {name}, or with "
+                        "one that this worker's codec can't decode; set a new HOLDFAST_VERSION"
+                    )
+
+    async def _call(
+        self, connection: Http2Protocol, target: str, method: str, request: Message, response: type[ResponseT]
+    ) -> ResponseT:
+        """Raises CallFailed or TimeoutError."""
+        async with asyncio.timeout(REGISTER_SECONDS_MAX if method == "Register" else LIST_SECONDS_MAX):
+            answer = await unary_call(
+                connection,
+                SERVICE + method,
+                target,
+                request.SerializeToString(),
+                self._dialer.has_tls,
+                self._dialer.metadata(),
+            )
+        try:
+            return response.FromString(answer)
+        except DecodeError:
+            raise CallFailed(Code.INTERNAL, "its response can't be read") from None
+
+    def _report(self, failures: list[tuple[str, OSError | CallFailed]]) -> None:
+        """Log each kind of problem once. Raise WorkerRefused if a starting worker's credentials are wrong.
+
+        A worker that has served keeps trying, since a token or certificate can be renewed while it runs.
+        """
+        if failures and not self.deployment_id and all(_is_refusal(error) for _, error in failures):
+            raise WorkerRefused(self._dialer.explain(*failures[0]))
+        for target, error in failures:
+            kind = _is_refusal(error), isinstance(error, CallFailed) and error.code is Code.UNIMPLEMENTED
+            if kind not in self._logged:
+                self._logged.add(kind)
+                logger.warning("%s; retrying", self._dialer.explain(target, error))
+
+
+def _is_refusal(error: OSError | CallFailed) -> bool:
+    """Return whether the token was refused, or the node's certificate."""
+    if isinstance(error, CallFailed):
+        return error.code in _TOKEN_REFUSED
+    return isinstance(error, ssl.SSLCertVerificationError)

@@ -1,0 +1,123 @@
+"""The default version of a worker: a hash of its services and of the app's own source files.
+
+The files are found by reading import statements, not by looking at what is loaded. So a module that a step imports only
+when it runs is included, and the result does not depend on what has run so far. Only contents are hashed, never paths,
+names or times. docs/deploying.md has the definition for users.
+"""
+
+from __future__ import annotations
+
+import ast
+import hashlib
+import importlib.util
+import inspect
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
+
+from holdfast.errors import DefinitionError
+from holdfast_proto import endpoint_pb2 as ep
+
+VERSION_DIGITS = 16
+_LIBRARY_FOLDERS = frozenset({"site-packages", "dist-packages"})
+_OWN_PACKAGES = frozenset({"holdfast", "holdfast_proto", "holdfast_cluster"})
+
+
+def default_version(manifest: ep.DiscoverResponse, functions: Iterable[Callable[..., object]]) -> str:
+    """Return the version of an app with these handler functions. Raises DefinitionError if their source is missing."""
+    digests = {hashlib.sha256(source).digest() for source in _sources(functions)}
+    digests.update(hashlib.sha256(_serialized(service)).digest() for service in manifest.services)
+    return hashlib.sha256(b"".join(sorted(digests))).hexdigest()[:VERSION_DIGITS]
+
+
+def _serialized(service: ep.ServiceManifest) -> bytes:
+    """Serialize a service without its documentation, which depends on Python's version and options."""
+    bare = ep.ServiceManifest.FromString(service.SerializeToString())
+    bare.documentation = ""
+    for handler in bare.handlers:
+        handler.documentation = ""
+    return bare.SerializeToString(deterministic=True)
+
+
+def _sources(functions: Iterable[Callable[..., object]]) -> Iterator[bytes]:
+    """Yield the content of the handlers' files, of the main program, and of the app's files that they import."""
+    pending = [_module_of(function) for function in functions]
+    app_packages = {package.partition(".")[0] for _, package in pending}
+    pending += [found for _, package in list(pending) for found in _app_files(package, app_packages)]
+    main = sys.modules["__main__"]
+    main_file, main_package = Path(getattr(main, "__file__", None) or ""), main.__package__ or ""
+    if main_file.suffix == ".py" and _is_in_app(main_package.partition(".")[0], main_file, app_packages):
+        pending.append((main_file, main_package))
+    seen: set[Path] = set()
+    while pending:
+        path, package = pending.pop()
+        if path in seen:
+            continue
+        seen.add(path)
+        try:
+            source = path.read_bytes().replace(b"\r\n", b"\n")
+        except OSError as error:
+            raise _no_source(f"{path} ({error.strerror})") from None
+        yield source
+        for name in _imported_names(source, package):
+            pending.extend(_app_files(name, app_packages))
+
+
+def _module_of(function: Callable[..., object]) -> tuple[Path, str]:
+    """Return the file that defines a function, and the package in which that file's relative imports start."""
+    defined = inspect.unwrap(function)
+    namespace: dict[str, str | None] = getattr(defined, "__globals__", {})
+    file = namespace.get("__file__")
+    if not file or file.endswith(".pyc"):
+        raise _no_source(f"handler {getattr(defined, '__name__', defined)}")
+    return Path(file), namespace.get("__package__") or ""
+
+
+def _no_source(what: str) -> DefinitionError:
+    return DefinitionError(f"the worker's version can't be computed without the source of {what}; set HOLDFAST_VERSION")
+
+
+def _imported_names(source: bytes, package: str) -> set[str]:
+    """Return the absolute name of everything that a file imports, also inside functions."""
+    try:
+        tree = ast.parse(source)
+    except (SyntaxError, ValueError):
+        return set()  # The file is hashed, but Python could not run it, so its imports don't matter.
+    names: set[str] = set()
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Import):
+            names.update(alias.name for alias in node.names)
+        elif isinstance(node, ast.ImportFrom) and (package or not node.level):
+            parent = package.rsplit(".", node.level - 1)[0] if node.level else ""
+            names.update(".".join(filter(None, (parent, node.module, alias.name))) for alias in node.names)
+    return names
+
+
+def _app_files(name: str, app_packages: set[str]) -> Iterator[tuple[Path, str]]:
+    """Yield the app's files that importing ``name`` would run, each with its package. Nothing is imported."""
+    top, *parts = name.split(".")
+    try:
+        spec = importlib.util.find_spec(top) if top else None
+    except ValueError:
+        return  # The module was created at run time, and has no file.
+    if spec is None:
+        return
+    folders = [Path(each) for each in spec.submodule_search_locations or ()]
+    if spec.origin is not None and spec.origin.endswith(".py") and _is_in_app(top, Path(spec.origin), app_packages):
+        yield Path(spec.origin), top if folders else ""
+    folders, package = [folder for folder in folders if _is_in_app(top, folder, app_packages)], top
+    for part in parts:
+        for folder in folders:
+            if (file := folder / part / "__init__.py").is_file():
+                yield file, f"{package}.{part}"
+            elif (file := folder / f"{part}.py").is_file():
+                yield file, package
+        folders, package = [folder / part for folder in folders], f"{package}.{part}"
+
+
+def _is_in_app(top: str, path: Path, app_packages: set[str]) -> bool:
+    """Return whether a file of the top-level package ``top`` belongs to the app, rather than to Python or a library."""
+    if top and top in app_packages:
+        return True
+    is_standard = top in sys.stdlib_module_names and path.is_relative_to(Path(ast.__file__).parent)
+    return not is_standard and top not in _OWN_PACKAGES and _LIBRARY_FOLDERS.isdisjoint(path.parts)

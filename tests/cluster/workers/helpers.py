@@ -1,0 +1,70 @@
+"""Runs workers in the test's own process, against real nodes."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from typing import Any
+
+from holdfast import Context, Endpoint, Service
+from tests.cluster.real_node import RealNode
+from tests.waiting import eventually
+
+
+def labelled(name: str, label: str, every: str = "", **options: Any) -> Service:
+    """Return a service whose handlers answer with ``label``, which identifies the worker. With ``every``, it
+    has a schedule.
+    """
+    service = Service(name, **options)
+
+    @service.handler
+    async def who(ctx: Context) -> str:
+        return label
+
+    @service.handler
+    async def wait(ctx: Context) -> list[str]:
+        started_on = await ctx.run(lambda: label, name="start")
+        await ctx.signal("go", str)
+        return [started_on, label]
+
+    if every:
+        service.schedule(who, every=every)
+    return service
+
+
+def listed(node: RealNode, version: str) -> list[dict[str, Any]]:
+    """Return the connected workers of a version."""
+    versions = node.json("workers", "list")["versions"]
+    return [worker for each in versions if each["version"] == version for worker in each["workers"]]
+
+
+async def soon(check: Callable[[], Any], what: str) -> Any:
+    """Wait for a blocking ``check`` without stopping the workers of this event loop."""
+    return await asyncio.to_thread(eventually, check, what)
+
+
+async def command(node: RealNode, *arguments: str) -> str:
+    return await asyncio.to_thread(node.done, *arguments)
+
+
+async def call(node: RealNode, target: str, *arguments: str) -> Any:
+    return json.loads(await command(node, "call", target, *arguments))
+
+
+@asynccontextmanager
+async def worker(node: RealNode, version: str, *services: Service, **options: Any) -> AsyncIterator[Endpoint]:
+    """Run a worker, from the moment at which the cluster lists it."""
+    before = {each["name"] for each in await asyncio.to_thread(listed, node, version)}
+    endpoint = Endpoint(services, version=version, **{"connect": node.address, **options})
+    async with endpoint.running():
+        await soon(lambda: {each["name"] for each in listed(node, version)} - before, f"a worker of {version}")
+        yield endpoint
+
+
+async def refusal(node: RealNode, version: str, *services: Service, **options: Any) -> str:
+    """Start a worker that must be refused, and return the reason."""
+    endpoint = Endpoint(services, version=version, **{"connect": node.address, **options})
+    async with endpoint.running(), asyncio.timeout(60):
+        return str(await endpoint.wait_refused())

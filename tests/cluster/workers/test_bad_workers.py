@@ -1,0 +1,221 @@
+"""Workers with a wrong address, token, version or certificate, and workers that send garbage."""
+
+import asyncio
+import logging
+import subprocess
+import sys
+
+import grpc
+import pytest
+
+from examples.demo.processes import ROOT, free_ports
+from holdfast import Credentials, DefinitionError, Endpoint
+from holdfast._worker.dialer import Dialer
+from holdfast_proto import worker_pb2, worker_pb2_grpc
+from tests.cluster.real_node import start_node
+from tests.cluster.security.certificates import Authority
+from tests.cluster.workers.helpers import call, labelled, listed, refusal, soon, worker
+from tests.system.releases import PREVIOUS, environment_of
+from tests.waiting import until
+
+
+class Guarded:
+    """A node with TLS and tokens."""
+
+    def __init__(self, directory, node_and_app):
+        self.file = directory / "tokens.toml"
+        self._any_node = node_and_app
+        self.files = Authority(directory).files("127.0.0.1")
+        admin = self.token("admin", "admin")
+        self.shop = self.token("shop", "worker", "shop", "shop.*")
+        self.other = self.token("other", "worker", "other")
+        self.ingress = self.token("ingress", "ingress")
+        self.revoked = self.token("revoked", "worker", "*")
+        settings = f"certificate={self.files.certificate}", f"key={self.files.key}", f"tokens={self.file}"
+        self.node = start_node(directory, *(part for each in settings for part in ("--set", f"security.{each}")))
+        self.node.environment = {"HOLDFAST_CA": admin.ca, "HOLDFAST_TOKEN": admin.token}
+
+    def token(self, name, role, *services):
+        options = [part for service in services for part in ("--service", service)]
+        return Credentials(
+            self.files.ca, self._any_node.done("token", name, "--role", role, *options, "--file", str(self.file))
+        )
+
+    def channel(self):
+        with open(self.files.ca, "rb") as file:
+            return grpc.aio.secure_channel(self.node.address, grpc.ssl_channel_credentials(file.read()))
+
+    async def session(self, version, credentials, messages):
+        """Open a session that sends ``messages``, and return the status and details with which the node ends it."""
+        versions = (await asyncio.to_thread(self.node.json, "workers", "list"))["versions"]
+        deployment = next(each["deployment"]["id"] for each in versions if each["version"] == version)
+        metadata = (
+            ("authorization", f"Bearer {credentials.token}"),
+            ("holdfast-deployment", deployment),
+            ("holdfast-worker", "scripted"),
+            ("holdfast-node", (await asyncio.to_thread(self.node.json, "status"))["node"]),
+        )
+        async with self.channel() as channel:
+            session = channel.stream_stream("/holdfast.worker.v1.Workers/Session")(
+                iter(messages), metadata=metadata, timeout=60
+            )
+            try:
+                async for _ in session:
+                    pass
+            except grpc.aio.AioRpcError as error:
+                return error.code(), error.details()
+            return await session.code(), await session.details()
+
+
+@pytest.fixture(scope="module")
+def guarded(tmp_path_factory, node_and_app):
+    made = Guarded(tmp_path_factory.mktemp("guarded"), node_and_app)
+    yield made
+    made.node.process.kill()
+    assert "Traceback" not in made.node.process.log.read_text()
+
+
+async def test_a_worker_token_serves_its_own_services_and_permits_nothing_else(guarded):
+    node, services = guarded.node, (labelled("shop", "a"), labelled("shop.cart", "a"))
+    async with worker(node, "shop", *services, credentials=guarded.shop):
+        assert await call(node, "shop.cart/who") == "a"
+        assert "may not serve shopping" in await refusal(node, "2", labelled("shopping", "b"), credentials=guarded.shop)
+        assert "may not serve shop" in await refusal(node, "shop", *services, credentials=guarded.other)
+        assert (await guarded.session("shop", guarded.other, []))[0] is grpc.StatusCode.PERMISSION_DENIED
+    admin = node.environment
+    node.environment = {**admin, "HOLDFAST_TOKEN": guarded.shop.token}
+    try:
+        assert "does not allow" in node.cli("workers", "list").err
+        assert "does not allow" in node.cli("call", "shop/who").err
+    finally:
+        node.environment = admin
+
+
+async def test_a_wrong_token_or_certificate_is_refused_with_the_next_step(guarded, tmp_path):
+    node, service = guarded.node, labelled("shop", "a")
+    for token in (None, guarded.ingress.token, guarded.shop.token[:-2] + "--"):
+        reason = await refusal(node, "wrong", service, credentials=Credentials(guarded.files.ca, token))
+        assert "--role worker" in reason
+        assert token is None or token not in reason
+    stranger = Credentials(Authority(tmp_path).file, guarded.shop.token)
+    assert "HOLDFAST_CA" in await refusal(node, "wrong", service, credentials=stranger)
+    by_name = f"localhost:{node.grpc}"
+    assert "mismatch" in await refusal(node, "wrong", service, credentials=guarded.shop, connect=by_name)
+
+
+@pytest.mark.slow
+async def test_revoking_a_token_disconnects_its_worker(guarded):
+    async with worker(guarded.node, "revoked", labelled("revoked", "a"), credentials=guarded.revoked):
+        content = guarded.file.read_text()
+        guarded.file.with_suffix(".new").write_text(content[: content.index("[revoked]")])
+        guarded.file.with_suffix(".new").replace(guarded.file)
+        await soon(lambda: not listed(guarded.node, "revoked"), "the worker is disconnected")
+
+
+@pytest.mark.parametrize(
+    "options",
+    [("--role", "worker"), ("--role", "ingress", "--service", "shop"), ("--role", "worker", "--service", "a,b")],
+)
+def test_services_are_required_for_a_worker_token_and_refused_for_others(real, options):
+    result = real.cli("token", "name", *options)
+    assert (result.code, result.out) == (2, "")
+    assert "--service" in result.err
+
+
+async def test_garbage_from_one_worker_ends_only_its_own_session(guarded):
+    node = guarded.node
+    async with worker(node, "garbage", labelled("other", "a"), credentials=guarded.other):
+        before = await asyncio.to_thread(listed, node, "garbage")
+        _, details = await guarded.session("garbage", guarded.other, [b"\xff\xff\xff"])
+        assert "not a SessionFlush" in details
+        async with guarded.channel() as channel:
+            metadata = [("authorization", f"Bearer {guarded.other.token}")]
+            register = worker_pb2_grpc.WorkersStub(channel).Register
+            for version, code in (("a b", "INVALID_ARGUMENT"), ("empty", "FAILED_PRECONDITION")):
+                with pytest.raises(grpc.aio.AioRpcError) as caught:
+                    await register(worker_pb2.RegisterRequest(version=version), metadata=metadata, timeout=60)
+                assert caught.value.code().name == code
+        assert await asyncio.to_thread(listed, node, "garbage") == before
+        assert await call(node, "other/who") == "a"
+
+
+async def warnings_while_retrying(monkeypatch, caplog, address, **options):
+    """Run a worker for four tries to connect, check that they are spaced out, and return its warnings."""
+    tries, connect, loop = [], Dialer.connect, asyncio.get_running_loop()
+    monkeypatch.setattr(Dialer, "connect", lambda *arguments: (tries.append(loop.time()), connect(*arguments))[1])
+    async with Endpoint([labelled("shop", "a")], connect=address, version="1", **options).running():
+        await until(lambda: len(tries) >= 4)
+    assert tries[3] - tries[0] >= 0.3
+    return [
+        record.getMessage()
+        for record in caplog.records
+        if record.levelno >= logging.WARNING and "retrying" in record.getMessage()
+    ]
+
+
+@pytest.mark.parametrize("mistake", ["closed port", "HTTP port", "TLS to a plain node", "no TLS"])
+async def test_a_wrong_address_is_reported_once_and_retried_with_pauses(mistake, real, guarded, monkeypatch, caplog):
+    address = {
+        "closed port": f"127.0.0.1:{free_ports(1)}",
+        "HTTP port": f"127.0.0.1:{real.http}",
+        "TLS to a plain node": f"grpcs://{real.address}",
+        "no TLS": guarded.node.address,
+    }[mistake]
+    (warning,) = await warnings_while_retrying(monkeypatch, caplog, address)
+    assert address.removeprefix("grpcs://") in warning
+    assert "gRPC port" in warning
+
+
+@pytest.mark.slow
+async def test_a_node_of_the_previous_release_is_reported_as_such(tmp_path, monkeypatch, caplog):
+    for name, value in environment_of(PREVIOUS, tmp_path).items():
+        monkeypatch.setenv(name, value)
+    node = start_node(tmp_path)
+    try:
+        (warning,) = await warnings_while_retrying(monkeypatch, caplog, node.address)
+    finally:
+        node.process.kill()
+    assert "earlier release" in warning
+
+
+@pytest.mark.parametrize(
+    ("options", "named"),
+    [
+        ({"connect": "node-1"}, "HOLDFAST_CONNECT"),
+        ({"connect": "node-1:80811"}, "80811"),
+        ({"version": "my app"}, "HOLDFAST_VERSION"),
+        ({"version": "x" * 129}, "128"),
+        ({"register": "node-1:8081"}, "register"),
+        ({"credentials": Credentials(ca="missing.crt")}, "missing.crt"),
+    ],
+)
+def test_malformed_options_are_refused_before_connecting(options, named):
+    with pytest.raises(DefinitionError, match=named):
+        Endpoint([labelled("shop", "a")], **{"connect": "127.0.0.1:1", **options})
+
+
+def test_a_refused_worker_process_logs_one_error_and_exits_without_having_loaded_grpcio(guarded, tmp_path):
+    (tmp_path / "app.py").write_text(
+        "import sys\n"
+        "from holdfast import Service, serve\n"
+        "shop = Service('shop')\n"
+        "@shop.handler\n"
+        "async def who(ctx) -> None: ...\n"
+        "try:\n"
+        "    serve([shop])\n"
+        "finally:\n"
+        "    print('grpc' in sys.modules)\n"
+    )
+    environment = {"HOLDFAST_CONNECT": guarded.node.address, "HOLDFAST_CA": guarded.files.ca}
+    ended = subprocess.run(
+        [sys.executable, str(tmp_path / "app.py")],
+        env=environment,
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+    )
+    assert (ended.returncode, ended.stdout) == (1, "False\n"), ended.stderr
+    assert ended.stderr.count("HOLDFAST_TOKEN") == 1
+    assert "Traceback" not in ended.stderr

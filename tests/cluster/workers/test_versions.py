@@ -1,0 +1,237 @@
+"""Workers of a real node: their versions, draining, and invocations that are left without a worker."""
+
+import asyncio
+import os
+import re
+import shlex
+
+import pytest
+
+from examples.demo.processes import PORTS_PER_NODE, free_ports
+from holdfast import Client, Context, Endpoint, RetryPolicy, Service, VirtualObject
+from tests.cluster.real_node import start_node
+from tests.cluster.workers.helpers import call, command, labelled, listed, refusal, soon, worker
+from tests.waiting import until
+
+ONE_ATTEMPT = {"retry": RetryPolicy(max_attempts=1), "on_max_attempts": "kill"}
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    started = start_node(tmp_path_factory.mktemp("workers"))
+    yield started
+    started.process.kill()
+    assert "Traceback" not in started.process.log.read_text()
+
+
+async def start_waiting(node, service):
+    """Start the service's `wait` handler, and return the invocation's id once its first step is stored."""
+    sent = await asyncio.to_thread(node.json, "send", f"{service}/wait")
+    await soon(lambda: "Run of" in node.done("invocations", "describe", sent["invocation_id"]), "the first step")
+    return sent["invocation_id"]
+
+
+async def finish(node, invocation_id):
+    async with Client(node.address) as client:
+        await client.signal(invocation_id, "go", "")
+        return await client.attach(invocation_id)
+
+
+def troubles_of(node, version):
+    return [each for each in node.json("status")["troubles"] if each["address"] == f"worker://{version}"]
+
+
+async def test_workers_of_one_version_share_the_work(node):
+    async with worker(node, "share", labelled("share", "a")), worker(node, "share", labelled("share", "b")):
+        assert {await call(node, "share/who") for _ in range(4)} == {"a", "b"}
+        assert re.search(r"share +dp_\w+ .* 2 +share 1", await command(node, "workers", "list"))
+
+
+async def test_a_new_version_takes_new_invocations_while_the_old_one_finishes_its_own(node):
+    async with worker(node, "roll-1", labelled("roll", "old")):
+        waiting = await start_waiting(node, "roll")
+        async with worker(node, "roll-2", labelled("roll", "new")):
+            assert await call(node, "roll/who") == "new"
+            assert await finish(node, waiting) == ["old", "old"]
+
+
+async def test_a_restarted_old_worker_becomes_the_latest_only_by_a_rollback(node, caplog):
+    async with worker(node, "back-1", labelled("back", "old")):
+        pass
+    async with worker(node, "back-2", labelled("back", "new")), worker(node, "back-1", labelled("back", "old")):
+        assert "holdfast workers rollback back-1" in caplog.text
+        await command(node, "workers", "rollback", "back-1", "--dry-run")
+        assert await call(node, "back/who") == "new"
+        await command(node, "workers", "rollback", "back-1")
+        async with worker(node, "back-2", labelled("back", "new")):
+            assert await call(node, "back/who") == "old"
+        assert (await command(node, "workers", "rollback", "back-1")).startswith("unchanged")
+    assert node.cli("workers", "rollback", "back-0").code == 3
+
+
+async def test_a_removed_version_is_refused_until_it_is_admitted_again(node):
+    old = labelled("removed", "old")
+    async with worker(node, "removed-1", old) as first, worker(node, "removed-2", labelled("removed", "new")):
+        versions = (await asyncio.to_thread(node.json, "workers", "list"))["versions"]
+        deployment = next(each["deployment"]["id"] for each in versions if each["version"] == "removed-1")
+        assert node.cli("deployments", "move", deployment, "127.0.0.1:1").code == 1
+        await command(node, "deployments", "remove", deployment)
+        async with asyncio.timeout(60):
+            assert "was removed" in str(await first.wait_refused())
+        assert "holdfast workers rollback removed-1" in await refusal(node, "removed-1", old)
+        assert await call(node, "removed/who") == "new"
+        await command(node, "workers", "rollback", "removed-1")
+        async with worker(node, "removed-1", old):
+            assert await call(node, "removed/who") == "old"
+
+
+async def test_a_worker_that_claims_a_version_with_other_services_is_refused(node):
+    scheduled = labelled("claim", "b", every="1h")
+    retyped = VirtualObject("claim")
+
+    @retyped.handler
+    async def who(ctx) -> None: ...
+
+    async with worker(node, "claim", labelled("claim", "a")):
+        assert "lacks claim; this worker adds other" in await refusal(node, "claim", labelled("other", "b"))
+        assert "other limits" in await refusal(node, "claim", labelled("claim", "b", limit=3))
+        assert "other schedules" in await refusal(node, "claim", scheduled)
+        assert "state unreachable" in await refusal(node, "claim-2", retyped)
+        assert await call(node, "claim/who") == "a"
+
+
+class Salted:
+    """A codec that encodes the same data differently each time."""
+
+    def encode(self, data):
+        return os.urandom(8) + data
+
+    def decode(self, data):
+        return data[8:]
+
+
+async def test_a_schedule_in_code_runs_and_its_encoded_input_is_compared(node):
+    inputs = []
+
+    def ticking(input):
+        service = Service("ticking")
+
+        @service.handler
+        async def tick(ctx: Context, region: str) -> None:
+            inputs.append(region)
+
+        service.schedule(tick, every="1s", input=input)
+        return service
+
+    async with (
+        worker(node, "ticking", ticking("eu"), codec=Salted()),
+        worker(node, "ticking", ticking("eu"), codec=Salted()),
+    ):
+        await until(lambda: inputs)
+        assert inputs[0] == "eu"
+        assert "another input" in await refusal(node, "ticking", ticking("us"), codec=Salted())
+        await command(node, "schedules", "pause", "ticking/tick")
+
+
+async def test_a_limit_in_code_applies_to_all_workers_together(node):
+    running, most = [], []
+
+    def limited():
+        service = Service("limited")
+
+        async def step() -> None:
+            running.append(None)
+            most.append(len(running))
+            await asyncio.sleep(0.01)
+            running.pop()
+
+        @service.handler(limit=1)
+        async def work(ctx: Context) -> None:
+            await ctx.run(step)
+
+        return service
+
+    async with worker(node, "limited", limited()), worker(node, "limited", limited()), Client(node.address) as client:
+        await asyncio.gather(*(client.call_by_name("limited", "work") for _ in range(6)))
+    assert most == [1] * 6
+
+
+async def test_status_shows_invocations_without_a_worker_and_its_command_moves_them(node):
+    async with worker(node, "left-1", labelled("left", "old", **ONE_ATTEMPT)):
+        suspended, woken = await start_waiting(node, "left"), await start_waiting(node, "left")
+    async with worker(node, "left-2", labelled("left", "new", **ONE_ATTEMPT)):
+        finishing = asyncio.create_task(finish(node, woken))
+        await soon(lambda: [each for each in troubles_of(node, "left-1") if each["nodes"]], "a failed attempt")
+        shown = await command(node, "status")
+        assert re.search(r"version left-1 has no worker.*; 2 invocations wait", shown)
+        move = re.search(r"version left-1 .*\n.*`holdfast (invocations resume [^`]*)`", shown)[1]
+        await command(node, *shlex.split(move), "--yes")
+        assert await finishing == await finish(node, suspended) == ["old", "new"]
+        await soon(lambda: not troubles_of(node, "left-1"), "the trouble ends")
+
+
+async def test_a_call_waits_for_a_worker_without_using_up_retries_and_goes_to_the_next_version(node):
+    options = {
+        "retry": RetryPolicy(max_attempts=1, initial_interval="1h", max_interval="1h"),
+        "on_max_attempts": "kill",
+    }
+    async with worker(node, "gap-1", labelled("gap", "old", **options)):
+        pass
+    async with Client(node.address) as client:
+        sent = await client.send_by_name("gap", "who")
+        await soon(lambda: [each for each in troubles_of(node, "gap-1") if each["invocations"]], "the call waits")
+        async with worker(node, "gap-2", labelled("gap", "new", **options)), asyncio.timeout(60):
+            assert await sent.result() == "new"
+
+
+async def test_a_draining_worker_finishes_its_step_and_gets_no_new_attempts(node):
+    started, release = asyncio.Event(), asyncio.Event()
+
+    def draining(label):
+        service = labelled("drain", label, **ONE_ATTEMPT)
+
+        async def step() -> str:
+            started.set()
+            await release.wait()
+            return label
+
+        @service.handler
+        async def slow(ctx: Context) -> str:
+            return await ctx.run(step)
+
+        return service
+
+    async with worker(node, "drain", draining("a"), shutdown_deadline=120) as first, Client(node.address) as client:
+        sent = await client.send_by_name("drain", "slow")
+        await started.wait()
+        async with worker(node, "drain", draining("b")):
+            calls = asyncio.gather(*(client.call_by_name("drain", "who") for _ in range(200)))
+            stopping = asyncio.create_task(first.stop())
+            await calls  # A refused attempt would kill its invocation.
+            await soon(lambda: any(each["draining"] for each in listed(node, "drain")), "the worker is draining")
+            assert {await client.call_by_name("drain", "who") for _ in range(4)} == {"b"}
+            assert not stopping.done()
+            release.set()
+            await stopping
+            assert await sent.result() == "a"
+
+
+@pytest.mark.slow
+async def test_a_worker_outlives_a_restart_of_its_node_which_remembers_the_latest_version(tmp_path):
+    ports = ("--port-base", str(free_ports(PORTS_PER_NODE)))
+    node = await asyncio.to_thread(start_node, tmp_path, *ports)
+    try:
+        async with worker(node, "1", labelled("restart", "old", **ONE_ATTEMPT)):
+            waiting = await start_waiting(node, "restart")
+            async with worker(node, "2", labelled("restart", "new")):
+                await asyncio.to_thread(node.process.stop)
+                node = await asyncio.to_thread(start_node, tmp_path, *ports)
+                async with Endpoint(
+                    [labelled("restart", "old", **ONE_ATTEMPT)], connect=node.address, version="1"
+                ).running():
+                    await soon(lambda: len(listed(node, "1")) == 2, "both old workers are connected")
+                    assert await call(node, "restart/who") == "new"
+                    assert await finish(node, waiting) == ["old", "old"]
+    finally:
+        node.process.kill()
+    assert "Traceback" not in node.process.log.read_text()

@@ -1,0 +1,92 @@
+"""How a node chooses among the workers of a version, when some of them stall or drain."""
+
+import pytest
+
+from holdfast_partition_processor.endpoints.grpc import workers
+from holdfast_partition_processor.endpoints.grpc.workers import WorkerPool
+from holdfast_proto.session import Limits, Session
+from tests.waiting import until
+
+
+class User:
+    stream = failure = None
+
+    def opened(self, stream):
+        self.stream = stream
+
+    def lost(self, code, message):
+        self.failure = code
+
+
+def connect(pool, name, limits=None):
+    """Return a session that has received its worker's hello, and the worker's end of it."""
+    session, app = pool.accept(name, "", lambda: None), Session(limits or Limits(), name)
+    session.receive(app.take())
+    return session, app
+
+
+def opened(pool):
+    user = User()
+    pool.open(user)
+    return user
+
+
+@pytest.fixture
+async def pool():
+    made = WorkerPool("v1", "node-1", Limits())
+    yield made
+    made.close("the test is over")
+
+
+async def test_a_silent_worker_is_avoided_and_then_loses_its_session(pool, monkeypatch):
+    monkeypatch.setattr(workers, "HEARTBEAT_SECONDS", 0.001)
+    silent, _ = connect(pool, "silent")
+    stuck = opened(pool)
+    monkeypatch.setattr(workers, "LOST_TICKS", 10**9)
+    healthy, _ = connect(pool, "healthy")
+    await until(lambda: silent.is_stalled)
+    healthy.receive(b"")
+    users = [opened(pool) for _ in range(5)]
+    assert all(user.stream.session is healthy.mux for user in users)
+
+    monkeypatch.setattr(workers, "LOST_TICKS", 200)
+    await until(lambda: (healthy.receive(b""), stuck.failure)[1])
+    assert pool.sessions == [healthy]
+    assert not any(user.failure for user in users)
+
+
+async def test_attempts_wait_in_order_while_the_workers_are_full(pool):
+    connect(pool, "small", Limits(streams_max=1))
+    first, second, third = (opened(pool) for _ in range(3))
+    first.stream.close()
+    assert second.stream is not None
+    assert third.stream is None
+    other, _ = connect(pool, "other")
+    assert third.stream.session is other.mux
+
+
+async def test_a_draining_worker_is_acknowledged_and_its_session_ends_with_its_last_attempt(pool):
+    session, app = connect(pool, "draining")
+    running = opened(pool)
+    app.on_drain = lambda: None
+    app.send_drain()
+    session.receive(app.take())
+    app.receive(session.take())
+    assert app.peer_is_draining
+
+    later = opened(pool)
+    await until(lambda: later.failure)
+    assert (later.stream, pool.health.up, session.ended) == (None, False, None)
+    running.stream.close()
+    await until(lambda: session.ended)
+    assert running.failure is None
+
+
+async def test_a_broadcast_reaches_later_sessions_but_not_the_skipped_worker(pool):
+    skipped, _ = connect(pool, "a")
+    other, _ = connect(pool, "b")
+    reached = []
+    pool.broadcast(reached.append, 60, skipped.mux)
+    connect(pool, "a")
+    later, _ = connect(pool, "c")
+    assert reached == [other.mux, later.mux]

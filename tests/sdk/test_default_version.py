@@ -1,0 +1,90 @@
+"""The default version of a worker depends on the app's own source, and on nothing about its location."""
+
+import sys
+from importlib import import_module, invalidate_caches
+from types import ModuleType
+
+import pytest
+
+from holdfast import DefinitionError, Endpoint, Service
+
+FILES = {
+    "shop/__init__.py": "",
+    "shop/handlers.py": """
+import json
+import somelibrary
+from holdfast import Service
+from . import prices
+from .tax import *
+
+shop = Service("shop")
+
+def charge():
+    from payments.gateways import card
+
+@shop.handler
+async def buy(ctx) -> None:
+    await ctx.run(charge)
+""",
+    "shop/prices.py": "import rounding\n",
+    "shop/tax/__init__.py": "from ..regions import ALL\n",
+    "shop/regions.py": "ALL = 1\n",
+    "shop/unused.py": "",
+    "rounding.py": "import shop\n",
+    "payments/gateways/card.py": "raise AssertionError('computing the version imports nothing')\n",
+    "main.py": "import settings\n",
+    "settings.py": "",
+    "site-packages/somelibrary.py": "",
+}
+
+
+@pytest.fixture
+def version_of(tmp_path, monkeypatch):
+    def compute(folder, changed="", newline="\n", **options):
+        root = tmp_path / folder
+        for name, text in FILES.items():
+            (root / name).parent.mkdir(parents=True, exist_ok=True)
+            (root / name).write_text(text + (f"# A change of {name}\n" if name == changed else ""), newline=newline)
+        main = ModuleType("__main__")
+        main.__file__ = str(root / "main.py")
+        with monkeypatch.context() as patch:
+            patch.setattr(sys, "path", [str(root), str(root / "site-packages"), *sys.path])
+            patch.setitem(sys.modules, "__main__", main)
+            invalidate_caches()
+            try:
+                service = import_module("shop.handlers").shop
+                service.options.update(options)
+                return Endpoint([service], connect="127.0.0.1:1").version
+            finally:
+                for name in list(sys.modules):
+                    if name.partition(".")[0] in ("shop", "rounding", "somelibrary"):
+                        del sys.modules[name]
+
+    return compute
+
+
+def test_the_version_is_equal_at_another_path_and_with_other_line_ends(version_of):
+    assert version_of("here") == version_of("else/where", newline="\r\n")
+
+
+@pytest.mark.parametrize("changed", FILES)
+def test_the_version_follows_exactly_the_own_files_that_the_app_imports(version_of, changed):
+    is_ignored = changed in ("shop/unused.py", "site-packages/somelibrary.py")
+    assert (version_of("before") == version_of("after", changed)) == is_ignored
+
+
+def test_an_app_that_is_installed_like_a_library_is_still_hashed(version_of):
+    assert version_of("a/dist-packages") != version_of("b/dist-packages", "shop/regions.py")
+
+
+def test_options_that_come_from_the_environment_change_the_version(version_of):
+    assert version_of("a") != version_of("b", lazy_state=True)
+
+
+def test_handlers_without_source_need_an_explicit_version(monkeypatch):
+    namespace = {"service": Service("typed")}
+    exec("@service.handler\nasync def greet(ctx) -> None: ...", namespace)  # noqa: S102
+    with pytest.raises(DefinitionError, match="HOLDFAST_VERSION"):
+        Endpoint([namespace["service"]], connect="127.0.0.1:1")
+    monkeypatch.setenv("HOLDFAST_VERSION", "1.4")
+    assert Endpoint([namespace["service"]], connect="127.0.0.1:1", version="1.3").version == "1.4"

@@ -1,0 +1,105 @@
+"""A worker holds a session with every node: through a relay if it must, and as nodes join and fail."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from examples.demo.cluster import Cluster
+from holdfast import Client, Context
+from holdfast._worker import membership
+from holdfast._worker.dialer import Dialer
+from tests.cluster.real_node import RealNode, start_node
+from tests.cluster.workers.helpers import labelled, listed, soon, worker
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    made = Cluster(tmp_path_factory.mktemp("reaching"))
+    try:
+        made.start()
+        yield made
+    finally:
+        made.close()
+        print(made.logs())
+    assert not any("Traceback" in node.log.read_text() for node in made.nodes)
+
+
+def node_of(cluster, number):
+    return RealNode(cluster.directory, cluster.nodes[number], grpc=cluster.ports[number] + 1)
+
+
+async def has_sessions(node, version, names):
+    (found,) = await soon(lambda: [each for each in listed(node, version) if each["nodes"] == names], f"{names}")
+    return found
+
+
+async def copy(reader, writer):
+    try:
+        while data := await reader.read(1 << 16):
+            writer.write(data)
+            await writer.drain()
+    except ConnectionError:
+        pass  # The other direction has closed the connection.
+    finally:
+        writer.close()
+
+
+async def test_sessions_are_relayed_behind_a_tcp_balancer_that_always_chooses_the_same_node(cluster, monkeypatch):
+    node, service = node_of(cluster, 0), labelled("relayed", "a")
+
+    @service.handler
+    async def echo(ctx: Context, text: str) -> str:
+        return await ctx.run(lambda: text, name="copy")
+
+    async def forward(reader, writer):
+        upstream = await asyncio.open_connection("127.0.0.1", node.grpc)
+        await asyncio.gather(copy(reader, upstream[1]), copy(upstream[0], writer))
+
+    async def connect_through_firewall(dialer, target, seconds_max, connect=Dialer.connect):
+        if target != balancer:
+            raise ConnectionRefusedError
+        return await connect(dialer, target, seconds_max)
+
+    monkeypatch.setattr(Dialer, "connect", connect_through_firewall)
+    async with await asyncio.start_server(forward, "127.0.0.1", 0) as proxy:
+        balancer = f"127.0.0.1:{proxy.sockets[0].getsockname()[1]}"
+        async with worker(node, "relayed", service, connect=balancer), Client(node.address) as client:
+            assert (await has_sessions(node, "relayed", cluster.names))["relayed_nodes"] == cluster.names[1:]
+            texts = [f"{number:x}" * 2_500_000 for number in range(12)]  # Each exceeds a tunnel's window.
+            calls = (client.call(echo, text, idempotency_key=text[0]) for text in texts)
+            is_intact = await asyncio.gather(*calls) == texts
+            assert is_intact
+        await soon(lambda: not listed(node, "relayed"), "the relayed sessions end with the worker")
+
+
+async def test_a_worker_finds_a_new_node_after_the_one_that_it_was_given_is_lost(cluster, monkeypatch):
+    monkeypatch.setattr(membership, "POLL_SECONDS", 0.1)
+    node = node_of(cluster, 0)
+    async with worker(node, "direct", labelled("direct", "a"), connect=cluster.grpc[2]):
+        await has_sessions(node, "direct", cluster.names)
+        cluster.nodes[2].kill()
+        try:
+            await soon(lambda: node.cli("cluster", "add", "node-4").code == 0, "node-4 is admitted")
+            cluster.add()
+            await has_sessions(node, "direct", ["node-1", "node-2", "node-4"])
+            async with Client(node.address) as client:
+                calls = (client.options(idempotency_key=str(key)).call_by_name("direct", "who") for key in range(16))
+                assert set(await asyncio.gather(*calls)) == {"a"}
+        finally:
+            cluster.nodes[2].start()
+        await has_sessions(node, "direct", cluster.names)
+
+
+async def test_a_worker_reaches_every_process_of_a_server(tmp_path):
+    node = await asyncio.to_thread(start_node, tmp_path, "--processes", "2")
+    try:
+        async with worker(node, "processes", labelled("processes", "a")), Client(node.address) as client:
+            calls = (client.options(idempotency_key=str(key)).call_by_name("processes", "who") for key in range(16))
+            assert set(await asyncio.gather(*calls)) == {"a"}
+            await soon(lambda: len(listed(node, "processes")[0]["nodes"]) == 2, "a session with each process")
+    finally:
+        await asyncio.to_thread(node.process.stop)

@@ -194,7 +194,7 @@ class Supervisor:
         try:
             with theirs:
                 process = await asyncio.create_subprocess_exec(
-                    *PROCESS_COMMAND, stdin=theirs, pass_fds=(self._directory,)
+                    *PROCESS_COMMAND, stdin=theirs.fileno(), pass_fds=(self._directory,)
                 )
         except OSError as error:
             logger.error("process %s can't be started: %s", layout.name, error)

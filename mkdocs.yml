@@ -87,6 +87,7 @@ nav:
           - deploying.md
           - platforms.md
           - tracing.md
+          - backup.md
           - runbook.md
           - upgrading.md
   - Reference:

@@ -136,6 +136,21 @@ groups:
           summary: "A scheduled run of {{ $labels.service }}/{{ $labels.handler }} failed within the last hour"
           runbook: docs/runbook.md#a-schedule-fails
 
+      - alert: HoldfastBackupBehind
+        expr: holdfast_backup_lag_seconds > 60 or holdfast_backup_failing > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "The backup of {{ $labels.instance }} fails or lags; see `holdfast backup status`"
+          runbook: docs/runbook.md#the-backup-is-behind
+
+      - alert: HoldfastBackupGap
+        expr: increase(holdfast_backup_gaps_total[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "The backup of {{ $labels.instance }} has a gap, whose times can't be restored"
+          runbook: docs/runbook.md#the-backup-is-behind
+
       - alert: HoldfastCertificateExpires
         expr: holdfast_certificate_expires_timestamp_seconds - time() < 7 * 86400
         labels: {severity: warning}

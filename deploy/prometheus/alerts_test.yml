@@ -63,3 +63,18 @@ tests:
       - eval_time: 80m
         alertname: HoldfastScheduleFails
         exp_alerts: []
+  - name: a backup that keeps failing raises an alert, one that fails briefly does not
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_backup_failing{instance="a"}', values: "0 1x10"}
+      - {series: 'holdfast_backup_lag_seconds{instance="a"}', values: "0+60x11"}
+      - {series: 'holdfast_backup_failing{instance="b"}', values: "0x4 1 0x5"}
+      - {series: 'holdfast_backup_lag_seconds{instance="b"}', values: "2x11"}
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: HoldfastBackupBehind
+        exp_alerts:
+          - exp_labels: {instance: a, severity: warning}
+            exp_annotations:
+              summary: The backup of a fails or lags; see `holdfast backup status`
+              runbook: docs/runbook.md#the-backup-is-behind

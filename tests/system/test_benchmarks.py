@@ -145,3 +145,9 @@ def test_peers_runs_each_program_and_compares_with_another_environment() -> None
     for ours, other in zip(rows[::2], rows[1::2], strict=True):
         assert (ours["system"], other["system"]) == ("holdfast", sys.prefix)
         assert other["times_by_cpu"] == pytest.approx(other["cpu_us"] / ours["cpu_us"], abs=0.001)
+
+
+def test_backup_prints_its_rows() -> None:
+    rows = {row["what"]: row for row in run_benchmark("backup --rounds 1 --seconds 0.3")[0]}
+    assert set(rows) == {"cost", "lag", "restore", "restore memory"}
+    assert rows["restore"]["count"] > 0

@@ -558,7 +558,7 @@ class AdminServicer:
     @operation(OPERATE, rest="POST /backup/flush")
     async def FlushBackup(self, request: pb.FlushBackupRequest) -> pb.FlushBackupResponse:
         """Wait some seconds for everything that was acknowledged so far to be in the backup's store."""
-        return await self._node.backup_admin.flush()
+        return await self._node.backup_admin.flush(request.id)
 
     # ------------------------------------------------------------ running operations
 

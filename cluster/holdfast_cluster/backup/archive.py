@@ -36,6 +36,7 @@ from holdfast_log.types import (
     EntryKind,
     public_log_group,
 )
+from holdfast_proto.installation import install_hint
 
 MAGIC = b"HFBACKUP\x01"
 """The start of every object. Its last byte is the format's version."""
@@ -118,7 +119,7 @@ def open_store(url: str) -> ObjectStore:
     try:
         from holdfast_cluster.backup.cloud_store import CloudStore
     except ModuleNotFoundError as error:
-        raise BackupError(f"{url} needs the package {error.name}: install Holdfast with its extra `backup`") from error
+        raise BackupError(f"{url} needs the package {error.name}: {install_hint('backup')}") from error
     return CloudStore(url)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, timedelta
@@ -30,11 +31,15 @@ class CloudStore:
     def __init__(self, url: str) -> None:
         self.url = url
         with self._translating_errors():
+            options = _s3_options() if url.startswith("s3:") else {}
             self._store = from_url(
                 url,
-                client_options={"timeout": REQUEST_TIMEOUT},
+                client_options={
+                    "timeout": REQUEST_TIMEOUT,
+                    "allow_http": options.get("endpoint", "").startswith("http:"),
+                },
                 retry_config={"max_retries": RETRIES_MAX, "retry_timeout": REQUEST_TIMEOUT},
-                **(_s3_options() if url.startswith("s3:") else {}),
+                **options,
             )
 
     def prepare(self) -> None:
@@ -87,7 +92,7 @@ class CloudStore:
 
 
 def _s3_options() -> dict[str, Any]:
-    """Take credentials and region from botocore, because obstore reads neither profiles nor ``~/.aws``."""
+    """Find credentials, region and endpoint as the AWS CLI does; obstore reads neither profiles nor ``~/.aws``."""
     session = botocore.session.get_session()
 
     def credentials() -> dict[str, Any]:
@@ -102,5 +107,11 @@ def _s3_options() -> dict[str, Any]:
             "expires_at": datetime.now(UTC) + CREDENTIALS_CACHED,
         }
 
-    region = session.get_config_variable("region")
-    return {"credential_provider": credentials, "conditional_put": "etag", **({"region": region} if region else {})}
+    variables = (os.environ.get(name) for name in ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"))
+    options = {
+        "credential_provider": credentials,
+        "conditional_put": "etag",
+        "region": os.environ.get("AWS_REGION") or session.get_config_variable("region"),
+        "endpoint": next(filter(None, variables), session.get_scoped_config().get("endpoint_url")),
+    }
+    return {name: value for name, value in options.items() if value}

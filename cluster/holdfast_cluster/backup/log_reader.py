@@ -97,11 +97,16 @@ class ArchivedLog:
     def _chunks(self) -> Iterator[tuple[Chunk, list[Entry]]]:
         """Yield each chunk that has entries after the snapshot, with those entries."""
         group, expected = self._group, self.snapshot.chunk_first
+        damage: BadObject | None = None  # It matters only if no later chunk continues the log.
         try:
             for first, download in read_chunks(group, expected, self._downloads, self._read_ahead):
                 if first > self._index + 1:
-                    raise group.archive.bad(group.chunk_key(expected), "is missing")
-                chunk = download.result()
+                    raise damage or group.archive.bad(group.chunk_key(expected), "is missing")
+                try:
+                    chunk, damage = download.result(), None
+                except BadObject as error:
+                    damage = error
+                    continue
                 expected = chunk.last + 1
                 self.term = max(self.term, chunk.entries[-1].term if chunk.entries else 0)
                 if chunk.last <= self._index:
@@ -115,8 +120,8 @@ class ArchivedLog:
                 numbered = islice(enumerate(chunk.entries, first), self._index + 1 - first, None)
                 self._index = chunk.last
                 yield chunk, [Entry(entry.term, index, entry.kind, entry.payload) for index, entry in numbered]
-            if expected <= self.snapshot.required_index:
-                raise group.archive.bad(group.chunk_key(expected), "is missing")
+            if damage or expected <= self.snapshot.required_index:
+                raise damage or group.archive.bad(group.chunk_key(expected), "is missing")
         except BadObject as error:
             self.problem = str(error)
 

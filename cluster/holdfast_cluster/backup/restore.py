@@ -32,7 +32,7 @@ from holdfast_cluster.config.config import Config
 from holdfast_log.node.founding import TERM_MARGIN, NewWal, new_directory
 from holdfast_log.runtime.disk import FileDisk
 from holdfast_log.types import PUBLIC_LOG_FIRST, group_name, public_log_group
-from holdfast_log.wal.identity import NodeIdentity
+from holdfast_log.wal.identity import RESTORED, NodeIdentity
 from holdfast_partition_processor.machine.cut import Replay, ahead_of_cut, replay_to_cut
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
 from holdfast_partition_processor.machine.limits.rules import read_rules
@@ -242,6 +242,7 @@ class _Restore:
                 await store.flush(start_index)
                 wal.start_group(replay.partition, start_index)
             wal.finish()
+        (self._directory / RESTORED).touch(mode=0o600)
         self._result.groups.sort(key=lambda group: group.number)
         for name, content in stores[CATALOG_PARTITION].scan(t.DOCUMENTS, b""):
             if name.startswith(KAFKA_BOOKMARKS):
@@ -252,6 +253,7 @@ class _Restore:
         group = public_log_group(number)
         if group not in self._candidates:
             wal.start_group(group, 0)
+            self._result.groups.append(RestoredGroup(group, 0, 0, 0))
             return None
         log = self._load_snapshot(self._archive.group(group), lambda id, snapshot: None)
         index = log.snapshot_id.applied_index

@@ -18,13 +18,20 @@ from holdfast_log.record import NO_PARTITION, Record, RecordKind
 from holdfast_log.runtime.disk import FileDisk
 from holdfast_log.runtime.files import Disk
 from holdfast_log.types import Entry, EntryKind, WrongDirectory
-from holdfast_log.wal.identity import UNFINISHED_RESTORE, NodeIdentity, claim_directory, lock_directory, mark_grown
+from holdfast_log.wal.identity import (
+    RESTORED,
+    UNFINISHED_RESTORE,
+    NodeIdentity,
+    claim_directory,
+    lock_directory,
+    mark_grown,
+)
 from holdfast_log.wal.wal import SEGMENT_BYTES, Wal
 
 TERM_MARGIN = 1_000_000
 """The new groups start this many terms after the old ones, so that no old node can become their leader."""
 
-_WRITTEN = ("partitions", "journal", "identity.json", PREDECESSORS)
+_WRITTEN = ("partitions", "journal", "identity.json", PREDECESSORS, RESTORED)
 _HARMLESS = {"lock", "lost+found"}
 
 

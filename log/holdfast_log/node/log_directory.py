@@ -16,7 +16,14 @@ from holdfast_log.node.succession import ClusterReplaced, read_successor
 from holdfast_log.raft.membership import decode_configuration
 from holdfast_log.runtime.files import Disk, read_file, with_filename, write_all, write_file
 from holdfast_log.types import WalCorrupted, WrongDirectory, server_of
-from holdfast_log.wal.identity import UNFINISHED_RESTORE, NodeIdentity, claim_directory, lock_directory, mark_grown
+from holdfast_log.wal.identity import (
+    RESTORED,
+    UNFINISHED_RESTORE,
+    NodeIdentity,
+    claim_directory,
+    lock_directory,
+    mark_grown,
+)
 from holdfast_log.wal.wal import Wal
 
 logger = logging.getLogger(__name__)
@@ -74,6 +81,8 @@ def open_log_directory(
             if claim.founded_alone and identity.others:
                 _require_growth(path, identity, partitions, wal)
                 mark_grown(disk, path, identity, partitions)
+            if identity.others and RESTORED in disk.list_directory(path):
+                _require_first(path, identity, partitions, wal)
             if not has_peers or identity.standalone:
                 _require_no_others(path, identity, partitions, wal)
             starts = record_start(disk, path) if has_peers else b""
@@ -109,6 +118,16 @@ def _require_growth(path: str, identity: NodeIdentity, partitions: int, wal: Wal
             f"for one with {', '.join(identity.others)}. If it was started alone by mistake, empty the directory, and "
             f"the others fill it; if the others are new, list only {identity.node} in its cluster.nodes and start "
             "them with cluster.join"
+        )
+
+
+def _require_first(path: str, identity: NodeIdentity, partitions: int, wal: Wal) -> None:
+    """Let only one node of a cluster start from a restore. Several would each lead every partition."""
+    first = min(identity.others)
+    if first < identity.node and not _is_shared(identity, partitions, wal):
+        raise WrongDirectory(
+            f"{path} holds a restored backup, which belongs only on the node whose name sorts first, {first}. Restore "
+            "it there, and start this node on an empty directory"
         )
 
 

@@ -6,6 +6,7 @@ import asyncio
 import secrets
 import time
 from collections.abc import Awaitable, Callable
+from hashlib import sha256
 
 from holdfast_cluster.admin.commands import ask
 from holdfast_cluster.admin.leader_requests import at_leader
@@ -25,7 +26,8 @@ ARCHIVE_NAME, BACKUP_OF_NODE, FLUSH_BACKUP_OF_NODE = "ArchiveName", "BackupOfNod
 
 FLUSH_SECONDS_MAX = 1.5
 """Longest time that a node waits for its uploads before it responds; it must fit the deadline of `ask_other_nodes`."""
-FLUSH_REQUEST_SECONDS_MAX = 8.0
+FLUSH_REQUEST_SECONDS_MAX = 3.0
+"""Time after which the first pass of a request ends, so that the caller can check its own deadline."""
 RETRY_SECONDS = 0.1
 
 
@@ -80,7 +82,7 @@ class BackupAdmin:
             status.oldest_snapshot_ms = max(group.oldest_snapshot_ms for group in groups)
         return status
 
-    async def flush(self) -> pb.FlushBackupResponse:
+    async def flush(self, request_id: str = "") -> pb.FlushBackupResponse:
         """Wait a few seconds until a restore would include all that was acknowledged before this call.
 
         A snapshot that is taken during the first pass may depend on later entries of other partitions, which the second
@@ -89,13 +91,16 @@ class BackupAdmin:
         if not (await self.status()).enabled:
             raise Refused("this cluster has no backup: set backup.url on every node")
         deadline = time.monotonic() + FLUSH_REQUEST_SECONDS_MAX
-        complete = await self._flush_all(deadline) and await self._flush_all(deadline + FLUSH_REQUEST_SECONDS_MAX)
+        flush_id = sha256(request_id.encode()).digest() if request_id else secrets.token_bytes(16)
+        complete = await self._flush_all(flush_id + b"1", deadline) and await self._flush_all(
+            flush_id + b"2", deadline + FLUSH_REQUEST_SECONDS_MAX
+        )
         status = await self.status()
         return pb.FlushBackupResponse(complete=complete and status.restorable_from_ms > 0, status=status)
 
-    async def _flush_all(self, deadline: float) -> bool:
+    async def _flush_all(self, flush_id: bytes, deadline: float) -> bool:
         """Ask the leaders until each group has been flushed once. Return False at the deadline."""
-        remaining, flush_id = set(self._groups), secrets.token_bytes(8)
+        remaining = set(self._groups)
         while True:
             for report in await self._ask_all(FLUSH_BACKUP_OF_NODE, flush_id):
                 remaining -= {group.number for group in report.groups}

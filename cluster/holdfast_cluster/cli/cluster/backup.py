@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import secrets
 import time
 from datetime import datetime
 from typing import TYPE_CHECKING
@@ -66,9 +67,9 @@ def now(address: str, as_json: bool, timeout_s: float) -> None:
     """
     from holdfast_proto import admin_pb2
 
-    deadline = time.monotonic() + timeout_s
+    deadline, request = time.monotonic() + timeout_s, admin_pb2.FlushBackupRequest(id=secrets.token_hex(16))
     with connect(address) as node:
-        while not (response := node.rpc(node.admin.FlushBackup, admin_pb2.FlushBackupRequest())).complete:
+        while not (response := node.rpc(node.admin.FlushBackup, request)).complete:
             if time.monotonic() >= deadline:
                 reason = response.status.problem or "the uploads are still in progress"
                 raise CommandFailed(f"the backup is not complete: {reason}")

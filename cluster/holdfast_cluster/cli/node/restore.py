@@ -28,6 +28,7 @@ from holdfast_cluster.cli.common.output import Progress, print_json, print_table
 from holdfast_cluster.cli.node.config import load_config
 from holdfast_cluster.config.backup_url import tidy_backup_url
 from holdfast_cluster.config.config import Config, LogConfig, NodeConfig
+from holdfast_cluster.config.rules import parse_members
 from holdfast_log.node.founding import check_empty
 from holdfast_log.types import LogError, group_name
 from holdfast_partition_processor.tables.errors import StoreError
@@ -39,12 +40,23 @@ PROGRESS_LINE_SECONDS = 5.0
 """Interval between progress lines when stderr is not a terminal."""
 
 
+class _UntilType(WhenType):
+    """Refuses "12:30", which is meant as a time of day but would be read as a duration."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        if ":" in str(value) and "-" not in str(value)[:5]:
+            self.fail(
+                f"{value!r} has no date; write a time like 2026-03-01T12:00:00Z, or a duration like 5m", param, ctx
+            )
+        return super().convert(value, param, ctx)
+
+
 @click.command()
 @click.argument("url")
 @click.option("--data-dir", metavar="DIRECTORY", help="The new node's data directory (node.data_dir); must be empty.")
 @click.option(
     "--until",
-    type=WhenType(),
+    type=_UntilType(),
     metavar="TIME",
     help="Restore the state at a time like 2026-03-01T12:00:00Z, or a duration ago like 5m. Default: the latest.",
 )
@@ -62,9 +74,9 @@ def restore(
 ) -> None:
     """Restore the backup at URL into the data directory of the first node of a new cluster.
 
-    Run it for one node only, with that node's settings. The other nodes start on empty directories and receive the data
-    from it. The cluster starts paused, until `holdfast cluster resume`. An interrupted restore can be run again.
-    --dry-run restores into a temporary directory (TMPDIR) and deletes it.
+    Run it only for the node whose name sorts first, with that node's settings. The other nodes start on empty
+    directories and receive the data from it. The cluster starts paused, until `holdfast cluster resume`. An interrupted
+    restore can be run again. --dry-run restores into a temporary directory (TMPDIR) and deletes it.
 
     \b
     Examples:
@@ -149,7 +161,7 @@ def print_groups(restored: Restored) -> None:
         [
             group_name(group.number),
             f"{group.index:,}",
-            format_time(group.time_ms) if group.time_ms else "",
+            format_time(group.time_ms) if group.time_ms else "empty",
             "" if group.waits_for is None else f"its next entry depends on a later one of partition {group.waits_for}",
         ]
         for group in restored.groups
@@ -173,9 +185,11 @@ after that:
   - Steps that ran after that time run again ({restored.running:,} invocations were running).
   - Outbox sources continue with the rows that are in their tables now. Rows that were delivered after that time have
     been deleted there, and are not delivered again.
-  - Kafka subscriptions continue at their consumer group's offsets. To read the records since that time again, reset
-    the group to an earlier offset before you start the reader; see docs/backup.md."""
+  - Kafka readers continue at their consumer group's offsets, and so skip the records since that time. To read those
+    again, delete the group first; the readers then continue at these offsets:"""
     )
+    if not restored.bookmarks:
+        click.echo("      (the backup has no Kafka offsets)")
     for bookmarks in restored.bookmarks:
         for each in bookmarks.bookmarks:
             line = f"{bookmarks.subscription}: {each.topic}, partition {each.partition}: offset {each.offset}"
@@ -205,6 +219,8 @@ def _check_settings(config: Config, archived: dict[str, int]) -> None:
         raise CommandFailed(f"node.partitions is {config.node.partitions}, but the backup has {partitions}", USAGE)
     if config.log.public_logs < logs:
         raise CommandFailed(f"log.public_logs is {config.log.public_logs}, but the backup has {logs}", USAGE)
+    if (first := min(parse_members(config.cluster.nodes), default=config.node.name)) != config.node.name:
+        raise CommandFailed(f"restore only on the node whose name sorts first, {first}; the others start empty", USAGE)
     if config.cluster.join:
         raise CommandFailed("cluster.join is set, but the restored node founds a cluster: set cluster.nodes", USAGE)
 

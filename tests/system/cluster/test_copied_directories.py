@@ -1,4 +1,4 @@
-"""Backup and restore, following docs/runbook.md."""
+"""A cluster continues from copies of its data directories that were taken while all nodes were stopped."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ SCRIPT = str(Path(sys.executable).with_name("holdfast"))
 pytestmark = pytest.mark.slow
 
 
-def test_a_cluster_is_restored_from_its_backup(tmp_path: Path) -> None:
+def test_a_cluster_continues_from_copies_of_its_directories(tmp_path: Path) -> None:
     cluster, backup = Cluster(tmp_path), tmp_path / "backup"
     try:
         cluster.start()

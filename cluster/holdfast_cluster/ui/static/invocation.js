@@ -8,6 +8,9 @@ import { lanesOf, timeline } from "./timeline.js";
 const PART = 200;
 const ITEMS = 100;
 const sentence = text => richText(text.replace(/^[a-z](?=[a-z]* )/, letter => letter.toUpperCase()));
+/** A step is retried within its attempt, so several failures can have the same attempt number. */
+const describeAttempts = (first, last, times) =>
+	first.attempt < last.attempt ? `attempts ${first.attempt} to ${last.attempt}, the last ` : `attempt ${last.attempt}, ${times > 1 ? `${times} times, the last ` : ""}`;
 const TONES = { debug: "quiet", error: "bad", critical: "bad" };
 
 export default function invocation({ parts: [id], draw, load, go }) {
@@ -230,7 +233,7 @@ export default function invocation({ parts: [id], draw, load, go }) {
 						"summary",
 						last.message ? icon("failed", "bad") : icon(last.then === "paused" ? "paused" : "running"),
 						h("code", last.message ?? `${last.then === "paused" ? "paused" : "resumed"} by an operator`),
-						quiet(same.length > 1 ? `attempts ${first.attempt} to ${last.attempt}, the last ` : `attempt ${last.attempt}, `, ago(last.at), " ago")
+						quiet(describeAttempts(first, last, same.length), ago(last.at), " ago")
 					),
 					same === latest && stacktrace && !row.completed_at && h("pre", trace(stacktrace))
 				);

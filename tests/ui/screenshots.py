@@ -37,7 +37,7 @@ def main(into: Path) -> None:
                     send(node, "stock/teapot/reserve", 5_000)
                 time.sleep(0.15)
             page = browser.new_page(viewport={"width": 1280, "height": 800}, device_scale_factor=1.5)
-            for title, path in (("home", ""), ("invocation", f"invocations/{waits}"), ("invocations", "invocations")):
+            for title, path in (("home", ""), ("invocation", f"invocations/{waits}")):
                 open_page(page, node, path)
                 page.wait_for_selector("h1")
                 page.wait_for_timeout(1_500)

@@ -59,6 +59,13 @@ def sdk(wheels, tmp_path_factory):
     return environment
 
 
+@pytest.fixture(scope="module")
+def downloads(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("downloads")
+    download_dependencies(directory)
+    return directory
+
+
 @pytest.fixture
 def server(wheels, tmp_path):
     environment = Environment(tmp_path / "server", SERVER_REQUIREMENTS)
@@ -115,15 +122,14 @@ def test_a_workflow_runs_when_installed_from_git_urls(git_urls, tmp_path):
 
 @pytest.mark.long
 @pytest.mark.parametrize("source", ["wheel", "sdist", "git", "folder"])
-def test_a_workflow_runs_when_installed_into_empty_environments(source, sources, wheels, git_urls, tmp_path):
-    download_dependencies(tmp_path / "wheels")
+def test_a_workflow_runs_when_installed_into_empty_environments(source, sources, wheels, git_urls, downloads, tmp_path):
     targets = {
         "wheel": wheels,
         "sdist": [str(wheel).replace("-py3-none-any.whl", ".tar.gz") for wheel in wheels],
         "git": git_urls,
         "folder": [sources, sources / "sdk"],
     }
-    server, sdk = (Environment(tmp_path / name, wheels=tmp_path / "wheels") for name in ("server", "sdk"))
+    server, sdk = (Environment(tmp_path / name, wheels=downloads) for name in ("server", "sdk"))
     server.install(targets[source][0])
     sdk.install(targets[source][1])
     assert_workflow_runs(server, sdk, tmp_path)

@@ -151,3 +151,10 @@ def test_backup_prints_its_rows() -> None:
     rows = {row["what"]: row for row in run_benchmark("backup --rounds 1 --seconds 0.3")[0]}
     assert set(rows) == {"cost", "lag", "restore", "restore memory"}
     assert rows["restore"]["count"] > 0
+
+
+def test_overload_prints_the_completions_and_the_latency_of_another_service() -> None:
+    rows, _ = run_benchmark("overload --seconds 1 --connections 32")
+    values = {row["what"]: row["value"] for row in rows}
+    assert values["sends refused with 429"] == 0
+    assert min(values["sends accepted"], values["share of the peak"], values["p99 of another service"]) > 0

@@ -31,7 +31,7 @@ class Site:
     """One partition whose `worker` service runs nothing until `gate` is set. ``node`` is a follower if there is one."""
 
     def __init__(self, nodes: list[Node]) -> None:
-        self.leader = next(node for node in nodes if node.router.local(0))
+        self._nodes = nodes
         self.node = next((node for node in nodes if node is not self.leader), self.leader)
         self.address = f"127.0.0.1:{self.node.grpc.port}"
         self.gate = asyncio.Event()
@@ -61,8 +61,12 @@ class Site:
             assert (await self.send(number, idempotency_key=str(number))).status == 202
 
     @property
+    def leader(self) -> Node:
+        return next(node for node in self._nodes if node.router.local(0))
+
+    @property
     def refused(self) -> int:
-        readings = self.leader.readings()
+        readings = [each for node in self._nodes for each in node.readings()]
         return sum(each.value for each in readings if each.metric is metrics.OVERLOAD_REFUSALS)
 
 

@@ -62,6 +62,7 @@ async def follow_calls(real: RealNode) -> None:
     switched_on |= {"holdfast_process_up"}
     switched_on |= {"holdfast_trace_spans_exported_total", "holdfast_trace_spans_dropped_total"}
     switched_on |= {"holdfast_limit_wait_duration_seconds", "holdfast_schedule_runs_total", "holdfast_source_stalled"}
+    switched_on |= {metric.name for metric in METRICS if metric.name.startswith("holdfast_backup_")}
     assert names(after) == {metric.name for metric in METRICS} - switched_on
 
 

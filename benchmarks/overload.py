@@ -4,6 +4,8 @@ The peak is the rate of completions with 256 calls in flight. Sends then arrive 
 node responds, and a refused send is not repeated. Each HTTP connection pipelines up to 16 sends, and a send is dropped
 if all connections are full.
 Meanwhile another service of the same app is called 50 times per second.
+
+The onset of the flood, while the connections fill and the node reads requests at the full rate, has a row of its own.
 """
 
 from __future__ import annotations
@@ -49,6 +51,10 @@ class OpenLoop:
         self._connections: list[_Connection] = []
         self._requests = requests
         self._per_second = per_second
+
+    @property
+    def outstanding(self) -> int:
+        return sum(len(connection.sent_at) for connection in self._connections)
 
     async def connect(self, port: int, connections: int, pipelined: int) -> None:
         for _ in range(connections):
@@ -115,15 +121,18 @@ async def _measure(running: Running, options: argparse.Namespace) -> list[Row]:
         completed = await asyncio.to_thread(_completed, port + 2)
         return completed, loop.time(), cpu_seconds(running.node_pids[0]), cpu_seconds(running.app_pid)
 
-    before = await snapshot()
+    await asyncio.gather(flood.run(options.onset), other.run(options.onset))
+    onset_calls = len(other.latencies) + other.outstanding
+    statuses_before, before = flood.statuses.copy(), await snapshot()
     await asyncio.gather(flood.run(options.seconds), other.run(options.seconds))
     completed, seconds, node_cpu, app_cpu = (end - start for start, end in zip(before, await snapshot(), strict=True))
-    accepted, refused = flood.statuses[202], flood.statuses[429]
+    accepted, refused = (flood.statuses[status] - statuses_before[status] for status in (202, 429))
     await asyncio.gather(flood.finish(), other.finish())
     if flood.statuses.keys() - {202, 429} or other.statuses.keys() != {200}:
         raise LoadFailed(f"unexpected statuses: sends {dict(flood.statuses)}, other calls {dict(other.statuses)}")
     rate = completed / seconds
-    p99_ms = statistics.quantiles(other.latencies, n=100, method="inclusive")[98] * 1e3
+    onset, sustained = other.latencies[:onset_calls], other.latencies[onset_calls:]
+    p99_ms = statistics.quantiles(sustained, n=100, method="inclusive")[98] * 1e3
     cpu = node_cpu / completed * 1e6, app_cpu / completed * 1e6
     return [
         Row("peak", 256, peak.calls_per_s, "completions/s", "", peak.node_cpu_us, peak.app_cpu_us),
@@ -131,7 +140,8 @@ async def _measure(running: Running, options: argparse.Namespace) -> list[Row]:
         Row("sends refused with 429", refused, refused / seconds, "sends/s"),
         Row(f"at {options.multiple:g} times the peak", int(completed), rate, "completions/s", "", *cpu),
         Row("share of the peak", int(completed), 100 * rate / peak.calls_per_s, "%", "> 80 %"),
-        Row("p99 of another service", len(other.latencies), p99_ms, "ms", "< 250 ms"),
+        Row("p99 of another service", len(sustained), p99_ms, "ms", "< 250 ms"),
+        Row("its slowest call at the onset", len(onset), max(onset) * 1e3, "ms"),
     ]
 
 
@@ -139,7 +149,8 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--json", action="store_true", help="one JSON object per row")
     parser.add_argument("--multiple", type=float, default=3.0, help="rate of sends, as a multiple of the peak (3)")
-    parser.add_argument("--seconds", type=float, default=15.0, help="duration of the flood (15)")
+    parser.add_argument("--seconds", type=float, default=15.0, help="measured duration of the flood (15)")
+    parser.add_argument("--onset", type=float, default=3.0, help="seconds of the flood before that (3)")
     parser.add_argument("--connections", type=int, default=512, help="connections for the sends (512)")
     parser.add_argument("--workload", choices=("greet", "steps3", "call"), default="greet", help="the flooded handler")
     options = parser.parse_args()

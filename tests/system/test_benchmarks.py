@@ -154,7 +154,7 @@ def test_backup_prints_its_rows() -> None:
 
 
 def test_overload_prints_the_completions_and_the_latency_of_another_service() -> None:
-    rows, _ = run_benchmark("overload --seconds 1 --connections 32")
+    rows, _ = run_benchmark("overload --seconds 1 --onset 0.5 --connections 32")
     values = {row["what"]: row["value"] for row in rows}
     assert values["sends refused with 429"] == 0
     assert min(values["sends accepted"], values["share of the peak"], values["p99 of another service"]) > 0

@@ -177,8 +177,8 @@ class Admission:
             loop.call_later(POLL_INTERVAL_SECONDS, self._release_when_ready)
             return
         cpu_seconds = time.thread_time()
-        if cpu_seconds - self._cpu_seconds > CYCLE_SECONDS:
-            self._budget = max(BUDGET_MIN, self._budget * 3 // 4)
+        if (used := cpu_seconds - self._cpu_seconds) > CYCLE_SECONDS:
+            self._budget = max(BUDGET_MIN, int(self._budget * CYCLE_SECONDS / used))
         else:
             self._budget = min(BUDGET_MAX, self._budget + BUDGET_STEP)
         self._cpu_seconds, self._released_at = cpu_seconds, loop.time()

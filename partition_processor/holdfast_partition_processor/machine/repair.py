@@ -27,7 +27,7 @@ from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION, 
 from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.history import shipped_key, start_new_history
+from holdfast_partition_processor.model.history import BACKUP_FORMAT, shipped_key, start_new_history
 from holdfast_partition_processor.model.ids import partition_of_id, schedule_id
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.pause import mark_paused
@@ -53,6 +53,8 @@ class ForgottenMessages(msgspec.Struct, frozen=True):
 class Repairs(msgspec.Struct, frozen=True):
     lost: list[LostMessages]
     forgotten: list[ForgottenMessages]
+    uncounted: list[int]
+    """The sources whose lost messages can't be counted, because their format does not record what was delivered."""
     unknown_deployments: dict[str, int]
     """For each deployment that the catalog lacks, the number of invocations that were paused because of it."""
     unknown_services: dict[str, int]
@@ -69,6 +71,11 @@ def without_outbox_deletions(batch: c.Batch) -> c.Batch:
 def repair(partitions: Sequence[t.Storage], index: int, now_ms: int) -> Repairs:
     """Repair the tables of all partitions, and pause them. The changes count as those of log entry ``index``."""
     lost, forgotten = list(_lost_messages(partitions)), list(_raise_outbox_counters(partitions))
+    uncounted = [
+        number
+        for number, storage in enumerate(partitions)
+        if storage.get(t.META, b"", _OUTBOX_COUNTER) and (storage.get(t.META, b"", t.FORMAT) or 0) < BACKUP_FORMAT
+    ]
     catalog = read_catalog_rows(partitions[CATALOG_PARTITION]).deployments
     deployments = {each.id for each in catalog}
     services = {service.name for each in catalog for service in each.services}
@@ -94,7 +101,7 @@ def repair(partitions: Sequence[t.Storage], index: int, now_ms: int) -> Repairs:
         StateMachine(storage, number, len(partitions)).apply(index, c.Batch(c.FORMAT_VERSION, now_ms, tuple(commands)))
         start_new_history(storage, len(partitions))
         mark_paused(storage, now_ms)
-    return Repairs(lost, forgotten, dict(unknown_deployments), dict(unknown_services), sorted(schedules))
+    return Repairs(lost, forgotten, uncounted, dict(unknown_deployments), dict(unknown_services), sorted(schedules))
 
 
 def _received(target: t.TableReader, source: int) -> int:

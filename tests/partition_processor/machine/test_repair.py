@@ -104,6 +104,15 @@ def test_messages_that_a_target_lacks_are_counted():
     assert world.repair().lost == [LostMessages(source=2, target=1, at_most=3)]
 
 
+def test_a_source_of_an_earlier_format_is_reported_as_uncounted():
+    world = World()
+    for source in (0, 1):
+        world.send(source, 2)
+        world.ship(source, 2)
+    world.tables[1].put(t.META, b"", t.FORMAT, 2)
+    assert world.repair().uncounted == [1]
+
+
 def test_a_replayed_entry_deletes_no_message():
     call = invoke(1)
     assert without_outbox_deletions(c.Batch(3, 7, (c.OutboxShipped(1, 5), call))) == c.Batch(3, 7, (call,))

@@ -140,6 +140,8 @@ def _describe(repairs: Repairs) -> Iterator[str]:
     for lost in repairs.lost:
         count = "1 message" if lost.at_most == 1 else f"1 to {lost.at_most:,} messages"
         yield f"Partition {lost.target} has lost {count} from partition {lost.source}; callers may wait forever."
+    for source in repairs.uncounted:
+        yield f"Messages from partition {source} may be lost; the earlier release that wrote it did not count them."
     for each in repairs.forgotten:
         count = f"{each.at_least:,} or more messages"
         yield f"Partition {each.source} has forgotten {count} that it sent, and may send them again."

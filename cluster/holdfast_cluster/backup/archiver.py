@@ -45,8 +45,10 @@ CHECK_SECONDS = 60.0
 RETENTION_SECONDS = 3_600.0
 """Interval at which expired objects are deleted, in addition to after each snapshot."""
 SNAPSHOT_LOG_BYTES_MIN = 8 * 1024 * 1024
-"""A snapshot is due early when the chunks since the last one are larger than it and than this. That bounds the replay
-of a restore, and keeps the cost of snapshots proportional to the log's."""
+SNAPSHOT_LOG_SHARE = 0.25
+"""A snapshot is due early when the chunks since the last one exceed both the size above and this share of that
+snapshot. Replaying an invocation takes over ten times as long as copying it, so a smaller share shortens a restore,
+and a larger one saves CPU time on the node."""
 COMMIT_TIMES_MAX = 20_000
 """Commit times held for entries that wait for the store. Beyond this, every second one is dropped."""
 FLUSHES_MAX = 64
@@ -308,7 +310,8 @@ class Archiver:
         if self.archived_index <= self._newest.required_index:
             return False
         is_old = self._shared.clock_ms() - self.snapshots[-1].time_ms >= self._shared.config.snapshot_interval_ms
-        is_outgrown = self._bytes_since_snapshot > max(SNAPSHOT_LOG_BYTES_MIN, self._newest.stored_bytes)
+        log_bytes_max = max(SNAPSHOT_LOG_BYTES_MIN, SNAPSHOT_LOG_SHARE * self._newest.stored_bytes)
+        is_outgrown = self._bytes_since_snapshot > log_bytes_max
         return is_old or (is_outgrown and self._newest.parts > 0)
 
     async def _take_snapshot(self, group: GroupArchive) -> None:

@@ -2,10 +2,10 @@
 
 import os
 import random
-import zlib
 
 import msgspec
 import pytest
+import zstandard
 
 from holdfast_cluster.backup import archive as a
 from holdfast_cluster.backup.object_store import BackupError, BadObject, StoreUnavailable
@@ -65,7 +65,7 @@ def test_the_object_format_is_stable():
     header = bytes.fromhex("48464241434b555001")
     stored = a.seal("manifest", msgspec.msgpack.encode(a.Manifest("shop", 2)))
     assert stored.startswith(header)
-    assert zlib.decompress(stored[len(header) + 32 :]) == b"\x82\xa7cluster\xa4shop\xaapartitions\x02"
+    assert zstandard.decompress(stored[len(header) + 32 :]) == b"\x82\xa7cluster\xa4shop\xaapartitions\x02"
 
 
 def test_an_archive_refuses_another_cluster_and_a_store_that_overwrites(archive, monkeypatch):

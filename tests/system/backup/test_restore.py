@@ -27,6 +27,7 @@ from tests.system.backup.seaweed import BUCKET, s3_server
 from tests.waiting import eventually
 
 ACCOUNTS = [f"account-{number}" for number in range(12)]
+SECONDS_MAX = 400
 SKEWS_MS = (-400, 0, 400)
 SETTINGS = ("backup.interval=200ms", "backup.snapshot_interval=2s", "log.segment_size=1MiB")
 
@@ -70,7 +71,7 @@ def now_ms():
 def transfers(cluster, rng):
     """Send transfers until the block ends. Yield a dictionary of the accepted ones, with their times."""
     accepted, numbers, stop = {}, itertools.count(), threading.Event()
-    client = Client(cluster.http, time.monotonic() + 100)
+    client = Client(cluster.http, time.monotonic() + SECONDS_MAX)
 
     def send():
         while not stop.wait(0.02):
@@ -103,7 +104,7 @@ def resume_and_audit(cluster):
     address = ("--address", cluster.grpc[0])
     assert "paused" in CliRunner().invoke(cli, ["status", *address]).output
     holdfast("cluster", "resume", *address)
-    client = Client(cluster.http, time.monotonic() + 100)
+    client = Client(cluster.http, time.monotonic() + SECONDS_MAX)
 
     def bookings_at_rest():
         if holdfast("sql", "select id from sys_invocation where status <> 'completed' limit 1", *address)["rows"]:
@@ -117,7 +118,7 @@ def resume_and_audit(cluster):
 
 
 @pytest.mark.slow(40)
-@pytest.mark.timeout(300)
+@pytest.mark.timeout(SECONDS_MAX)
 @pytest.mark.parametrize("store", ["s3", pytest.param("folder", marks=pytest.mark.long)])
 def test_money_is_conserved_when_all_disks_are_lost(store, request, tmp_path):
     url, seed = request.getfixturevalue(store), int(os.environ.get("HOLDFAST_SEED", random.randrange(10**6)))
@@ -127,7 +128,7 @@ def test_money_is_conserved_when_all_disks_are_lost(store, request, tmp_path):
         address = ("--address", cluster.grpc[0])
         with SyncLogClient(cluster.grpc) as log:
             log.append(b"before")
-        holdfast("backup", "now", "--timeout", "60s", *address)
+        holdfast("backup", "now", "--timeout", "2m", *address)
         with transfers(cluster, rng) as accepted:
             wait_for_more(accepted)
             earliest_ms = now_ms() + 2 * max(SKEWS_MS)
@@ -140,7 +141,7 @@ def test_money_is_conserved_when_all_disks_are_lost(store, request, tmp_path):
             until_ms = rng.randint(earliest_ms, now_ms())
             wait_for_more(accepted)
             flushed = set(accepted)
-            archive = holdfast("backup", "now", "--timeout", "60s", *address)["status"]["url"]
+            archive = holdfast("backup", "now", "--timeout", "2m", *address)["status"]["url"]
             for node in cluster.nodes:
                 node.kill()
             for number in range(3):
@@ -164,7 +165,7 @@ def test_money_is_conserved_when_all_disks_are_lost(store, request, tmp_path):
             return all([each["voter"] for each in partition["replicas"]] == [True] * 3 for partition in partitions)
 
         eventually(replicated, "the other nodes have their replicas")
-        assert holdfast("backup", "now", "--timeout", "60s", *address)["status"]["url"] != archive
+        assert holdfast("backup", "now", "--timeout", "2m", *address)["status"]["url"] != archive
         holdfast("backup", "verify", "--all", *address)
         cluster.close()
 

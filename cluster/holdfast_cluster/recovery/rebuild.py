@@ -22,12 +22,13 @@ from pathlib import Path
 import msgspec
 
 from holdfast_cluster.config.config import Config
+from holdfast_cluster.config.rules import parse_members
 from holdfast_cluster.recovery.survivors import RecoveryRefused, Survivor, Survivors
 from holdfast_log.node.founding import TERM_MARGIN, NewWal
 from holdfast_log.node.succession import write_predecessors, write_successor
 from holdfast_log.runtime.disk import FileDisk
 from holdfast_log.types import EntryKind, group_name, public_log_group
-from holdfast_log.wal.identity import NodeIdentity
+from holdfast_log.wal.identity import RESTORED, NodeIdentity
 from holdfast_partition_processor.machine.repair import Repairs, repair, without_outbox_deletions
 from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model.command import decode_batch
@@ -78,6 +79,11 @@ def check_settings(survivors: Survivors, config: Config) -> None:
         )
     if config.cluster.join:
         raise RecoveryRefused("cluster.join is set, but the recovered node founds a cluster: set cluster.nodes instead")
+    if (first := min(parse_members(config.cluster.nodes), default=node.name)) != node.name:
+        raise RecoveryRefused(
+            f"node.name is {node.name}, but a cluster is recovered only on the node whose name sorts first, {first}. "
+            "Pass all surviving directories there; the other nodes start empty"
+        )
     target = Path(node.data_dir).resolve()
     for survivor in survivors.directories:
         if target.is_relative_to(survivor.path.resolve()):
@@ -129,6 +135,7 @@ async def rebuild(
                 await store.flush(start_index)
                 wal.start_group(partition, start_index)
             wal.finish()
+    (directory / RESTORED).touch(mode=0o600)
     write_predecessors(FileDisk(), str(directory), survivors.replaced_clusters)
     return Recovered(groups, repairs, warnings)
 

@@ -122,11 +122,11 @@ def _require_growth(path: str, identity: NodeIdentity, partitions: int, wal: Wal
 
 
 def _require_first(path: str, identity: NodeIdentity, partitions: int, wal: Wal) -> None:
-    """Let only one node of a cluster start from a restore. Several would each lead every partition."""
+    """Let only one node of a cluster start from a restore or recovery. Several would each lead every partition."""
     first = min(identity.others)
     if first < identity.node and not _is_shared(identity, partitions, wal):
         raise WrongDirectory(
-            f"{path} holds a restored backup, which belongs only on the node whose name sorts first, {first}. Restore "
+            f"{path} was restored or recovered, which is done only on the node whose name sorts first, {first}. Do "
             "it there, and start this node on an empty directory"
         )
 

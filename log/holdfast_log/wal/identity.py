@@ -13,7 +13,7 @@ DIRECTORY_FORMAT = 1
 UNFINISHED_RESTORE = "restore.unfinished"
 """A file that marks a data directory as incomplete while a restore or a recovery fills it."""
 RESTORED = "restored"
-"""A file that marks a data directory as the result of a restore."""
+"""A file that marks a data directory as the result of a restore or a recovery."""
 NAME_BYTES_MAX = 200
 """Longest cluster or node name in UTF-8 bytes. Both names must fit into the first sector of a segment."""
 

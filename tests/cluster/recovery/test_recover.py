@@ -157,6 +157,7 @@ def test_tables_without_their_log_are_recovered_and_earlier_names_stay_taken(tmp
         ("--set node.partitions=4", "the cluster has 2"),
         ("--set log.public_logs=0", "the cluster has 1"),
         ("--set cluster.join=b=127.0.0.1:1", "cluster.join is set"),
+        ("--set cluster.nodes=first=127.0.0.1:1,b=127.0.0.1:2", "sorts first, b"),
         ("--data-dir a", "must be outside"),
         ("--data-dir a/new", "must be outside"),
         ("foreign", "'other' with 2"),
@@ -171,6 +172,12 @@ def test_unsuitable_input_is_refused_before_anything_is_written(tmp_path, monkey
     before = files(tmp_path)
     result = recover(Path("new"), "a", "--yes", *arguments.split())
     assert (result.exit_code, cause in result.stderr, files(tmp_path)) == (1, True, before), result.stderr
+
+
+def test_only_the_first_node_of_a_cluster_starts_from_a_recovery(tmp_path):
+    recover(tmp_path / "new", survivor(tmp_path / "a", WHOLE), "--yes", "--set", "node.name=second")
+    with pytest.raises(WrongDirectory, match="sorts first, other"):
+        start_log(tmp_path / "new", "new", "second")
 
 
 def test_the_directory_of_a_running_node_is_refused(tmp_path):

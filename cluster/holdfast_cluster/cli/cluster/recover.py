@@ -46,10 +46,11 @@ def recover(
 ) -> None:  # fmt: skip
     """Rebuild a cluster that has lost a majority of its disks, from the data directories that survived.
 
-    Stop all nodes, bring the surviving directories to one machine, and run this there with the settings of the first
-    node of the new cluster, which needs a new name. The command takes the most recent replica of each partition, shows
-    what may be lost, and asks before it finishes. The surviving data is not changed, and an interrupted recovery can be
-    run again. The cluster starts paused. --dry-run recovers into a temporary directory (TMPDIR) and deletes it.
+    Stop all nodes, bring the surviving directories to one machine, and run this there with the settings of the node
+    whose name sorts first, and a new node.cluster. The other nodes start empty. The command takes the most recent
+    replica of each partition, shows what may be lost, and asks before it finishes. The surviving data is not changed,
+    and an interrupted recovery can be run again. The cluster starts paused. --dry-run recovers into a temporary
+    directory (TMPDIR) and deletes it.
 
     \b
     Examples:

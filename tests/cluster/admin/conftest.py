@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
+from holdfast_cluster.admin.cluster.backup import BackupAdmin
 from holdfast_cluster.admin.cluster.maintenance import ReplicaMaintenance
 from holdfast_cluster.admin.deployments.registry import DeploymentAdmin
 from holdfast_cluster.metrics.attention import Attention
@@ -177,6 +178,7 @@ class MemoryNode:
         self.invokers: dict[int, Invoker] = {}
         self.router = Router(PARTITIONS)
         self.maintenance = ReplicaMaintenance(self)
+        self.backup_admin = BackupAdmin(self, None, 0, lambda: None)
         self.stalled: dict[int, StalledInvocations] = {}
         self.attempts = AttemptCounts()
         self.admission = Admission(lambda partition, command: 0, AdmissionOptions())
